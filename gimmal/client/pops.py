@@ -1,13 +1,13 @@
 """Takes items from the ends of lists: pops, moves, and the wait for an item. Decision 0042 has the reasons.
 
 Each item goes to one caller, also if a write is sent again. Small items take one write. Large ones are read first, and
-then removed unless another caller was faster. Items that a caller does not get are put back: after an error or an
-interrupt by the pop itself, and after a timeout by its sequel (`gimmal.client.core.sequels`).
+then removed if they are still there, so their callers take turns with a `Reservation`. Items that a caller does not get
+are put back: after an error or an interrupt by the pop itself, and after a timeout by its sequel
+(`gimmal.client.core.sequels`).
 """
 
 import logging
 import math
-import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -19,17 +19,16 @@ from gimmal.client.collections.writes import item_batches
 from gimmal.client.commands import Commands, Key, encode_key
 from gimmal.client.core.calls import Call, FollowUp
 from gimmal.client.core.machine import ClientCore
-from gimmal.client.flows import BackgroundStep, Flow
+from gimmal.client.flows import BackgroundStep, Flow, StartStep
 from gimmal.client.keys.watch import KEYS_MAX, KeyWatch, wait_for_records
 from gimmal.client.numbers import integer, seconds
 from gimmal.client.transactions.commit import commit
+from gimmal.client.transactions.reservations import Reservation, random_id, with_ack_mark
 from gimmal.client.values import Values
 from gimmal.errors import Conflict, GimmalError, InvalidArgument, OperationTimeout, Unavailable
 from gimmal.store import lists
 from gimmal.store.cache import CACHE_VARIANTS
 from gimmal.store.collection import DIGEST_BYTES
-from gimmal.store.transactions.commands import ACK_MARK, ID_BYTES
-from gimmal.timing.backoff import backoff_s
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.codec import unpack_tree
@@ -41,10 +40,6 @@ Attempt: TypeAlias = Callable[[Key], Flow[list[Any]]]
 """Takes items from a list, and returns them; none if it is empty."""
 
 logger = logging.getLogger("gimmal.client")
-
-_PAUSE_FACTOR: Final = 4
-_PAUSE_MAX_S: Final = 0.25
-"""The first pause after a conflict as a multiple of the time that the lost attempt took, and the longest one."""
 
 _CLOSE_POLLS_EVERY_S: Final = 0.005
 
@@ -70,12 +65,6 @@ def result_of(items: list[Any], count: object) -> Any:
 
 def _was_not_applied(error: GimmalError) -> bool:
     return not error.maybe_applied if isinstance(error, OperationTimeout) else isinstance(error, Unavailable)
-
-
-def _pause(commands: Commands, key: bytes, conflicts: int, tried_at: float) -> Flow[None]:
-    """Wait after another caller was faster, or until the list is empty. Else all would meet again at the next item."""
-    pause_s = backoff_s(conflicts, _PAUSE_FACTOR * (time.monotonic() - tried_at), _PAUSE_MAX_S)
-    yield from wait_for_records(commands, {key: None}, pause_s)
 
 
 def ending_pops(commands: Commands, core: ClientCore, until: float) -> Iterator[float]:
@@ -107,7 +96,6 @@ class _Pop:
         self._items: list[bytes] = []
         self._read: Sequence[bytes] = ()  # the items that the latest TAKE names
         self._ttl_ms = 0
-        self._conflicts = 0
         self._interrupt: BaseException | None = None
 
     def run(self, count: int, decode: Callable[[bytes], Any]) -> Flow[list[Any]]:
@@ -134,28 +122,36 @@ class _Pop:
         command: Command = lists.POP, self._key, count, self._is_right
         if (reply := (yield from self._write(command))) is None:
             self._raise_interrupt()
-            self._read = yield first_items(self._commands, self._key, count, is_right=self._is_right)
-            if not self._read:
+            reservation = Reservation()
+            reservation.include([self._commands.part(command)])
+            if (reply := (yield from reservation.released_after(self._take(count, reservation)))) is None:
                 return False
-            command = lists.TAKE, self._key, len(self._read), self._is_right, lists.digest_of_items(self._read)
-            tried_at = time.monotonic()
-            try:
-                reply = yield from self._write(command)
-            except Conflict:
-                self._raise_interrupt()
-                yield from _pause(self._commands, self._key, self._conflicts, tried_at)
-                self._conflicts += 1
-                return True
         items, left, self._ttl_ms = self._removed(reply)
         self._items += items
         return bool(left)
+
+    def _take(self, count: int, reservation: Reservation) -> Flow[Any]:
+        """Read large items and remove them. Return the reply to the TAKE, or None if the list is empty.
+
+        Even the first attempt waits in line, because its TAKE would get ahead of that of the caller whose turn it is.
+        """
+        while True:
+            yield from reservation.take()
+            self._read = yield first_items(self._commands, self._key, count, is_right=self._is_right)
+            if not self._read:
+                return None
+            take = lists.TAKE, self._key, len(self._read), self._is_right, lists.digest_of_items(self._read)
+            try:
+                return (yield from self._write(take, reservation))
+            except Conflict:
+                self._raise_interrupt()
 
     def _removed(self, reply: Any) -> tuple[Sequence[bytes], int, int]:
         """Return the items that a POP or TAKE has removed, the number of those left, and the TTL of the list."""
         first, left, ttl_ms = reply
         return unpack_tree(first) if type(first) is bytes else self._read, left, ttl_ms
 
-    def _write(self, command: Command) -> Flow[Any]:
+    def _write(self, command: Command, reservation: Reservation | None = None) -> Flow[Any]:
         """Return the result of a write, also after an interrupt: only the reply shows which items it has removed."""
         call = self._commands.one(command)
         no_effect = lists.TAKE, self._key, 1, self._is_right, bytes(DIGEST_BYTES)  # no item has this digest
@@ -164,6 +160,11 @@ class _Pop:
         started_at = time.monotonic()
         while True:
             try:
+                if reservation is not None and reservation.token:
+                    # A plain write has no token, so it waits for the end of the turn, and runs before the next one.
+                    if not call.first:
+                        yield StartStep(call)
+                    yield from reservation.release()
                 return (yield call)
             except GeneratorExit:
                 raise
@@ -229,31 +230,32 @@ def mover(
 def _move(
     commands: Commands, decode: Decode, source: Key, *, to_key: bytes, from_right: bool, to_right: bool, cache: bool
 ) -> Flow[list[Any]]:
-    from_key, conflicts = encode_key(source), 0
+    from_key, reservation = encode_key(source), Reservation(_id_of_a_move)
     move_code, push_code = (CACHE_VARIANTS[code] if cache else code for code in (lists.MOVE, lists.PUSH))
     single = commands.one((move_code, from_key, to_key, from_right, to_right))
-    with commands.open_pops.one():
-        if single.parts[0][0] == commands.part((lists.MOVE, to_key))[0] and (moved := (yield single)) is not None:
-            return [decode(source, item) for item in moved]
+
+    def in_a_transaction() -> Flow[Sequence[bytes]]:
         while items := (yield first_items(commands, from_key, 1, is_right=from_right)):
             take = commands.part((lists.TAKE, from_key, 1, from_right, lists.digest_of_items(items)))
             push = commands.part((push_code, to_key, items, 0, to_right, False))
             # A list that is rotated must not become empty, or it would lose its time to live.
             steps = [take, push] if from_key != to_key else [push, take] if from_right != to_right else []
-            tried_at = time.monotonic()
             try:
-                yield from commit(steps, _id_of_a_move)
+                yield from commit(steps, _id_of_a_move, reservation)
+                break
             except Conflict:
-                yield from _pause(commands, from_key, conflicts, tried_at)
-                conflicts += 1
-            else:
-                return [decode(source, items[0])]
-        return []
+                yield from reservation.take()
+        return list(items)
+
+    with commands.open_pops.one():
+        if single.parts[0][0] != commands.part((lists.MOVE, to_key))[0] or (moved := (yield single)) is None:
+            moved = yield from reservation.released_after(in_a_transaction())
+        return [decode(source, item) for item in moved]
 
 
 def _id_of_a_move() -> bytes:
     """Return a transaction id with the mark that lets a full node accept the transactions of workers."""
-    return ACK_MARK + os.urandom(ID_BYTES - len(ACK_MARK))
+    return with_ack_mark(random_id())
 
 
 # -- several lists, and waiting -----------------------------------------------------------------------------------

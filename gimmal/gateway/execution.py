@@ -6,10 +6,11 @@ any other conflict the next attempt first reserves its keys, and other writers t
 
 import asyncio
 from collections.abc import Awaitable, Mapping, Sequence
-from random import SystemRandom
+from itertools import count
 from typing import Any, Final, TypeVar
 
 from gimmal import errors
+from gimmal.client.aio.transaction import until_committed
 from gimmal.client.keys.watch import KeyWatch
 from gimmal.client.transactions.commit import PlacedStep
 from gimmal.client.transactions.reservations import Reservation
@@ -18,20 +19,15 @@ from gimmal.gateway.connection import Connection
 from gimmal.gateway.databases import number_of
 from gimmal.gateway.layouts import LEASE_S
 from gimmal.gateway.lua import ScriptAborted
-from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes
+from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_reply
 from gimmal.gateway.resp import REPLY_BYTES_MAX, NoArray, Reply, ReplyError, Unsupported, encode, too_large
 from gimmal.gateway.words import WRONG_TYPE
 from gimmal.gateway.work import OVER_LIMIT, Request, Work
-from gimmal.timing.backoff import backoff_s
 
 _T = TypeVar("_T")
 
-_ATTEMPTS_MAX: Final = 32
-"""Only a transaction that takes longer than the longest reservation, or gets none, needs more than a few."""
-
-_PAUSE_FIRST_S: Final = 0.001
-_PAUSE_MAX_S: Final = 0.2
-_RNG: Final = SystemRandom()
+_REPEATS_FOR_S: Final = 60.0
+"""A client of Redis expects no conflict, so this is long: enough for a slow script to get the longest reservation."""
 
 
 async def execute_plain(connection: Connection, request: Request) -> Reply:
@@ -62,31 +58,27 @@ async def execute_block(
 async def _until_committed(
     connection: Connection, requests: Sequence[Request], *, is_plain: bool, watched: Mapping[bytes, PlacedStep]
 ) -> tuple[Work, list[Any]]:
-    contended: dict[bytes, None] = {}
-    for attempt in range(_ATTEMPTS_MAX):
+    attempts = count()
+
+    async def attempt(reservation: Reservation) -> tuple[Work, list[Any]]:
         work = Work(connection, is_plain=is_plain, watched=watched)
         for key in watched:
             if (await work.database(number_of(key))).name_of(key) is None:
                 return work, NoArray()  # the layout has changed since WATCH, so others write to another key now
-        reservation = Reservation(work.commands, contended)
         try:
-            if attempt:
-                await connection.run(reservation.take(attempt))
-            return work, await _attempt(work, requests, reservation, is_first=not attempt)
-        except errors.Conflict:
+            return work, await _attempt(work, requests, reservation, is_first=not next(attempts))
+        except errors.Conflict as conflict:
             if watched and not await connection.run(validation(watched.values())):
                 return work, NoArray()
-            if not work.keys:
-                raise  # a plain read of a large collection that keeps changing
-            contended |= dict.fromkeys(work.keys)
-        finally:
-            if attempt:
-                await connection.run(reservation.release())
-        if attempt:
-            await asyncio.sleep(backoff_s(attempt - 1, _PAUSE_FIRST_S, _PAUSE_MAX_S, _RNG))
-    raise errors.Overloaded(
-        f"the keys could not be reserved for long enough in {_ATTEMPTS_MAX} attempts; nothing was applied: retry"
-    )
+            if not work.key_steps:  # a plain read of a large collection that keeps changing
+                raise error_reply(conflict) from None
+            reservation.include(work.key_steps)
+            raise
+
+    try:
+        return await until_committed(connection.db._run_flow, attempt, _REPEATS_FOR_S)
+    except errors.Conflict as conflict:
+        raise errors.Overloaded(f"the keys could not be reserved for long enough: {conflict}: retry") from None
 
 
 async def _attempt(work: Work, requests: Sequence[Request], reservation: Reservation, *, is_first: bool) -> list[Any]:
@@ -99,11 +91,11 @@ async def _attempt(work: Work, requests: Sequence[Request], reservation: Reserva
                 if (size_bytes := size_bytes + _size_of(outcome)) > REPLY_BYTES_MAX:
                     raise too_large()
                 await asyncio.sleep(0)  # commands such as PING never wait
-        await work.commit(reservation.new_id)
+        await work.commit(reservation)
     except OVER_LIMIT as error:
         # Reads that do not fit together may have misled a script. But one that never ends must not run again and again.
-        if is_first and not await work.has_right_reads():
-            raise errors.Conflict("a key has changed since it was read") from None
+        if is_first:
+            await work.check_reads()
         raise (
             error if isinstance(error, ScriptAborted) else Unsupported(f"ERR nothing was applied, because {error}")
         ) from None

@@ -20,7 +20,7 @@ from gimmal.client.transactions.commit import (
     TooManyBytes,
     commit_with_results,
 )
-from gimmal.client.transactions.stamps import validation
+from gimmal.client.transactions.reservations import Reservation, random_id
 from gimmal.client.transactions.view import View
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.databases import Database, is_shared, number_of
@@ -218,32 +218,29 @@ class Work:
     # -- the end ----------------------------------------------------------------------------------------------
 
     @property
-    def keys(self) -> list[bytes]:
-        """The keys that a transaction has read or written; none for direct work."""
-        return [] if self._view is None else [*self._view.stamps, *[command[1] for command in self.written]]
+    def key_steps(self) -> list[PlacedStep]:
+        """The checks and writes of a transaction; none for direct work."""
+        return [] if self._view is None else self._view.draft.key_steps
 
-    async def has_right_reads(self) -> bool:
-        """Return whether there was a moment in which all reads were right, and no watched key had changed."""
-        checks = {**(self._view.stamps if self._view else {}), **self._watched}
-        is_one_read = self._read_count == 1 and len({partition for partition, _ in checks.values()}) == 1
-        if not checks or (is_one_read and not self._watched and not self.written):
-            return True
-        return await self.connection.run(validation(checks.values()))
+    async def check_reads(self) -> None:
+        """Raise Conflict unless there was a moment in which all reads were right, and no watched key had changed."""
+        is_one_read = self._read_count == 1 and len({partition for partition, _ in self.key_steps}) == 1
+        if self._view is not None and (not is_one_read or self._watched or self.written):
+            await self.connection.run(self._view.draft.check_reads())
 
-    async def commit(self, new_id: Callable[[], bytes]) -> None:
+    async def commit(self, reservation: Reservation) -> None:
         """Apply the writes, and then send the messages.
 
         Raises:
             Conflict: a key has changed since it was read or watched. Nothing was applied.
         """
         if not self.written:
-            if not await self.has_right_reads():
-                raise errors.Conflict("a key has changed since it was read")
+            await self.check_reads()
         elif self._may_remove_job or self._charge_to_job():
             with as_worker():
-                await self._write(new_id)
+                await self._write(reservation)
         else:
-            await self._write(new_id)
+            await self._write(reservation)
         self.connection.database_number = self.database_number
         self._receiver_counts = [await self._publish(publication) for publication in self._publications]
 
@@ -254,11 +251,12 @@ class Work:
             connection.job_bytes_left -= sum([max(_WRITE_BYTES_MIN, size_of(command)) for command in self.written])
         return connection.job_bytes_left > 0
 
-    async def _write(self, new_id: Callable[[], bytes]) -> None:
+    async def _write(self, reservation: Reservation) -> None:
         if self._view is not None:
             steps = [(partition, self._as_sent(step)) for partition, step in self._view.draft.key_steps]
-            flow = commit_with_results(steps, new_id)
-            self._results = await self.connection.db._run_flow(flow, None)
+            db = self.connection.db
+            async with db._large_commits.slot(self._view.draft.spread_step_count, db._timeout) as left_s:
+                self._results = await db._run_flow(commit_with_results(steps, random_id, reservation), left_s)
         elif self._is_divided:
             await self._write_in_parts()
         else:

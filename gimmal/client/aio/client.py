@@ -36,6 +36,7 @@ from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.client.pubsub.receiver import Receiver
 from gimmal.client.queues.shards import QueueCache
 from gimmal.client.serializer import Serializer
+from gimmal.client.transactions.large_commits import AsyncLargeCommits
 from gimmal.client.values import Values
 from gimmal.errors import ClientClosed
 
@@ -80,6 +81,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
         self._cache_writes = CacheWrites()
         self._queue_cache = QueueCache(SystemRandom())
         self._producer = PerProcess(partial(AsyncProducer, self._timeout))
+        self._large_commits = AsyncLargeCommits()
         self._consumers: dict[AsyncConsumer, None] = {}
         self._network_client: AsyncNetworkClient | None = None
         self._receiver: Receiver | None = None

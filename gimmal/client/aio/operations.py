@@ -1,7 +1,6 @@
 """The operations of a client for asyncio on queues, transactions, channels and the cluster."""
 
 from collections.abc import Awaitable, Callable, Iterable
-from functools import partial
 from typing import Any, Unpack, overload
 
 from gimmal.client.aio.collections import AsyncCollections
@@ -10,12 +9,13 @@ from gimmal.client.aio.network import AsyncNetworkClient
 from gimmal.client.aio.producer import AsyncProducer
 from gimmal.client.aio.queue import AsyncQueue, type_of
 from gimmal.client.aio.subscription import AsyncSubscription
-from gimmal.client.aio.transaction import AsyncTransaction, run_transaction
+from gimmal.client.aio.transaction import AsyncTransaction, until_committed
 from gimmal.client.arguments import (
     DEFAULT_GROUP,
     QueueSettings,
     accepts_name_at,
     check_declaration,
+    check_function,
     parse_queue_name,
     settings_of,
     wait_seconds,
@@ -32,6 +32,7 @@ from gimmal.client.pubsub.inbox import Gap, Inbox, Overflow, channel_bytes, chec
 from gimmal.client.queues import admin
 from gimmal.client.queues.consume import consume_any
 from gimmal.client.queues.shards import QueueCache, QueueShards
+from gimmal.client.transactions.large_commits import AsyncLargeCommits
 from gimmal.client.typed import ANY, TypeForm, Value
 from gimmal.client.values import Values
 
@@ -41,6 +42,7 @@ class AsyncOperations(AsyncCollections):
 
     _queue_cache: QueueCache
     _producer: PerProcess[AsyncProducer]
+    _large_commits: AsyncLargeCommits
     _consumers: dict[AsyncConsumer, None]  # those that run, in the order of their start
 
     def _current_network_client(self, timeout: float | None = None) -> AsyncNetworkClient:
@@ -174,6 +176,8 @@ class AsyncOperations(AsyncCollections):
         the commit, the function runs again, so it must have no other side effects. Transactions and calls on single
         keys behave as if they ran one after the other: they are strictly serializable.
 
+        Before the function runs again, its keys are reserved, so it also commits on a key that others keep writing.
+
         If the function raises an exception, nothing is applied, and you get the exception. But if its reads were
         outdated, the function runs again, because it may have failed on a state that never existed.
 
@@ -199,8 +203,12 @@ class AsyncOperations(AsyncCollections):
             assert await db.transact(sell) == 2
             ```
         """
-        begin = partial(self.transaction, timeout=timeout)
-        return await run_transaction(begin, function, self._timeout_or_default(timeout))
+        check_function("function", function, awaits=True)
+        timeout_s = self._timeout_or_default(timeout)
+        # Each attempt gets a new transaction, because tasks of an earlier one may still run, and must add no step.
+        return await until_committed(
+            self._run_flow, lambda turn: self.transaction(timeout=timeout_s)._attempt(function, turn), timeout_s
+        )
 
     def transaction(self, *, timeout: Duration | None = None) -> AsyncTransaction:
         """Return a transaction for `async with`. It commits at the end of the block, unless that raises an exception.
@@ -216,7 +224,9 @@ class AsyncOperations(AsyncCollections):
             ```
         """
         client = QueueClient(self._run_flow, self._values, self._consumers)
-        return AsyncTransaction(client, self._commands, self._shards_of, self._timeout_or_default(timeout))
+        return AsyncTransaction(
+            client, self._commands, self._shards_of, self._large_commits, self._timeout_or_default(timeout)
+        )
 
     def _shards_of(self, queue: AsyncQueue | Key) -> QueueShards:
         """Return the shards of a queue that is given as an object of any client, or by its name."""

@@ -2,9 +2,7 @@
 
 Every operation is in exactly one place: in the client (in the queue of a `Link`, or held back by its `WriteSession`),
 refused and waiting for a retry, or in flight. Operations collect in the queues until the network client calls `drain`,
-once per turn, and leave as one `Request` per node. Only PREPAREs that may wait for locks follow in requests of their
-own, because a request has one deadline for all its operations. A transaction may wait for `Permits` before it starts.
-The writes of workers leave in a `WorkerRequest`.
+once per turn, and leave as one `Request` per node. The writes of workers leave in a `WorkerRequest`.
 
 `gimmal.client.core.pending` handles everything except first attempts and results. `gimmal.client.core.table_refresh`
 decides when to fetch a newer table. `docs/explanation/client.md` describes how operations end without a result. Times
@@ -15,10 +13,9 @@ import math
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.client.core.calls import Call, PrepareCall
+from gimmal.client.core.calls import Call
 from gimmal.client.core.cluster_check import ClusterCheck, may_succeed
 from gimmal.client.core.pending import REFRESH_WHILE_WAITING_S, SLOW_AFTER_S, PendingOperations
-from gimmal.client.core.permits import Permits
 from gimmal.client.core.recent_reads import RecentReads
 from gimmal.client.core.retry import ErrorBuilder
 from gimmal.client.core.routing import Link, Routes
@@ -52,7 +49,6 @@ if TYPE_CHECKING:
 
 _STUCK_AFTER_S: Final = 0.3
 _CONNECTS_WITHIN_S: Final = 1.0
-_SAME_DEADLINE_S: Final = 0.02  # PREPAREs whose deadlines are this close share a request
 _FAILS_FAST_AFTER_S: Final = 0.002  # not at once: the owner of the sockets first looks whether one has connected
 FORGETS_OUTAGE_AFTER_S: Final = 10.0
 """A client that is idle for this long cannot know whether its outage has ended, and whether another one has begun."""
@@ -78,8 +74,7 @@ class ClientCore:
         self._enter_cluster()
         self._errors = ErrorBuilder(self._routes)
         self._refresh_waiters = RefreshWaiters()
-        self._permits = Permits()
-        self._lock_waits_until = -math.inf  # the last deadline of a call that may wait for locks
+        self._spares_until = -math.inf  # the last deadline of a call with a `spare_share`
         self._has_workers = False  # whether a worker has ever written through this client
         self._stuck_at = math.inf  # when to request a table because operations cannot be sent
         self._silent_since = math.inf  # the start of the first call after the last message or new connection
@@ -131,8 +126,6 @@ class ClientCore:
         """
         self._now = now
         self._check_earlier_limits(call, now)
-        if isinstance(call, PrepareCall) and not self._may_prepare(call, timeout, now):
-            return
         if self.recent_reads.is_used:
             self.recent_reads.on_start(call)
         first = call.first = self._next_number
@@ -165,6 +158,8 @@ class ClientCore:
             if deadline > link.deadline:
                 link.deadline = deadline
             number += 1
+        if call.spare_share:
+            self._spares_until = max(self._spares_until, deadline)
         if call.waits_s:
             call.waits_until = now + call.waits_s
             self._check_at = min(self._check_at, now + REFRESH_WHILE_WAITING_S)
@@ -190,24 +185,6 @@ class ClientCore:
         if self._table_refresh.at <= now:
             self._fetch_table(now)
 
-    def _may_prepare(self, call: PrepareCall, timeout: float, now: float) -> bool:
-        """Return whether the PREPAREs of a transaction start now. If not, they wait for their permit."""
-        call.timeout, call.deadline = timeout, now + timeout
-        if call.lock_wait_s:
-            self._lock_waits_until = max(self._lock_waits_until, call.deadline)
-        return self._permits.admits(call, now)
-
-    def _start_permitted(self, now: float) -> list[Call[Any]]:
-        """Start the calls that have got their permit; return those that give up."""
-        finished: list[Call[Any]] = []
-        for call in self._permits.take_due(now):
-            if call.permit.is_granted:
-                self.start(call, call.deadline - now, now)
-            else:
-                call.open_count = 0
-                finished.append(call)
-        return finished
-
     def _set_deadline(self, call: Call[Any], timeout: float, now: float) -> None:
         """Set the times of a new call. If nodes have been silent for its timeout, it may fail fast."""
         call.timeout = timeout
@@ -232,8 +209,6 @@ class ClientCore:
             return
         if call.parts and call.first:
             self._pending_operations.forget(call, self._now)
-        elif isinstance(call, PrepareCall):
-            self._permits.forget(call)
 
     def interrupt(self, call: Call[Any], error: GimmalError) -> list[Call[Any]]:
         """End the open operations of a call with an error; return the call if that ends it."""
@@ -296,10 +271,6 @@ class ClientCore:
         self._pending_operations.has_abandoned = True
         for number in list(self._call_by_number):
             finished += self._pending_operations.fail(number, ClientClosed(why))
-        for waiting in self._permits.take_all():
-            for number in waiting.open_numbers():
-                waiting.fail(number, ClientClosed(why))
-            finished.append(waiting)
         return finished + self._refresh_waiters.fail(lambda call: ClientClosed(why))
 
     # -- out --------------------------------------------------------------------------------------------------
@@ -316,9 +287,8 @@ class ClientCore:
                 queue, link.queue = link.queue, []
                 if self._pending_operations.not_in_flight:
                     self._pending_operations.not_in_flight.difference_update(operation[0] for operation in queue)
-                if self._now <= self._lock_waits_until:
-                    for deadline, operations in self._by_deadline(queue, link.deadline):
-                        self._add_requests(outbox, link, operations, deadline)
+                if self._now <= self._spares_until:
+                    self._add_by_deadline(outbox, link, queue)
                 else:
                     self._add_requests(outbox, link, queue, link.deadline)
                 link.deadline = 0.0
@@ -332,20 +302,16 @@ class ClientCore:
             link.queue and not link.is_ready for link in self._routes.all_links()
         )
 
-    def _by_deadline(self, queue: list[Operation], deadline: float) -> list[tuple[float, list[Operation]]]:
-        """Split a queue: first the operations that have its `deadline`, and then the PREPAREs that have their own."""
-        others: list[Operation] = []
-        groups = [(deadline, others)]
+    def _add_by_deadline(self, outbox: list[tuple[str, Message]], link: Link, queue: list[Operation]) -> None:
+        """Send the calls with a `spare_share` apart, because a request has one deadline for all its operations."""
+        by_deadline: dict[float, list[Operation]] = {link.deadline: []}
         for operation in queue:
-            call = self._call_by_number.get(operation[0])
-            if isinstance(call, PrepareCall) and call.lock_wait_s:
-                own = call.lock_deadline(self._now)
-                if len(groups) == 1 or abs(own - groups[-1][0]) > _SAME_DEADLINE_S:
-                    groups.append((own, []))
-                groups[-1][1].append(operation)
-            else:
-                others.append(operation)
-        return groups
+            call, deadline = self._call_by_number.get(operation[0]), link.deadline
+            if call is not None and call.spare_share:
+                deadline = round(call.deadline - call.spare_share * call.timeout, 2)  # so a burst shares a request
+            by_deadline.setdefault(deadline, []).append(operation)
+        for deadline, operations in by_deadline.items():
+            self._add_requests(outbox, link, operations, deadline)
 
     def _add_requests(
         self, outbox: list[tuple[str, Message]], link: Link, operations: list[Operation], deadline: float
@@ -605,15 +571,12 @@ class ClientCore:
         asks_at = min(self._table_refresh.at, self.cluster_check.ask_at)
         checks_at = min(self._check_at, self._stuck_at)
         own_at = min(asks_at, checks_at)
-        waiting_at = min(self._permits.check_at, self._pending_operations.next_deadline())
-        return min(own_at, waiting_at)
+        return min(own_at, self._pending_operations.next_deadline())
 
     def tick(self, now: float) -> list[Call[Any]]:
         """Do what is due; return the calls whose deadline has passed."""
         self._now = now
         finished = self._check_deadlines(now) if self._check_at <= now else []
-        if self._permits.check_at <= now:
-            finished += self._start_permitted(now)
         self._pending_operations.tick(now)
         if self._stuck_at <= now:
             self._stuck_at = math.inf

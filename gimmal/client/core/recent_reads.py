@@ -2,8 +2,7 @@
 
 A read gets a `Slot` when it starts, and fills it with its reply. A write of this client removes the slots of its keys
 when it starts, so the reply to an earlier read fills a slot outside the cache. While a write has no reply, reads of its
-keys get no slot: they could overtake it. In a transaction, that write is the PREPARE or COMMIT with the key. After a
-PREPARE, the leader delays reads until the outcome is applied.
+keys get no slot: they could overtake it.
 
 The slots are in two generations. When the young one is full, the old one is dropped. So a hit changes nothing, and any
 thread may call `find` and `store`. Times are monotonic seconds.

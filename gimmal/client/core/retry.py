@@ -91,8 +91,7 @@ class Attempts:
     def is_new_refusal(self, receipt: int, index: int) -> bool:
         """Return False if a refusal was seen before: after an interrupt, the client handles the same Reply again.
 
-        Counted twice, it would also stand for an attempt that was applied, and a transaction would abort after its
-        COMMIT.
+        Counted twice, it would also stand for an attempt that was applied, and the error would deny that.
         """
         if receipt and receipt == self._receipt and index <= self._index:
             return False
@@ -304,14 +303,10 @@ class ErrorBuilder:
         if session.refusal is not None:
             return self.refused(call, number, *session.refusal)
         text = f"{self.describe(call, number)}: no reply within {call.timeout:g} s"
-        if session.id and oldest is not None and commands.COMMANDS[oldest.parts[0][1][0]].has_steps:
-            text += (
-                f" to an earlier transaction of this client, which {limits.SESSION_REPLIES_MAX - 1} writes have "
-                "followed, so it was not sent. The transaction waits for a lock or for another partition: run fewer "
-                "at a time, or see gimmal status"
-            )
-        elif session.id:
-            text += f" to {limits.SESSION_REPLIES_MAX} earlier writes, so it was not sent; send fewer writes at a time"
+        if session.id:
+            first = f" (the oldest: {oldest.name})" if oldest is not None else ""
+            text += f" to {limits.SESSION_REPLIES_MAX} earlier writes{first}, so it was not sent; "
+            text += "send fewer writes at a time, or see gimmal status"
         else:
             advice = _advice(self._routes.leader_link(session.partition), "check the node")
             text += f" to the request for a write session, so it was not sent; {advice}"

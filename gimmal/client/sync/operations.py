@@ -2,7 +2,6 @@
 """The operations of a client for threads on queues, transactions, channels and the cluster."""
 
 from collections.abc import Callable, Iterable
-from functools import partial
 from typing import Any, Unpack, overload
 
 from gimmal.client.arguments import (
@@ -10,6 +9,7 @@ from gimmal.client.arguments import (
     QueueSettings,
     accepts_name_at,
     check_declaration,
+    check_function,
     parse_queue_name,
     settings_of,
     wait_seconds,
@@ -32,7 +32,8 @@ from gimmal.client.sync.network import NetworkClient
 from gimmal.client.sync.producer import Producer
 from gimmal.client.sync.queue import Queue, type_of
 from gimmal.client.sync.subscription import Subscription
-from gimmal.client.sync.transaction import Transaction, run_transaction
+from gimmal.client.sync.transaction import Transaction, until_committed
+from gimmal.client.transactions.large_commits import LargeCommits
 from gimmal.client.typed import ANY, TypeForm, Value
 from gimmal.client.values import Values
 
@@ -42,6 +43,7 @@ class Operations(Collections):
 
     _queue_cache: QueueCache
     _producer: PerProcess[Producer]
+    _large_commits: LargeCommits
     _consumers: dict[Consumer, None]  # those that run, in the order of their start
 
     def _current_network_client(self, timeout: float | None = None) -> NetworkClient:
@@ -173,6 +175,8 @@ class Operations(Collections):
         the commit, the function runs again, so it must have no other side effects. Transactions and calls on single
         keys behave as if they ran one after the other: they are strictly serializable.
 
+        Before the function runs again, its keys are reserved, so it also commits on a key that others keep writing.
+
         If the function raises an exception, nothing is applied, and you get the exception. But if its reads were
         outdated, the function runs again, because it may have failed on a state that never existed.
 
@@ -198,8 +202,12 @@ class Operations(Collections):
             assert db.transact(sell) == 2
             ```
         """
-        begin = partial(self.transaction, timeout=timeout)
-        return run_transaction(begin, function, self._timeout_or_default(timeout))
+        check_function("function", function, awaits=False)
+        timeout_s = self._timeout_or_default(timeout)
+        # Each attempt gets a new transaction, because threads of an earlier one may still run, and must add no step.
+        return until_committed(
+            self._run_flow, lambda turn: self.transaction(timeout=timeout_s)._attempt(function, turn), timeout_s
+        )
 
     def transaction(self, *, timeout: Duration | None = None) -> Transaction:
         """Return a transaction for `with`. It commits at the end of the block, unless that raises an exception.
@@ -215,7 +223,9 @@ class Operations(Collections):
             ```
         """
         client = QueueClient(self._run_flow, self._values, self._consumers)
-        return Transaction(client, self._commands, self._shards_of, self._timeout_or_default(timeout))
+        return Transaction(
+            client, self._commands, self._shards_of, self._large_commits, self._timeout_or_default(timeout)
+        )
 
     def _shards_of(self, queue: Queue | Key) -> QueueShards:
         """Return the shards of a queue that is given as an object of any client, or by its name."""

@@ -11,6 +11,8 @@ from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, shard_
 from gimmal.client.queues.settle import revoked
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
 from gimmal.client.transactions.commit import PlacedStep, check_size, commit, not_applied
+from gimmal.client.transactions.reservations import Reservation
+from gimmal.client.transactions.stamps import validate
 from gimmal.errors import (
     ClientClosed,
     Conflict,
@@ -27,7 +29,7 @@ from gimmal.store.queues.commands import ACK, PRODUCE
 from gimmal.store.queues.peek import FIND_MESSAGES
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.types import Command
-from gimmal.wire.commands import step_bytes
+from gimmal.wire.commands import COMMANDS, step_bytes
 
 _NOT_FROM_READS: Final = Conflict, Unavailable, OperationTimeout, ClientClosed, DataLost, StaleLease
 """Errors that say nothing about the values of keys."""
@@ -62,6 +64,7 @@ class Draft:
     """The steps of one transaction. A method that raises an error adds nothing."""
 
     def __init__(self) -> None:
+        self.stamps: dict[tuple[bytes, int], PlacedStep] = {}  # exact checks of the first reads, by key and version
         self._checks: dict[tuple[bytes, int], PlacedStep] = {}  # by key and version
         self._writes: list[PlacedStep] = []
         self._messages: list[_Message] = []
@@ -72,6 +75,14 @@ class Draft:
     def key_steps(self) -> list[PlacedStep]:
         """The checks, and then the writes to keys."""
         return [*self._checks.values(), *self._writes]
+
+    @property
+    def spread_step_count(self) -> int:
+        """The number of steps that a commit sends to several partitions; 0 if it is a single write, or only reads."""
+        steps = self.key_steps
+        if not (self._messages or self._acks or (self._writes and len({partition for partition, _ in steps}) > 1)):
+            return 0
+        return len(self._messages) + len(self._acks) + sum([COMMANDS[step[0]].step_count(step) for _, step in steps])
 
     def check(self, call: Call[Any]) -> None:
         """Add the CHECK of a call."""
@@ -126,8 +137,11 @@ class Draft:
         check_size(size_bytes)
         self._size_bytes = size_bytes
 
-    def commit(self, new_id: Callable[[], bytes]) -> Flow[None]:
+    def commit(self, new_id: Callable[[], bytes], reservation: Reservation | None = None) -> Flow[None]:
         """Apply all steps or none. Queues are declared first, and again if one was deleted."""
+        if not (self._writes or self._messages or self._acks):
+            yield from self.check_reads()
+            return
         acks = [shards.part(one.shard, (ACK, *_ack_arguments(one))) for one, shards in self._acks.items()]
         for attempts_left in reversed(range(ATTEMPTS_MAX)):
             infos = yield from self._declare()
@@ -135,7 +149,7 @@ class Draft:
                 raise error
             messages, lookups = self._placed_messages(infos, new_id)
             try:
-                yield from commit([*self.key_steps, *messages, *acks], new_id)
+                yield from commit([*self.key_steps, *messages, *acks], new_id, reservation)
                 break
             except QueueNotFound:
                 if not attempts_left:
@@ -151,15 +165,9 @@ class Draft:
         """Return whether an error may come from reads that do not fit together."""
         return isinstance(error, Exception) and not isinstance(error, _NOT_FROM_READS) and bool(self._checks)
 
-    def check_reads(self, new_id: Callable[[], bytes]) -> Flow[None]:
-        """Raise Conflict unless all reads are right at one moment. This commits the checks alone.
-
-        Plain reads could not show that: a key that is missing before and after another one is read may exist between.
-        """
-        try:
-            yield from commit(list(self._checks.values()), new_id)
-        except OperationTimeout as error:
-            raise not_applied(error) from None
+    def check_reads(self) -> Flow[None]:
+        """Raise Conflict unless all reads are right at one moment. This locks nothing, and takes no entry of a log."""
+        return validate(list(self._checks.values()), self.stamps)
 
     def _declare(self) -> Flow[dict[QueueShards, QueueInfo]]:
         infos: dict[QueueShards, QueueInfo] = {}

@@ -1,49 +1,129 @@
-"""Reserves the keys of a transaction that has lost a conflict (`gimmal.store.transactions.reservations`)."""
+"""The one line in which transactions, moves and pops wait for busy keys (`gimmal.store.transactions.reservations`).
+
+A first attempt waits for nothing. If it meets a lock or loses a conflict, the next one reserves what it needs, and
+other writers then wait for it. A RESERVE is no write, so any number of them can wait without filling a write session.
+"""
 
 import os
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Final, TypeVar
 
-from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call, GatherCall
 from gimmal.client.flows import BackgroundStep, Flow
-from gimmal.errors import OperationTimeout, PermissionDenied, Unavailable
+from gimmal.errors import FeatureNotEnabled, OperationTimeout, PermissionDenied, Unavailable
 from gimmal.store import keys as kv
-from gimmal.store.transactions.commands import ID_BYTES
-from gimmal.store.transactions.reservations import RESERVE, TOKEN_BYTES
+from gimmal.store.queues.commands import ACK, PRODUCE
+from gimmal.store.transactions.commands import ACK_MARK, ID_BYTES
+from gimmal.store.transactions.reservations import RESERVE, RESERVE_STEPS, TOKEN_BYTES
+from gimmal.store.transactions.state import locks_of
+from gimmal.store.transactions.steps import ORDER
+from gimmal.types import Command
 from gimmal.wire import limits
+from gimmal.wire.commands import step_bytes
+
+T = TypeVar("T")
 
 _FIRST_HOLD_MS: Final = 1_000
 
+_SPARE_SHARE: Final = 0.2
+"""The part of its remaining time with which an operation leaves the line. Otherwise, under overload, each turn would go
+to the one that has waited longest, and has no time left to commit."""
+
+_WAITS_MAX: Final = 4
+"""How often it queues before it tries without a turn. A node that has no room for reservations would never give one."""
+
+
+def random_id() -> bytes:
+    """Return a secret id for a transaction."""
+    return os.urandom(ID_BYTES)
+
+
+def with_ack_mark(secret: bytes) -> bytes:
+    """Return an id that lets a full node accept its transaction, because that finishes a job."""
+    return ACK_MARK + secret[len(ACK_MARK) :]
+
 
 class Reservation:
-    """The reserved keys of one attempt. Its commit has to take its ids from `new_id`."""
+    """What the attempts of one operation have needed so far, and where it is reserved now."""
 
-    def __init__(self, commands: Commands, keys: Iterable[bytes]) -> None:
-        self._token = os.urandom(TOKEN_BYTES)
-        self._keys_by_partition: dict[int, list[bytes]] = {}
-        for key in list(keys)[: limits.TRANSACTION_STEPS_MAX]:
-            partition, _ = commands.part((kv.GET, key))
-            self._keys_by_partition.setdefault(partition, []).append(key)
+    def __init__(self, new_id: Callable[[], bytes] = random_id) -> None:
+        self.token = b""  # while it is held; a transaction whose id begins with it may write the reserved keys
+        self.is_refused = False  # whether the feature level or a permission has prevented it
+        self._new_id = new_id
+        self._needed: dict[tuple[int, Command], None] = {}  # one step for each lock
+        self._size_bytes = 0
+        self._has_ack = False
+        self._turns = 0
+        self._releases: dict[int, Command] = {}  # for each partition in which it may be held
 
-    def new_id(self) -> bytes:
-        """Return an id for a transaction that may write the reserved keys."""
-        return self._token + os.urandom(ID_BYTES - TOKEN_BYTES)
+    def include(self, steps: Iterable[tuple[int, Command]]) -> None:
+        """Let each later `take` reserve the locks of these steps too, up to the size of a transaction."""
+        for partition, step in steps:
+            self._has_ack |= step[0] == ACK
+            for locking in _locking_steps(step):
+                if (partition, locking) not in self._needed:
+                    self._size_bytes += step_bytes(locking)
+                    if self._size_bytes <= limits.TRANSACTION_BYTES_MAX:
+                        self._needed[partition, locking] = None
 
-    def take(self, attempt: int) -> Flow[None]:
-        """Wait for the keys, in the order in which transactions lock them. Later attempts hold them for longer.
-
-        A transaction also works without a reservation, so one that fails raises no error.
-        """
-        hold_ms = min(_FIRST_HOLD_MS << min(attempt // 2, 8), limits.TRANSACTION_HOLD_MS_MAX)
+    def take(self) -> Flow[None]:
+        """Wait for a turn. An attempt is also correct without one, so a failure raises no error."""
         try:
-            for partition, keys in sorted(self._keys_by_partition.items()):
-                yield Call([(partition, (RESERVE, self._token, tuple(keys), hold_ms))], list)
-        except (OperationTimeout, PermissionDenied, Unavailable):
-            return
+            for _ in range(_WAITS_MAX):
+                if (yield from self._wait()):
+                    self._turns += 1
+                    return
+        except (FeatureNotEnabled, PermissionDenied, OperationTimeout, Unavailable) as error:
+            self.is_refused = isinstance(error, FeatureNotEnabled | PermissionDenied)
+        yield from self.release()
 
-    def release(self) -> Flow[None]:
-        """Free the keys that the commit has not freed, without waiting for the replies."""
-        parts = [(at, (RESERVE, self._token, (keys[0],), 0)) for at, keys in self._keys_by_partition.items()]
+    def _wait(self) -> Flow[bool]:
+        """Queue in ascending order of partitions, so that none deadlock. Later turns last longer, for slow attempts."""
+        yield from self.release()
+        steps_by_partition: dict[int, list[Command]] = {}
+        for partition, step in self._needed:
+            steps_by_partition.setdefault(partition, []).append(step)
+        self.token = (with_ack_mark(self._new_id()) if self._has_ack else self._new_id())[:TOKEN_BYTES]
+        hold_ms = min(_FIRST_HOLD_MS << min((self._turns + 1) // 2, 8), limits.TRANSACTION_HOLD_MS_MAX)
+        for partition, steps in sorted(steps_by_partition.items()):
+            self._releases[partition] = self._command(steps[:1], 0)
+            call = Call([(partition, self._command(steps, hold_ms))], all)
+            call.spare_share = _SPARE_SHARE
+            if not (yield call):
+                return False
+        return True
+
+    def release(self, *, committed: Collection[int] = ()) -> Flow[None]:
+        """End the turn or leave the line, without waiting for replies. A commit ends it in its own partitions."""
+        parts = [(partition, command) for partition, command in self._releases.items() if partition not in committed]
+        self.token, self._releases = b"", {}
         if parts:
             yield BackgroundStep(GatherCall(parts))
+
+    def released_after(self, flow: Flow[T]) -> Flow[T]:
+        """Return the result of a flow that may `take` this reservation, and release it however the flow ends."""
+        try:
+            return (yield from flow)
+        except GeneratorExit:
+            self._releases.clear()  # a closed flow cannot send anything, so the turn has to expire
+            raise
+        finally:
+            yield from self.release()
+
+    def _command(self, steps: list[Command], hold_ms: int) -> Command:
+        if all(step[0] == kv.CHECK for step in steps):  # this form works at each feature level
+            return RESERVE, self.token, tuple([key for _, key, _ in steps]), hold_ms
+        return RESERVE_STEPS, self.token, hold_ms, tuple(steps)
+
+
+def _locking_steps(step: Command) -> Iterator[Command]:
+    """Yield for each lock of a step the smallest step that needs it."""
+    code, shard, *_ = step
+    for lock in locks_of((step,)):
+        match lock:
+            case (_, key) if code == ORDER:
+                yield ORDER, shard, (key,)
+            case (_, group_key):
+                yield PRODUCE, shard, (0, 0, 0), ((b"\0", group_key, b""),)
+            case key:
+                yield kv.CHECK, key, 0

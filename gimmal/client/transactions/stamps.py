@@ -5,12 +5,15 @@ draft.depend_on(found.checks)
 seconds = found.result()
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from gimmal.client.arguments import name_text
 from gimmal.client.core.calls import Call
 from gimmal.client.core.retry import ACTION_BY_REFUSAL, UNKNOWN_REFUSAL
+from gimmal.client.flows import Flow
+from gimmal.errors import Conflict
+from gimmal.store.keys import CHECK, EXISTS
 from gimmal.store.transactions.stamps import EXACT_CHECK, STAMPED, VALIDATE, StampedResult
 from gimmal.types import Command
 from gimmal.wire.commands import keys_of, name_of
@@ -58,3 +61,33 @@ def validation(checks: Iterable[tuple[int, Command]]) -> Call[bool]:
     for partition, (_, *row) in checks:
         rows_by_partition.setdefault(partition, []).extend(row)
     return Call([(partition, (VALIDATE, tuple(rows))) for partition, rows in rows_by_partition.items()], all)
+
+
+def validate(
+    checks: Sequence[tuple[int, Command]], stamps: Mapping[tuple[bytes, int], tuple[int, Command]]
+) -> Flow[None]:
+    """Raise Conflict unless all checks hold at one moment. `stamps` has the exact checks of reads, by key and version.
+
+    Usually all stamps are still valid. But a CHECK asks only for a version, so it can outlast the stamp of its key.
+    """
+    exact = [(partition, step) for partition, step in checks if step[0] == EXACT_CHECK]
+    versions: list[tuple[int, bytes, int]] = [(partition, *step[1:]) for partition, step in checks if step[0] == CHECK]
+    known = [stamps[key, version] for _, key, version in versions if (key, version) in stamps]
+    if not checks or (len(known) == len(versions) and (yield validation([*exact, *known]))):
+        return
+    # A key that is missing before and after the moment may have existed in it. Only a stamp shows that.
+    exact += yield from _new_stamps([(partition, key, 0) for partition, key, version in versions if not version])
+    if exact and not (yield validation(exact)):
+        raise Conflict("a key has changed since the transaction has read or checked it; nothing was applied")
+    yield from _new_stamps([(partition, key, version) for partition, key, version in versions if version])
+
+
+def _new_stamps(versions: Sequence[tuple[int, bytes, int]]) -> Flow[list[tuple[int, Command]]]:
+    """Return an exact check for each (partition, key, version). Raise Conflict if a key has another version."""
+    if not versions:
+        return []
+    found: Stamped[Any] = yield stamped(Call([(partition, (EXISTS, key)) for partition, key, _ in versions], list))
+    for (_, key, expected), (_, (_, _, version, _)) in zip(versions, found.checks, strict=True):
+        if version != expected:
+            raise Conflict(f"check {name_text(key)!r} in a transaction: the key has changed; nothing was applied")
+    return found.checks

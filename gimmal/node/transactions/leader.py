@@ -14,7 +14,7 @@ from gimmal.store import keys as kv
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import ACK, Outcome
 from gimmal.store.transactions.commands import ABORT, COMMIT, PART, PREPARE, named_partitions, vote_against
-from gimmal.store.transactions.reservations import RESERVE, TOKEN_BYTES
+from gimmal.store.transactions.reservations import RESERVING, TOKEN_BYTES
 from gimmal.store.transactions.state import locks_of
 from gimmal.store.transactions.steps import ORDER, REPORT, Steps, outdated_check
 from gimmal.types import Command, Operation
@@ -41,7 +41,7 @@ class TransactionLeader(Component):
 
     def __init__(self, leadership: Leadership, watch_expiry: Callable[[int, Command], None]) -> None:
         super().__init__(leadership)
-        self.executes = {RESERVE: Runs.AT_ONCE}
+        self.executes = dict.fromkeys(RESERVING, Runs.AT_ONCE)
         self.prepares = [PREPARE, COMMIT]
         self.follows = codes_of(PART)
         self.receives = [TransactionCommands]

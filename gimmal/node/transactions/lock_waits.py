@@ -4,8 +4,8 @@ A read waits for the locks of committed PREPAREs: the transaction may have commi
 waits for *claims*, the locks of PREPAREs that are only proposed. It would follow them in the log, and be refused there.
 
 PREPAREs have a second queue for each lock. All other operations go first, because they do not take the lock. So a read,
-or a COMMIT that holds locks elsewhere, waits for one transaction and not for all. The deadline of a PREPARE is the time
-after which its transaction could not finish. It gets a vote against it then, and takes no lock.
+or a COMMIT that holds locks elsewhere, waits for one transaction and not for all. A PREPARE that still waits at its
+deadline gets a vote against it, and takes no lock.
 
 A write also waits for the `Reservations` of others. A RESERVE waits as a PREPARE does, and in the same queue.
 On a busy key one reservation follows another, so an operation that needs two such keys would never find both free.
@@ -23,7 +23,7 @@ from gimmal.node.leader.purgatory import TO_TAKE, Condition, is_to_take
 from gimmal.node.transactions.reservations import Reservations
 from gimmal.replication.replica import Replica
 from gimmal.store.transactions.commands import PREPARE, vote_against
-from gimmal.store.transactions.reservations import RESERVE
+from gimmal.store.transactions.reservations import RESERVING, terms_of
 from gimmal.store.transactions.state import LOCKED, Lock, first_locked, locks_needed_by, locks_of
 from gimmal.types import Command, Operation
 from gimmal.wire.messages import Refusal
@@ -94,14 +94,17 @@ class LockWaits:
     def reserve(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Execute a RESERVE, now or when its keys are free."""
         number, partition, _, _, _, command = operation
-        _, token, keys, hold_ms = command
+        token, hold_ms = terms_of(command)
         if not hold_ms:
+            self.reservations.retire(partition, token)
             self.end_reservation(partition, token)
             self._replies.add(caller.peer, number, result=False)
             self.resume_released()
+        elif self.reservations.is_retired(partition, token):
+            self._replies.add(caller.peer, number, result=False)
         elif (lock := self._first_taken(replica, command)) is not None:
             self._delay_and_favour(lock, caller, operation)
-        elif (lock := self._gives_way_at(partition, caller, keys)) is not None:
+        elif (lock := self._gives_way_at(partition, caller, locks_needed_by(command))) is not None:
             self._delay(lock, caller, operation)
         else:
             self.reservations.add(replica, caller, operation)
@@ -146,7 +149,7 @@ class LockWaits:
         """Return whether an operation waits for a lock now. If not, it was refused."""
         number, partition, _, _, _, command = operation
         now_s = self._leadership.now.seconds
-        if command[0] in (PREPARE, RESERVE):  # a second copy could take the lock after the first has got its vote
+        if command[0] in (PREPARE, *RESERVING):  # a second copy could take the lock after the first has got its vote
             is_delayed = self._purgatory.add_once((partition, lock, TO_TAKE), caller, operation, now_s)
             self.check_at_s = min(self.check_at_s, now_s + _CHECK_EVERY_S)
         else:
@@ -159,7 +162,7 @@ class LockWaits:
     def _vote_locked(self, lock: object, caller: Caller, operation: Operation) -> None:
         """Answer a PREPARE with the step that needs a lock, or a RESERVE with False."""
         number, _, _, _, _, prepare = operation
-        if prepare[0] == RESERVE:
+        if prepare[0] in RESERVING:
             self._replies.add(caller.peer, number, result=False)
             return
         index = next(at for at, step in enumerate(prepare[-1]) if lock in locks_of((step,)))

@@ -4,13 +4,14 @@
 """
 
 import math
+from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Final
 
 from gimmal.node.clients import Caller
 from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
-from gimmal.store.transactions.reservations import RESERVE, TOKEN_BYTES
+from gimmal.store.transactions.reservations import RESERVE, TOKEN_BYTES, terms_of
 from gimmal.store.transactions.state import Lock, locks_needed_by
 from gimmal.types import Command, Operation
 from gimmal.wire import limits
@@ -18,6 +19,8 @@ from gimmal.wire.commands import COMMANDS
 
 _Place = tuple[int, bytes]
 """A partition and a token."""
+
+_RETIRED_MAX: Final = 8_192
 
 
 @dataclass
@@ -38,6 +41,7 @@ class Reservations:
         self.check_at_s = math.inf  # no reservation expires earlier
         self._held: Final[dict[_Place, _Reservation]] = {}
         self._unanswered: Final[dict[_Place, _Reservation]] = {}  # those of `_held` that have `waiting`
+        self._retired: Final[OrderedDict[_Place, None]] = OrderedDict()
         self._leadership: Final = leadership
 
     def first_reserved(self, partition: int, command: Command) -> Lock | None:
@@ -53,11 +57,12 @@ class Reservations:
 
         The reply waits for the writes that are in the log already. Otherwise they would overtake the reads that follow.
         """
-        number, partition, _, _, _, (_, token, keys, hold_ms) = operation
+        number, partition, _, _, _, command = operation
+        (token, hold_ms), keys = terms_of(command), locks_needed_by(command)
         place = partition, token
         if place in self._unanswered:  # a resend, perhaps on another connection
             self._unanswered[place].waiting = caller, number
-        elif place in self._held or len(self.tokens) + len(keys) > limits.RESERVED_KEYS_MAX:
+        elif place in self._held or not 0 < len(keys) <= limits.RESERVED_KEYS_MAX - len(self.tokens):
             self._leadership.reply(caller, number, place in self._held)
         else:
             until_s = self._leadership.now.seconds + hold_ms / 1000
@@ -86,10 +91,21 @@ class Reservations:
         reservation = self._held.pop((partition, token), None)
         if reservation is None:
             return []
+        self.retire(partition, token)
         self._answer((partition, token), is_reserved=False)
         for key in reservation.keys:
             del self.tokens[partition, key]
         return reservation.keys
+
+    def retire(self, partition: int, token: bytes) -> None:
+        """Give a token no further turn. Nobody would use that of a RESERVE that still waits, or of a late copy."""
+        self._retired[partition, token] = None
+        if len(self._retired) > _RETIRED_MAX:
+            self._retired.popitem(last=False)
+
+    def is_retired(self, partition: int, token: bytes) -> bool:
+        """Return whether a token is among the latest ones of `retire`."""
+        return (partition, token) in self._retired
 
     def take_expired(self) -> list[_Place]:
         """Return the reservations whose time is over. The caller ends them."""

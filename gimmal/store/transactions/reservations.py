@@ -1,16 +1,18 @@
-"""The command with which a transaction that has lost a conflict keeps other writes away during its next attempt.
+"""The commands with which a transaction waits for busy keys, and keeps other writes away during its next attempt.
 
 A transaction reads without locks, so on a busy key it could lose each time. A *reservation* gives it a turn. It is not
 logged, and correctness never depends on it: the commit still checks all reads. So a new leader simply has none, and the
-worst result is another conflict. `gimmal.node.transactions.reservations` keeps them. Decision 0044 has the reasons.
+worst result is another conflict. `gimmal.node.transactions.reservations` keeps them. Decision 0053 has the reasons.
 """
 
 from typing import Final
 
 from gimmal.store.keys import PART
+from gimmal.store.transactions import commands
+from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import KEY, Name, TransactionList
-from gimmal.wire.permissions import WRITE
+from gimmal.wire.commands import KEY, STEPS, Name, TransactionList, since
+from gimmal.wire.permissions import ANY_WRITE, WRITE
 from gimmal.wire.schema import Int
 
 TOKEN_BYTES: Final = 8
@@ -23,5 +25,22 @@ _HOLD_MS: Final = Int(0, limits.TRANSACTION_HOLD_MS_MAX)
 RESERVE: Final = PART.on_leader(192, "reserve keys", _TOKEN, _KEYS, _HOLD_MS, permission=WRITE)
 """Wait until the keys are free, and reserve them for a time. The result is whether they are reserved.
 
-A reservation ends earlier with a PREPARE or COMMIT of its token, or with a RESERVE for the time 0.
+A reservation ends earlier with a PREPARE or COMMIT of its token, or with a RESERVE for the time 0. That also ends
+the wait for it.
 """
+
+RESERVE_STEPS: Final = commands.PART.on_leader(199, "reserve steps", _TOKEN, _HOLD_MS, STEPS, permission=ANY_WRITE)
+"""As RESERVE, for the locks that steps need. Those of messages are no keys. The steps are not executed."""
+
+since(2, RESERVE_STEPS)
+
+RESERVING: Final = RESERVE, RESERVE_STEPS
+
+
+def terms_of(command: Command) -> tuple[bytes, int]:
+    """Return the token of a `RESERVING` command, and for how many milliseconds it reserves."""
+    if command[0] == RESERVE:
+        _, token, _keys, hold_ms = command
+    else:
+        _, token, hold_ms, _steps = command
+    return token, hold_ms

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from threading import Event
+from threading import Barrier, Event
 from typing import Any
 from unittest import mock
 
@@ -330,3 +330,19 @@ def test_a_cache_database_is_refused_if_it_cannot_be_marked() -> None:
     type(db).__await__ = lambda _: iter(())
     with pytest.raises(gimmal.ConfigError, match="cannot use --cache: level 2"):
         asyncio.run(run_gateway(db, Settings(listen="127.0.0.1:6379", cache_databases=[1]), pytest.fail))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("client")
+def test_200_default_clients_get_the_result_of_one_script_on_one_key(port: int) -> None:
+    script, all_connected = "return redis.call('incr', KEYS[1])", Barrier(200, timeout=60)
+
+    def count(_: int) -> Any:
+        with redis.Redis("127.0.0.1", port) as own:
+            own.ping()
+            all_connected.wait()
+            return own.eval(script, 1, "turns")
+
+    with ThreadPoolExecutor(200) as pool:
+        # On a stalled machine redis-py sends a script again, so the numbers may have gaps.
+        assert len(set(pool.map(count, range(200)))) == 200

@@ -9,10 +9,12 @@ from collections.abc import Coroutine, Generator
 from typing import Any, TypeVar
 
 from gimmal.client.aio.collections import AsyncCollections
+from gimmal.client.aio.operations import AsyncOperations
 from gimmal.client.aio.transaction import AsyncTransaction
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow, QueueClient
 from gimmal.client.numbers import Duration
+from gimmal.client.transactions.large_commits import AsyncLargeCommits
 from tests.harness.cluster import queue_world
 from tests.harness.cluster.fake_network import World
 from tests.harness.cluster.queue_world import RunningFlow
@@ -40,10 +42,17 @@ class SimulatedClient(AsyncCollections):
         self.client = client
         self._commands, self._values = client.world.commands, client.values
 
-    def transaction(self) -> AsyncTransaction:
+    transact: Any = AsyncOperations.transact
+
+    def _timeout_or_default(self, timeout: Duration | None) -> float:
+        return _TIMEOUT_S
+
+    def transaction(self, *, timeout: Duration | None = None) -> AsyncTransaction:
         runner: Any = self._run_flow
         queues = QueueClient(runner, self._values, {})
-        return AsyncTransaction(queues, self._commands, lambda name: self.client.queue(name).shards, _TIMEOUT_S)
+        return AsyncTransaction(
+            queues, self._commands, lambda name: self.client.queue(name).shards, AsyncLargeCommits(), _TIMEOUT_S
+        )
 
     async def _run(self, call: Call[T], timeout: Duration | None) -> T:
         def flow() -> Flow[T]:

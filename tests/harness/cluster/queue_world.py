@@ -82,7 +82,10 @@ class RunningFlow:
                 if isinstance(found, BackgroundStep) and found.ended is not None:
                     self.client.core.forget(found.ended)
                 if not found.call.first:
-                    self.client.core.start(found.call, 30.0 + found.call.waits_s, self.client.world.now)
+                    now = self.client.world.now
+                    timeout = self._deadline.timeout_of(found.call, now) if isinstance(found, StartStep) else 30.0
+                    if timeout is not None:
+                        self.client.core.start(found.call, timeout, now)
                 found = self._flow.send(None)
         except StopIteration as stop:
             self._result, self.ended_at = stop.value, self.client.world.now

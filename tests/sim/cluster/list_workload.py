@@ -19,8 +19,9 @@ from gimmal.client import pops
 from gimmal.client.collections import lists as calls
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call, FollowUp
-from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Deadline, Flow
+from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Deadline, Flow, StartStep
 from gimmal.client.keys import watch
+from gimmal.client.transactions import reservations
 from gimmal.client.values import Values
 from gimmal.errors import GimmalError, OperationTimeout
 from gimmal.store import lists
@@ -108,7 +109,11 @@ class ListWorkload:
         """Give the flows the time and the random numbers of the schedule, and take their warnings of a loss."""
         clock = SimpleNamespace(monotonic=lambda: self._world.now)
         system, logger = SimpleNamespace(urandom=self._rng.randbytes), SimpleNamespace(warning=self._on_warning)
-        with mock.patch.multiple(pops, time=clock, os=system, logger=logger), mock.patch.object(watch, "time", clock):
+        with (
+            mock.patch.multiple(pops, time=clock, logger=logger),
+            mock.patch.object(watch, "time", clock),
+            mock.patch.object(reservations, "os", system),
+        ):
             yield
 
     def _on_warning(self, *_: object) -> None:
@@ -131,13 +136,16 @@ class ListWorkload:
             self._clients.start(machine, [] if step.call.first else [step.call], BACKGROUND_TIMEOUT_S)
             self._proceed(running, partial(running.flow.send, None))
             return
-        assert isinstance(step, Call)
-        running.call, step.waiter = step, lambda call, now: self._on_done(running, call)
-        if not step.first:  # else the flow waits for it again, after it was cancelled
-            self._observe(step)
-            timeout_s = running.deadline.timeout_of(step, self._world.now)
+        call = step.call if isinstance(step, StartStep) else step
+        assert isinstance(call, Call)
+        running.call, call.waiter = call, lambda done, now: self._on_done(running, done)
+        if not call.first:  # else the flow has started it before
+            self._observe(call)
+            timeout_s = running.deadline.timeout_of(call, self._world.now)
             assert timeout_s is not None, "only the calls have deadlines"
-            self._clients.start(machine, [step], timeout_s)
+            self._clients.start(machine, [call], timeout_s)
+        if isinstance(step, StartStep):
+            self._proceed(running, partial(running.flow.send, None))
 
     def _on_done(self, running: _Running, call: Call[Any]) -> None:
         if running.call is call:

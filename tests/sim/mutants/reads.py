@@ -16,6 +16,7 @@ from gimmal.errors import NotAnInteger, OperationTimeout
 from gimmal.node.data import windows as kept
 from gimmal.node.data.windows import KeptWindows
 from gimmal.wire import limits
+from tests.harness.cluster.awaited import SimulatedClient
 from tests.sim.mutants.directed import of_test
 from tests.sim.mutants.mutant import always
 from tests.unit.node.data import test_windows as windows
@@ -89,15 +90,11 @@ def _without_refused_reads(original: Any) -> Any:
 
 
 def _ignoring_timeouts(original: Any) -> Any:
-    def check_reads(draft: Draft, new_id: Any) -> Any:
+    def check_reads(draft: Draft) -> Any:
         with suppress(OperationTimeout):
-            yield from original(draft, new_id)
+            yield from original(draft)
 
     return check_reads
-
-
-def _with_one_transaction(original: Any) -> Any:
-    return lambda begin, *arguments: original(cache(begin), *arguments)
 
 
 def _from_the_last_member(original: Any) -> Any:
@@ -195,7 +192,7 @@ READS: Final = (
     ),
     of_test(
         "attempts share a transaction",
-        (transaction, "run_transaction", _with_one_transaction),
+        (SimulatedClient, "transaction", cache),
         reads.test_each_attempt_has_its_own_transaction,
     ),
     _of_window(

@@ -6,13 +6,9 @@ from dataclasses import replace
 from random import Random
 from typing import Any, Final
 
-from gimmal.client.core import permits
-from gimmal.client.core.calls import PrepareCall
-from gimmal.client.core.machine import ClientCore
-from gimmal.client.core.permits import Permits
 from gimmal.client.core.retry import Attempts, ErrorBuilder
 from gimmal.client.queues.shards import QueueShards
-from gimmal.client.transactions import commit, draft
+from gimmal.client.transactions import commit, draft, reservations
 from gimmal.node.data import admission, memory
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.data.reads import Reads
@@ -139,9 +135,9 @@ def _aborting_on_errors(original: Any) -> Any:
 
 
 def _with_one_id(original: Any) -> Any:
-    def with_one_id(steps: Any, new_id: Any) -> Any:
+    def with_one_id(steps: Any, new_id: Any, reservation: Any) -> Any:
         transaction = new_id()
-        return original(steps, lambda: transaction)
+        return original(steps, lambda: transaction, reservation)
 
     return with_one_id
 
@@ -422,24 +418,40 @@ TRANSACTIONS: Final = (
         order.test_a_refusal_that_is_handled_twice_aborts_no_commit,
     ),
     of_test(
-        "PREPAREs wait until their timeout",
-        (PrepareCall, "lock_deadline", lambda _: lambda call, now: call.deadline),
-        overload.test_a_waiter_that_cannot_finish_in_time_takes_no_lock,
+        "transactions wait in line until their timeout",
+        (reservations, "_SPARE_SHARE", lambda _: 0.0),
+        overload.test_a_waiter_that_cannot_finish_in_time_goes_to_the_end,
     ),
     of_test(
-        "PREPAREs outwait their other locks",
-        (commit, "lock_wait_s_of", always(math.inf)),
-        overload.test_a_waiter_gives_up_before_its_other_locks_end,
+        "a reservation outlasts its release",
+        (Reservations, "retire", always(None)),
+        reserving.test_a_cancelled_waiter_gets_no_turn,
     ),
     of_test(
-        "resent PREPAREs wait twice",
+        "a reservation lacks the locks of messages",
+        (
+            reservations,
+            "locks_of",
+            lambda original: lambda steps: [one for one in original(steps) if type(one) is bytes],
+        ),
+        reserving.test_transact_needs_two_attempts_beside_a_busy_writer,
+        kind="produces",
+    ),
+    of_test(
+        "a reservation lacks the mark of an ack",
+        (reservations, "ACK", lambda _: None),
+        reserving.test_transact_needs_two_attempts_beside_a_busy_writer,
+        kind="acknowledges",
+    ),
+    of_test(
+        "resent reservations wait twice",
         (Purgatory, "add_once", lambda _: Purgatory.add),
-        overload.test_a_resent_prepare_waits_once,
+        overload.test_a_resent_reservation_waits_once,
     ),
     of_test(
         "PREPAREs get a lock first",
         (LockWaits, "_next_queue", _prepares_first),
-        overload.test_calls_that_take_no_lock_go_before_waiting_prepares,
+        overload.test_calls_that_take_no_lock_go_before_the_line,
     ),
     of_test(
         "COMMITs wait behind large PREPAREs",
@@ -447,41 +459,9 @@ TRANSACTIONS: Final = (
         overload.test_a_large_commit_goes_before_large_prepares,
     ),
     of_test(
-        "a client sends all its PREPAREs at once",
-        (Permits, "_has_room", always(True)),
-        overload.test_a_client_limits_its_transactions_under_way,
-        kind="hot key",
-    ),
-    of_test(
-        "a client sends all its large PREPAREs at once",
-        (permits, "_STEPS_MAX", lambda _: math.inf),
-        overload.test_a_client_limits_its_transactions_under_way,
-        kind="large",
-    ),
-    of_test(
-        "a permit counts for ever",
-        (permits, "_COUNTS_FOR_S", lambda _: math.inf),
-        overload.test_a_permit_stops_counting_if_its_transaction_is_stuck,
-    ),
-    of_test(
-        "a transaction waits for its permit until its timeout",
-        (permits, "_WAITS_FOR_SHARE", lambda _: 1.0),
-        overload.test_a_transaction_that_waits_in_the_client_queues_again_in_time,
-    ),
-    of_test(
-        "transactions without a permit outlast their client",
-        (Permits, "take_all", always([])),
-        overload.test_transactions_that_wait_in_the_client_end_with_it_or_their_task,
-    ),
-    of_test(
-        "a PREPARE has the deadline of other operations",
-        (ClientCore, "_by_deadline", lambda _: lambda core, queue, deadline: [(deadline, queue)]),
-        overload.test_a_waiter_that_cannot_finish_in_time_takes_no_lock,
-    ),
-    of_test(
         "a late waiter gets no vote",
         (LockWaits, "tick", _without_votes),
-        overload.test_a_timeout_names_the_lock_and_the_attempts,
+        overload.test_a_waiter_leaves_the_line_at_its_deadline,
     ),
     of_test(
         "no abort after a refused COMMIT",

@@ -15,8 +15,8 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.watches import WAKES_ALL_AFTER_S
 from gimmal.store import lists
 from gimmal.store.keys import WATCH_LIST
+from gimmal.store.members import RANGE
 from gimmal.store.memory.growth import frees_or_keeps
-from gimmal.store.transactions.commands import COMMIT
 from gimmal.wire import limits
 from gimmal.wire.messages import Message, Reply
 from tests.harness.cluster.awaited import SimulatedClient, Task, finish, run
@@ -305,16 +305,14 @@ def test_a_key_of_another_kind_wakes_all_workers(world: QueueWorld, db: Simulate
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("code", [COMMIT, lists.TAKE], ids=["moves to another partition", "pops of large items"])
-def test_workers_that_read_before_they_take_seldom_meet(world: QueueWorld, db: SimulatedClient, code: int) -> None:
-    source, destination = keys_in(world, 3, 0)
-    workers = [SimulatedClient(world.client()) for _ in range(8)]
-
-    async def work(worker: SimulatedClient) -> None:
-        while await (worker.lmove(source, destination) if code == COMMIT else worker.lpop(source)):
-            pass
-
-    run(world, db.rpush(source, *[f"{number}{'' if code == COMMIT else LARGE}" for number in range(60)]))
-    finish(world, *(Task(world, work(worker)) for worker in workers))
-    assert run(world, db.llen(source)) == 0
-    assert sum(len(worker.client.sent_operations(code)) for worker in workers) < 3 * 60
+@pytest.mark.parametrize("partitions", [(0, 3), (3, 0), None], ids=["moves up", "moves down", "pops of large items"])
+def test_a_convoy_on_slow_links_takes_turns(
+    world: QueueWorld, db: SimulatedClient, partitions: tuple[int, int] | None
+) -> None:
+    source, destination = keys_in(world, *partitions or (0, 0))
+    run(world, db.rpush(source, *[f"{number}{'' if partitions else LARGE}" for number in range(26)]))
+    world.peer_fate = lambda address, frame: 0.02
+    tasks = [Task(world, db.lmove(source, destination) if partitions else db.lpop(source)) for _ in range(26)]
+    finish(world, *tasks)
+    assert len({task.result() for task in tasks}) == 26
+    assert len(db.client.sent_operations(RANGE)) <= 2 * 26, "nobody has lost twice"

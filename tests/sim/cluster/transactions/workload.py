@@ -2,6 +2,7 @@
 
 Each action is a flow, and commits with the flow of the real client. Sometimes a client stalls between two calls for
 longer than a deadline, or ends there. Plain reads and writes, and keys that expire, meet the locks.
+Some transactions reserve their keys before they read, ask for the results of their steps, or only validate their reads.
 
 Each transaction increments a mark of its own: its receipt in the `TransactionLedger`. Transfers move multiples of
 `_UNIT`, and plain calls add 1 to the same accounts. So a balance shows both kinds of writes apart.
@@ -21,9 +22,11 @@ from gimmal.client.core.calls import Call
 from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Deadline, Flow
 from gimmal.client.keys.watch import wait_for_records
 from gimmal.client.transactions import commit
+from gimmal.client.transactions.reservations import Reservation
 from gimmal.client.transactions.stamps import stamped
+from gimmal.client.transactions.view import View
 from gimmal.client.values import Values
-from gimmal.errors import GimmalError, OperationTimeout, OutOfMemory
+from gimmal.errors import Conflict, GimmalError, OperationTimeout, OutOfMemory
 from gimmal.store.collection import HASH, SET, SORTED_SET, score_of
 from gimmal.store.engine import Engine
 from gimmal.store.queues import commands as q
@@ -80,11 +83,13 @@ class TransactionWorkload:
         self._plan = plan
         self._clients = clients
         self._rng = rng = Random(f"transactions {plan.seed}")
+        self._new_id = partial(rng.randbytes, ID_BYTES)
         self._commands = Commands(PARTITIONS, Values())
         self._stall_rate, self._end_rate = rng.choice((0.0, 0.03, 0.1)), rng.choice((0.0, 0.02))
         self._actions: list[Callable[[], Flow[None]]] = [
             *(self._transfer, self._checked_transfer, self._raise_both, self._read_both, self._audit, self._add),
             *(self._order, self._pay, self._pay, self._watch_both, self._lock_expiring),
+            *(partial(self._in_turn, self._reported_transfer), partial(self._in_turn, self._validated_audit)),
         ]
         if plan.has_collections:
             self._actions += [partial(action, tuple(_MEMBER_ACCOUNTS)) for action in (self._transfer, self._add)]
@@ -145,14 +150,20 @@ class TransactionWorkload:
         self._numbers += 1
         return f"{prefix}{self._numbers}"
 
-    def _commit(self, amounts: Mapping[Any, int], *steps: Call[Any], order: bytes | None = None) -> Flow[None]:
+    def _commit(
+        self,
+        amounts: Mapping[Any, int],
+        *steps: Call[Any],
+        order: bytes | None = None,
+        send: Callable[..., Flow[Any]] = commit.commit,
+    ) -> Flow[Any]:
         """Commit steps that add `amounts`, with a new mark. Record the outcome, and raise the error."""
         mark, outcome = self._name("mark:"), UNKNOWN
         self._marks.append(mark)
         self._ledger.begin(mark, amounts, message=order)
         parts = [part for step in (*steps, self._commands.incr(mark, 1)) for part in step.parts]
         try:
-            yield from commit.commit(parts, partial(self._rng.randbytes, ID_BYTES))
+            results = yield from send(parts, self._new_id)
             outcome = DONE
             self._ledger.committed(mark)
             self._require_finished(mark)
@@ -165,6 +176,7 @@ class TransactionWorkload:
             raise
         finally:
             self._world.counts[f"transactions_{outcome}"] += 1
+        return results
 
     def _require_finished(self, mark: str) -> None:
         """Raise Violation if the present leader of a mark serves it, and has not applied its transaction."""
@@ -222,6 +234,46 @@ class TransactionWorkload:
         yield from self._commit({}, *steps)
         self._world.counts["transaction_audits"] += 1
         self._ledger.read_total([balance // _UNIT for balance in balances.values()], 0)
+        self._require(SERIALIZABLE, self._ledger.check_reads())
+
+    def _in_turn(self, attempt: Callable[[View, Reservation], Flow[None]]) -> Flow[None]:
+        """Repeat an attempt with a reservation after each conflict, as `transact` does. Some begin with one."""
+        reservation = Reservation(self._new_id)
+        for key in self._rng.sample(_ACCOUNTS, self._rng.choice((0, 2))):
+            reservation.include(self._balance(key).parts)
+
+        def attempts() -> Flow[None]:
+            while True:
+                yield from reservation.take()
+                view = View(self._commands)
+                try:
+                    return (yield from attempt(view, reservation))
+                except Conflict:
+                    self._world.counts["transactions_repeated"] += 1
+                    reservation.include(view.draft.key_steps)
+
+        return reservation.released_after(attempts())
+
+    def _reported_transfer(self, view: View, reservation: Reservation) -> Flow[None]:
+        """Read two balances and change them. The results of the steps must follow from these reads."""
+        amounts, expected = self._draw_amounts(), []
+        for key, amount in amounts.items():
+            expected.append((yield from view.read(self._balance(key))) + amount)
+            view.write(self._increment(key, amount))
+        send = partial(commit.commit_with_results, reservation=reservation)
+        *results, _mark = yield from self._commit(amounts, Call(view.draft.key_steps, list), send=send)
+        self._world.counts["transactions_with_results"] += 1
+        if results != expected and not self.is_suspended:
+            raise Violation(SERIALIZABLE, f"a commit has returned {results}, and its reads imply {expected}")
+
+    def _validated_audit(self, view: View, reservation: Reservation) -> Flow[None]:
+        balances = []
+        for key in _ACCOUNTS:
+            balance = yield from view.read(self._balance(key))
+            balances.append(balance // _UNIT)
+        yield from view.draft.commit(self._new_id, reservation)
+        self._world.counts["transactions_validated"] += 1
+        self._ledger.read_total(balances, 0)
         self._require(SERIALIZABLE, self._ledger.check_reads())
 
     def _add(self, accounts: tuple[str, ...] = _ACCOUNTS) -> Flow[None]:

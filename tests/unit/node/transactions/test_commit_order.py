@@ -122,7 +122,7 @@ def test_a_commit_that_waits_for_a_participant_only_delays_later_writes(world: Q
     world.run(0.5)
     error = impatient.error()
     assert isinstance(error, OperationTimeout)
-    assert (error.maybe_applied, "to an earlier transaction of this client" in str(error)) == (False, True)
+    assert (error.maybe_applied, "the oldest: commit" in str(error)) == (False, True)
     finished(world, running)
     world.run(0.2)
     assert [one.result() for one in patient] == list(range(1, world.value(counter) + 1))
@@ -192,7 +192,7 @@ def test_an_undecided_transaction_delays_no_messages_without_its_keys(world: Que
     assert (payloads(queue.now(queue.consume(most=3))), undecided.is_done) == (["plain", "other key"], False)
 
 
-def test_the_keys_that_order_messages_count_for_the_step_bytes_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_keys_that_order_messages_count_for_the_size_of_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a node would refuse the request as malformed."""
     steps = [(0, (PRODUCE, b"{q/0}", (0, 0, 0), ((b"message", b"", b""),))), (1, (CHECK, bytes(1_000), 0))]
     monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", sum(step_bytes(step) for _, step in steps))

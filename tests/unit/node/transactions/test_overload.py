@@ -1,5 +1,6 @@
 """More transactions than a lock or a node can serve: some time out, and the others keep their rate."""
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -7,10 +8,13 @@ from typing import Any
 import pytest
 
 from gimmal.client.core.calls import GatherCall
-from gimmal.errors import ClientClosed, FeatureNotEnabled, OperationTimeout, PermissionDenied
+from gimmal.client.transactions.large_commits import AsyncLargeCommits, LargeCommits
+from gimmal.errors import FeatureNotEnabled, OperationTimeout, PermissionDenied
 from gimmal.node.data.group_work import GroupWork
 from gimmal.store import keys as kv
 from gimmal.store.transactions.commands import ABORT, COMMIT, PREPARE
+from gimmal.store.transactions.reservations import RESERVE
+from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
 from tests.changes import changed
 from tests.harness.cluster.queue_world import QueueClient, QueueWorld, RunningFlow
@@ -68,19 +72,22 @@ def test_a_commit_that_is_known_not_to_be_applied_frees_its_keys(
     assert (is_settled(world), [world.value(key) for key in keys]) == (True, [0, 0])
 
 
-def test_a_waiter_that_cannot_finish_in_time_takes_no_lock(world: QueueWorld, client: QueueClient) -> None:
+def test_a_waiter_that_cannot_finish_in_time_goes_to_the_end(world: QueueWorld, client: QueueClient) -> None:
     hot, high = keys_in(world, 0, 7)
-    lock_for(client, hot, 0.99)
-    client.get(hot, timeout=30.0)  # its deadline must not count for a PREPARE that leaves with it
-    Steps(client).incr(hot, high).commit(timeout=1.0)
+    lock_for(client, hot, 0.9)
+    Steps(client).set(hot, 10).incr(high).commit(timeout=1.0)
     world.run(0.1)
-    patient = Steps(client).incr(hot, high).commit()
+    Steps(client).incr(hot, high).commit()
     world.run(1.0)
-    first = client.sent_operations(PREPARE)[1][1]
-    leader = world.cores[world.leader_address(hot)].serving.served[0]
-    assert patient.result() is None
-    assert not leader.engine.sessions.write_sessions[first[3]].replies.get(first[0]), "it was not logged"
-    assert world.value(hot) == 1
+    assert (world.value(hot), world.value(high)) == (10, 2)
+
+
+def test_a_waiter_leaves_the_line_at_its_deadline(world: QueueWorld, client: QueueClient) -> None:
+    hot, high = keys_in(world, 0, 7)
+    lock_for(client, hot, 2.0)
+    Steps(client).incr(hot, high).commit(timeout=0.2)
+    world.run(0.4)
+    assert not waiting_count(world)
 
 
 def test_a_timeout_names_the_lock_and_the_attempts(world: QueueWorld, client: QueueClient) -> None:
@@ -88,8 +95,7 @@ def test_a_timeout_names_the_lock_and_the_attempts(world: QueueWorld, client: Qu
     lock_for(client, hot, 2.0)
     running = Steps(client).incr(f"{{{hot}}}free", hot, high).commit(timeout=1.0)
     world.run(1.1)
-    attempts = len({operation[5][1] for _, operation in client.sent_operations(PREPARE)} - {HOLDER})
-    assert f"transaction: {attempts}. It has waited for other transactions that lock '{hot}'" in str(running.error())
+    assert f"transaction: 2. It has waited for other transactions that lock '{hot}'" in str(running.error())
 
 
 def test_an_attempt_that_ends_before_it_is_sent_is_a_timeout(world: QueueWorld, client: QueueClient) -> None:
@@ -98,7 +104,7 @@ def test_an_attempt_that_ends_before_it_is_sent_is_a_timeout(world: QueueWorld, 
     assert isinstance(running.error(), OperationTimeout), "the node is reachable"
 
 
-def test_a_waiter_gives_up_before_its_other_locks_end(world: QueueWorld, client: QueueClient) -> None:
+def test_a_waiter_holds_no_lock_that_could_end(world: QueueWorld, client: QueueClient) -> None:
     low, hot, high = keys_in(world, 0, 3, 7)
     lock_for(client, hot, 2.5)
     running = Steps(client).incr(low, hot, high).commit()
@@ -106,15 +112,15 @@ def test_a_waiter_gives_up_before_its_other_locks_end(world: QueueWorld, client:
     assert (running.result(), len(client.sent_operations(COMMIT))) == (None, 1)
 
 
-def test_a_resent_prepare_waits_once(world: QueueWorld, client: QueueClient) -> None:
+def test_a_resent_reservation_waits_once(world: QueueWorld, client: QueueClient) -> None:
     hot, high = keys_in(world, 0, 7)
     lock_for(client, hot, 2.0)
     Steps(client).incr(hot, high).commit()
     world.run(1.2)
-    assert (client.core.counters["resent_writes"], waiting_count(world)) == (1, 1)
+    assert (len(client.sent_operations(RESERVE)) > 1, waiting_count(world)) == (True, 1)
 
 
-def test_calls_that_take_no_lock_go_before_waiting_prepares(world: QueueWorld, client: QueueClient) -> None:
+def test_calls_that_take_no_lock_go_before_the_line(world: QueueWorld, client: QueueClient) -> None:
     low, hot, high = keys_in(world, 0, 3, 7)
     lock_for(client, hot, 0.1)
     for _ in range(3):
@@ -145,73 +151,41 @@ def test_a_large_commit_goes_before_large_prepares(world: QueueWorld, client: Qu
     assert [one.result() for one in running] == [None] * 12
 
 
-@pytest.mark.parametrize("kind", ["hot key", pytest.param("large", marks=pytest.mark.slow)])
-def test_a_client_limits_its_transactions_under_way(world: QueueWorld, client: QueueClient, kind: str) -> None:
+@pytest.mark.parametrize("lock", ["key", "group key"])
+def test_transactions_in_line_leave_room_for_other_writes(world: QueueWorld, client: QueueClient, lock: str) -> None:
     low, high = keys_in(world, 0, 7)
-    world.fate = delaying(COMMIT, 0.2)
-    if kind == "large":
-        running, limit = [large(client, str(number), low, high, count=500) for number in range(6)], 4
-    else:
-        running, limit = [Steps(client).incr(low, high).commit() for _ in range(18)], 16
-    bystander = Steps(client).incr(f"{{{low}}}other", high).commit()
-    world.run(0.1)
-    assert len(client.sent_operations(PREPARE)) == limit + 1
-    world.fate = lambda address, message: 0.001
-    world.run(0.6)
-    assert [one.result() for one in (*running, bystander)] == [None] * (limit + 3)
-
-
-def test_a_permit_stops_counting_if_its_transaction_is_stuck(world: QueueWorld, client: QueueClient) -> None:
-    low, stuck, high = keys_in(world, 0, 3, 7)
-    lock_for(client, stuck, 5.0)
-    for _ in range(16):  # each has a permit for the lock of `low`, until its COMMIT gets that of `stuck`
-        Steps(client).incr(low, stuck).commit(timeout=30.0)
-    Steps(client).incr(f"{{{low}}}own", low, high).commit(timeout=30.0)
-
-    def is_sent() -> bool:
-        return any(command[2] == 7 for _, (*_, command) in client.sent_operations(PREPARE) if command[1] != HOLDER)
-
-    world.run(1.9)
-    assert not is_sent()
+    world.fate = delaying(COMMIT, 1.0)
+    for number in range(limits.SESSION_REPLIES_MAX + 10):
+        steps = Steps(client).incr(f"{{{high}}}{number}")
+        (steps.incr(low) if lock == "key" else steps.produce(f"{{{low}}}", number, "lane")).commit()
     world.run(0.2)
-    assert is_sent()
+    bystander = client.incr(f"{{{low}}}other")
+    world.run(0.1)
+    assert bystander.result() == 1
 
 
-def test_a_transaction_that_waits_in_the_client_queues_again_in_time(world: QueueWorld, client: QueueClient) -> None:
-    """Otherwise it could get its permit, and then a lock, without the time to commit."""
-    hot, high = keys_in(world, 0, 7)
-    lock_for(client, hot, 2.0)
-    *_, last = [Steps(client).incr(hot, high).commit(timeout) for timeout in [5.0] * 16 + [0.9]]
-    first_attempt = last.call
-    world.run(0.7)
-    assert (last.is_done, last.call is first_attempt) == (False, False)
+def test_a_client_sends_few_large_commits_at_a_time(world: QueueWorld, client: QueueClient) -> None:
+    async def started(*tags: str) -> int:
+        draft = Steps(client).incr(*[f"{{{tag}}}{number}" for tag in tags for number in range(500)]).draft
+        commits, count = AsyncLargeCommits(), 0
+
+        async def commit() -> None:
+            nonlocal count
+            async with commits.slot(draft.spread_step_count, 60.0):
+                count += 1
+                await asyncio.Event().wait()
+
+        await asyncio.wait([asyncio.create_task(commit()) for _ in range(20)], timeout=0)
+        return count
+
+    low, high = keys_in(world, 0, 7)
+    assert 0 < asyncio.run(started(low, high)) < asyncio.run(started(low, low)) == 20
 
 
-@pytest.mark.slow
-def test_hot_keys_that_fill_a_write_session_only_delay_transactions(world: QueueWorld, client: QueueClient) -> None:
-    """The COMMITs in the partition of the hot keys are in the same session as the PREPAREs that wait there."""
-    low, middle, high = keys_in(world, 0, 3, 7)
-    hot = [f"{{{middle}}}{number}" for number in range(20)]
-    running = [
-        Steps(client).incr(key, f"{{{other}}}{key}.{turn}").commit()
-        for turn, other in enumerate([high] * 16 + [low])
-        for key in hot
-    ]
-    was_full = False
-    while not all(one.is_done for one in running):
-        world.run(0.002)
-        was_full |= any(session.id and session.waiting for session in client.core._write_sessions.held.values())
-    assert (was_full, {one.result() for one in running}) == (True, {None})
-    assert [world.value(key) for key in hot] == [17] * len(hot)
-
-
-def test_transactions_that_wait_in_the_client_end_with_it_or_their_task(world: QueueWorld, client: QueueClient) -> None:
-    keys = keys_in(world, 0, 7)
-    *_, cancelled, waiting = [Steps(client).incr(*keys).commit() for _ in range(18)]
-    assert cancelled.call is not None
-    client.core.forget(cancelled.call)
-    client.finished(client.core.abort("closed"))
-    assert (type(waiting.error()), cancelled.is_done) == (ClientClosed, False)
+def test_a_large_commit_starts_in_time_although_others_are_stuck() -> None:
+    commits = LargeCommits()
+    with commits.slot(25_000, 60.0), commits.slot(25_000, 0.003) as left_s:
+        assert 0 < left_s < 0.002
 
 
 # -- rates, with nodes 5 ms apart ---------------------------------------------------------------------------------

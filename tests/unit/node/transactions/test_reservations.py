@@ -1,21 +1,26 @@
-"""What the Redis gateway needs of transactions: the results of steps, reservations, and checks without locks."""
+"""Reservations, the runner that takes them after a conflict, the results of steps, and checks without locks."""
 
+import asyncio
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import pytest
 
+from gimmal import AsyncTransaction
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow
 from gimmal.client.transactions.commit import commit_with_results
-from gimmal.client.transactions.reservations import Reservation
+from gimmal.client.transactions.reservations import Reservation, random_id
 from gimmal.client.transactions.stamps import stamped, validation
 from gimmal.errors import Conflict, NotAnInteger
-from gimmal.store.transactions.commands import ID_BYTES
+from gimmal.store.transactions.commands import COMMIT, ID_BYTES, PREPARE
+from gimmal.store.transactions.reservations import RESERVE
 from gimmal.wire import limits
 from gimmal.wire.codec import decode
 from gimmal.wire.peer_messages import Append
 from tests.changes import changed
+from tests.harness.cluster.awaited import SimulatedClient, Task, finish, run
 from tests.harness.cluster.fake_network import PEER_DELAY_S
 from tests.harness.cluster.queue_world import QueueClient, QueueWorld, RunningFlow
 from tests.harness.cluster.replicated_network import three_replicas
@@ -44,8 +49,9 @@ def start(client: QueueClient, work: Call[Any] | Flow[Any], run_s: float = 0.05)
 
 
 def reserved(client: QueueClient, *keys: str) -> tuple[Reservation, RunningFlow]:
-    reservation = Reservation(client.world.commands, [key.encode() for key in keys])
-    return reservation, start(client, reservation.take(0))
+    reservation = Reservation()
+    reservation.include(Steps(client).incr(*keys).draft.key_steps)
+    return reservation, start(client, reservation.take())
 
 
 def test_a_commit_returns_each_result_and_skips_refused_writes(world: QueueWorld, client: QueueClient) -> None:
@@ -89,7 +95,7 @@ def test_only_its_holder_writes_a_reserved_key(world: QueueWorld, client: QueueC
     others = [start(client, world.commands.incr(low, 1)), Steps(client).incr(low, high).commit()]
     assert start(client, world.commands.get(low, 0, "linearizable")).result() == 0, "reads do not wait"
     assert not any(other.is_done for other in others)
-    start(client, Steps(client).set(low, 10).set(high, 10).draft.commit(reservation.new_id), 0.2).result()
+    start(client, Steps(client).set(low, 10).set(high, 10).draft.commit(random_id, reservation), 0.2).result()
     assert (world.value(low), world.value(high)) == (12, 11)
 
 
@@ -124,7 +130,7 @@ def test_a_reservation_begins_after_earlier_writes_and_locks(world: QueueWorld, 
 def test_two_busy_keys_do_not_starve_what_needs_both(world: QueueWorld, client: QueueClient, waiter: str) -> None:
     keys = "{a}1", "{a}2"
     queues = [[reserved(client, key) for _ in range(2)] for key in keys]
-    both = Steps(world.client()).incr(*keys).commit() if waiter == "commit" else reserved(client, *keys)[1]
+    both = Steps(world.client()).incr(*keys).commit(4.0) if waiter == "commit" else reserved(client, *keys)[1]
     for _ in range(4):
         for key, queue in zip(keys, queues, strict=True):
             queue.append(reserved(client, key))
@@ -146,3 +152,79 @@ def test_validation_notices_a_key_that_was_created_and_deleted(world: QueueWorld
     start(client, world.commands.set(keys_in(world, 7)[0], 1))
     start(client, world.commands.delete(keys_in(world, 7)[0]))
     assert not start(client, validation(checks)).result()
+
+
+def test_a_cancelled_waiter_gets_no_turn(world: QueueWorld, client: QueueClient) -> None:
+    hot, high = keys_in(world, 0, 7)
+    lock_for(client, hot, 0.1)
+    waiter = Steps(client).incr(hot, high).commit()
+    world.run(0.05)
+    waiter.interrupt(asyncio.CancelledError())
+    world.run(0.1)
+    assert start(client, world.commands.incr(hot, 1)).result() == 1
+
+
+def test_a_late_copy_of_a_reservation_gets_no_turn(world: QueueWorld, client: QueueClient) -> None:
+    reservation, _ = reserved(client, "key")
+    ((_, (*_, command)),) = client.sent_operations(RESERVE)
+    start(client, Steps(client).incr("key").draft.commit(random_id, reservation))
+    assert start(client, Call([(world.partition("key"), command)], all)).result() is False
+
+
+def test_transactions_with_messages_wait_for_each_other_at_feature_level_1() -> None:
+    world = QueueWorld(table=replace(three_replicas(8), level=1))
+    client, (low, middle, high) = world.client(), keys_in(world, 0, 3, 7)
+    running = [Steps(client).incr(middle, high).produce(f"{{{low}}}", number).commit() for number in range(8)]
+    world.run(0.5)
+    assert [one.result() for one in running] == [None] * 8
+    assert len(client.sent_operations(PREPARE)) <= 8 * 2 * 2, "none has polled"
+
+
+@pytest.mark.parametrize("kind", ["reads", "writes", "produces", "acknowledges"])
+def test_transact_needs_two_attempts_beside_a_busy_writer(world: QueueWorld, client: QueueClient, kind: str) -> None:
+    db, other, (low, hot) = SimulatedClient(client), SimulatedClient(world.client()), keys_in(world, 0, 7)
+    client.queue("jobs").produce(1)
+    world.run(0.1)
+    job, attempts = client.queue("jobs").consume(), []
+    world.run(0.1)
+
+    async def add(tx: AsyncTransaction) -> None:
+        tx.incr(hot)
+        if kind == "produces":
+            tx.produce(f"{{{low}}}", 1)
+
+    async def slowly(tx: AsyncTransaction) -> None:
+        attempts.append(tx)
+        for key in (hot, *"abcdefgh"):
+            await tx.get(key)
+        if kind != "reads":
+            await add(tx)
+        if kind == "acknowledges":
+            tx.ack(*job.result())
+
+    async def keep_writing() -> None:
+        while task.ended_at is None:
+            await other.transact(add)
+
+    task = Task(world, db.transact(slowly), 0.05)
+    finish(world, task, Task(world, keep_writing()))
+    assert (task.error, len(attempts)) == (None, 2)
+    assert world.now - task.starts_at < 0.9, "nobody has waited for a reservation to expire"
+
+
+def test_a_transaction_without_writes_logs_nothing(world: QueueWorld, client: QueueClient) -> None:
+    assert run(world, SimulatedClient(client).transact(lambda tx: tx.get_many(keys_in(world, 0, 7)))) == {}
+    assert client.sent_operations(PREPARE) == client.sent_operations(COMMIT) == []
+
+
+@pytest.mark.slow
+def test_25_000_keys_are_reserved_and_validated(world: QueueWorld, client: QueueClient) -> None:
+    keys = [f"{{a}}{number}" for number in range(25_000)]
+    reserved(client, *keys)
+    assert not start(client, world.commands.incr(keys[-1], 1)).is_done
+
+    async def read_all(tx: AsyncTransaction) -> None:
+        for first in range(0, len(keys), 5_000):
+            await tx.get_many(keys[first : first + 5_000])
+
+    run(world, SimulatedClient(client).transact(read_all))

@@ -6,7 +6,6 @@ from gimmal.client.collections import reads
 from gimmal.client.commands import Commands
 from gimmal.errors import Conflict, WrongType
 from gimmal.store.collection import SET
-from gimmal.store.transactions.commands import COMMIT
 from tests.harness.cluster.queue_world import QueueClient, QueueWorld
 from tests.harness.cluster.replicated_network import three_replicas
 from tests.harness.cluster.transactions import Steps, engines, keys_in
@@ -63,6 +62,7 @@ def test_a_refused_read_has_a_stamp(world: QueueWorld, client: QueueClient) -> N
     with pytest.raises(WrongType, match="'k': the key holds a"):
         steps.read(reads.count(world.commands, "k", SET))
     client.call(Commands.delete, "k")
+    world.run(0.05)
     assert not commits(steps)
 
 
@@ -72,4 +72,4 @@ def test_the_first_stamp_of_a_key_covers_later_ones(world: QueueWorld, client: Q
         create_and_delete(client, "k")
         assert steps.read(world.commands.ttl("k", "linearizable")) == -2
     assert not commits(steps)
-    assert [len(operation[5][-1]) for _, operation in client.sent_operations(COMMIT)] == [1]
+    assert len(steps.draft.key_steps) == 1

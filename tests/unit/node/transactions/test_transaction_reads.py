@@ -10,9 +10,8 @@ from typing import Any
 import pytest
 
 from gimmal import AsyncTransaction
-from gimmal.client.aio import transaction
 from gimmal.errors import CommandError, Conflict, NotAnInteger, OperationTimeout, TooLarge, WrongType
-from gimmal.store.transactions.commands import COMMIT
+from gimmal.store.transactions.stamps import VALIDATE
 from gimmal.wire import limits
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import Message, Reply
@@ -258,7 +257,7 @@ def test_an_error_leaves_only_if_the_reads_are_still_right(
 def test_an_error_does_not_leave_if_the_reads_cannot_be_checked(db: SimulatedClient, world: QueueWorld) -> None:
     async def use(tx: AsyncTransaction) -> None:
         await tx.get("k")
-        world.fate = delaying(COMMIT)
+        world.fate = delaying(VALIDATE)
         raise KeyError
 
     with pytest.raises(OperationTimeout) as caught:
@@ -287,7 +286,7 @@ def test_each_attempt_has_its_own_transaction(db: SimulatedClient) -> None:
         if len(attempts) == 1:
             raise Conflict("of one branch")
 
-    asyncio.run(transaction.run_transaction(db.transaction, use, 60.0))
+    run(db.client.world, db.transact(use))
     assert attempts[0] is not attempts[1]
 
 
@@ -298,4 +297,4 @@ def test_a_function_that_returns_a_coroutine_is_an_error(db: SimulatedClient) ->
         return forgotten
 
     with closing(forgotten), pytest.raises(TypeError, match="returned a coroutine"):
-        asyncio.run(transaction.run_transaction(db.transaction, use, 60.0))
+        run(db.client.world, db.transact(use))
