@@ -169,9 +169,14 @@ class Feed:
             return None
         message = self._ready.popleft()
         self._running[receipt_in(message)] = now
-        if self._slots > _READY_MAX:
+        if self.refills_on_take:
             self._fill_slots(now)
         return message
+
+    @property
+    def refills_on_take(self) -> bool:
+        """Whether `take` makes room for another message. Otherwise it gives no other thread anything to do."""
+        return self._slots > _READY_MAX
 
     def adopt(self, message: Message, now: float) -> None:
         """Add a message that was consumed elsewhere, as if it was taken."""
@@ -195,8 +200,10 @@ class Feed:
         ahead = self._ahead
         if ahead and ahead[0][1] <= now:
             self._return_ahead()
-        for _ in range(min(len(ahead), self._free_slots())):
+        free = self._free_slots()
+        while ahead and free > 0:
             self._ready.append(ahead.popleft()[0])
+            free -= 1
 
     def _return_ahead(self) -> None:
         """Return the messages without a slot to their queue. The credit was too high, and starts at 0 again."""

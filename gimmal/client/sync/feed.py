@@ -80,7 +80,10 @@ class ThreadFeed:
                     return None
                 self._may_take.wait_for(lambda: feed.ready_count or feed.is_stopped, timeout_s)
             message = feed.take(time.monotonic())
-            self._wake()
+            if feed.refills_on_take:
+                self._wake()
+            else:
+                self._was_ready = feed.ready_count > 0
             return message
 
     def adopt(self, message: Message) -> None:

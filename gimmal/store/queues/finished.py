@@ -140,7 +140,8 @@ class Endings:
         elif block.at_ms != now_ms:
             block.at_ms = now_ms
             self._blocks[index] = self._blocks.pop(index)
-        block.codes[number % BLOCK_LENGTH] = min(attempts, _TOO_MANY_ATTEMPTS) << _ENDING_BITS | ending
+        stored = attempts if attempts < _TOO_MANY_ATTEMPTS else _TOO_MANY_ATTEMPTS  # `min` would slow down each ack
+        block.codes[number % BLOCK_LENGTH] = stored << _ENDING_BITS | ending
 
     def _make_room(self, now_ms: int, footprint: Footprint) -> None:
         blocks = self._blocks

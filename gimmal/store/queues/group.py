@@ -280,11 +280,12 @@ class Group:
         for number in numbers:
             if messages[number].expires_ms:
                 self.expiring.remove(number)
-            delivery = self._take(requeued, number) if number in requeued else Delivery()
-            if delivery.text_bytes:
+            if number in requeued:
+                delivery = self._take(requeued, number)
                 self.footprint.pin(delivery.text_bytes)
-            if delivery.attempts:
-                self.redelivered += 1
+                self.redelivered += delivery.attempts > 0
+            else:
+                delivery = Delivery()
             delivery.grants += 1
             delivery.attempts += 1
             delivery.token = delivery.lease = token
@@ -304,10 +305,10 @@ class Group:
         messages, requeued, ready = self._messages, self.requeued, self.ready
         numbers: list[int] = []
         size_bytes = 0
-        while len(numbers) < max_count and size_bytes < limits.GRANT_BYTES_MAX:
-            number = ready.take()
-            if not number:
+        for _ in range(min(max_count, len(ready))):
+            if size_bytes >= limits.GRANT_BYTES_MAX:
                 break
+            number = ready.take()
             message = messages[number]
             if number in requeued and isolates and Delivery.unpack(requeued[number]).lost:
                 waits = bool(numbers) and messages[numbers[-1]].priority == message.priority
@@ -322,7 +323,7 @@ class Group:
 
     def ack(self, number: int, token: int, client: bytes, now_ms: int) -> tuple[bool, bool]:
         """Acknowledge a client's delivery. Return whether that is valid, and whether it settled the message."""
-        delivery = self.delivery_of(number)
+        delivery = self.in_flight.get(number) or self.delivery_of(number)  # the usual case needs no call
         if delivery is None:
             return self.finished.get(number, token) == token and number not in self.dead, False
         if delivery.token != token or delivery.client != client:
@@ -372,13 +373,13 @@ class Group:
     def _end(self, number: int) -> Delivery:
         """Remove a message from those in flight. Return its delivery, which a snapshot may share."""
         delivery = self.in_flight.pop(number)
-        shrink(self.in_flight)
         if delivery.text_bytes:
             self.footprint.pin(-delivery.text_bytes)
         requests = self.by_client[delivery.client]
         numbers = requests[delivery.request]
         numbers.remove(number)
         if not numbers:
+            shrink(self.in_flight, limits.CONSUME_MAX)  # once for all messages of a consume
             del requests[delivery.request]
             if not requests:
                 del self.by_client[delivery.client]

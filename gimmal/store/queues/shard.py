@@ -249,11 +249,10 @@ class Shard:
 
         `each_bytes` is what the group has counted for a message; 0 if it is the retention.
         """
-        messages, size_bytes = self.messages, 0
+        messages, size_bytes = self.messages, each_bytes * len(numbers)
         for number in numbers:
             message = messages[number]
             message.needed_by -= 1
-            size_bytes += each_bytes
             if not message.needed_by:
                 del messages[number]
                 size_bytes += size_of(message)
