@@ -137,11 +137,10 @@ class QueueCache:
         """Use a new connection: the first one, or that of a child process after a fork."""
         self.deliveries, self._core = deliveries, core
 
-    @property
-    def can_choose(self) -> bool:
-        """Whether the cluster has enabled CHOOSE."""
+    def is_enabled(self, code: int) -> bool:
+        """Return whether the cluster has enabled the feature level of a command."""
         table = self._core.table
-        return table is not None and table.level >= COMMANDS[CHOOSE].level
+        return table is not None and table.level >= COMMANDS[code].level
 
     def get(self, name: bytes) -> QueueInfo | None:
         """Return what is known about a queue."""
@@ -149,7 +148,7 @@ class QueueCache:
         if client != self._client:
             self._client, self.info_by_name, self.lost_shards = client, {}, {}
         info = self.info_by_name.get(name)
-        return None if info is not None and info.is_of_level_1 and self.can_choose else info
+        return None if info is not None and info.is_of_level_1 and self.is_enabled(CHOOSE) else info
 
     def add(
         self, name: bytes, settings: Settings, *, is_provisional: bool = False, is_of_level_1: bool = False
@@ -208,6 +207,10 @@ class QueueShards:
     def has_one_shard(self) -> bool:
         """Whether the queue was declared, and has a single shard."""
         return self._agreed is not None and self._agreed.count == 1
+
+    def is_enabled(self, code: int) -> bool:
+        """Return whether the cluster has enabled the feature level of a command."""
+        return self._cache.is_enabled(code)
 
     def part(self, shard: int, command: Command) -> tuple[int, Command]:
         """Return the (partition, command) that sends a command, given without its key, to a shard."""
@@ -357,7 +360,7 @@ class QueueShards:
 
         At feature level 1, stored settings stay: they may be an operator's, and a change would fail clients of 0.2.0.
         """
-        if self._cache.can_choose:
+        if self.is_enabled(CHOOSE):
             return (yield from self._choose(given, will_produce=will_produce))
         try:
             settings = Settings(*(yield from self.call_first((level_1_code, with_defaults(given)))))

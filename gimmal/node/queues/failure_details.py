@@ -11,7 +11,7 @@ from typing import Final
 from gimmal.node.leader.component import Component, Write
 from gimmal.node.leader.leadership import Leadership
 from gimmal.store.keys import Refused
-from gimmal.store.queues.commands import NACK, group_of
+from gimmal.store.queues.commands import NACK, PASS_ON, REVOKE, group_of
 from gimmal.store.queues.message import DROPPED_TEXT
 
 _CEILING_PERCENT: Final = 95
@@ -27,7 +27,7 @@ class FailureDetails(Component):
 
     def __init__(self, leadership: Leadership, room_below: Callable[[int], int]) -> None:
         super().__init__(leadership)
-        self.prepares = [NACK]
+        self.prepares = [NACK, REVOKE, PASS_ON]
         self._room_below = room_below
 
     def fits(self, size_bytes: int) -> bool:

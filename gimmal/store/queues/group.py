@@ -358,6 +358,19 @@ class Group:
         """Make a message in flight ready from `due_ms` on (0: now). This is no failure, but counts as an attempt."""
         self._requeue(number, self._end(number), due_ms)
 
+    def pass_on(self, number: int, failure: Failure, due_ms: int) -> None:
+        """As `release`, and keep the details of a failure that does not count."""
+        delivery = self._end(number).copy()
+        delivery.note(failure)
+        self._requeue(number, delivery, due_ms)
+
+    def revoke(self, number: int) -> None:
+        """Refuse a late ACK of the last delivery of a message that has failed. A dead letter refuses it anyway."""
+        if number in self.requeued:
+            delivery = self._take(self.requeued, number)
+            delivery.token = delivery.lease = 0
+            self.store(self.requeued, number, delivery)
+
     def cancel_grant(self, number: int) -> None:
         """Make a message in flight ready again. It does not count as an attempt, as no handler has seen it."""
         delivery = self._end(number).copy()

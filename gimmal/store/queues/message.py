@@ -210,11 +210,15 @@ class Delivery:
         self._history = pack_tree((own_texts, tuple(rows))) if rows else b""
 
     def failed(self, failure: Failure) -> None:
-        """Count a failure. Details are kept for the first one and the latest, `FAILURES_MAX` in total."""
+        """Count a failure, and keep its details."""
         if failure.cause == CONSUMER_LOST:
             self.lost += 1
         else:
             self.retries += 1
+        self.note(failure)
+
+    def note(self, failure: Failure) -> None:
+        """Keep the details of a failure: those of the first one and the latest, `FAILURES_MAX` in total."""
         kept = [*self._failure_fields(), failure]
         if len(kept) > limits.FAILURES_MAX:
             del kept[1]

@@ -14,7 +14,7 @@ import pytest
 
 from gimmal import AsyncConsumer, Client, Consumer, InvalidArgument, Message, OutOfMemory, Reject, Retry, StaleLease
 from gimmal.client.queues.feed import receipt_in
-from gimmal.client.queues.settle import revoke
+from gimmal.client.queues.settle import _revoked, revoke
 from gimmal.testing import LocalCluster
 
 PATIENCE_S = 60.0
@@ -97,6 +97,19 @@ def test_a_delivery_can_still_be_nacked_after_its_limit(db: Client, gimmal_prefi
     revoke(receipt_in(message))
     jobs.nack(message)
     assert len(jobs.dead_letters()) == 1
+
+
+def test_the_node_refuses_the_late_transaction_of_another_process(db: Client, gimmal_prefix: str) -> None:
+    jobs, hang, seen = db.queue(gimmal_prefix), Hang(), SimpleQueue[Message]()
+    jobs.produce("hangs")
+    consumer = jobs.start_consumer(lambda _: hang.wait_for_the_socket(), time_limit=HOUR_S, on_time_limit=seen.put)
+    hang.last_an_hour(consumer)
+    assert consumer.stop(PATIENCE_S)
+    hang.may_end.set()
+    message = seen.get(timeout=PATIENCE_S)
+    del _revoked[receipt_in(message)]
+    with pytest.raises(StaleLease), db.transaction() as tx:
+        tx.ack(message)
 
 
 def test_without_a_limit_there_is_one_warning(db: Client, gimmal_prefix: str, caplog: pytest.LogCaptureFixture) -> None:

@@ -43,6 +43,8 @@ def test_600_guessed_deliveries_change_nothing() -> None:
     details = {
         queue_commands.ACK: (),
         queue_commands.NACK: ((True, None), b""),
+        queue_commands.REVOKE: ((True, None), b""),
+        queue_commands.PASS_ON: (500, b""),
         queue_commands.RELEASE: (),
         queue_commands.RELEASE_UNSTARTED: (),
         queue_commands.RELEASE_LATER: (500,),

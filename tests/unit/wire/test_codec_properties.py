@@ -160,6 +160,8 @@ SHAPES |= {
         st.tuples(st.booleans(), st.none() | TTLS),
         st.binary(max_size=20),
     ),
+    queue.REVOKE: st.tuples(st.just(queue.REVOKE), KEYS, KEYS, CLIENTS, DELIVERIES, st.just((True, None)), KEYS),
+    queue.PASS_ON: st.tuples(st.just(queue.PASS_ON), KEYS, KEYS, CLIENTS, DELIVERIES, TTLS, KEYS),
     queue.RELEASE_UNSTARTED: st.tuples(st.just(queue.RELEASE_UNSTARTED), KEYS, KEYS, CLIENTS, DELIVERIES),
     queue.RELEASE_LATER: st.tuples(st.just(queue.RELEASE_LATER), KEYS, KEYS, CLIENTS, DELIVERIES, TTLS),
     queue.RELEASE: st.tuples(st.just(queue.RELEASE), KEYS, KEYS, CLIENTS, DELIVERIES),

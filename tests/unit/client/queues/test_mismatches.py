@@ -1,8 +1,11 @@
 """A payload that does not fit its type waits for another consumer, and the consume continues."""
 
+from dataclasses import replace
+
 import pytest
 
 from gimmal.client.queues.consume import consume_any
+from tests.harness.cluster.fake_network import three_nodes
 from tests.harness.cluster.queue_world import VALUES, QueueWorld, payloads
 
 NUMBERS = VALUES.typed(list[int])
@@ -84,3 +87,14 @@ def test_a_consume_of_several_queues_delivers_the_other_message_once(*, is_waiti
     world.run(2.0)
     (message,) = running.result()
     assert (message.payload, typed.counts(), other.counts()) == ("y", (1, 0, 1, 0), (0, 1, 1, 0))
+
+
+@pytest.mark.parametrize("level", [1, 2])
+def test_the_mismatch_is_the_last_error_but_no_failure(level: int) -> None:
+    queue = QueueWorld(table=replace(three_nodes(), level=level)).client().queue("numbers", max_retries=1)
+    queue.client.values = NUMBERS
+    message_id = queue.now(queue.produce("x"))
+    queue.now(queue.consume())
+    assert queue.now(queue.stats())["delayed"] == 1
+    if level == 2:
+        assert "TypeMismatch" in queue.now(queue.get(message_id)).last_error

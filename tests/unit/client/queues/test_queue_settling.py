@@ -1,6 +1,8 @@
 """Settling messages: which clients may do it, and the result of a batch."""
 
 import pickle
+from collections import OrderedDict
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -9,6 +11,7 @@ from gimmal.client.queues import settle
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
 from gimmal.errors import StaleLease
 from gimmal.store.queues import commands as wire
+from tests.harness.cluster.fake_network import three_nodes
 from tests.harness.cluster.queue_world import VALUES, QueueClient, QueueWorld
 from tests.unit.store.queues.queue_partition import ADA, BOB, DEFAULT, DONE, QUEUE, STALE, QueuePartition
 
@@ -160,3 +163,19 @@ def test_a_client_remembers_a_message_that_it_keeps_for_long(
     world.run(10.0)
     assert queue.counts() == (0, 1, 0, 0)
     queue.now(queue.ack(message.id))
+
+
+@pytest.mark.parametrize("level", [1, 2])
+def test_the_node_refuses_an_ack_after_the_time_limit_from_level_2(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = QueueWorld(table=replace(three_nodes(), level=level))
+    queue = world.client().queue("q")
+    queue.now(queue.produce("a"))
+    (message,) = queue.now(queue.consume())
+    with monkeypatch.context() as process:  # only the consumer's process knows of the limit
+        process.setattr(settle, "_revoked", OrderedDict())
+        settle.revoke(message._receipt)
+        queue.now(queue.nack(message, delay_ms=0))
+    late = queue.ack(message)
+    world.run(0.1)
+    assert isinstance(late.failed, StaleLease) == (level == 2)
+    assert [again.retry_count for again in queue.now(queue.consume())] == [1] * (level == 2)

@@ -1,8 +1,11 @@
 """A full backlog whose messages all fail stays within `max_memory`."""
 
+import pytest
+
 from gimmal.store import keys as kv
 from gimmal.store.queues import commands as q
 from gimmal.store.queues.message import DROPPED_TEXT
+from gimmal.store.queues.peek import GET_MESSAGE
 from gimmal.wire import limits
 from tests.harness.cluster.data_planes import ONE
 from tests.harness.cluster.replicated_queue import SHARD, ReplicatedQueue
@@ -39,3 +42,14 @@ def test_a_node_with_room_stores_all_details() -> None:
     fail_all(queue, 1_000, 1)
     ((*_, failures),) = queue.call(q.DEAD_LETTERS, b"default", 0, 1)
     assert [(consumer, text) for consumer, _, text, _ in failures] == [(b"worker 0", b"0"), (b"worker 1", b"1")]
+
+
+@pytest.mark.parametrize(("code", "retry"), [(q.REVOKE, (True, 0)), (q.PASS_ON, 0)])
+def test_the_other_commands_with_a_text_drop_it_too(code: int, retry: object) -> None:
+    queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES)
+    while type(queue.produce(bytes(200))) is tuple:
+        pass
+    client, deliveries = queue.held(queue.consume(most=100))
+    queue.call(code, b"default", client, deliveries, retry, bytes(200))
+    (number, _), *_ = deliveries
+    assert queue.call(GET_MESSAGE, b"default", number) == ("waiting", 1, DROPPED_TEXT)
