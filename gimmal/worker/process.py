@@ -6,6 +6,7 @@ no more jobs, finishes those that can finish, and exits.
 """
 
 import asyncio
+import atexit
 import faulthandler
 import inspect
 import json
@@ -37,6 +38,8 @@ _RETRY_EVERY_S: Final = 2.0
 _DECLARE_EVERY_S: Final = 30.0
 _BLOCKED_WARNING_S: Final = 5.0
 _CLOSE_WITHIN_S: Final = 2.0
+_ASYNC_LEASE_S: Final = 3 * TIME_LIMIT_S
+"""A blocked event loop renews no lease, so the leases have to outlast it. Nodes notice a crash without them."""
 
 _THREAD_CALLS: Final = ContextVar[set[Future[Any]]]("thread_calls")
 """The unfinished calls that the current attempt of an `async` job has passed to `_Executor`."""
@@ -59,6 +62,7 @@ class _EventLoop:
         self._loop = asyncio.new_event_loop()
         self._loop.set_default_executor(_Executor(thread_name_prefix="asyncio"))
         self._thread = threading.Thread(target=self._loop.run_forever, name="gimmal-event-loop", daemon=True)
+        self.patience_s = TIME_LIMIT_S  # for how long it may be blocked
         self._beat()
         self._thread.start()
 
@@ -76,7 +80,7 @@ class _EventLoop:
             self._has_warned = True
             stack = "".join(traceback.format_stack(sys._current_frames().get(self._thread.ident or 0)))
             logger.warning("event loop blocked: move blocking calls to a job without `async`\n%s", stack)
-        return self._thread.is_alive() and blocked_s < TIME_LIMIT_S
+        return self._thread.is_alive() and blocked_s < self.patience_s
 
 
 class _Process:
@@ -89,7 +93,7 @@ class _Process:
         self._consumers: list[gimmal.Consumer] = []
         self._async_consumers: list[gimmal.AsyncConsumer] = []
         self._async_db: gimmal.AsyncClient | None = None
-        self._attempts: set[tuple[gimmal.Message, int]] = set()  # those that can still finish, with their tokens
+        self._attempts: dict[tuple[gimmal.Message, int], _Job] = {}  # within their limits, by message and token
         self._reports: set[bytes] = set()
         self._is_stopping = False
         self._exit_at = math.inf
@@ -193,6 +197,7 @@ class _Process:
             self._async_consumers.append(await queue.start_consumer(handle_async, pass_message=True, **options))
 
         if job._is_async:
+            options["lease"] = None if job._settings.get("lease") else _ASYNC_LEASE_S
             self._loop.submit(start_async()).result()
         else:
             self._consumers.append(job.queue.start_consumer(handle, pass_message=True, **options))
@@ -210,7 +215,7 @@ class _Process:
     @contextmanager
     def _attempt(self, job: _Job, message: gimmal.Message) -> Iterator[None]:
         self._report(STARTED)  # if this job kills the process, that is no failure to start
-        self._attempts.add((message, message.token))
+        self._attempts[message, message.token] = job
         began_at = time.monotonic()
         level, outcome = logging.DEBUG if self._options.is_quiet else logging.INFO, "completed"
         try:
@@ -220,18 +225,19 @@ class _Process:
             raise
         finally:
             if (took_s := time.monotonic() - began_at) > (job._time_limit_s or math.inf):
-                level, outcome = logging.WARNING, "exceeded its time limit"
+                level, outcome = logging.WARNING, "ended after its time limit"
             text = "job %s %s %s: attempt %d, %.3f s"
             logger.log(level, text, job.name, message.id, outcome, message.attempts, took_s)
-            self._attempts.discard((message, message.token))
+            self._attempts.pop((message, message.token), None)
 
     def _give_up(self, job: _Job, message: gimmal.Message) -> None:
         """Stop waiting for an attempt that its time limit could not stop."""
         self._retire(f"job {job.name} {message.id} hangs")
         if job._is_async:  # its consumer cannot fail the attempt while the event loop is blocked
+            self._loop.patience_s = _BLOCKED_WARNING_S
             with suppress(gimmal.GimmalError):
                 job.queue.nack(message, reason=f"the handler exceeded its time limit of {job._time_limit_s:g} s")
-        self._attempts.discard((message, message.token))
+        self._attempts.pop((message, message.token), None)
 
     def _pause(self) -> None:
         # A call that hangs while it holds the GIL stops this thread too. The timer of faulthandler needs no GIL.
@@ -240,6 +246,9 @@ class _Process:
             _exit_after(longest_s + EXIT_WITHIN_S)
         time.sleep(POLL_S)
 
+    def _has_jobs_to_finish(self) -> bool:
+        return any(not job._is_async or self._loop.check() for job in self._attempts.copy().values())
+
     def _finish(self, db: gimmal.Client) -> None:
         """Wait for the running jobs, and close the clients, which returns the unfinished jobs to their queues."""
         self._stop_consumers()
@@ -247,12 +256,23 @@ class _Process:
         if STARTED in self._reports:  # else a replacement would fail to start too
             self._report(STOPPING)
         self._pause()  # lets the jobs begin that the consumers have already taken
-        while self._attempts and time.monotonic() < self._exit_at:
+        while self._has_jobs_to_finish() and time.monotonic() < self._exit_at:
             self._pause()
-        _exit_after(EXIT_WITHIN_S)  # Python waits for the threads that a job has left behind
+        _exit_after(EXIT_WITHIN_S)
         closing = [] if self._async_db is None else [self._loop.submit(self._async_db.close(_CLOSE_WITHIN_S))]
         db.close(_CLOSE_WITHIN_S)
         wait(closing, _CLOSE_WITHIN_S)
+        timer = threading.Timer(_CLOSE_WITHIN_S, _exit_without_threads)
+        timer.daemon = True
+        timer.start()
+        atexit.register(timer.cancel)  # runs as soon as all threads have ended
+
+
+def _exit_without_threads() -> None:
+    """Exit in order. Python would wait for ever for a thread that a job has left, as with `asyncio.to_thread`."""
+    logger.warning("process exiting: threads of its jobs are still running")
+    atexit._run_exitfuncs()
+    os._exit(0)
 
 
 def _exit_after(seconds: float) -> None:

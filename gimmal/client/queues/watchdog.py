@@ -11,6 +11,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.client.deliveries import Message
@@ -30,12 +31,13 @@ CANCELLED_WITHIN_S: Final = 1.0
 _WARN_AFTER_S: Final = 600.0
 _NACKED_WITHIN_S: Final = 5.0
 _POLL_S: Final = 0.02
+_BLOCKED_FROM_S: Final = 0.1  # asyncio, too, calls a step slow from here on
 
 
 class Attempt:
     """One call of a handler. With asyncio, `task` is its worker, and `call` is set while it runs in another thread."""
 
-    __slots__ = ("call", "has_returned", "is_overdue", "message", "started_at", "task", "thread")
+    __slots__ = ("call", "has_returned", "is_overdue", "message", "started_at", "task", "thread", "was_held_up")
 
     def __init__(self, message: Message, task: "asyncio.Task[None] | None") -> None:
         self.message = message
@@ -44,12 +46,24 @@ class Attempt:
         self.thread = threading.get_ident()
         self.started_at = time.monotonic()
         self.is_overdue = False
+        self.was_held_up = False
         self.has_returned = False  # only set once it is overdue
 
     @property
     def coroutine(self) -> Any:
         """The coroutine in which the handler runs; None if it has a thread for itself."""
         return None if self.task is None or self.call is not None else self.task.get_coro()
+
+    def is_held_up(self) -> bool:
+        """Return whether the event loop is running code other than the handler and the tasks that it has created.
+
+        The context of the current callback tells. Python 3.11 shows it to another thread only on the stack.
+        """
+        frame = None if self.coroutine is None else sys._current_frames().get(self.thread)
+        while frame is not None and frame.f_code.co_qualname != "Handle._run":
+            frame = frame.f_back
+        context = None if frame is None else getattr(frame.f_locals.get("self"), "_context", None)
+        return context is not None and context.get(settle.HANDLED) != self.message._receipt
 
     def stack(self) -> str:
         """Return where the handler is now, in the format of a traceback."""
@@ -69,6 +83,9 @@ class Watchdog:
 
     At the `time_limit` it calls `interrupt`, in its own thread. The consumer then settles the message with `nack`.
     Without a limit, it only logs a warning.
+
+    A coroutine cannot finish while other code blocks its event loop. So its limit then starts again when the loop runs,
+    but only once, because a handler that hangs has to end also in a loop that is often blocked.
     """
 
     def __init__(self, shards: QueueShards, options: ConsumerOptions, interrupt: Callable[[Attempt], None]) -> None:
@@ -79,6 +96,7 @@ class Watchdog:
         self._interrupt = interrupt
         self._lock = threading.Lock()  # an attempt either ends in time or is interrupted
         self._attempts: dict[Attempt, None] = {}  # oldest first
+        self._held_up: set[Attempt] = set()  # at their limit, and waiting for the event loop
         self._is_closed = threading.Event()
         reason = f"the handler exceeded its time limit of {self._limit_s:g} s"
         self.nack: settle.Settlement = wire.NACK, (True, None), reason.encode()
@@ -118,11 +136,36 @@ class Watchdog:
                 if left_s > 0:
                     return left_s
                 del self._attempts[attempt]
-                if self._has_limit:
-                    self._fail(attempt)
-                else:
+                if not self._has_limit:
                     self._log(logging.WARNING, attempt, "has no time_limit, and is still running after")
+                elif attempt.task is not None and not attempt.was_held_up and attempt.is_held_up():
+                    attempt.was_held_up = True
+                    self._held_up.add(attempt)
+                    self._restart(attempt)
+                    with suppress(RuntimeError):  # the event loop is closed
+                        attempt.task.get_loop().call_soon_threadsafe(self._resume, attempt, time.monotonic())
+                elif attempt in self._held_up and attempt.is_held_up():
+                    self._restart(attempt)
+                else:
+                    self._fail(attempt)
         return self._limit_s
+
+    def _restart(self, attempt: Attempt) -> None:
+        attempt.started_at = time.monotonic()
+        self._attempts[attempt] = None
+
+    def _resume(self, attempt: Attempt, held_up_at: float) -> None:
+        """Decide in the event loop whether it was blocked, or has only been busy at the limit of an attempt."""
+        with self._lock:
+            self._held_up.discard(attempt)
+            if attempt not in self._attempts:  # it has ended or failed meanwhile
+                return
+            del self._attempts[attempt]
+            if time.monotonic() - held_up_at < _BLOCKED_FROM_S:
+                self._fail(attempt)
+            else:
+                self._log(logging.WARNING, attempt, "was held up by a blocked event loop, and gets another")
+                self._restart(attempt)
 
     def _fail(self, attempt: Attempt) -> None:
         attempt.is_overdue = True

@@ -69,6 +69,17 @@ async def block_loop(seconds: int) -> None:
     time.sleep(seconds)
 
 
+@app.job(time_limit=3)
+async def neighbour(seconds: int) -> None:
+    await block_loop.enqueue_async(seconds)
+    await asyncio.sleep(seconds)
+
+
+@app.job
+async def wait_in_thread(file: Path) -> None:
+    await asyncio.to_thread(wait, file)
+
+
 @app.job(time_limit=0.2)
 async def hang_in_thread(file: Path) -> None:
     await asyncio.to_thread(wait, file)

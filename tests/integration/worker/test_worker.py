@@ -66,9 +66,9 @@ def test_running_jobs_finish_when_the_supervisor_is_stopped(how: str, start: Sta
 
 
 def test_jobs_that_outlast_the_shutdown_timeout_return_without_a_failure(start: Start, tmp_path: Path) -> None:
-    ids = {job: job.enqueue(tmp_path / "never") for job in (jobs.wait, jobs.wait_async)}
-    with start("--only=wait", "--only=wait_async", "--shutdown-timeout=0") as worker:
-        worker.wait_for("waiting for a file", 2)
+    ids = {job: job.enqueue(tmp_path / "never") for job in (jobs.wait, jobs.wait_async, jobs.wait_in_thread)}
+    with start("--only=wait", "--only=wait_async", "--only=wait_in_thread", "--shutdown-timeout=0") as worker:
+        worker.wait_for("waiting for a file", 3)
         assert worker.stop() == 0
     for job, job_id in ids.items():
         wait_for_state(job, job_id, "waiting")
@@ -114,12 +114,18 @@ def test_a_coroutine_behind_a_plain_decorator_runs(start: Start) -> None:
 
 
 def test_a_job_that_blocks_the_event_loop_fails_with_its_stack(start: Start) -> None:
-    job_id = jobs.block_loop.enqueue(600)
-    with start("--only=block_loop") as worker:
-        wait_for_state(jobs.block_loop, job_id, "dead")
-        assert "time limit" in str(jobs.block_loop.status(job_id).last_error)
+    """Its neighbour there does not fail, neither by its time limit nor by the lease of its queue."""
+    queue = jobs.app.db.queue("neighbour", lease=1)
+    queue.create_group("default")
+    with start("--only=block_loop", "--only=neighbour") as worker:
+        worker.wait_for("process ready")
+        job_id = queue.produce(600)
         worker.wait_for("in block_loop")
-        worker.wait_for(r"process \d+ exited")
+        queue.pause()
+        worker.wait_for(r"process \d+ exited: status 0")
+    assert ["time limit" in letter.error for letter in jobs.block_loop.queue.dead_letters()] == [True]
+    wait_for_state(jobs.neighbour, job_id, "waiting")
+    assert queue.get(job_id).last_error is None
 
 
 def test_a_job_that_holds_the_gil_ends_with_its_process(start: Start) -> None:
