@@ -170,6 +170,7 @@ class _Process:
                 logger.warning("schedule of %s not set, retrying later: %s", job.name, error)
 
     def _start_consumer(self, job: _Job) -> None:
+        self._app.db.declare_queue(job._queue_name, **job._settings)
         options: dict[str, Any] = {
             "name": f"{socket.gethostname()}-{os.getpid()}",
             "concurrency": self._options.concurrency if job._concurrency is None else job._concurrency,

@@ -439,6 +439,7 @@ QUEUE_SCENARIOS = [
     Scenario("Queue.create_group", lambda c: c.queue.create_group("new"), True, groups={"new": Group()}),
     Scenario("Queue.delete_group", lambda c: c.queue.delete_group("other"), True, groups={"other": None}),
     Scenario("Queue.update", lambda c: c.queue.update(max_retries=9), None, settings={"max_retries": 9}),
+    Scenario("Client.declare_queue", lambda c: c.db.declare_queue(c.prefix, backoff=9), None, settings={"backoff": 9}),
     Scenario("Queue.delete", lambda c: c.queue.delete(), None, groups=dict.fromkeys(GROUPS), settings=None),
     Scenario("Queue.stats", lambda c: c.queue.stats()["pending"], 2),
     Scenario("Queue.groups", lambda c: sorted(c.queue.groups()), ["default", "other"]),

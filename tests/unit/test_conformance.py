@@ -33,7 +33,7 @@ from gimmal.store.memory.growth import adds_nothing, growth
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues.declaring import CHOOSE
+from gimmal.store.queues.declaring import CHOOSE, Chooser
 from gimmal.store.queues.loading import content_commands, queue_command
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.schedules import SCHEDULE
@@ -114,7 +114,7 @@ class Target:
         default, audit, _ = GROUPS
         self.plane.serving.leadership.propose(HOME, (TRACK_CHANGES,))
         *_, version = [self.send(command) for command in KEY_WRITES]
-        self.send((CHOOSE, SHARD, given_of(max_retries=3), True, True))
+        self.send((CHOOSE, SHARD, given_of(max_retries=3), True, tuple(Chooser(started_ms=1))))
         for group in (default, audit):
             self.send((queue_commands.CREATE_GROUP, SHARD, group))
         messages = (b"dead", b"", b""), (b"held", b"lane", b""), (b"behind", b"lane", b""), (b"ready", b"", b"id")
@@ -419,7 +419,7 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
         excess_bytes = before.size_bytes // 10 if ceiling_percent(command, is_worker=False) > 100 else 0
         if spec.has_steps and adds_nothing(target.engine.keys, target.engine.queues, 0, command[-1]):
             excess_bytes = size_bytes  # only until the transaction ends
-        if spec.name.startswith(("nack", "release")):
+        if spec.name.startswith(("nack", "revoke", "release", "pass on")):
             # These cannot be refused. They keep the name of the consumer, and the error text unless the node is full.
             _, _, _, _, receipts, *options = command
             excess_bytes = len(receipts) * _CONSUMER_NAME_BYTES

@@ -42,7 +42,11 @@ def test_dir_lists_all_names_for_notebooks_and_shells() -> None:
 def test_import_gimmal_and_its_errors_loads_neither_the_client_nor_zeromq() -> None:
     program = "import sys; from gimmal import GimmalError; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
-    assert {name for name in loaded if name.startswith("gimmal")} == {"gimmal", "gimmal.errors", "gimmal.version"}
+    assert {name for name in loaded if name.startswith("gimmal.")} == {
+        "gimmal.errors",
+        "gimmal.started",
+        "gimmal.version",
+    }
     assert "zmq" not in loaded
 
 

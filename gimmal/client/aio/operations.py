@@ -115,6 +115,27 @@ class AsyncOperations(AsyncCollections):
         client = QueueClient(self._run_flow, self._values, self._consumers)
         return AsyncQueue(client, QueueShards(queue_name, given, self._queue_cache), self._producer, type)
 
+    async def declare_queue(
+        self, name: Key, *, timeout: Duration | None = None, **settings: Unpack[QueueSettings]
+    ) -> None:
+        """Create a queue or apply its settings now, from the one place in your code that lists all of them.
+
+        The rules are those of `queue`, with one addition for rollbacks: a setting that an earlier `declare_queue` has
+        given, and that this one omits, returns to its default. Shards, retention and a value from `update` stay.
+
+        Raises:
+            InvalidArgument: a setting is out of its range, or needs `shards=1` or a `retention`.
+            QueueSettingsMismatch: someone has chosen other shards or another retention.
+
+        Example:
+            ```python
+            await db.declare_queue("calls", max_retries=5, rate=20)
+            await db.declare_queue("calls", max_retries=5)
+            assert (await db.queues())[0].settings["rate"] is None
+            ```
+        """
+        await self._run_flow(self.queue(name, **settings)._shards.declare_completely(), timeout)
+
     async def queues(self, *, timeout: Duration | None = None) -> list[QueueSummary]:
         """Return a summary of each queue, with its settings and message counts, ordered by name.
 

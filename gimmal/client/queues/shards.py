@@ -22,13 +22,14 @@ from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow, with_role
 from gimmal.errors import FeatureNotEnabled, GimmalError, GroupNotFound, QueueNotFound, QueueSettingsMismatch
+from gimmal.started import STARTED_MS
 from gimmal.store.queues import commands as wire
-from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING, LAYOUT, Verdict
+from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING, LAYOUT, Chooser, Verdict
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
-from gimmal.wire.queue_settings import TABLE, Given, Settings, given_of, of_data, with_defaults
+from gimmal.wire.queue_settings import DEFAULTS, TABLE, Given, Settings, given_of, of_data, with_defaults
 
 if TYPE_CHECKING:
     from random import Random
@@ -52,7 +53,8 @@ _DEFAULT_GROUP: Final = DEFAULT_GROUP.encode()
 _NO_CHOICE: Final = given_of()
 
 _WHY_NOT_APPLIED: Final[dict[int, str]] = {
-    Verdict.OVERRIDDEN: "it was changed with `update`",
+    Verdict.OVERRIDDEN: "the queue was changed with `update`",
+    Verdict.OUTDATED: "a process that has started later has chosen another value",
     Verdict.FORBIDDEN: "a change needs the permission admin; use `gimmal queue update`",
     Verdict.TOO_LATE: "the queue is in use; delete it and create it again",
     Verdict.INCOMPATIBLE: "that does not fit its other settings; see `gimmal queues --json`",
@@ -126,7 +128,8 @@ class QueueCache:
     deliveries: Deliveries  # of the current connection; there is none before `attach`
     _core: "ClientCore"
 
-    def __init__(self, rng: "Random") -> None:
+    def __init__(self, rng: "Random", started_ms: int = STARTED_MS) -> None:
+        self.started_ms = started_ms
         self.info_by_name: dict[bytes, QueueInfo] = {}
         self.lost_shards: dict[bytes, int] = {}
         self._rng = rng
@@ -324,6 +327,13 @@ class QueueShards:
         self._agreed = info
         return info
 
+    def declare_completely(self) -> Flow[None]:
+        """Declare the queue, and withdraw the settings that an earlier such call has given and this one omits."""
+        if self.is_enabled(CHOOSE):
+            info = yield from with_role(self._choose(self.given, will_produce=False, is_complete=True), is_worker=True)
+            info.declared.add(self.given)
+        yield from with_role(self.ensure_declared(will_produce=False), is_worker=True)
+
     def _declare(self, info: QueueInfo | None, level_1_code: int, *, will_produce: bool) -> Flow[QueueInfo]:
         """Declare the shards that `info` does not have, or all of them."""
         name, cache = self.queue_name.name, self._cache
@@ -376,13 +386,13 @@ class QueueShards:
                 )
         return self._cache.add(self.queue_name.name, settings, is_of_level_1=True)
 
-    def _choose(self, given: Given, *, will_produce: bool) -> Flow[QueueInfo]:
-        """Send CHOOSE, and log each difference. The node corrects `is_admin`."""
-        is_admin = True
-        settings, is_provisional, differences = yield from self.call_first((CHOOSE, given, will_produce, is_admin))
+    def _choose(self, given: Given, *, will_produce: bool, is_complete: bool = False) -> Flow[QueueInfo]:
+        """Send CHOOSE, and log each difference."""
+        chooser = tuple(Chooser(self._cache.started_ms, is_complete))
+        settings, is_provisional, differences = yield from self.call_first((CHOOSE, given, will_produce, chooser))
         for place, stored, verdict in differences:
-            row = TABLE[place]
-            facts = self.name, row.name, row.shown(stored), row.shown(given[place] or 0)
+            row, value = TABLE[place], given[place]
+            facts = self.name, row.name, row.shown(stored), row.shown(DEFAULTS[place] if value is None else value)
             if verdict in _WHY_NOT_APPLIED:
                 logger.warning("queue %r keeps %s=%s in place of %s: %s", *facts, _WHY_NOT_APPLIED[verdict])
             else:

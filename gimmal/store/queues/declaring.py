@@ -2,13 +2,14 @@
 
 A *choice* is a value that code has given for a setting. Shard 0 remembers the latest choices beside its settings. So it
 can tell a default from a choice, and changed code from unchanged code whose setting an operator has updated.
+Among processes that disagree, the one that has started last wins, whenever they first use the queue.
 
 CHOOSE goes to shard 0. DECLARE_SIBLING then brings the settings and the consumer groups of that shard to the others.
 """
 
 from enum import IntEnum
 from itertools import chain
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import (
@@ -29,14 +30,34 @@ from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import since
 from gimmal.wire.messages import Refusal
-from gimmal.wire.queue_settings import DEFAULTS, GIVEN, SHARDS, STORED, TABLE, Given, Settings, of_data
-from gimmal.wire.schema import BOOL, NATURAL, Int, Many
+from gimmal.wire.queue_settings import DEFAULTS, GIVEN, SHARDS, STORED, TABLE, VERSION, Given, Settings, of_data
+from gimmal.wire.schema import BOOL, NATURAL, Int, Many, Row
 
 _REMEMBERED_MAX: Final = 4
 """For a setting that `shapes_data`, code with one of so many earlier values can still run after an update."""
 
-CHOICES: Final = Many(Int(0, len(TABLE) - 1), NATURAL, low=0, high=_REMEMBERED_MAX * len(TABLE))
-"""The shape of `Shard.choices`."""
+CHOICES: Final = Many(Int(0, len(TABLE) - 1), NATURAL, NATURAL, BOOL, low=0, high=_REMEMBERED_MAX * len(TABLE))
+"""The shape of `Shard.choices`, which has the fields of one `_Choice` after the other."""
+
+
+class Chooser(NamedTuple):
+    """The sender of a CHOOSE."""
+
+    started_ms: int  # of its process, in Unix milliseconds by its own clock
+    is_complete: bool = False  # it withdraws the choices of earlier complete declarations that it omits
+    is_admin: bool = True  # the node corrects this
+
+
+class _Choice(NamedTuple):
+    """A value for the setting at `place`, with the latest start of a process that has given it.
+
+    One for `VERSION` marks a queue that was updated before feature level 2, and has the time of its first CHOOSE.
+    """
+
+    place: int
+    value: int
+    started_ms: int
+    is_from_complete: bool
 
 
 class Verdict(IntEnum):
@@ -48,19 +69,54 @@ class Verdict(IntEnum):
     FORBIDDEN = 3  # the client lacks the permission `admin`
     TOO_LATE = 4  # the number of shards is final
     INCOMPATIBLE = 5  # with another setting of the queue
+    OUTDATED = 6  # a process that has started later has chosen another value
+
+
+def _choices(shard: Shard, place: int) -> list[_Choice]:
+    """Return the remembered choices for a setting, the latest last."""
+    flat, width = shard.choices, len(_Choice._fields)
+    return [_Choice._make(flat[at : at + width]) for at in range(0, len(flat), width) if flat[at] == place]
 
 
 def _chosen(shard: Shard, place: int) -> list[int]:
-    """Return the remembered choices for a setting, the latest last."""
-    return [value for at, value in zip(shard.choices[::2], shard.choices[1::2], strict=True) if at == place]
+    return [choice.value for choice in _choices(shard, place)]
 
 
-def _remember(shard: Shard, place: int, value: int) -> None:
-    by_place = [_chosen(shard, at) for at in range(len(TABLE))]
-    earlier = [other for other in by_place[place] if other != value] if TABLE[place].shapes_data else []
-    by_place[place] = [*earlier, value]
-    pairs = [(at, one) for at, values in enumerate(by_place) for one in values[-_REMEMBERED_MAX:]]
-    shard.choices = tuple(chain.from_iterable(pairs))
+def _remember(shard: Shard, place: int, value: int, chooser: Chooser, now_ms: int) -> None:
+    by_place = [_choices(shard, at) for at in range(len(TABLE))]
+    started_ms = min(chooser.started_ms, now_ms)  # a clock that is ahead must not outdate later deployments
+    is_complete, earlier = chooser.is_complete, list[_Choice]()
+    for other in by_place[place]:
+        if other.value == value:
+            started_ms, is_complete = max(started_ms, other.started_ms), is_complete or other.is_from_complete
+        elif TABLE[place].shapes_data:
+            earlier.append(other)
+    by_place[place] = [*earlier, _Choice(place, value, started_ms, is_complete)]
+    shard.choices = tuple(chain.from_iterable(one for some in by_place for one in some[-_REMEMBERED_MAX:]))
+
+
+def _is_outdated(shard: Shard, place: int, chooser: Chooser) -> bool:
+    return not TABLE[place].shapes_data and any(chooser.started_ms < one.started_ms for one in _choices(shard, place))
+
+
+def _may_be_early_update(shard: Shard, place: int, chooser: Chooser) -> bool:
+    """Return whether an operator may have set a value at feature level 1, where no choice of code was remembered.
+
+    Code that is deployed later can still replace a default. An update to the default is safe from older processes.
+    """
+    is_default = shard.settings[place] in (DEFAULTS[place], Settings()[place])
+    marks = [] if place == SHARDS or _chosen(shard, place) else _choices(shard, VERSION)
+    return any(not is_default or chooser.started_ms <= mark.started_ms for mark in marks)
+
+
+def _with_withdrawals(shard: Shard, given: Given) -> Given:
+    """Return a complete declaration with the default for each choice that it withdraws. An operator's value stays."""
+    values = list(given)
+    for place, value in enumerate(given):
+        is_active = any(one.is_from_complete and one.value == shard.settings[place] for one in _choices(shard, place))
+        if value is None and is_active and not TABLE[place].shapes_data:
+            values[place] = DEFAULTS[place]
+    return tuple(values)
 
 
 def _is_default(shard: Shard, place: int) -> bool:
@@ -86,33 +142,40 @@ def _conflict(shard: Shard, given: Given) -> str | None:
     return shard.settings.mismatch(tuple(contested))
 
 
-def _verdict(shard: Shard, place: int, wanted: Settings, *, is_admin: bool) -> Verdict:
-    if wanted[place] in _chosen(shard, place):
+def _verdict(shard: Shard, place: int, wanted: Settings, chooser: Chooser) -> Verdict:
+    if wanted[place] in _chosen(shard, place) or _may_be_early_update(shard, place, chooser):
         return Verdict.OVERRIDDEN
+    if _is_outdated(shard, place, chooser):
+        return Verdict.OUTDATED
     if wanted.problem():
         return Verdict.INCOMPATIBLE
     if place == SHARDS and not _may_add_shards(shard):
         return Verdict.TOO_LATE
     if _is_default(shard, place) and _is_unused(shard):
         return Verdict.APPLIED  # had it come first, any client could have created the queue with this value
-    return Verdict.REPLACED if is_admin else Verdict.FORBIDDEN
+    return Verdict.REPLACED if chooser.is_admin else Verdict.FORBIDDEN
 
 
-def _take_choices(shard: Shard, given: Given, *, is_admin: bool) -> tuple[Settings, tuple[tuple[int, int, int], ...]]:
+def _take_choices(
+    shard: Shard, given: Given, chooser: Chooser, now_ms: int
+) -> tuple[Settings, tuple[tuple[int, int, int], ...]]:
     """Remember the choices that count. Return the settings with them, and the differences as CHOOSE does."""
     settings, differences = shard.settings, list[tuple[int, int, int]]()
     for place, (stored, value) in enumerate(zip(shard.settings, given, strict=False)):
+        if value is None:
+            continue
         if value == stored:
             # To displace a choice needs the permission too: its code would count as changed at the next start.
-            if is_admin or TABLE[place].shapes_data or not _chosen(shard, place):
-                _remember(shard, place, stored)
-        elif value is not None:
+            counts = chooser.is_admin or TABLE[place].shapes_data or not _chosen(shard, place)
+        else:
             wanted = settings._replace(**{Settings._fields[place]: value})
-            verdict = _verdict(shard, place, wanted, is_admin=is_admin)
+            verdict = _verdict(shard, place, wanted, chooser)
             differences.append((place, stored, int(verdict)))
+            counts = verdict == Verdict.OVERRIDDEN and chooser.is_admin
             if verdict in (Verdict.APPLIED, Verdict.REPLACED):
-                settings = wanted
-                _remember(shard, place, value)
+                settings, counts = wanted, True
+        if counts and (value in _chosen(shard, place) or not _is_outdated(shard, place, chooser)):
+            _remember(shard, place, value, chooser, now_ms)
     return settings, tuple(differences)
 
 
@@ -122,8 +185,8 @@ def _choose(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[An
     Return the settings, whether the queue may still get more shards, and (place, value before, `Verdict`) for each
     choice that has differed. With `will_produce`, the number of shards is final: the client places messages by it.
     """
-    _, key, given, will_produce, is_admin = command
-    shard = queues.shards.get(key)
+    _, key, given, will_produce, sender = command
+    shard, chooser = queues.shards.get(key), Chooser(*sender)
     if shard is None:
         settings = DEFAULTS.updated(given, seq)
         if problem := settings.problem():
@@ -132,7 +195,11 @@ def _choose(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[An
         shard.is_provisional = not has_tag(queue_of(key))
     elif conflict := _conflict(shard, given):
         return Refused(Refusal.SETTINGS_MISMATCH, conflict)
-    settings, differences = _take_choices(shard, given, is_admin=is_admin)
+    elif not shard.records_endings and shard.settings.version != shard.base:  # updated since its DECLARE
+        _remember(shard, VERSION, shard.settings.version, Chooser(now_ms), now_ms)
+    if chooser.is_complete:
+        given = _with_withdrawals(shard, given)
+    settings, differences = _take_choices(shard, given, chooser, now_ms)
     if settings != shard.settings:
         if _is_unused(shard):
             shard.expects_workers = settings.expects_workers
@@ -155,8 +222,8 @@ def _is_choice_of_a_queue(command: Command) -> bool:
 
 
 def _without_admin(command: Command) -> Command:
-    code, key, given, will_produce, _ = command
-    return code, key, given, will_produce, False
+    code, key, given, will_produce, sender = command
+    return code, key, given, will_produce, tuple(Chooser(*sender)._replace(is_admin=False))
 
 
 CHOOSE: Final = PART.write(
@@ -166,7 +233,7 @@ CHOOSE: Final = PART.write(
     SHARD,
     GIVEN,
     BOOL,
-    BOOL,
+    Row(NATURAL, BOOL, BOOL),
     permission=QUEUE_USER,
     growth=declare_growth,
     request_rule=_is_choice_of_a_queue,

@@ -57,9 +57,9 @@ class Shard:
     `expects_workers`: DECLARE has created it with a retention and without `log_only`. While it has a
     retention, its default group receives messages before its first use also beside other groups.
 
-    The commands of `gimmal.store.queues.declaring` set three more fields. `choices` has pairs of the place of a setting
-    and a value that code has given. `is_provisional`: no client relies on the number of shards yet. `records_endings`:
-    each group has `endings`. Before feature level 2 none has, because all replicas must stay equal.
+    The commands of `gimmal.store.queues.declaring` set three more fields. `choices` has the values that code has
+    given for settings. `is_provisional`: no client relies on the number of shards yet. `records_endings`: each group
+    has `endings`. Before feature level 2 none has, because all replicas must stay equal.
 
     `used_until_ms` is the time from which a new leader counts the `idle_ttl`; 0 if it is unknown. No command depends on
     it, so digests and backups do not have it.

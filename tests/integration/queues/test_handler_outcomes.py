@@ -105,8 +105,8 @@ def test_the_node_refuses_the_late_transaction_of_another_process(db: Client, gi
     consumer = jobs.start_consumer(lambda _: hang.wait_for_the_socket(), time_limit=HOUR_S, on_time_limit=seen.put)
     hang.last_an_hour(consumer)
     assert consumer.stop(PATIENCE_S)
-    hang.may_end.set()
     message = seen.get(timeout=PATIENCE_S)
+    hang.may_end.set()
     del _revoked[receipt_in(message)]
     with pytest.raises(StaleLease), db.transaction() as tx:
         tx.ack(message)

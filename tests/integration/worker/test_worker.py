@@ -39,6 +39,7 @@ def wait_for_state(job: gimmal.Job[Any, ..., Any], job_id: str, state: str) -> N
 
 
 def test_jobs_get_typed_payloads_and_are_logged(start: Start) -> None:
+    jobs.app.db.declare_queue("deposit", rate=5)  # as the version before has done
     with start("--only=deposit", "--only=forward", "--processes=2") as worker:
         rejected = jobs.deposit.enqueue(jobs.Payment(-1))
         forwarded = asyncio.run(jobs.forward.enqueue_async(jobs.Payment(30)))
@@ -48,6 +49,7 @@ def test_jobs_get_typed_payloads_and_are_logged(start: Start) -> None:
         wait_for_state(jobs.deposit, rejected, "dead")
         assert asyncio.run(jobs.forward.status_async(forwarded)).state == "completed"
         assert jobs.app.db.get("balance") == 30
+        assert "changed rate from 5.0 to None" in worker.log
 
 
 @pytest.mark.parametrize("how", ["terminate", "kill"])

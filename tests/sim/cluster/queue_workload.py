@@ -21,7 +21,7 @@ from gimmal.client.queues.settle import Settlement
 from gimmal.errors import GimmalError, OperationTimeout
 from gimmal.hashing import SLOTS, key_slot
 from gimmal.store.queues import commands as q
-from gimmal.store.queues.declaring import CHOOSE
+from gimmal.store.queues.declaring import CHOOSE, Chooser
 from gimmal.store.queues.schedules import SCHEDULE
 from gimmal.testing import ConsistencyViolation
 from gimmal.testing.checkers.queue_ledger import QueueLedger
@@ -204,7 +204,9 @@ class QueueWorkload:
         given = given_of(retention=retention_ms, log_only=log_only, **self._settings[shard])
         is_new_client = self._can_choose and self._rng.random() < 0.5
         self._start(
-            machine, (CHOOSE, shard, given, True, True) if is_new_client else (q.DECLARE, shard, given), on_ready
+            machine,
+            (CHOOSE, shard, given, True, tuple(Chooser(started_ms=1))) if is_new_client else (q.DECLARE, shard, given),
+            on_ready,
         )
 
     def _produce(self, machine: "ClientMachine", shard: bytes) -> None:

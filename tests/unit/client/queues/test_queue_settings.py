@@ -134,3 +134,67 @@ def test_at_level_1_a_difference_waits_for_level_2(caplog: pytest.LogCaptureFixt
     for _ in range(2):  # the first reply tells the client of the new table
         queue.now(queue.produce("job"))
     assert stored(queue, "max_retries") == 3
+
+
+@pytest.mark.parametrize("updated", [0, 5])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_update_at_level_1_lasts_until_the_code_changes(updated: int, *, restarts: bool) -> None:
+    world = QueueWorld(table=replace(three_nodes(), level=1))
+    queue = producer(world, rate=20)
+    update(queue, rate=updated)
+    world.become(replace(world.table, version=world.table.version + 1, level=2))
+    if updated or not restarts:
+        worker(world)
+    for _ in range(0 if restarts else 2):
+        queue.now(queue.produce("job"))
+    assert [stored(producer(world, rate=20), "rate") for _ in range(2)] == [updated or None] * 2
+    changed = producer(world, rate=30, lease=7)
+    assert (stored(changed, "rate"), stored(changed, "lease")) == (30, 7)
+
+
+def test_an_old_process_that_comes_late_changes_nothing(world: QueueWorld, caplog: pytest.LogCaptureFixture) -> None:
+    producer(world, max_retries=10)
+    old = world.client().queue("q", max_retries=3)
+    producer(world, max_retries=10)
+    old.now(old.produce("job"))
+    assert stored(old, "max_retries") == 10
+    assert "has started later" in caplog.text
+
+
+def test_an_old_process_that_agrees_with_an_update_does_not_make_new_code_look_changed(world: QueueWorld) -> None:
+    old = world.client().queue("q", rate=5)
+    update(producer(world, rate=20), rate=5)
+    old.declare()
+    assert stored(producer(world, rate=20), "rate") == 5
+
+
+def test_a_clock_that_is_ahead_blocks_no_deployment(world: QueueWorld) -> None:
+    ahead = world.client()
+    ahead.book.started_ms += 10**9
+    ahead.queue("q", rate=5).declare()
+    assert stored(producer(world, rate=20), "rate") == 20
+
+
+def declare(world: QueueWorld, **settings: Any) -> Handle:
+    queue = world.client().queue("q", **settings)
+    queue.now(queue.begin(queue.shards.declare_completely()))
+    return queue
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_a_rollback_removes_the_setting_that_was_added(world: QueueWorld, shards: int) -> None:
+    declare(world, shards=shards, max_length=50)
+    producer(world, max_length=50)
+    late = world.client().queue("q", max_length=50)
+    assert stored(worker(world), "max_length") == 50
+    assert stored(declare(world), "max_length") is None
+    late.declare()
+    assert stored(late, "max_length") is None
+    assert stored(declare(world, max_length=50), "max_length") == 50
+
+
+def test_a_rollback_leaves_data_updates_and_the_choices_of_others(world: QueueWorld) -> None:
+    update(declare(world, retention=60, rate=20), rate=5)
+    producer(world, max_retries=3)
+    queue = declare(world)
+    assert [stored(queue, name) for name in ("retention", "rate", "max_retries")] == [60, 5, 3]

@@ -6,7 +6,7 @@ import pytest
 
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands as codes
-from gimmal.store.queues.declaring import CHOOSE
+from gimmal.store.queues.declaring import CHOOSE, Chooser
 from gimmal.store.queues.finished import BLOCK_BYTES, BLOCK_LENGTH, BLOCKS_MAX, COMPLETED, Endings
 from gimmal.store.queues.peek import GET_MESSAGE
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
@@ -20,7 +20,7 @@ UNKNOWN = "unknown", None, None
 @pytest.fixture
 def queue() -> QueuePartition:
     queue = QueuePartition(*DEFAULTS[:VERSION])
-    queue.apply(CHOOSE, QUEUE, given_of(), True, True)
+    queue.apply(CHOOSE, QUEUE, given_of(), True, tuple(Chooser(started_ms=1)))
     return queue
 
 
