@@ -95,7 +95,7 @@ local function add_reply(items, value, depth)
   if depth > REPLY_DEPTH_MAX then abort(TOO_DEEP) end
   local verbatim = field(value, "verbatim_string", "table")
   if kind == "string" then
-    items[at] = "$" .. value
+    items[at] = { value } -- see `send_reply`
   elseif kind == "number" then
     items[at] = format(":%d", value)
   elseif kind == "boolean" then
@@ -130,6 +130,18 @@ local function add_reply(items, value, depth)
     items[at] = (map and "%" or set and "~" or "*") .. count
   end
   return items
+end
+
+-- Sends strings without a copy, because a reply may take much of the memory: for example, all jobs that are due.
+local function send_reply(reply)
+  local items = add_reply({ "reply" }, reply, 0)
+  output:write("*", #items, "\r\n")
+  for i = 1, #items do
+    local marker, text = "", items[i]
+    if type(text) == "table" then marker, text = "$", text[1] end
+    output:write("$", #marker + #text, "\r\n", marker, text, "\r\n")
+  end
+  output:flush()
 end
 
 -- Errors
@@ -460,7 +472,7 @@ local function serve_one()
   elseif action == "run" then
     reply = run(cache[sha], sha, keys, arguments, seed)
   end
-  if not is_stopped then send(message(add_reply({ "reply" }, reply, 0))) end
+  if not is_stopped then send_reply(reply) end
 end
 
 -- The cache and the garbage of earlier scripts take at most an eighth of the memory of the next one.

@@ -118,6 +118,17 @@ def test_a_setting_of_cjson_ends_with_its_script(run: Run) -> None:
     assert run("return cjson.encode(1.234)") == b"1.234"
 
 
+@pytest.mark.slow
+def test_a_reply_needs_no_second_copy_in_the_memory_of_its_script() -> None:
+    jobs = [b"%10000d" % number for number in range(2_500)]
+
+    async def main() -> Reply:
+        async with Interpreters(seconds_max=60) as lua:
+            return await lua.run(b"return redis.call('due')", [], [], lambda *_: asyncio.sleep(0, jobs))
+
+    assert asyncio.run(main()) == jobs
+
+
 def test_the_seed_of_a_script_does_not_decide_the_numbers_of_the_next(run: Run) -> None:
     numbers = set()
     for _ in range(5):

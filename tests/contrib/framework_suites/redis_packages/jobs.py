@@ -24,6 +24,7 @@ from redis_packages.pacing import (
     record,
     recorded,
     steps,
+    wait_for_records,
     wait_until,
 )
 
@@ -41,7 +42,7 @@ def job(number, payload):
 
 
 def _wait_for_workers():
-    wait_until(lambda: len(recorded()) >= SIZE // 3)
+    wait_for_records(SIZE // 3)
 
 
 def _later_jobs():
@@ -274,6 +275,7 @@ async def saq(url):
         return job(number, payload)
 
     queue = Queue.from_url(url)
+    await queue.sweep(lock=3_600)  # a sweep repeats a job that is just starting, also on Redis
     for number in range(SIZE):
         await queue.enqueue("job", number=number, payload=PAYLOAD, scheduled=int(time.time()), retries=2)
     _in_task(Worker(queue, [("job", process)]).start())

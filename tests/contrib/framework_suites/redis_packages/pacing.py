@@ -19,7 +19,7 @@ SIZE = int(os.environ.get("SCENARIO_SIZE", "2000"))
 RECEIVERS = max(2, SIZE // 20)
 PAYLOAD = base64.b64encode(Random(0).randbytes(7_500)).decode()  # 10 KB; random, because some packages compress it
 STEPS = 30
-PATIENCE_S = 600.0
+PATIENCE_S = 60.0
 
 
 def _wait_before(step, count):
@@ -61,6 +61,12 @@ def recorded():
     return sorted(map(int, Path("recorded").read_text().split())) if Path("recorded").exists() else []
 
 
+def wait_for_records(count):
+    """Wait as long as there is progress."""
+    while (seen := len(set(recorded()))) < count:
+        wait_until(lambda: len(set(recorded())) > seen)
+
+
 def assert_each_ran_once(count=STEPS):
-    wait_until(lambda: len(set(recorded())) == count)
+    wait_for_records(count)
     assert recorded() == list(range(count)), recorded()
