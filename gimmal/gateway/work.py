@@ -255,7 +255,7 @@ class Work:
         if self._view is not None:
             steps = [(partition, self._as_sent(step)) for partition, step in self._view.draft.key_steps]
             db = self.connection.db
-            async with db._large_commits.slot(self._view.draft.spread_step_count, db._timeout) as left_s:
+            with await db._large_commits.slot(self._view.draft.spread_step_count, db._timeout) as left_s:
                 self._results = await db._run_flow(commit_with_results(steps, random_id, reservation), left_s)
         elif self._is_divided:
             await self._write_in_parts()

@@ -232,7 +232,7 @@ TRANSACTIONS: Final = (
     _of_schedules(
         "deadline of the latest PREPARE",
         (commit, "deadline_of", _latest_deadline),
-        test=protocol.test_two_slow_transactions_on_ten_keys_both_commit,
+        test=with_fixtures(overload.test_a_commit_has_the_deadline_of_its_first_prepare),
     ),
     _of_schedules(
         "FORGET without the log",

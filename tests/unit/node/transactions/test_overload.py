@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from gimmal.client.core.calls import GatherCall
+from gimmal.client.transactions import large_commits
 from gimmal.client.transactions.large_commits import AsyncLargeCommits, LargeCommits
 from gimmal.errors import FeatureNotEnabled, OperationTimeout, PermissionDenied
 from gimmal.node.data.group_work import GroupWork
@@ -19,7 +20,7 @@ from gimmal.wire.messages import Refusal
 from tests.changes import changed
 from tests.harness.cluster.queue_world import QueueClient, QueueWorld, RunningFlow
 from tests.harness.cluster.replicated_network import three_replicas
-from tests.harness.cluster.transactions import Steps, delaying, is_settled, keys_in
+from tests.harness.cluster.transactions import Steps, delaying, is_settled, keys_in, led_apart
 
 HOLDER = bytes(16)
 
@@ -171,7 +172,7 @@ def test_a_client_sends_few_large_commits_at_a_time(world: QueueWorld, client: Q
 
         async def commit() -> None:
             nonlocal count
-            async with commits.slot(draft.spread_step_count, 60.0):
+            with await commits.slot(draft.spread_step_count, 60.0):
                 count += 1
                 await asyncio.Event().wait()
 
@@ -182,10 +183,34 @@ def test_a_client_sends_few_large_commits_at_a_time(world: QueueWorld, client: Q
     assert 0 < asyncio.run(started(low, high)) < asyncio.run(started(low, low)) == 20
 
 
-def test_a_large_commit_starts_in_time_although_others_are_stuck() -> None:
-    commits = LargeCommits()
-    with commits.slot(25_000, 60.0), commits.slot(25_000, 0.003) as left_s:
-        assert 0 < left_s < 0.002
+@pytest.mark.parametrize("kind", [LargeCommits, AsyncLargeCommits])
+def test_a_large_commit_times_out_or_takes_over_a_stuck_slot(monkeypatch: pytest.MonkeyPatch, kind: Any) -> None:
+    commits = kind()
+
+    async def slot(timeout: float) -> Any:
+        found = commits.slot(25_000, timeout)
+        return found if kind is LargeCommits else await found
+
+    async def beside_a_stuck_commit() -> None:
+        with await slot(60.0):
+            with pytest.raises(OperationTimeout, match="other large transactions"):
+                await slot(0.001)
+            monkeypatch.setattr(large_commits, "_STUCK_AFTER_S", 0.001)
+            with await slot(60.0) as left_s:
+                assert left_s < 60.0
+
+    asyncio.run(beside_a_stuck_commit())
+
+
+def test_a_commit_has_the_deadline_of_its_first_prepare(world: QueueWorld, client: QueueClient) -> None:
+    keys = keys_in(world, *led_apart(world, 3))
+    slow = world.leader_address(keys[1])
+    world.fate = lambda address, message: (delaying(PREPARE, 1.5) if address == slow else delaying(COMMIT, 1.5))(
+        address, message
+    )
+    Steps(client).incr(*keys).commit()
+    world.run(3.5)
+    assert [world.value(key) for key in keys] == [0, 0, 0]
 
 
 # -- rates, with nodes 5 ms apart ---------------------------------------------------------------------------------

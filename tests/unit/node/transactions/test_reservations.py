@@ -203,13 +203,15 @@ def test_transact_needs_two_attempts_beside_a_busy_writer(world: QueueWorld, cli
             tx.ack(*job.result())
 
     async def keep_writing() -> None:
-        while task.ended_at is None:
+        while task.ended_at is None and world.now < task.starts_at + 1.0:
             await other.transact(add)
 
     task = Task(world, db.transact(slowly), 0.05)
     finish(world, task, Task(world, keep_writing()))
     assert (task.error, len(attempts)) == (None, 2)
     assert world.now - task.starts_at < 0.9, "nobody has waited for a reservation to expire"
+    if kind == "acknowledges":
+        assert all(hold_ms for _, (*_, (_, _, _, hold_ms)) in client.sent_operations(RESERVE)), "it has kept its turn"
 
 
 def test_a_transaction_without_writes_logs_nothing(world: QueueWorld, client: QueueClient) -> None:
