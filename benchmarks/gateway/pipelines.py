@@ -5,7 +5,7 @@ import time
 from typing import TypeAlias
 
 from benchmarks.harness.rows import Load, Session, WrongReplyError
-from benchmarks.servers import LOOPBACK
+from benchmarks.processes import LOOPBACK
 from gimmal.gateway.resp import encode
 
 Streams: TypeAlias = list[tuple[asyncio.StreamReader, asyncio.StreamWriter]]

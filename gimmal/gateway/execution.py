@@ -11,9 +11,10 @@ from typing import Any, Final, TypeVar
 
 from gimmal import errors
 from gimmal.client.aio.transaction import until_committed
+from gimmal.client.flows import Flow
 from gimmal.client.keys.watch import KeyWatch
 from gimmal.client.transactions.commit import PlacedStep
-from gimmal.client.transactions.reservations import Reservation
+from gimmal.client.transactions.reservations import Reservation, random_id
 from gimmal.client.transactions.stamps import validation
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.databases import number_of
@@ -53,6 +54,17 @@ async def execute_block(
     """
     _, replies = await _until_committed(connection, requests, is_plain=False, watched=watched)
     return replies
+
+
+async def execute_uncontended(connection: Connection, requests: Sequence[Request]) -> list[Reply]:
+    """As `execute_block`, but raise `Conflict` instead of waiting in line for keys that others use."""
+    work = Work(connection, is_plain=False, watched={})
+    return await _attempt(work, requests, _NoReservation(random_id), is_first=False)
+
+
+class _NoReservation(Reservation):
+    def take(self) -> Flow[None]:
+        raise errors.Conflict("another transaction has locked a key; nothing was applied")
 
 
 async def _until_committed(

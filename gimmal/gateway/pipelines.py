@@ -3,7 +3,8 @@
 Sending them side by side would not keep their order, because a node may refuse one and accept the next, and because
 partitions fail over independently. A transaction takes effect in one moment, however often its parts are retried.
 
-The client has not asked for a transaction. So if that fails without an effect, the commands run one at a time.
+The client has not asked for a transaction. So if that fails without an effect, the commands run one at a time. That
+includes a conflict, because transactions on a busy key take turns, whereas plain commands of many clients overlap.
 """
 
 import asyncio
@@ -15,7 +16,7 @@ from typing import Final
 
 from gimmal import errors
 from gimmal.gateway.connection import Connection
-from gimmal.gateway.execution import execute_block
+from gimmal.gateway.execution import execute_uncontended
 from gimmal.gateway.outcomes import Outcome, Writes, error_reply
 from gimmal.gateway.resp import Reply, ReplyError
 from gimmal.gateway.scope import Parsed, Use, parse
@@ -43,7 +44,7 @@ async def execute_batch(connection: Connection, requests: Sequence[Parsed]) -> l
     """Return the replies to requests of `batchable`; None if nothing was applied, and they have to run one by one."""
     batch, job_bytes_left = _Batch(requests), connection.job_bytes_left
     try:
-        return await execute_block(connection, [partial(batch.outcome, at) for at in range(len(requests))], {})
+        return await execute_uncontended(connection, [partial(batch.outcome, at) for at in range(len(requests))])
     except (ReplyError, errors.GimmalError) as error:
         if isinstance(error, errors.DataLost) or (isinstance(error, errors.OperationTimeout) and error.maybe_applied):
             return [error_reply(error)] * len(requests)
@@ -58,12 +59,8 @@ class _Batch:
         self._requests = requests
         self._ahead: list[Outcome | BaseException] = []
         self._written: set[bytes | None] = set()  # the names of the keys, since the handlers of `_ahead` ran
-        self._attempts = 0
 
     async def outcome(self, at: int, work: Work) -> Outcome:
-        self._attempts += at == 0
-        if self._attempts > 2:
-            raise errors.Overloaded("the keys of a pipeline keep changing, and reserving them has not helped")
         if at % _AT_ONCE == 0:
             handlers = map(work.outcome_of, self._requests[at : at + _AT_ONCE])
             self._ahead, self._written = await asyncio.gather(*handlers, return_exceptions=True), set()

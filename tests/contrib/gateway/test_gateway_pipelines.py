@@ -9,10 +9,11 @@ from unittest.mock import Mock
 import pytest
 
 from gimmal import errors
+from gimmal.client.transactions.reservations import Reservation
 from gimmal.gateway import pipelines
 from gimmal.gateway.connection import Connection, EndOfInput, Shared
 from gimmal.gateway.dispatch import Dispatcher
-from gimmal.gateway.execution import execute_block
+from gimmal.gateway.execution import execute_uncontended
 from gimmal.gateway.lua import Interpreters
 from gimmal.gateway.resp import ReplyError, starts_with_request
 from gimmal.gateway.settings import Settings
@@ -79,22 +80,34 @@ def test_commands_run_one_at_a_time_if_their_transaction_is_refused(
     async def use(connection: Connection) -> None:
         assert await replies_to(connection, *["incr n"] * 6) == [":1", ":2", ":3", ":4", ":5", ":6"]
 
-    monkeypatch.setattr(pipelines, "execute_block", refusing := Mock(side_effect=error))
+    monkeypatch.setattr(pipelines, "execute_uncontended", refusing := Mock(side_effect=error))
     in_process(cluster, use)
     assert refusing.call_count == 1
+
+
+@pytest.mark.parametrize("last", ["get a", "incr d"])
+def test_pipelines_on_busy_keys_do_not_take_turns(
+    cluster: LocalCluster, client: Any, last: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def use(connection: Connection) -> None:
+        await asyncio.gather(*(replies_to(connection, "incr a", "incr b", "incr c", last) for _ in range(10)))
+
+    monkeypatch.setattr(Reservation, "take", Mock(side_effect=AssertionError))
+    in_process(cluster, use)
+    assert client.mget("a", "b", "c") == [b"10"] * 3
 
 
 def test_commands_that_may_be_applied_are_not_repeated(
     cluster: LocalCluster, client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def lose_reply(*arguments: Any) -> None:
-        await execute_block(*arguments)
+        await execute_uncontended(*arguments)
         raise errors.OperationTimeout("no reply", maybe_applied=True)
 
     async def use(connection: Connection) -> None:
         assert await replies_to(connection, *["incr n"] * 6) == ["-ERR OperationTimeout: no reply"] * 6
 
-    monkeypatch.setattr(pipelines, "execute_block", lose_reply)
+    monkeypatch.setattr(pipelines, "execute_uncontended", lose_reply)
     in_process(cluster, use)
     assert client.get("n") == b"6"
 
