@@ -1,7 +1,7 @@
 """The steps that change many members without naming them, so that a transaction does not grow with its data.
 
-A rename takes the same time for any key. A removal takes time for each member, so the members count towards the size of
-its transaction (`removal_bytes`). If fewer stay than go, the collection is built again from those, and only they count.
+A rename takes the same time for any collection. A removal takes time for each member, so the members count towards the
+size of its transaction (`removal_bytes`). If fewer stay than go, only those count: a new collection is built from them.
 """
 
 from typing import Final, NamedTuple
@@ -20,10 +20,11 @@ from gimmal.wire.schema import POSITIVE, Int
 BYTES_PER_WORK: Final = 64
 """Bytes of a transaction that take as long as one unit of `limits.GROUP_WORK_MAX`."""
 
-_CONTENT_DIVISOR: Final = 8  # the bytes of a removed member are only hashed, not sent
+CONTENT_DIVISOR: Final = 8
+"""Stored bytes that a step only copies or hashes count that much less than those that it sends."""
 
 TOO_MANY_CHANGES: Final = Refused(
-    Refusal.TOO_LARGE, "it would remove or move too many members at once: remove them before, or delete the whole key"
+    Refusal.TOO_LARGE, "it would remove or move too much data at once: do that in parts, or delete the whole key"
 )
 
 
@@ -96,7 +97,7 @@ def removal_bytes(keys: Keys, command: Command) -> int:
     if code == REMOVE_WINDOW:
         size_bytes += BYTES_PER_WORK * members.rank_work(found)
     if size_bytes <= limits.TRANSACTION_BYTES_MAX:
-        size_bytes += sum([len(sort_key) + len(value) for sort_key, value in _rows(found, removal)]) // _CONTENT_DIVISOR
+        size_bytes += sum([len(sort_key) + len(value) for sort_key, value in _rows(found, removal)]) // CONTENT_DIVISOR
     return size_bytes
 
 

@@ -80,6 +80,13 @@ def test_a_rename_needs_both_keys_and_moves_their_memory() -> None:
     assert partition.apply(*INCR) == LOCKED
 
 
+def test_the_values_that_renames_copy_count_for_the_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    partition, there_and_back = Partition(), [(RENAME, b"a", b"b"), (RENAME, b"b", b"a")]
+    partition.apply(kv.SET, b"a", bytes(100_000), 0, 0, None)
+    monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", 100_000)
+    assert (partition.commit(*there_and_back)[0], partition.commit(*there_and_back * 9)[0]) == (0, Refusal.TOO_LARGE)
+
+
 def test_the_results_in_a_write_session_fit_into_a_message() -> None:
     window, vote = Window(0), (0, 0, bytes(12 * limits.TRANSACTION_STEPS_MAX))
     while window.sweep():
