@@ -16,6 +16,7 @@ from gimmal.store.transactions.commands import PARTICIPANTS, PARTITION
 from gimmal.types import Command
 from gimmal.wire.codec import pack_integer
 from gimmal.wire.commands import COMMANDS, Key, Prefix, Spec, StepList, Ttl
+from gimmal.wire.limits import TRANSACTION_STEPS_MAX
 from gimmal.wire.schema import Bool, Bytes, Extended, Int, Many, Maybe, Row, Shape
 
 # All keys have the hash tag of the shard, and so its partition.
@@ -115,7 +116,7 @@ def spoiled(shape: Shape, value: Any) -> Iterator[Any]:
         yield from (
             (),
             list(value),
-            value * 1_001,
+            value * (TRANSACTION_STEPS_MAX + 1),
             ((),),
             (list(value[0]),),
             (value[0][:-1],),

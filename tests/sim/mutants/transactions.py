@@ -6,10 +6,11 @@ from dataclasses import replace
 from random import Random
 from typing import Any, Final
 
+from gimmal.client.core import pending
 from gimmal.client.core.retry import Attempts, ErrorBuilder
 from gimmal.client.queues.shards import QueueShards
 from gimmal.client.transactions import commit, draft, reservations
-from gimmal.node.data import admission, memory
+from gimmal.node.data import admission, handler, memory
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.data.reads import Reads
 from gimmal.node.leader.leadership import WriteTicket
@@ -27,6 +28,7 @@ from gimmal.store.memory import growth
 from gimmal.store.transactions import commands
 from gimmal.store.transactions.commands import ABORT, DECLINE, FINISH, FORGET, RESOLVE
 from gimmal.store.transactions.state import Transactions
+from gimmal.store.transactions.steps import _Budget
 from gimmal.types import Command, Instant
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
@@ -41,10 +43,12 @@ from tests.sim.mutants.mutant import Mutant, always
 from tests.unit.node.transactions import test_commit_order as order
 from tests.unit.node.transactions import test_draining as draining
 from tests.unit.node.transactions import test_overload as overload
+from tests.unit.node.transactions import test_raised_limits as raised
 from tests.unit.node.transactions import test_reservations as reserving
 from tests.unit.node.transactions import test_stamped_reads as stamped_reads
 from tests.unit.node.transactions import test_transaction_protocol as protocol
 from tests.unit.security import test_access as access
+from tests.unit.store import test_large_transactions as large
 from tests.unit.store import test_stamps as stamps
 from tests.unit.store import test_transactions
 
@@ -291,6 +295,29 @@ TRANSACTIONS: Final = (
         "each attempt holds its locks for 2 s",
         (commit, "hold_ms_of", always(2_000)),
         protocol.test_a_commit_after_the_deadline_fails_and_a_later_attempt_has_more_time,
+    ),
+    of_test(
+        "a large transaction holds its locks no longer than a small one",
+        (commit, "extra_time_of_steps_s", always(0)),
+        raised.test_a_client_does_not_repeat_a_large_commit_while_the_node_is_busy,
+    ),
+    of_test(
+        "a large transaction is repeated as soon as a small one",
+        (pending, "extra_time_s", always(0)),
+        raised.test_a_client_does_not_repeat_a_large_commit_while_the_node_is_busy,
+    ),
+    of_test(
+        "a leader has the higher limits at feature level 1",
+        (handler, "excess_at_level_1", always("")),
+        raised.test_the_earlier_limits_hold_until_level_2,
+        write=raised.large_member,
+        max_level=2,
+    ),
+    of_test(
+        "a transaction may remove any number of members",
+        (_Budget, "_add", always(True)),
+        large.test_removals_count_for_the_size_unless_few_members_stay,
+        level_1_steps=1,
     ),
     of_test(
         "apply ignores locks",
