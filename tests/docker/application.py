@@ -8,7 +8,6 @@ import sys
 import threading
 import time
 from queue import SimpleQueue
-from typing import Any
 
 import gimmal
 
@@ -32,15 +31,17 @@ def main() -> None:
     idle, busy, consumer, subscriber = (gimmal.connect(SEEDS) for _ in range(4))
     has_written_all = threading.Event()
     threading.Thread(target=keep_writing, args=(busy, has_written_all), daemon=True).start()
-    finished: SimpleQueue[tuple[str, int]] = SimpleQueue()
+    started: list[str] = []
+    finished: SimpleQueue[str] = SimpleQueue()
 
-    def handle(message: Any) -> None:
+    def handle(job: str) -> None:
+        started.append(job)
         time.sleep(JOB_S)
-        finished.put((message.payload, message.attempts))
+        finished.put(job)
 
     for name in QUEUES:
         consumer.queue(name).start_consumer(handle)
-    subscription = subscriber.psubscribe("name*")
+    subscription = subscriber.subscribe("name*", pattern=True)
     for line in sys.stdin:
         for name in NAMES:
             idle.set(name, line)
@@ -48,7 +49,7 @@ def main() -> None:
         assert has_written_all.wait(PATIENCE_S), "the busy client writes"
         for name in QUEUES:
             idle.queue(name).produce(line)
-        assert [finished.get(timeout=PATIENCE_S) for _ in QUEUES] == [(line, 1)] * len(QUEUES)
+        assert [finished.get(timeout=PATIENCE_S) for _ in QUEUES] == [line] * len(QUEUES)
         for name in NAMES:
             idle.publish(name, line + name)
         received: list[str] = []
@@ -56,6 +57,7 @@ def main() -> None:
             if not isinstance(event, gimmal.Gap):
                 received.append(event.payload)
         assert sorted(received) == sorted(line + name for name in NAMES), received
+        assert started.count(line) == len(QUEUES), "no job is delivered again"
         print(line, end="", flush=True)
 
 
