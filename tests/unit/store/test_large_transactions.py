@@ -55,7 +55,8 @@ def test_removals_count_for_the_size_unless_few_members_stay(
     monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", 50 * limits.MEMBER_BYTES_MIN)
     before, renaming = partition.engine.digest(), [(REPORT, b"k"), INCR, (RENAME, b"z", b"y")]
     refusal, _, _ = partition.commit(*renaming, removal(0, 30, b"y"), (TRIM_AT_ONCE, b"l", 30, -1))
-    assert refusal == partition.apply(*removal(0, 100)).refusal == Refusal.TOO_LARGE
+    assert refusal == Refusal.TOO_LARGE
+    assert partition.apply(*removal(0, 100)).refusal == Refusal.TOO_LARGE
     assert partition.engine.digest() == before
     _, _, results = partition.commit(*renaming, removal(0, 190, b"y"), removal(0, 1, b"l"))
     assert unpack_tree(results) == ((0, 1), (0, True), (0, 190), (Refusal.WRONG_TYPE, None))
