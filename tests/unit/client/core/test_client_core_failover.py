@@ -253,7 +253,7 @@ def test_a_write_that_stayed_in_the_queue_fails_as_not_sent(trio: Trio) -> None:
     trio.run(3.0)
     errors = [outcome.error() for outcome in outcomes]
     assert [getattr(error, "maybe_applied", None) for error in errors] == [True] * 256 + [False] * 44
-    assert "to 256 earlier writes (the oldest: " in str(errors[-1])
+    assert "to 256 earlier writes, so it was not sent" in str(errors[-1])
 
 
 @pytest.mark.parametrize("seed", slow_after(2, range(10)))
