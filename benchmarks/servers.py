@@ -192,7 +192,9 @@ def is_redis_healthy(nodes: Sequence[Any]) -> bool:
 
 @dataclass(frozen=True)
 class JetStream:
-    """Three NATS servers, each named by its index."""
+    """Three NATS servers, each named by its index. With `syncs_writes` they sync each write, which needs NATS 2.10."""
+
+    syncs_writes: bool = False
 
     def start(self, stack: ExitStack) -> Servers:
         """Start the servers. They accept streams after an election."""
@@ -203,6 +205,9 @@ class JetStream:
             server = {"addr": LOOPBACK, "port": ports[index], "name": index, "log": os.devnull}
             cluster = {"cluster_name": "bench", "cluster": route, "routes": ",".join(routes)}
             flags = _flags({**server, **cluster, "store_dir": home / str(index)})
+            if self.syncs_writes:
+                (config := home / f"{index}.conf").write_text("jetstream { sync_interval: always }\n")
+                flags += _flags({"config": config})
             pids.append(spawn(stack, [find_program("nats-server"), "--jetstream", *flags]))
         wait_for_ports(*ports)
         return Servers(pids, ports[:NODES])

@@ -11,6 +11,7 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
+from benchmarks.failover import slow_node
 from benchmarks.failover.clusters import Cluster, Fault, GimmalCluster, RedisNodes
 from benchmarks.failover.trial import Trial, run_trial
 from benchmarks.harness.record import RESULTS, facts, write_results
@@ -42,6 +43,7 @@ SCENARIOS = {
     "isolate": Scenario("gimmal, cut off from the other nodes", GimmalCluster, "isolate", worst_max_s=3.5),
     "redis": Scenario("Redis Cluster, kill -9 of a master", RedisNodes, "kill"),
 }
+SLOW_NODE = "slow-node"
 
 
 def run_scenario(scenario: Scenario, tries: int) -> list[Trial | None]:
@@ -89,17 +91,27 @@ def main() -> int:
     """Run the scenarios of the command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.failover", description=__doc__)
     parser.add_argument("--tries", type=int, default=30, help="faults of each kind (%(default)s)")
-    parser.add_argument("--only", nargs="+", choices=SCENARIOS, help="leave the other faults out")
+    parser.add_argument("--only", nargs="+", choices=[*SCENARIOS, SLOW_NODE], help="leave the other faults out")
     parser.add_argument("--output", type=Path, metavar="STEM", help="write STEM.md and STEM.json")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # stop the servers as after Ctrl-C
     head = facts()
-    results = {name: run_scenario(SCENARIOS[name], options.tries) for name in options.only or SCENARIOS}
-    table = table_of([summarize(SCENARIOS[name], trials) for name, trials in results.items()])
-    raw = {name: [trial._asdict() if trial else None for trial in trials] for name, trials in results.items()}
+    names = options.only or [*SCENARIOS, SLOW_NODE]
+    results = {name: run_scenario(SCENARIOS[name], options.tries) for name in names if name in SCENARIOS}
+    lines = [summarize(SCENARIOS[name], trials) for name, trials in results.items()]
+    sections = ["## Failover", table_of(lines), LEGEND] if lines else []
+    is_good = all(is_sound(trials) for name, trials in results.items() if name != "redis")
+    raw: dict[str, object] = {
+        name: [trial._asdict() if trial else None for trial in trials] for name, trials in results.items()
+    }
+    if SLOW_NODE in names:
+        slow = slow_node.run_all()
+        sections += ["## One slow node", table_of([result.line() for result in slow]), slow_node.LEGEND]
+        raw[SLOW_NODE] = [result._asdict() for result in slow]
+        is_good = is_good and all(result.is_sound for result in slow)
     stem = options.output or RESULTS / ("failover-partial" if options.only else "failover")
-    write_results(stem, head, ["## Failover", table, LEGEND], raw)
-    return 0 if all(is_sound(trials) for name, trials in results.items() if name != "redis") else 1
+    write_results(stem, head, sections, raw)
+    return 0 if is_good else 1
 
 
 if __name__ == "__main__":

@@ -3,7 +3,6 @@
 A gap is the time between two acknowledged writes of one writer, so it includes the 5 ms between its writes.
 """
 
-import random
 import threading
 import time
 from collections.abc import Sequence
@@ -77,7 +76,8 @@ def run_trial(cluster: Cluster, fault: Fault, index: int, *, hits_meta_leader: b
     tags: dict[str, list[str]] = {}
     for tag in (f"{{writer-{number}}}" for number in range(100)):
         tags.setdefault(cluster.leader_of(tag), []).append(tag)
-    victim = random.Random(index).choice([n for n in tags if hits_meta_leader in (None, cluster.is_meta_leader(n))])
+    candidates = sorted(node for node in tags if hits_meta_leader in (None, cluster.is_meta_leader(node)))
+    victim = candidates[index % len(candidates)]  # in turn, because gimmal keeps a node out that fails again and again
     writers = [Writer(cluster, tag, index) for led in tags.values() for tag in led[:WRITERS_PER_NODE]]
     affected, stop = [writer for writer in writers if writer.tag in tags[victim]], threading.Event()
 

@@ -72,6 +72,14 @@ groups:
           summary: "{{ $labels.instance }} refuses writes: {{ $labels.reason }}."
           description: "Run gimmal status. Free disk space, or see docs/how-to/memory.md."
 
+      - alert: GimmalSlowNode
+        expr: gimmal_node_latency_seconds and on (job, instance) gimmal_slow == 1
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is slow or keeps dropping out. It needs {{ $value | humanizeDuration }} for a write."
+          description: "Writes have one replica less. Run gimmal status for the figures of the others, and check its disk, CPU and network."
+
       - alert: GimmalTransactionsBlocked
         expr: gimmal_transactions_oldest_seconds > 30
         labels: {severity: critical}

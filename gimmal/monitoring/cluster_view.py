@@ -9,14 +9,14 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.client.options import KeySource
 from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow
 from gimmal.errors import GimmalError
-from gimmal.monitoring.readiness import DOWN, outage, shown_state
+from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state
 from gimmal.node.clocks import read_clocks
 from gimmal.node.core import NodeCore
 
 _TIMEOUT_S: Final = 1.0
 _CONCURRENT_REQUESTS: Final = 8
 _SHOWN: Final = (
-    *("meta_role", "uptime_s", "operations", "queue_listings"),
+    *("meta_role", "uptime_s", "operations", "queue_listings", "latency_us", "slow"),
     *("connections", "entries", "memory_bytes", "max_memory_bytes", "cache_bytes", "kept_key_bytes", "queue_bytes"),
 )
 
@@ -52,7 +52,8 @@ class ClusterView:
         else:
             status = {"state": DOWN}
         shown = {key: status.get(key) for key in _SHOWN}
-        return {"name": row.name, "address": address, "zone": row.zone, "state": shown_state(status), **shown}
+        state = SLOW if status.get("slow") else shown_state(status)
+        return {"name": row.name, "address": address, "zone": row.zone, "state": state, **shown}
 
     def _fetch_status(self, name: str, address: str) -> dict[str, int | str]:
         try:

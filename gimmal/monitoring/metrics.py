@@ -29,6 +29,7 @@ _TURN_S: Final = 0.002
 _FROM_STATUS: Final = {
     "serving": ("serving", "1 if the node serves and has a lease."),
     "ready": ("ready", "1 if /readyz succeeds."),
+    "slow": ("slow", "1 if the node is much slower than its peers, or keeps dropping out."),
     "has_lease": ("has_lease", "1 if the node has a lease of the meta group."),
     "uptime_s": ("uptime_seconds", "Time since the start of the process."),
     "nodes_alive": (
@@ -116,6 +117,7 @@ def _status(core: NodeCore, config: NodeConfig) -> Iterator[str]:
         **status,
         "serving": is_serving(status),
         "ready": is_serving(status) and not risk_of_stopping(status),
+        "slow": bool(status["slow"]),
         "max_entries": config.max_entries,
         "max_memory": config.max_memory,
         "connections_max": config.connections_max,
@@ -127,6 +129,8 @@ def _status(core: NodeCore, config: NodeConfig) -> Iterator[str]:
     for key, (name, text) in _FROM_STATUS.items():
         if (value := values.get(key)) is not None:
             yield _family(name, text, [("", int(value))])
+    latency_s = int(status["latency_us"]) / 1e6
+    yield _family("node_latency_seconds", "How long a write waits for the node; 0 if not measured.", [("", latency_s)])
 
 
 def _commands(meter: Meter) -> Iterator[str]:

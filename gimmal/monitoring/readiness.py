@@ -14,6 +14,9 @@ from gimmal.errors import with_way_out
 DOWN: Final = "down"
 """The state that operators see for a node that the meta group has fenced."""
 
+SLOW: Final = "slow"
+"""That of a node which serves, but is kept out of the in-sync sets because it delays writes."""
+
 
 def outage(statuses: Iterable[Mapping[str, int | str]]) -> str:
     """Return why none of these nodes has a lease; empty if one has, or if none belongs to a cluster.

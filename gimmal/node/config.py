@@ -346,6 +346,11 @@ class NodeConfig:
         _SECONDS,
         "How long to wait for a failed node before replacing its replicas. Use the same value on all nodes.",
     )
+    tolerated_latency_s: float = setting(
+        0.025,
+        _SECONDS,
+        "How long this node may delay each write without counting as slow. Raise it on a distant node.",
+    )
     max_entries: int | None = setting(None, _COUNT, "Maximum number of keys.", unset="no limit", heading="Limits")
     max_memory: int | None = setting(None, _BYTES, "Maximum memory for data, such as 512mb.", unset="no limit")
     policy: Literal["refuse", "lru"] = setting(

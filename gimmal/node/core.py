@@ -14,9 +14,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
 from gimmal.cluster.raft import Save
+from gimmal.cluster.slow_nodes import compares_nodes
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.cluster_clock import FAR_MS, TIMED, ClusterClock, describe_offset
 from gimmal.node.config import NodeConfig
+from gimmal.node.control.latency import NO_VERDICT
 from gimmal.node.control.plane import ControlPlane
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
@@ -108,13 +110,14 @@ class NodeCore:
         self.control = ControlPlane(config, journal, rng, now.seconds, uuid=uuid, boot_id=boot_id, unix_ms=now.unix_ms)
         memory_limits = MemoryLimits(config.max_entries, config.max_memory, config.policy)
         self.data = DataPlane(config.name, memory_limits, rng, now, log_bytes, config.copy_rate)
-        self.control.lifecycle.meta_client.size_report = self.data.size_report
+        self.control.lifecycle.meta_client.reports = self._reports
         self.had_to_leave = False  # whether there were leaderships to transfer when `leave` was called
         self.transport_status: Callable[[], dict[str, int | str]] = dict
         self.meter = meter
         self._started_at_s = now.seconds
         self._now = now
         self._lease_grants: object = None  # as of the last `on_lease` of the data plane
+        self._verdict = NO_VERDICT  # as of its last `on_slow_nodes`
         self._cluster = b""
         self._cluster_clock = ClusterClock(config.name, self.data.clock)
         self._sync_planes(now)
@@ -291,6 +294,7 @@ class NodeCore:
     def on_disk_time(self, took_s: float, now: Instant) -> None:
         """Record how long a write or sync of the journal or the log took."""
         self.control.meta.disk_grace.on_written(took_s, now.seconds)
+        self.control.latency.on_disk_time(took_s)
 
     def log_lines(self) -> list[tuple[Level, str]]:
         """Return and clear the lines for the log."""
@@ -314,11 +318,26 @@ class NodeCore:
                 data.adopt(table, incarnation, now)
             for number, version in control.take_request_answers():
                 data.on_request_answered(number, version, now)
+            verdict = control.meta.slow_nodes.verdict(now.seconds)
+            if verdict is not self._verdict:
+                self._verdict = verdict
+                data.on_slow_nodes(verdict.slow, now, wants_probes=verdict.wants_probes)
         for message in control.take_for_replicas():
             try:
                 data.receive_from_node(message, now)
             except RemoteProtocolError as error:
                 control.on_bad_message(message, error, now.seconds)
+
+    def _reports(self, now_s: float) -> list[PeerMessage]:
+        """Return what the data plane reports to the leader of the meta group."""
+        data, replica_manager = self.data, self.data.serving.replica_manager
+        reports: list[PeerMessage | None] = [data.size_report()]
+        if data.table is not None and compares_nodes(data.table):
+            waits_s, is_writing = replica_manager.take_waits_s(now_s), replica_manager.take_has_logged()
+            reports.append(
+                self.control.latency.report(waits_s, now_s, is_writing=is_writing, is_catching_up=data.is_catching_up)
+            )
+        return [report for report in reports if report is not None]
 
     def _update_clock(self, now: Instant) -> bool:
         """Return whether this node knows the time of its cluster. Until then, it serves no partition."""
@@ -340,6 +359,7 @@ class NodeCore:
         """Return the status of the node."""
         status = {"name": self.name, **self.control.status(), **self.data.status()}
         status |= self.control.majority_status(now.seconds)
+        status |= self.control.meta.slow_nodes.status(self.name, now.seconds)
         status["shut_out"] = self.control.meta.shut_out.report(now.seconds)
         status["version"], status["protocol"] = PROGRAM_VERSION, VERSION
         status["uptime_s"] = int(now.seconds - self._started_at_s)

@@ -92,6 +92,7 @@ class PartitionState(NamedTuple):
       Only the log of node `survivor` still counts; if that is empty, the partition has started empty.
     - `is_under_replicated`: fewer replicas are in sync than the partition has, without those that are being added.
     - `first_number`: that of the table. The numbers of the partition's state begin above it.
+    - `adding`: the names of the nodes to which a replica is being moved.
     """
 
     epoch: int
@@ -104,6 +105,7 @@ class PartitionState(NamedTuple):
     survivor: str = ""
     is_under_replicated: bool = False
     first_number: int = 0
+    adding: tuple[str, ...] = ()
 
 
 def are_all_in_sync(view: PartitionState) -> bool:

@@ -164,6 +164,10 @@ class FaultLog:
             )
         self._write(FaultKind.SLOW, sender, receiver, seconds("delay", delay, DELAY_MAX_S))
 
+    def slow_disk(self, name: str, delay: Duration) -> None:
+        """Delay each sync of a node by `delay` seconds."""
+        self._write(FaultKind.SLOW_DISK, name, seconds("delay", delay, DELAY_MAX_S))
+
     def heal(self) -> None:
         """End all faults."""
         self._write(FaultKind.HEAL)
@@ -204,7 +208,7 @@ class LocalCluster:
     - `http=True` makes the nodes serve metrics and the live page at `urls`.
     - `listen` is a loopback `HOST[:PORT]` for n1, instead of a free port. Each further node is 10 ports higher.
     - `network_faults=False` runs the nodes as in production, without the cost of fault injection. `isolate`,
-      `partition`, `slow` and `heal` are then refused.
+      `partition`, `slow`, `slow_disk` and `heal` are then refused.
     - `max_entries`, `max_memory` (bytes, or text such as `"512mb"`), `policy`, `subscriber_backlog`, `on_total_loss`,
       `lost_after_s`, `storage`, `fsync` and `log_level` are passed to every node as its settings.
 
@@ -626,8 +630,21 @@ class LocalCluster:
             self._check_name(name)
         self._faults.slow(sender, receiver, delay)
 
+    def slow_disk(self, name: str, delay: Duration) -> None:
+        """Make each sync of a node's disk take `delay` seconds longer (0 to 60) until `heal`.
+
+        After some seconds with writes, the cluster continues without a node that is much slower than the others.
+
+        Raises:
+            InvalidArgument: the delay is out of range, or the cluster was started without `data_dir`.
+        """
+        self._check_name(name)
+        if not self._has_data_dirs:
+            raise InvalidArgument(f"cannot slow the disk of node {name}: it uses none; use data_dir=True")
+        self._faults.slow_disk(name, delay)
+
     def heal(self) -> None:
-        """End the faults of `isolate`, `partition` and `slow`. Paused, stopped and killed nodes stay as they are."""
+        """End the faults of `isolate`, `partition`, `slow` and `slow_disk`. Paused and stopped nodes stay so."""
         self._check_open()
         self._faults.heal()
 

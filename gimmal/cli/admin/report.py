@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cli.admin.meta_group import address_for, fetch_cluster, nodes_behind
 from gimmal.errors import DIVERGED_ADVICE, GimmalError, NoRoute, RemoteProtocolError
-from gimmal.monitoring.readiness import DOWN, outage, shown_state
+from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -62,6 +62,8 @@ class NodeReport:
             return own
         if not row.weight:
             return "draining" if row.partitions_held or row.role else "drained"
+        if self.status.get("slow"):
+            return SLOW
         return "catching-up" if row.partitions_in_sync < row.partitions_held else own
 
     @property
@@ -115,7 +117,7 @@ class NodeReport:
             "max_feature_level": row.max_feature_level if row else None,
             **{name: self.status.get(name) for name in (*own, "clock_offset_ms", "subscriptions", "slow_subscribers")},
             **{name: self.status.get(name) for name in (*_CLIENT_MEMORY, *_STORAGE, "version", "protocol")},
-            **{name: self.status.get(name) for name in (*_TRANSACTIONS, *_MEMORY)},
+            **{name: self.status.get(name) for name in (*_TRANSACTIONS, *_MEMORY, "latency_us")},
         }
 
 
@@ -148,6 +150,11 @@ class ClusterReport:
     def shut_out(self) -> str:
         """Which node cannot register with its stored replicas, and what to do; else empty."""
         return next((str(text) for node in self.nodes if (text := node.status.get("shut_out"))), "")
+
+    @property
+    def slow_nodes(self) -> list[str]:
+        """A line for each node that is much slower than its peers, with the figures."""
+        return [str(text) for node in self.nodes if (text := node.status.get("slow"))]
 
     @property
     def clock_faults(self) -> list[str]:

@@ -142,6 +142,7 @@ def _details(node: NodeReport) -> dict[str, str]:
     return {
         "operations": _shown(fields["operations"]),
         "connections": _shown(fields["connections"]),
+        "latency": f"{fields['latency_us'] / 1000:.1f} ms" if fields["latency_us"] else "-",
         "meta group": node.role,
         "incarnation": _shown(fields["incarnation"]),
         "table": _shown(fields["table_version"]),

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from gimmal.cluster.lease import ANSWERED_WITHIN_S, Lease
 from gimmal.cluster.meta.commands import Outcome, Result
 from gimmal.wire import limits
-from gimmal.wire.peer_messages import BLANK, Heartbeat, HeartbeatReply, MetaReply, MetaRequest, PeerMessage, SizeReport
+from gimmal.wire.peer_messages import BLANK, Heartbeat, HeartbeatReply, MetaReply, MetaRequest, PeerMessage
 
 if TYPE_CHECKING:
     from random import Random
@@ -53,13 +53,13 @@ class MetaClient:
     """The client of one node. `addresses` returns the peer addresses to try if the leader is unknown.
 
     `replicas_max` is sent in heartbeats, and `has_replicas` in requests. `voters_behind` is that of the last reply
-    that granted a lease. `size_report` returns what is sent with a heartbeat once a second, if anything.
+    that granted a lease. `reports` gets the time, and returns what is sent with a heartbeat once a second.
     """
 
     def __init__(self, addresses: Callable[[], Sequence[str]], rng: "Random", now: float) -> None:
         self.lease = Lease()
         self.replicas_max = limits.PARTITIONS_MAX
-        self.size_report: Callable[[], SizeReport | None] = lambda: None
+        self.reports: Callable[[float], Sequence[PeerMessage]] = lambda now: ()
         self.has_replicas = False
         self.voters_behind = 0
         self._addresses = addresses
@@ -132,9 +132,9 @@ class MetaClient:
             self._unanswered_since = min(self._unanswered_since, now)
             unanswered_ms = round(1000 * (now - self._unanswered_since))
             self._send(Heartbeat(*BLANK, number, replicas_max=self.replicas_max, unanswered_ms=unanswered_ms))
-            if self._leader and self._report_at <= now and (report := self.size_report()) is not None:
+            if self._leader and self._report_at <= now and (reports := self.reports(now)):
                 self._report_at = now + _REPORT_EVERY_S
-                self._outbox.append((self._leader, report))
+                self._outbox += [(self._leader, report) for report in reports]
         for number, request in self._request_by_number.items():
             if request.send_at <= now:
                 request.send_at = now + self._rng.uniform(_REPEAT_AFTER_S / 2, _REPEAT_AFTER_S)

@@ -112,7 +112,8 @@ function healthOf({ name, why, outage, nodes, partitions }) {
     if (count) problems.push(`${count} of ${partitions.length} partitions ${text}`);
   }
   if (partitions.some((one) => !one.leader)) return ["bad", `Unavailable: ${problems.join(", ")}`];
-  if (problems.length) return ["warn", `Degraded: ${problems.join(", ")}`];
+  const details = nodes.map((node) => node.slow).filter(Boolean);
+  if (problems.length) return ["warn", [`Degraded: ${problems.join(", ")}`, ...details].join("; ")];
   const sizes = `${counted(nodes.length, "node")}, ${counted(partitions.length, "partition")}`;
   return ["good", `Healthy: ${sizes}, all replicas in sync`];
 }
@@ -132,6 +133,7 @@ function nodeRow(node, previous) {
       size(node.memory_bytes) + (node.max_memory_bytes ? ` / ${size(node.max_memory_bytes)}` : ""),
       ...[node.cache_bytes, node.kept_key_bytes, node.queue_bytes].map((bytes) => size(bytes)),
       rate >= 0 ? number(rate) : MISSING,
+      node.latency_us ? `${(node.latency_us / 1000).toFixed(1)} ms` : MISSING,
       number(node.connections),
       duration(node.uptime_s),
       node.meta_role || MISSING,

@@ -29,8 +29,10 @@ from gimmal.cluster.raft import (
     save_of,
 )
 from gimmal.cluster.raft.parameters import DiskGrace
+from gimmal.cluster.slow_nodes import SlowNodeDetector
 from gimmal.cluster.table import ALIVE, COMPLETE, DAMAGED, UNSYNCED, NodeRow, Table
 from gimmal.errors import RemoteProtocolError
+from gimmal.node.control.latency import KnownSlowNodes
 from gimmal.node.control.shut_out import ShutOutNodes
 from gimmal.types import Incarnation
 from gimmal.wire import limits
@@ -140,6 +142,8 @@ class MetaMember:
         self.autopilot = Autopilot(AutopilotParameters(lost_after_s=config.lost_after_s, disk_grace=self.disk_grace))
         self.replicas_max: dict[str, int] = {}
         self.shut_out = ShutOutNodes()
+        self.slow_nodes = KnownSlowNodes()
+        self.slow_node_detector = SlowNodeDetector()  # used while this node leads
         self._grants = LeaseGrants()
         self._name = config.name
         self._peer = config.advertised_peer
@@ -371,6 +375,7 @@ class MetaMember:
             reassignment = self.autopilot.reassignment(table, self.replicas_max, now)
             if reassignment is not None and self.group.request(None, reassignment, now) is not None:
                 self.autopilot.on_decided(reassignment)
+            self._outbox += self.slow_node_detector.tick(table, now)
             self._suggest_transfers(table, now)
             configuration = self.autopilot.next_configuration(raft, table, now)
             if configuration is not None:
@@ -380,7 +385,9 @@ class MetaMember:
     def _suggest_transfers(self, table: Table, now: float) -> None:
         """Suggest leadership transfers to the leaders of partitions."""
         changes: dict[str, list[tuple[int, int, int, str]]] = {}
-        for partition, target in self.autopilot.leader_moves(table, self.replicas_max, now):
+        # Like a full node, a slow one gets no leaderships. It still gets replicas, because a repair may need it.
+        replicas_max = self.replicas_max | dict.fromkeys(self.slow_node_detector.slow_names(now), 0)
+        for partition, target in self.autopilot.leader_moves(table, replicas_max, now):
             row = table.partitions[partition]
             if row.leader is not None:
                 changes.setdefault(row.leader, []).append((partition, row.epoch, row.version, target))
@@ -441,6 +448,7 @@ class MetaMember:
             elif isinstance(event, Elected):
                 self.autopilot.start(now)
                 self.replicas_max = {}
+                self.slow_node_detector = SlowNodeDetector(self.slow_nodes.records, self.slow_nodes.received_at)
                 self._announce_leader()
             elif isinstance(event, Deposed):
                 self.autopilot.stop()

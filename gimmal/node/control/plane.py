@@ -29,6 +29,7 @@ from gimmal.cluster.table import FENCED, Table
 from gimmal.cluster.table_sync import TableSync
 from gimmal.errors import WAY_OUT, RemoteProtocolError
 from gimmal.node.config import NodeConfig
+from gimmal.node.control.latency import LatencyReporter
 from gimmal.node.control.lifecycle import (
     ClusterAbandoned,
     ClusterCreated,
@@ -189,6 +190,7 @@ class ControlPlane:
         self.membership: Membership | None = None
         self.addresses = PeerAddresses(self.lifecycle, self.meta, self.table_sync)
         self.voter_contact = self.lifecycle.voter_search.contact
+        self.latency = LatencyReporter(config.tolerated_latency_s, now)
         self._admin_requests = AdminRequests(self.lifecycle.meta_client)
         self._rng = rng
         self._meta_leader = ""
@@ -422,6 +424,8 @@ class ControlPlane:
             messages.MetaRequest: (self._on_meta_request, False),
             messages.Heartbeat: (self._on_heartbeat, False),
             messages.SizeReport: (lambda message, now: self.meta.on_size_report(message), False),
+            messages.LatencyReport: (self._on_latency_report, False),
+            messages.SlowNodes: (self._on_slow_nodes, False),
             messages.SuggestTransfers: (self._on_suggest_transfers, False),
             messages.FetchRows: (self._on_fetch_rows, False),
             messages.Rows: (self._on_rows, False),
@@ -516,6 +520,12 @@ class ControlPlane:
     def _on_suggest_transfers(self, message: messages.SuggestTransfers, now: float) -> None:
         self._suggested_transfers = message.changes  # earlier ones were for an older table
 
+    def _on_latency_report(self, message: messages.LatencyReport, now: float) -> None:
+        self.meta.slow_node_detector.on_report(message, now)
+
+    def _on_slow_nodes(self, message: messages.SlowNodes, now: float) -> None:
+        self.meta.slow_nodes.receive(message, self.event_log, now)
+
     def _on_meta(self, events: Sequence[MetaEvent], now: float) -> None:
         for event in events:
             if isinstance(event, TableChanged):
@@ -546,6 +556,8 @@ class ControlPlane:
         if now < self.next_deadline():
             return False
         self.has_work = True
+        if -math.inf < self._wakes_at_s <= now:
+            self.latency.on_timer(now - self._wakes_at_s)
         self.meta.disk_grace.tick(now)
         self._search_voters(now)
         to_self, self._to_self = self._to_self, []

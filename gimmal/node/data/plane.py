@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cluster.table import SHARED_INCARNATION, Table
+from gimmal.cluster.table import ALIVE, SHARED_INCARNATION, Table
 from gimmal.errors import DIVERGED_ADVICE, RemoteProtocolError
 from gimmal.node.clients import Caller, Clients, Replies
 from gimmal.node.cluster_clock import HybridClock
@@ -88,6 +88,7 @@ class DataPlane:
         self.incarnation = 0
         self.table: Table | None = None
         self._filling_count = 0  # of `table`
+        self._is_returning = True  # from a start, a fence or an exclusion until all replicas here are in sync
         self.counters: Counter[str] = Counter()
         self.broadcaster = Broadcaster(topics.first_series(name))
         self.disk: DiskStream | None = None
@@ -151,6 +152,7 @@ class DataPlane:
         self.incarnation = incarnation
         self.table = table
         self._filling_count = self._count_filling()
+        self._is_returning = self._is_still_returning()
         if table is None or not incarnation:
             self.serving.suspend()
         else:
@@ -160,6 +162,19 @@ class DataPlane:
         """Set the end of the node's lease, by `Instant.seconds`."""
         self.has_work = True  # subscribers may wait for the lease
         self.serving.leadership.lease_until_s = until_s
+
+    def on_slow_nodes(self, slow: tuple[Incarnation, ...], now: Instant, *, wants_probes: bool) -> None:
+        """Process which nodes the meta group finds slow: see `ReplicaManager.on_slow_nodes`."""
+        self._begin_work(now)
+        self.serving.replica_manager.on_slow_nodes(slow, wants_probes=wants_probes)
+        if Incarnation(self.name, self.incarnation) in slow:
+            self.serving.transfer_all(avoided=slow)
+            self._is_returning = self._has_replicas_out_of_sync()
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether this node gets new replicas, or what it has missed while it was down or slow."""
+        return self._is_returning or self._filling_count > 0
 
     @property
     def leads_any(self) -> bool:
@@ -521,6 +536,15 @@ class DataPlane:
         """Return how many partitions of this node lack an in-sync replica, here or on another node."""
         rows = self.table.partitions if self.table is not None else ()
         return sum(len(row.in_sync) < len(row.replicas) and self.name in row.assigned for row in rows)
+
+    def _is_still_returning(self) -> bool:
+        node = self.table.node(self.name) if self.table is not None else None
+        return node is None or node.status != ALIVE or (self._is_returning and self._has_replicas_out_of_sync())
+
+    def _has_replicas_out_of_sync(self) -> bool:
+        rows = self.table.partitions if self.table is not None else ()
+        me = Incarnation(self.name, self.incarnation)
+        return any(row.leader is not None and self.name in row.replicas and me not in row.in_sync for row in rows)
 
     def _count_filling(self) -> int:
         """Return how many replicas are being added to this node and are not in sync yet."""

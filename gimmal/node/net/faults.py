@@ -15,6 +15,7 @@ import logging
 import math
 import mmap
 import os
+import time
 from collections import deque
 from enum import StrEnum
 from pathlib import Path
@@ -41,6 +42,9 @@ class FaultKind(StrEnum):
     SLOW = "slow"
     """`[SLOW, name, name, seconds]`: delay each message from the first node to the second."""
 
+    SLOW_DISK = "slow disk"
+    """`[SLOW_DISK, name, seconds]`: delay each sync of this node's journal and log."""
+
     HEAL = "heal"
     """`[HEAL]`: end all faults and send the delayed frames."""
 
@@ -66,6 +70,7 @@ class FaultFilter:
         self._delay_by_pair_s: dict[tuple[str, str], float] = {}
         self._held: dict[str, deque[tuple[float, bytes]]] = {}  # by address: (time of sending, frame)
         self.loses_clients = False
+        self.sync_delay_s = 0.0
 
     def apply(self, line: bytes) -> None:
         """Add one fault, in JSON.
@@ -85,9 +90,11 @@ class FaultFilter:
                 self._cut |= pairs if one_way else pairs | {(other, one) for one, other in pairs}
             case [FaultKind.SLOW, str(first), str(second), int() | float() as delay_s]:
                 self._delay_by_pair_s[first, second] = float(delay_s)
+            case [FaultKind.SLOW_DISK, str(name), int() | float() as delay_s]:
+                self.sync_delay_s = float(delay_s) if name == self._name else self.sync_delay_s
             case [FaultKind.HEAL]:
                 self._isolated, self._cut, self._delay_by_pair_s = set(), set(), {}
-                self.loses_clients = False
+                self.loses_clients, self.sync_delay_s = False, 0.0
             case _:
                 raise ValueError(f"not a fault: {line!r}")
         for address in [address for address in self._held if self.loses_to(address)]:
@@ -176,6 +183,11 @@ class FaultFile:
             self._last_stamp = stamp  # taken before reading: a fault that is written meanwhile changes it again
             self._read()
         return self._filter
+
+    def delay_sync(self) -> None:
+        """Block as a slow disk would. It does not look for new faults, so that the thread of the log may call it."""
+        if delay_s := self._filter.sync_delay_s:
+            time.sleep(delay_s)
 
     def _read(self) -> None:
         while chunk := os.read(self._descriptor, _CHUNK_BYTES):

@@ -15,6 +15,7 @@ from typing import Final
 import gimmal
 from gimmal.client.admin.requests import ask_status
 from gimmal.client.cluster_info import Cluster
+from gimmal.cluster.slow_nodes import WAIT_S_MAX
 from gimmal.errors import GimmalError, NoRoute
 from tests.integration.faults.budget import leader_imbalance, pair_to_kill, survives, unhealthy_reason
 from tests.integration.faults.cluster_control import ClusterControl
@@ -40,6 +41,7 @@ class Nemesis:
         self.skipped: Counter[str] = Counter()
         self.intervals: list[FaultInterval] = []
         self.recovery_times_s: list[float] = []
+        self._slow_node_at = 0.0  # when a node last counted as slow
         self.log: list[str] = []
         self.replicas: list[tuple[str, ...]] = []
         self._cluster = cluster
@@ -69,7 +71,7 @@ class Nemesis:
         """Wait until all replicas are in sync, and return the cluster's state.
 
         Raises:
-            ClusterFailure: this took longer than 30 s.
+            ClusterFailure: this took longer than 30 s, besides the wait of a node that counts as slow.
         """
         began_at = time.monotonic()
         while True:
@@ -77,7 +79,7 @@ class Nemesis:
             if seen is not None and not why:
                 self.recovery_times_s.append(time.monotonic() - began_at)
                 return seen
-            if time.monotonic() > began_at + HEALTHY_WITHIN_S:
+            if time.monotonic() > min(max(began_at, self._slow_node_at), began_at + WAIT_S_MAX) + HEALTHY_WITHIN_S:
                 raise ClusterFailure(f"not recovered {HEALTHY_WITHIN_S:g} s after the last fault: {why}")
             self.check_processes()
             time.sleep(_POLL_EVERY_S)
@@ -99,6 +101,8 @@ class Nemesis:
             facts = {name: ask_status(address, 1.0) for name, address in self._cluster.addresses.items()}
         except GimmalError as error:
             return None, str(error)
+        if any(fact.get("slow") for fact in facts.values()):
+            self._slow_node_at = time.monotonic()
         self.replicas = [row.replicas for row in seen.partitions]
         return seen, unhealthy_reason(seen, {name: int(fact["incarnation"]) for name, fact in facts.items()})
 

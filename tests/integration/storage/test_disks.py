@@ -89,7 +89,7 @@ def test_a_node_with_a_slow_disk_leads_nothing(cluster: LocalCluster, power: Pow
     with Writes(cluster.connect).running() as writes:
         power.limit("slow", SLOW_S, "n1")
         wait_until(lambda: fact(cluster, "n1", "partitions_led") == 0, "the other nodes lead all partitions")
-        wait_for_writes(writes, len(COUNTERS) // 2)  # a few wait: n1 returns to the ISR whenever it has caught up
+        wait_for_writes(writes, len(COUNTERS) // 2)
         power.lift("slow")
         wait_until(lambda: fact(cluster, "n1", "partitions_led") > 0, "n1 leads partitions again")
 

@@ -96,6 +96,7 @@ _EVENTS_BY_FEATURE: Final = {
     kinds.PARTIAL: ("partial_partitions",),
     kinds.ONLY_SENDS: ("peer_ports_blocked",),
     kinds.OUTAGE: ("outages_only_sends", "outages_only_receives", "outages_hangs"),
+    kinds.SLOW_NODE: ("slow_nodes", "timed_slow_nodes"),
     kinds.BROKEN_LINKS: ("broken_link_phases",),
     kinds.NEW_ADDRESS: ("some_addresses_changed", "all_addresses_changed"),
     kinds.DAMAGE: (
@@ -112,7 +113,7 @@ _EVENTS_BY_FEATURE: Final = {
 _CLOCK_FAULTS: Final = kinds.WRONG_CLOCK, kinds.STEPPED_CLOCKS, kinds.STOPPED_CLOCK
 _LIMITS: Final = kinds.EVICTION, kinds.BACKLOG, kinds.FULL_DISKS
 RARE_FAULTS: Final = (
-    *(kinds.CRASH_IN_WRITE, kinds.DAMAGE, kinds.OUTAGE, kinds.NEW_ADDRESS, kinds.LONE_FIRST),
+    *(kinds.CRASH_IN_WRITE, kinds.DAMAGE, kinds.OUTAGE, kinds.SLOW_NODE, kinds.NEW_ADDRESS, kinds.LONE_FIRST),
     *kinds.DISASTERS,
     *_CLOCK_FAULTS,
     *_LIMITS,
@@ -145,7 +146,7 @@ def cover_rare_fault(kind: str) -> None:
 
 
 def _plan_with_only(kind: str, seed: int) -> kinds.Plan:
-    heal_at = 5.0 if kind == kinds.OUTAGE else 22.0  # an outage comes after the healing
+    heal_at = 5.0 if kind in (kinds.OUTAGE, kinds.SLOW_NODE) else 22.0  # these are timed after the healing
     plan = replace(kinds.short_plan(seed), kinds=(), weights={}, heal_at=heal_at)
     if kind == kinds.CRASH_IN_WRITE:  # other crashes make the voters write their journals
         return replace(plan, kinds=(kind, kinds.CRASH), weights={kind: 3.0, kinds.CRASH: 1.0}, fault_every_s=0.7)

@@ -77,6 +77,7 @@ class Host:
     links: dict[str, Link] = field(default_factory=dict)
     generation: int = 0
     retired: bool = False
+    sync_delay_s: float = 0.0  # how much slower its disk is than the others
     crash_point: str = ""  # the step of the next write at which the process crashes
 
     # State of the current process:

@@ -9,6 +9,7 @@ that appear only without it. The phases of a schedule:
 
 Some schedules have a half-healed phase before: one machine can only send or only receive, and the others must keep
 their leader. Some have a phase with broken links after it. In some, one node fails at the end, and the outage is timed.
+In others, one node is slow at the end, and the writes are timed.
 A schedule with a disaster ends with the way out instead: `tests/sim/cluster/recovery/disasters.py`.
 """
 
@@ -34,7 +35,7 @@ PARTIAL, NEW_ADDRESS, DAMAGE, LONE_FIRST = "partial_partition", "new_address", "
 BROKEN_LINKS: Final = "broken_links"
 FULL_NODES, FULL_DISKS, EVICTION, BACKLOG = "full_nodes", "full_disks", "eviction", "backlog"
 WRONG_CLOCK, STEPPED_CLOCKS, STOPPED_CLOCK = "wrong_clock", "stepped_clocks", "stopped_clock"
-ONLY_SENDS, OUTAGE = "only_sends", "outage"
+ONLY_SENDS, OUTAGE, SLOW_NODE = "only_sends", "outage", "slow_node"
 DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER = "disks_lost", "journals_damaged", "old_voter"
 SMALL_CHUNKS, REWRITES, LATE_WRITES = "small_chunks", "rewrites", "late_writes"
 SIGTERM, BACKUPS, EARLIER_LEVEL = "sigterm", "backups", "earlier_level"
@@ -63,7 +64,7 @@ _SHARES: Final = {PARTIAL: 0.2, NEW_ADDRESS: 0.15, DAMAGE: 0.25, LONE_FIRST: 0.1
 _CLOCK_SHARES: Final = {WRONG_CLOCK: 0.12, STEPPED_CLOCKS: 0.1, STOPPED_CLOCK: 0.1}
 """The same for the faults in `tests/sim/cluster/timing/clock_faults.py`."""
 
-_OUTAGE_SHARES: Final = {ONLY_SENDS: 0.2, OUTAGE: 0.4}
+_OUTAGE_SHARES: Final = {ONLY_SENDS: 0.2, OUTAGE: 0.4, SLOW_NODE: 0.2}
 
 _ROUTINE_SHARES: Final = {
     SMALL_CHUNKS: 0.7,

@@ -34,6 +34,7 @@ from tests.sim.cluster.routine.late_writes import LateWrites
 from tests.sim.cluster.routine.rewrites import Rewrites
 from tests.sim.cluster.routine.shutdowns import Shutdowns
 from tests.sim.cluster.timing.clock_faults import ClockFaults
+from tests.sim.cluster.timing.slow_nodes import SlowNodeFaults
 from tests.sim.cluster.timing.time_checks import AGREED, TimeChecks
 from tests.sim.cluster.transactions.full_nodes import FullNodes
 from tests.sim.cluster.transactions.workload import UNLOCKED, TransactionWorkload
@@ -102,6 +103,7 @@ class Simulation:
         )
         self.damage = Damage(self.world, plan, self.budget, self.faults, self.disasters.on_old_voter)
         self.second_clusters = SecondClusters(self.world, self.budget, self.faults, Random(f"second {plan.seed}"))
+        self.slow_nodes = SlowNodeFaults(self.world, plan, self.faults, self.workload)
         self.times = TimeChecks(self.world, plan, self.clients)
         self.clock_faults = ClockFaults(self.world, plan, self.budget, self.faults, self.times.on_stopped_clock)
         self.world.checks.replicas.on_lost = self._on_lost
@@ -213,6 +215,7 @@ class Simulation:
         self.second_clusters.begin()
         self.disasters.begin()
         self.clock_faults.begin()
+        self.slow_nodes.begin()
         self.times.begin()
         self.workload.begin()
         self.queues.begin()
@@ -253,8 +256,12 @@ class Simulation:
             world.run(world.now + _POLL_EVERY_S)
 
     def _await_health(self, check: str, within_s: float, find_unmet: Callable[[], list[str]] = list) -> None:
-        """Run until the cluster is healthy, and `find_unmet` returns nothing. Copying replicas gets additional time."""
-        self._eventually(check, within_s + self._copy_s(), lambda: find_unmet() + unmet_conditions(self.world))
+        """Run until the cluster is healthy, and `find_unmet` returns nothing.
+
+        Copying replicas gets additional time, and so does the wait of a node that was slow.
+        """
+        within_s += self._copy_s() + self.slow_nodes.wait_s()
+        self._eventually(check, within_s, lambda: find_unmet() + unmet_conditions(self.world))
 
     def _copy_s(self) -> float:
         """Return how long a node may need to copy its replicas: each small chunk takes a sync at both ends."""
@@ -264,7 +271,7 @@ class Simulation:
         return self._data_bytes / plan.chunk_bytes * 2 * plan.sync_s
 
     def _check_end(self) -> None:
-        """Check that the cluster has all data and is at rest. Some schedules then time an outage."""
+        """Check that the cluster has all data and is at rest. Some schedules then time a fault."""
         world, plan = self.world, self.plan
         if self.operator.lost_at > plan.heal_at:
             self._await_health("recovery", plan.settles_in_s)
@@ -277,6 +284,8 @@ class Simulation:
         self._check_placement()
         if kinds.OUTAGE in plan.kinds and plan.batches:
             check_outage(world, self.faults, self.workload, Random(f"outage {plan.seed} at the end"))
+        elif kinds.SLOW_NODE in plan.kinds and plan.batches:
+            self.slow_nodes.check_any_node()
 
     def _await_client(self) -> None:
         """Run until the client that probes has a table, as `connect` does. The cluster may have formed just now."""

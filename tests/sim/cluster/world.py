@@ -389,9 +389,12 @@ class _TurnIo:
         self._reach(BEFORE_SYNC)
         host.disk.sync()
         self._reach(BEFORE_SEND)
-        self.time += self._world.sync_s
+        self.time += self._world.sync_s + host.sync_delay_s
         host.stopped_until = self.time
-        return host.clock.instant(self.time, now.seconds)
+        now = host.clock.instant(self.time, now.seconds)
+        if host.sync_delay_s and host.core is not None:
+            host.core.on_disk_time(host.sync_delay_s, now)
+        return now
 
     def write(self, write: DiskWrite, now: Instant) -> tuple[int, Instant]:
         log = self._host.stored_log

@@ -353,15 +353,16 @@ def test_only_the_neighbours_share_the_replicas_of_a_lost_node(
     assert lines[0].endswith("in about 3 s"), "as with three other nodes"
 
 
-def test_doctor_fails_while_a_node_is_shut_out(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("fault", ["shut_out", "slow"])
+def test_doctor_fails_while_a_node_is_shut_out_or_slow(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], fault: str
 ) -> None:
     report = reported(cluster_of(*map(node, ("n1", "n2", "n3", "n4")), partitions=[partition("n1", "n2", "n3")]))
     monkeypatch.setattr(doctor, "fetch_report", lambda addresses, timeout: report)
     assert run(capsys, "doctor")[0] == 0
-    report.nodes[0].status["shut_out"] = "node n3 at old:7701 is shut out"
+    report.nodes[0].status[fault] = "what is wrong"
     status, lines, _ = run(capsys, "doctor")
-    assert (status, "node n3 at old:7701 is shut out" in lines) == (1, True)
+    assert (status, "what is wrong" in lines) == (1, True)
 
 
 @pytest.mark.parametrize(

@@ -130,10 +130,10 @@ def test_each_node_is_a_line_with_its_state_and_role(nodes: Nodes, capsys: pytes
     assert main(["status", "--wide"]) == 0
     wide_heading, *wide_rows, _, last = capsys.readouterr().out.splitlines()
     assert [wide.removeprefix(row) for wide, row in zip([wide_heading, *wide_rows], [heading, *rows], strict=True)] == [
-        "  operations  connections  meta group  incarnation  table  version  protocol",
-        "           5           12  leader                1      7    0.1.0         3",
-        "           5           12  voter                 2      6    0.1.0         3",
-        "           -            -  none                  3      -        -         -",
+        "  operations  connections  latency  meta group  incarnation  table  version  protocol",
+        "           5           12        -  leader                1      7    0.1.0         3",
+        "           5           12        -  voter                 2      6    0.1.0         3",
+        "           -            -        -  none                  3      -        -         -",
     ]
     assert last == f"cluster {CLUSTER.id}, table version 7, 3 nodes, 4 partitions"
 
@@ -184,6 +184,7 @@ def test_the_json_output_has_the_same_content(nodes: Nodes, capsys: pytest.Captu
         "subscriptions": 3,
         "slow_subscribers": 1,
         "clock_offset_ms": 2,
+        "latency_us": None,
         "storage": "memory",
         **dict.fromkeys(DISK),
         **CLIENT_MEMORY,

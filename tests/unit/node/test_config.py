@@ -92,6 +92,7 @@ GIVEN: dict[str, tuple[Any, str, Any]] = {  # setting -> value in a file, in the
     "connections_max": (500, "500", 500),
     "connections_per_address": (50, "50", 50),
     "lost_after_s": (2.5, "2.5", 2.5),
+    "tolerated_latency_s": (0.2, "0.2", 0.2),
     "log_level": ("debug", "debug", "debug"),
 }
 
@@ -178,6 +179,7 @@ BAD: dict[str, list[Any]] = {
     "connections_max": [0, "", "many", True],
     "connections_per_address": [0, -1, "1k"],
     "policy": ["", "LRU", "evict", 1, None.__class__, ["lru"]],
+    "tolerated_latency_s": [-1, "", "far", True, 3_601],
     "lost_after_s": [-1, "", "soon", True, "1m", 3_601, "nan"],
     "log_level": ["", "INFO", "loud", "trace", 10],
     "advertise_client": ["", "h", 5],

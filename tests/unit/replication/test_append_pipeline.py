@@ -338,3 +338,15 @@ def test_a_node_is_slow_after_the_minimum_or_four_times_its_usual_reply_time() -
     assert line.stream.slow_after_s() == SLOW_AFTER_MAX_S
     acknowledge_repeatedly(line, 0.001, 256)
     assert line.stream.slow_after_s() == SLOW_AFTER_S
+
+
+def test_the_wait_shows_stalls_although_most_replies_are_fast() -> None:
+    line, now = begun(), 0.0
+    line.stream.take_wait_s(now)
+    for took_s in 10 * [0.09, *10 * [0.001]]:  # a client that waits for each reply, and a tenth of a CPU
+        line.write()
+        (append,) = line.send(now)
+        now += took_s
+        line.ack(append, now)
+    assert line.stream.take_wait_s(now) == pytest.approx(0.04, abs=0.002)
+    assert line.stream.take_wait_s(now + 1) == 0

@@ -226,6 +226,35 @@ def test_a_slow_node_leaves_the_isr_of_all_partitions_at_once() -> None:
     assert [change[0] for change in decision.request.changes] == [0, 1, 2, 3]
 
 
+def next_isr(group: ReplicaGroup) -> list[str] | None:
+    """Grant the request of n1 if it makes one within a second, and return the names in it."""
+    group.run(1)
+    decision = group.decide("n1")
+    if decision is None:
+        return None
+    group.apply_table("n1")
+    group.reply("n1", decision)
+    ((*_, in_sync),) = decision.request.changes
+    return sorted(name for name, _ in in_sync)
+
+
+def test_a_slow_follower_keeps_following_and_replaces_a_silent_one(group: ReplicaGroup) -> None:
+    group.replica_manager["n1"].on_slow_nodes((group.incarnations["n3"],), wants_probes=False)
+    assert next_isr(group) == ["n1", "n2"]
+    group.write("n1", "a")
+    assert next_isr(group) is None
+    assert group.replica("n3").read(get("a"), 0) is not None
+    group.cuts.add("n2")
+    group.write("n1", "b")
+    assert [next_isr(group), next_isr(group)] == [["n1", "n2", "n3"], ["n1", "n3"]]
+    assert group.results == {"a": True, "b": True}
+
+
+def test_slow_followers_stay_if_the_other_replicas_are_too_few(group: ReplicaGroup) -> None:
+    group.replica_manager["n1"].on_slow_nodes((group.incarnations["n2"], group.incarnations["n3"]), wants_probes=False)
+    assert next_isr(group) is None
+
+
 def test_the_isr_does_not_shrink_below_the_minimum() -> None:
     group = ReplicaGroup("n1", "n2")
     group.run(1)

@@ -42,6 +42,7 @@ from gimmal.wire.peer_messages import (
     Hello,
     Histories,
     InstallSnapshot,
+    LatencyReport,
     LeaderVerified,
     Lock,
     Locked,
@@ -56,6 +57,7 @@ from gimmal.wire.peer_messages import (
     Rows,
     Rumor,
     SizeReport,
+    SlowNodes,
     SnapshotAck,
     SnapshotChunk,
     SuggestTransfers,
@@ -147,6 +149,14 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
     "size report": (
         SizeReport(*HEADER, 0, 2**30, ((3, 40, 9_000), (5, 0, 0))),
         "044598c410000102030405060708090a0b0c0d0e0fcd012c0007a26e3100ce4000000092930328cd232893050000",
+    ),
+    "latency report": (
+        LatencyReport(*HEADER, (("n2", 900),), 400, 3, 25_000, 7, is_writing=True, is_catching_up=False),
+        "04489cc410000102030405060708090a0b0c0d0e0fcd012c0007a26e319192a26e32cd0384cd019003cd61a807c3c2",
+    ),
+    "slow nodes": (
+        SlowNodes(*HEADER, 900, wants_probes=True, records=(("n3", 5, 10_000, 0, "why"),)),
+        "044998c410000102030405060708090a0b0c0d0e0fcd012c0007a26e31cd0384c39195a26e3305cd271000a3776879",
     ),
     "relieve": (
         SuggestTransfers(*HEADER, ((3, 4, 9, "n2"), (5, 1, 2, "n3"))),

@@ -27,7 +27,7 @@ _NOT_ABOUT_REPLICAS: Final[frozenset[type]] = frozenset(
     [
         *(wire.Ping, wire.PingRequest, wire.Ack, wire.Nack, wire.Gossip, wire.ViewDigest, wire.View),
         *(wire.VoteRequest, wire.Vote, wire.AppendEntries, wire.AppendReply, wire.Heartbeat, wire.HeartbeatReply),
-        *(wire.FetchRows, wire.Hello, wire.ClusterInfo, wire.SizeReport),
+        *(wire.FetchRows, wire.Hello, wire.ClusterInfo, wire.SizeReport, wire.LatencyReport),
     ]
 )
 """Messages that never change a replica. A turn with only these, and no new table, needs no check of replicas."""

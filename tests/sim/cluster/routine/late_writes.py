@@ -31,12 +31,13 @@ class LateWrites:
         self._late_share = self._rng.choice((0.3, 1.0))  # a node changes between its event loop and its thread
         if kinds.FULL_DISKS in plan.kinds:
             self._late_share = 1.0  # any write may have to wait for space
+        elif kinds.LATE_WRITES not in plan.kinds:
+            self._late_share = 0.0  # only a slow disk uses the thread
         self._waiting: dict[Host, list[DiskWrite]] = {}  # has the machines whose disk is syncing
 
     def begin(self) -> None:
         """Let the threads take writes from now on."""
-        if kinds.LATE_WRITES in self._plan.kinds or kinds.FULL_DISKS in self._plan.kinds:
-            self._world.defer_write = self._defer
+        self._world.defer_write = self._defer
 
     def on_crash(self, host: Host) -> None:
         """Drop the writes that wait in the memory of a process."""
@@ -45,12 +46,12 @@ class LateWrites:
     def _defer(self, host: Host, write: DiskWrite) -> bool:
         if host in self._waiting:
             self._waiting[host].append(write)
-        elif self._rng.random() < self._late_share:
+        elif host.sync_delay_s or self._rng.random() < self._late_share:
             self._begin_sync(host, [write])
         return host in self._waiting
 
     def _begin_sync(self, host: Host, writes: list[DiskWrite]) -> None:
-        world, core, takes_s = self._world, host.core, self._draw_sync_s()
+        world, core, takes_s = self._world, host.core, self._draw_sync_s() + host.sync_delay_s
         assert core is not None
         assert host.stored_log is not None
         self._waiting.setdefault(host, [])
@@ -71,7 +72,7 @@ class LateWrites:
         if self._rng.random() < _STALL_SHARE and self._world.now + stall_s < self._plan.heal_at:
             self._world.counts["disk_stalls"] += 1
             return stall_s
-        return self._plan.sync_s * self._rng.uniform(0.5, 1.5)
+        return self._world.sync_s * self._rng.uniform(0.5, 1.5)
 
     def _end_sync(self, host: Host, took_s: float, core: NodeCore, now: Instant) -> None:
         assert host.stored_log is not None

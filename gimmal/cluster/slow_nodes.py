@@ -1,0 +1,255 @@
+"""Finds the nodes that are much slower than their peers. It runs on the leader of the meta group.
+
+A write waits for all in-sync replicas, so one slow node delays the whole cluster. No leader of a partition can find
+that node alone: if it is slow itself, all its followers seem to be. So each node sends a `LatencyReport` once a second,
+and gets `SlowNodes` in return. The leaders of the partitions act on that, and keep the minimum of in-sync replicas.
+
+- **The latency of a node** is how long most leaders wait for it, or how long its disk needs if that is longer.
+- **It is slow** if in most of the last seconds its latency was above what its settings tolerate, and `RATIO` times that
+  of its peers. Only nodes that store writes are compared, because an idle disk is always fast.
+- **It flaps** if it drops out of the in-sync sets again and again, `RATIO` times as often as its peers. It then counts
+  as slow too, because writes stall each time.
+- **Work is no fault.** A node that catches up, or uses more CPU time than its peers, is judged by its disk alone.
+  Whichever node took over a hot partition would be as busy.
+- **It returns** when it has been well for a time, which doubles whenever it is slow again. A restart clears its record.
+
+Nothing here is stored, and safety depends on none of it. Reasons: decision 0051.
+"""
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from math import inf
+from statistics import median_high, median_low
+from typing import Final, NamedTuple
+
+from gimmal.cluster.table import ALIVE, NodeRow, Table
+from gimmal.wire.peer_messages import BLANK, LATENCY_LEVEL, LatencyReport, SlowNodes
+
+RATIO: Final = 4
+FIRST_WAIT_S: Final = 10.0
+WAIT_S_MAX: Final = 320.0
+FORGIVEN_AFTER_S: Final = 900.0
+
+_PEERS_MIN: Final = 2  # of two nodes, nobody can say which one is slow
+_ROUND_S: Final = 1.0
+_REPORT_LASTS_S: Final = 1.6
+_ROUNDS_KEPT: Final = 7
+_SLOW_ROUNDS: Final = 4  # more than one pause can cause, because a node that is silent for 2 s is fenced
+_DROPOUTS_MIN: Final = 3
+_DROPOUTS_KEPT_S: Final = 120.0
+_PROBE_FOR_S: Final = 10.0
+_BUSY_CPU_PERCENT: Final = 15
+_BUSY_RATIO: Final = 1.25
+
+
+class Record(NamedTuple):
+    """A node that is slow, or was so recently: a row of `SlowNodes`.
+
+    It has been well for `well_ms`, and returns when that reaches `wait_ms`. `reason` has the figures, for operators.
+    """
+
+    name: str
+    incarnation: int
+    wait_ms: int
+    well_ms: int
+    reason: str
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether the node has to stay out of the in-sync sets."""
+        return self.well_ms < self.wait_ms
+
+
+def compares_nodes(table: Table) -> bool:
+    """Return whether a cluster has the feature level and enough nodes to find slow ones."""
+    return table.level >= LATENCY_LEVEL and len(table.nodes) > _PEERS_MIN
+
+
+@dataclass(slots=True)
+class _Node:
+    """What is known about one incarnation of a node."""
+
+    row: NodeRow
+    report: LatencyReport | None = None
+    reported_at: float = -inf
+    latency_us: int = 0  # in the last round; 0 if it was not measured
+    previous_latency_us: int = 0
+    was_slow: deque[bool] = field(default_factory=lambda: deque(maxlen=_ROUNDS_KEPT))  # in the last measured rounds
+    is_busy: bool = False
+    is_in_sync: bool = False
+    dropouts_at: list[float] = field(default_factory=list)
+    wait_s: float = 0.0  # 0 without a record
+    well_since: float = -inf
+    reason: str = ""
+
+    @property
+    def has_extra_work(self) -> bool:
+        is_catching_up = self.report is not None and self.report.is_catching_up
+        return self.row.status == ALIVE and (self.is_busy or is_catching_up)
+
+    def is_slow(self, now: float) -> bool:
+        return now < self.well_since + self.wait_s
+
+    def mark_slow(self, reason: str, now: float) -> None:
+        if not self.is_slow(now):
+            self.wait_s = min(max(FIRST_WAIT_S, 2 * self.wait_s), WAIT_S_MAX)
+        self.well_since, self.reason = now, reason
+
+    def record(self, now: float) -> Record:
+        wait_ms, well_ms = int(1000 * self.wait_s), int(1000 * (now - self.well_since))
+        return Record(self.row.name, self.row.incarnation, wait_ms, well_ms, self.reason)
+
+
+class SlowNodeDetector:
+    """The detector of one leader of the meta group. It continues with the `records` that it got at `received_at`."""
+
+    def __init__(self, records: Iterable[Record] = (), received_at: float = 0.0) -> None:
+        self._inherited = {(record.name, record.incarnation): record for record in records}
+        self._inherited_at = received_at
+        self._nodes: dict[str, _Node] = {}
+        self._table_version = 0
+        self._round_at = -inf
+        self._probe_until = -inf
+
+    def slow_names(self, now: float) -> list[str]:
+        """Return the nodes that should lead nothing."""
+        return [name for name, node in self._nodes.items() if node.is_slow(now)]
+
+    def on_report(self, report: LatencyReport, now: float) -> None:
+        """Keep the report of a registered node for the next round."""
+        node = self._nodes.get(report.sender)
+        if node is None or node.row.incarnation != report.source:
+            return
+        before, node.report, node.reported_at = node.report, report, now
+        if before is not None and _has_waited(before) and _has_waited(report):
+            self._probe_until = now + _PROBE_FOR_S  # either side may be slow, so idle leaders have to measure too
+
+    def tick(self, table: Table, now: float) -> list[tuple[str, SlowNodes]]:
+        """Return the (peer address, message) pairs to send now. Call it several times a second."""
+        if not compares_nodes(table):
+            self._nodes = {}
+            return []
+        if table.version != self._table_version:
+            self._table_version = table.version
+            self._nodes = {row.name: self._node_of(row) for row in table.nodes}
+            self._count_dropouts(table, now)
+        if now < self._round_at:
+            return []
+        self._round_at = now + _ROUND_S
+        reports = self._measure(now)
+        for node in self._nodes.values():
+            if node.row.status != ALIVE and node.is_slow(now):
+                node.well_since = now
+            elif now >= node.well_since + FORGIVEN_AFTER_S:
+                node.wait_s = 0.0
+            self._compare(node, reports, now)
+        return self._messages(now)
+
+    def _node_of(self, row: NodeRow) -> _Node:
+        node = self._nodes.get(row.name)
+        if node is None or node.row.incarnation != row.incarnation:
+            node = _Node(row)
+        node.row = row
+        if record := self._inherited.pop((row.name, row.incarnation), None):
+            node.wait_s, node.reason = record.wait_ms / 1000, record.reason
+            node.well_since = self._inherited_at - record.well_ms / 1000
+        return node
+
+    def _messages(self, now: float) -> list[tuple[str, SlowNodes]]:
+        records = tuple(tuple(node.record(now)) for node in self._nodes.values() if node.wait_s)
+        wants_probes, outbox = now < self._probe_until, []
+        for node in self._nodes.values():
+            if node.row.status == ALIVE and (records or wants_probes or node.latency_us):
+                message = SlowNodes(*BLANK, node.latency_us, wants_probes, records)
+                message.destination = node.row.incarnation
+                outbox.append((node.row.peer, message))
+        return outbox
+
+    # -- latency --------------------------------------------------------------------------------------------------
+
+    def _measure(self, now: float) -> dict[str, LatencyReport]:
+        """Set the latency of each node. Return the last reports of the nodes that have one, by name."""
+        waits_us: dict[str, list[int]] = {}
+        disks_us: dict[str, int] = {}
+        for name, node in self._nodes.items():
+            if node.report is not None and now - node.reported_at <= _REPORT_LASTS_S:
+                disks_us[name] = node.report.disk_us
+                for follower, wait_us in node.report.waits_us:
+                    waits_us.setdefault(follower, []).append(wait_us)
+        reports = {}
+        for name, node in self._nodes.items():
+            node.previous_latency_us, node.latency_us = node.latency_us, 0
+            if node.row.status == ALIVE and node.report is not None and node.report.is_writing:
+                # Of two leaders the shorter wait counts, because the other leader may be the slow node.
+                node.latency_us = max(median_low(waits_us.get(name, [0])), disks_us.get(name, 0))
+                if node.latency_us:
+                    reports[name] = node.report
+        return reports
+
+    def _compare(self, node: _Node, reports: Mapping[str, LatencyReport], now: float) -> None:
+        """Compare the latency of a node in this round with that of its peers."""
+        report = reports.get(node.row.name)
+        if node.row.status != ALIVE:
+            node.was_slow.clear()
+            return
+        others = [self._nodes[name] for name in reports if name != node.row.name]
+        # A disk is slower than memory, and its replica is the last one that should leave.
+        peers = [other for other in others if other.row.stores_replicas or not node.row.stores_replicas]
+        if report is None or len(peers) < _PEERS_MIN:
+            return
+        # Nodes report at different times, so what slows them all may show in two different rounds.
+        peers_us = median_high(max(peer.latency_us, peer.previous_latency_us) for peer in peers)
+        peers_cpu_percent = median_low(reports[peer.row.name].cpu_percent for peer in peers)
+        node.is_busy = report.cpu_percent >= max(_BUSY_CPU_PERCENT, _BUSY_RATIO * peers_cpu_percent)
+        limit_us = max(report.tolerated_us, RATIO * peers_us)
+        # A node that is kept out cannot finish catching up, so that is no excuse for it.
+        if report.is_catching_up and not node.is_slow(now):
+            is_slow = report.disk_us > RATIO * limit_us  # all its writes may be large
+        else:
+            is_slow = (report.disk_us if node.is_busy else node.latency_us) > limit_us
+        node.was_slow.append(is_slow)
+        if is_slow and sum(node.was_slow) >= _SLOW_ROUNDS:
+            disk = f" (its disk {_shown(report.disk_us)})" if report.disk_us else ""
+            node.mark_slow(f"it needs {_shown(node.latency_us)} for a write{disk}, the others {_shown(peers_us)}", now)
+
+    # -- flapping -------------------------------------------------------------------------------------------------
+
+    def _count_dropouts(self, table: Table, now: float) -> None:
+        in_sync, dropped = _in_sync_nodes(table), []
+        for name, node in self._nodes.items():
+            node.dropouts_at = [at for at in node.dropouts_at if now - at < _DROPOUTS_KEPT_S]
+            if node.is_in_sync and name not in in_sync and not node.is_slow(now):
+                if node.has_extra_work:
+                    continue  # it still counts if the node is fenced next
+                node.dropouts_at.append(now)
+                dropped.append(node)
+            node.is_in_sync = name in in_sync
+        for node in dropped:
+            count = len(node.dropouts_at)
+            peers_count = median_high(len(peer.dropouts_at) for peer in self._nodes.values() if peer is not node)
+            if (count >= _DROPOUTS_MIN or node.wait_s) and count > RATIO * peers_count:
+                figures = f"{count} in {_DROPOUTS_KEPT_S:.0f} s, the others {peers_count}"
+                node.mark_slow(f"it keeps dropping out of the in-sync sets (dropouts: {figures})", now)
+                self._round_at = now  # the leaders have to know before it is back
+
+
+def _has_waited(report: LatencyReport) -> bool:
+    """Return whether a node has waited for a follower or for the CPU. It sees no long round trip while it stands."""
+    longest_us = max([report.late_us, *(wait_us for _, wait_us in report.waits_us)])
+    return report.is_writing and longest_us > report.tolerated_us
+
+
+def _in_sync_nodes(table: Table) -> set[str]:
+    """Return the live nodes that at least half of their leaders have in sync. One leader may itself be at fault."""
+    leaders: dict[str, dict[str, bool]] = {row.name: {} for row in table.nodes if row.status == ALIVE}
+    for row in table.partitions:
+        in_sync = [member.name for member in row.in_sync]
+        for name in row.replicas:
+            if row.leader is not None and name != row.leader and name in leaders:
+                leaders[name][row.leader] = name in in_sync or leaders[name].get(row.leader, False)
+    return {name for name, has_it in leaders.items() if 2 * sum(has_it.values()) >= len(has_it)}
+
+
+def _shown(duration_us: int) -> str:
+    return f"{duration_us / 1000:.{0 if duration_us >= 10_000 else 1}f} ms"

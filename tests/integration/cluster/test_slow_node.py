@@ -1,0 +1,47 @@
+"""A real node with a slow disk is named and leaves the in-sync sets, until the cluster needs it again."""
+
+import json
+from urllib.request import urlopen
+
+import pytest
+
+from gimmal.cli.admin.redundancy import notes
+from gimmal.cli.admin.report import fetch_report
+from gimmal.testing import LocalCluster
+from tests.integration.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+def page(url: str) -> str:
+    with urlopen(url, timeout=30.0) as response:
+        return str(response.read().decode())
+
+
+def test_a_slow_node_is_named_and_no_write_is_lost_if_another_one_is_killed() -> None:
+    with LocalCluster(partitions=8, data_dir=True, http=True) as cluster, cluster.connect(timeout=60.0) as client:
+        confirmed: dict[str, int] = {}
+
+        def write() -> None:
+            values = {f"key:{number}": number for number in range(len(confirmed), len(confirmed) + 16)}
+            client.set_many(values)
+            confirmed.update(values)
+
+        def is_excluded() -> bool:
+            write()
+            is_out = all({*row.in_sync} == {"n1", "n2"} for row in client.cluster().partitions)
+            return is_out and "node n3 is slow" in cluster.logs("n3")
+
+        cluster.slow_disk("n3", 0.2)
+        wait_until(is_excluded, "n3 has left the in-sync sets")
+        assert "\ngimmal_slow 1\n" in page(f"{cluster.urls['n3']}/metrics")
+        report = fetch_report(tuple(cluster.addresses.values()), 30.0)
+        assert any(text.startswith("node n3 is slow") for text in notes(report))
+        write()
+        *_, shown = json.loads(page(f"{cluster.urls['n3']}/api/cluster"))["nodes"]
+        assert shown["state"] == "slow"
+
+        write()
+        cluster.kill("n1")
+        write()
+        assert client.get_many(list(confirmed)) == confirmed
