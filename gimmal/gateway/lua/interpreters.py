@@ -69,8 +69,8 @@ def find_lupa() -> Path:
 class Interpreters:
     """The workers of a gateway. They start on demand, and end with the block of `async with`.
 
-    A script may run for `seconds_max` without the waits for its commands, and for `total_seconds_max` with them. It may
-    use `bytes_max` of memory, including its arguments and its garbage.
+    A script may use `seconds_max` of CPU time, and is killed if it sends no command for that long. With the waits for
+    its commands, it may take `total_seconds_max`. It may use `bytes_max` of memory, with its arguments and garbage.
 
     Raises:
         ConfigError: lupa is not installed.
@@ -111,7 +111,7 @@ class Interpreters:
         Raises:
             ScriptAborted: the script has exceeded a limit, or its worker has died.
         """
-        return await self._serve([b"run", keys, arguments, secrets.randbits(31)], text, call)
+        return await self._serve([b"run", keys, arguments, secrets.randbits(31), self._seconds_max], text, call)
 
     async def _serve(self, request: list[Reply], text: bytes, call: Call | None) -> Reply:
         try:
@@ -230,7 +230,7 @@ class _Worker:
                         self._writer.write(_STOP)
                         self.is_idle = True
                         raise
-                    deadline_s += clock() - called_s
+                    deadline_s = clock() + seconds_max  # the worker adds up its CPU time, which a busy gateway cannot
                 case [b"code"]:
                     answer = code
                 case [b"sha1", data]:

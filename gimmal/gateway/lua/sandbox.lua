@@ -13,6 +13,7 @@ local NO_MEMORY = "not enough memory"
 local REPLY_DEPTH_MAX, LOG_LINES_MAX, LOG_BYTES_MAX, PARAMETERS_MAX = 100, 100, 1000, 4
 
 local protocol, random_state, log_lines -- of the running script
+local began_s, seconds_max -- its CPU time; without a maximum while it is only compiled
 local is_stopped -- the gateway has ended the script
 local is_exchanging -- an error at this time leaves half a message in a stream
 
@@ -76,6 +77,9 @@ local function receive()
 end
 
 local function ask(words)
+  if seconds_max and os.clock() - began_s > seconds_max then
+    abort(message({ "abort", format("it ran for more than %g s", seconds_max) }))
+  end
   local data = message(words)
   is_exchanging = true
   send(data)
@@ -464,7 +468,8 @@ end
 
 local function serve_one()
   is_stopped, is_exchanging = false, false
-  local sha, action, keys, arguments, seed = unpack(receive())
+  local sha, action, keys, arguments, seed, limit_s = unpack(receive())
+  began_s, seconds_max = os.clock(), tonumber(limit_s or "")
   local reply, problem
   if not cache[sha] then cache[sha], problem = compile(ask({ "code" })) end
   if problem then

@@ -8,6 +8,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeAlias
@@ -242,6 +243,19 @@ def test_an_endless_script_is_aborted(script: str) -> None:
             assert not pids(lua)
 
     asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_the_delays_of_a_busy_gateway_do_not_add_up_to_the_limit_of_a_script() -> None:
+    async def before_other_work(*_: object) -> Reply:
+        asyncio.get_running_loop().call_soon(time.sleep, 0.05)
+        return 1
+
+    async def main() -> Reply:
+        async with Interpreters(seconds_max=2) as lua:
+            return await lua.run(b"for _ = 1, 45 do redis.call('a') end return 7", [], [], before_other_work)
+
+    assert asyncio.run(main()) == 7
 
 
 def test_an_endless_loop_around_a_slow_command_is_aborted() -> None:
