@@ -23,6 +23,7 @@ class ListView:
 
     def __init__(self, stored_length: int) -> None:
         self.stored_indexes: dict[bytes, list[int]] = {}
+        self.fetched: tuple[int, Sequence[bytes]] = 0, ()  # the items that were read last, after the index of the first
         self._runs: list[Run] = [range(stored_length)]
 
     @property

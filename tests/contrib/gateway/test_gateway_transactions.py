@@ -14,6 +14,7 @@ import pytest
 import redis
 
 import gimmal
+from gimmal.client.admin.requests import ask_status
 from gimmal.gateway import dispatch, execution
 from gimmal.gateway.server import run_gateway
 from gimmal.gateway.settings import Settings
@@ -102,6 +103,17 @@ def test_blocks_and_scripts_on_a_busy_key_never_conflict(clients: tuple[Any, Any
         finally:
             is_done.set()
     assert clients[0].mget("busy", "n") == [b"%d" % (24 + sum(one.result() for one in writers)), b"24"]
+
+
+@pytest.mark.parametrize(("push", "pop"), [("rpush", "lpop"), ("lpush", "rpop")])
+def test_a_script_that_pops_in_a_loop_reads_ahead(cluster: LocalCluster, client: Any, push: str, pop: str) -> None:
+    client.execute_command(push, "jobs", *range(100))
+    before = int(ask_status(cluster.seeds, 30)["operations"])
+    popped = client.eval(
+        f"local jobs = {{}} for i = 1, 100 do jobs[i] = redis.call('{pop}', 'jobs') end return jobs", 0
+    )
+    assert popped == [b"%d" % number for number in range(100)]
+    assert int(ask_status(cluster.seeds, 30)["operations"]) - before < 50
 
 
 def test_no_read_sees_half_of_a_write(clients: tuple[Any, Any]) -> None:

@@ -195,7 +195,7 @@ def rq_enqueue_many(url):
     queue = Queue(connection=redis.from_url(url))
     for _ in steps(4):
         queue.enqueue_many([queue.prepare_data(job, [number, PAYLOAD]) for number in range(SIZE // 4)])
-    assert (queue.count, queue.empty(), queue.count) == (SIZE, SIZE, 0)
+        assert (queue.count, queue.empty(), queue.count) == (SIZE // 4, SIZE // 4, 0)
 
 
 def huey(url):
