@@ -89,9 +89,7 @@ def dev(
     from gimmal.testing import LocalCluster  # noqa: PLC0415 - see gimmal.cli
 
     if not redis:
-        _refuse_gateway_options(
-            {"--one-partition": one_partition, "--spread": spread, "--share-keys": share_keys, "--cache": cache}
-        )
+        _refuse_gateway_options(one_partition=one_partition, spread=spread, share_keys=share_keys, cache=cache)
     nodes, settings = _node_count(nodes, data_dir), _node_settings()
     first = _first_address(listen, nodes)
     databases = {"in_one_partition": one_partition or (), "spread": spread or (), "cache_databases": cache or ()}
@@ -114,10 +112,10 @@ def dev(
         pass
 
 
-def _refuse_gateway_options(value_by_option: dict[str, object]) -> None:
+def _refuse_gateway_options(**value_by_option: object) -> None:
     for option, value in value_by_option.items():
         if value:
-            raise ConfigError(f"cannot use {option} without --redis: it is an option of the Redis gateway")
+            raise ConfigError(f"cannot use --{option.replace('_', '-')} without --redis: it is for the Redis gateway")
 
 
 def _first_address(listen: str | None, nodes: int) -> str | None:

@@ -101,11 +101,9 @@ def redis(
         shares_keys=share_keys,
         cache_databases=cache or (),
     )
-    print_address = partial(_print_address, as_json=as_json)
     logging.basicConfig(format=LOG_FORMAT)
-    asyncio.run(
-        run_gateway(gimmal.connect_async(seeds, timeout=timeout, key_file=key or NO_KEY), settings, print_address)
-    )
+    db = gimmal.connect_async(seeds, timeout=timeout, key_file=key or NO_KEY)
+    asyncio.run(run_gateway(db, settings, partial(_print_address, as_json=as_json)))
 
 
 def _own_key(seeds: str) -> "ClientKey | None":

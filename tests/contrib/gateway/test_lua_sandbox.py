@@ -8,10 +8,10 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeAlias
+from unittest import mock
 
 import pytest
 
@@ -245,15 +245,17 @@ def test_an_endless_script_is_aborted(script: str) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_the_delays_of_a_busy_gateway_do_not_add_up_to_the_limit_of_a_script() -> None:
+    delays_s: list[float] = []
+
     async def before_other_work(*_: object) -> Reply:
-        asyncio.get_running_loop().call_soon(time.sleep, 0.05)
+        asyncio.get_running_loop().call_soon(delays_s.append, 1.0)
         return 1
 
     async def main() -> Reply:
-        async with Interpreters(seconds_max=2) as lua:
-            return await lua.run(b"for _ = 1, 45 do redis.call('a') end return 7", [], [], before_other_work)
+        with mock.patch.object(asyncio.get_running_loop(), "time", lambda: sum(delays_s)):
+            async with Interpreters(seconds_max=5) as lua:
+                return await lua.run(b"for _ = 1, 9 do redis.call('a') end return 7", [], [], before_other_work)
 
     assert asyncio.run(main()) == 7
 
