@@ -24,4 +24,4 @@ def return_free_memory() -> None:
 
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
-        trim(ctypes.c_size_t(_REUSED_BYTES))
+        trim(ctypes.c_size_t(0))

@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Final
 
-from gimmal.store.footprint import Footprint, shrink
+from gimmal.store.footprint import Footprint
 from gimmal.wire import limits
 
 FINISHED_BYTES: Final = 24
@@ -29,10 +29,12 @@ _TOO_MANY_ATTEMPTS: Final = 0xFF >> _ENDING_BITS
 
 BLOCK_LENGTH: Final = 128
 BLOCKS_MAX: Final = limits.ENDINGS_MAX // BLOCK_LENGTH
-BLOCK_BYTES: Final = 380
+BLOCK_BYTES: Final = 200
 """Memory of a block of `Endings`. It is less than a settled message frees, so an ACK never needs room."""
 
 _NUMBER: Final = struct.Struct(">Q")
+_BLOCK: Final = struct.Struct(f">Q{BLOCK_LENGTH}s")
+"""When the latest message of a block has ended, in Unix ms, and a code for each of its messages."""
 
 
 class FinishedMessages:
@@ -102,73 +104,93 @@ class FinishedMessages:
         return other
 
 
-class _Block:
-    """A byte for each of `BLOCK_LENGTH` consecutive messages, and when the latest of them has ended, in Unix ms."""
-
-    __slots__ = ("at_ms", "codes")
-
-    def __init__(self, at_ms: int, codes: bytes) -> None:
-        self.at_ms = at_ms
-        self.codes = bytearray(codes)
-
-
 class Endings:
     """How the latest messages of a group have ended, and after how many attempts.
 
-    Messages end roughly in the order of their numbers, so blocks of consecutive numbers take 3 bytes for each. A block
+    Messages end roughly in the order of their numbers, so they are kept in blocks of consecutive numbers. A block
     counts until `ENDINGS_MS` after its last change. The blocks are in that order, and a new one drops outdated ones.
+
+    A block is no object of its own. Such objects would lie scattered in the memory that a draining backlog frees, and
+    Python returns a megabyte to the system only if nothing in it is in use.
     """
 
-    __slots__ = ("_blocks",)
+    __slots__ = ("_blocks", "_indexes", "_newest_at_ms", "_newest_index")
 
     def __init__(self) -> None:
-        self._blocks: dict[int, _Block] = {}  # by their first number, divided by `BLOCK_LENGTH`
+        self._blocks = bytearray()
+        self._indexes = bytearray()  # of each block: its first number, divided by `BLOCK_LENGTH`
+        self._newest_index = self._newest_at_ms = -1  # so that most acks need no search
 
     @property
     def size_bytes(self) -> int:
         """The memory that the blocks have counted."""
-        return BLOCK_BYTES * len(self._blocks)
+        return BLOCK_BYTES * self._count()
+
+    def _count(self) -> int:
+        return len(self._indexes) // _NUMBER.size
+
+    def _place_of(self, index: int) -> int:
+        """Return the place of a block; -1 if there is none. The search begins with the newest."""
+        packed = _NUMBER.pack(index)
+        start = self._indexes.rfind(packed)
+        while start > 0 and start % _NUMBER.size:  # the match spans two numbers
+            start = self._indexes.rfind(packed, 0, start + _NUMBER.size - 1)
+        return start // _NUMBER.size
+
+    def _block_at(self, place: int) -> tuple[int, bytes]:
+        at_ms, codes = _BLOCK.unpack_from(self._blocks, place * _BLOCK.size)
+        return at_ms, codes
+
+    def _take(self, place: int, footprint: Footprint) -> bytes:
+        """Remove a block, and return its codes."""
+        _, codes = self._block_at(place)
+        del self._blocks[place * _BLOCK.size : (place + 1) * _BLOCK.size]
+        del self._indexes[place * _NUMBER.size : (place + 1) * _NUMBER.size]
+        footprint.pin(-BLOCK_BYTES)
+        return codes
+
+    def _append(self, index: int, at_ms: int, codes: bytes, footprint: Footprint) -> None:
+        self._blocks += _BLOCK.pack(at_ms, codes)
+        self._indexes += _NUMBER.pack(index)
+        footprint.pin(BLOCK_BYTES)
+        self._newest_index, self._newest_at_ms = index, at_ms
 
     def add(self, number: int, ending: int, attempts: int, now_ms: int, footprint: Footprint) -> None:
         """Record the end of a message."""
         index = number // BLOCK_LENGTH
-        block = self._blocks.get(index)
-        if block is None:
-            self._make_room(now_ms, footprint)
-            self.load(index, now_ms, bytes(BLOCK_LENGTH), footprint)
-            block = self._blocks[index]
-        elif block.at_ms != now_ms:
-            block.at_ms = now_ms
-            self._blocks[index] = self._blocks.pop(index)
+        if index != self._newest_index or now_ms != self._newest_at_ms:
+            self._renew(index, now_ms, footprint)
         stored = attempts if attempts < _TOO_MANY_ATTEMPTS else _TOO_MANY_ATTEMPTS  # `min` would slow down each ack
-        block.codes[number % BLOCK_LENGTH] = stored << _ENDING_BITS | ending
+        self._blocks[number % BLOCK_LENGTH - BLOCK_LENGTH] = stored << _ENDING_BITS | ending
 
-    def _make_room(self, now_ms: int, footprint: Footprint) -> None:
-        blocks = self._blocks
-        while blocks:
-            oldest = next(iter(blocks))
-            if len(blocks) < BLOCKS_MAX and now_ms < blocks[oldest].at_ms + limits.ENDINGS_MS:
-                return
-            del blocks[oldest]
-            shrink(blocks)
-            footprint.pin(-BLOCK_BYTES)
+    def _renew(self, index: int, now_ms: int, footprint: Footprint) -> None:
+        """Make a block the newest, whose codes are the last bytes of `_blocks`."""
+        place = self._place_of(index)
+        while place < 0 and self._blocks and (self._count() >= BLOCKS_MAX or self._is_outdated(0, now_ms)):
+            self._take(0, footprint)
+        self._append(index, now_ms, bytes(BLOCK_LENGTH) if place < 0 else self._take(place, footprint), footprint)
+
+    def _is_outdated(self, place: int, now_ms: int) -> bool:
+        at_ms, _ = self._block_at(place)
+        return at_ms + limits.ENDINGS_MS <= now_ms
 
     def get(self, number: int, now_ms: int) -> tuple[int, int | None]:
         """Return how a message has ended, and its attempts if they are known."""
-        block = self._blocks.get(number // BLOCK_LENGTH)
-        if block is None or block.at_ms + limits.ENDINGS_MS <= now_ms:
+        place = self._place_of(number // BLOCK_LENGTH)
+        if place < 0 or self._is_outdated(place, now_ms):
             return UNKNOWN, None
-        attempts, ending = divmod(block.codes[number % BLOCK_LENGTH], 1 << _ENDING_BITS)
+        _, codes = self._block_at(place)
+        attempts, ending = divmod(codes[number % BLOCK_LENGTH], 1 << _ENDING_BITS)
         return ending, None if ending == UNKNOWN or attempts == _TOO_MANY_ATTEMPTS else attempts
 
     def freeze(self) -> list[tuple[int, int, bytes]]:
         """Return the arguments of `load` for each block, the oldest first."""
-        return [(index, block.at_ms, bytes(block.codes)) for index, block in self._blocks.items()]
+        indexes, blocks = _NUMBER.iter_unpack(bytes(self._indexes)), _BLOCK.iter_unpack(bytes(self._blocks))
+        return [(index, at_ms, codes) for (index,), (at_ms, codes) in zip(indexes, blocks, strict=True)]
 
     def load(self, index: int, at_ms: int, codes: bytes, footprint: Footprint) -> bool:
         """Add a block. Return False if it exists, or there are too many."""
-        if index in self._blocks or len(self._blocks) >= BLOCKS_MAX:
+        if self._place_of(index) >= 0 or self._count() >= BLOCKS_MAX:
             return False
-        self._blocks[index] = _Block(at_ms, codes)
-        footprint.pin(BLOCK_BYTES)
+        self._append(index, at_ms, codes, footprint)
         return True

@@ -13,6 +13,7 @@ from gimmal.errors import OutOfMemory
 from gimmal.store.queues.commands import NACK
 from tests.docker.containers import ContainerCluster
 from tests.docker.images import BUILD_S, Images
+from tests.integration.waiting import wait_until
 
 MAX_MEMORY_MIB = 64
 """The interpreter takes about 45 MiB, so twice a smaller limit would not hold both."""
@@ -85,5 +86,8 @@ def test_a_full_backlog_fails_restarts_and_drains_within_the_limit(
             messages = queue.consume_many(BATCH)
             client.set("last result", bytes(100))
             queue.ack_many(messages)
-        report(f"drained, MiB grown: {growth_mib()}")
+        try:
+            wait_until(lambda: max(growth_mib().values()) < MAX_MEMORY_MIB / 2, "the memory has returned", 120.0)
+        finally:
+            report(f"drained, MiB grown: {growth_mib()}")
         assert max(ratios) <= 1.3

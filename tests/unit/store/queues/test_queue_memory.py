@@ -1,6 +1,7 @@
 """A queue takes the memory that it counts, also after failures, and frees it when it drains."""
 
 import gc
+import sys
 import tracemalloc
 from collections.abc import Iterator
 
@@ -8,8 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands as codes
-from gimmal.store.queues.finished import FinishedMessages
+from gimmal.store.queues.finished import BLOCK_LENGTH, COMPLETED, Endings, FinishedMessages
 from gimmal.wire import limits
 from tests.unit.store.queues.queue_partition import ADA, DEFAULT, QUEUE, QueuePartition
 
@@ -55,6 +57,15 @@ def test_one_remaining_message_does_not_keep_the_memory_of_a_backlog() -> None:
     while numbers := queue.grant(1_000):
         queue.ack(*numbers)
     assert allocated_bytes() - before < queue.footprint.size_bytes + 70_000
+
+
+def test_endings_leave_no_objects_in_the_memory_that_a_backlog_frees() -> None:
+    endings, footprint, before = Endings(), Footprint(), sys.getallocatedblocks()
+    for index in range(500):
+        endings.add(index * BLOCK_LENGTH, COMPLETED, index % 7, 1_000 + index, footprint)
+    assert sys.getallocatedblocks() - before < 100
+    endings.add(BLOCK_LENGTH + 1, COMPLETED, 1, 2_000, footprint)  # its block becomes the newest
+    assert all(endings.get(index * BLOCK_LENGTH, 2_000) == (COMPLETED, index % 7) for index in range(500))
 
 
 # The bytes of 256 also occur across those of 1 and of the next number.
