@@ -116,6 +116,22 @@ class PlacementPlanner:
             self._steps, self._choice, self._had_room_at = None, stop.value, now
             self.replicas = _with_lost(stop.value.chosen, table, may_return)
 
+    def substitutes(self, partition: int, name: str) -> list[str]:
+        """Return the nodes that could take a planned replica in place of one, and leave it in as many zones."""
+        assert self._basis is not None
+        assert self.replicas is not None
+        planned, zones = self.replicas[partition], {member.name: member.zone for member in self._basis.members}
+        taken = {zones.get(other) for other in planned if other != name} - {""}
+        free = [other for other in zones if other not in planned and other not in self.absent]
+        return [other for other in free if zones[other] not in taken or zones[name] in taken]
+
+    def substitute(self, partition: int, name: str, other: str) -> None:
+        """Plan the replica of a node for one of its `substitutes`."""
+        assert self.replicas is not None
+        replicas = list(self.replicas)
+        replicas[partition] = tuple(other if one == name else one for one in replicas[partition])
+        self.replicas = tuple(replicas)
+
     def _is_outdated_by_room(self, table: Table, replicas_max: Mapping[str, int], now: float) -> bool:
         """Return whether no replica is moving, and the room of the nodes may lead to another plan than the present."""
         assert self._choice is not None

@@ -9,6 +9,7 @@ under way cannot claim the same room twice.
 
 from collections import Counter
 from collections.abc import Collection
+from math import inf
 from typing import Final
 
 from gimmal.cluster.table import Table
@@ -18,7 +19,9 @@ _FULL_PERCENT: Final = 90
 _FULL_IF_NEEDED_PERCENT: Final = 95
 """How far a move may fill a node. A backlog alone can take 90 %, and a repair or a drain must be able to move it."""
 
-_UNEVEN_FACTOR: Final = 4
+_FULLEST_PERCENT: Final = 115
+"""Up to this, a repair or a drain may also make a node as full as another replica of the partition is. Otherwise a node
+could not replace an equal one that workers have filled."""
 
 
 class Sizes:
@@ -28,11 +31,9 @@ class Sizes:
         self.limits: dict[str, tuple[int, int]] = {}
         self.kept: dict[int, tuple[int, int]] = {}
 
-    @property
-    def are_uneven(self) -> bool:
-        """Whether a partition has so many more bytes than the mean that the number of replicas says little."""
-        sizes = [size_bytes for _, size_bytes in self.kept.values()]
-        return max(sizes, default=0) * len(sizes) > _UNEVEN_FACTOR * sum(sizes)
+    def is_limited(self, name: str) -> bool:
+        """Return whether a node has reported a limit."""
+        return any(self.limits.get(name, ()))
 
     def on_report(self, name: str, report: SizeReport, table: Table) -> None:
         """Record the report of a node. It counts only for the partitions that the node still leads."""
@@ -70,21 +71,35 @@ class Room:
             return ""
         if name not in self._sizes.limits:
             return f"{name} has not reported its limits yet"
-        max_entries, max_bytes = self._sizes.limits[name]
-        if (max_entries or max_bytes) and (name in self._unknown or self._is_awaited(partition)):
+        if self._sizes.is_limited(name) and (name in self._unknown or self._is_awaited(partition)):
             return f"the size of partition {self._unknown.get(name, partition)} is not known yet"
-        entries, size_bytes = self._sizes.kept.get(partition, (0, 0))
-        percent = _FULL_IF_NEEDED_PERCENT if is_needed else _FULL_PERCENT
-        for setting, limit, used, added in (
-            ("max_memory", max_bytes, self._bytes[name], size_bytes),
-            ("max_entries", max_entries, self._entries[name], entries),
-        ):
-            if limit and (added or not is_needed) and 100 * (used + added) > percent * limit:
+        return self.shortage(partition, name, is_needed=is_needed)
+
+    def shortage(self, partition: int, name: str, *, is_needed: bool) -> str:
+        """Return the `obstacle` if a node is known to be too full for a replica; else an empty text."""
+        before, after = self._percents(name), self._percents(name, *self._sizes.kept.get(partition, (0, 0)))
+        holders = [self._percents(member.name) for member in self._table.partitions[partition].in_sync]
+        for setting, percent in after.items():
+            fullest = min(_FULLEST_PERCENT, max([holder[setting] for holder in holders], default=0.0))
+            if percent > (max(_FULL_IF_NEEDED_PERCENT, fullest, before[setting]) if is_needed else _FULL_PERCENT):
                 return (
                     f"{name} is too full for partition {partition}, with which it would use "
-                    f"{100 * (used + added) / limit:.0f} % of {setting}; remove data, or raise that limit"
+                    f"{percent:.0f} % of {setting}; remove data, or raise that limit"
                 )
         return ""
+
+    def emptiest(self, partition: int, names: Collection[str]) -> str:
+        """Return the emptiest of some nodes that can get a needed replica now; empty if none can."""
+        fitting = [name for name in names if not self.obstacle(partition, name, is_needed=True)]
+        return min(fitting, key=lambda name: (max(self._percents(name).values()), name), default="")
+
+    def _percents(self, name: str, entries: int = 0, size_bytes: int = 0) -> dict[str, float]:
+        """Return how much of each limit a node would use with this much more data, by the name of the setting."""
+        max_entries, max_bytes = self._sizes.limits.get(name, (0, 0))
+        return {
+            "max_memory": 100 * (self._bytes[name] + size_bytes) / (max_bytes or inf),
+            "max_entries": 100 * (self._entries[name] + entries) / (max_entries or inf),
+        }
 
     def _is_awaited(self, partition: int) -> bool:
         """Return whether a size is unknown, and has a leader to report it."""

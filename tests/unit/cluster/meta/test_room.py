@@ -69,11 +69,13 @@ def test_no_move_waits_for_reports_at_feature_level_1() -> None:
 
 
 @pytest.mark.parametrize(
-    ("largest", "replicas_max", "held"), [(900, 4, 16), (2, 4, 4), (900, 0, 0)], ids=["backlog", "even", "full disk"]
+    ("largest", "others", "replicas_max", "held"),
+    [(900, 1, 4, 16), (1_080, 1, 1, 16), (66, 66, 13, 16), (1_500, 1, 1, 15), (900, 1, 0, 0)],
+    ids=["backlog", "backlog and results", "keys", "too much", "full disk"],
 )
-def test_uneven_sizes_replace_the_estimate_of_a_node(largest: int, replicas_max: int, held: int) -> None:
+def test_a_new_node_replaces_a_full_one(largest: int, others: int, replicas_max: int, held: int) -> None:
     cluster = limited("abc")
-    cluster.kept = dict.fromkeys(range(16), 1) | {0: largest}
+    cluster.kept = dict.fromkeys(range(16), others) | {0: largest}
     cluster.replicas_max["d"] = replicas_max
     cluster.fence("c")
     cluster.join("d")
@@ -89,3 +91,20 @@ def test_a_full_node_gets_an_empty_partition_only_if_that_is_needed() -> None:
     room = Room(cluster.rebalancer.sizes, cluster.table)
     assert not room.obstacle(1, "a", is_needed=True)
     assert "too full" in room.obstacle(1, "a", is_needed=False)
+
+
+def test_a_repair_goes_to_another_node_if_the_planned_one_is_full() -> None:
+    cluster = limited("abcde")
+    cluster.kept = dict.fromkeys(range(16), 1)
+    cluster.wait(1)
+    cluster.unreported = "a"  # so that it keeps the following limit
+    cluster.rebalancer.sizes.limits["a"] = 0, 1
+    cluster.fence("e")
+    cluster.skip(60)
+    cluster.wait(10)
+    assert "e" not in cluster.held()
+    assert all(len(row.in_sync) == 3 for row in cluster.table.partitions)
+    cluster.elect()
+    cluster.unreported = ()
+    cluster.wait(10)
+    assert set(cluster.held().values()) == {12}
