@@ -29,7 +29,7 @@ from gimmal.store.keys import Refused
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.commands import Outcome
 from gimmal.store.queues.group import Group
-from gimmal.store.queues.replay import TRIM
+from gimmal.store.queues.replay import TRIM, TRIM_DEDUP_IDS
 from gimmal.store.queues.shard import Shard
 from gimmal.types import Command, Operation
 from gimmal.wire import limits
@@ -276,12 +276,15 @@ class QueueDispatcher(Component):
             left = self._unreserved(group_ref, group, coming)
             if left <= 0:
                 return
-            if not may_write or (group.cursor and not self._admits_replay(group_ref, group, waiter)):
+            is_paused = group.cursor > 0 and self._pauses_replay(group_ref, group)
+            if is_paused:  # a GRANT replays only if it wants more than is ready
+                left = min(left, self._ready_count(group) - self._waiting.reserved[group_ref])
+            if left <= 0 or not may_write or (group.cursor and not self._admits_replay(group_ref, group, waiter)):
                 self._stall(group_ref)
                 return
             requests = self._waiting.count(group_ref)
             self._waiting.reserve(waiter, -(-left // requests))
-            count = waiter.share if requests > 1 else waiter.max_messages
+            count = waiter.share if requests > 1 or is_paused else waiter.max_messages
             names_bytes = len(waiter.consumer) * (len(group.in_flight) + self._waiting.reserved[group_ref])
             name = waiter.consumer if self._fits(names_bytes) else b""
             consumer, maxima = (waiter.client, name), (count, waiter.lease_ms)
@@ -292,6 +295,20 @@ class QueueDispatcher(Component):
     def _propose(self, group_ref: GroupRef, code: int, *arguments: Any) -> None:
         """Propose a command for a group, for whose result no client waits."""
         self.leadership.propose(group_ref.partition, (code, group_ref.shard, group_ref.group, *arguments))
+
+    def _pauses_replay(self, group_ref: GroupRef, group: Group) -> bool:
+        """Return whether a group may take no further retained messages, because it keeps many on a nearly full node.
+
+        Each one takes more memory until it is acknowledged. So a replay that succeeds continues on any node.
+        """
+        count = group.unsettled_count + len(group.dead)
+        if count < limits.REPLAYED_MAX or self._fits(0):
+            return False
+        if not (group.ready or group.in_flight):
+            queue = queue_commands.queue_of(group_ref.shard).decode(errors="backslashreplace")
+            text = f"replay paused: memory is short, and a group of {queue!r} keeps {count} failed or delayed messages"
+            self.leadership.event_log.log_limited("warning", "replay paused", text, self._now_s)
+        return True
 
     def _admits_replay(self, group_ref: GroupRef, group: Group, waiter: WaitingRequest) -> bool:
         """Return whether this turn has time for a GRANT to a group with a cursor. It replays if it lacks messages."""
@@ -361,7 +378,7 @@ class QueueDispatcher(Component):
         shard = self._led[partition].shards.get(command[1])
         if shard is not None and shard.retained is not None:
             self._watch_expiry(partition, command[1], shard)  # also after a GRANT, which may have replayed messages
-        if shard is not None and code not in (TRIM, queue_commands.MARK_USED):
+        if shard is not None and code not in (TRIM, TRIM_DEDUP_IDS, queue_commands.MARK_USED):
             self._idle_queues.on_used(partition, command[1], shard, self.leadership.now)
         if code in queue_commands.GRANTING:
             return  # its ticket continues, in `on_granted`

@@ -24,6 +24,7 @@ class Retention(Component):
         super().__init__(leadership)
         self.follows = codes_of(PART)
         self._admit = admit
+        self._level = leadership.level
         self._checks: Timers[tuple[int, bytes, int]] = Timers()  # by (partition, shard, code), in Unix milliseconds
 
     def on_led(self, partition: int) -> None:
@@ -49,6 +50,10 @@ class Retention(Component):
     def tick(self) -> None:
         """Propose TRIM where it is due. The next check is set in any case, because the TRIM may have to wait."""
         leadership = self.leadership
+        if self._level != leadership.level:  # the dedup ids of an earlier level have no timers
+            self._level = leadership.level
+            for led in leadership.served:
+                self.on_led(led)
         now_ms = leadership.now.unix_ms
         if self._checks.next_at > now_ms:
             return

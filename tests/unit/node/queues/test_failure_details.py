@@ -8,7 +8,7 @@ from gimmal.store.queues.message import DROPPED_TEXT
 from gimmal.store.queues.peek import GET_MESSAGE
 from gimmal.wire import limits
 from tests.harness.cluster.data_planes import ONE
-from tests.harness.cluster.replicated_queue import SHARD, ReplicatedQueue
+from tests.harness.cluster.replicated_queue import NOTHING, SHARD, ReplicatedQueue
 
 LIMIT_BYTES = 60_000
 FAILURES = limits.FAILURES_MAX + 2
@@ -53,3 +53,20 @@ def test_the_other_commands_with_a_text_drop_it_too(code: int, retry: object) ->
     queue.call(code, b"default", client, deliveries, retry, bytes(200))
     (number, _), *_ = deliveries
     assert queue.call(GET_MESSAGE, b"default", number) == ("waiting", 1, DROPPED_TEXT)
+
+
+def test_a_failing_replay_pauses_on_a_full_node_and_one_that_succeeds_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "REPLAYED_MAX", 4)
+    queue = ReplicatedQueue("n1", max_memory_bytes=LIMIT_BYTES, max_retries=1, retention_ms=3_600_000, log_only=1)
+    while type(queue.produce(bytes(300))) is tuple:
+        pass
+    count = queue.stats()["pending"]
+    while queue.got(request := queue.consume(most=3)) != NOTHING:
+        queue.call(q.NACK, b"default", *queue.held(request), (True, 0), b"")
+    assert int(queue.planes["n1"].status()["memory_bytes"]) < LIMIT_BYTES
+    assert any("replay paused" in text for _, text in queue.planes["n1"].log_lines())
+    queue.call(q.REDRIVE, b"default", 1_000)
+    while queue.got(request) != NOTHING:
+        queue.call(q.ACK, b"default", *queue.held(request))
+        request = queue.consume(most=3)
+    assert queue.stats()["completed"] == count

@@ -1,6 +1,7 @@
 """Queues with an idle TTL, and deleted state that is freed in steps."""
 
 import itertools
+from dataclasses import replace
 
 import pytest
 
@@ -10,6 +11,7 @@ from gimmal.store.queues import Settings, loading
 from gimmal.store.queues import commands as q
 from gimmal.store.queues.shard import message_bytes
 from gimmal.store.snapshot import SnapshotReader, chunks
+from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.replicated_queue import ANNA, NOTHING, SHARD, ReplicatedQueue
 
@@ -34,6 +36,29 @@ def test_an_idle_queue_is_deleted_with_its_messages(queue: ReplicatedQueue) -> N
     assert is_there(queue)
     queue.wait(3.0)
     assert not is_there(queue), "reading its statistics is no use"
+
+
+@pytest.mark.parametrize("event", ["none", "failover", "upgrade"])
+def test_dedup_ids_are_freed_in_an_idle_queue_and_that_is_no_use(
+    queue: ReplicatedQueue, event: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def enable(level: int) -> None:
+        queue.planes.table = replace(queue.planes.change(), level=level)
+        queue.planes.adopt()
+
+    monkeypatch.setattr(limits, "DEDUP_MS", 7_000)
+    enable(1 if event == "upgrade" else 2)
+    queue.call(q.PRODUCE, (0, 0, 0), ((b"one", b"", b"id"),))
+    if event == "failover":
+        queue.elect("n2")
+    queue.wait(6.0)
+    enable(2)
+    ids = queue.planes.replica("n3", SHARD).engine.queues.shards[SHARD].dedup
+    assert b"id" in ids
+    queue.wait(2.0)
+    assert b"id" not in ids
+    queue.wait(5.0)
+    assert not is_there(queue)
 
 
 def test_a_queue_is_in_use_while_a_consumer_waits_or_has_messages(queue: ReplicatedQueue) -> None:
