@@ -97,9 +97,10 @@ define(CacheShare, 150, FROM_NODES, partitions=NUMBERS, entries_max=NATURAL, byt
 
 @dataclass(slots=True)
 class KeptData(PeerMessage):
-    """From a nearly full follower to its leaders: its kept data as a part of `max_memory`. 0 ends the report."""
+    """From a nearly full follower to its leaders: its kept data as a part of each limit; 0 where it has room."""
 
-    percent: int
+    memory_percent: int
+    entries_percent: int
 
 
-define(KeptData, 151, FROM_NODES, percent=NATURAL)
+define(KeptData, 151, FROM_NODES, memory_percent=NATURAL, entries_percent=NATURAL)

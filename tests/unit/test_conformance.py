@@ -74,7 +74,6 @@ KEY_WRITES: tuple[Command, ...] = (
 _CANDIDATES = 200
 _EXAMPLES = 4
 _ALL = slice(None)
-_CONSUMER_NAME_BYTES = 4
 _NO_LIMIT = 10**9
 
 OF_CLIENTS = [spec for spec in specs() if not spec.is_internal]
@@ -416,14 +415,19 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
         target = Replicated()
         before = usage_of(target.engine)
         entries, size_bytes = growth(target.engine.keys, target.engine.queues, command)
-        excess_bytes = before.size_bytes // 10 if ceiling_percent(command, is_worker=False) > 100 else 0
+        has_reserve = ceiling_percent(target.engine.keys, command, is_worker=False) > 100
+        excess_bytes = before.size_bytes // 10 if has_reserve else 0
         if spec.has_steps and adds_nothing(target.engine.keys, target.engine.queues, 0, command[-1]):
             excess_bytes = size_bytes  # only until the transaction ends
         if spec.name.startswith(("nack", "revoke", "release", "pass on")):
             # These cannot be refused. They keep the name of the consumer, and the error text unless the node is full.
-            _, _, _, _, receipts, *options = command
-            excess_bytes = len(receipts) * _CONSUMER_NAME_BYTES
-            size_bytes = excess_bytes + len(receipts) * len(pack_tree(tuple(options)))
+            # The leader has made sure at the GRANT that the name fits: see test_failure_details.py.
+            _, key, name, client, receipts, *options = command
+            shard = target.engine.queues.shards.get(key)
+            group = shard.groups.get(name) if shard else None
+            held = [group.in_flight[one] for one, token in set(receipts) if group and group.holds(one, token, client)]
+            excess_bytes = sum(len(delivery.consumer) for delivery in held)
+            size_bytes = excess_bytes + len(held) * sum(len(text) for text in options if type(text) is bytes)
         target.send(command)
         after = usage_of(target.engine)
         assert after.entries - before.entries <= max(0, entries)

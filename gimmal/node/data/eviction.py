@@ -190,9 +190,11 @@ class Eviction(Component):
         if limits.max_entries is not None and total.entries - leaving.entries > limits.max_entries:
             sizes = {name: limits.cache(part)[0] for name, part in usage.by_leader.items()}
             entries_max = self._share_of(leader, limits.max_entries - kept_entries, sizes)
-        if limits.max_memory_bytes is not None and total.size_bytes - leaving.size_bytes > limits.max_memory_bytes:
+        # Cache makes room for a snapshot while it arrives, because a long queue may be as large as all of the cache.
+        limit_bytes = (limits.max_memory_bytes or INTEGER_MAX) - self.leadership.replica_manager.incoming_bytes
+        if total.size_bytes - leaving.size_bytes > limit_bytes:
             sizes = {name: limits.cache(part)[1] for name, part in usage.by_leader.items()}
-            bytes_max = self._share_of(leader, limits.max_memory_bytes - kept_bytes, sizes)
+            bytes_max = self._share_of(leader, limit_bytes - kept_bytes, sizes)
         return entries_max, bytes_max
 
     def _share_of(self, leader: str, room: int, sizes: dict[str, int]) -> int:

@@ -15,7 +15,7 @@ The limits apply to all replicas on the node, also to those of other leaders. Wr
 decision depends on them, a write waits for their end. Decisions 0016 and 0045 have the reasons.
 
 In a larger cluster, nodes have different replicas. So a nearly full node reports its kept data to its leaders, which
-apply the ceilings of non-workers to that too. A node can still find itself above its limit when it returns, or starts
+apply the ceilings to that too. A node can still find itself above its limit when it returns, or starts
 with a lower one. The ceilings of workers then rise by that excess, because otherwise nothing could drain.
 """
 
@@ -26,11 +26,13 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from gimmal.node.leader.component import Component
 from gimmal.node.leader.leadership import Leadership
 from gimmal.store.cache import MARK_AS_CACHE
+from gimmal.store.collection import SORTED_SET, STREAM
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint, is_protected
 from gimmal.store.keys import Keys
 from gimmal.store.lists import MOVE, PUSH, PUT_BACK
-from gimmal.store.memory.growth import added_by, adds_nothing, growth_of_steps
+from gimmal.store.members import PUT_MEMBERS
+from gimmal.store.memory.growth import added_by, adds_nothing, growth_of_steps, is_pinned
 from gimmal.store.memory.usage import MemoryUsage
 from gimmal.store.queues import Queues
 from gimmal.store.queues.commands import DECLARE_FOR_ACK, PRODUCE
@@ -52,6 +54,14 @@ WORKER_PERCENT: Final = 110
 
 _ADDING_MESSAGES: Final = frozenset([PRODUCE, FIRE, PUSH])
 """Lists count, because they are the job queues of packages for Redis."""
+
+_LONG_MEMBERS_MIN: Final = 1_000
+_LONG_PERCENT: Final = 95
+"""The ceiling for additions to a long sorted set or stream, which may be a backlog too. It may as well be a ranking, so
+the backlog of a queue must not stop it. Short ones have the usual ceiling, because logins use them as rate limits."""
+
+_INHERITED_PERCENT_MAX: Final = 66
+"""How far the ceilings of workers can rise. Each restart could add another reserve, and a machine has no more."""
 
 _DRAINING: Final = frozenset([DECLARE_FOR_ACK, MOVE, PUT_BACK])
 """Writes that need a little memory on the way to freeing more. They count as a worker's, whoever sends them."""
@@ -120,18 +130,30 @@ class Objection(NamedTuple):
     may_wait: bool
 
 
-def ceiling_percent(command: Command, *, is_worker: bool) -> int:
+def ceiling_percent(keys: Keys, command: Command, *, is_worker: bool) -> int:
     """Return the part of each limit that kept data may take with a write. A false worker gains only that much."""
     if COMMANDS[command[0]].has_steps:
         transaction: bytes = command[1]
         is_worker = is_worker or transaction.startswith(ACK_MARK)
-        adds_messages = any(step[0] in _ADDING_MESSAGES for step in steps_of(command))
+        percent = min([_usual_percent(keys, step) for step in steps_of(command)], default=100)
     else:
         is_worker = is_worker or command[0] in _DRAINING
-        adds_messages = command[0] in _ADDING_MESSAGES
+        percent = _usual_percent(keys, command)
     if is_worker:
-        return WORKER_MESSAGES_PERCENT if adds_messages else WORKER_PERCENT
-    return MESSAGES_PERCENT if adds_messages else 100
+        return WORKER_MESSAGES_PERCENT if percent == MESSAGES_PERCENT else WORKER_PERCENT
+    return percent
+
+
+def _usual_percent(keys: Keys, command: Command) -> int:
+    """Return the ceiling of one command that is not from a worker."""
+    if command[0] in _ADDING_MESSAGES:
+        return MESSAGES_PERCENT
+    if command[0] == PUT_MEMBERS:
+        _, key, kind, *_ = command
+        found = keys.collections.get(key)
+        if kind in (SORTED_SET, STREAM) and found is not None and found.members.length >= _LONG_MEMBERS_MIN:
+            return _LONG_PERCENT
+    return 100
 
 
 class MemoryLimiter(Component):
@@ -146,8 +168,8 @@ class MemoryLimiter(Component):
         self.is_limited = limits.is_limited
         # The least kept data that a write has met since a replica last became in sync. Admitted writes never raise it.
         self._inherited_bytes = INTEGER_MAX
-        self._report_by_follower: dict[str, tuple[int, float]] = {}  # a percentage, and until when it is valid
-        self._reported_percent = 0  # 0 while this node has room for all writes
+        self._report_by_follower: dict[str, tuple[KeptData, float]] = {}  # with the end of its validity
+        self._reported_percents = 0, 0
         self._report_at_s = inf
 
     @property
@@ -169,7 +191,8 @@ class MemoryLimiter(Component):
     def replicas_max(self, count: int) -> int:
         """Return how many replicas the node has room for. It has `count` now: others are expected to be as large."""
         used = self.used
-        return min(PARTITIONS_MAX, int(count * _FULL / used)) if used else PARTITIONS_MAX
+        least = min(count, 1)  # 0 would keep even repairs away, as for a full disk
+        return min(PARTITIONS_MAX, max(least, int(count * _FULL / used))) if used else PARTITIONS_MAX
 
     @property
     def restore_percent(self) -> int:
@@ -214,12 +237,14 @@ class MemoryLimiter(Component):
         added = added_by(_NO_KEYS if self._limits.policy == "lru" else engine.keys, engine.queues, command)
         if added is None or command[0] == MARK_AS_CACHE:  # a mark takes memory, but leaves less kept data
             return None
-        percent = ceiling_percent(command, is_worker=is_worker)
+        percent = ceiling_percent(engine.keys, command, is_worker=is_worker)
+        if percent < 100 and self.leadership.level < WORKER_REQUEST_LEVEL and not is_pinned(command):
+            percent = 100  # it may be a restore that loads a long collection, and cannot say so yet
         objection = self._compare(added, percent, waited_s, 0)
         if objection is not None and COMMANDS[command[0]].has_steps and self._may_hold_more(command):
             objection = self._compare_steps(engine, command, added, percent, waited_s)
-        if objection is None and self._report_by_follower and percent <= 100:
-            objection = self._compare_followers(replicas, percent, waited_s)
+        if objection is None and self._report_by_follower:
+            objection = self._compare_followers(replicas, added, percent, waited_s)
             if objection is not None and self._adds_no_kept_data(engine, command, added):
                 objection = None
         if objection is not None:
@@ -245,9 +270,8 @@ class MemoryLimiter(Component):
             self._inherited_bytes = min(self._inherited_bytes, kept_bytes + upcoming_bytes)
             if percent > 100:  # many workers that return would else take their own room, with their write sessions
                 excused_bytes += usage.total.counted_session_bytes
-                # Each restart could add another reserve, so the excess is bounded by what a machine has to spare.
                 excess_bytes = max(0, self._inherited_bytes - limits.max_memory_bytes)
-                excused_bytes += min(excess_bytes, limits.max_memory_bytes * 2 // 3)
+                excused_bytes += min(excess_bytes, limits.max_memory_bytes * _INHERITED_PERCENT_MAX // 100)
             room = _ceiling(limits.max_memory_bytes, percent) + excused_bytes - kept_bytes - added.size_bytes
             reserved = own_bytes + new_bytes if new_bytes else 0
             if not self._fits(added.size_bytes, rest=room - upcoming_bytes, reserved=reserved, waited_s=waited_s):
@@ -279,7 +303,8 @@ class MemoryLimiter(Component):
     def _object(self, text: str, percent: int, room: int, waited_s: float) -> Objection:
         """Return the objection to a write that would leave `room` if no other write were under way."""
         if percent < 100:
-            text += f"; new messages and list items are refused from {percent} % on"
+            what = "messages and list items" if percent == MESSAGES_PERCENT else "items of long sorted sets and streams"
+            text += f"; new {what} are refused from {percent} % on"
         wait_s = _SHARE_WAIT_S_MAX if room >= 0 else WAIT_S_MAX * (self._memory_usage.freeing > 0)
         return Objection(text, waited_s < wait_s)
 
@@ -306,35 +331,45 @@ class MemoryLimiter(Component):
 
     def tick(self) -> None:
         """Report to the leaders of this node's replicas while it is nearly full, and once more when that ends."""
-        limit_bytes = self._limits.max_memory_bytes
-        if limit_bytes is None or self.leadership.level < _KEPT_DATA_LEVEL:
+        if not self.is_limited or self.leadership.level < _KEPT_DATA_LEVEL:
             return
-        now_s, replica_manager = self.leadership.now.seconds, self.leadership.replica_manager
-        percent = ceil(100 * self._limits.kept(self._memory_usage.total)[1] / limit_bytes)
-        percent = percent if percent > MESSAGES_PERCENT else 0
-        if percent == self._reported_percent and now_s < self._report_at_s:
+        now_s, replica_manager, limits = self.leadership.now.seconds, self.leadership.replica_manager, self._limits
+        entries, size_bytes = limits.kept(self._memory_usage.total)
+        percents = _reported(size_bytes, limits.max_memory_bytes), _reported(entries, limits.max_entries)
+        if percents == self._reported_percents and now_s < self._report_at_s:
             return
-        self._reported_percent, self._report_at_s = percent, now_s + _REPORT_EVERY_S if percent else inf
+        self._reported_percents, self._report_at_s = percents, now_s + _REPORT_EVERY_S if any(percents) else inf
         leaders = [one.view.leader for one in replica_manager.replicas.values() if one.view is not None]
         for leader in dict.fromkeys(leaders):
             if leader is not None and leader.name != self._me:
-                replica_manager.send(leader, KeptData(*BLANK, percent))
+                replica_manager.send(leader, KeptData(*BLANK, *percents))
 
     def next_deadline(self) -> float:
         return self._report_at_s
 
     def receive(self, message: Any) -> None:
-        if message.percent:
-            self._report_by_follower[message.sender] = message.percent, self.leadership.now.seconds + _REPORT_VALID_S
+        if message.memory_percent or message.entries_percent:
+            self._report_by_follower[message.sender] = message, self.leadership.now.seconds + _REPORT_VALID_S
         else:
             self._report_by_follower.pop(message.sender, None)
 
-    def _compare_followers(self, replicas: tuple[Incarnation, ...], percent: int, waited_s: float) -> Objection | None:
+    def _reports(self) -> list[KeptData]:
+        """Return the reports that are valid. They expire, because the message that ends one may be lost."""
+        now_s = self.leadership.now.seconds
+        return [report for report, until_s in self._report_by_follower.values() if now_s < until_s]
+
+    def _compare_followers(
+        self, replicas: tuple[Incarnation, ...], added: Footprint, percent: int, waited_s: float
+    ) -> Objection | None:
         """Return an objection if a follower is above a ceiling. The write waits, because its report may be old."""
-        for member in replicas:
-            reported, until_s = self._report_by_follower.get(member.name, (0, 0.0))
-            if reported > percent and self.leadership.now.seconds < until_s:
-                text = f"its follower {member.name} is full: it keeps {reported} % of its max_memory"
+        if percent > 100:  # only the follower knows how much it has inherited
+            percent += _INHERITED_PERCENT_MAX
+        for report in self._reports():
+            reported, setting = report.memory_percent, "max_memory"
+            if added.entries and report.entries_percent > reported:
+                reported, setting = report.entries_percent, "max_entries"
+            if reported > percent and report.sender in [member.name for member in replicas]:
+                text = f"its follower {report.sender} is full: it keeps {reported} % of its {setting}"
                 return Objection(text, waited_s < WAIT_S_MAX)
         return None
 
@@ -383,6 +418,12 @@ _NO_KEYS = Keys(Footprint())  # an empty node's; never written to
 def _ceiling(limit: int, percent: int) -> int:
     """Return a part of a limit, rounded towards the limit, which matters for a few keys."""
     return limit + int(limit * (percent - 100) / 100)
+
+
+def _reported(kept: int, limit: int | None) -> int:
+    """Return the part of a limit that a follower reports; 0 while it has room for all writes."""
+    percent = ceil(100 * kept / limit) if limit else 0
+    return percent if percent > MESSAGES_PERCENT else 0
 
 
 def _backlog(queues: Queues, command: Command) -> str:

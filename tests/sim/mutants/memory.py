@@ -52,7 +52,7 @@ MEMORY: Final = (
     ),
     Mutant(
         "full node has no room for workers",
-        ((memory, "ceiling_percent", lambda original: lambda command, is_worker: original(command, is_worker=False)),),
+        ((memory, "ceiling_percent", lambda original: lambda *write, is_worker: original(*write, is_worker=False)),),
         detected_by=(DRAINS,),
         workload=_only(kinds.BACKLOG),
     ),

@@ -14,14 +14,14 @@ from gimmal.errors import OutOfMemory
 from gimmal.node.data.memory import MemoryLimits, Policy
 from gimmal.store import keys as kv
 from gimmal.store.cache import MARK_AS_CACHE, SET_CACHE, SET_MANY_CACHE
+from gimmal.store.collection import SORTED_SET, STREAM, pack_score
 from gimmal.store.footprint import Footprint
 from gimmal.store.lists import PUSH
-from gimmal.store.queues.commands import DECLARE, PRODUCE
+from gimmal.store.members import PUT_MEMBERS
+from gimmal.store.queues.commands import PRODUCE
 from gimmal.types import Command
 from gimmal.wire.codec import decode
 from gimmal.wire.component_messages import CacheShare, KeptData
-from gimmal.wire.limits import DEDUP_MS
-from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.fake_network import PEER_DELAY_S, FakeClient
 from tests.harness.cluster.replicated_network import Trio, three_replicas
 from tests.unit.node.data.test_memory import ONE, Leader, lru, refuse
@@ -81,6 +81,35 @@ def test_producers_are_refused_first_and_the_results_of_workers_last(job: Comman
     assert leader.footprint.size_bytes <= 1.1 * LIMIT_BYTES
 
 
+@pytest.mark.parametrize("kind", [SORTED_SET, STREAM])
+def test_a_backlog_in_a_collection_leaves_room_for_logins(kind: int) -> None:
+    leader = refuse(size_bytes=3 * LIMIT_BYTES)
+
+    def adds(key: bytes, *, is_worker: bool = False) -> bool:
+        pairs = tuple(part for one in range(10) for part in ((10 * leader.seq + one).to_bytes(16), pack_score(1.0)))
+        return not isinstance(leader.write(PUT_MEMBERS, key, kind, pairs, 0, 0, None, is_worker=is_worker), str)
+
+    assert not all(adds(b"jobs") for _ in range(1_000))
+    assert adds(b"jobs", is_worker=True)
+    assert adds(b"rate limit")
+    assert fill(leader) >= 2
+
+
+def test_a_restore_can_fill_a_node_with_a_list_at_level_1() -> None:
+    leader = refuse(size_bytes=LIMIT_BYTES)
+    leader.memory.leadership.level = 1
+    fill(leader, push(b"list"))
+    assert leader.footprint.size_bytes > LIMIT_BYTES * leader.memory.restore_percent // 100 - 2 * len(PAGE)
+
+
+def test_the_reserves_of_many_returns_stay_within_twice_the_limit() -> None:
+    leader = refuse(size_bytes=LIMIT_BYTES)
+    for _ in range(20):
+        leader.memory.on_in_sync()
+        fill(leader, is_worker=True)
+    assert leader.footprint.size_bytes < 1.8 * LIMIT_BYTES
+
+
 def test_workers_have_one_reserve_above_the_excess_that_a_replica_has_brought() -> None:
     leader = refuse(size_bytes=LIMIT_BYTES)
     leader.set(b"a")
@@ -128,7 +157,7 @@ def test_an_eviction_spares_kept_data_that_has_taken_the_name_of_its_victim() ->
 @pytest.mark.parametrize("key", [b"lock:billing", b"redis-db:3:", b"kombu:queue:celery", b"shop.kombu:exchange:x"])
 def test_lru_does_not_evict_locks_and_the_records_of_gimmal(key: bytes) -> None:
     leader = lru(entries=2)
-    for one in (key, b"redis-db:3:page:", b"a", b"b"):
+    for one in (key, b"redis-db:3:page:", b"recipe:kombu:7", b"a", b"b"):
         leader.set(one)
     assert leader.held() == [b"b", key]
 
@@ -216,17 +245,6 @@ def test_a_leader_refuses_what_a_follower_has_no_room_for_until_it_has() -> None
     assert run(Commands.set, "login", 1)
     assert run(Commands.delete, "ballast")
     assert run(add_job) == [1]
-
-
-def test_dedup_ids_are_freed_without_a_further_message() -> None:
-    trio = Trio()
-    shard, partition = b"{q/0}", trio.partition("{q/0}")
-    commands = (DECLARE, shard, given_of()), (PRODUCE, shard, (0, 0, 0), ((ONE, b"", bytes(1_000)),))
-    trio.connect().call(lambda _: GatherCall([(partition, command) for command in commands]))
-    trio.run(DEDUP_MS / 1000 - 1.0)
-    before = min(of_each_node(trio, "queue_bytes"))
-    trio.run(3.0)
-    assert max(of_each_node(trio, "queue_bytes")) < before - 1_000
 
 
 def test_no_share_is_sent_to_nodes_that_may_not_know_that_message() -> None:

@@ -1,0 +1,130 @@
+"""What a full follower tells its leader may be lost, late or doubled."""
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from gimmal.node.data.memory import MemoryLimits
+from gimmal.replication import snapshot_transfer
+from gimmal.store import keys as kv
+from gimmal.store.cache import as_cache
+from gimmal.types import Command
+from gimmal.wire.component_messages import CacheShare, KeptData
+from gimmal.wire.messages import Refusal
+from gimmal.wire.peer_messages import PeerMessage, SnapshotChunk
+from tests.harness.cluster.data_planes import DataPlanes, home, set_
+from tests.harness.cluster.plane_turns import new_plane
+
+LIMIT_BYTES = 100_000
+BALLAST = set_(b"ballast", bytes(LIMIT_BYTES + 1))
+PAGES = [as_cache(set_(b"{page}%d" % number, bytes(5_000))) for number in range(30)]
+
+
+class Cluster(DataPlanes):
+    """The leader n1 has more room than n3. Messages of the type `withholds` go to `withheld` instead of their node."""
+
+    def __init__(self, max_entries: int | None = None) -> None:
+        super().__init__(memory=MemoryLimits(None, 10 * LIMIT_BYTES), log_bytes=10_000)
+        self.withholds: type | None = None
+        self.withheld: list[tuple[str, PeerMessage]] = []
+        self.planes["n3"] = new_plane("n3", MemoryLimits(max_entries, LIMIT_BYTES), Random(1), self.instant())
+        self.adopt("n3")
+        self.run(0.1)
+
+    def deliver(self) -> None:
+        self.withheld += [(name, one) for name, one in self.in_flight if type(one) is self.withholds]
+        self.in_flight = [(name, one) for name, one in self.in_flight if type(one) is not self.withholds]
+        super().deliver()
+
+    def release_twice(self) -> None:
+        assert self.withheld
+        self.withholds = None
+        self.in_flight += 2 * self.withheld[::-1]
+        self.settle()
+
+    def write(self, *commands: Command) -> Any:
+        *_, number = self.send("n1", *commands)
+        self.run(0.7)
+        return self.replies[number]
+
+    def cache_bytes(self) -> int:
+        return int(self["n3"].status()["cache_bytes"])
+
+
+def test_a_lost_report_is_repeated_and_a_late_one_expires() -> None:
+    cluster = Cluster()
+    cluster.withholds = KeptData
+    cluster.write(BALLAST)
+    cluster.withholds = None
+    cluster.run(1.0)
+    assert cluster.write(set_(b"a")) is Refusal.OUT_OF_MEMORY
+    cluster.write((kv.DELETE, b"ballast", None))
+    cluster.release_twice()
+    cluster.run(3.0)
+    assert cluster.write(set_(b"a")) is True
+
+
+def test_the_end_of_a_report_may_be_lost_or_late() -> None:
+    cluster = Cluster()
+    cluster.write(BALLAST)
+    cluster.withholds = KeptData
+    cluster.write((kv.DELETE, b"ballast", None))
+    cluster.run(3.0)
+    cluster.withholds = None
+    assert cluster.write(BALLAST) is True
+    cluster.release_twice()
+    cluster.run(1.1)
+    assert cluster.write(set_(b"a")) is Refusal.OUT_OF_MEMORY
+
+
+def test_a_follower_above_max_entries_stops_only_new_keys() -> None:
+    cluster = Cluster(max_entries=2)
+    cluster.write(set_(b"a"), set_(b"b"), set_(b"c"))
+    assert cluster.write(set_(b"d")) is Refusal.OUT_OF_MEMORY
+    assert cluster.write(set_(b"a", bytes(100))) is True
+
+
+@pytest.mark.parametrize(("percent", "is_accepted"), [(130, True), (190, False)])
+def test_workers_cannot_fill_a_follower_without_bounds(percent: int, is_accepted: bool) -> None:
+    cluster = Cluster()
+    cluster.write(set_(b"ballast", bytes(LIMIT_BYTES * percent // 100)))
+    memory, engine = cluster["n1"].serving.components.memory, cluster.replica("n1", b"a").engine
+    objection = memory.objection_to(engine, set_(b"a"), is_worker=True, replicas=cluster.in_sync("n3"))
+    assert (objection is None) == is_accepted
+
+
+def test_a_lost_share_is_repeated_and_its_copies_evict_nothing_more() -> None:
+    cluster = Cluster()
+    cluster.withholds = CacheShare
+    cluster.write(set_(b"kept"), *PAGES)
+    assert cluster.cache_bytes() > LIMIT_BYTES
+    assert len(cluster.withheld) > 1
+    for leader in ("n1", "n1", "n2"):
+        cluster.change(leader=leader)
+        cluster.adopt()
+        cluster.settle()
+        cluster.release_twice()
+        cluster.run(0.1)
+        assert 0.9 * LIMIT_BYTES < cluster.cache_bytes() <= LIMIT_BYTES
+    assert b"kept" in cluster.replica("n3", b"kept").engine.keys.records
+
+
+def test_cache_makes_room_while_a_snapshot_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_transfer, "CHUNK_ITEMS", 1)
+    cluster, kept = Cluster(), [set_(b"{a}%d" % number, bytes(5_000)) for number in range(16)]
+    assert home(kept[0]) != home(PAGES[0])
+    cluster.write(*PAGES)
+    cluster.fence("n3")
+    cluster.change(in_sync=cluster.in_sync("n1", "n2"))
+    cluster.adopt()
+    cluster.write(*kept)
+    cluster.unfence("n3")
+    cluster.adopt()
+    for _ in range(100):
+        if int(cluster["n1"].status()["snapshot_bytes_sent"]) > 0.65 * LIMIT_BYTES:
+            cluster.withholds = SnapshotChunk
+        cluster.now += 0.02
+        cluster.deliver()
+    assert cluster["n3"].status()["snapshots_taken"] == 0
+    assert 0 < cluster.cache_bytes() < LIMIT_BYTES / 2
