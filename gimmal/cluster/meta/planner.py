@@ -121,7 +121,7 @@ class PlacementPlanner:
         assert self._basis is not None
         assert self.replicas is not None
         planned, zones = self.replicas[partition], {member.name: member.zone for member in self._basis.members}
-        taken = {zones.get(other) for other in planned if other != name} - {""}
+        taken = {zones.get(other) for other in planned if other != name}
         free = [other for other in zones if other not in planned and other not in self.absent]
         return [other for other in free if zones[other] not in taken or zones[name] in taken]
 

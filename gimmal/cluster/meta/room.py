@@ -17,7 +17,10 @@ from gimmal.wire.peer_messages import SIZE_REPORT_LEVEL, SizeReport
 
 _FULL_PERCENT: Final = 90
 _FULL_IF_NEEDED_PERCENT: Final = 95
-"""How far a move may fill a node. A backlog alone can take 90 %, and a repair or a drain must be able to move it."""
+"""How far a move may fill a node. A backlog alone can take 90 %, and a repair or a drain must be able to move it.
+Among partitions of similar size they stop at 90 % too, because producers would be refused on all nodes otherwise."""
+
+_UNEVEN_FACTOR: Final = 4
 
 _FULLEST_PERCENT: Final = 115
 """Up to this, a repair or a drain may also make a node as full as another replica of the partition is. Otherwise a node
@@ -30,6 +33,12 @@ class Sizes:
     def __init__(self) -> None:
         self.limits: dict[str, tuple[int, int]] = {}
         self.kept: dict[int, tuple[int, int]] = {}
+
+    @property
+    def are_uneven(self) -> bool:
+        """Whether a partition has many more bytes than the mean, as with a backlog."""
+        sizes = [size_bytes for _, size_bytes in self.kept.values()]
+        return max(sizes, default=0) * len(sizes) > _UNEVEN_FACTOR * sum(sizes)
 
     def is_limited(self, name: str) -> bool:
         """Return whether a node has reported a limit."""
@@ -49,6 +58,7 @@ class Room:
     def __init__(self, sizes: Sizes, table: Table) -> None:
         self._sizes = sizes
         self._table = table
+        self._needed_percent = _FULL_IF_NEEDED_PERCENT if sizes.are_uneven else _FULL_PERCENT
         self._entries: Counter[str] = Counter()
         self._bytes: Counter[str] = Counter()
         self._unknown: dict[str, int] = {}  # by node: one of its partitions whose size is still to be reported
@@ -81,7 +91,7 @@ class Room:
         holders = [self._percents(member.name) for member in self._table.partitions[partition].in_sync]
         for setting, percent in after.items():
             fullest = min(_FULLEST_PERCENT, max([holder[setting] for holder in holders], default=0.0))
-            if percent > (max(_FULL_IF_NEEDED_PERCENT, fullest, before[setting]) if is_needed else _FULL_PERCENT):
+            if percent > (max(self._needed_percent, fullest, before[setting]) if is_needed else _FULL_PERCENT):
                 return (
                     f"{name} is too full for partition {partition}, with which it would use "
                     f"{percent:.0f} % of {setting}; remove data, or raise that limit"

@@ -211,7 +211,7 @@ def test_a_full_node_gets_no_more_replicas(size: Size, report: Report) -> None:
     limit = entries * 100 // 85
     with filled_cluster(size, 4, max_entries=limit, lost_after_s=2) as (cluster, client):
         cluster.kill("n4")
-        wait_until(lambda: "is full" in " ".join(map(str, status_of(cluster, "moves_wait_for").values())))
+        wait_until(lambda: "is too full" in " ".join(map(str, status_of(cluster, "moves_wait_for").values())))
         wait_until(lambda: not any(status_of(cluster, "moves_under_way").values()))
         used = {name: 100 * int(count) // limit for name, count in status_of(cluster, "entries").items()}
         report(f"\n  percent of the limit that the nodes use: {used}")
