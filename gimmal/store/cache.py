@@ -147,6 +147,9 @@ def _evict_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
 
 EVICT_CACHE: Final = PART.internal(74, "evict cache (timer)", _evict_cache, KEY, NATURAL)
 
-since(2, *MARKING, IS_CACHE, EVICT_CACHE)
+KEPT_PERCENT: Final = PART.on_leader(175, "kept percent", KEY, permission=READ)
+"""Returns how much of its closest limit the kept data takes on the leader of a key, or on a nearly full follower."""
+
+since(2, *MARKING, IS_CACHE, KEPT_PERCENT, EVICT_CACHE)
 as_step(MARK_AS_CACHE, *(code for plain, code in CACHE_VARIANTS.items() if COMMANDS[plain].is_step), since=2)
 reveals(*(code for plain, code in CACHE_VARIANTS.items() if COMMANDS[plain].is_revealing))

@@ -4,14 +4,18 @@ A plain pop or move is one write without a read (`gimmal.client.pops`), so many 
 a transaction it reads the items and trims the list, because its commit could not return large items.
 """
 
+import asyncio
+import time
 from collections.abc import Sequence
 from functools import partial
 from operator import itemgetter
-from typing import Any
+from typing import Any, Final
 
 from gimmal.client import pops
 from gimmal.client.collections import lists, reads
 from gimmal.client.collections.reads import Window
+from gimmal.errors import GimmalError
+from gimmal.gateway.connection import logger
 from gimmal.gateway.execution import while_connected
 from gimmal.gateway.outcomes import Outcome, Writes, then
 from gimmal.gateway.resp import OK, NoArray, Reply, ReplyError
@@ -27,10 +31,16 @@ from gimmal.gateway.words import (
     word_of,
 )
 from gimmal.gateway.work import Work
+from gimmal.store.cache import KEPT_PERCENT
 from gimmal.store.collection import LIST
 from gimmal.store.lists import PUSH
 from gimmal.types import Command
 from gimmal.wire import limits
+from gimmal.wire.commands import COMMANDS
+
+_QUEUE_OF_RQ: Final = b"rq:queue:"
+_RQ_PAUSES_ABOVE_PERCENT: Final = 97
+_CHECK_ROOM_EVERY_S: Final = 0.5
 
 
 def _one_of(word: bytes, *choices: str) -> Any:
@@ -66,10 +76,43 @@ async def _take(work: Work, keys: Sequence[bytes], attempt: pops.Attempt, wait_s
     if not wait_s:
         found = await work.connection.run(pops.from_first(work.commands, names, attempt))
     else:
+        database = await work.database()
+        if (database.name_of(keys[0]) or b"").startswith(_QUEUE_OF_RQ):
+            until_s = time.monotonic() + wait_s
+            if not await while_connected(work, _await_room_for_result(work, keys[0], until_s)):
+                return None
+            wait_s = until_s - time.monotonic()
         found = await while_connected(work, work.connection.run(pops.when_ready(work.commands, names, attempt, wait_s)))
     if found:
         work.on_pop()
     return found
+
+
+async def _await_room_for_result(work: Work, key: bytes, until_s: float) -> bool:
+    """Keep a worker of RQ from its next job while a node is nearly full. Return False if that lasts until `until_s`.
+
+    Other workers free memory. But a job of RQ grows when it is finished, and stays until its result expires. And its
+    worker exits at the first refused write.
+    """
+    has_warned = False
+    while await _kept_percent(work, key) > _RQ_PAUSES_ABOVE_PERCENT:
+        if not has_warned:
+            has_warned = True
+            logger.warning("worker of RQ paused: a node is nearly full; it continues when results have expired")
+        if (left_s := until_s - time.monotonic()) <= 0:
+            return False
+        await asyncio.sleep(min(left_s, _CHECK_ROOM_EVERY_S))
+    return True
+
+
+async def _kept_percent(work: Work, key: bytes) -> int:
+    table = work.connection.db._current_core().table
+    if table is None or table.level < COMMANDS[KEPT_PERCENT].level:
+        return 0
+    try:
+        return int(await work.connection.run(work.commands.one((KEPT_PERCENT, key))))
+    except GimmalError:  # the pop waits for the end of this fault, or reports it
+        return 0
 
 
 async def _pop(

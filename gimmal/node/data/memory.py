@@ -23,9 +23,11 @@ from dataclasses import dataclass
 from math import ceil, inf
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
-from gimmal.node.leader.component import Component
+from gimmal.node.clients import Caller
+from gimmal.node.leader.component import Component, Runs
 from gimmal.node.leader.leadership import Leadership
-from gimmal.store.cache import MARK_AS_CACHE
+from gimmal.replication.replica import Replica
+from gimmal.store.cache import KEPT_PERCENT, MARK_AS_CACHE
 from gimmal.store.collection import SORTED_SET, STREAM
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint, is_protected
@@ -39,7 +41,7 @@ from gimmal.store.queues.commands import DECLARE_FOR_ACK, PRODUCE
 from gimmal.store.queues.schedules import FIRE
 from gimmal.store.transactions.commands import ACK_MARK, COMMIT
 from gimmal.store.transactions.state import DECISION_BYTES
-from gimmal.types import Command, Incarnation
+from gimmal.types import Command, Incarnation, Operation
 from gimmal.wire.commands import COMMANDS, steps_of
 from gimmal.wire.component_messages import KeptData
 from gimmal.wire.limits import INTEGER_MAX, PARTITIONS_MAX
@@ -162,6 +164,7 @@ class MemoryLimiter(Component):
     def __init__(self, leadership: Leadership, limits: MemoryLimits, memory_usage: MemoryUsage) -> None:
         super().__init__(leadership)
         self.receives = [KeptData]
+        self.executes = {KEPT_PERCENT: Runs.AT_ONCE}
         self._limits = limits
         self._memory_usage = memory_usage
         self._me = leadership.me.name
@@ -217,6 +220,12 @@ class MemoryLimiter(Component):
             return INTEGER_MAX
         _, kept_bytes = self._limits.kept(self._memory_usage.total)
         return _ceiling(limit_bytes, percent) - kept_bytes
+
+    def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        """Answer KEPT_PERCENT."""
+        number, _, _, _, _, _ = operation
+        reported = [max(report.memory_percent, report.entries_percent) for report in self._reports()]
+        self.leadership.reply(caller, number, max([ceil(100 * self.used), *reported]))
 
     # -- the rule -------------------------------------------------------------------------------------------------
 

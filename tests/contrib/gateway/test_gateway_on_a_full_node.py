@@ -1,15 +1,20 @@
 """Redis clients that take jobs can write on a full node, and others cannot."""
 
+import subprocess
+import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 from uuid import uuid4
 
 import pytest
 import redis
+import rq
 
 from tests.contrib.gateway.gateway_process import gateway
 from tests.contrib.gateway.talking import connect
-from tests.integration.full_node import RESULT, fill, small_node
+from tests.integration.full_node import MEMORY_BYTES, RESULT, fill, small_node
+from tests.integration.waiting import wait_until
 
 SCRIPT = "redis.call(unpack(ARGV, 2)); return redis.call('set', KEYS[1], ARGV[1])"
 
@@ -66,3 +71,26 @@ def test_each_command_of_a_pipeline_is_accepted_or_refused_as_if_alone(client: A
     pipeline = client.pipeline(transaction=False).zrem("due", 11).set(uuid4().hex, RESULT).exists("due").get("none")
     removed, refused, *read = pipeline.execute(raise_on_error=False)
     assert (removed, type(refused), read) == (1, redis.OutOfMemoryError, [1, None])
+
+
+@pytest.mark.slow
+def test_a_worker_of_rq_waits_while_its_results_fill_the_node() -> None:
+    with small_node() as url, gateway(url) as port, redis.Redis(port=port) as client:
+        client.set("ballast", bytes(MEMORY_BYTES * 88 // 100))
+        queue = rq.Queue(connection=client)
+        for _ in range(10):
+            queue.enqueue("os.urandom", MEMORY_BYTES // 80, result_ttl=3_600)
+        command = [sys.executable, "-m", "rq.cli", "worker", "--quiet", "--url", f"redis://127.0.0.1:{port}"]
+        with subprocess.Popen(command) as worker:
+            try:
+                finished = queue.finished_job_registry
+                wait_until(lambda: finished.count >= 4, "the results have nearly filled the node")
+                with suppress(subprocess.TimeoutExpired):
+                    worker.wait(2.0)
+                assert finished.count < 10
+                assert client.set("login", 1)
+                client.pexpire("ballast", 1)
+                wait_until(lambda: finished.count == 10 or worker.poll() is not None, "all jobs have ended")
+                assert (finished.count, worker.poll()) == (10, None)
+            finally:
+                worker.kill()
