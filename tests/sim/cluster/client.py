@@ -84,6 +84,7 @@ class Clients:
 
     def __init__(self, world: "World", seed: int) -> None:
         self.machines: list[ClientMachine] = []
+        self._running: list[ClientMachine] = []  # also the private ones
         self._world = world
         self._network: Network = world.network
         self._counts: Counter[str] = world.counts
@@ -94,13 +95,34 @@ class Clients:
 
     def add(self, seeds: tuple[str, ...], on_done: Callable[[Call[Any], float], None]) -> ClientMachine:
         """Start a client with seed addresses."""
-        name = f"k{len(self.machines) + 1}"
+        machine = self.add_private(f"k{len(self.machines) + 1}", seeds, on_done)
+        self.machines.append(machine)
+        return machine
+
+    def add_private(
+        self, name: str, seeds: tuple[str, ...], on_done: Callable[[Call[Any], float], None]
+    ) -> ClientMachine:
+        """Start a client that is not one of `machines`, which all workloads use."""
         core = ClientCore(seeds, None, Random(f"client {self._seed} {name}"), self._world.now)
         machine = ClientMachine(name, core, on_done)
-        self.machines.append(machine)
+        self._running.append(machine)
         self._network.attach(machine)
         self._flush(machine)
         return machine
+
+    def close(self, machine: ClientMachine) -> None:
+        """Close a private client. Its last messages may still arrive."""
+        self._counts["clients_ended_sessions"] += machine.core.end_sessions()
+        machine.core.abort("closed")
+        self._flush(machine)
+        self._world.plan_in(self._rng.choice(_DETECTED_WITHIN_S), lambda: self._remove(machine))
+
+    def _remove(self, machine: ClientMachine) -> None:
+        for connection in filter(None, machine.connections.values()):
+            self._forget(connection)
+        machine.connections.clear()
+        machine.armed_at = NEVER
+        self._running.remove(machine)
 
     def start(self, machine: ClientMachine, calls: list[Call[Any]], timeout_s: float) -> None:
         """Start calls of a client in one turn."""
@@ -197,7 +219,7 @@ class Clients:
 
     def on_crash(self, host: Host) -> None:
         """Break all connections to a process that has crashed. Its machine reports that if it is reachable."""
-        for machine in self.machines:
+        for machine in self._running:
             for connection in list(machine.connections.values()):
                 if connection is not None and connection.host is host:
                     is_reachable = not self._network.link(host, machine.address).cuts

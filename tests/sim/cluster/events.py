@@ -70,7 +70,7 @@ _EVENTS_BY_FEATURE: Final = {
     ),
     kinds.FULL_NODES: ("transactions_without_memory",),
     kinds.EVICTION: ("cache_hits", *(f"cache_misses_{eviction}" for eviction in _EVICTIONS)),
-    kinds.BACKLOG: ("full_backlogs_drained",),
+    kinds.BACKLOG: ("full_backlogs_drained", "clients_ended_sessions"),
     kinds.FULL_DISKS: ("refused_OutOfDisk", "writes_without_space", "backlog_handlers_failed"),
     _HALF_HEAL: ("half_heals",),
     _MAY_LOSE: ("partitions_lost",),

@@ -9,7 +9,13 @@ from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.budget import Budget
 from tests.sim.cluster.channel_workload import ChannelWorkload
 from tests.sim.cluster.checks.history import DONE
-from tests.sim.cluster.checks.liveness import members, unmet_conditions, with_extended_timeouts, without_room
+from tests.sim.cluster.checks.liveness import (
+    copy_progress,
+    members,
+    unmet_conditions,
+    with_extended_timeouts,
+    without_room,
+)
 from tests.sim.cluster.client import Clients
 from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.faults import Cut, Faults
@@ -18,6 +24,7 @@ from tests.sim.cluster.intruders import Intruders
 from tests.sim.cluster.limits.backlog_workload import DRAINS, BacklogWorkload
 from tests.sim.cluster.limits.cache_workload import MAKES_ROOM, CacheWorkload
 from tests.sim.cluster.limits.full_disks import FullDisks
+from tests.sim.cluster.limits.short_clients import plan_short_clients
 from tests.sim.cluster.list_workload import ListWorkload
 from tests.sim.cluster.node_subject import PARTITIONS
 from tests.sim.cluster.operator import Operator
@@ -185,9 +192,9 @@ class Simulation:
         self.second_clusters.dissolve()
         self.operator.begin_repairs()
         # Full nodes get no replicas, so the time for the recovery begins when they have room.
-        self._eventually(DRAINS, _BACKLOG_DRAINS_IN_S + self._copy_s(), self.backlog.unfinished)
+        self._eventually(DRAINS, _BACKLOG_DRAINS_IN_S, self.backlog.unfinished, copies=True)
         if kinds.FULL_DISKS in plan.kinds:
-            self._eventually("recovery", plan.settles_in_s + self._copy_s(), lambda: without_room(world))
+            self._eventually("recovery", plan.settles_in_s, lambda: without_room(world), copies=True)
         self._await_health("recovery", plan.settles_in_s, self.shutdowns.unfinished)
         self._eventually(MAKES_ROOM, _ENDS_IN_S, self.cache.above_limits)
         if plan.batches:
@@ -224,6 +231,7 @@ class Simulation:
         self.lists.begin()
         self.cache.begin()
         self.backlog.begin()
+        plan_short_clients(self.world, self.plan, self.clients)
         self.full_disks.begin()
         self.full_nodes.begin()
         self.rewrites.begin()
@@ -237,22 +245,30 @@ class Simulation:
 
     # -- liveness ---------------------------------------------------------------------------------------------
 
-    def _eventually(self, check: str, within_s: float, find_unmet: Callable[[], list[str]]) -> None:
+    def _eventually(
+        self, check: str, within_s: float, find_unmet: Callable[[], list[str]], *, copies: bool = False
+    ) -> None:
         """Run until `find_unmet` returns no unmet condition, for at most `within_s` seconds.
 
-        If a machine is lost meanwhile, the cluster first gets the time to recover from that.
+        If a machine is lost meanwhile, the cluster first gets the time to recover from that. That time, and with
+        `copies` also `within_s`, counts from the latest progress of a snapshot. `_copy_s` bounds this delay, because
+        a snapshot that begins again and again makes progress too.
         """
         world = self.world
-        began_at = world.now
+        began_at = progress_at = world.now
+        progress = copy_progress(world)
         while True:
             self.intruders.remove_duplicates()
             found = find_unmet()
             if not found:
                 return
             lost_at = self.operator.lost_at
-            is_recovering = began_at <= lost_at and world.now < lost_at + self.plan.settles_in_s + self._copy_s()
-            if world.now >= began_at + within_s and not is_recovering:
-                raise Violation(check, f"not reached within {within_s:.0f} s: {'; '.join(found)}")
+            if (latest := copy_progress(world)) != progress:
+                progress, progress_at = latest, world.now
+            delay_s = min(progress_at - began_at, self._copy_s())
+            is_recovering = began_at <= lost_at and world.now < lost_at + self.plan.settles_in_s + delay_s
+            if world.now >= began_at + within_s + (delay_s if copies else 0.0) and not is_recovering:
+                raise Violation(check, f"not reached within {world.now - began_at:.0f} s: {'; '.join(found)}")
             world.run(world.now + _POLL_EVERY_S)
 
     def _await_health(self, check: str, within_s: float, find_unmet: Callable[[], list[str]] = list) -> None:
@@ -260,8 +276,8 @@ class Simulation:
 
         Copying replicas gets additional time, and so does the wait of a node that was slow.
         """
-        within_s += self._copy_s() + self.slow_nodes.wait_s()
-        self._eventually(check, within_s, lambda: find_unmet() + unmet_conditions(self.world))
+        within_s += self.slow_nodes.wait_s()
+        self._eventually(check, within_s, lambda: find_unmet() + unmet_conditions(self.world), copies=True)
 
     def _copy_s(self) -> float:
         """Return how long a node may need to copy its replicas: each small chunk takes a sync at both ends."""

@@ -51,6 +51,12 @@ def without_room(world: "World") -> list[str]:
     return [f"{host.name} has no room for replicas" for host in full]
 
 
+def copy_progress(world: "World") -> list[object]:
+    """Return figures that change whenever a node sends a new chunk of a snapshot, or stores one."""
+    managers = [host.core.data.serving.replica_manager for host in members(world) if host.core is not None]
+    return [(one.status()["snapshot_bytes_sent"], one.disk and one.disk._part_number) for one in managers]
+
+
 def with_extended_timeouts(world: "World") -> list[str]:
     """Return a condition for each node that waits longer for the other voters, because its disk has stalled."""
     slow = [host for host in members(world) if host.core is not None and host.core.control.meta.disk_grace.seconds]
