@@ -429,6 +429,8 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
             excess_bytes = sum(2 * len(delivery.consumer) for delivery in held)  # in the delivery, and in its failure
             size_bytes = excess_bytes + len(held) * sum(len(text) for text in options if type(text) is bytes)
         target.send(command)
+        if spec.has_steps and TRANSACTION not in target.engine.transactions.prepared:
+            return  # it has decided the prepared transaction, whose steps were admitted with their PREPARE
         after = usage_of(target.engine)
         assert after.entries - before.entries <= max(0, entries)
         assert after.size_bytes - before.size_bytes <= max(0, size_bytes)
