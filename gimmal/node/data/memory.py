@@ -151,7 +151,7 @@ def _usual_percent(keys: Keys, command: Command) -> int:
     if command[0] in _ADDING_MESSAGES:
         return MESSAGES_PERCENT
     if command[0] == PUT_MEMBERS:
-        _, key, kind, *_ = command
+        _, key, kind, _pairs, _ttl_ms, _flags, _if_version = command
         found = keys.collections.get(key)
         if kind in (SORTED_SET, STREAM) and found is not None and found.members.length >= _LONG_MEMBERS_MIN:
             return _LONG_PERCENT

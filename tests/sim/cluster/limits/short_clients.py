@@ -10,6 +10,7 @@ from typing import Final
 from gimmal.client.commands import Commands
 from gimmal.client.values import Values
 from tests.sim.cluster.client import ClientMachine, Clients
+from tests.sim.cluster.host import HOME
 from tests.sim.cluster.node_subject import PARTITIONS
 from tests.sim.cluster.plan import Plan
 from tests.sim.cluster.world import World
@@ -25,7 +26,8 @@ def plan_short_clients(world: World, plan: Plan, clients: Clients) -> None:
     rng, commands = Random(f"short clients {plan.seed}"), Commands(PARTITIONS, Values())
 
     def connect(name: str) -> None:
-        proceed(clients.add_private(name, plan.seeds, lambda call, now: None))
+        seeds = tuple(host.client_address for host in world.hosts if host.group == HOME)
+        proceed(clients.add_private(name, seeds, lambda call, now: None))
 
     def proceed(machine: ClientMachine) -> None:
         is_connected = machine.core.table is not None
