@@ -17,7 +17,10 @@ IN_SCOPE = re.compile(rf"test_({'|'.join(NAMES)})(_|$)")
 SKIPPED = {
     "needs sharded channels": r"(?i:shard)|ssubscribe|test_ignore_(all|individual)_subscribe",
     "needs bitmaps": r"test_(get_set_bit|pipeline_with_bitfield)$",
-    "needs CONFIG, ACL or CLIENT KILL": r"test_auth$|errorstat|ConnectionKilled|redacts_credentials",
+    "uses BYLEX with different scores, which Redis does not define": r"test_zrangestore$",
+    "needs a key with an empty name": r"test_zrangestore_empty_destination$",
+    "needs further settings in CONFIG GET": r"test_config_get(_multi_params)?$",
+    "needs CONFIG SET, ACL or CLIENT KILL": r"test_auth$|errorstat|ConnectionKilled|redacts_credentials",
     "needs statistics in INFO": r"info_multi_sections",
     "needs 100 commands, or subcommands of COMMAND": r"test_command(_count|_docs|_list|_getkeys\w*)?$",
     "needs filters of CLIENT LIST": r"test_client_list_(types_not_replica|replica|client_id)$",

@@ -253,7 +253,7 @@ def test_the_delays_of_a_busy_gateway_do_not_add_up_to_the_limit_of_a_script() -
         return 1
 
     async def main() -> Reply:
-        with mock.patch.object(asyncio.get_running_loop(), "time", lambda: sum(delays_s)):
+        with mock.patch.object(asyncio.get_running_loop(), "time", side_effect=lambda: sum(delays_s)):
             async with Interpreters(seconds_max=5) as lua:
                 return await lua.run(b"for _ = 1, 9 do redis.call('a') end return 7", [], [], before_other_work)
 
