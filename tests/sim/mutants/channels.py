@@ -4,7 +4,7 @@ from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.client.pubsub.sequence_check import SequenceCheck
+from gimmal.client.pubsub.sequence_check import NodeId, SequenceCheck
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.plan import Plan
@@ -35,10 +35,10 @@ def _without_repetition(original: Any) -> Any:
 def _without_gap(original: Any) -> Any:
     """Let a subscriber continue with a new leader as if it had received all messages of the previous one."""
 
-    def receive(check: SequenceCheck, address: str, publication: "Publication") -> None:
+    def receive(check: SequenceCheck, node: NodeId, publication: "Publication") -> None:
         for partition, epoch, _, _ in publication.groups:
             check._epochs[partition] = max(epoch, check._epochs.get(partition, 0))
-        original(check, address, publication)
+        original(check, node, publication)
 
     return receive
 
