@@ -1,8 +1,8 @@
 """Storages for limits, and so for Flask-Limiter and SlowAPI: `docs/how-to/integrations/limits.md`.
 
 Importing this module registers the schemes `gimmal://` and `async+gimmal://`. A fixed window is a counter, and a
-sliding window two counters. A moving window is a sorted set of hits by their time; a hit is added if the
-version of the set is unchanged. Each key is created with its expiry.
+sliding window two counters. A moving window is a sorted set of hits by their time; a hit is added in a
+transaction. Each key is created with its expiry.
 """
 
 import math
@@ -15,17 +15,36 @@ from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Sto
 from limits.storage.base import TimestampedSlidingWindow
 
 import gimmal
-from gimmal.client.collections import reads, writes
 from gimmal.contrib.entries import Namespace
 
 _T = TypeVar("_T")
 _Db: TypeAlias = gimmal.Client | gimmal.AsyncClient
+_Transaction: TypeAlias = gimmal.Transaction | gimmal.AsyncTransaction
 _Steps: TypeAlias = Generator[Any, Any, _T]
 """Yields what each call of a client returns, and receives its result. So it runs with both clients."""
 
-_ATTEMPTS_MAX: Final = 1_000
 _KEPT_LONGER_S: Final = 10.0
-"""Time by which the key of a moving window outlives the window: a hit is added some time after the expiry is set."""
+"""Time by which the key of a moving window outlives the window: the clocks of applications may differ."""
+
+
+def _run_steps(steps: _Steps[_T]) -> _T:
+    result = None
+    try:
+        while True:
+            result = steps.send(result)
+    except StopIteration as end:
+        value: _T = end.value
+        return value
+
+
+async def _await_steps(steps: _Steps[_T]) -> _T:
+    result = None
+    try:
+        while True:
+            result = await steps.send(result)
+    except StopIteration as end:
+        value: _T = end.value
+        return value
 
 
 class _Hit(NamedTuple):
@@ -74,20 +93,21 @@ class _Windows(TimestampedSlidingWindow):
         return max(0.0, left_s) + time.time()
 
     def acquire_entry(self, db: _Db, key: str, limit: int, expiry: int, amount: int) -> _Steps[bool]:
-        hits, kept_s = self._moving_key(key), expiry + _KEPT_LONGER_S
-        for _ in range(_ATTEMPTS_MAX):
-            found = yield db._run(reads.header(db._commands, hits), None)
+        hits = self._moving_key(key)
+
+        def add_hit(tx: _Transaction) -> _Steps[bool]:
             now = time.time()
-            oldest, latest = yield from self._ends(db, hits, now - expiry)
-            if latest.after - oldest.before + amount > limit:
-                return False
-            yield db.expire(hits, kept_s)  # first, or the key could expire with the new hit
-            hit = {_Hit.name(latest.after, amount): max(now, latest.at_s)}
-            command = writes.zadd(hits, hit, kept_s, 0, found.version if found else 0)
-            if not amount or (yield db._run(db._commands.one(command), None)):
-                yield db.zremrangebyscore(hits, -math.inf, now - expiry)
-                return True
-        raise gimmal.Overloaded(f"cannot count a hit of {key!r}: too many concurrent hits; use another strategy")
+            oldest, latest = yield from self._ends(tx, hits, now - expiry)
+            is_allowed = latest.after - oldest.before + amount <= limit
+            if is_allowed and amount:
+                tx.zadd(hits, {_Hit.name(latest.after, amount): max(now, latest.at_s)})
+                tx.expire(hits, expiry + _KEPT_LONGER_S)
+            return is_allowed
+
+        run: Callable[[_Steps[bool]], Any] = _run_steps if isinstance(db, gimmal.Client) else _await_steps
+        if is_allowed := bool((yield db.transact(lambda tx: run(add_hit(tx))))):
+            yield db.zremrangebyscore(hits, -math.inf, time.time() - expiry)
+        return is_allowed
 
     def get_moving_window(self, db: _Db, key: str, expiry: int) -> _Steps[tuple[float, int]]:
         now = time.time()
@@ -95,7 +115,7 @@ class _Windows(TimestampedSlidingWindow):
         cost = latest.after - oldest.before
         return (oldest.at_s, cost) if cost > 0 else (now, 0)
 
-    def _ends(self, db: _Db, hits: bytes, start_s: float) -> _Steps[tuple[_Hit, _Hit]]:
+    def _ends(self, db: _Db | _Transaction, hits: bytes, start_s: float) -> _Steps[tuple[_Hit, _Hit]]:
         """Return the oldest hit after a time, and the latest of all. A missing one is a hit without a cost."""
         first = yield db.zrangebyscore(hits, math.nextafter(start_s, math.inf), math.inf, 0, 1, withscores=True)
         last = yield db.zrange(hits, -1, -1, withscores=True)
@@ -148,13 +168,7 @@ class GimmalStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, T
         return gimmal.shared(self._url)
 
     def _run(self, operation: Callable[..., _Steps[_T]], *arguments: Any) -> _T:
-        steps, result = operation(self.client, *arguments), None
-        try:
-            while True:
-                result = steps.send(result)
-        except StopIteration as end:
-            value: _T = end.value
-            return value
+        return _run_steps(operation(self.client, *arguments))
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -223,13 +237,7 @@ class AsyncGimmalStorage(
         self._windows = _Windows(key_prefix)
 
     async def _run(self, operation: Callable[..., _Steps[_T]], *arguments: Any) -> _T:
-        steps, result = operation(await gimmal.shared_async(self._url), *arguments), None
-        try:
-            while True:
-                result = await steps.send(result)
-        except StopIteration as end:
-            value: _T = end.value
-            return value
+        return await _await_steps(operation(await gimmal.shared_async(self._url), *arguments))
 
     @property
     def base_exceptions(self) -> type[Exception]:

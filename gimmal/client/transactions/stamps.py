@@ -71,7 +71,8 @@ def validate(
     Usually all stamps are still valid. But a CHECK asks only for a version, so it can outlast the stamp of its key.
     """
     exact = [(partition, step) for partition, step in checks if step[0] == EXACT_CHECK]
-    versions: list[tuple[int, bytes, int]] = [(partition, *step[1:]) for partition, step in checks if step[0] == CHECK]
+    others = [(partition, step) for partition, step in checks if step[0] == CHECK]
+    versions = [(partition, key, version) for partition, (_, key, version) in others]
     known = [stamps[key, version] for _, key, version in versions if (key, version) in stamps]
     if not checks or (len(known) == len(versions) and (yield validation([*exact, *known]))):
         return
