@@ -8,10 +8,12 @@ includes a conflict, because transactions on a busy key take turns, whereas plai
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import takewhile
 from typing import Final
 
 from gimmal import errors
@@ -20,57 +22,77 @@ from gimmal.gateway.execution import execute_uncontended
 from gimmal.gateway.outcomes import Outcome, Writes, error_reply
 from gimmal.gateway.resp import Reply, ReplyError
 from gimmal.gateway.scope import Parsed, Use, parse
-from gimmal.gateway.work import Work
+from gimmal.gateway.work import Request, Work
 from gimmal.wire.commands import keys_of
 
 BATCH_MIN: Final = 4
 """Fewer commands save nothing, because a transaction can take three round trips."""
 
 _AT_ONCE: Final = 32  # bounds the memory of replies whose size is not known yet
-_ALONE: Final = (b"POP", b"LMOVE", b"SCAN", b"LREM", b"LTRIM", b"ZREMRANGE")
+_ALONE: Final = (b"POP", b"LMOVE", b"SCAN", b"LREM", b"TRIM", b"ZREMRANGE")
 """Parts of the names of commands that differ in a transaction: alone, they block, take a job, or work in portions."""
 
 
+def _is_simple(request: Parsed) -> bool:
+    """Return whether a request uses only keys that it names, and has the same effect in a transaction as alone."""
+    return request.use is Use.ANYWHERE and bool(request.keys) and not any(part in request.name for part in _ALONE)
+
+
 def batchable(arrived: Iterable[list[bytes]]) -> Iterator[Parsed]:
-    """Yield the first requests, as long as they are valid and have the same effect in a transaction as alone."""
+    """Yield the first requests, as long as they are valid and may share a transaction."""
     with suppress(ReplyError):
-        for request in map(parse, arrived):
-            if request.use is not Use.ANYWHERE or not request.keys or any(part in request.name for part in _ALONE):
-                return
-            yield request
+        yield from takewhile(_is_simple, map(parse, arrived))
 
 
 async def execute_batch(connection: Connection, requests: Sequence[Parsed]) -> list[Reply] | None:
     """Return the replies to requests of `batchable`; None if nothing was applied, and they have to run one by one."""
-    batch, job_bytes_left = _Batch(requests), connection.job_bytes_left
+    job_bytes_left = connection.job_bytes_left
     try:
-        return await execute_uncontended(connection, [partial(batch.outcome, at) for at in range(len(requests))])
-    except (ReplyError, errors.GimmalError) as error:
+        return await execute_uncontended(connection, [partial(_without_reserve, one) for one in overlapping(requests)])
+    except (ReplyError, errors.GimmalError, ConnectionAbortedError) as error:  # plain commands outlive their client
         if isinstance(error, errors.DataLost) or (isinstance(error, errors.OperationTimeout) and error.maybe_applied):
             return [error_reply(error)] * len(requests)
         connection.job_bytes_left = job_bytes_left
         return None
 
 
-class _Batch:
-    """Runs handlers ahead of their turn, so that their reads overlap. That is safe because handlers change nothing."""
+async def _without_reserve(request: Request, work: Work) -> Outcome:
+    """Run a request, but do not let its neighbours use the reserve of a full node because it may remove a job."""
+    outcome = await request(work)
+    return replace(outcome, may_remove_job=False) if isinstance(outcome, Writes) and outcome.may_remove_job else outcome
+
+
+def overlapping(requests: Sequence[Parsed]) -> list[Request]:
+    """Return requests with the same outcomes, whose reads share round trips. Each attempt runs them in their order."""
+    read_ahead = _ReadAhead(requests)
+    return [partial(read_ahead.outcome, at) for at in range(len(requests))]
+
+
+class _ReadAhead:
+    """After the first read, runs handlers ahead of their turn. That is safe because simple ones change nothing."""
 
     def __init__(self, requests: Sequence[Parsed]) -> None:
         self._requests = requests
-        self._ahead: list[Outcome | BaseException] = []
+        self._ahead: deque[Outcome | BaseException] = deque()
         self._written: set[bytes | None] = set()  # the names of the keys, since the handlers of `_ahead` ran
 
     async def outcome(self, at: int, work: Work) -> Outcome:
-        if at % _AT_ONCE == 0:
-            handlers = map(work.outcome_of, self._requests[at : at + _AT_ONCE])
-            self._ahead, self._written = await asyncio.gather(*handlers, return_exceptions=True), set()
         request = self._requests[at]
-        is_current = self._written.isdisjoint(request.arguments)  # any argument may be a key, as in ZUNIONSTORE
-        outcome = self._ahead[at % _AT_ONCE] if is_current else await request(work)
+        if not work.read_count:
+            self._ahead.clear()  # what an earlier attempt has left
+        elif not self._ahead:
+            handlers = map(work.outcome_of, takewhile(_is_simple, self._requests[at : at + _AT_ONCE]))
+            self._ahead, self._written = deque(await asyncio.gather(*handlers, return_exceptions=True)), set()
+        if not self._ahead:
+            return await request(work)
+        outcome = self._ahead.popleft()
+        if not self._written.isdisjoint(request.arguments):  # any argument may be a key, as in ZUNIONSTORE
+            outcome = await request(work)
         if isinstance(outcome, BaseException):
             raise outcome
         if isinstance(outcome, Writes):
             keys = [key for command in outcome.commands for key in keys_of(command)]
-            self._written.update(request.keys, map((await work.database()).name_of, keys))
-            return replace(outcome, may_remove_job=False)  # else its neighbours could use the reserve of a full node
+            self._written.update(request.keys)
+            for database in work.databases.values():  # COPY can write to another one
+                self._written.update(map(database.name_of, keys))
         return outcome

@@ -84,7 +84,7 @@ class Work:
         self.written: list[Command] = []
         self._watched = watched
         self._view: View | None = None
-        self._read_count = 0
+        self.read_count = 0
         self._is_divided = False
         self._may_remove_job = False
         self._results: list[Any] = []  # of `written`, after the commit
@@ -132,7 +132,7 @@ class Work:
 
     async def read(self, read: Call[_T] | Flow[_T]) -> _T:
         """Return the result of a read of the client. In a transaction, it sees the earlier writes."""
-        self._read_count += 1
+        self.read_count += 1
         return await self.connection.run(read if self._view is None else self._view.read(read))
 
     def on_pop(self) -> None:
@@ -142,7 +142,7 @@ class Work:
 
     def _isolated(self) -> View:
         if self._view is None:
-            assert not self._read_count, "a read before `isolate` would not be checked"
+            assert not self.read_count, "a read before `isolate` would not be checked"
             self._view = View(self.commands, skips_refused=True)
             self._view.draft.leave_room(_REPORT)
         return self._view
@@ -175,7 +175,7 @@ class Work:
         if not isinstance(outcome, Writes):
             return lambda: outcome
         if self._view is None and outcome.commands:
-            assert not self._read_count, "writes that depend on a read need `isolate`"
+            assert not self.read_count, "writes that depend on a read need `isolate`"
             self._is_divided = outcome.is_divisible and not self._fit(outcome.commands)
             if len(outcome.commands) > 1 and not self._is_divided:
                 self._isolated()
@@ -224,7 +224,7 @@ class Work:
 
     async def check_reads(self) -> None:
         """Raise Conflict unless there was a moment in which all reads were right, and no watched key had changed."""
-        is_one_read = self._read_count == 1 and len({partition for partition, _ in self.key_steps}) == 1
+        is_one_read = self.read_count == 1 and len({partition for partition, _ in self.key_steps}) == 1
         if self._view is not None and (not is_one_read or self._watched or self.written):
             await self.connection.run(self._view.draft.check_reads())
 

@@ -1,6 +1,7 @@
 """Pipelined commands share their round trips, and have the same effects as one at a time."""
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -41,10 +42,13 @@ async def replies_to(connection: Connection, *commands: str) -> list[str]:
 
 @pytest.mark.source_only
 @pytest.mark.parametrize("commands", ["set k{0} 1", "incr n", "get k{0}", "hget h {0}", "get a{0}; set b{0} 1"])
-def test_commands_share_round_trips(cluster: LocalCluster, commands: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("around", ["{}", "multi; {}; exec"])
+def test_commands_share_round_trips(
+    cluster: LocalCluster, commands: str, around: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def use(connection: Connection) -> None:
         monkeypatch.setattr("gimmal.client.core.machine.Request", sent := Mock(wraps=Request))
-        await replies_to(connection, *"; ".join(map(commands.format, range(100))).split("; "))
+        await replies_to(connection, *around.format("; ".join(map(commands.format, range(100)))).split("; "))
         assert 0 < sent.call_count < 30
 
     in_process(cluster, use)
@@ -56,7 +60,22 @@ def test_each_command_sees_the_earlier_ones_and_has_its_own_error(port: int) -> 
         "get a; set a x; incr a; append a y; get a; rename a b; exists a; nonsense; select 3; get b; quit; ping",
         "$-1|+OK|-ERR value is not...|:2|$2|xy|+OK|:0|-ERR unknown...|+OK|$-1|+OK",
     )
-    assert_replies(port, "zadd y 1 m; zunionstore z 1 y; copy z c; zcard c", ":1|:1|:1|:1")
+    assert_replies(port, "get x; zadd y 1 m; zunionstore z 1 y; copy z c; zcard c", "$-1|:1|:1|:1|:1")
+    assert_replies(port, "get x; get x; copy y d db 3; copy z d db 3", "$-1|$-1|:1|:0")
+
+
+@pytest.mark.parametrize("is_block", [False, True])
+def test_reads_that_overlap_see_an_earlier_removal(client: Any, *, is_block: bool) -> None:
+    ids = [client.xadd("s", {"n": number}) for number in range(5)]
+    pipeline = client.pipeline(transaction=is_block).xdel("s", ids[-1]).xlen("s").xtrim("s", 2, approximate=False)
+    for _ in range(30):
+        pipeline.get("a")
+    assert pipeline.xlen("s").xlen("s").execute()[-2:] == [2, 2]
+
+
+def test_a_block_does_not_read_ahead_of_a_script_or_another_database(client: Any) -> None:
+    block = client.pipeline().get("a").get("a").eval("redis.call('set', 'a', 'x')", 0).get("a")
+    assert block.select(3).get("a").select(0).execute() == [None, None, None, b"x", True, None, True]
 
 
 def test_replies_wait_neither_for_a_blocked_command_nor_for_an_incomplete_one(port: int, client: Any) -> None:
@@ -125,3 +144,12 @@ def test_a_waiting_script_is_dropped_if_its_client_gives_up(
 
     in_process(cluster, use)
     assert client.get("n") == value
+
+
+def test_pipelined_commands_are_applied_although_their_client_has_left(cluster: LocalCluster, client: Any) -> None:
+    async def use(connection: Connection) -> None:
+        connection.input_ended.at = math.inf
+        await replies_to(connection, *["incr n"] * 6)
+
+    in_process(cluster, use)
+    assert client.get("n") == b"6"
