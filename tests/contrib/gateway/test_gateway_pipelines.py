@@ -104,6 +104,17 @@ def test_commands_run_one_at_a_time_if_their_transaction_is_refused(
     assert refusing.call_count == 1
 
 
+def test_only_repeated_conflicts_suspend_batches(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def use(connection: Connection) -> None:
+        await replies_to(connection, *["get a", "get b", "get c", "get d", "ping"] * 2)
+        assert refusing.call_count == 2
+        await replies_to(connection, *["get a", "get b", "get c", "get d", "ping"] * 20)
+        assert refusing.call_count < 10
+
+    monkeypatch.setattr(pipelines, "execute_uncontended", refusing := Mock(side_effect=errors.Conflict("busy")))
+    in_process(cluster, use)
+
+
 @pytest.mark.parametrize("last", ["get a", "incr d"])
 def test_pipelines_on_busy_keys_do_not_take_turns(
     cluster: LocalCluster, client: Any, last: str, monkeypatch: pytest.MonkeyPatch
