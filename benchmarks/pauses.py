@@ -305,12 +305,14 @@ def close_sessions(count: int, step: Steps, *, batch: int = BATCH) -> None:
         leader.wait(0.1)
 
 
-def commit_block(count: int, step: Steps, *, write: Callable[[int], Command], steps_max: int) -> None:
+def commit_block(
+    count: int, step: Steps, *, write: Callable[[int], Command], steps_max: int, is_of_gateway: bool = True
+) -> None:
     """Decode and commit one transaction. A single node does both in one turn, for which all other clients wait."""
     leader = Leader(step, 1, MemoryLimits(max_memory_bytes=2**30))
     writes = tuple(map(write, range(min(count, steps_max))))
     leader.phase = "bystander"
-    leader.call_encoded((COMMIT, bytes(16), 0, (), (*writes, (REPORT, b"0"))))
+    leader.call_encoded((COMMIT, bytes(16), 0, (), (*writes, (REPORT, b"0")) if is_of_gateway else writes))
     assert leader.plane.status()["entries"] == len(writes)
 
 
@@ -325,6 +327,9 @@ def _creating_sorted_set(number: int) -> Command:
 OF_BLOCKS: dict[str, Callable[..., None]] = {
     "block-25000-sets": partial(commit_block, write=_setting, steps_max=25_000),
     "block-slowest": partial(commit_block, write=_creating_sorted_set, steps_max=TRANSACTION_STEPS_MAX - 1),
+    "transaction-slowest": partial(
+        commit_block, write=_creating_sorted_set, steps_max=TRANSACTION_STEPS_MAX, is_of_gateway=False
+    ),
 }
 
 OF_LEADERS: dict[str, Callable[..., None]] = {

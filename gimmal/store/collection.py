@@ -40,7 +40,7 @@ _MARKED_RECORD_BYTES: Final = 10
 _DOUBLE: Final = struct.Struct(">d")
 _INVERTED: Final = bytes(range(255, -1, -1))
 _CHECKSUM_MASK: Final = 2**60 - 1
-_ABOVE_POSITIONS: Final = b"\xff"
+ABOVE_POSITIONS: Final = b"\xff"
 _NO_MAP: Final = SortedMap()  # never written to
 
 _COLLECTION_BYTES: Final = 160
@@ -175,14 +175,13 @@ class Collection:
     def positions_of(self, item: bytes, count: int, *, is_reverse: bool) -> list[bytes]:
         """Return the positions of the first `count` equal items of a list, or of the last ones, from that end."""
         digest = digest_of(item)
-        start = digest + _ABOVE_POSITIONS if is_reverse else digest
-        found = self.by_item.keys_from(start, count, is_reverse=is_reverse)
-        return [entry[DIGEST_BYTES:] for entry in found if entry.startswith(digest)]
+        found = self.by_item.keys_within(digest, digest + ABOVE_POSITIONS, count, is_reverse=is_reverse)
+        return [entry[DIGEST_BYTES:] for entry in found]
 
     def indexes_of(self, item: bytes, skipped: int, count: int, *, is_reverse: bool) -> list[int]:
         """Return the indexes of `count` equal items of a list after the first `skipped`, from the right if reversed."""
         digest = digest_of(item)
-        low, high = self.by_item.rank(digest), self.by_item.rank(digest + _ABOVE_POSITIONS)
+        low, high = self.by_item.rank(digest), self.by_item.rank(digest + ABOVE_POSITIONS)
         count = min(count, high - low - skipped)
         if count <= 0:
             return []

@@ -70,6 +70,25 @@ def test_many_small_removals_from_a_list_fit_but_none_is_cut_short(monkeypatch: 
     assert filled(20).commit(*pops, (lists.TRIM, b"l", 5, -1))[0] == Refusal.TOO_LARGE
 
 
+def test_failed_takes_count_for_the_size_because_they_hash_their_items(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "LEVEL_1_STEPS_MAX", 2)
+    take = lists.TAKE, b"l", 20, True, bytes(16)
+    assert filled(20).commit((REPORT, b"k"), take, take)[0] == 0
+    assert filled(20).commit((REPORT, b"k"), *[take] * 100)[0] == Refusal.TOO_LARGE
+
+
+@pytest.mark.source_only
+def test_the_search_for_an_item_does_not_walk_over_other_items() -> None:
+    partition, calls = filled(1_000), list[str]()
+    sys.setprofile(lambda _frame, event, _argument: calls.append(event))
+    try:
+        results = [partition.apply(lists.REMOVE, b"l", b"missing", count) for count in (0, -2_000)]
+    finally:
+        sys.setprofile(None)
+    assert results == [(0, 0)] * 2
+    assert len(calls) < 500
+
+
 def test_a_rename_needs_both_keys_and_moves_their_memory() -> None:
     partition, rename = filled(5), (RENAME, b"z", b"k")
     assert keys_of((COMMIT, ID, 0, (), (rename,))) == (b"z", b"k"), "the leader checks the partition of each"
