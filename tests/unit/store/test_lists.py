@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from gimmal.client import pops
 from gimmal.client.admin.restore import _load_collections
 from gimmal.client.core.calls import Call
+from gimmal.client.transactions.reservations import Reservation
 from gimmal.errors import InvalidArgument, TooLarge
 from gimmal.store import keys as kv
 from gimmal.store import lists, positions, snapshot, sorted_map
@@ -27,7 +27,8 @@ from tests.unit.store.test_collections import Direct, from_reader, outcome_of
 
 
 @pytest.fixture
-def db() -> Direct:
+def db(monkeypatch: pytest.MonkeyPatch) -> Direct:
+    monkeypatch.setattr(Reservation, "take", lambda *_: iter(()))  # it waits at a leader, which an engine alone lacks
     return Direct()
 
 
@@ -67,10 +68,7 @@ def test_a_push_and_a_pop_are_one_command_each(db: Direct) -> None:
     assert db.command_count == 4
 
 
-def test_a_large_item_goes_to_one_of_two_callers_while_a_third_pushes(
-    db: Direct, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(pops, "_pause", lambda *_: iter(()))  # it waits at a leader, which an engine alone lacks
+def test_a_large_item_goes_to_one_of_two_callers_while_a_third_pushes(db: Direct) -> None:
     first, second = b"a" * limits.POPPED_BYTES_MAX, b"b" * limits.POPPED_BYTES_MAX
     db.rpush("k", first, second)
     taken, commands = list[bytes](), count(1)
