@@ -9,8 +9,8 @@ and gets `SlowNodes` in return. The leaders of the partitions act on that, and k
   of its peers. Only nodes that store writes are compared, because an idle disk is always fast.
 - **It flaps** if it drops out of the in-sync sets again and again, `RATIO` times as often as its peers. It then counts
   as slow too, because writes stall each time.
-- **Work is no fault.** A node that catches up, or uses more CPU time than its peers, is judged by its disk alone.
-  Whichever node took over a hot partition would be as busy.
+- **Work is no fault.** A node that catches up, or is late because of its load, is judged by its disk alone.
+  Whichever node took over its partitions would be as busy.
 - **It returns** when it has been well for a time, which doubles whenever it is slow again. A restart clears its record.
 
 Nothing here is stored, and safety depends on none of it. Reasons: decision 0051.
@@ -41,6 +41,9 @@ _DROPOUTS_KEPT_S: Final = 120.0
 _PROBE_FOR_S: Final = 10.0
 _BUSY_CPU_PERCENT: Final = 15
 _BUSY_RATIO: Final = 1.25
+_FAIR_CPU_RATIO: Final = 0.85
+_BACKLOG_US: Final = 10_000  # of CPU time
+_BACKLOG_TURNS: Final = 10  # for which a message may wait, while a timer waits for one
 
 
 class Record(NamedTuple):
@@ -77,6 +80,7 @@ class _Node:
     previous_latency_us: int = 0
     was_slow: deque[bool] = field(default_factory=lambda: deque(maxlen=_ROUNDS_KEPT))  # in the last measured rounds
     is_busy: bool = False
+    has_slow_peers: bool = False
     is_in_sync: bool = False
     dropouts_at: list[float] = field(default_factory=list)
     wait_s: float = 0.0  # 0 without a record
@@ -84,9 +88,10 @@ class _Node:
     reason: str = ""
 
     @property
-    def has_extra_work(self) -> bool:
+    def may_lag(self) -> bool:
+        """Whether a healthy node in its place might miss the timeout of a leader too."""
         is_catching_up = self.report is not None and self.report.is_catching_up
-        return self.row.status == ALIVE and (self.is_busy or is_catching_up)
+        return self.row.status == ALIVE and (self.is_busy or self.has_slow_peers or is_catching_up)
 
     def is_slow(self, now: float) -> bool:
         return now < self.well_since + self.wait_s
@@ -201,7 +206,8 @@ class SlowNodeDetector:
         # Nodes report at different times, so what slows them all may show in two different rounds.
         peers_us = median_high(max(peer.latency_us, peer.previous_latency_us) for peer in peers)
         peers_cpu_percent = median_low(reports[peer.row.name].cpu_percent for peer in peers)
-        node.is_busy = report.cpu_percent >= max(_BUSY_CPU_PERCENT, _BUSY_RATIO * peers_cpu_percent)
+        node.is_busy = _is_busy(report, node.latency_us, peers_cpu_percent)
+        node.has_slow_peers = peers_us > report.tolerated_us
         limit_us = max(report.tolerated_us, RATIO * peers_us)
         # A node that is kept out cannot finish catching up, so that is no excuse for it.
         if report.is_catching_up and not node.is_slow(now):
@@ -220,7 +226,7 @@ class SlowNodeDetector:
         for name, node in self._nodes.items():
             node.dropouts_at = [at for at in node.dropouts_at if now - at < _DROPOUTS_KEPT_S]
             if node.is_in_sync and name not in in_sync and not node.is_slow(now):
-                if node.has_extra_work:
+                if node.may_lag:
                     continue  # it still counts if the node is fenced next
                 node.dropouts_at.append(now)
                 dropped.append(node)
@@ -232,6 +238,21 @@ class SlowNodeDetector:
                 figures = f"{count} in {_DROPOUTS_KEPT_S:.0f} s, the others {peers_count}"
                 node.mark_slow(f"it keeps dropping out of the in-sync sets (dropouts: {figures})", now)
                 self._round_at = now  # the leaders have to know before it is back
+
+
+def _is_busy(report: LatencyReport, latency_us: int, peers_cpu_percent: int) -> bool:
+    """Return whether the load of a node explains its latency.
+
+    It may work much more than its peers. But when clients saturate the cluster, their requests pile up at any one of
+    several equal nodes. That node has its share of the CPU, works while writes wait, and is late with its timers too.
+    """
+    if report.cpu_percent >= max(_BUSY_CPU_PERCENT, _BUSY_RATIO * peers_cpu_percent):
+        return True
+    return (
+        report.cpu_percent >= _FAIR_CPU_RATIO * peers_cpu_percent
+        and latency_us * report.cpu_percent / 100 >= _BACKLOG_US
+        and report.late_us * _BACKLOG_TURNS >= latency_us
+    )
 
 
 def _has_waited(report: LatencyReport) -> bool:

@@ -96,6 +96,20 @@ def test_a_busy_recovering_or_distant_node_stays_unless_its_disk_is_bad(reason: 
     assert cluster.run(6) == ["n2"]
 
 
+@pytest.mark.parametrize(("cpu_percent", "late_us", "slow"), [(60, 50_000, []), (20, 50_000, ["n2"]), (60, 0, ["n2"])])
+def test_a_backlog_is_told_from_a_cpu_limit_and_a_slow_link(cpu_percent: int, late_us: int, slow: list[str]) -> None:
+    cluster = Cluster()
+    cluster.reported = {name: {"cpu_percent": 60} for name in cluster.names}
+    cluster.reported["n2"] = {"cpu_percent": cpu_percent, "late_us": late_us}
+    assert cluster.run(8, n2=200) == slow
+
+
+def test_dropouts_do_not_count_while_all_nodes_are_slow() -> None:
+    cluster = Cluster()
+    cluster.reported = {name: {"disk_us": 150_000} for name in cluster.names}
+    assert not any(cluster.drop_out("n2") for _ in range(5))
+
+
 def test_the_wait_grows_each_time_also_after_an_election_until_it_is_forgiven() -> None:
     cluster = Cluster()
 
