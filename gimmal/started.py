@@ -3,5 +3,5 @@
 import time
 from typing import Final
 
-STARTED_MS: Final = time.time_ns() // 1_000_000
-"""The time of `import gimmal`, in Unix milliseconds. A forked process keeps it, because it has the same code."""
+STARTED_AT: Final = time.monotonic()
+"""The time of `import gimmal`. A forked process keeps it, because it has the same code."""

@@ -22,7 +22,7 @@ from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow, with_role
 from gimmal.errors import FeatureNotEnabled, GimmalError, GroupNotFound, QueueNotFound, QueueSettingsMismatch
-from gimmal.started import STARTED_MS
+from gimmal.started import STARTED_AT
 from gimmal.store.queues import commands as wire
 from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING, LAYOUT, Chooser, Verdict
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
@@ -128,8 +128,8 @@ class QueueCache:
     deliveries: Deliveries  # of the current connection; there is none before `attach`
     _core: "ClientCore"
 
-    def __init__(self, rng: "Random", started_ms: int = STARTED_MS) -> None:
-        self.started_ms = started_ms
+    def __init__(self, rng: "Random", started_at: float = STARTED_AT) -> None:
+        self.started_at = started_at
         self.info_by_name: dict[bytes, QueueInfo] = {}
         self.lost_shards: dict[bytes, int] = {}
         self._rng = rng
@@ -144,6 +144,11 @@ class QueueCache:
         """Return whether the cluster has enabled the feature level of a command."""
         table = self._core.table
         return table is not None and table.level >= COMMANDS[code].level
+
+    def chooser(self, *, is_complete: bool) -> Chooser:
+        """Describe this process for a CHOOSE. The microsecond of its start serves as its id."""
+        age_s = max(0.0, self.deliveries.clock() - self.started_at)
+        return Chooser(round(self.started_at * 1e6), round(age_s * 1000), is_complete)
 
     def get(self, name: bytes) -> QueueInfo | None:
         """Return what is known about a queue."""
@@ -388,7 +393,7 @@ class QueueShards:
 
     def _choose(self, given: Given, *, will_produce: bool, is_complete: bool = False) -> Flow[QueueInfo]:
         """Send CHOOSE, and log each difference."""
-        chooser = tuple(Chooser(self._cache.started_ms, is_complete))
+        chooser = tuple(self._cache.chooser(is_complete=is_complete))
         settings, is_provisional, differences = yield from self.call_first((CHOOSE, given, will_produce, chooser))
         for place, stored, verdict in differences:
             row, value = TABLE[place], given[place]

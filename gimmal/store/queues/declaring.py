@@ -36,16 +36,21 @@ from gimmal.wire.schema import BOOL, NATURAL, Int, Many, Row
 _REMEMBERED_MAX: Final = 4
 """For a setting that `shapes_data`, code with one of so many earlier values can still run after an update."""
 
-CHOICES: Final = Many(Int(0, len(TABLE) - 1), NATURAL, NATURAL, BOOL, low=0, high=_REMEMBERED_MAX * len(TABLE))
+CHOICES: Final = Many(Int(0, len(TABLE) - 1), NATURAL, NATURAL, NATURAL, BOOL, low=0, high=_REMEMBERED_MAX * len(TABLE))
 """The shape of `Shard.choices`, which has the fields of one `_Choice` after the other."""
 
 
 class Chooser(NamedTuple):
-    """The sender of a CHOOSE."""
+    """The sender of a CHOOSE. It gives its age and no time, because the clock of its machine may be wrong."""
 
-    started_ms: int  # of its process, in Unix milliseconds by its own clock
+    process: int = 0
+    age_ms: int = 0
     is_complete: bool = False  # it withdraws the choices of earlier complete declarations that it omits
     is_admin: bool = True  # the node corrects this
+
+    def started_ms(self, now_ms: int) -> int:
+        """Return its start by the clock of the partition. That is too late by the delay of the command."""
+        return max(0, now_ms - self.age_ms)
 
 
 class _Choice(NamedTuple):
@@ -57,6 +62,7 @@ class _Choice(NamedTuple):
     place: int
     value: int
     started_ms: int
+    process: int
     is_from_complete: bool
 
 
@@ -84,29 +90,32 @@ def _chosen(shard: Shard, place: int) -> list[int]:
 
 def _remember(shard: Shard, place: int, value: int, chooser: Chooser, now_ms: int) -> None:
     by_place = [_choices(shard, at) for at in range(len(TABLE))]
-    started_ms = min(chooser.started_ms, now_ms)  # a clock that is ahead must not outdate later deployments
+    newest = chooser.started_ms(now_ms), chooser.process
     is_complete, earlier = chooser.is_complete, list[_Choice]()
     for other in by_place[place]:
         if other.value == value:
-            started_ms, is_complete = max(started_ms, other.started_ms), is_complete or other.is_from_complete
+            newest = max(newest, (other.started_ms, other.process))
+            is_complete = is_complete or other.is_from_complete
         elif TABLE[place].shapes_data:
             earlier.append(other)
-    by_place[place] = [*earlier, _Choice(place, value, started_ms, is_complete)]
+    by_place[place] = [*earlier, _Choice(place, value, *newest, is_complete)]
     shard.choices = tuple(chain.from_iterable(one for some in by_place for one in some[-_REMEMBERED_MAX:]))
 
 
-def _is_outdated(shard: Shard, place: int, chooser: Chooser) -> bool:
-    return not TABLE[place].shapes_data and any(chooser.started_ms < one.started_ms for one in _choices(shard, place))
+def _is_outdated(shard: Shard, place: int, chooser: Chooser, now_ms: int) -> bool:
+    """Return whether a newer process has chosen. Its own earlier choice may look newer too, if that was delayed."""
+    others = [one for one in _choices(shard, place) if one.process != chooser.process]
+    return not TABLE[place].shapes_data and any(chooser.started_ms(now_ms) < one.started_ms for one in others)
 
 
-def _may_be_early_update(shard: Shard, place: int, chooser: Chooser) -> bool:
+def _may_be_early_update(shard: Shard, place: int, chooser: Chooser, now_ms: int) -> bool:
     """Return whether an operator may have set a value at feature level 1, where no choice of code was remembered.
 
     Code that is deployed later can still replace a default. An update to the default is safe from older processes.
     """
     is_default = shard.settings[place] in (DEFAULTS[place], Settings()[place])
     marks = [] if place == SHARDS or _chosen(shard, place) else _choices(shard, VERSION)
-    return any(not is_default or chooser.started_ms <= mark.started_ms for mark in marks)
+    return any(not is_default or chooser.started_ms(now_ms) <= mark.started_ms for mark in marks)
 
 
 def _with_withdrawals(shard: Shard, given: Given) -> Given:
@@ -142,10 +151,10 @@ def _conflict(shard: Shard, given: Given) -> str | None:
     return shard.settings.mismatch(tuple(contested))
 
 
-def _verdict(shard: Shard, place: int, wanted: Settings, chooser: Chooser) -> Verdict:
-    if wanted[place] in _chosen(shard, place) or _may_be_early_update(shard, place, chooser):
+def _verdict(shard: Shard, place: int, wanted: Settings, chooser: Chooser, now_ms: int) -> Verdict:
+    if wanted[place] in _chosen(shard, place) or _may_be_early_update(shard, place, chooser, now_ms):
         return Verdict.OVERRIDDEN
-    if _is_outdated(shard, place, chooser):
+    if _is_outdated(shard, place, chooser, now_ms):
         return Verdict.OUTDATED
     if wanted.problem():
         return Verdict.INCOMPATIBLE
@@ -169,12 +178,12 @@ def _take_choices(
             counts = chooser.is_admin or TABLE[place].shapes_data or not _chosen(shard, place)
         else:
             wanted = settings._replace(**{Settings._fields[place]: value})
-            verdict = _verdict(shard, place, wanted, chooser)
+            verdict = _verdict(shard, place, wanted, chooser, now_ms)
             differences.append((place, stored, int(verdict)))
             counts = verdict == Verdict.OVERRIDDEN and chooser.is_admin
             if verdict in (Verdict.APPLIED, Verdict.REPLACED):
                 settings, counts = wanted, True
-        if counts and (value in _chosen(shard, place) or not _is_outdated(shard, place, chooser)):
+        if counts and (value in _chosen(shard, place) or not _is_outdated(shard, place, chooser, now_ms)):
             _remember(shard, place, value, chooser, now_ms)
     return settings, tuple(differences)
 
@@ -196,7 +205,7 @@ def _choose(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[An
     elif conflict := _conflict(shard, given):
         return Refused(Refusal.SETTINGS_MISMATCH, conflict)
     elif not shard.records_endings and shard.settings.version != shard.base:  # updated since its DECLARE
-        _remember(shard, VERSION, shard.settings.version, Chooser(now_ms), now_ms)
+        _remember(shard, VERSION, shard.settings.version, Chooser(), now_ms)
     if chooser.is_complete:
         given = _with_withdrawals(shard, given)
     settings, differences = _take_choices(shard, given, chooser, now_ms)
@@ -233,7 +242,7 @@ CHOOSE: Final = PART.write(
     SHARD,
     GIVEN,
     BOOL,
-    Row(NATURAL, BOOL, BOOL),
+    Row(NATURAL, NATURAL, BOOL, BOOL),
     permission=QUEUE_USER,
     growth=declare_growth,
     request_rule=_is_choice_of_a_queue,

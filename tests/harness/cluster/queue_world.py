@@ -177,7 +177,7 @@ class QueueClient(FakeClient):
         super().__init__(world, number, ["h1:1"], None)
         self.values: Any = VALUES
         self.at = Deliveries(len(world.table.partitions), client, clock=lambda: world.now)
-        self.book = QueueCache(random.Random(number), world.instant().unix_ms)
+        self.book = QueueCache(random.Random(number), world.now)
         self.book.attach(self.at, self.core)
         self.running_flows: dict[Call[Any] | None, RunningFlow] = {}
         self.keepalive_addresses: list[str] = []

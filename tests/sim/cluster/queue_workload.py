@@ -205,7 +205,7 @@ class QueueWorkload:
         is_new_client = self._can_choose and self._rng.random() < 0.5
         self._start(
             machine,
-            (CHOOSE, shard, given, True, tuple(Chooser(started_ms=1))) if is_new_client else (q.DECLARE, shard, given),
+            (CHOOSE, shard, given, True, tuple(Chooser())) if is_new_client else (q.DECLARE, shard, given),
             on_ready,
         )
 

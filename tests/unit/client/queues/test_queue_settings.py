@@ -168,11 +168,27 @@ def test_an_old_process_that_agrees_with_an_update_does_not_make_new_code_look_c
     assert stored(producer(world, rate=20), "rate") == 5
 
 
-def test_a_clock_that_is_ahead_blocks_no_deployment(world: QueueWorld) -> None:
-    ahead = world.client()
-    ahead.book.started_ms += 10**9
-    ahead.queue("q", rate=5).declare()
-    assert stored(producer(world, rate=20), "rate") == 20
+@pytest.mark.parametrize("wrong", ["old", "new"])
+def test_the_clocks_of_the_clients_do_not_decide_which_is_newer(world: QueueWorld, wrong: str) -> None:
+    clients = {}
+    for name in ("old", "new"):
+        clients[name] = world.client()
+        world.run(0.1)
+    clients[wrong].book.started_at += 3_600
+    clients[wrong].at.clock = lambda: world.now + 3_600
+    for name, rate in [("old", 5), ("new", 20), ("old", 6)]:
+        clients[name].queue("q", rate=rate).declare()
+    assert stored(worker(world), "rate") == 20
+
+
+def test_a_process_replaces_its_own_choice_that_was_delayed(world: QueueWorld) -> None:
+    client = world.client()
+    world.run(1.0)
+    client.at.clock = lambda: world.now - 0.5  # its age is as it was half a second before the arrival
+    client.queue("q", rate=5).declare()
+    client.at.clock = lambda: world.now
+    client.queue("q", rate=20).declare()
+    assert stored(worker(world), "rate") == 20
 
 
 def declare(world: QueueWorld, **settings: Any) -> Handle:

@@ -20,7 +20,7 @@ UNKNOWN = "unknown", None, None
 @pytest.fixture
 def queue() -> QueuePartition:
     queue = QueuePartition(*DEFAULTS[:VERSION])
-    queue.apply(CHOOSE, QUEUE, given_of(), True, tuple(Chooser(started_ms=1)))
+    queue.apply(CHOOSE, QUEUE, given_of(), True, tuple(Chooser()))
     return queue
 
 
