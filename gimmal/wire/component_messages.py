@@ -97,10 +97,14 @@ define(CacheShare, 150, FROM_NODES, partitions=NUMBERS, entries_max=NATURAL, byt
 
 @dataclass(slots=True)
 class KeptData(PeerMessage):
-    """From a nearly full follower to its leaders: its kept data as a part of each limit; 0 where it has room."""
+    """From a nearly full follower to its leaders: its kept data as a part of each limit; 0 where it has room.
+
+    `inherited_percent` is the part of `max_memory` at which the reserve of workers begins on that node.
+    """
 
     memory_percent: int
     entries_percent: int
+    inherited_percent: int
 
 
-define(KeptData, 151, FROM_NODES, memory_percent=NATURAL, entries_percent=NATURAL)
+define(KeptData, 151, FROM_NODES, memory_percent=NATURAL, entries_percent=NATURAL, inherited_percent=NATURAL)

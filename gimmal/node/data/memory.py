@@ -16,7 +16,8 @@ decision depends on them, a write waits for their end. Decisions 0016 and 0045 h
 
 In a larger cluster, nodes have different replicas. So a nearly full node reports its kept data to its leaders, which
 apply the ceilings to that too. A node can still find itself above its limit when it returns, or starts
-with a lower one. The ceilings of workers then rise by that excess, because otherwise nothing could drain.
+with a lower one. The ceilings of workers then rise by that excess, because otherwise nothing could drain. But what
+workers have added themselves is no such excess, or each return would give them another reserve.
 """
 
 from dataclasses import dataclass
@@ -63,7 +64,7 @@ _LONG_PERCENT: Final = 95
 the backlog of a queue must not stop it. Short ones have the usual ceiling, because logins use them as rate limits."""
 
 _INHERITED_PERCENT_MAX: Final = 66
-"""How far the ceilings of workers can rise. Each restart could add another reserve, and a machine has no more."""
+"""How far the ceilings of workers can rise. A machine with twice `max_memory` has no more."""
 
 _DRAINING: Final = frozenset([DECLARE_FOR_ACK, MOVE, PUT_BACK])
 """Writes that need a little memory on the way to freeing more. They count as a worker's, whoever sends them."""
@@ -169,8 +170,10 @@ class MemoryLimiter(Component):
         self._memory_usage = memory_usage
         self._me = leadership.me.name
         self.is_limited = limits.is_limited
-        # The least kept data that a write has met since a replica last became in sync. Admitted writes never raise it.
+        # Where the reserve of workers begins, if that is above the limit: the least kept data that this node has had,
+        # plus what its replicas have brought when they caught up. Admitted writes never raise it.
         self._inherited_bytes = INTEGER_MAX
+        self._least_bytes_by_lagging: dict[int, int] = {}  # by partition, since its replica here is out of sync
         self._report_by_follower: dict[str, tuple[KeptData, float]] = {}  # with the end of its validity
         self._reported_percents = 0, 0
         self._report_at_s = inf
@@ -276,7 +279,7 @@ class MemoryLimiter(Component):
                 text = f"the node has reached max_entries: it holds {kept_entries} of {limits.max_entries} keys"
                 return self._object(text + " that it may not evict", percent, room, waited_s)
         if limits.max_memory_bytes is not None and added.size_bytes > 0:
-            self._inherited_bytes = min(self._inherited_bytes, kept_bytes + upcoming_bytes)
+            self._lower_inherited(kept_bytes + upcoming_bytes, limits.max_memory_bytes)
             if percent > 100:  # many workers that return would else take their own room, with their write sessions
                 excused_bytes += usage.total.counted_session_bytes
                 excess_bytes = max(0, self._inherited_bytes - limits.max_memory_bytes)
@@ -334,9 +337,44 @@ class MemoryLimiter(Component):
 
     # -- nodes with different replicas ----------------------------------------------------------------------------
 
-    def on_in_sync(self) -> None:
-        """Record that a replica has become in sync. It may have brought data for which this node had no room."""
-        self._inherited_bytes = INTEGER_MAX
+    def on_row(self, partition: int, *, is_in_sync: bool) -> None:
+        """Follow the state of a replica. While it catches up, it may bring data for which this node has no room."""
+        if any(self._reported_percents):
+            self._report_at_s = self.leadership.now.seconds  # it may have a new leader
+        limit_bytes = self._limits.max_memory_bytes
+        if limit_bytes is None:
+            return
+        size_bytes = self._kept_bytes_of(partition)
+        least_bytes = min(size_bytes, self._least_bytes_by_lagging.pop(partition, size_bytes))
+        if is_in_sync:
+            self._inherited_bytes = max(self._inherited_bytes, limit_bytes) + size_bytes - least_bytes
+        else:
+            self._least_bytes_by_lagging[partition] = least_bytes
+
+    def _kept_bytes_of(self, partition: int) -> int:
+        replica = self.leadership.replica_manager.replicas.get(partition)
+        return 0 if replica is None else self._limits.kept(replica.engine.keys.footprint)[1]
+
+    def _lower_inherited(self, kept_bytes: int, limit_bytes: int) -> None:
+        """Give up the excess that has drained, and that which a follower knows to be from workers.
+
+        A restarted node cannot tell where its data is from. A follower that is as full has seen that.
+        """
+        if self._inherited_bytes <= limit_bytes:
+            return
+        self._inherited_bytes = min(self._inherited_bytes, kept_bytes)
+        for report in self._reports():
+            if abs(report.memory_percent - _reported(kept_bytes, limit_bytes)) <= 1:
+                self._inherited_bytes = min(self._inherited_bytes, limit_bytes * report.inherited_percent // 100)
+        lagging = self._least_bytes_by_lagging
+        for partition in lagging:  # one may have been emptied for a snapshot, which then brings all its data again
+            lagging[partition] = min(lagging[partition], self._kept_bytes_of(partition))
+
+    def _inherited_percent(self, kept_bytes: int) -> int:
+        """Return where the reserve of workers begins, including what replicas that catch up have brought so far."""
+        limit_bytes, lagging = self._limits.max_memory_bytes or INTEGER_MAX, self._least_bytes_by_lagging
+        brought_bytes = sum([max(0, self._kept_bytes_of(partition) - lagging[partition]) for partition in lagging])
+        return ceil(100 * min(kept_bytes, max(self._inherited_bytes, limit_bytes) + brought_bytes) / limit_bytes)
 
     def tick(self) -> None:
         """Report to the leaders of this node's replicas while it is nearly full, and once more when that ends."""
@@ -349,9 +387,10 @@ class MemoryLimiter(Component):
             return
         self._reported_percents, self._report_at_s = percents, now_s + _REPORT_EVERY_S if any(percents) else inf
         leaders = [one.view.leader for one in replica_manager.replicas.values() if one.view is not None]
+        inherited_percent = self._inherited_percent(size_bytes)
         for leader in dict.fromkeys(leaders):
             if leader is not None and leader.name != self._me:
-                replica_manager.send(leader, KeptData(*BLANK, *percents))
+                replica_manager.send(leader, KeptData(*BLANK, *percents, inherited_percent))
 
     def next_deadline(self) -> float:
         return self._report_at_s
@@ -371,7 +410,7 @@ class MemoryLimiter(Component):
         self, replicas: tuple[Incarnation, ...], added: Footprint, percent: int, waited_s: float
     ) -> Objection | None:
         """Return an objection if a follower is above a ceiling. The write waits, because its report may be old."""
-        if percent > 100:  # only the follower knows how much it has inherited
+        if percent > 100:  # writes under way may have taken the follower past a ceiling, and it must still drain
             percent += _INHERITED_PERCENT_MAX
         for report in self._reports():
             reported, setting = report.memory_percent, "max_memory"

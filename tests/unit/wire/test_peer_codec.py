@@ -231,7 +231,7 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
         ConsumersLastSeen(*HEADER, 3, 2, ((UUID, 1_500),)),
         "047798c410000102030405060708090a0b0c0d0e0fcd012c0007a26e3103029192c410101112131415161718191a1b1c1d1e1fcd05dc",
     ),
-    "kept data": (KeptData(*HEADER, 93, 0), "049797c410000102030405060708090a0b0c0d0e0fcd012c0007a26e315d00"),
+    "kept data": (KeptData(*HEADER, 93, 0, 100), "049798c410000102030405060708090a0b0c0d0e0fcd012c0007a26e315d0064"),
     "cache share": (
         CacheShare(*HEADER, (3, 4), 100, 4096),
         "049698c410000102030405060708090a0b0c0d0e0fcd012c0007a26e3192030464cd1000",

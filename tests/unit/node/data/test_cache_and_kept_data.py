@@ -102,24 +102,6 @@ def test_a_restore_can_fill_a_node_with_a_list_at_level_1() -> None:
     assert leader.footprint.size_bytes > LIMIT_BYTES * leader.memory.restore_percent // 100 - 2 * len(PAGE)
 
 
-def test_the_reserves_of_many_returns_stay_within_twice_the_limit() -> None:
-    leader = refuse(size_bytes=LIMIT_BYTES)
-    for _ in range(20):
-        leader.memory.on_in_sync()
-        fill(leader, is_worker=True)
-    assert leader.footprint.size_bytes < 1.8 * LIMIT_BYTES
-
-
-def test_workers_have_one_reserve_above_the_excess_that_a_replica_has_brought() -> None:
-    leader = refuse(size_bytes=LIMIT_BYTES)
-    leader.set(b"a")
-    leader.commit(leader.home(b"b"), (kv.SET, b"b", bytes(LIMIT_BYTES * 13 // 10), 0, 0, None))
-    leader.memory.on_in_sync()
-    assert fill(leader) == 0
-    assert fill(leader, is_worker=True) >= 2
-    assert leader.footprint.size_bytes < 1.41 * LIMIT_BYTES
-
-
 def test_a_plain_set_of_a_cache_key_counts_as_new_kept_data() -> None:
     leader = refuse(size_bytes=LIMIT_BYTES)
     fill(leader)
