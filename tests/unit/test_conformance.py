@@ -29,7 +29,7 @@ from gimmal.store.collection import HASH, SORTED_SET, kind_in, pack_score
 from gimmal.store.engine import READ_CHUNK, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
-from gimmal.store.memory.growth import adds_nothing, growth
+from gimmal.store.memory.growth import adds_nothing, growth, growth_of_steps
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands
@@ -39,7 +39,7 @@ from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.schedules import SCHEDULE
 from gimmal.store.queues.snapshot import without_uses
 from gimmal.store.sessions import OPEN_SESSION
-from gimmal.store.transactions.commands import PREPARE
+from gimmal.store.transactions.commands import COMMIT, PREPARE
 from gimmal.store.transactions.stamps import EXACT_CHECK, TRACK_CHANGES, stamp_of
 from gimmal.types import Command
 from gimmal.wire import permissions
@@ -428,22 +428,27 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
             held = [group.in_flight[one] for one, token in set(receipts) if group and group.holds(one, token, client)]
             excess_bytes = sum(2 * len(delivery.consumer) for delivery in held)  # in the delivery, and in its failure
             size_bytes = excess_bytes + len(held) * sum(len(text) for text in options if type(text) is bytes)
+        steps = target.engine.transactions.prepared[TRANSACTION].steps
+        prepared_entries, _ = growth_of_steps(target.engine.keys, target.engine.queues, steps)
         target.send(command)
-        if spec.has_steps and TRANSACTION not in target.engine.transactions.prepared:
-            return  # it has decided the prepared transaction, whose steps were admitted with their PREPARE
+        # A COMMIT may finish the prepared transaction, whose keys were admitted with its PREPARE.
+        has_finished = spec.code == COMMIT and TRANSACTION not in target.engine.transactions.prepared
+        admitted_entries = prepared_entries if has_finished else 0
         after = usage_of(target.engine)
-        assert after.entries - before.entries <= max(0, entries)
+        assert after.entries - before.entries <= max(0, entries) + admitted_entries
         assert after.size_bytes - before.size_bytes <= max(0, size_bytes)
         for limits in (MemoryLimits(max_entries=before.entries), MemoryLimits(max_memory_bytes=before.size_bytes)):
             full = Replicated()
             full.plane.serving.components.memory._limits = limits
             reply = full.send(command)
             usage = usage_of(full.engine)
-            assert usage.entries <= (limits.max_entries or _NO_LIMIT)
+            assert usage.entries <= (limits.max_entries or _NO_LIMIT) + admitted_entries
             assert usage.size_bytes <= (limits.max_memory_bytes or _NO_LIMIT) + excess_bytes
             assert spec.growth is not None or reply != Refusal.OUT_OF_MEMORY, "a full node can be emptied"
 
     for_each_example(spec, check)
+    if spec.code == COMMIT:
+        check((COMMIT, TRANSACTION, 2**62, (HOME,), ((kv.SET, SHARD + b"own", b"\xa3new", 0, 0, None),)))
 
 
 @pytest.mark.slow
