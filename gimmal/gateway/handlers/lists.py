@@ -39,7 +39,9 @@ from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
 
 _QUEUE_OF_RQ: Final = b"rq:queue:"
+_FINISHED_OF_RQ: Final = b"rq:finished:"
 _RQ_PAUSES_ABOVE_PERCENT: Final = 97
+_RQ_WITHOUT_RESULTS_PAUSES_ABOVE_PERCENT: Final = 99
 _CHECK_ROOM_EVERY_S: Final = 0.5
 
 
@@ -79,7 +81,7 @@ async def _take(work: Work, keys: Sequence[bytes], attempt: pops.Attempt, wait_s
         database = await work.database()
         if (database.name_of(keys[0]) or b"").startswith(_QUEUE_OF_RQ):
             until_s = time.monotonic() + wait_s
-            if not await while_connected(work, _await_room_for_result(work, keys[0], until_s)):
+            if not await while_connected(work, _await_room_for_result(work, keys, until_s)):
                 return None
             wait_s = until_s - time.monotonic()
         found = await while_connected(work, work.connection.run(pops.when_ready(work.commands, names, attempt, wait_s)))
@@ -88,31 +90,37 @@ async def _take(work: Work, keys: Sequence[bytes], attempt: pops.Attempt, wait_s
     return found
 
 
-async def _await_room_for_result(work: Work, key: bytes, until_s: float) -> bool:
+async def _await_room_for_result(work: Work, keys: Sequence[bytes], until_s: float) -> bool:
     """Keep a worker of RQ from its next job while a node is nearly full. Return False if that lasts until `until_s`.
 
     Other workers free memory. But a job of RQ grows when it is finished, and stays until its result expires. And its
     worker exits at the first refused write.
     """
     has_warned = False
-    while await _kept_percent(work, key) > _RQ_PAUSES_ABOVE_PERCENT:
+    while await _lacks_room(work, keys):
         if not has_warned:
             has_warned = True
-            logger.warning("worker of RQ paused: a node is nearly full; it continues when results have expired")
+            logger.warning("worker of RQ paused: a node is nearly full; it continues when keys expire or are deleted")
         if (left_s := until_s - time.monotonic()) <= 0:
             return False
         await asyncio.sleep(min(left_s, _CHECK_ROOM_EVERY_S))
     return True
 
 
-async def _kept_percent(work: Work, key: bytes) -> int:
+async def _lacks_room(work: Work, keys: Sequence[bytes]) -> bool:
+    """Return whether a worker of these queues has to wait. If they keep no results, only working can make room."""
     table = work.connection.db._current_core().table
     if table is None or table.level < COMMANDS[KEPT_PERCENT].level:
-        return 0
+        return False
     try:
-        return int(await work.connection.run(work.commands.one((KEPT_PERCENT, key))))
+        percent: int = await work.connection.run(work.commands.one((KEPT_PERCENT, keys[0])))
+        for key in keys if percent > _RQ_PAUSES_ABOVE_PERCENT else ():
+            finished = key.replace(_QUEUE_OF_RQ, _FINISHED_OF_RQ, 1)
+            if await work.connection.run(work.commands.exists(finished, "linearizable")):
+                return True
     except GimmalError:  # the pop waits for the end of this fault, or reports it
-        return 0
+        return False
+    return percent > _RQ_WITHOUT_RESULTS_PAUSES_ABOVE_PERCENT
 
 
 async def _pop(

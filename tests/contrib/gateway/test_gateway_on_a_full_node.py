@@ -94,3 +94,13 @@ def test_a_worker_of_rq_waits_while_its_results_fill_the_node() -> None:
                 assert (finished.count, worker.poll()) == (10, None)
             finally:
                 worker.kill()
+
+
+@pytest.mark.slow
+def test_a_backlog_of_rq_without_results_drains_on_a_nearly_full_node() -> None:
+    with small_node() as url, gateway(url) as port, redis.Redis(port=port) as client:
+        client.rpush("rq:queue:mail", "one", "two")
+        client.set("sessions", bytes(MEMORY_BYTES * 98 // 100))
+        assert client.blpop(["rq:queue:mail"], 1)
+        client.zadd("rq:finished:mail", {"one": 1})
+        assert client.blpop(["rq:queue:mail"], 1) is None
