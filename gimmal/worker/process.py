@@ -149,8 +149,9 @@ class _Process:
         During a deployment, the last process to start may have the old code. The repetition undoes its schedules.
         """
         try:
-            for job in self._jobs:
-                self._retry(partial(self._start_consumer, job))
+            waiting = self._jobs
+            while waiting := [job for job in waiting if not self._try_start(job)]:
+                time.sleep(_RETRY_EVERY_S)
         except Exception:  # noqa: BLE001 - evaluating the type of a payload may raise anything
             self._retire(f"a consumer cannot start\n{traceback.format_exc()}")
             return
@@ -160,6 +161,15 @@ class _Process:
             time.sleep(_DECLARE_EVERY_S)
             with suppress(gimmal.GimmalError):  # the consumers log an outage
                 self._retry(self._declare_schedules)
+
+    def _try_start(self, job: _Job) -> bool:
+        """Return False if the store has no room for the queue of a new job. The other jobs have to make that room."""
+        try:
+            self._retry(partial(self._start_consumer, job))
+        except (gimmal.OutOfMemory, gimmal.OutOfDisk) as error:
+            logger.warning("job %s not started, retrying: %s", job.name, error)
+            return False
+        return True
 
     def _declare_schedules(self) -> None:
         for job in self._jobs:

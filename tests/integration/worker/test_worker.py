@@ -11,6 +11,7 @@ import pytest
 
 import gimmal
 from gimmal.testing import LocalCluster
+from tests.integration.full_node import fill, small_node
 from tests.integration.waiting import PATIENCE_S, state_of, wait_until
 from tests.integration.worker import jobs
 from tests.integration.worker.workers import Worker
@@ -194,3 +195,17 @@ def test_the_schedule_of_the_code_that_stays_wins(start: Start, tmp_path: Path) 
         with start("--only=tick", EVERY_S="86400") as old:
             old.wait_for("schedule set")
         new.wait_for(r"job tick \S+ completed", new.log.count("completed") + 3)
+
+
+def test_a_new_job_without_room_for_its_queue_does_not_stop_the_others(tmp_path: Path) -> None:
+    with small_node() as url:
+        db = gimmal.shared(url)
+        db.queue("wait").produce_many([str(tmp_path)] * 2)
+        db.set("ballast", bytes(100_000))
+        db.queue("wait", lease=600).consume()  # so this thread fills the reserve of workers too
+        fill(url)
+        with Worker(tmp_path, url, f"{jobs.__name__}:app", "--only=deposit", "--only=wait") as worker:
+            worker.wait_for("job deposit not started")
+            worker.wait_for(r"job wait \S+ completed")
+            db.delete("ballast")
+            worker.wait_for("process ready")
