@@ -71,6 +71,7 @@ class Attempts:
         "attempts",
         "is_uncertain",
         "late_from",
+        "overloads",
         "pauses",
         "resends",
         "sent_to",
@@ -81,7 +82,8 @@ class Attempts:
         self.attempts = 1
         self.is_uncertain = False
         self.late_from = -math.inf  # until then the last attempt waits for its reply, even if its call is late
-        self.pauses = 0  # doublings of the pause after a refusal
+        self.overloads = 0  # refusals for overload: only they justify the longest pauses
+        self.pauses = 0  # doublings of the pause after any refusal
         self.resends = 0  # doublings of the wait for a reply
         self.sent_to: NodeRow | None = None  # the node that has a message to publish, if the table has changed since
         self.why: GimmalError | None = None  # the last refusal
@@ -135,7 +137,7 @@ class Retries:
         """Return to short pauses, because the reason for the long ones may have ended."""
         record = self.record_by_number.get(number)
         if record is not None:
-            record.pauses = record.resends = 0
+            record.overloads = record.pauses = record.resends = 0
             record.late_from = -math.inf
 
     def on_resent(self, record: Attempts, call: Call[Any], now: float) -> None:
@@ -147,7 +149,10 @@ class Retries:
 
     def retry_at(self, record: Attempts, call: Call[Any], action: "RetryAction", now: float) -> float:
         """Return when to repeat a refused operation; infinity if no time is left for that."""
-        longest_s = _BUSY_PAUSE_MAX_S if action is RetryAction.OVERLOADED else _PAUSE_MAX_S
+        longest_s = _PAUSE_MAX_S
+        if action is RetryAction.OVERLOADED:
+            longest_s = max(longest_s, backoff_s(record.overloads, _PAUSE_FIRST_S, _BUSY_PAUSE_MAX_S))
+            record.overloads += 1
         pause_s = backoff_s(record.pauses, _PAUSE_FIRST_S, longest_s, self._rng)
         if action is RetryAction.FINAL_ALONE:  # it only waits for the replies to earlier attempts, which are slow
             pause_s = max(pause_s, call.timeout - (call.deadline - now))

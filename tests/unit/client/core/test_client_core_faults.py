@@ -164,7 +164,7 @@ def test_a_long_timeout_does_not_delay_a_call_after_an_outage(refusal: Refusal, 
         outcomes = [client.incr("key", timeout=60.0), client.get("other", timeout=60.0)]
         world.run(outage_s)
         world.refuse = lambda number: None
-        world.run(0.01 + (min(8.0, 3 * outage_s) if refusal is Refusal.OVERLOADED else 1.0))
+        world.run(0.01 + (min(8.0, 2 * outage_s + 0.02) if refusal is Refusal.OVERLOADED else 1.0))
         assert [outcome.result() for outcome in outcomes] == [1, None], f"seed {seed}"
 
 
@@ -219,6 +219,18 @@ def test_a_retry_is_sent_again_at_once_if_its_connection_is_replaced(*, is_write
         client.core.on_connection_replaced(address, world.now)
     world.run(0.1)
     assert outcome.result() == (1 if is_write else None)
+
+
+def test_a_short_overload_after_a_long_outage_causes_a_short_pause(world: World) -> None:
+    """Such an overload is likely, because all calls that have waited continue together."""
+    client = world.writer()
+    world.refuse = lambda number: Refusal.NOT_ENOUGH_REPLICAS
+    outcome = client.incr("key", timeout=60.0)
+    world.run(5.0)
+    refusals = iter([Refusal.OVERLOADED])
+    world.refuse = lambda number: next(refusals, None)
+    world.run(2.1)
+    assert outcome.result() == 1
 
 
 def test_a_read_is_sent_again_after_a_second_however_long_it_was_refused(world: World) -> None:
