@@ -108,6 +108,17 @@ class ClientCore:
         """The latest reason of a node that does not serve this client; empty if there is none."""
         return self.cluster_check.conflict or next(reversed(self.problem_by_address.values()), "")
 
+    def is_served(self) -> bool:
+        """Return whether this client is connected to a node of its cluster.
+
+        A seed that is not in the table counts only while it replies, because a process that hangs stays connected.
+        """
+        for address, link in self._routes.links.items():
+            is_silent_seed = not link.incarnation and self._table_refresh.awaits(address)
+            if link.is_ready and not is_silent_seed and address not in self.cluster_check.foreign:
+                return self.table is not None
+        return False
+
     def is_reachable(self, node: NodeRow) -> bool:
         """Return whether a node has a writable socket, or one that was opened less than 1 s ago."""
         return any(

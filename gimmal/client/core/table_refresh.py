@@ -115,6 +115,10 @@ class TableRefresh:
         self._set_time()
         return address
 
+    def awaits(self, address: str) -> bool:
+        """Return whether the last request to an address has no reply yet."""
+        return address in self._asked_at
+
     def _newest_node(self, addresses: Collection[str], now: float) -> str | None:
         """Return the node that has announced the newest table, if it is trusted."""
         newer = [

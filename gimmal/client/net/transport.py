@@ -162,11 +162,9 @@ class Transport:
 
     def _search_seeds(self, links: dict[str, Link]) -> None:
         """Try other processes behind the seeds, unless the client is connected to a node of its cluster."""
-        if self.core.table is not None:
-            for link in links.values():
-                if link.is_ready and link.address not in self.core.cluster_check.foreign:
-                    self._stop_seed_search()
-                    return
+        if self.core.is_served():
+            self._stop_seed_search()
+            return
         now = time.monotonic()
         if self._seed_search is None:
             on_table = partial(_add_received, self._received_by_address, self._on_found)

@@ -88,7 +88,10 @@ def test_a_client_tries_the_addresses_of_a_name(ports: dict[str, int], monkeypat
     asyncio.run(use())
 
 
-def test_a_client_asks_its_seed_again_when_all_nodes_have_moved(ports: dict[str, int], tmp_path: Path) -> None:
+@pytest.mark.parametrize("first", ["empty", "blocked"])
+def test_a_client_asks_its_seed_again_when_all_nodes_have_moved(
+    ports: dict[str, int], first: str, tmp_path: Path
+) -> None:
     flags = "--partitions=4", "--name=moving", f"--data-dir={tmp_path / 'data'}"
     names = Names()
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
@@ -98,7 +101,7 @@ def test_a_client_asks_its_seed_again_when_all_nodes_have_moved(ports: dict[str,
         for _ in range(2):  # each start has other ports
             with node(tmp_path, *flags) as moving:
                 moving.wait_until_serving()
-                names.ends["all.test"] = [("127.0.0.1", ports["empty"]), ("127.0.0.1", port_of(moving.client))]
+                names.ends["all.test"] = [("127.0.0.1", ports[first]), ("127.0.0.1", port_of(moving.client))]
                 db = db or stack.enter_context(gimmal.connect("all.test:1", timeout=PATIENCE_S))
                 assert db.set("key", 1)
 
