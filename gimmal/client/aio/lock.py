@@ -44,9 +44,9 @@ class AsyncLock(ProcessBound):
     refuse any token that is lower than one it has seen.
 
     A task can also release or extend a lock that another one has acquired through this object. If it has inherited
-    the holder's `contextvars`, as with `shield` or `to_thread` of asyncio, it acts for that holder. Otherwise the call
-    is refused if it could be meant for an earlier holder: once a holder has lost its lease, and for 30 s after a
-    `release` that got no reply and may be repeated.
+    the holder's `contextvars`, as with `shield` or `to_thread` of asyncio, it acts for that holder until its release.
+    Otherwise the call is refused if it could be meant for an earlier holder: once a holder has lost its lease, and for
+    30 s after a `release` that got no reply and may be repeated.
 
     Example:
         ```python
@@ -103,7 +103,9 @@ class AsyncLock(ProcessBound):
         """
         token = self._token_of_caller()
         if not token:
-            raise StaleLease(f"lock {self.name!r} is not held here: acquire it first")
+            unclear = "the call may be meant for an earlier holder, so use the lock where it was acquired"
+            advice = unclear if self._token_by_holder else "acquire it first"
+            raise StaleLease(f"lock {self.name!r} is not held here: {advice}")
         return token
 
     async def acquire(self, timeout: Duration | None = None) -> bool:

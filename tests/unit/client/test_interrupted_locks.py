@@ -95,7 +95,7 @@ def test_the_repeated_release_of_another_thread_leaves_the_next_lock(*, acquires
             assert second.lock.acquire()
             return
         assert first.lock.acquire()
-        with pytest.raises(StaleLease, match="not held here"):
+        with pytest.raises(StaleLease, match=r"not held here.*where it was acquired"):
             other.submit(first.lock.release).result()
     assert not second.lock.acquire()
     first.lock.release()
