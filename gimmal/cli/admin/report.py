@@ -207,6 +207,7 @@ class ClusterReport:
 
 _CONCURRENT_REQUESTS: Final = 32
 _ROUNDS_MAX: Final = 3
+_SEARCH_AFTER_S: Final = 0.25
 _OUTAGE_TIMEOUT_S: Final = 2.0
 
 
@@ -245,9 +246,9 @@ def fetch_report(seeds: tuple[str, ...], timeout: float) -> ClusterReport:
     from gimmal.client.options import find_key  # noqa: PLC0415
 
     key = find_key(None)
-    asked, status_by_address = set(seeds), _fetch_status(seeds, timeout)
+    asked = set(seeds)
+    status_by_address, others = _ask_seeds(seeds, timeout)
     if not _newest(status_by_address):
-        others = list(nodes_behind(seeds, timeout))
         asked.update(others)
         status_by_address |= _fetch_status(others, timeout)
     if not status_by_address:
@@ -279,6 +280,20 @@ def fetch_report(seeds: tuple[str, ...], timeout: float) -> ClusterReport:
         is_same_node = node_status.get("name", row.name) == row.name  # another node may use the address of a failed one
         reports.append(NodeReport(address, row, node_status if is_same_node else {}))
     return ClusterReport(cluster, tuple(reports), tuple(foreign.values()))
+
+
+def _ask_seeds(seeds: tuple[str, ...], timeout: float) -> tuple[dict[str, NodeStatus], list[str]]:
+    """Return the status of the seeds that reply. Unless they soon show a cluster, also return the nodes behind them.
+
+    The search runs during the wait for silent seeds, so that it does not delay the report of an outage.
+    """
+    from concurrent.futures import ThreadPoolExecutor, wait  # noqa: PLC0415 - see gimmal.cli
+
+    with ThreadPoolExecutor(1) as pool:
+        statuses = pool.submit(_fetch_status, seeds, timeout)
+        has_cluster = wait([statuses], _SEARCH_AFTER_S).done and _newest(statuses.result())
+        others = [] if has_cluster else list(nodes_behind(seeds, timeout))
+        return statuses.result(), others
 
 
 def _moved(

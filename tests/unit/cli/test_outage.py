@@ -1,6 +1,7 @@
 """The commands of operators without a majority of the voters, on whole nodes in simulated time."""
 
 import random
+import threading
 from collections.abc import Sequence
 
 import pytest
@@ -15,6 +16,7 @@ from gimmal.errors import WAY_OUT, GimmalError, NoRoute, OperationTimeout
 from gimmal.monitoring.readiness import is_serving, risk_of_stopping
 from gimmal.wire.messages import AdminReply, TableRows
 from tests.integration.shell import Shell
+from tests.integration.waiting import PATIENCE_S
 from tests.transcripts.nodes_stage import Stage
 
 CHECKS = [("health",), ("health", "--in-sync"), ("status",), ("doctor",), ("recover",), ("recover", "--accept-loss")]
@@ -181,3 +183,20 @@ def test_a_command_that_was_sent_and_not_decided_has_an_unknown_result(
     assert (status, error["error"]) == (1, kind)
     assert ("the result is unknown" in error["message"]) == (kind != "NoRoute")
     assert WAY_OUT not in error["message"], "a missing reply does not show that the cluster is down"
+
+
+def test_the_search_behind_a_silent_seed_does_not_wait_for_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    has_searched = threading.Event()
+
+    def search(seeds: Sequence[str], timeout: float) -> list[str]:
+        has_searched.set()
+        return []
+
+    def stay_silent(addresses: Sequence[str], timeout: float) -> dict[str, NodeStatus]:
+        assert has_searched.wait(timeout)
+        return {}
+
+    monkeypatch.setattr(report, "nodes_behind", search)
+    monkeypatch.setattr(report, "_fetch_status", stay_silent)
+    with pytest.raises(NoRoute, match="no node replied"):
+        report.fetch_report(("127.0.0.1:1",), PATIENCE_S)
