@@ -9,6 +9,7 @@ import json
 import select
 import sys
 import time
+from contextlib import suppress
 from typing import Any
 
 import gimmal
@@ -42,10 +43,27 @@ def _round(db: gimmal.Client, element: str, number: int) -> dict[str, Any]:
     return {"counter": counter, "field": field, "amounts": amounts, "produced": produced, "consumed": consumed}
 
 
+def _echo(db: gimmal.Client, subscription: gimmal.Subscription, channel: str, last: int) -> int:
+    """Publish the numbers after `last` until one arrives, and return it. A change of leader may lose messages."""
+    number = last
+    while True:
+        number += 1
+        with suppress(gimmal.OperationTimeout):
+            db.publish(channel, number)
+        while (item := subscription.get(timeout=1.0)) is not None:
+            if isinstance(item, gimmal.ChannelMessage):
+                assert item.payload > last, "the message has arrived twice, or out of order"
+                last = item.payload
+                if last == number:
+                    return number
+
+
 def main(seeds: str, name: str) -> None:
     print(json.dumps(gimmal.__version__), flush=True)
-    with gimmal.connect(seeds, timeout=_TIMEOUT_S) as db:
+    with gimmal.connect(seeds, timeout=_TIMEOUT_S) as db, db.subscribe(name) as subscription:
+        published = 0
         for number in itertools.count():
+            published = _echo(db, subscription, name, published)
             element = f"{name}-{number}"
             print(json.dumps({"element": element, **_round(db, element, number)}), flush=True)
             if select.select([sys.stdin], [], [], _PAUSE_S)[0]:
