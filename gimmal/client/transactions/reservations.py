@@ -68,6 +68,8 @@ class Reservation:
 
     def take(self) -> Flow[None]:
         """Wait for a turn. An attempt is also correct without one, so a failure raises no error."""
+        if self.is_refused:
+            return
         try:
             for _ in range(_WAITS_MAX):
                 if (yield from self._wait()):

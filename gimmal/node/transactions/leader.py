@@ -56,6 +56,9 @@ class TransactionLeader(Component):
         self._coordinator.on_not_led(partition)
         self.lock_waits.on_not_led(partition)
 
+    def on_connection_ended(self, peer: bytes) -> None:
+        self.lock_waits.reservations.on_connection_ended(peer)
+
     def receive(self, message: Any) -> None:
         self._coordinator.receive(message)
 

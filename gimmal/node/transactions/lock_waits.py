@@ -100,7 +100,7 @@ class LockWaits:
             self.end_reservation(partition, token)
             self._replies.add(caller.peer, number, result=False)
             self.resume_released()
-        elif self.reservations.is_retired(partition, token):
+        elif self.reservations.is_retired(partition, token) or not self._replies.can_reach(caller.peer):
             self._replies.add(caller.peer, number, result=False)
         elif (lock := self._first_taken(replica, command)) is not None:
             self._delay_and_favour(lock, caller, operation)

@@ -27,6 +27,7 @@ _RETIRED_MAX: Final = 8_192
 class _Reservation:
     """`after_seq` was the last entry of the log when it began. `waiting` is its RESERVE, until that has committed."""
 
+    peer: bytes
     keys: list[Lock]
     until_s: float
     after_seq: int
@@ -61,12 +62,15 @@ class Reservations:
         (token, hold_ms), keys = terms_of(command), locks_needed_by(command)
         place = partition, token
         if place in self._unanswered:  # a resend, perhaps on another connection
+            self._unanswered[place].peer = caller.peer
             self._unanswered[place].waiting = caller, number
         elif place in self._held or not 0 < len(keys) <= limits.RESERVED_KEYS_MAX - len(self.tokens):
             self._leadership.reply(caller, number, place in self._held)
         else:
             until_s = self._leadership.now.seconds + hold_ms / 1000
-            reservation = _Reservation(list(dict.fromkeys(keys)), until_s, replica.log.last, (caller, number))
+            reservation = _Reservation(
+                caller.peer, list(dict.fromkeys(keys)), until_s, replica.log.last, (caller, number)
+            )
             self._held[place] = self._unanswered[place] = reservation
             self.tokens.update([((partition, key), token) for key in reservation.keys])
             self.check_at_s = min(self.check_at_s, until_s)
@@ -112,6 +116,12 @@ class Reservations:
         now_s = self._leadership.now.seconds
         self.check_at_s = min([one.until_s for one in self._held.values() if one.until_s > now_s], default=math.inf)
         return [place for place, one in self._held.items() if one.until_s <= now_s]
+
+    def on_connection_ended(self, peer: bytes) -> None:
+        """Let the reservations of a client expire now, because it has probably crashed."""
+        for reservation in self._held.values():
+            if reservation.peer == peer:
+                reservation.until_s = self.check_at_s = self._leadership.now.seconds
 
     def on_not_led(self, partition: int) -> None:
         """End the reservations of a partition."""

@@ -13,7 +13,7 @@ from gimmal.client.flows import Flow
 from gimmal.client.transactions.commit import commit_with_results
 from gimmal.client.transactions.reservations import Reservation, random_id
 from gimmal.client.transactions.stamps import stamped, validation
-from gimmal.errors import Conflict, NotAnInteger
+from gimmal.errors import Conflict, NotAnInteger, PermissionDenied
 from gimmal.store.transactions.commands import COMMIT, ID_BYTES, PREPARE
 from gimmal.store.transactions.reservations import RESERVE
 from gimmal.wire import limits
@@ -162,6 +162,46 @@ def test_a_cancelled_waiter_gets_no_turn(world: QueueWorld, client: QueueClient)
     waiter.interrupt(asyncio.CancelledError())
     world.run(0.1)
     assert start(client, world.commands.incr(hot, 1)).result() == 1
+
+
+def test_a_client_that_has_crashed_loses_its_turn_and_its_places(world: QueueWorld, client: QueueClient) -> None:
+    (leader,) = [core for core in world.cores.values() if world.partition("key") in core.serving.served]
+    for _ in range(4):
+        reserved(client, "key")
+    leadership = leader.serving.leadership
+    (line,) = leadership.purgatory.waiting.values()
+    crashed = line[0].caller.peer
+    _, taking = reserved(world.client(), "key")
+    leader.watch_connections(lambda peer: peer != crashed, lambda peer: None)
+    leader.on_connection_ended(crashed, leadership.now)
+    world.run(0.1)
+    assert taking.is_done
+
+
+def test_a_client_without_permission_asks_for_a_turn_only_once(client: QueueClient) -> None:
+    reservation = Reservation()
+    reservation.include(Steps(client).incr("key").draft.key_steps)
+    next(taking := reservation.take())
+    taking.throw(PermissionDenied("it may only read"))
+    assert list(reservation.take()) == []
+
+
+@pytest.mark.parametrize("change", ["prepared", "expired"])
+def test_validation_notices_a_change_between_two_reads(world: QueueWorld, client: QueueClient, change: str) -> None:
+    participant, home = led_apart(world, 2)
+    first, second = keys_in(world, participant, home)
+    start(client, world.commands.set(first, 0, 0.3 if change == "expired" else None))
+
+    async def read_both() -> None:
+        async with SimulatedClient(client).transaction() as tx:
+            assert await tx.get(first) == 0
+            lose_finishes(world, participant, 0.8)
+            Steps(world.client()).incr(*([first, second] if change == "prepared" else [second])).commit()
+            world.run(0.3)
+            assert await tx.get(second) == 1
+
+    with pytest.raises(Conflict):
+        run(world, read_both())
 
 
 def test_a_late_copy_of_a_reservation_gets_no_turn(world: QueueWorld, client: QueueClient) -> None:
