@@ -346,15 +346,18 @@ def test_a_cache_database_is_refused_if_it_cannot_be_marked() -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("client")
-def test_200_default_clients_get_the_result_of_one_script_on_one_key(port: int) -> None:
+def test_a_script_of_200_default_clients_runs_once_for_each_request(port: int, request: pytest.FixtureRequest) -> None:
+    """Only `--full` keeps the default timeout: after 5 s on a busy machine, redis-py would send a second request."""
+    options: dict[str, Any] = {} if request.config.getoption("--full") else {"socket_timeout": 120}
     script, all_connected = "return redis.call('incr', KEYS[1])", Barrier(200, timeout=60)
 
     def count(_: int) -> Any:
-        with redis.Redis("127.0.0.1", port) as own:
+        with redis.Redis("127.0.0.1", port, **options) as own:
             own.ping()
             all_connected.wait()
             return own.eval(script, 1, "turns")
 
     with ThreadPoolExecutor(200) as pool:
-        # On a stalled machine redis-py sends a script again, so the numbers may have gaps.
-        assert len(set(pool.map(count, range(200)))) == 200
+        assert sorted(pool.map(count, range(200))) == list(range(1, 201))
+    with connect(port) as reader:
+        assert reader.get("turns") == b"200"
