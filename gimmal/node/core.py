@@ -265,6 +265,8 @@ class NodeCore:
 
     def drain_for_nodes(self) -> list[tuple[str, PeerMessage]]:
         """Return and clear the (peer address, message) pairs to be sent. This ends the turn."""
+        if busy_s := self.data.take_busy_s():
+            self.control.announce_large_transaction(busy_s)
         has_work = self.control.has_work
         outbox = self.control.drain(self.data.drain_for_nodes(self._now))
         for _, message in outbox if has_work else ():
@@ -293,7 +295,7 @@ class NodeCore:
 
     def on_disk_time(self, took_s: float, now: Instant) -> None:
         """Record how long a write or sync of the journal or the log took."""
-        self.control.meta.disk_grace.on_written(took_s, now.seconds)
+        self.control.meta.grace.on_written(took_s, now.seconds)
         self.control.latency.on_disk_time(took_s)
 
     def log_lines(self) -> list[tuple[Level, str]]:

@@ -80,6 +80,16 @@ define(
 )
 
 
+@dataclass(slots=True)
+class LargeTransaction(PeerMessage):
+    """From a leader to the voters: it has proposed what may keep each replica silent for so long. There is no reply."""
+
+    busy_ms: int
+
+
+define(LargeTransaction, 136, FROM_NODES, busy_ms=NATURAL)
+
+
 # -- memory: gimmal.node.data -------------------------------------------------------------------------------
 
 

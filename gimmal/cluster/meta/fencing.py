@@ -266,7 +266,7 @@ class Fencing:
 
     def _has_failed(self, row: NodeRow, heartbeats: _Heartbeats | None, suspicions: Suspicions, now: float) -> bool:
         silent_for = now - (heartbeats.last_at if heartbeats is not None else self._started_at)
-        silent_for -= self._parameters.disk_grace.seconds
+        silent_for -= self._parameters.grace.seconds
         if self._is_leaving(row.name, row.incarnation):
             return True
         if silent_for >= self._parameters.fence_after_s or (heartbeats is not None and heartbeats.is_refused):

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Final
 
-from gimmal.cluster.raft.parameters import DiskGrace
+from gimmal.cluster.raft.parameters import Grace
 
 LOST_AFTER_S: Final = 60.0
 
@@ -29,7 +29,7 @@ class AutopilotParameters:
     - `lost_after_s`: replace the replicas of a node that has been fenced for this long.
     - `urgent_after_s`: the same if a partition with a replica on the node cannot commit.
     - `return_within_s`: after all replicas of a partition have failed, wait this long for the last ones to return.
-    - `disk_grace`: extends `fence_after_s` and `doubt_after_s` while the disk is slow.
+    - `grace`: extends `fence_after_s` and `doubt_after_s` for a slow disk or a large transaction.
     """
 
     fence_after_s: float = 2.0
@@ -44,4 +44,4 @@ class AutopilotParameters:
     lost_after_s: float = LOST_AFTER_S
     urgent_after_s: float = 5.0
     return_within_s: float = 30.0
-    disk_grace: DiskGrace = field(default_factory=DiskGrace)
+    grace: Grace = field(default_factory=Grace)

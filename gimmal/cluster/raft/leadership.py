@@ -211,7 +211,7 @@ class Leadership:
 
     @property
     def _steps_down_at(self) -> float:
-        return self.lost_at + self._parameters.disk_grace.seconds
+        return self.lost_at + self._parameters.grace.seconds
 
     def _update_lost_at(self) -> None:
         heard_at = self._reached(inf, lambda follower: follower.heard_at)  # the leader always hears itself
@@ -253,7 +253,7 @@ class Leadership:
 
     def voters_behind(self) -> list[str]:
         """Return the voters that have not shown all committed entries within an election timeout."""
-        since = self.confirmed_since - self._parameters.election_timeout_s - self._parameters.disk_grace.seconds
+        since = self.confirmed_since - self._parameters.election_timeout_s - self._parameters.grace.seconds
         voters = self._log.configuration.voters
         return [voter for voter in voters if voter != self._me and self.followers[voter].caught_up_at <= since]
 

@@ -232,7 +232,7 @@ class Raft:
         """Return when to call `tick` next, or infinity."""
         if self._leadership:
             return self._leadership.next_deadline()
-        return self._campaign_at + self._parameters.disk_grace.seconds if self._may_campaign() else inf
+        return self._campaign_at + self._parameters.grace.seconds if self._may_campaign() else inf
 
     def campaign(self, now: float) -> list[Event]:
         """Start an election without waiting for the timeout, if this is a voter and not the leader."""

@@ -12,32 +12,56 @@ _SYNCS: Final = 4
 _GRACE_MAX_S: Final = 20.0
 
 
-class DiskGrace:
-    """Extends the timeouts of the meta group while the disk of this node is slow.
+class Grace:
+    """Extends the timeouts of the meta group while the disk of this node is slow, or nodes apply large transactions.
 
     A voter sends nothing while it syncs its journal. With syncs that take longer than the election timeout, each entry
     would cost the leader its quorum, and each election would end before its votes are saved. A node with a slow disk
     assumes that the other disks are as slow. If they are not, the other voters elect a leader with their usual
     timeouts.
 
+    A replica sends nothing while it applies a transaction either. So a leader announces a large one in advance.
+
     Safety depends on none of these timeouts. Leases are not extended.
     """
 
     def __init__(self) -> None:
-        self.seconds = 0.0  # added to timeouts; 0 if no write has taken `SLOW_S` recently
+        self._disk_s = 0.0  # 0 if no write has taken `SLOW_S` recently
         self._ends_at_s = inf
+        self._busy_s = 0.0  # 0 after `_busy_until_s`
+        self._busy_until_s = -inf
+        self._applied_at_s: dict[str, float] = {}  # by leader: when its transactions alone would be applied
+
+    @property
+    def seconds(self) -> float:
+        """What is added to the timeouts."""
+        return max(self._disk_s, self._busy_s)
+
+    def on_large_transaction(self, leader: str, busy_s: float, now: float) -> None:
+        """Record an announcement. Those of different leaders add up, but each leader has one under way at a time."""
+        self._applied_at_s[leader] = now + min(busy_s, _GRACE_MAX_S)
+        left_s = min(sum([max(0.0, at_s - now) for at_s in self._applied_at_s.values()]), _GRACE_MAX_S)
+        if now + left_s > self._busy_until_s:
+            self._busy_s, self._busy_until_s = left_s, now + left_s
 
     def on_written(self, took_s: float, now: float) -> None:
         """Record the duration of a write or sync that has just ended."""
         grace_s = min(_SYNCS * took_s, _GRACE_MAX_S)
-        if took_s >= SLOW_S and grace_s >= self.seconds / 2:  # much shorter writes do not prolong a long grace
-            self.seconds = max(self.seconds, grace_s)
-            self._ends_at_s = now + self.seconds + LASTS_S
+        if took_s >= SLOW_S and grace_s >= self._disk_s / 2:  # much shorter writes do not prolong a long grace
+            self._disk_s = max(self._disk_s, grace_s)
+            self._ends_at_s = now + self._disk_s + LASTS_S
 
     def tick(self, now: float) -> None:
-        """End the grace `LASTS_S` after the timeouts that the last slow write has extended."""
+        """End the grace `LASTS_S` after the timeouts that the last slow write has extended, or as announced."""
         if now >= self._ends_at_s:
-            self.seconds, self._ends_at_s = 0.0, inf
+            self._disk_s, self._ends_at_s = 0.0, inf
+        if now >= self._busy_until_s:
+            self.forget_transactions()
+
+    def forget_transactions(self) -> None:
+        """End the grace for the announced transactions."""
+        self._busy_s, self._busy_until_s = 0.0, -inf
+        self._applied_at_s.clear()
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +76,7 @@ class RaftParameters:
     - `entries_per_append_max`, `append_bytes_max`: limits for one AppendEntries. A single entry may be larger.
     - `in_flight_max`: unacknowledged messages with entries per follower. More take memory; fewer cause stalls.
     - `entries_kept`: entries kept before the snapshot, so that slow followers need no snapshot.
-    - `disk_grace`: extends the election timeout while the disk is slow.
+    - `grace`: extends the election timeout for a slow disk or a large transaction.
     """
 
     heartbeat_s: float = 0.15
@@ -61,4 +85,4 @@ class RaftParameters:
     append_bytes_max: int = 128 * 1024
     in_flight_max: int = 16
     entries_kept: int = 64
-    disk_grace: DiskGrace = field(default_factory=DiskGrace)
+    grace: Grace = field(default_factory=Grace)

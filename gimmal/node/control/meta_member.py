@@ -28,7 +28,7 @@ from gimmal.cluster.raft import (
     rewritten,
     save_of,
 )
-from gimmal.cluster.raft.parameters import DiskGrace
+from gimmal.cluster.raft.parameters import Grace
 from gimmal.cluster.slow_nodes import SlowNodeDetector
 from gimmal.cluster.table import ALIVE, COMPLETE, DAMAGED, UNSYNCED, NodeRow, Table
 from gimmal.errors import RemoteProtocolError
@@ -136,10 +136,10 @@ class MetaMember:
         self.level = identity.level
         self.uuid = uuid
         self.starts = ProcessStarts.from_wire(identity.starts) if config.stores_replicas else None
-        self.disk_grace = DiskGrace()
-        self._parameters = RaftParameters(disk_grace=self.disk_grace)
+        self.grace = Grace()
+        self._parameters = RaftParameters(grace=self.grace)
         self.group = MetaGroup(self.voter, found.stored, self._parameters, rng, now)
-        self.autopilot = Autopilot(AutopilotParameters(lost_after_s=config.lost_after_s, disk_grace=self.disk_grace))
+        self.autopilot = Autopilot(AutopilotParameters(lost_after_s=config.lost_after_s, grace=self.grace))
         self.replicas_max: dict[str, int] = {}
         self.shut_out = ShutOutNodes()
         self.slow_nodes = KnownSlowNodes()

@@ -45,12 +45,14 @@ from gimmal.node.event_log import EventLog, table_changes
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.types import Incarnation
+from gimmal.version import FIRST_LEVEL
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.component_messages import (
     CacheShare,
     ChannelsLastSent,
     ConsumersLastSeen,
     KeptData,
+    LargeTransaction,
     TransactionCommands,
 )
 from gimmal.wire.peer_messages import PeerMessage
@@ -169,6 +171,8 @@ _REQUEST_FENCING_EVERY_S: Final = 1.0
 _LEADERLESS_LOG_AFTER_S: Final = 10.0
 _LEADER_HEARD_WITHIN_S: Final = 1.0
 
+_ANNOUNCED_FROM_S: Final = 1.0  # the usual timeouts suffice for a shorter transaction
+
 _FROM_LEADERS: Final = (messages.Append, ConsumersLastSeen)
 """Messages of leaders that wait for this node. With an older table it cannot accept them."""
 
@@ -199,6 +203,7 @@ class ControlPlane:
         self._for_replicas: list[PeerMessage] = []
         self._request_answers: list[tuple[int, int]] = []
         self._to_self: list[PeerMessage] = []  # messages of this node to itself, for the next `tick`
+        self._announcements: list[tuple[str, PeerMessage]] = []
         self._handlers = self._all_handlers()
         if self.meta.group.table is not None:
             self.table_sync.adopt(self.meta.group.table)
@@ -297,6 +302,14 @@ class ControlPlane:
             self._requests_fencing_at_s = now + _REQUEST_FENCING_EVERY_S
             self._request((commands.FENCE, self.lifecycle.me.name, self.incarnation), now)
 
+    def announce_large_transaction(self, busy_s: float) -> None:
+        """Tell the voters that replicas may be silent for so many seconds, so that none is fenced or deposed."""
+        table = self.table
+        if busy_s >= _ANNOUNCED_FROM_S and table is not None and table.level > FIRST_LEVEL:
+            self.has_work = True
+            message = LargeTransaction(*messages.BLANK, round(1000 * busy_s))
+            self._announcements += [(self.addresses.of_voter(voter), message) for voter in table.voters]
+
     def _request(self, command: tuple[Any, ...], now: float) -> None:
         self.has_work = True
         self.lifecycle.meta_client.request(command, now)
@@ -385,6 +398,7 @@ class ControlPlane:
         # The table may have an earlier address of the leader.
         if self.meta.leader and address == self.addresses.of_voter(self.meta.leader):
             self.meta.group.raft.on_leader_gone(now)
+            self.meta.grace.forget_transactions()  # they do not explain this, and must not delay the election
         self.voter_contact.on_unreachable(address)
         for row in self.table.nodes if self.table is not None else ():
             if row.peer == address and row.name != self.lifecycle.me.name:
@@ -426,6 +440,7 @@ class ControlPlane:
             messages.SizeReport: (lambda message, now: self.meta.on_size_report(message), False),
             messages.LatencyReport: (self._on_latency_report, False),
             messages.SlowNodes: (self._on_slow_nodes, False),
+            LargeTransaction: (self._on_large_transaction, False),
             messages.SuggestTransfers: (self._on_suggest_transfers, False),
             messages.FetchRows: (self._on_fetch_rows, False),
             messages.Rows: (self._on_rows, False),
@@ -526,6 +541,10 @@ class ControlPlane:
     def _on_slow_nodes(self, message: messages.SlowNodes, now: float) -> None:
         self.meta.slow_nodes.receive(message, self.event_log, now)
 
+    def _on_large_transaction(self, message: LargeTransaction, now: float) -> None:
+        if self.table is not None and self.table.node(message.sender) is not None:
+            self.meta.grace.on_large_transaction(message.sender, message.busy_ms / 1000, now)
+
     def _on_meta(self, events: Sequence[MetaEvent], now: float) -> None:
         for event in events:
             if isinstance(event, TableChanged):
@@ -558,7 +577,7 @@ class ControlPlane:
         self.has_work = True
         if -math.inf < self._wakes_at_s <= now:
             self.latency.on_timer(now - self._wakes_at_s)
-        self.meta.disk_grace.tick(now)
+        self.meta.grace.tick(now)
         self._search_voters(now)
         to_self, self._to_self = self._to_self, []
         for message in to_self:
@@ -642,7 +661,9 @@ class ControlPlane:
         return outbox
 
     def _collect(self, outbox: list[tuple[str, PeerMessage]]) -> None:
-        """Append the messages of all components."""
+        """Add the messages of all components."""
+        outbox[:0] = self._announcements  # ahead of their transactions
+        self._announcements.clear()
         outbox += self.lifecycle.drain()
         outbox += self.table_sync.drain()
         outbox += self.meta.drain()

@@ -393,6 +393,12 @@ class DataPlane:
         """Return the request that is now due at the meta group, once."""
         return self.serving.replica_manager.alter_queue.take() if self.incarnation else None
 
+    def take_busy_s(self) -> float:
+        """Return how many seconds a slow replica may need for the large transactions proposed since the last call."""
+        leadership = self.serving.leadership
+        busy_s, leadership.busy_s = leadership.busy_s, 0.0
+        return busy_s
+
     def take_wanted_level(self) -> int:
         """Return the feature level that a local store has to enable now, once; 0 if there is none."""
         leadership = self.serving.leadership

@@ -64,6 +64,7 @@ class Leadership:
         self.calendar = Calendar()  # of that table
         self.level = FIRST_LEVEL  # likewise
         self.wanted_level = 0  # that a command in a local store waits for
+        self.busy_s = 0.0  # how long a slow replica may need for the large transactions that this turn has proposed
         self.slots_per_partition = SLOTS
         self.closed_store = ClosedStore()
 

@@ -18,7 +18,7 @@ from gimmal.store.transactions.reservations import RESERVING, TOKEN_BYTES
 from gimmal.store.transactions.state import locks_of
 from gimmal.store.transactions.steps import ORDER, REPORT, Steps, outdated_check
 from gimmal.types import Command, Operation
-from gimmal.wire.commands import COMMANDS, steps_of
+from gimmal.wire.commands import COMMANDS, extra_time_of_steps_s, steps_of
 from gimmal.wire.component_messages import TransactionCommands
 from gimmal.wire.messages import Refusal
 
@@ -84,6 +84,7 @@ class TransactionLeader(Component):
         return True
 
     def on_proposed(self, write: Write) -> None:
+        self.leadership.busy_s += extra_time_of_steps_s(steps_of(write.command))
         if write.command[0] == PREPARE and not write.is_retry:  # a retry takes no lock, so nothing waits for it
             self.lock_waits.claim(write.replica, write.command)
 

@@ -2,7 +2,9 @@
 
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from threading import Barrier
 from typing import Any
 
 import pytest
@@ -33,6 +35,25 @@ def test_a_block_of_25000_sets_commits_and_no_node_is_fenced(request: pytest.Fix
                     block.zadd(f"board:{number}", {"member": 1})
                 assert all(block.execute())
         assert not is_full or not [name for name in cluster.addresses if "was fenced" in cluster.logs(name)]
+
+
+def test_several_of_the_slowest_transactions_at_once_get_no_node_fenced(request: pytest.FixtureRequest) -> None:
+    if not request.config.getoption("--full"):
+        pytest.skip("it needs an idle machine: use --full")
+    tags, steps = "abcd", limits.TRANSACTION_STEPS_MAX
+    all_collected = Barrier(len(tags), timeout=120)
+
+    def commit(tag: str) -> None:
+        with cluster.connect(timeout=60) as db, db.transaction() as tx:
+            for number in range(steps):
+                tx.zadd(f"{{{tag}}}{number}", {"member": 1}, ttl=3_600)
+            all_collected.wait()
+
+    with LocalCluster(nodes=3) as cluster, ThreadPoolExecutor(len(tags)) as pool:
+        list(pool.map(commit, tags))
+        with cluster.connect(timeout=60) as db:
+            assert db.count() == len(tags) * steps
+        assert not [name for name in cluster.addresses if "was fenced" in cluster.logs(name)]
 
 
 def test_a_rename_and_the_removal_of_a_range_do_not_send_their_members(client: Any) -> None:

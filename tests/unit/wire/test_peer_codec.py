@@ -21,6 +21,7 @@ from gimmal.wire.component_messages import (
     ChannelsLastSent,
     ConsumersLastSeen,
     KeptData,
+    LargeTransaction,
     TransactionCommands,
 )
 from gimmal.wire.messages import FROM_CLIENTS, KINDS, TableRows
@@ -230,6 +231,10 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
     "silences": (
         ConsumersLastSeen(*HEADER, 3, 2, ((UUID, 1_500),)),
         "047798c410000102030405060708090a0b0c0d0e0fcd012c0007a26e3103029192c410101112131415161718191a1b1c1d1e1fcd05dc",
+    ),
+    "large transaction": (
+        LargeTransaction(*HEADER, 100),
+        "048896c410000102030405060708090a0b0c0d0e0fcd012c0007a26e3164",
     ),
     "kept data": (KeptData(*HEADER, 93, 0, 100), "049798c410000102030405060708090a0b0c0d0e0fcd012c0007a26e315d0064"),
     "cache share": (

@@ -59,7 +59,7 @@ def copy_progress(world: "World") -> list[object]:
 
 def with_extended_timeouts(world: "World") -> list[str]:
     """Return a condition for each node that waits longer for the other voters, because its disk has stalled."""
-    slow = [host for host in members(world) if host.core is not None and host.core.control.meta.disk_grace.seconds]
+    slow = [host for host in members(world) if host.core is not None and host.core.control.meta.grace.seconds]
     return [f"{host.name} has extended its timeouts" for host in slow]
 
 

@@ -4,13 +4,13 @@ import pytest
 
 from gimmal.cluster.meta.autopilot import Autopilot, AutopilotParameters
 from gimmal.cluster.raft import RaftParameters, Role
-from gimmal.cluster.raft.parameters import LASTS_S, DiskGrace
+from gimmal.cluster.raft.parameters import LASTS_S, Grace
 from tests.harness.raft.raft_group import Group
 from tests.unit.cluster.meta.test_autopilot import SILENCE, SimulatedFencing
 
 
-def after_a_sync_of(seconds: float) -> DiskGrace:
-    grace = DiskGrace()
+def after_a_sync_of(seconds: float) -> Grace:
+    grace = Grace()
     grace.on_written(seconds, 0.0)
     return grace
 
@@ -31,7 +31,7 @@ def test_the_grace_ends_when_writes_are_much_faster() -> None:
 
 @pytest.mark.parametrize(("silent", "other", "role"), [("n1", "n2", Role.FOLLOWER), ("n2", "n1", Role.LEADER)])
 def test_a_voter_waits_for_the_sync_of_another_one(silent: str, other: str, role: Role) -> None:
-    group = Group(["n1", "n2"], parameters=RaftParameters(disk_grace=after_a_sync_of(1.0)))
+    group = Group(["n1", "n2"], parameters=RaftParameters(grace=after_a_sync_of(1.0)))
     group.elect("n1")
     group.crash(silent)
     group.run(4.0)
@@ -42,7 +42,7 @@ def test_a_voter_waits_for_the_sync_of_another_one(silent: str, other: str, role
 
 def test_a_node_is_not_fenced_while_it_may_wait_for_its_disk() -> None:
     fencing = SimulatedFencing()
-    fencing.autopilot = Autopilot(AutopilotParameters(disk_grace=after_a_sync_of(1.0)))
+    fencing.autopilot = Autopilot(AutopilotParameters(grace=after_a_sync_of(1.0)))
     fencing.autopilot.start(fencing.now)
     fencing.wait(5, alive="bc")
     assert fencing.wait(SILENCE + 3.5, alive="c") == []
