@@ -186,10 +186,25 @@ def test_a_pop_that_has_timed_out_is_not_applied_later(world: QueueWorld, db: Si
     assert (run(world, db.lrange("k", 0, -1)), db.client.sent_operations(lists.PUT_BACK)) == ([1, 2], [])
 
 
-def test_a_sequel_outlasts_an_outage(world: QueueWorld, db: SimulatedClient) -> None:
+def test_an_interrupted_pop_ends_only_when_its_items_are_back(world: QueueWorld, db: SimulatedClient) -> None:
+    """Its process may exit right afterwards."""
+    run(world, db.rpush("k", 1))
+    running = start_pop(db)
+    running.interrupt(KeyboardInterrupt())
+    while not running.is_done:
+        world.run(0.001)
+    world.fate = delaying(lists.PUT_BACK)
+    world.run(0.1)
+    assert run(world, db.lrange("k", 0, -1)) == [1]
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_sequel_outlasts_an_outage(world: QueueWorld, db: SimulatedClient, is_interrupted: bool) -> None:
     run(world, db.rpush("k", 1))
     lose_replies(world, lists.POP, 6.0)
-    start_pop(db)
+    running = start_pop(db)
+    if is_interrupted:
+        running.interrupt(KeyboardInterrupt())
     world.run(15.0)
     assert run(world, db.lrange("k", 0, -1)) == [1]
 
