@@ -187,6 +187,10 @@ class Work:
         self.written += outcome.commands
         return lambda: outcome.reply_to(self._results[place])
 
+    def cannot_fail(self, outcome: Outcome) -> bool:
+        """Return whether an outcome has only writes that are known to succeed if the transaction commits."""
+        return isinstance(outcome, Writes) and all(map(self._isolated().is_accepted, outcome.commands))
+
     async def settle(self, outcome: Outcome) -> Reply:
         """Add an outcome to the commit, and return its reply now, for a script. This reads what that depends on."""
         assert not isinstance(outcome, Blocked), "a script does not block"

@@ -22,11 +22,14 @@ async def eval_(parse: Parse, work: Work, text: bytes, key_count: bytes, *rest: 
         raise ReplyError("ERR Number of keys can't be greater than number of args")
     shared, may_write = work.connection.shared, may_write and not is_read_only(text)
 
-    async def call(words: list[bytes], protocol: int) -> Reply:
+    async def call(words: list[bytes], protocol: int, is_ignored: bool) -> Reply:  # noqa: FBT001 - a callback
         work.protocol = protocol
         outcome = await work.outcome_of(parse(words))
         if not may_write and isinstance(outcome, Writes | Publication):
             return ReplyError("ERR Write commands are not allowed from read-only scripts.")
+        if is_ignored and work.cannot_fail(outcome):  # its reply would take a round trip, often in a long loop
+            work.defer(outcome)
+            return None
         reply = await work.settle(outcome)
         work.connection.log_refusal(words[0], reply)
         return reply

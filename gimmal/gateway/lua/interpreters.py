@@ -4,6 +4,7 @@ The gateway sends RESP to a worker. A worker sends arrays of words, which are ch
 first word says what it is:
 
     call PROTOCOL WORD...   execute a command; the answer is its reply, or STOP, which ends the script silently
+    do PROTOCOL WORD...     the same, but the script ignores the reply unless it is an error
     code                    the script is not in the cache; the answer is its code
     sha1 DATA, log LEVEL TEXT
     reply ITEM...           the script has ended; an item is a marker of RESP, and a value or a number of elements
@@ -40,8 +41,10 @@ from gimmal.gateway.resp import (
 )
 from gimmal.security.escaping import escaped
 
-Call: TypeAlias = Callable[[list[bytes], int], Awaitable[Reply]]
-"""Executes a command of a script, for version 2 or 3 of the protocol. It returns an error reply as a value."""
+Call: TypeAlias = Callable[[list[bytes], int, bool], Awaitable[Reply]]
+"""Executes a command of a script, for version 2 or 3 of the protocol. It returns an error reply as a value.
+
+The last argument says whether the script ignores any other reply."""
 
 WORKERS_MAX: Final = 16
 """Further scripts wait. A script also keeps its worker while it waits for the cluster."""
@@ -220,12 +223,12 @@ class _Worker:
             except TimeoutError:
                 raise _aborted(f"it ran for more than {seconds_max:g} s") from None
             match message:
-                case [b"call", version, *words] if call and words:
+                case [b"call" | b"do" as verb, version, *words] if call and words:
                     protocol, called_s = 3 if version == b"3" else 2, clock()
                     if called_s > last_call_s:  # a loop around a slow command would use up its own time only in hours
                         raise _aborted(f"it ran for more than {total_max:g} s with its commands")
                     try:
-                        answer = await call(words, protocol)
+                        answer = await call(words, protocol, verb == b"do")
                     except BaseException:
                         self._writer.write(_STOP)
                         self.is_idle = True

@@ -195,7 +195,7 @@ def read_raw(replies: BufferedIOBase) -> bytes:
     return line
 
 
-async def call(words: list[bytes], _: int) -> Reply:
+async def call(words: list[bytes], *_: object) -> Reply:
     return words[1] if words[0] == b"echo" else REPLIES[b" ".join(words)]
 
 

@@ -28,7 +28,7 @@ SPIN = f"function() {FOREVER} end"
 BOMB = "string.rep, ('x'):rep(2^20), 2^20"
 
 
-async def echo(words: list[bytes], _: int) -> Reply:
+async def echo(words: list[bytes], *_: object) -> Reply:
     if words == [b"conflict"]:
         raise Conflict("another transaction has won")
     assert words != [b"forbidden"]
@@ -412,3 +412,38 @@ def test_the_error_without_lupa_names_the_extra(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
     with pytest.raises(ConfigError, match=r"pip install 'gimmal\[redis\]'"):
         Interpreters()
+
+
+def test_a_reply_counts_as_ignored_only_if_the_script_cannot_see_it() -> None:
+    script = b"""
+        redis.call('ignored')
+        for _ = 1, 1 do redis.pcall('ignored') end
+        local alias = redis.call
+        local function inner()
+            alias('ignored')
+            return alias('used')
+        end
+        local reply = inner()
+        redis.call('used') reply = redis.call('used')
+        reply = redis.pcall(
+            'used')
+        reply = { pcall(redis.call, 'used') }
+        string.gsub('used', '.+', redis.call)
+        coroutine.resume(coroutine.create(redis.call), 'used')
+        for _ in redis.call, 'used', 1 do
+            break
+        end
+        return redis.call('used')
+    """
+    calls = []
+
+    async def note(words: list[bytes], _: int, is_ignored: bool) -> Reply:
+        calls.append((words[0], is_ignored))
+        return 1
+
+    async def main() -> None:
+        async with Interpreters(seconds_max=60) as lua:
+            await lua.run(script, [], [], note)
+
+    asyncio.run(main())
+    assert calls == [(b"ignored", True)] * 3 + [(b"used", False)] * 9
