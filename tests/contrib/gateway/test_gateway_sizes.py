@@ -8,6 +8,7 @@ from threading import Barrier
 from typing import Any
 
 import pytest
+import redis
 
 from gimmal.testing import LocalCluster
 from gimmal.wire import limits
@@ -83,3 +84,20 @@ def test_members_as_large_as_values_are_read_scanned_and_restored(
     scanned = [name for name, _ in client.zscan_iter("board")]
     are_right = found == ([name.decode() for name in names], [value, None]), scanned == names  # too long for a diff
     assert are_right == (True, True)
+
+
+def test_a_script_does_not_read_the_keys_that_it_only_deletes(port: int) -> None:
+    """With a check for each key, these deletions would not fit into a transaction."""
+    count = limits.TRANSACTION_STEPS_MAX // 2 + 1
+    with connect(port, db=2) as client:
+        client.set(count, 1)
+        client.eval("for key = 1, ARGV[1] do redis.call('del', key) end", 0, count)
+        assert not client.exists(count)
+
+
+def test_a_reply_that_is_too_large_counts_as_a_refusal(client: Any) -> None:
+    client.sadd("set", bytes(2**20))
+    before = client.info()["gimmal_refusals"]
+    with pytest.raises(redis.ResponseError, match="cannot send the reply"):
+        client.srandmember("set", -33)
+    assert client.info()["gimmal_refusals"] == before + 1
