@@ -114,13 +114,15 @@ def flower(url):
 
     os.environ["FLOWER_UNAUTHENTICATED_API"] = "true"
     app, sent = _celery_app(url), set()
+    for number in range(SIZE):
+        app.send_task("job", [number, PAYLOAD])
     _start_celery_worker(app, "--task-events")
     _in_process(app.start, ["flower", "--unix-socket=flower.socket"])
     browser = httpx.Client(transport=httpx.HTTPTransport(uds="flower.socket"), timeout=PATIENCE_S)
-    wait_until(shows_a_new_task)
-    for step in steps():
-        app.send_task("job", [step, PAYLOAD])
-    assert_each_ran_once()
+    wait_until(lambda: get("tasks?limit=1") or shows_a_new_task())
+    for number in _later_jobs():
+        app.send_task("job", [number, PAYLOAD])
+    assert_each_ran_once(JOBS)
     sent.clear()
     wait_until(shows_a_new_task)
 
@@ -134,21 +136,24 @@ def django_celery(url):
     )
     from django.core.management import call_command
     from django.db import connections
-    from django_celery_beat.models import ClockedSchedule, PeriodicTask
+    from django_celery_beat.models import IntervalSchedule, PeriodicTask
     from django_celery_results.models import TaskResult
 
     call_command("migrate", verbosity=0)
+    daily = IntervalSchedule.objects.create(every=1, period=IntervalSchedule.DAYS)
+    last = datetime.now(UTC) - timedelta(days=2)
+    PeriodicTask.objects.bulk_create(
+        PeriodicTask(name=str(number), task="job", args=json.dumps([number, PAYLOAD]), interval=daily, last_run_at=last)
+        for number in range(SIZE)
+    )
     connections.close_all()
     app = _celery_app(url, result_backend="django-db")
     _start_celery_worker(app)
     _in_process(app.start, ["beat", "--scheduler=django_celery_beat.schedulers:DatabaseScheduler", "--max-interval=1"])
-    count = 9
-    for step in steps(count):
-        now = ClockedSchedule.objects.create(clocked_time=datetime.now(UTC))
-        arguments = json.dumps([step, PAYLOAD])
-        PeriodicTask.objects.create(name=str(step), task="job", args=arguments, clocked=now, one_off=True)
-        wait_until(lambda step=step: TaskResult.objects.filter(status="SUCCESS", result=str(step)).exists())
-    assert_each_ran_once(count)
+    for number in _later_jobs():
+        app.send_task("job", [number, PAYLOAD])
+    assert_each_ran_once(JOBS)
+    wait_until(lambda: TaskResult.objects.filter(status="SUCCESS").count() == JOBS)
 
 
 def redbeat(url):
@@ -193,9 +198,9 @@ def rq_enqueue_many(url):
     from rq import Queue
 
     queue = Queue(connection=redis.from_url(url))
-    for _ in steps(4):
-        queue.enqueue_many([queue.prepare_data(job, [number, PAYLOAD]) for number in range(SIZE // 4)])
-        assert (queue.count, queue.empty(), queue.count) == (SIZE // 4, SIZE // 4, 0)
+    for _ in steps(2):  # together, the jobs exceed the bytes of a block
+        queue.enqueue_many([queue.prepare_data(job, [number, PAYLOAD]) for number in range(SIZE // 2)])
+    assert (queue.count, queue.empty(), queue.count) == (SIZE, SIZE, 0)
 
 
 def huey(url):
@@ -365,17 +370,25 @@ def scrapy_redis(url):
     import redis
     import scrapy
     from scrapy.crawler import CrawlerProcess
+    from scrapy.downloadermiddlewares.retry import get_retry_request
 
-    pages = steps()
+    pace = steps(SIZE)
 
     class Spider(scrapy.Spider):
         name = "site"
-        start_urls = ("data:,0",)
+        start_urls = ("data:,index",)
 
-        def parse(self, response, payload=PAYLOAD):
-            yield {"page": record(next(pages), payload), "text": payload}
-            for page in {1, min(int(response.text) + 1, STEPS - 1)}:  # the filter of duplicates drops the first link
-                yield scrapy.Request(f"data:,{page}", cb_kwargs={"payload": payload})
+        def parse(self, response):
+            for page in [*range(SIZE), 1]:  # the filter of duplicates drops the last link
+                self.crawler.engine.crawl(scrapy.Request(f"data:,{page}", self.store, cb_kwargs={"payload": PAYLOAD}))
+
+        def store(self, response, payload):
+            try:
+                page = job(int(response.text), payload)
+            except OSError as error:
+                return get_retry_request(response.request, spider=self, reason=error)
+            next(pace)
+            return {"page": page, "text": payload}
 
     settings = {
         "REDIS_URL": url,
@@ -389,4 +402,4 @@ def scrapy_redis(url):
     process.crawl(Spider)
     process.start()
     items = redis.from_url(url).lrange("site:items", 0, -1)
-    assert sorted(json.loads(item)["page"] for item in items) == recorded() == list(range(STEPS))
+    assert sorted(json.loads(item)["page"] for item in items) == recorded() == list(range(SIZE))
