@@ -15,10 +15,10 @@ import secrets
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
-from enum import StrEnum
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 
+from gimmal.client.admin.redis_layouts import LAYOUT_KEY, Layout
 from gimmal.client.aio.client import AsyncClient
 from gimmal.client.prefixes import Sweep
 from gimmal.gateway.resp import WORD_OVERHEAD_BYTES, ReplyError, Unsupported, shown
@@ -33,15 +33,6 @@ PAGE_KEYS_MAX: Final = 1_000
 _CURSOR_MAX: Final = 10**14 - 1  # Lua prints it exactly
 _CURSOR_BYTES: Final = 512  # without its position
 _RESERVED: Final = b"redis-db:"
-_LAYOUT_KEY: Final = re.compile(rb"redis-db:(\d+):")
-
-
-class Layout(StrEnum):
-    """Where the keys of a database are. The values are stored in the cluster."""
-
-    ONE_PARTITION = "one-partition"
-    SPREAD = "spread"
-    SHARED = "shared"
 
 
 @dataclass(frozen=True)
@@ -120,14 +111,14 @@ def is_shared(key: bytes) -> bool:
 
 def number_of(key: bytes) -> int:
     """Return the number of the database of a key that `Database.key_of` has returned."""
-    found = _LAYOUT_KEY.match(key)
+    found = LAYOUT_KEY.match(key)
     return 0 if found is None else int(found[1])
 
 
 async def clear_all(first: Database) -> None:
     """Delete the keys of database 0, which is `first`, and of all others. Their layouts stay."""
     prefix = b"" if first.layout is Layout.SHARED else _RESERVED
-    await _delete_where(first.db, prefix, lambda key: not _LAYOUT_KEY.fullmatch(key))
+    await _delete_where(first.db, prefix, lambda key: not LAYOUT_KEY.fullmatch(key))
 
 
 async def _delete_where(db: AsyncClient, prefix: bytes, is_deleted: Callable[[bytes], bool]) -> None:

@@ -18,9 +18,10 @@ import time
 from collections import defaultdict
 from typing import Final
 
+from gimmal.client.admin.redis_layouts import Layout
 from gimmal.client.aio.client import AsyncClient
 from gimmal.errors import CommandError, PermissionDenied
-from gimmal.gateway.databases import Database, Layout
+from gimmal.gateway.databases import Database
 from gimmal.gateway.resp import ReplyError, Unsupported
 from gimmal.version import FIRST_LEVEL
 

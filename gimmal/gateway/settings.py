@@ -5,9 +5,10 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Final
 
+from gimmal.client.admin.redis_layouts import Layout
 from gimmal.client.options import parse_seeds
 from gimmal.errors import ConfigError
-from gimmal.gateway.databases import DATABASES, Layout
+from gimmal.gateway.databases import DATABASES
 from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up
 
 _PASSWORD_BYTES: Final = range(16, 513)

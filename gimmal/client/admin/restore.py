@@ -25,6 +25,7 @@ from gimmal.client.admin.backup import Backup, Contents, PartitionState, content
 from gimmal.client.admin.backup_check import Counts
 from gimmal.client.admin.backup_files import BackupError, source
 from gimmal.client.admin.progress import BYTES, SILENT, Progress
+from gimmal.client.admin.redis_layouts import BackupLayouts
 from gimmal.client.admin.requests import ask_status
 from gimmal.client.admin.restored_times import with_moved_times
 from gimmal.client.arguments import name_text
@@ -93,6 +94,7 @@ class Inspection(NamedTuple):
 
     contents: Contents
     footprints: Mapping[int, Footprint]
+    layouts: BackupLayouts
 
 
 def check_backup(path: Path, progress: Progress = SILENT) -> Contents:
@@ -120,7 +122,7 @@ def restore_backup(
     core, deliveries = client._current_core(), client._current_network_client().deliveries
     with source(path) as data:
         backup = Backup(data)
-        footprints = inspect(backup, now_ms(), progress).footprints
+        _, footprints, layouts = inspect(backup, now_ms(), progress)
         assert core.table is not None, "a client has a table when it is connected"
         if backup.level > core.table.level:
             raise FeatureNotEnabled(f"restore: {not_enabled('the backup', backup.level, core.table.level)}")
@@ -138,6 +140,7 @@ def restore_backup(
             loading = with_moved_times(load_states(backup, deliveries, progress, with_cache=with_cache), ahead_ms)
             with as_worker():  # otherwise the items of lists would be refused early, like new messages
                 loaded = client._run_flow(loading, timeout, extra_s=math.inf)
+                layouts.restore(client, core.table.first_level, timeout)
             check_evictions(before, _statuses(client, limited, timeout))
         except GimmalError as error:
             raise RestoreIncomplete(
@@ -159,7 +162,7 @@ def inspect(backup: Backup, at_ms: int, progress: Progress = SILENT) -> Inspecti
         BackupError: a node would refuse or drop a part of it.
     """
     footprints: defaultdict[int, Footprint] = defaultdict(Footprint)
-    counts = {}
+    counts, layouts = {}, BackupLayouts(backup.level)
     at_ms -= backup.offset_ms
     progress.begin("check", BYTES)
     for state in backup.states(progress, with_payloads=False):
@@ -172,13 +175,14 @@ def inspect(backup: Backup, at_ms: int, progress: Progress = SILENT) -> Inspecti
                 footprints[slot].count_key(key, entries, size_bytes, is_cache=is_cache)
         except ValueError as reason:
             raise BackupError(f"the state of partition {state.partition} is malformed: {reason}") from None
+        layouts.add(state.frozen.records)
         shards = state.queues.shards
         names = set(map(queue_commands.queue_of, shards))
         counts[state.partition] = Counts(len(state.frozen.records), names, _message_count(shards))
         del state, shards  # before the next one is read
     times_ms = backup.started_ms, backup.ended_ms
     contents = contents_of(backup.cluster, times_ms, counts, backup.partition_count, is_consistent=backup.is_consistent)
-    return Inspection(contents, footprints)
+    return Inspection(contents, footprints, layouts)
 
 
 def _key_sizes(state: PartitionState, at_ms: int) -> Iterator[tuple[bytes, int, int]]:

@@ -6,8 +6,9 @@ import time
 from typing import Final
 
 import gimmal
+from gimmal.client.admin.redis_layouts import Layout
 from gimmal.gateway.connection import Connection
-from gimmal.gateway.databases import DATABASES, Layout, Pattern, database_number
+from gimmal.gateway.databases import DATABASES, Pattern, database_number
 from gimmal.gateway.resp import OK, Reply, ReplyError, Unsupported
 from gimmal.gateway.words import options_of
 from gimmal.gateway.work import Work

@@ -19,7 +19,8 @@ from redis.exceptions import LockNotOwnedError
 
 import gimmal
 from gimmal.cli import main
-from gimmal.gateway.databases import CURSORS_BYTES_MAX, PAGE_KEYS_MAX, Cursors, Database, Layout
+from gimmal.client.admin.redis_layouts import Layout
+from gimmal.gateway.databases import CURSORS_BYTES_MAX, PAGE_KEYS_MAX, Cursors, Database
 from gimmal.gateway.handlers import channels
 from gimmal.gateway.outcomes import error_reply
 from gimmal.gateway.resp import Unsupported

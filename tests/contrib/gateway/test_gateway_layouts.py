@@ -2,17 +2,22 @@
 
 import asyncio
 from collections.abc import Iterator
+from pathlib import Path
 from unittest import mock
 
 import pytest
 
 import gimmal
 from gimmal.cli import main
+from gimmal.client.admin import restore
+from gimmal.client.admin.backup import back_up
+from gimmal.client.admin.redis_layouts import Layout
 from gimmal.cluster.table import Table
 from gimmal.gateway import layouts
-from gimmal.gateway.databases import Layout, clear_all
+from gimmal.gateway.databases import clear_all
 from gimmal.gateway.layouts import Layouts
 from gimmal.testing import LocalCluster
+from tests import data
 from tests.contrib.gateway.gateway_process import gateway
 from tests.contrib.gateway.talking import connect
 from tests.integration.waiting import wait_until
@@ -79,6 +84,22 @@ def test_a_layout_is_not_flushed_away(cluster: LocalCluster, db: gimmal.Client, 
 
     asyncio.run(flush())
     assert layout_of(cluster, 0) is layout
+
+
+def test_a_backup_of_0_2_0_shares_database_0_in_a_new_cluster(cluster: LocalCluster, db: gimmal.Client) -> None:
+    restore.restore_backup(db, data.DIRECTORY / "0.2.0/backup", 30, replace=True)
+    assert layout_of(cluster, 0) is Layout.SHARED
+
+
+def test_a_backup_keeps_its_layouts_beside_a_gateway(cluster: LocalCluster, db: gimmal.Client, tmp_path: Path) -> None:
+    def use_databases(*_: object) -> None:
+        assert {layout_of(cluster, number) for number in range(3)} == {Layout.ONE_PARTITION}
+
+    db.set_many({"of Python": 1, "redis-db:1:": "spread", "redis-db:2:a": 1})
+    back_up(db, tmp_path / "backup", 30)
+    with mock.patch.object(restore, "_wait_until_freed", use_databases):
+        restore.restore_backup(db, tmp_path / "backup", 30, replace=True)
+    assert [layout_of(cluster, number) for number in range(3)] == ["one-partition", "spread", "spread"]
 
 
 @pytest.mark.usefixtures("db")

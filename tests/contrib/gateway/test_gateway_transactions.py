@@ -240,6 +240,19 @@ def test_a_script_gets_no_error_reply_for_a_failure_of_the_cluster(error: Except
     assert connection.disconnect.called == is_disconnected
 
 
+def test_a_write_whose_reply_a_script_ignores_is_seen_and_can_fail(client: Any) -> None:
+    script = """
+        redis.call('del', 'old')
+        for number = 1, 150 do redis.call('sadd', 'set', number) end
+        return {redis.call('del', 'old'), redis.call('sadd', 'set', 150), redis.call('scard', 'set')}
+    """
+    client.pipeline().set("old", 1).sadd("set", 0, 7).execute()
+    assert client.eval(script, 0) == [0, 0, 151]
+    block = client.pipeline().eval("redis.call('sadd', 'set', 1) redis.call('hset', 'set', 1, 1)", 0)
+    block.set("set", "text").eval("redis.call('sadd', 'set', 1)", 0)
+    assert ["WRONGTYPE" in str(reply) for reply in block.execute(raise_on_error=False)] == [True, False, True]
+
+
 def test_each_refusal_is_counted_and_logged_once(cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
     refused = ["GEOADD", "PFADD", "ZRANGE", "SET", "INCR", "SADD", "SCAN", "SUBSCRIBE"]
     with gateway(cluster.seeds) as port, connect(port) as client:

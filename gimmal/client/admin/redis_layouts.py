@@ -1,0 +1,57 @@
+"""How the layouts of Redis databases are stored and restored. With a wrong layout, a database would look empty.
+
+Loading the keys of the layouts (`gimmal.gateway.layouts`) is not enough. Release 0.2.0 did not store its defaults. And
+a gateway that runs during a restore stores its layout again, which the restore would keep as the write of a client.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Final
+
+from gimmal.client.sync.client import Client
+from gimmal.store.keys import VERSION_BYTES
+from gimmal.version import FIRST_LEVEL
+from gimmal.wire.codec import pack_value
+
+LAYOUT_KEY: Final = re.compile(rb"redis-db:(\d+):")
+"""The key with the layout of a database. Its other keys start with it."""
+
+
+class Layout(StrEnum):
+    """Where the keys of a database are. The values are stored in the cluster."""
+
+    ONE_PARTITION = "one-partition"
+    SPREAD = "spread"
+    SHARED = "shared"
+
+
+_LAYOUT_BY_VALUE: Final = {pack_value(layout.value): layout for layout in Layout}
+
+
+class BackupLayouts:
+    """Collects the layouts in the partitions of a backup with a feature level."""
+
+    def __init__(self, level: int) -> None:
+        self._stored: dict[bytes, Layout] = {}
+        self._key_counts = Counter[tuple[bytes, Layout]]()
+        self._defaults = {b"redis-db:0:": Layout.SHARED} if level == FIRST_LEVEL else {}
+
+    def add(self, records: Mapping[bytes, bytes]) -> None:
+        """Take note of the keys of a partition."""
+        for found in filter(None, map(LAYOUT_KEY.match, records)):
+            key, layout_key = found.string, found.group()
+            if key != layout_key:
+                has_tag = key.startswith(b"{redis-db:", found.end())
+                self._key_counts[layout_key, Layout.ONE_PARTITION if has_tag else Layout.SPREAD] += 1
+            elif layout := _LAYOUT_BY_VALUE.get(records[key][VERSION_BYTES:]):
+                self._stored[key] = layout
+
+    def restore(self, client: Client, first_level: int, timeout: float) -> None:
+        """Store the layouts in a cluster. One that began with 0.2.0 has the defaults of that release anyway."""
+        by_most_keys = dict(sorted(self._key_counts, key=self._key_counts.__getitem__))
+        implied = {} if first_level == FIRST_LEVEL else self._defaults | by_most_keys
+        for key, layout in (implied | self._stored).items():
+            if client.get(key, timeout=timeout) != layout:
+                client.set(key, layout.value, timeout=timeout)
