@@ -133,7 +133,11 @@ class Work:
     async def read(self, read: Call[_T] | Flow[_T]) -> _T:
         """Return the result of a read of the client. In a transaction, it sees the earlier writes."""
         self.read_count += 1
-        return await self.connection.run(read if self._view is None else self._view.read(read))
+        try:
+            return await self.connection.run(read if self._view is None else self._view.read(read))
+        except errors.TooLarge:
+            self.read_count -= 1  # it has returned nothing, so the handler may still isolate smaller reads
+            raise
 
     def on_pop(self) -> None:
         """Let this work and the next writes use the reserve of a full node, because the client may have taken a job."""

@@ -6,10 +6,10 @@ from typing import Any
 from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key
 from gimmal.client.core.calls import Call
-from gimmal.errors import WrongType
+from gimmal.errors import TooLarge, WrongType
 from gimmal.gateway.handlers.keys import deletion, exists, expiry
 from gimmal.gateway.outcomes import Outcome, Writes, then
-from gimmal.gateway.resp import OK, Reply, ReplyError
+from gimmal.gateway.resp import OK, REPLY_BYTES_MAX, Reply, ReplyError, too_large
 from gimmal.gateway.words import (
     TIME_UNITS,
     WRONG_TYPE,
@@ -23,7 +23,7 @@ from gimmal.gateway.words import (
     value_of,
     word_of,
 )
-from gimmal.gateway.work import Work
+from gimmal.gateway.work import OVER_LIMIT, Work
 from gimmal.store import keys as kv
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -45,13 +45,20 @@ async def get(work: Work, key: bytes) -> bytes | None:
 async def mget(work: Work, key: bytes, *more: bytes) -> Reply:
     """Return several values. As in Redis, a value of another type is nil."""
     keys, size = list(dict.fromkeys((key, *more))), limits.OPERATIONS_MAX
-    calls = [work.commands.get_many(keys[start : start + size], "linearizable") for start in range(0, len(keys), size)]
-    if sum(len(call.parts) for call in calls) > 1:
-        work.isolate_reads(keys)
+    pages = [keys[start : start + size] for start in range(0, len(keys), size)]
     found: dict[Any, Any] = {}
-    for call in calls:
+    while pages:
+        if sum([len(value) for value in found.values() if isinstance(value, bytes | str)]) > REPLY_BYTES_MAX:
+            raise too_large()
+        call = work.commands.get_many(page := pages.pop(), "linearizable")
+        if pages or len(call.parts) > 1:
+            work.isolate_reads(keys)
         try:
             found |= await work.read(call)
+        except TooLarge as error:  # a reply of a node has a lower limit than one of the gateway
+            if len(page) == 1 or isinstance(error, OVER_LIMIT):
+                raise
+            pages += page[::2], page[1::2]
         except WrongType as error:
             if other := next((one for one in error.failed.values() if not isinstance(one, WrongType)), None):
                 raise other from None

@@ -101,3 +101,11 @@ def test_a_reply_that_is_too_large_counts_as_a_refusal(client: Any) -> None:
     with pytest.raises(redis.ResponseError, match="cannot send the reply"):
         client.srandmember("set", -33)
     assert client.info()["gimmal_refusals"] == before + 1
+
+
+def test_mget_returns_more_than_one_reply_of_a_node_holds(client: Any) -> None:
+    values = {f"{{a}}{number}": bytes([number]) * 2**20 for number in range(16)}
+    for key, value in values.items():
+        client.set(key, value)
+    replies = client.mget(values), *client.pipeline().mget(values).execute()
+    assert [reply == list(values.values()) for reply in replies] == [True, True]
