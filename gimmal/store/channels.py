@@ -6,7 +6,7 @@ from gimmal.wire import limits, permissions
 from gimmal.wire.commands import VALUE, Key, Part
 from gimmal.wire.schema import Many
 
-PART: Final = Part("channels")
+PART: Final[Part] = Part("channels")
 
 _CHANNEL: Final = Key(1, limits.CHANNEL_BYTES_MAX)
 _MESSAGES: Final = Many(VALUE, low=0, high=limits.PUBLISH_MAX)

@@ -8,7 +8,7 @@ from gimmal.wire.commands import Part
 from gimmal.wire.permissions import ADMIN
 from gimmal.wire.schema import Int
 
-PART: Final = Part("numbers")
+PART: Final[Part] = Part("numbers")
 
 EpochStart: TypeAlias = tuple[int, int, int]
 """(epoch, sequence number, time in Unix milliseconds) of the no-op with which a leader epoch begins."""

@@ -27,7 +27,7 @@ from gimmal.wire.schema import BOOL, NATURAL, Bytes, Int
 Vote: TypeAlias = tuple[int, int, bytes]
 """The result of PREPARE and COMMIT: (0, deadline in Unix ms, `Trial.results`), or (refusal, step, reason)."""
 
-PART: Final = Part("transactions")
+PART: Final[Part] = Part("transactions")
 
 ID_BYTES: Final = 16
 ACK_MARK: Final = b"ack:"
