@@ -149,7 +149,8 @@ class LockWaits:
         """Return whether an operation waits for a lock now. If not, it was refused."""
         number, partition, _, _, _, command = operation
         now_s = self._leadership.now.seconds
-        if command[0] in (PREPARE, *RESERVING):  # a second copy could take the lock after the first has got its vote
+        if command[0] == PREPARE or command[0] in RESERVING:
+            # A second copy could take the lock after the first has got its vote.
             is_delayed = self._purgatory.add_once((partition, lock, TO_TAKE), caller, operation, now_s)
             self.check_at_s = min(self.check_at_s, now_s + _CHECK_EVERY_S)
         else:
