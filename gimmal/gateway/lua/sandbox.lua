@@ -13,7 +13,7 @@ local NO_MEMORY = "not enough memory"
 local REPLY_DEPTH_MAX, LOG_LINES_MAX, LOG_BYTES_MAX, PARAMETERS_MAX = 100, 100, 1000, 4
 
 local protocol, random_state, log_lines -- of the running script
-local uses_result -- true for each of its lines that uses the result of a call
+local result_registers -- for each of its lines, the highest register of a call whose result is used
 local began_s, seconds_max -- its CPU time; without a maximum while it is only compiled
 local is_stopped -- the gateway has ended the script
 local is_exchanging -- an error at this time leaves half a message in a stream
@@ -279,9 +279,13 @@ redis.REPL_NONE, redis.REPL_AOF, redis.REPL_SLAVE, redis.REPL_REPLICA, redis.REP
 
 local function refuse(text) error({ err = "ERR " .. text }) end
 
+-- Sends a command, and says whether the script ignores the reply. Lua does not tell which call of a line is running.
+-- But its caller has only the registers below it, so a call above all that use their result is none of them.
 local function execute(...)
   local caller = debug.getinfo(3, "Sl") -- of `redis.call` or `redis.pcall`
-  local is_ignored = caller and caller.source == SOURCE and not uses_result[caller.currentline]
+  local is_ignored = caller and caller.source == SOURCE
+  local register = is_ignored and result_registers[caller.currentline]
+  if register then is_ignored = debug.getlocal(3, register + 1) end
   local words, count = { is_ignored and "do" or "call", protocol == 3 and "3" or "2", ... }, select("#", ...)
   if count == 0 then return { err = "ERR Please specify at least one argument for this redis lib call" } end
   for i = 3, count + 2 do
@@ -372,14 +376,14 @@ end
 -- Compiling
 
 -- Returns the bytecode of a script without the tail calls of its main function, or nil and a reason to refuse it.
--- The third result is its `uses_result`.
+-- The third result is its `result_registers`.
 --
 -- Our libraries are in Lua, so a tail call as in `return redis.call(...)` would lose the line for an error.
 -- A call of a function with `...` overruns the stack of Lua 5.1 if it omits many other parameters (CVE-2014-5461).
 local function reviewed(bytecode)
   local OP_CALL, OP_TAILCALL, OP_TFORLOOP, OP_SETLIST = 28, 29, 33, 34
   local is_little_endian, int_size, length_size = bytecode:byte(7) == 1, bytecode:byte(8, 9)
-  local at, parts, copied, using_lines, problem = 13, {}, 0, {}, nil
+  local at, parts, copied, by_line, problem = 13, {}, 0, {}, nil
   local function skip(size) at = at + size end
   local function number(size)
     local value = 0
@@ -395,11 +399,13 @@ local function reviewed(bytecode)
     end
     skip(1)
     local is_operand = false -- of a SETLIST in a very long table constructor
-    local has_result = {}
+    local registers = {} -- of the calls whose result is used
     for i = 1, number(int_size) do
       local low, instruction = at + (is_little_endian and 0 or 3), number(4)
       local code, result_count = instruction % 64, math.floor(instruction / 2 ^ 14) % 2 ^ 9 - 1
-      has_result[i] = code == OP_CALL and result_count ~= 0 or code == OP_TAILCALL or code == OP_TFORLOOP or nil
+      if code == OP_CALL and result_count ~= 0 or code == OP_TAILCALL or code == OP_TFORLOOP then
+        registers[i] = math.floor(instruction / 2 ^ 6) % 2 ^ 8 + (code == OP_TFORLOOP and 3 or 0)
+      end
       if is_main and not is_operand and code == OP_TAILCALL then
         parts[#parts + 1] = bytecode:sub(copied + 1, low - 1) .. string.char(instruction % 256 - OP_TAILCALL + OP_CALL)
         copied = low
@@ -412,13 +418,14 @@ local function reviewed(bytecode)
     end
     for _ = 1, number(int_size) do read_function(false) end
     for i = 1, number(int_size) do -- the line of each instruction
-      if has_result[i] then using_lines[number(int_size)] = true else skip(int_size) end
+      local line = number(int_size)
+      if registers[i] then by_line[line] = math.max(registers[i], by_line[line] or 0) end
     end
     for _ = 1, number(int_size) do skip(number(length_size) + 2 * int_size) end -- local variables
     for _ = 1, number(int_size) do skip(number(length_size)) end -- names of upvalues
   end
   read_function(true)
-  return not problem and concat(parts) .. bytecode:sub(copied + 1), problem, using_lines
+  return not problem and concat(parts) .. bytecode:sub(copied + 1), problem, by_line
 end
 
 -- Returns the position after the comment, string, word or other character at a position of valid code.
@@ -447,14 +454,14 @@ end
 
 local function compile(code, is_rewritten)
   -- After a space, the mark of bytecode is a syntax error.
-  local script, problem, using_lines = loadstring(" " .. code, SOURCE)
+  local script, problem, by_line = loadstring(" " .. code, SOURCE)
   if script then
-    script, problem, using_lines = reviewed(dump(script))
+    script, problem, by_line = reviewed(dump(script))
     if problem and not is_rewritten then return compile(with_few_parameters(code), true) end
   end
   if script then script, problem = loadstring(script, SOURCE) end
   if problem == NO_MEMORY then abort(OUT_OF_MEMORY) end
-  return script and { main = script, uses_result = using_lines }, problem
+  return script and { main = script, result_registers = by_line }, problem
 end
 
 -- Serving
@@ -463,7 +470,7 @@ local cache, NO_GLOBALS = {}, {}
 
 local function run(script, sha, keys, arguments, seed)
   local line
-  protocol, log_lines, uses_result = 2, 0, script.uses_result
+  protocol, log_lines, result_registers = 2, 0, script.result_registers
   math.randomseed(seed)
   reset_cjson()
   local is_ok, result = xpcall(setfenv(script.main, new_globals(keys, arguments)), function(problem)

@@ -417,7 +417,7 @@ def test_the_error_without_lupa_names_the_extra(monkeypatch: pytest.MonkeyPatch)
 def test_a_reply_counts_as_ignored_only_if_the_script_cannot_see_it() -> None:
     script = b"""
         redis.call('ignored')
-        for _ = 1, 1 do redis.pcall('ignored') end
+        for _ in ipairs({1}) do redis.pcall('ignored') end
         local alias = redis.call
         local function inner()
             alias('ignored')
@@ -427,6 +427,7 @@ def test_a_reply_counts_as_ignored_only_if_the_script_cannot_see_it() -> None:
         redis.call('used') reply = redis.call('used')
         reply = redis.pcall(
             'used')
+        for _ in ipairs({1}) do reply = tostring(redis.call('used')) .. redis.call('used') end
         reply = { pcall(redis.call, 'used') }
         string.gsub('used', '.+', redis.call)
         coroutine.resume(coroutine.create(redis.call), 'used')
@@ -446,4 +447,4 @@ def test_a_reply_counts_as_ignored_only_if_the_script_cannot_see_it() -> None:
             await lua.run(script, [], [], note)
 
     asyncio.run(main())
-    assert calls == [(b"ignored", True)] * 3 + [(b"used", False)] * 9
+    assert calls == [(b"ignored", True)] * 3 + [(b"used", False)] * 11
