@@ -281,8 +281,8 @@ async def saq(url):
 
     queue = Queue.from_url(url)
     await queue.sweep(lock=3_600)  # a sweep repeats a job that is just starting, also on Redis
-    for number in range(SIZE):
-        await queue.enqueue("job", number=number, payload=PAYLOAD, scheduled=int(time.time()), retries=2)
+    for number in range(SIZE):  # without a delay, SAQ both queues the retry and schedules it again
+        await queue.enqueue("job", number=number, payload=PAYLOAD, scheduled=int(time.time()), retries=2, retry_delay=1)
     _in_task(Worker(queue, [("job", process)]).start())
     jobs = [await queue.enqueue("job", number=number, payload=PAYLOAD) async for number in _async_later_jobs()]
     await asyncio.to_thread(assert_each_ran_once, JOBS)
