@@ -44,6 +44,9 @@ _T = TypeVar("_T")
 
 logger = logging.getLogger("gimmal.gateway")
 
+_DROPPED_STEPS_MAX: Final = 100
+"""Reads and writes after which work continues without its client. Else each retry of it would time out in vain."""
+
 OVER_LIMIT: Final = TooManyBytes, ScriptAborted
 """These end a whole block or script, and nothing of it is applied."""
 
@@ -155,8 +158,9 @@ class Work:
 
     async def outcome_of(self, request: Request) -> Outcome:
         """Run a handler. An error that concerns only its command is returned as the reply."""
-        if not self.is_plain and self.connection.has_given_up:  # it may retry, and waiting blocks would pile up
-            raise ConnectionAbortedError
+        is_long = self.read_count + len(self.written) > _DROPPED_STEPS_MAX
+        if not (self.is_plain or is_long) and self.connection.has_given_up:
+            raise ConnectionAbortedError  # the client may retry, and waiting blocks would pile up
         try:
             outcome = await request(self)
             if isinstance(outcome, Blocked) and not self.is_plain:

@@ -14,6 +14,7 @@ from gimmal.testing import LocalCluster
 from gimmal.wire import limits
 from tests.contrib.gateway.gateway_process import gateway
 from tests.contrib.gateway.talking import connect
+from tests.integration.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -109,3 +110,17 @@ def test_mget_returns_more_than_one_reply_of_a_node_holds(client: Any) -> None:
         client.set(key, value)
     replies = client.mget(values), *client.pipeline().mget(values).execute()
     assert [reply == list(values.values()) for reply in replies] == [True, True]
+
+
+def test_a_script_that_outlasts_the_timeout_of_its_client_is_applied(port: int, client: Any) -> None:
+    """Otherwise no retry would succeed, and BullMQ would never start its delayed jobs."""
+    script = "local start = redis.call('time')[1] repeat until redis.call('time')[1] - start > 2"
+    script = f"for key = 1, 101 do redis.call('del', key) end {script} redis.call('set', 'done', 1)"
+    client.eval("return", 0)  # starts an interpreter
+
+    def try_once() -> bool:
+        with redis.from_url(f"redis://127.0.0.1:{port}", socket_timeout=1) as other, pytest.raises(redis.TimeoutError):
+            other.eval(script, 0)
+        return bool(client.exists("done"))
+
+    wait_until(try_once, "the script is applied")

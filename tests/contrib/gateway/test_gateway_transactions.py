@@ -248,6 +248,8 @@ def test_a_write_whose_reply_a_script_ignores_is_seen_and_can_fail(client: Any) 
     """
     client.pipeline().set("old", 1).sadd("set", 0, 7).execute()
     assert client.eval(script, 0) == [0, 0, 151]
+    with pytest.raises(redis.ResponseError, match="WRONGTYPE"):
+        client.eval("redis.call('hget', 'new', 1) redis.call('sadd', 'new', 1) redis.call('hset', 'new', 1, 1)", 0)
     block = client.pipeline().eval("redis.call('sadd', 'set', 1) redis.call('hset', 'set', 1, 1)", 0)
     block.set("set", "text").eval("redis.call('sadd', 'set', 1)", 0)
     assert ["WRONGTYPE" in str(reply) for reply in block.execute(raise_on_error=False)] == [True, False, True]
