@@ -241,10 +241,19 @@ def langgraph_cache(url):
 def langchain_cache(url):
     import redis
     from langchain_community.cache import RedisCache
-    from langchain_core.language_models import FakeListLLM
+    from langchain_core.language_models import LLM
+
+    class Model(LLM):
+        @property
+        def _llm_type(self):
+            return "fake"
+
+        def _call(self, prompt, stop=None, **_):
+            return next(unused)
 
     replies = [f"{step} {PAYLOAD}" for step in range(SIZE + 1)]  # each call that misses the cache takes the next one
-    model = FakeListLLM(responses=replies, cache=RedisCache(redis.from_url(url), ttl=3_600))
+    unused = iter(replies)
+    model = Model(cache=RedisCache(redis.from_url(url), ttl=3_600))
     for step in steps(SIZE):
         assert [model.invoke(f"prompt {step}") for _ in range(2)] == [replies[step]] * 2
     model.cache.clear()
