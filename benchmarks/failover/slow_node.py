@@ -2,7 +2,6 @@
 
 Each trial is a process with a new cluster. One with packet loss has its own network namespace, so that its firewall
 rules concern nothing else. That needs `unshare`, `ip` and `nft`. `strace` delays the syncs of JetStream.
-NATS before 2.10 cannot sync each write, so a slow disk hardly concerns it.
 """
 
 import asyncio
@@ -35,6 +34,7 @@ SLOWDOWN_MAX = 3
 STREAMS = 6
 CPU_PERIOD_S = 0.1
 TIMEOUT_S = 30.0
+NATS_SOURCES = "get it from Debian 13 or https://github.com/nats-io/nats-server/releases"
 
 LEGEND = f"""\
 A client starts {RATE} writes per second. Times are medians: before the fault, and from {REACTION_S:g} s after it began.
@@ -116,7 +116,9 @@ def run_all() -> list[Result]:
 def _prefix(system: str, fault: Fault) -> list[str]:
     """Return the command within which a trial runs. Raises `NotInstalledError`."""
     if system == JETSTREAM:
-        find_program("nats-server")
+        version = subprocess.check_output([find_program("nats-server"), "--version"], text=True)
+        if tuple(map(int, re.findall(r"\d+", version))) < (2, 10):
+            raise NotInstalledError(f"nats-server 2.10 or newer to sync each write: {NATS_SOURCES}")
         if fault.sync_s:
             find_program("strace")
     if not fault.loss_percent:
@@ -140,7 +142,7 @@ async def _with_gimmal(stack: ExitStack, title: str) -> Result:
     cluster = stack.enter_context(LocalCluster(data_dir=True))
     cluster.wait_balanced()
     roles = {name: ask_status(address, TIMEOUT_S)["meta_role"] for name, address in cluster.addresses.items()}
-    slow, killed = (name for name, role in roles.items() if role != "leader")
+    slow, killed, _ = sorted(roles, key=lambda name: roles[name] != "leader")  # a slow meta leader is the worst case
     leaders = [cluster.leader_of(f"{{{tag}}}") for tag in range(KEYS)]
     victim = Victim(cluster.pids[slow], lambda number: leaders[number % KEYS] == slow, partial(cluster.slow_disk, slow))
     confirmed: list[str] = []
@@ -159,10 +161,7 @@ async def _with_gimmal(stack: ExitStack, title: str) -> Result:
 async def _with_jetstream(stack: ExitStack, title: str) -> Result:
     import nats  # noqa: PLC0415 - the other trials do without it
 
-    version = subprocess.check_output([find_program("nats-server"), "--version"], text=True)
-    can_sync = tuple(map(int, re.findall(r"\d+", version))) >= (2, 10)
-    system = JETSTREAM if can_sync else f"{JETSTREAM} without syncs"
-    servers = JetStream(syncs_writes=can_sync).start(stack)
+    servers = JetStream(syncs_writes=True).start(stack)
     async with AsyncExitStack() as connections:
 
         async def connect(index: int, timeout_s: float) -> Any:
@@ -181,7 +180,7 @@ async def _with_jetstream(stack: ExitStack, title: str) -> Result:
         pid, streams = servers.pids[slow], await connect(healthy, TIMEOUT_S)
         victim = Victim(pid, lambda number: leaders[number % len(leaders)] == slow, partial(_delay_syncs, stack, pid))
         return await _measure(
-            stack, system, title, victim, lambda number: streams.publish(f"s{number % len(leaders)}", b"x")
+            stack, JETSTREAM, title, victim, lambda number: streams.publish(f"s{number % len(leaders)}", b"x")
         )
 
 
