@@ -92,7 +92,7 @@ class PartitionState(NamedTuple):
       Only the log of node `survivor` still counts; if that is empty, the partition has started empty.
     - `is_under_replicated`: fewer replicas are in sync than the partition has, without those that are being added.
     - `first_number`: that of the table. The numbers of the partition's state begin above it.
-    - `adding`: the names of the nodes to which a replica is being moved.
+    - `awaited`: the nodes that a reassignment may need in sync: the new ones, or all that stay if they become fewer.
     """
 
     epoch: int
@@ -105,7 +105,7 @@ class PartitionState(NamedTuple):
     survivor: str = ""
     is_under_replicated: bool = False
     first_number: int = 0
-    adding: tuple[str, ...] = ()
+    awaited: tuple[str, ...] = ()
 
 
 def are_all_in_sync(view: PartitionState) -> bool:

@@ -56,5 +56,5 @@ def partition_state(row: PartitionRow, alive: dict[str, Incarnation], first_numb
         row.survivor,
         is_under_replicated,
         first_number,
-        row.adding,
+        row.target if len(row.removing) > len(row.adding) else row.adding,
     )

@@ -250,6 +250,14 @@ def test_a_slow_follower_keeps_following_and_replaces_a_silent_one(group: Replic
     assert group.results == {"a": True, "b": True}
 
 
+def test_a_slow_follower_returns_so_that_the_replicas_can_be_reduced(group: ReplicaGroup) -> None:
+    group.replica_manager["n1"].on_slow_nodes((group.incarnations["n3"],), wants_probes=False)
+    assert next_isr(group) == ["n1", "n2"]
+    group.rows[0] = group.rows[0]._replace(version=group.rows[0].version + 1, removing=("n2",))
+    group.apply_table("n1")
+    assert next_isr(group) == ["n1", "n2", "n3"]
+
+
 def test_slow_followers_stay_if_the_other_replicas_are_too_few(group: ReplicaGroup) -> None:
     group.replica_manager["n1"].on_slow_nodes((group.incarnations["n2"], group.incarnations["n3"]), wants_probes=False)
     assert next_isr(group) is None
