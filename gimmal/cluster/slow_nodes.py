@@ -121,6 +121,11 @@ class SlowNodeDetector:
         """Return the nodes that should lead nothing."""
         return [name for name, node in self._nodes.items() if node.is_slow(now)]
 
+    def well_names(self, now: float) -> list[str]:
+        """Return the live nodes that are not slow, and whose reports show that they have finished their start."""
+        reporting = [node for node in self._nodes.values() if node.report is not None and node.row.status == ALIVE]
+        return [node.row.name for node in reporting if not node.is_slow(now)]
+
     def on_report(self, report: LatencyReport, now: float) -> None:
         """Keep the report of a registered node for the next round."""
         node = self._nodes.get(report.sender)
@@ -202,6 +207,8 @@ class SlowNodeDetector:
         # A disk is slower than memory, and its replica is the last one that should leave.
         peers = [other for other in others if other.row.stores_replicas or not node.row.stores_replicas]
         if report is None or len(peers) < _PEERS_MIN:
+            if report is not None and node.is_slow(now) and node.latency_us > report.tolerated_us:
+                node.well_since = now  # the failure of a peer does not make it well
             return
         # Nodes report at different times, so what slows them all may show in two different rounds.
         peers_us = median_high(max(peer.latency_us, peer.previous_latency_us) for peer in peers)

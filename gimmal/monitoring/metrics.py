@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from typing import Final
 
-from gimmal.monitoring.readiness import is_serving, risk_of_stopping
+from gimmal.monitoring.readiness import is_serving, why_not_ready
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
@@ -116,7 +116,7 @@ def _status(core: NodeCore, config: NodeConfig) -> Iterator[str]:
     values: dict[str, int | str | None] = {
         **status,
         "serving": is_serving(status),
-        "ready": is_serving(status) and not risk_of_stopping(status),
+        "ready": not why_not_ready(status),
         "slow": bool(status["slow"]),
         "max_entries": config.max_entries,
         "max_memory": config.max_memory,

@@ -56,3 +56,15 @@ def risk_of_stopping(status: Mapping[str, int | str]) -> str:
         return f", {lacking} of its {held} partitions lack an in-sync replica"
     voters = status["voters_lacking"]
     return f", but the meta group's log is missing on {voters} of its voters" if voters else ""
+
+
+def why_not_ready(status: Mapping[str, int | str]) -> str:
+    """Return why `/readyz` fails on a node; empty if it succeeds.
+
+    The peers of a slow node stay ready, because it keeps following and takes the place of one that stops.
+    """
+    if not is_serving(status):
+        return outage([status]) or str(status["state"])
+    is_excused = status["lacks_only_slow_nodes"] and not status["voters_lacking"]
+    risk = "" if is_excused else risk_of_stopping(status)
+    return f"serving{risk}" if risk else ""

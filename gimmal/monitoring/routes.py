@@ -20,7 +20,7 @@ from gimmal.monitoring.cluster_view import ClusterView
 from gimmal.monitoring.http_server import Handler, HttpError, Request, Response, listen, serve
 from gimmal.monitoring.policy import Policy
 from gimmal.monitoring.queue_view import QueueView
-from gimmal.monitoring.readiness import outage, risk_of_stopping
+from gimmal.monitoring.readiness import why_not_ready
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
@@ -83,13 +83,8 @@ class Routes:
 
     async def _readiness(self, request: Request) -> Response:
         """Reply without the `why` of the status: it names other nodes, and probes need no password."""
-        status = self._core.status(read_clocks())
-        if problem := outage([status]):
+        if problem := why_not_ready(self._core.status(read_clocks())):
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, problem)
-        if status["state"] != "serving":
-            raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, str(status["state"]))
-        if risk := risk_of_stopping(status):
-            raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, f"serving{risk}")
         return Response(b"serving\n")
 
     async def _metrics(self) -> Response:

@@ -362,6 +362,7 @@ class NodeCore:
         status = {"name": self.name, **self.control.status(), **self.data.status()}
         status |= self.control.majority_status(now.seconds)
         status |= self.control.meta.slow_nodes.status(self.name, now.seconds)
+        status["lacks_only_slow_nodes"] = int(self.data.lacks_only(self._verdict.slow))
         status["shut_out"] = self.control.meta.shut_out.report(now.seconds)
         status["version"], status["protocol"] = PROGRAM_VERSION, VERSION
         status["uptime_s"] = int(now.seconds - self._started_at_s)

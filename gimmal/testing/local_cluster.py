@@ -126,6 +126,7 @@ class FaultLog:
     """
 
     def __init__(self, file: Path, *, is_enabled: bool = True) -> None:
+        self._has_delays = False
         self.file = file
         self.flags = [f"--testing-faults={file}"] if is_enabled else []
         file.touch(mode=0o600)
@@ -163,14 +164,22 @@ class FaultLog:
                 f"cannot delay messages from node {sender} to itself: name another node as the receiver"
             )
         self._write(FaultKind.SLOW, sender, receiver, seconds("delay", delay, DELAY_MAX_S))
+        self._has_delays = True
 
     def slow_disk(self, name: str, delay: Duration) -> None:
         """Delay each sync of a node by `delay` seconds."""
         self._write(FaultKind.SLOW_DISK, name, seconds("delay", delay, DELAY_MAX_S))
+        self._has_delays = True
 
     def heal(self) -> None:
         """End all faults."""
         self._write(FaultKind.HEAL)
+        self._has_delays = False
+
+    def forgive(self) -> None:
+        """Make the nodes forget which of them were slow, unless a delay is still in force."""
+        if self.flags and not self._has_delays:
+            self._write(FaultKind.FORGIVE)
 
     def _write(self, word: FaultKind, *rest: object) -> None:
         if not self.flags and word is not FaultKind.NODE:
@@ -287,8 +296,8 @@ class LocalCluster:
         self._keys = ClusterKeys(self._group.directory) if auth else None
         self._key = self._keys.cluster.as_client() if self._keys is not None else NO_KEY
         self._flags += self._keys.flags if self._keys is not None else []
-        self._checks = NodeChecks(self._places, self._processes, self._logs.shown, self._key)
         self._faults = FaultLog(self._group.directory / "faults", is_enabled=network_faults)
+        self._checks = NodeChecks(self._places, self._processes, self._logs.shown, self._key, self._faults.forgive)
         atexit.register(self.close)
         try:
             self._start_all()
@@ -395,7 +404,8 @@ class LocalCluster:
         """Wait until the cluster has recovered so far that it can lose another node. `timeout` is in seconds.
 
         By then all running nodes serve requests, hold leases, have the same cluster table and agree on who is alive,
-        and the meta group has all its voters.
+        and the meta group has all its voters. With `network_faults`, a node that counts as slow because of past faults
+        is spared its wait, which would otherwise double with each test that shares the cluster.
 
         Raises:
             NoRoute: a node has exited by itself, or is not ready in time. The message has the last lines of its log.

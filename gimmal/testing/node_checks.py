@@ -37,7 +37,7 @@ class NotYet(Exception):
 class NodeChecks:
     """Checks of nodes by name: `places` has their addresses, `processes` those that run, `shown_log` the log's end.
 
-    `key` is the client key for requests to the nodes.
+    `key` is the client key for requests to the nodes. `on_slow` is called when a checked node counts as slow.
     """
 
     def __init__(
@@ -46,7 +46,9 @@ class NodeChecks:
         processes: "Mapping[str, subprocess.Popen[bytes]]",
         shown_log: Callable[[str], str],
         key: KeySource,
+        on_slow: Callable[[], None],
     ) -> None:
+        self._on_slow = on_slow
         self._key = key
         self._places = places
         self._processes = processes
@@ -91,6 +93,8 @@ class NodeChecks:
             raise NotYet(name, "did not reply")
         if status["state"] != "serving":
             raise NotYet(name, "did not serve", f"it is {status['state']}: {status['why']}")
+        if status.get("slow"):
+            self._on_slow()
         return status
 
     def check_access(self, digest: str) -> None:

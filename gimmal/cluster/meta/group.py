@@ -200,6 +200,10 @@ class MetaGroup:
         """Start an election at once."""
         return self._follow(self.raft.campaign(now))
 
+    def resign(self, now: float) -> list[Event]:
+        """Leave the leadership to another voter."""
+        return self._follow(self.raft.resign(now))
+
     def on_saved(self, now: float) -> list[Event]:
         """Continue after the result of `raft.unsaved()` has been made durable."""
         return self._follow(self.raft.on_saved(now))

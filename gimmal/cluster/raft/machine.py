@@ -240,6 +240,14 @@ class Raft:
             self._start_campaign(now, is_pre_vote=self._needs_pre_vote())
         return self._take_events()
 
+    def resign(self, now: float) -> list[Event]:
+        """Stop leading, so that the other voters elect one of them at once; return the events."""
+        if self._leadership and not self._is_alone():
+            self._step_down(now)
+            self._start_campaign(now, is_pre_vote=True)  # tells the followers that they need not wait
+            self._campaign = None  # it would win
+        return self._take_events()
+
     def on_leader_gone(self, now: float) -> None:
         """Handle a hint that the leader's process has ended: start an election within one heartbeat interval.
 
@@ -509,7 +517,7 @@ class Raft:
             self._reply_to_leader(append, result)
 
     def _succeed_leader(self, now: float) -> None:
-        """Schedule an election: the leader steps down, because it has committed its removal or lost its quorum.
+        """Schedule an election: the leader steps down, because it has resigned, been removed or lost its quorum.
 
         The first voter stands at once, and each other one a heartbeat interval after the previous one. So votes do not
         split, and a failed voter delays the election only by one interval. A leader that still votes is the first.

@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from gimmal.node.config import NodeConfig
 
 _FRAME: Final = Int(0, limits.INDEX_MAX)
+_RESIGNS_EVERY_S: Final = 60.0  # at most, because a slow leader is elected again if the others cannot reach each other
 
 
 class ProcessStarts(NamedTuple):
@@ -153,6 +154,7 @@ class MetaMember:
         self._rng = rng
         self._has_new_log = False  # whether `begin` has replaced the Raft log since the last save
         self._campaigns = False
+        self._may_resign_at = -math.inf
         self._outbox: list[tuple[str, PeerMessage]] = []
 
     @property
@@ -375,12 +377,29 @@ class MetaMember:
             reassignment = self.autopilot.reassignment(table, self.replicas_max, now)
             if reassignment is not None and self.group.request(None, reassignment, now) is not None:
                 self.autopilot.on_decided(reassignment)
-            self._outbox += self.slow_node_detector.tick(table, now)
+            verdicts = self.slow_node_detector.tick(table, now)
+            self._outbox += verdicts
             self._suggest_transfers(table, now)
             configuration = self.autopilot.next_configuration(raft, table, now)
             if configuration is not None:
                 raft.propose_configuration(configuration, now)
+            elif verdicts and self._should_resign(now):  # the next leader continues with these verdicts
+                self._may_resign_at = now + _RESIGNS_EVERY_S
+                events += self._follow(self.group.resign(now), now)
         return events
+
+    def _should_resign(self, now: float) -> bool:
+        """Return whether this leader is slow, and a majority of healthy voters can elect another one."""
+        detector, raft = self.slow_node_detector, self.group.raft
+        if self._name not in detector.slow_names(now) or now < self._may_resign_at:
+            return False
+        voters, well_names = raft.configuration.voters, detector.well_names(now)
+        well = [voter for voter in voters if node_name(voter) in well_names and voter not in raft.voters_behind]
+        return len(well) > len(voters) // 2
+
+    def forget_slow_nodes(self) -> None:
+        """Forget which nodes are or were slow. Tests end the wait of a node by doing that on all nodes."""
+        self.slow_nodes, self.slow_node_detector = KnownSlowNodes(), SlowNodeDetector()
 
     def _suggest_transfers(self, table: Table, now: float) -> None:
         """Suggest leadership transfers to the leaders of partitions."""

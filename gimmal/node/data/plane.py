@@ -543,6 +543,19 @@ class DataPlane:
         rows = self.table.partitions if self.table is not None else ()
         return sum(len(row.in_sync) < len(row.replicas) and self.name in row.assigned for row in rows)
 
+    def lacks_only(self, slow: tuple[Incarnation, ...]) -> bool:
+        """Return whether all partitions of this node commit, and lack no replicas but those of other, slow nodes."""
+        table = self.table
+        if table is None or not slow:
+            return False
+        excused = {row.name for row in table.nodes if row.status == ALIVE and (row.name, row.incarnation) in slow}
+        excused.discard(self.name)
+        return all(
+            len(row.in_sync) > len(row.replicas) // 2 and {*row.replicas} - excused <= {one.name for one in row.in_sync}
+            for row in table.partitions
+            if self.name in row.assigned
+        )
+
     def _is_still_returning(self) -> bool:
         node = self.table.node(self.name) if self.table is not None else None
         return node is None or node.status != ALIVE or (self._is_returning and self._has_replicas_out_of_sync())

@@ -17,6 +17,7 @@ import mmap
 import os
 import time
 from collections import deque
+from collections.abc import Callable
 from enum import StrEnum
 from pathlib import Path
 from typing import Final
@@ -45,6 +46,9 @@ class FaultKind(StrEnum):
     SLOW_DISK = "slow disk"
     """`[SLOW_DISK, name, seconds]`: delay each sync of this node's journal and log."""
 
+    FORGIVE = "forgive"
+    """`[FORGIVE]`: forget which nodes were slow, so that they return to the in-sync sets without a wait."""
+
     HEAL = "heal"
     """`[HEAL]`: end all faults and send the delayed frames."""
 
@@ -71,6 +75,7 @@ class FaultFilter:
         self._held: dict[str, deque[tuple[float, bytes]]] = {}  # by address: (time of sending, frame)
         self.loses_clients = False
         self.sync_delay_s = 0.0
+        self.on_forgive: Callable[[], None] = lambda: None
 
     def apply(self, line: bytes) -> None:
         """Add one fault, in JSON.
@@ -92,6 +97,8 @@ class FaultFilter:
                 self._delay_by_pair_s[first, second] = float(delay_s)
             case [FaultKind.SLOW_DISK, str(name), int() | float() as delay_s]:
                 self.sync_delay_s = float(delay_s) if name == self._name else self.sync_delay_s
+            case [FaultKind.FORGIVE]:
+                self.on_forgive()
             case [FaultKind.HEAL]:
                 self._isolated, self._cut, self._delay_by_pair_s = set(), set(), {}
                 self.loses_clients, self.sync_delay_s = False, 0.0

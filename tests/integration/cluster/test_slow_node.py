@@ -1,21 +1,16 @@
 """A real node with a slow disk is named and leaves the in-sync sets, until the cluster needs it again."""
 
 import json
-from urllib.request import urlopen
 
 import pytest
 
 from gimmal.cli.admin.redundancy import notes
 from gimmal.cli.admin.report import fetch_report
 from gimmal.testing import LocalCluster
+from tests.integration.monitoring.http_client import fetch
 from tests.integration.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-
-
-def page(url: str) -> str:
-    with urlopen(url, timeout=30.0) as response:
-        return str(response.read().decode())
 
 
 def test_a_slow_node_is_named_and_no_write_is_lost_if_another_one_is_killed() -> None:
@@ -32,14 +27,19 @@ def test_a_slow_node_is_named_and_no_write_is_lost_if_another_one_is_killed() ->
             is_out = all({*row.in_sync} == {"n1", "n2"} for row in client.cluster().partitions)
             return is_out and "node n3 is slow" in cluster.logs("n3")
 
+        def readiness() -> list[int]:
+            write()
+            return [fetch(url, "/readyz")[0] for url in cluster.urls.values()]
+
         cluster.slow_disk("n3", 0.2)
         wait_until(is_excluded, "n3 has left the in-sync sets")
-        assert "\ngimmal_slow 1\n" in page(f"{cluster.urls['n3']}/metrics")
+        assert "\ngimmal_slow 1\n" in fetch(cluster.urls["n3"], "/metrics")[1]
         report = fetch_report(tuple(cluster.addresses.values()), 30.0)
         assert any(text.startswith("node n3 is slow") for text in notes(report))
         write()
-        *_, shown = json.loads(page(f"{cluster.urls['n3']}/api/cluster"))["nodes"]
+        *_, shown = json.loads(fetch(cluster.urls["n3"], "/api/cluster")[1])["nodes"]
         assert shown["state"] == "slow"
+        wait_until(lambda: readiness() == [200, 200, 503], "only n3 is not ready")
 
         write()
         cluster.kill("n1")

@@ -6,6 +6,7 @@ import os
 import random
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -249,3 +250,15 @@ def test_a_node_for_production_has_links_without_a_filter() -> None:
     assert type(server._links) is PeerLinks
     server._connections.close()
     server._context.destroy(linger=0)
+
+
+def test_slow_nodes_are_forgiven_only_after_the_delays_have_ended(tmp_path: Path) -> None:
+    log, forgiven = FaultLog(tmp_path / "faults"), list[str]()
+    with closing(FaultFile("a", log.file)) as faults:
+        faults.filter().on_forgive = lambda: forgiven.append("a")
+        log.slow_disk("a", 0.1)
+        log.forgive()
+        log.heal()
+        log.forgive()
+        faults.filter()
+    assert forgiven == ["a"]

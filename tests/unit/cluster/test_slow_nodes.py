@@ -123,6 +123,14 @@ def test_the_wait_grows_each_time_also_after_an_election_until_it_is_forgiven() 
     assert wait_s() == FIRST_WAIT_S
 
 
+def test_a_slow_node_does_not_become_well_because_a_peer_is_down() -> None:
+    cluster = Cluster()
+    cluster.run(8, n2=100)
+    cluster.change("n3", status=FENCED)
+    assert cluster.run(2 * FIRST_WAIT_S, n2=100) == ["n2"]
+    assert cluster.run(2 * FIRST_WAIT_S) == []
+
+
 def test_a_restart_clears_the_record_and_late_reports_do_not_count() -> None:
     cluster = Cluster()
     cluster.reported["n2"] = {"disk_us": 500_000}

@@ -6,6 +6,7 @@ from math import inf
 import pytest
 
 from gimmal.cluster.table import PartitionRow
+from gimmal.monitoring.readiness import why_not_ready
 from gimmal.version import FIRST_LEVEL
 from gimmal.wire.peer_messages import LatencyReport, SlowNodes
 from tests.sim.cluster.checks.history import DONE
@@ -50,6 +51,16 @@ class Cluster(Simulation):
     def led_by(self, host: Host) -> list[int]:
         return [number for number, row in enumerate(self.rows) if row.leader == host.name]
 
+    def status(self, host: Host) -> dict[str, int | str]:
+        status: dict[str, int | str] = {}
+        self.world.call_in_turn(host, lambda core, now: status.update(core.status(now)))
+        while not status:
+            self.world.run(self.world.now + 0.01)
+        return status
+
+    def ready(self) -> set[str]:
+        return {host.name for host in self.world.hosts if host.core and not why_not_ready(self.status(host))}
+
     def exclude_victim(self) -> None:
         self.victim.sync_delay_s = 0.1
         self.slow_nodes.write(7.0)
@@ -60,6 +71,8 @@ def test_writes_are_fast_again_and_the_node_returns_when_it_is_well() -> None:
     cluster = Cluster()
     cluster.slow_nodes.check_latency(cluster.meta_leader, DISK)
     assert cluster.in_sync_count(cluster.meta_leader) == 0
+    assert cluster.status(cluster.meta_leader)["meta_role"] == "voter"
+    assert cluster.ready() == {cluster.victim.name, cluster.other.name}
     cluster.world.run(cluster.world.now + 18.0)
     assert cluster.in_sync_count(cluster.meta_leader) == PARTITIONS
     assert cluster.led_by(cluster.meta_leader)
@@ -75,23 +88,32 @@ def test_the_slow_node_takes_the_place_of_a_killed_one() -> None:
     cluster = Cluster()
     cluster.exclude_victim()
     cluster.world.kill(cluster.meta_leader)
-    cluster.world.run(cluster.world.now + 3.5)
+    cluster.slow_nodes.write(3.5)
     # The history checks that these reads return the last confirmed writes.
     operations = cluster.workload.read_everything() + cluster.workload.probe()
     cluster.world.run(cluster.world.now + 3.0)
     assert {operation.outcome for operation in operations} == {DONE}
     assert cluster.slow_nodes.wait_s(), "the new leader of the meta group knows that the node is slow"
     assert not cluster.led_by(cluster.victim)
+    assert not cluster.ready()
+
+    cluster.world.start(cluster.meta_leader)
+    cluster.slow_nodes.write(4.0)
+    assert cluster.ready() == {cluster.meta_leader.name, cluster.other.name}, "a rolling restart can continue"
 
 
-def test_a_flapping_node_stays_out() -> None:
+def test_a_flapping_node_stays_out_until_it_is_forgiven() -> None:
     cluster = Cluster()
-    cluster.slow_nodes.flap(cluster.victim, down_s=3.0, up_s=3.0, lasts_s=36.0)
+    cluster.slow_nodes.flap(cluster.victim, down_s=3.0, up_s=3.0, lasts_s=30.0)
     cluster.world.run(cluster.world.now + 16.0)
-    for _ in range(20):
+    for _ in range(14):
         cluster.world.run(cluster.world.now + 1.0)
         assert cluster.in_sync_count(cluster.victim) == 0
     assert max(cluster.slow_nodes.write(1.0)) < inf
+    for host in cluster.world.hosts:
+        cluster.world.call_in_turn(host, lambda core, now: core.control.meta.forget_slow_nodes())
+    cluster.world.run(cluster.world.now + 1.5)
+    assert cluster.in_sync_count(cluster.victim) == PARTITIONS
 
 
 def test_nodes_of_an_earlier_release_get_no_new_messages() -> None:
