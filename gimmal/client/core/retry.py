@@ -201,7 +201,7 @@ ACTION_BY_REFUSAL: Final[dict[int, tuple[RetryAction, type[GimmalError]]]] = {
     Refusal.INTEGER_OVERFLOW: (RetryAction.FINAL, IntegerOverflow),
     Refusal.WRONG_TYPE: (RetryAction.FINAL, WrongType),
     Refusal.TOO_LARGE: (RetryAction.FINAL, TooLarge),
-    Refusal.DATA_LOST: (RetryAction.FINAL, DataLost),
+    Refusal.DATA_LOST: (RetryAction.FINAL_ALONE, DataLost),  # a replica with an earlier attempt may return
     Refusal.NO_QUEUE: (RetryAction.FINAL, QueueNotFound),
     Refusal.NO_GROUP: (RetryAction.FINAL, GroupNotFound),
     Refusal.QUEUE_DELETED: (RetryAction.FINAL, QueueDeleted),

@@ -493,7 +493,7 @@ def test_not_enough_replicas_does_not_end_a_write_of_unknown_outcome(trio: Trio)
 @pytest.mark.parametrize(
     ("refusal", "alone", "uncertain"),
     [
-        (Refusal.DATA_LOST, "DataLost", "DataLost"),
+        (Refusal.DATA_LOST, "DataLost", "OperationTimeout"),
         (Refusal.OUT_OF_MEMORY, "OutOfMemory", "OperationTimeout"),
         (Refusal.OUT_OF_DISK, "OutOfDisk", "OperationTimeout"),
         (Refusal.WRONG_CLUSTER, "RemoteProtocolError", "OperationTimeout"),
