@@ -262,7 +262,7 @@ class Clients:
         link, conditions = self._network.link(source, address), self._network.conditions
         if link.cuts or (conditions.loss and self._rng.random() < conditions.loss * _BREAKS_PER_LOSS):
             return None
-        arrival = (self._world.now if at is None else at) + self._network.delay_s() * link.slowness
+        arrival = (self._world.now if at is None else at) + self._network.delay_s()
         return max(arrival, link.clogged_until)
 
     def _deliver(self, connection: Connection, message: Message) -> None:

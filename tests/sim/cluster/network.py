@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster.host import Host
 
 _DELAYS_BITS: Final = 8
+_SLOWNESS: Final = 30.0
 Machine: TypeAlias = "Host | ClientMachine"
 Post = Callable[[float, "Host", object, "Machine"], None]
 """(arrival, receiver, what arrives, sender): the world's heap."""
@@ -62,14 +63,23 @@ class NetworkConditions:
 class Link:
     """One direction between two machines."""
 
-    __slots__ = ("clogged_until", "cuts", "duplication", "is_reordering", "last_arrival", "loss", "slowness", "target")
+    __slots__ = (
+        "clogged_until",
+        "cuts",
+        "duplication",
+        "is_reordering",
+        "last_arrival",
+        "loss",
+        "slow_until",
+        "target",
+    )
 
     def __init__(self, target: "Machine | None", conditions: NetworkConditions) -> None:
         self.target = target
         self.cuts = 0
         self.clogged_until = 0.0
         self.last_arrival = 0.0
-        self.slowness = 1.0
+        self.slow_until = 0.0
         self.set_conditions(conditions)
 
     def set_conditions(self, conditions: NetworkConditions) -> None:
@@ -131,7 +141,10 @@ class Network:
         if chance < link.loss:
             self._counts["messages_lost"] += 1
             return
-        arrival = at + self._delays_s[self._bits(_DELAYS_BITS)] * link.slowness
+        delay_s = self._delays_s[self._bits(_DELAYS_BITS)]
+        arrival = at + delay_s
+        if at < link.slow_until:  # messages keep their order, so a later arrival would block the link after its healing
+            arrival = min(at + delay_s * _SLOWNESS, link.slow_until + delay_s)
         if arrival < link.clogged_until:
             arrival = link.clogged_until
         elif link.is_reordering and chance > 0.9:
@@ -181,5 +194,5 @@ class Network:
             for link in host.links.values():
                 link.cuts = 0
                 link.clogged_until = 0.0
-                link.slowness = 1.0
+                link.slow_until = 0.0
                 link.set_conditions(conditions)

@@ -23,7 +23,6 @@ DISK, CPU, LINKS, FLAPS = "disk", "cpu", "links", "flaps"
 
 _SYNC_DELAYS_S: Final = (0.05, 0.2, 0.5)
 _CPU_PERIOD_S, _CPU_PAUSE_S = 0.1, 0.09
-_LINK_SLOWNESS: Final = 30.0
 _FAST_SYNC_S: Final = 0.0005
 _REACTS_IN_S: Final = 10.0
 _TIMED_FOR_S: Final = 4.0
@@ -59,8 +58,7 @@ class SlowNodeFaults:
         elif kind == CPU:
             self._repeat(lambda: world.pause(host, _CPU_PAUSE_S), _CPU_PERIOD_S, lasts_s)
         elif kind == LINKS:
-            self._set_slowness(host, _LINK_SLOWNESS)
-            world.plan_in(lasts_s, lambda: self._set_slowness(host, 1.0))
+            self._slow_links(host, world.now + lasts_s)
         else:
             self.flap(host, self._rng.choice((0.6, 1.5, 3.0)), 3.0, lasts_s)
 
@@ -73,10 +71,10 @@ class SlowNodeFaults:
         for number in range(int(lasts_s / period_s)):
             self._world.plan_in(number * period_s, step)
 
-    def _set_slowness(self, host: Host, slowness: float) -> None:
+    def _slow_links(self, host: Host, until: float) -> None:
         network = self._world.network
         for other in self._world.hosts:
-            network.link(host, other.address).slowness = network.link(other, host.address).slowness = slowness
+            network.link(host, other.address).slow_until = network.link(other, host.address).slow_until = until
 
     def wait_s(self) -> float:
         """Return how long the nodes that count as slow now have to be well before they return."""
