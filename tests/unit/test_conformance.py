@@ -39,7 +39,7 @@ from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.schedules import SCHEDULE
 from gimmal.store.queues.snapshot import without_uses
 from gimmal.store.sessions import OPEN_SESSION
-from gimmal.store.transactions.commands import COMMIT, PREPARE
+from gimmal.store.transactions.commands import ABORT, COMMIT, PREPARE
 from gimmal.store.transactions.stamps import EXACT_CHECK, TRACK_CHANGES, stamp_of
 from gimmal.types import Command
 from gimmal.wire import permissions
@@ -499,6 +499,8 @@ def test_a_client_needs_a_permission_for_all_that_it_changes(spec: Spec) -> None
 
     def check(command: Command) -> None:
         target = Replicated()
+        if spec.code == COMMIT:  # only its own client knows the id of a prepared transaction, and so can finish it
+            target.send((ABORT, TRANSACTION))
         keys, shards = contents_of(target.engine, 0)
         target.send(command)
         new_keys, new_shards = contents_of(target.engine, 0)
