@@ -53,7 +53,8 @@ class Group(NamedTuple):
 
 GROUPS: Final = (
     Group(RULES, RULES, ("test_tidy.py", "test_architecture.py", "test_unasync.py", "test_tiers.py")),
-    Group(PURE, SLOW, ("unit", "transcripts", "sim", "fuzz", "test_compiled.py")),
+    # The simulators come first, because one of their tests takes minutes, and at the end it would leave a core idle.
+    Group(PURE, SLOW, ("sim", "unit", "transcripts", "fuzz", "test_compiled.py")),
     Group(SLOW, SLOW, ("test_type_checkers.py",)),
     # These pass on a machine of any speed. They compare no durations, and use single nodes, which have no failover.
     # The only exception is the first, which kills one node of three, and gives the failover half a minute.
