@@ -5,6 +5,7 @@ any other conflict the next attempt first reserves its keys, and other writers t
 """
 
 import asyncio
+import time
 from collections.abc import Awaitable, Mapping, Sequence
 from itertools import count
 from typing import Any, Final, TypeVar
@@ -77,6 +78,7 @@ async def _until_committed(
         for key in watched:
             if (await work.database(number_of(key))).name_of(key) is None:
                 return work, NoArray()  # the layout has changed since WATCH, so others write to another key now
+        began_at = time.monotonic()
         try:
             return work, await _attempt(work, requests, reservation, is_first=not next(attempts))
         except errors.Conflict as conflict:
@@ -85,6 +87,7 @@ async def _until_committed(
             if not work.key_steps:  # a plain read of a large collection that keeps changing
                 raise error_reply(conflict) from None
             reservation.include(work.key_steps)
+            reservation.attempt_s = time.monotonic() - began_at
             raise
 
     try:
@@ -95,6 +98,7 @@ async def _until_committed(
 
 async def _attempt(work: Work, requests: Sequence[Request], reservation: Reservation, *, is_first: bool) -> list[Any]:
     replies, size_bytes = [], 0
+    work.may_assume_success = is_first and len(requests) == 1  # other commands need the results of the commit
     try:
         for request in requests:
             outcome = await work.outcome_of(request)
@@ -105,6 +109,8 @@ async def _attempt(work: Work, requests: Sequence[Request], reservation: Reserva
                 await asyncio.sleep(0)  # commands such as PING never wait
         await work.commit(reservation)
     except OVER_LIMIT as error:
+        if work.has_assumed_success:
+            raise errors.Conflict("a script may have missed an error that would have ended it") from None
         # Reads that do not fit together may have misled a script. But one that never ends must not run again and again.
         if is_first:
             await work.check_reads()

@@ -18,6 +18,7 @@ from gimmal.client.flows import Flow
 from gimmal.client.transactions.commit import (
     PlacedStep,
     TooManyBytes,
+    commit,
     commit_with_results,
 )
 from gimmal.client.transactions.reservations import Reservation, random_id
@@ -32,7 +33,8 @@ from gimmal.security.escaping import escaped
 from gimmal.store.cache import as_cache
 from gimmal.store.channels import PUBLISH
 from gimmal.store.keys import CHECK
-from gimmal.store.lists import TRIM
+from gimmal.store.lists import PUSH, TRIM
+from gimmal.store.members import PUT_MEMBERS
 from gimmal.store.transactions.bulk import TRIM_AT_ONCE
 from gimmal.store.transactions.steps import REPORT
 from gimmal.types import Command
@@ -62,6 +64,7 @@ _OF_ONE_COMMAND: Final = (
 _JOB_BYTES_MAX: Final = 16 * 1024
 """Redis has no command that ends a job. So after a pop, a connection is a worker until it has written this much."""
 
+_ADDING: Final = PUT_MEMBERS, PUSH
 _WRITE_BYTES_MIN: Final = 256
 _PART_WRITES_MAX: Final = 1_000
 
@@ -85,6 +88,8 @@ class Work:
         self.database_number = connection.database_number
         self.databases: dict[int, Database] = {}  # those used so far; the layout of each is fixed for the attempt
         self.written: list[Command] = []
+        self.may_assume_success = False  # of writes whose reply a script ignores; see `defer_ignored`
+        self.has_assumed_success = False
         self._watched = watched
         self._view: View | None = None
         self.read_count = 0
@@ -195,9 +200,20 @@ class Work:
         self.written += outcome.commands
         return lambda: outcome.reply_to(self._results[place])
 
-    def cannot_fail(self, outcome: Outcome) -> bool:
-        """Return whether an outcome has only writes that are known to succeed if the transaction commits."""
-        return isinstance(outcome, Writes) and all(map(self._isolated().is_accepted, outcome.commands))
+    def defer_ignored(self, outcome: Outcome) -> bool:
+        """Add writes whose reply a script ignores, if they are sure to succeed in a commit. Return whether they are.
+
+        A read of their key would take a round trip, and conflict with all other scripts that add to it. So additions
+        are assumed to succeed where that is allowed, and the whole commit then fails if a write is refused.
+        """
+        if not isinstance(outcome, Writes):
+            return False
+        if self.may_assume_success and outcome.commands and all(code in _ADDING for code, *_ in outcome.commands):
+            self.has_assumed_success = True
+        elif not all(map(self._isolated().is_accepted, outcome.commands)):
+            return False
+        self.defer(outcome)
+        return True
 
     async def settle(self, outcome: Outcome) -> Reply:
         """Add an outcome to the commit, and return its reply now, for a script. This reads what that depends on."""
@@ -244,7 +260,7 @@ class Work:
         """Apply the writes, and then send the messages.
 
         Raises:
-            Conflict: a key has changed since it was read or watched. Nothing was applied.
+            Conflict: a key has changed since it was read or watched, or an assumption was wrong. Nothing was applied.
         """
         if not self.written:
             await self.check_reads()
@@ -268,7 +284,10 @@ class Work:
             steps = [(partition, self._as_sent(step)) for partition, step in self._view.draft.key_steps]
             db = self.connection.db
             with await db._large_commits.slot(self._view.draft.spread_step_count, db._timeout) as left_s:
-                self._results = await db._run_flow(commit_with_results(steps, random_id, reservation), left_s)
+                if self.has_assumed_success:
+                    await db._run_flow(_commit_unless_refused(steps, reservation), left_s)
+                else:
+                    self._results = await db._run_flow(commit_with_results(steps, random_id, reservation), left_s)
         elif self._is_divided:
             await self._write_in_parts()
         else:
@@ -304,6 +323,13 @@ class Work:
             if is_lost:
                 return 0
             return error_reply(error, may_retry=self.is_plain)  # the rest of a block is applied
+
+
+def _commit_unless_refused(steps: list[PlacedStep], reservation: Reservation) -> Flow[None]:
+    try:
+        yield from commit(steps, random_id, reservation)
+    except _OF_ONE_COMMAND as error:
+        raise errors.Conflict(f"a script may have missed an error: {error}") from None
 
 
 def _independent(commands: Iterable[Command]) -> Iterator[list[Command]]:

@@ -49,6 +49,7 @@ class Reservation:
     def __init__(self, new_id: Callable[[], bytes] = random_id) -> None:
         self.token = b""  # while it is held; a transaction whose id begins with it may write the reserved keys
         self.is_refused = False  # whether the feature level or a permission has prevented it
+        self.attempt_s = 0.0  # how long the last attempt took; a shorter turn would end before the commit
         self._new_id = new_id
         self._needed: dict[tuple[int, Command], None] = {}  # one step for each lock
         self._size_bytes = 0
@@ -86,7 +87,8 @@ class Reservation:
         for partition, step in self._needed:
             steps_by_partition.setdefault(partition, []).append(step)
         self.token = (with_ack_mark(self._new_id()) if self._has_ack else self._new_id())[:TOKEN_BYTES]
-        hold_ms = min(_FIRST_HOLD_MS << min((self._turns + 1) // 2, 8), limits.TRANSACTION_HOLD_MS_MAX)
+        wanted_ms = max(_FIRST_HOLD_MS << min((self._turns + 1) // 2, 8), int(2 * 1000 * self.attempt_s))
+        hold_ms = min(wanted_ms, limits.TRANSACTION_HOLD_MS_MAX)
         for partition, steps in sorted(steps_by_partition.items()):
             self._releases[partition] = self._command(steps[:1], 0)
             call = Call([(partition, self._command(steps, hold_ms))], all)

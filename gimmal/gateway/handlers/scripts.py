@@ -27,8 +27,7 @@ async def eval_(parse: Parse, work: Work, text: bytes, key_count: bytes, *rest: 
         outcome = await work.outcome_of(parse(words))
         if not may_write and isinstance(outcome, Writes | Publication):
             return ReplyError("ERR Write commands are not allowed from read-only scripts.")
-        if is_ignored and work.cannot_fail(outcome):  # its reply would take a round trip, often in a long loop
-            work.defer(outcome)
+        if is_ignored and work.defer_ignored(outcome):
             return None
         reply = await work.settle(outcome)
         work.connection.log_refusal(words[0], reply)

@@ -255,6 +255,24 @@ def test_a_write_whose_reply_a_script_ignores_is_seen_and_can_fail(client: Any) 
     assert ["WRONGTYPE" in str(reply) for reply in block.execute(raise_on_error=False)] == [True, False, True]
 
 
+@pytest.mark.parametrize("rest", ["redis.call('set', 'after', 1)", "return string.rep('x', 2 ^ 27)"])
+def test_a_script_ends_at_a_refused_addition_whose_reply_it_ignores(client: Any, rest: str) -> None:
+    client.set("text", "a")
+    with pytest.raises(redis.ResponseError, match="WRONGTYPE"):
+        client.eval(f"redis.call('rpush', 'before', 1) redis.call('sadd', 'text', 1)\n{rest}", 0)
+    assert (client.llen("before"), client.get("after")) == (1, None)
+
+
+@pytest.mark.usefixtures("client")
+def test_a_script_does_not_read_the_keys_to_which_it_only_adds(cluster: LocalCluster, port: int) -> None:
+    """Each script of dramatiq adds a heartbeat. With a read of that key, a long one would lose to all short ones."""
+    with connect(port, db=IN_ONE) as client:
+        before = int(ask_status(cluster.seeds, 30)["operations"])
+        client.eval("for i = 1, 200 do redis.call('zadd', i, 1, 'a') redis.call('rpush', -i, 'a') end", 0)
+        assert int(ask_status(cluster.seeds, 30)["operations"]) - before < 200
+        assert client.dbsize() == 400
+
+
 def test_each_refusal_is_counted_and_logged_once(cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
     refused = ["GEOADD", "PFADD", "ZRANGE", "SET", "INCR", "SADD", "SCAN", "SUBSCRIBE"]
     with gateway(cluster.seeds) as port, connect(port) as client:

@@ -110,6 +110,16 @@ def test_reservations_take_turns_after_the_waiting_writes(world: QueueWorld, cli
     assert not start(client, world.commands.incr("key", 1)).is_done
 
 
+def test_the_first_turn_outlasts_a_slow_attempt(world: QueueWorld, client: QueueClient) -> None:
+    reservation = Reservation()
+    reservation.include(Steps(client).incr("key").draft.key_steps)
+    reservation.attempt_s = 1.5
+    start(client, reservation.take())
+    start(world.client(), world.commands.incr("key", 1), reservation.attempt_s)
+    start(client, Steps(client).check("key", 0).incr("key").draft.commit(random_id, reservation), 0.2).result()
+    assert world.value("key") == 2
+
+
 def test_a_reservation_begins_after_earlier_writes_and_locks(world: QueueWorld, client: QueueClient) -> None:
     start(client, world.commands.incr("key", 1))
     world.peer_fate = lambda address, frame: 0.2 if isinstance(decode(frame), Append) else PEER_DELAY_S
