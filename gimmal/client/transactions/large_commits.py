@@ -6,15 +6,17 @@ each resend of them, while the first ones hold their locks and run out of time.
 Commits of about the same size share a semaphore. They queue at a lock, so that only the first one waits for a slot.
 """
 
-import asyncio
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from gimmal.client.per_process import PerProcess
 from gimmal.errors import OperationTimeout
+
+if TYPE_CHECKING:
+    import asyncio
 
 _LARGE_STEPS_MIN: Final = 32
 _STEPS_AT_ONCE: Final = 4_096
@@ -48,6 +50,8 @@ class AsyncLargeCommits:
 
     async def slot(self, step_count: int, timeout: float) -> AbstractContextManager[float]:
         """Wait until a commit may start. Return the block for it, which gives the seconds left of its timeout."""
+        import asyncio  # noqa: PLC0415 - an application with threads starts faster without it
+
         if step_count < _LARGE_STEPS_MIN:
             return nullcontext(timeout)
         count, started_at = _slot_count(step_count), time.monotonic()
