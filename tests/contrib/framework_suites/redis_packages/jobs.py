@@ -165,7 +165,8 @@ def redbeat(url):
             str(number), "job", timedelta(days=1), [number, PAYLOAD], app=app, last_run_at=last
         ).save()
 
-    app = _celery_app(url, redbeat_redis_url=url)
+    # This is the default timeout of the lock. The short interval would reduce it to 5 s, less than the backlog takes.
+    app = _celery_app(url, redbeat_redis_url=url, redbeat_lock_timeout=1_500)
     for number in range(SIZE):
         add(number)
     _start_celery_worker(app)
