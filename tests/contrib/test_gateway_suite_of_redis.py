@@ -2,11 +2,9 @@
 
 import fnmatch
 import hashlib
-import io
 import shutil
 import subprocess
 import sys
-import tarfile
 import urllib.request
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -59,9 +57,10 @@ def source() -> Path:
         except OSError as error:
             pytest.skip(f"needs the source of Redis from {URL}: {error}")
         assert hashlib.sha256(archive).hexdigest() == SHA256
-        with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-            files.extractall(f"{directory}.new", filter="data")
-        Path(f"{directory}.new").rename(directory)
+        unpacked = Path(f"{directory}.new")
+        unpacked.mkdir(parents=True, exist_ok=True)
+        subprocess.run(["tar", "--extract", "--gzip", "--file=-", "--directory", unpacked], input=archive, check=True)
+        unpacked.rename(directory)
     return directory / f"redis-{VERSION}"
 
 
