@@ -48,6 +48,7 @@ class Fault(NamedTuple):
     sync_s: float = 0.0
     cpu_percent: int = 100
     loss_percent: int = 0
+    hits_meta_leader: bool = True  # in gimmal; that is the worst case
 
 
 FAULTS = {
@@ -55,6 +56,7 @@ FAULTS = {
     "syncs of 200 ms": Fault(sync_s=0.2),
     "10 % of a CPU": Fault(cpu_percent=10),
     "15 % packet loss": Fault(loss_percent=15),
+    "15 % packet loss, not at the meta leader": Fault(loss_percent=15, hits_meta_leader=False),
 }
 
 
@@ -102,7 +104,7 @@ def run_all() -> list[Result]:
     """Run each fault with both systems. A trial that lacks a program is left out, with a message."""
     results = []
     for title, fault in FAULTS.items():
-        for system in (GIMMAL, JETSTREAM):
+        for system in (GIMMAL, JETSTREAM) if fault.hits_meta_leader else (GIMMAL,):
             try:
                 command = [*_prefix(system, fault), *python_call(__name__, "print_trial", system, title)]
             except NotInstalledError as error:
@@ -142,7 +144,7 @@ async def _with_gimmal(stack: ExitStack, title: str) -> Result:
     cluster = stack.enter_context(LocalCluster(data_dir=True))
     cluster.wait_balanced()
     roles = {name: ask_status(address, TIMEOUT_S)["meta_role"] for name, address in cluster.addresses.items()}
-    slow, killed, _ = sorted(roles, key=lambda name: roles[name] != "leader")  # a slow meta leader is the worst case
+    slow, killed, _ = sorted(roles, key=lambda name: (roles[name] == "leader") != FAULTS[title].hits_meta_leader)
     leaders = [cluster.leader_of(f"{{{tag}}}") for tag in range(KEYS)]
     victim = Victim(cluster.pids[slow], lambda number: leaders[number % KEYS] == slow, partial(cluster.slow_disk, slow))
     confirmed: list[str] = []
