@@ -1,6 +1,7 @@
 """A node returns memory that is freed without a change of its data, such as the copy for a rewrite of the log."""
 
 import asyncio
+import sys
 from itertools import chain, repeat
 from unittest.mock import Mock, PropertyMock
 
@@ -32,3 +33,11 @@ def test_memory_is_returned_if_a_node_is_larger_than_its_data(
     with pytest.raises(InterruptedError):
         asyncio.run(run._return_memory(core, 0.0))
     assert return_free_memory.call_count == returns
+
+
+def test_deleted_tuples_keep_no_memory() -> None:
+    tuples = [(None,) * length for length in range(2, 12) for _ in range(1_000)]
+    before = sys.getallocatedblocks()
+    tuples.clear()
+    run._clear_free_lists()
+    assert sys.getallocatedblocks() < before - 9_000
