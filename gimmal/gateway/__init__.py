@@ -5,7 +5,7 @@ A request travels through these modules:
     server       accepts the connection, and reads the request (`resp`)
     dispatch     checks the state of the connection, and collects the commands between MULTI and EXEC
     scope        has the table of all commands, whose `handlers` read keys and describe writes (`outcomes`)
-    work         applies these writes: as a plain call, or as one transaction for a block or a script (`lua`)
+    context      applies these writes: as a plain call, or as one transaction for a block or a script (`lua`)
     execution    repeats a transaction that has lost a conflict, and lets blocking commands wait
 
 `databases` maps the keys of Redis clients to those of the cluster, and `layouts` keeps that the same in all gateways.

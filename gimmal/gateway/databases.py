@@ -21,8 +21,8 @@ from typing import Any, Final, NamedTuple
 from gimmal.client.admin.redis_layouts import LAYOUT_KEY, Layout
 from gimmal.client.aio.client import AsyncClient
 from gimmal.client.prefixes import Sweep
-from gimmal.gateway.resp import WORD_OVERHEAD_BYTES, ReplyError, Unsupported, shown
-from gimmal.gateway.words import integer
+from gimmal.gateway.arguments import integer
+from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, ReplyError, Unsupported, shown
 from gimmal.node.pubsub.patterns import Patterns
 from gimmal.store.keys import SCAN
 from gimmal.wire import limits
@@ -97,9 +97,9 @@ class Database:
             await _delete_where(self.db, self.prefix, lambda key: self.name_of(key) is not None)
 
 
-def database_number(word: bytes) -> int:
+def database_number(argument: bytes) -> int:
     """Return an argument as the number of a database."""
-    if not 0 <= (number := integer(word)) < DATABASES:
+    if not 0 <= (number := integer(argument)) < DATABASES:
         raise ReplyError(f"ERR DB index is out of range: use 0 to {DATABASES - 1}")
     return number
 
@@ -156,7 +156,7 @@ class ScanPosition(NamedTuple):
     @property
     def size_bytes(self) -> int:
         """About how much memory it takes."""
-        return sum(map(len, self.names)) + (len(self.names) + len(self.cursor_by_partition)) * WORD_OVERHEAD_BYTES
+        return sum(map(len, self.names)) + (len(self.names) + len(self.cursor_by_partition)) * ARGUMENT_OVERHEAD_BYTES
 
 
 async def scan_page(

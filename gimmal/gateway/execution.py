@@ -17,14 +17,14 @@ from gimmal.client.keys.watch import KeyWatch
 from gimmal.client.transactions.commit import PlacedStep
 from gimmal.client.transactions.reservations import Reservation, random_id
 from gimmal.client.transactions.stamps import validation
+from gimmal.gateway.arguments import WRONG_TYPE
 from gimmal.gateway.connection import Connection
+from gimmal.gateway.context import OVER_LIMIT, CommandContext, Request
 from gimmal.gateway.databases import number_of
 from gimmal.gateway.layouts import LEASE_S
 from gimmal.gateway.lua import ScriptAborted
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_reply
 from gimmal.gateway.resp import REPLY_BYTES_MAX, NoArray, Reply, ReplyError, Unsupported, encode, too_large
-from gimmal.gateway.words import WRONG_TYPE
-from gimmal.gateway.work import OVER_LIMIT, Request, Work
 
 _T = TypeVar("_T")
 
@@ -38,9 +38,9 @@ async def execute_plain(connection: Connection, request: Request) -> Reply:
     Raises:
         ReplyError, GimmalError: the command has exceeded a limit, or the cluster has failed.
     """
-    work, (outcome,) = await _until_committed(connection, [request], is_plain=True, watched={})
+    context, (outcome,) = await _until_committed(connection, [request], is_plain=True, watched={})
     if isinstance(outcome, Blocked):
-        return await _wait(work, outcome)
+        return await _wait(context, outcome)
     reply: Reply = outcome
     return reply
 
@@ -59,8 +59,8 @@ async def execute_block(
 
 async def execute_uncontended(connection: Connection, requests: Sequence[Request]) -> list[Reply]:
     """As `execute_block`, but raise `Conflict` instead of waiting in line for keys that others use."""
-    work = Work(connection, is_plain=False, watched={})
-    return await _attempt(work, requests, _NoReservation(random_id), is_first=False)
+    context = CommandContext(connection, is_plain=False, watched={})
+    return await _attempt(context, requests, _NoReservation(random_id), is_first=False)
 
 
 class _NoReservation(Reservation):
@@ -70,23 +70,23 @@ class _NoReservation(Reservation):
 
 async def _until_committed(
     connection: Connection, requests: Sequence[Request], *, is_plain: bool, watched: Mapping[bytes, PlacedStep]
-) -> tuple[Work, list[Any]]:
+) -> tuple[CommandContext, list[Any]]:
     attempts = count()
 
-    async def attempt(reservation: Reservation) -> tuple[Work, list[Any]]:
-        work = Work(connection, is_plain=is_plain, watched=watched)
+    async def attempt(reservation: Reservation) -> tuple[CommandContext, list[Any]]:
+        context = CommandContext(connection, is_plain=is_plain, watched=watched)
         for key in watched:
-            if (await work.database(number_of(key))).name_of(key) is None:
-                return work, NoArray()  # the layout has changed since WATCH, so others write to another key now
+            if (await context.database(number_of(key))).name_of(key) is None:
+                return context, NoArray()  # the layout has changed since WATCH, so others write to another key now
         began_at = time.monotonic()
         try:
-            return work, await _attempt(work, requests, reservation, is_first=not next(attempts))
+            return context, await _attempt(context, requests, reservation, is_first=not next(attempts))
         except errors.Conflict as conflict:
             if watched and not await connection.run(validation(watched.values())):
-                return work, NoArray()
-            if not work.key_steps:  # a plain read of a large collection that keeps changing
+                return context, NoArray()
+            if not context.key_steps:  # a plain read of a large collection that keeps changing
                 raise error_reply(conflict) from None
-            reservation.include(work.key_steps)
+            reservation.include(context.key_steps)
             reservation.attempt_s = time.monotonic() - began_at
             raise
 
@@ -96,28 +96,30 @@ async def _until_committed(
         raise errors.Overloaded(f"the keys could not be reserved for long enough: {conflict}: retry") from None
 
 
-async def _attempt(work: Work, requests: Sequence[Request], reservation: Reservation, *, is_first: bool) -> list[Any]:
+async def _attempt(
+    context: CommandContext, requests: Sequence[Request], reservation: Reservation, *, is_first: bool
+) -> list[Any]:
     replies, size_bytes = [], 0
-    work.may_assume_success = is_first and len(requests) == 1  # other commands need the results of the commit
+    context.may_assume_success = is_first and len(requests) == 1  # other commands need the results of the commit
     try:
         for request in requests:
-            outcome = await work.outcome_of(request)
-            replies.append(work.defer(outcome))
+            outcome = await context.outcome_of(request)
+            replies.append(context.defer(outcome))
             if len(requests) > 1:
                 if (size_bytes := size_bytes + _size_of(outcome)) > REPLY_BYTES_MAX:
                     raise too_large()
                 await asyncio.sleep(0)  # commands such as PING never wait
-        await work.commit(reservation)
+        await context.commit(reservation)
     except OVER_LIMIT as error:
-        if work.has_assumed_success:
+        if context.has_assumed_success:
             raise errors.Conflict("a script may have missed an error that would have ended it") from None
         # Reads that do not fit together may have misled a script. But one that never ends must not run again and again.
         if is_first:
-            await work.check_reads()
+            await context.check_reads()
         raise (
             error if isinstance(error, ScriptAborted) else Unsupported(f"ERR nothing was applied, because {error}")
         ) from None
-    await _check_layouts(work)
+    await _check_layouts(context)
     return [reply() for reply in replies]
 
 
@@ -125,27 +127,27 @@ def _size_of(outcome: Outcome) -> int:
     return 0 if isinstance(outcome, Writes | Publication | Blocked) else len(encode(outcome, 2))
 
 
-async def _check_layouts(work: Work) -> None:
+async def _check_layouts(context: CommandContext) -> None:
     """End the connection if the layout of a database has changed during a command: its keys are not in use any more.
 
     A write is not acknowledged either if the layout cannot be read, because other gateways may still reach it.
     """
-    for number, database in work.databases.items():
+    for number, database in context.databases.items():
         try:
-            if await work.connection.shared.layouts.database(number) != database:
-                work.connection.disconnect(f"the layout of database {number} has changed during a command")
+            if await context.connection.shared.layouts.database(number) != database:
+                context.connection.disconnect(f"the layout of database {number} has changed during a command")
         except (errors.GimmalError, ReplyError) as error:
-            if work.written:
-                work.connection.disconnect(f"cannot read the layout of database {number} after a write: {error}")
+            if context.written:
+                context.connection.disconnect(f"cannot read the layout of database {number} after a write: {error}")
 
 
-async def _wait(work: Work, blocked: Blocked) -> Reply:
+async def _wait(context: CommandContext, blocked: Blocked) -> Reply:
     """Repeat the attempt of a blocked command after each change of its keys. The first changes are their states now."""
-    connection = work.connection
-    watch = KeyWatch(work.commands, dict.fromkeys(blocked.keys), blocked.wait_s)
+    connection = context.connection
+    watch = KeyWatch(context.commands, dict.fromkeys(blocked.keys), blocked.wait_s)
     reply = await execute_plain(connection, blocked.attempt)
     while reply is None:
-        if not await while_connected(work, connection.run(watch.next_changes())):
+        if not await while_connected(context, connection.run(watch.next_changes())):
             return NoArray()
         reply = await execute_plain(connection, blocked.attempt)
         if isinstance(reply, ReplyError) and str(reply) == WRONG_TYPE:
@@ -153,15 +155,15 @@ async def _wait(work: Work, blocked: Blocked) -> Reply:
     return reply
 
 
-async def while_connected(work: Work, wait: Awaitable[_T]) -> _T:
+async def while_connected(context: CommandContext, wait: Awaitable[_T]) -> _T:
     """Return the result of a wait. If the connection ends first, cancel it and raise ReplyError."""
-    connection = work.connection
+    connection = context.connection
     waiting, closing = asyncio.ensure_future(wait), asyncio.ensure_future(connection.input_ended.wait())
     connection.is_blocked = True
     try:
         while not (waiting.done() or closing.done()):
             await asyncio.wait([waiting, closing], timeout=LEASE_S, return_when=asyncio.FIRST_COMPLETED)
-            await _check_layouts(work)
+            await _check_layouts(context)
     finally:
         closing.cancel()
         waiting.cancel()

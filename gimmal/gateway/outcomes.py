@@ -9,8 +9,8 @@ from operator import itemgetter
 from typing import Any, TypeAlias
 
 from gimmal import errors
+from gimmal.gateway.arguments import NOT_AN_INTEGER, WRONG_TYPE
 from gimmal.gateway.resp import Reply, ReplyError, Unsupported
-from gimmal.gateway.words import NOT_AN_INTEGER, WRONG_TYPE
 from gimmal.types import Command
 
 
@@ -55,7 +55,7 @@ class Blocked:
     """
 
     keys: Sequence[bytes]
-    attempt: "Callable[[Any], Awaitable[Outcome]]"  # a `Request` of `gimmal.gateway.work`
+    attempt: "Callable[[Any], Awaitable[Outcome]]"  # a `Request` of `gimmal.gateway.context`
     wait_s: float
 
 

@@ -18,11 +18,11 @@ from typing import Final
 
 from gimmal import errors
 from gimmal.gateway.connection import Connection
+from gimmal.gateway.context import CommandContext, Request
 from gimmal.gateway.execution import execute_uncontended
 from gimmal.gateway.outcomes import Outcome, Writes, error_reply
 from gimmal.gateway.resp import Reply, ReplyError
 from gimmal.gateway.scope import Parsed, Use, parse
-from gimmal.gateway.work import Request, Work
 from gimmal.wire.commands import keys_of
 
 BATCH_MIN: Final = 4
@@ -30,7 +30,7 @@ BATCH_MIN: Final = 4
 
 _AT_ONCE: Final = 32  # bounds the memory of replies whose size is not known yet
 _ALONE: Final = (b"POP", b"LMOVE", b"SCAN", b"LREM", b"TRIM", b"ZREMRANGE")
-"""Parts of the names of commands that differ in a transaction: alone, they block, take a job, or work in portions."""
+"""Parts of the names of commands that differ in a transaction: alone, they block, take a job, or work in batches."""
 
 
 def _is_simple(request: Parsed) -> bool:
@@ -56,9 +56,9 @@ async def execute_batch(connection: Connection, requests: Sequence[Parsed]) -> l
         return None
 
 
-async def _without_reserve(request: Request, work: Work) -> Outcome:
+async def _without_reserve(request: Request, context: CommandContext) -> Outcome:
     """Run a request, but do not let its neighbours use the reserve of a full node because it may remove a job."""
-    outcome = await request(work)
+    outcome = await request(context)
     return replace(outcome, may_remove_job=False) if isinstance(outcome, Writes) and outcome.may_remove_job else outcome
 
 
@@ -76,23 +76,23 @@ class _ReadAhead:
         self._ahead: deque[Outcome | BaseException] = deque()
         self._written: set[bytes | None] = set()  # the names of the keys, since the handlers of `_ahead` ran
 
-    async def outcome(self, at: int, work: Work) -> Outcome:
+    async def outcome(self, at: int, context: CommandContext) -> Outcome:
         request = self._requests[at]
-        if not work.read_count:
+        if not context.read_count:
             self._ahead.clear()  # what an earlier attempt has left
         elif not self._ahead:
-            handlers = map(work.outcome_of, takewhile(_is_simple, self._requests[at : at + _AT_ONCE]))
+            handlers = map(context.outcome_of, takewhile(_is_simple, self._requests[at : at + _AT_ONCE]))
             self._ahead, self._written = deque(await asyncio.gather(*handlers, return_exceptions=True)), set()
         if not self._ahead:
-            return await request(work)
+            return await request(context)
         outcome = self._ahead.popleft()
         if not self._written.isdisjoint(request.arguments):  # any argument may be a key, as in ZUNIONSTORE
-            outcome = await request(work)
+            outcome = await request(context)
         if isinstance(outcome, BaseException):
             raise outcome
         if isinstance(outcome, Writes):
             keys = [key for command in outcome.commands for key in keys_of(command)]
             self._written.update(request.keys)
-            for database in work.databases.values():  # COPY can write to another one
+            for database in context.databases.values():  # COPY can write to another one
                 self._written.update(map(database.name_of, keys))
         return outcome

@@ -8,6 +8,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final
 
+from gimmal.gateway.context import CommandContext, Request
 from gimmal.gateway.handlers import (
     channels,
     combinations,
@@ -26,7 +27,6 @@ from gimmal.gateway.handlers import (
 )
 from gimmal.gateway.outcomes import Outcome
 from gimmal.gateway.resp import Reply, ReplyError, Unsupported, shown
-from gimmal.gateway.work import Request, Work
 from gimmal.store.collection import HASH, LIST, SET, SORTED_SET
 
 # Positions of the keys in a request: first, last, step.
@@ -48,7 +48,7 @@ class Use(Enum):
 
 
 class Command:
-    """A handler, which receives the `Work` and the arguments. Its signature defines their number."""
+    """A handler, which receives the `CommandContext` and the arguments. Its signature defines their number."""
 
     def __init__(
         self,
@@ -67,12 +67,12 @@ class Command:
         required = sum(parameter.default is parameter.empty for parameter in named)
         self.argument_counts = range(required, len(named) + 1 if named == parameters else sys.maxsize)
 
-    async def run(self, work: Work, arguments: list[bytes]) -> Outcome:
+    async def run(self, context: CommandContext, arguments: list[bytes]) -> Outcome:
         """Call the handler. It receives keys as the cluster has them, with the prefix of the database."""
         if names := arguments[self.key_slice]:
             arguments = arguments.copy()
-            arguments[self.key_slice] = map((await work.database()).key_of, names)
-        return await self._handler(work, *arguments)
+            arguments[self.key_slice] = map((await context.database()).key_of, names)
+        return await self._handler(context, *arguments)
 
 
 @dataclass(frozen=True)
@@ -92,17 +92,17 @@ class Parsed:
         """The names of those of its keys that have fixed positions."""
         return self.arguments[COMMANDS[self.name].key_slice]
 
-    async def __call__(self, work: Work) -> Outcome:
+    async def __call__(self, context: CommandContext) -> Outcome:
         """Run the handler."""
-        return await COMMANDS[self.name].run(work, self.arguments)
+        return await COMMANDS[self.name].run(context, self.arguments)
 
 
-def _of_script(words: list[bytes]) -> Request:
+def _of_script(argv: list[bytes]) -> Request:
     """Return the request for a command that a script sends."""
 
-    async def run(work: Work) -> Outcome:
+    async def run(context: CommandContext) -> Outcome:
         try:
-            request = parse(words)
+            request = parse(argv)
         except Unsupported as error:
             raise Unsupported(
                 f"ERR Unknown Redis command called from script: {str(error).removeprefix('ERR ')}"
@@ -111,12 +111,12 @@ def _of_script(words: list[bytes]) -> Request:
             raise ReplyError("ERR Wrong number of args calling Redis command from script") from None
         if request.use is not Use.ANYWHERE:  # Redis allows a few of these, such as FLUSHALL
             raise Unsupported("ERR This Redis command is not allowed from script")
-        return await request(work)
+        return await request(context)
 
     return run
 
 
-async def _describe(work: Work) -> Reply:
+async def _describe(context: CommandContext) -> Reply:
     """Return the name, arity and key positions of each command. Clients of Redis Cluster route by them."""
     rows: list[Reply] = []
     for name, command in COMMANDS.items():
@@ -307,10 +307,10 @@ _OF_GROUPS: Final = (b"XACK", b"XAUTOCLAIM", b"XCLAIM", b"XGROUP", b"XINFO", b"X
 _OF_FUNCTIONS: Final = (b"FCALL", b"FCALL_RO", b"FUNCTION")
 
 
-def parse(words: list[bytes]) -> Parsed:
-    """Return the request in some words. Raises ReplyError unless they fit a command."""
-    length = 2 if words[0].upper() in _WITH_SUBCOMMANDS else 1
-    name, arguments = b" ".join(words[:length]).upper(), words[length:]
+def parse(argv: list[bytes]) -> Parsed:
+    """Return the request for a name and its arguments. Raises ReplyError unless they fit a command."""
+    length = 2 if argv[0].upper() in _WITH_SUBCOMMANDS else 1
+    name, arguments = b" ".join(argv[:length]).upper(), argv[length:]
     if name == b"CLIENT MAINT_NOTIFICATIONS":  # redis-py tries it on each connection, so it is not logged
         raise ReplyError("ERR unknown subcommand 'MAINT_NOTIFICATIONS'")
     if name not in COMMANDS and name not in BLOCK_COMMANDS:

@@ -10,11 +10,11 @@ from typing import Final
 from gimmal.client.aio.subscription import AsyncSubscription
 from gimmal.client.pubsub.inbox import Gap, channel_bytes
 from gimmal.errors import GimmalError
+from gimmal.gateway.arguments import has_string_form, string_of
 from gimmal.gateway.connection import Connection
+from gimmal.gateway.context import CommandContext
 from gimmal.gateway.outcomes import Outcome, Publication
 from gimmal.gateway.resp import Unsupported, shown
-from gimmal.gateway.words import has_word, word_of
-from gimmal.gateway.work import Work
 
 logger = logging.getLogger("gimmal.gateway")
 
@@ -25,43 +25,43 @@ PATTERN: Final = b"p"
 _SUBSCRIPTIONS_MAX: Final = 10_000
 
 
-async def publish(work: Work, channel: bytes, message: bytes) -> Outcome:
+async def publish(context: CommandContext, channel: bytes, message: bytes) -> Outcome:
     """Publish a message; return the number of subscriptions in the cluster."""
-    work.commands.publish(channel_bytes(channel), [message])  # raises an error now, and not after a commit
+    context.commands.publish(channel_bytes(channel), [message])  # raises an error now, and not after a commit
     return Publication(channel, message)
 
 
-async def subscribe(kind: bytes, work: Work, first: bytes, *more: bytes) -> None:
+async def subscribe(kind: bytes, context: CommandContext, first: bytes, *more: bytes) -> None:
     """Subscribe to channels or patterns, and confirm each before its first message."""
-    subscriptions = work.connection.subscriptions
+    subscriptions = context.connection.subscriptions
     for name in (first, *more):
         if (kind, name) not in subscriptions:
             if len(subscriptions) == _SUBSCRIPTIONS_MAX:
                 raise Unsupported(f"ERR cannot subscribe: the connection has {_SUBSCRIPTIONS_MAX:,} subscriptions")
             if name.startswith((b"__keyspace@", b"__keyevent@", b"__key*")):  # accepted, as by Redis with its defaults
                 silent = Unsupported(f"{shown(name)} stays silent: there are no keyspace events", kind="events")
-                work.connection.log_refusal(kind + b"subscribe", silent)
-            subscription = await work.connection.db.subscribe(name, pattern=kind == PATTERN)
+                context.connection.log_refusal(kind + b"subscribe", silent)
+            subscription = await context.connection.db.subscribe(name, pattern=kind == PATTERN)
             start = (b"pmessage", name) if kind == PATTERN else (b"message",)
             subscriptions[kind, name] = (
                 subscription,
-                asyncio.create_task(_forward(work.connection, subscription, start)),
+                asyncio.create_task(_forward(context.connection, subscription, start)),
             )
-        work.connection.push(kind + b"subscribe", name, len(subscriptions))
+        context.connection.push(kind + b"subscribe", name, len(subscriptions))
 
 
-async def unsubscribe(kind: bytes, work: Work, *names: bytes) -> None:
+async def unsubscribe(kind: bytes, context: CommandContext, *names: bytes) -> None:
     """End the named subscriptions, or all of this kind, and confirm each."""
-    subscriptions = work.connection.subscriptions
+    subscriptions = context.connection.subscriptions
     names = names or tuple(name for its_kind, name in subscriptions if its_kind == kind)
     if not names:
-        work.connection.push(kind + b"unsubscribe", None, len(subscriptions))
+        context.connection.push(kind + b"unsubscribe", None, len(subscriptions))
     for name in names:
         if (kind, name) in subscriptions:
             subscription, forwarder = subscriptions.pop((kind, name))
             await subscription.unsubscribe()
             await forwarder  # sends the messages that have arrived
-        work.connection.push(kind + b"unsubscribe", name, len(subscriptions))
+        context.connection.push(kind + b"unsubscribe", name, len(subscriptions))
 
 
 async def end_subscriptions(connection: Connection) -> None:
@@ -78,8 +78,8 @@ async def _forward(connection: Connection, subscription: AsyncSubscription, star
         async for event in subscription:
             if isinstance(event, Gap):
                 connection.disconnect(f"it may have missed messages of {event.channel!r}")
-            elif has_word(event.payload):
-                connection.push(*start, word_of(event.channel), word_of(event.payload))
+            elif has_string_form(event.payload):
+                connection.push(*start, string_of(event.channel), string_of(event.payload))
             elif not has_warned:
                 has_warned = True
                 logger.warning(

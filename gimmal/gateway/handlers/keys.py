@@ -9,12 +9,12 @@ from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key, ttl_to_ms
 from gimmal.client.transactions.commit import check_size
 from gimmal.client.transactions.stamps import stamped
+from gimmal.gateway.arguments import batches, one_of, options_of, seconds_until
+from gimmal.gateway.context import CommandContext
 from gimmal.gateway.databases import database_number
 from gimmal.gateway.handlers.members import putting
 from gimmal.gateway.outcomes import Outcome, Writes, then
 from gimmal.gateway.resp import OK, Reply, ReplyError, Unsupported
-from gimmal.gateway.words import one_of, options_of, portions, seconds_until
-from gimmal.gateway.work import Work
 from gimmal.store import keys as kv
 from gimmal.store.collection import LIST, SCORE_BYTES, SORTED_SET
 from gimmal.store.lists import PUSH
@@ -38,66 +38,66 @@ def replacing(key: bytes, kind: int, pairs: Sequence[tuple[bytes, bytes]]) -> Wr
     return then(len(pairs), deletion(key), *putting(key, kind, pairs).commands)
 
 
-async def delete(work: Work, key: bytes, *more: bytes) -> Outcome:
+async def delete(context: CommandContext, key: bytes, *more: bytes) -> Outcome:
     """Delete keys and return how many existed."""
     return Writes(list(map(deletion, dict.fromkeys((key, *more)))), sum, is_divisible=True)
 
 
-async def exists(work: Work, key: bytes, *more: bytes) -> int:
+async def exists(context: CommandContext, key: bytes, *more: bytes) -> int:
     """Return how many of the keys exist."""
-    work.isolate_reads((key, *more))
-    return sum([await work.read(work.commands.exists(name, "linearizable")) for name in (key, *more)])
+    context.isolate_reads((key, *more))
+    return sum([await context.read(context.commands.exists(name, "linearizable")) for name in (key, *more)])
 
 
-async def type_(work: Work, key: bytes) -> str:
+async def type_(context: CommandContext, key: bytes) -> str:
     """Return the type of a key."""
-    return reads.type_name(await work.read(reads.kind_of(work.commands, key)))
+    return reads.type_name(await context.read(reads.kind_of(context.commands, key)))
 
 
-async def rename(work: Work, source: bytes, destination: bytes, *, nx: bool = False) -> Outcome:
+async def rename(context: CommandContext, source: bytes, destination: bytes, *, nx: bool = False) -> Outcome:
     """Give a key another name. If that is in another partition, a transaction copies the contents."""
-    work.isolate()
-    found = await work.read(reads.header(work.commands, source))
+    context.isolate()
+    found = await context.read(reads.header(context.commands, source))
     if found is None:
         raise ReplyError("ERR no such key")
-    if source == destination or (nx and await exists(work, destination)):
+    if source == destination or (nx and await exists(context, destination)):
         return 0 if nx else OK
-    partitions = {work.commands.part(deletion(key))[0] for key in (source, destination)}
-    if len(partitions) == 1 and not work.is_at_level_1:
-        # With the deletion, each written key is the first key of a write, which is where `Work` looks for them.
+    partitions = {context.commands.part(deletion(key))[0] for key in (source, destination)}
+    if len(partitions) == 1 and not context.is_at_level_1:
+        # With the deletion, each written key is the first key of a write, which is where `CommandContext` looks for them.
         return then(1 if nx else OK, deletion(destination), (RENAME, source, destination))
-    return then(1 if nx else OK, *await _copy_of(work, source, found, destination), deletion(source))
+    return then(1 if nx else OK, *await _copy_of(context, source, found, destination), deletion(source))
 
 
-async def copy(work: Work, source: bytes, name: bytes, *rest: bytes) -> Outcome:
+async def copy(context: CommandContext, source: bytes, name: bytes, *rest: bytes) -> Outcome:
     """Copy a key; return 0 if it is missing, or if the other one exists and there is no REPLACE."""
     options = options_of(rest, (b"REPLACE",), (b"DB",))
-    database = await work.database(database_number(options[b"DB"]) if b"DB" in options else None)
+    database = await context.database(database_number(options[b"DB"]) if b"DB" in options else None)
     if (destination := database.key_of(name)) == source:
         raise ReplyError("ERR source and destination objects are the same")
-    work.isolate()
-    found = await work.read(reads.header(work.commands, source))
-    if found is None or (b"REPLACE" not in options and await exists(work, destination)):
+    context.isolate()
+    found = await context.read(reads.header(context.commands, source))
+    if found is None or (b"REPLACE" not in options and await exists(context, destination)):
         return 0
-    return then(1, *await _copy_of(work, source, found, destination))
+    return then(1, *await _copy_of(context, source, found, destination))
 
 
-async def _copy_of(work: Work, source: bytes, found: reads.Contents, destination: bytes) -> list[Command]:
+async def _copy_of(context: CommandContext, source: bytes, found: reads.Contents, destination: bytes) -> list[Command]:
     if found.kind:
-        commands = [deletion(destination), *await _copy_of_members(work, source, found.kind, destination)]
+        commands = [deletion(destination), *await _copy_of_members(context, source, found.kind, destination)]
     else:
-        commands = [command for _, command in work.commands.set(destination, found.value).parts]
-    if (seconds := await work.read(work.commands.ttl(source, "linearizable"))) >= 0:
+        commands = [command for _, command in context.commands.set(destination, found.value).parts]
+    if (seconds := await context.read(context.commands.ttl(source, "linearizable"))) >= 0:
         commands.append(expiry(destination, seconds))
     return commands
 
 
-async def _copy_of_members(work: Work, source: bytes, kind: int, destination: bytes) -> Sequence[Command]:
-    count = await work.read(reads.count(work.commands, source, kind))
+async def _copy_of_members(context: CommandContext, source: bytes, kind: int, destination: bytes) -> Sequence[Command]:
+    count = await context.read(reads.count(context.commands, source, kind))
     check_size(count * limits.MEMBER_BYTES_MIN)  # before a large key is fetched
-    sort_keys, values = await work.read(reads.stored_items(work.commands, source, kind, reads.ALL))
+    sort_keys, values = await context.read(reads.stored_items(context.commands, source, kind, reads.ALL))
     if kind == LIST:
-        return [(PUSH, destination, tuple(part), 0, True, False) for part in portions(values)]
+        return [(PUSH, destination, tuple(part), 0, True, False) for part in batches(values)]
     if kind == SORTED_SET:
         pairs = [(sort_key[SCORE_BYTES:], sort_key[:SCORE_BYTES]) for sort_key in sort_keys]
     else:
@@ -105,15 +105,15 @@ async def _copy_of_members(work: Work, source: bytes, kind: int, destination: by
     return putting(destination, kind, pairs).commands
 
 
-async def expire(unit: bytes, work: Work, key: bytes, when: bytes, *rest: bytes) -> Outcome:
+async def expire(unit: bytes, context: CommandContext, key: bytes, when: bytes, *rest: bytes) -> Outcome:
     """Set the expiry of a key; return 0 if it is missing, or if a condition is not met."""
     conditions = options_of(rest, (b"NX", b"XX", b"GT", b"LT"), ())
     one_of(conditions, b"NX", b"XX")
     one_of(conditions, b"NX", b"GT", b"LT")
     new_s = seconds_until(unit, when)
     if conditions:
-        work.isolate()
-        old_s = await work.read(work.commands.ttl(key, "linearizable"))
+        context.isolate()
+        old_s = await context.read(context.commands.ttl(key, "linearizable"))
         if old_s == -2:
             return 0
         old_s = math.inf if old_s == -1 else old_s
@@ -124,36 +124,36 @@ async def expire(unit: bytes, work: Work, key: bytes, when: bytes, *rest: bytes)
     return Writes([expiry(key, new_s)])
 
 
-async def ttl(per_second: int, work: Work, key: bytes) -> Reply:
+async def ttl(per_second: int, context: CommandContext, key: bytes) -> Reply:
     """Return the time to live; -1 without expiry, -2 without such a key."""
-    seconds = await work.read(work.commands.ttl(key, "linearizable"))
+    seconds = await context.read(context.commands.ttl(key, "linearizable"))
     return round(seconds if seconds < 0 else seconds * per_second)
 
 
-async def persist(work: Work, key: bytes) -> Outcome:
+async def persist(context: CommandContext, key: bytes) -> Outcome:
     """Remove the expiry of a key; return whether it had one."""
     return Writes([(kv.PERSIST, encode_key(key))])
 
 
-async def time_(work: Work) -> Reply:
+async def time_(context: CommandContext) -> Reply:
     """Return the Unix time that expiry times are compared with: seconds and microseconds."""
     return [b"%d" % part for part in divmod(time.time_ns() // 1_000, 1_000_000)]
 
 
-async def watch(work: Work, key: bytes, *more: bytes) -> Reply:
+async def watch(context: CommandContext, key: bytes, *more: bytes) -> Reply:
     """Let the next EXEC apply nothing if one of these keys changes from now on."""
-    watched = work.connection.watched
+    watched = context.connection.watched
     new = [name for name in dict.fromkeys((key, *more)) if name not in watched]
     if len(watched) + len(new) >= limits.TRANSACTION_STEPS_MAX:
         raise Unsupported(
             f"ERR cannot watch the keys: a transaction has at most {limits.TRANSACTION_STEPS_MAX:,} steps"
         )
     for name in new:
-        (watched[name],) = (await work.read(stamped(work.commands.exists(name, "linearizable")))).checks
+        (watched[name],) = (await context.read(stamped(context.commands.exists(name, "linearizable")))).checks
     return OK
 
 
-async def unwatch(work: Work) -> Reply:
+async def unwatch(context: CommandContext) -> Reply:
     """Forget the watched keys. In MULTI this has no effect, because EXEC has taken them already."""
-    work.connection.watched = {}
+    context.connection.watched = {}
     return OK

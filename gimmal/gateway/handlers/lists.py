@@ -15,22 +15,22 @@ from gimmal.client import pops
 from gimmal.client.collections import lists, reads
 from gimmal.client.collections.reads import Window
 from gimmal.errors import GimmalError
-from gimmal.gateway.connection import logger
-from gimmal.gateway.execution import while_connected
-from gimmal.gateway.outcomes import Outcome, Writes, then
-from gimmal.gateway.resp import OK, NoArray, Reply, ReplyError
-from gimmal.gateway.words import (
+from gimmal.gateway.arguments import (
     WRONG_TYPE,
     at_least,
+    batches,
     end_and_count,
     integer,
     options_of,
-    portions,
+    string_of,
     value_of,
     wait_seconds,
-    word_of,
 )
-from gimmal.gateway.work import Work
+from gimmal.gateway.connection import logger
+from gimmal.gateway.context import CommandContext
+from gimmal.gateway.execution import while_connected
+from gimmal.gateway.outcomes import Outcome, Writes, then
+from gimmal.gateway.resp import OK, NoArray, Reply, ReplyError
 from gimmal.store.cache import KEPT_PERCENT
 from gimmal.store.collection import LIST
 from gimmal.store.lists import PUSH
@@ -45,26 +45,28 @@ _RQ_WITHOUT_RESULTS_PAUSES_ABOVE_PERCENT: Final = 99
 _CHECK_ROOM_EVERY_S: Final = 0.5
 
 
-def _one_of(word: bytes, *choices: str) -> Any:
-    if (text := word.upper().decode(errors="replace")) not in choices:
+def _one_of(argument: bytes, *choices: str) -> Any:
+    if (text := argument.upper().decode(errors="replace")) not in choices:
         raise ReplyError(f"ERR syntax error: expected {' or '.join(choices)}")
     return text
 
 
-def _end(word: bytes) -> Any:
-    return _one_of(word, "LEFT", "RIGHT")
+def _end(argument: bytes) -> Any:
+    return _one_of(argument, "LEFT", "RIGHT")
 
 
-def _word(work: Work, key: object, item: bytes) -> bytes | None:
-    """Return the word of a stored item. A pop calls this itself, so that it pushes back an item that has none."""
-    return word_of(reads.item_value(work.values, key, item))
+def _element(context: CommandContext, key: object, item: bytes) -> bytes | None:
+    """Return a stored item as a Redis string. A pop calls this itself, to push back an item that cannot be one."""
+    return string_of(reads.item_value(context.values, key, item))
 
 
-async def _at_end(work: Work, key: bytes, count: int, *, is_right: bool) -> list[bytes]:
+async def _at_end(context: CommandContext, key: bytes, count: int, *, is_right: bool) -> list[bytes]:
     """Return the items that a pop or move in a transaction takes."""
-    _, items = await work.read(reads.stored_items(work.commands, key, LIST, Window(stop=count, is_reverse=is_right)))
+    _, items = await context.read(
+        reads.stored_items(context.commands, key, LIST, Window(stop=count, is_reverse=is_right))
+    )
     if items:
-        work.on_pop()
+        context.on_pop()
     return items
 
 
@@ -72,32 +74,34 @@ def _dropping(key: bytes, count: int, *, is_right: bool) -> Command:
     return lists.ltrim(key, 0, -count - 1) if is_right else lists.ltrim(key, count, -1)
 
 
-async def _take(work: Work, keys: Sequence[bytes], attempt: pops.Attempt, wait_s: float) -> Any:
-    """Run a plain pop or move. Return (key, words) of the first list with items, or None."""
+async def _take(context: CommandContext, keys: Sequence[bytes], attempt: pops.Attempt, wait_s: float) -> Any:
+    """Run a plain pop or move. Return (key, elements) of the first list with items, or None."""
     names = pops.names_of(keys)
     if not wait_s:
-        found = await work.connection.run(pops.from_first(work.commands, names, attempt))
+        found = await context.connection.run(pops.from_first(context.commands, names, attempt))
     else:
-        database = await work.database()
+        database = await context.database()
         if (database.name_of(keys[0]) or b"").startswith(_QUEUE_OF_RQ):
             until_s = time.monotonic() + wait_s
-            if not await while_connected(work, _await_room_for_result(work, keys, until_s)):
+            if not await while_connected(context, _await_room_for_result(context, keys, until_s)):
                 return None
             wait_s = until_s - time.monotonic()
-        found = await while_connected(work, work.connection.run(pops.when_ready(work.commands, names, attempt, wait_s)))
+        found = await while_connected(
+            context, context.connection.run(pops.when_ready(context.commands, names, attempt, wait_s))
+        )
     if found:
-        work.on_pop()
+        context.on_pop()
     return found
 
 
-async def _await_room_for_result(work: Work, keys: Sequence[bytes], until_s: float) -> bool:
+async def _await_room_for_result(context: CommandContext, keys: Sequence[bytes], until_s: float) -> bool:
     """Keep a worker of RQ from its next job while a node is nearly full. Return False if that lasts until `until_s`.
 
     Other workers free memory. But a job of RQ grows when it is finished, and stays until its result expires. And its
     worker exits at the first refused write.
     """
     has_warned = False
-    while await _lacks_room(work, keys):
+    while await _lacks_room(context, keys):
         if not has_warned:
             has_warned = True
             logger.warning("worker of RQ paused: a node is nearly full; it continues when keys expire or are deleted")
@@ -107,16 +111,16 @@ async def _await_room_for_result(work: Work, keys: Sequence[bytes], until_s: flo
     return True
 
 
-async def _lacks_room(work: Work, keys: Sequence[bytes]) -> bool:
+async def _lacks_room(context: CommandContext, keys: Sequence[bytes]) -> bool:
     """Return whether a worker of these queues has to wait. If they keep no results, only working can make room."""
-    table = work.connection.db._current_core().table
+    table = context.connection.db._current_core().table
     if table is None or table.level < COMMANDS[KEPT_PERCENT].level:
         return False
     try:
-        percent: int = await work.connection.run(work.commands.one((KEPT_PERCENT, keys[0])))
+        percent: int = await context.connection.run(context.commands.one((KEPT_PERCENT, keys[0])))
         for key in keys if percent > _RQ_PAUSES_ABOVE_PERCENT else ():
             finished = key.replace(_QUEUE_OF_RQ, _FINISHED_OF_RQ, 1)
-            if await work.connection.run(work.commands.exists(finished, "linearizable")):
+            if await context.connection.run(context.commands.exists(finished, "linearizable")):
                 return True
     except GimmalError:  # the pop waits for the end of this fault, or reports it
         return False
@@ -124,122 +128,130 @@ async def _lacks_room(work: Work, keys: Sequence[bytes]) -> bool:
 
 
 async def _pop(
-    work: Work, keys: Sequence[bytes], count: int, wait_s: float, *, is_right: bool
+    context: CommandContext, keys: Sequence[bytes], count: int, wait_s: float, *, is_right: bool
 ) -> tuple[bytes | None, list[Reply], list[Command]]:
     """Return the name of the first list with items, up to `count` of them, and the writes that are still needed."""
-    database = await work.database()
-    if work.is_plain:
-        attempt = partial(pops.pop, work.commands, partial(_word, work), count=count, is_right=is_right)
-        if found := await _take(work, keys, attempt, wait_s):
+    database = await context.database()
+    if context.is_plain:
+        attempt = partial(pops.pop, context.commands, partial(_element, context), count=count, is_right=is_right)
+        if found := await _take(context, keys, attempt, wait_s):
             return database.name_of(found[0]), found[1], []
         return None, [], []
     for key in keys:
-        if items := await _at_end(work, key, count, is_right=is_right):
-            words: list[Reply] = [_word(work, key, item) for item in items]
-            return database.name_of(key), words, [_dropping(key, len(items), is_right=is_right)]
+        if items := await _at_end(context, key, count, is_right=is_right):
+            elements: list[Reply] = [_element(context, key, item) for item in items]
+            return database.name_of(key), elements, [_dropping(key, len(items), is_right=is_right)]
     return None, [], []
 
 
 # -- pushes and pops --------------------------------------------------------------------------------------------
 
 
-async def push(work: Work, key: bytes, word: bytes, *more: bytes, is_right: bool, xx: bool = False) -> Outcome:
+async def push(
+    context: CommandContext, key: bytes, element: bytes, *more: bytes, is_right: bool, xx: bool = False
+) -> Outcome:
     """Add items at one end and return the new length."""
-    parts = portions(list(map(value_of, (word, *more))))
-    commands = [lists.push(work.values, key, items, is_right=is_right, xx=xx, ttl=None) for items in parts]
+    parts = batches(list(map(value_of, (element, *more))))
+    commands = [lists.push(context.values, key, items, is_right=is_right, xx=xx, ttl=None) for items in parts]
     return Writes(commands, itemgetter(-1), is_divisible=True)
 
 
-async def pop(work: Work, key: bytes, count: bytes | None = None, *, is_right: bool) -> Outcome:
+async def pop(context: CommandContext, key: bytes, count: bytes | None = None, *, is_right: bool) -> Outcome:
     """Remove and return one item, or an array of up to `count`."""
     wanted = 1 if count is None else at_least(0, count, "value")
     if not wanted:
-        return [] if await work.read(reads.count(work.commands, key, LIST)) else NoArray()
-    _, words, commands = await _pop(work, [key], wanted, 0.0, is_right=is_right)
-    return then(next(iter(words), None) if count is None else words or NoArray(), *commands)
+        return [] if await context.read(reads.count(context.commands, key, LIST)) else NoArray()
+    _, elements, commands = await _pop(context, [key], wanted, 0.0, is_right=is_right)
+    return then(next(iter(elements), None) if count is None else elements or NoArray(), *commands)
 
 
-async def bpop(work: Work, key: bytes, second: bytes, *more: bytes, is_right: bool) -> Outcome:
+async def bpop(context: CommandContext, key: bytes, second: bytes, *more: bytes, is_right: bool) -> Outcome:
     """Wait for an item of one of several lists, and return its key with it. The last argument is the timeout."""
     arguments = [key, second, *more]
-    name, words, commands = await _pop(work, arguments[:-1], 1, wait_seconds(arguments[-1]), is_right=is_right)
-    return then([name, *words] if words else NoArray(), *commands)
+    name, elements, commands = await _pop(context, arguments[:-1], 1, wait_seconds(arguments[-1]), is_right=is_right)
+    return then([name, *elements] if elements else NoArray(), *commands)
 
 
-async def lmpop(work: Work, key_count: bytes, key: bytes, second: bytes, *more: bytes) -> Outcome:
+async def lmpop(context: CommandContext, key_count: bytes, key: bytes, second: bytes, *more: bytes) -> Outcome:
     """Return the first of several keys that has items, and an array of those that are removed."""
-    return await _pop_many(work, (key_count, key, second, *more), None)
+    return await _pop_many(context, (key_count, key, second, *more), None)
 
 
-async def blmpop(work: Work, timeout: bytes, key_count: bytes, key: bytes, second: bytes, *more: bytes) -> Outcome:
+async def blmpop(
+    context: CommandContext, timeout: bytes, key_count: bytes, key: bytes, second: bytes, *more: bytes
+) -> Outcome:
     """Wait for items; otherwise as LMPOP."""
-    return await _pop_many(work, (key_count, key, second, *more), timeout)
+    return await _pop_many(context, (key_count, key, second, *more), timeout)
 
 
-async def _pop_many(work: Work, arguments: tuple[bytes, ...], timeout: bytes | None) -> Outcome:
-    keys, rest = await work.counted_keys(*arguments)
+async def _pop_many(context: CommandContext, arguments: tuple[bytes, ...], timeout: bytes | None) -> Outcome:
+    keys, rest = await context.counted_keys(*arguments)
     end, count = end_and_count(rest, b"LEFT", b"RIGHT")
     wait_s = 0.0 if timeout is None else wait_seconds(timeout)
-    name, words, commands = await _pop(work, keys, count, wait_s, is_right=end == b"RIGHT")
-    return then([name, words] if words else NoArray(), *commands)
+    name, elements, commands = await _pop(context, keys, count, wait_s, is_right=end == b"RIGHT")
+    return then([name, elements] if elements else NoArray(), *commands)
 
 
 # -- moves ------------------------------------------------------------------------------------------------------
 
 
-async def lmove(work: Work, source: bytes, destination: bytes, src: bytes, dest: bytes) -> Outcome:
+async def lmove(context: CommandContext, source: bytes, destination: bytes, src: bytes, dest: bytes) -> Outcome:
     """Move an item from one end of a list to one end of another, and return it."""
-    return await _move(work, source, destination, _end(src), _end(dest), 0.0)
+    return await _move(context, source, destination, _end(src), _end(dest), 0.0)
 
 
-async def blmove(work: Work, source: bytes, destination: bytes, src: bytes, dest: bytes, timeout: bytes) -> Outcome:
+async def blmove(
+    context: CommandContext, source: bytes, destination: bytes, src: bytes, dest: bytes, timeout: bytes
+) -> Outcome:
     """Wait for an item; otherwise as LMOVE."""
-    return await _move(work, source, destination, _end(src), _end(dest), wait_seconds(timeout))
+    return await _move(context, source, destination, _end(src), _end(dest), wait_seconds(timeout))
 
 
-async def rpoplpush(work: Work, source: bytes, destination: bytes) -> Outcome:
+async def rpoplpush(context: CommandContext, source: bytes, destination: bytes) -> Outcome:
     """Move the last item of a list to the left end of another, and return it."""
-    return await _move(work, source, destination, "RIGHT", "LEFT", 0.0)
+    return await _move(context, source, destination, "RIGHT", "LEFT", 0.0)
 
 
-async def brpoplpush(work: Work, source: bytes, destination: bytes, timeout: bytes) -> Outcome:
+async def brpoplpush(context: CommandContext, source: bytes, destination: bytes, timeout: bytes) -> Outcome:
     """Wait for an item; otherwise as RPOPLPUSH."""
-    return await _move(work, source, destination, "RIGHT", "LEFT", wait_seconds(timeout))
+    return await _move(context, source, destination, "RIGHT", "LEFT", wait_seconds(timeout))
 
 
-async def _move(work: Work, source: bytes, destination: bytes, src: str, dest: str, wait_s: float) -> Outcome:
-    if work.is_plain:
-        decode = partial(_word, work)
-        attempt = pops.mover(work.commands, decode, destination, src, dest, cache=work.is_cache(destination))
-        found = await _take(work, [source], attempt, wait_s)
-        word: Reply = found[1][0] if found else NoArray() if wait_s else None
-        return word
-    items = await _at_end(work, source, 1, is_right=src == "RIGHT")
+async def _move(
+    context: CommandContext, source: bytes, destination: bytes, src: str, dest: str, wait_s: float
+) -> Outcome:
+    if context.is_plain:
+        decode = partial(_element, context)
+        attempt = pops.mover(context.commands, decode, destination, src, dest, cache=context.is_cache(destination))
+        found = await _take(context, [source], attempt, wait_s)
+        element: Reply = found[1][0] if found else NoArray() if wait_s else None
+        return element
+    items = await _at_end(context, source, 1, is_right=src == "RIGHT")
     if not items:
         return None
-    if await work.read(reads.kind_of(work.commands, destination)) not in (None, LIST):
+    if await context.read(reads.kind_of(context.commands, destination)) not in (None, LIST):
         raise ReplyError(WRONG_TYPE)
     # In this order, a list that is rotated never becomes empty, and so keeps its expiry time.
     pushing = PUSH, destination, tuple(items), 0, dest == "RIGHT", False
-    return then(_word(work, source, items[0]), pushing, _dropping(source, 1, is_right=src == "RIGHT"))
+    return then(_element(context, source, items[0]), pushing, _dropping(source, 1, is_right=src == "RIGHT"))
 
 
 # -- any place of a list ----------------------------------------------------------------------------------------
 
 
-async def lrange(work: Work, key: bytes, first: bytes, last: bytes) -> list[Reply]:
+async def lrange(context: CommandContext, key: bytes, first: bytes, last: bytes) -> list[Reply]:
     """Return the items in a range of indexes."""
     window = reads.by_rank(integer(first), integer(last))
-    _, items = await work.read(reads.stored_items(work.commands, key, LIST, window))
-    return [_word(work, key, item) for item in items]
+    _, items = await context.read(reads.stored_items(context.commands, key, LIST, window))
+    return [_element(context, key, item) for item in items]
 
 
-async def lindex(work: Work, key: bytes, index: bytes) -> Reply:
+async def lindex(context: CommandContext, key: bytes, index: bytes) -> Reply:
     """Return the item at an index."""
-    return word_of(await work.read(lists.lindex(work.commands, work.values, key, integer(index), None)))
+    return string_of(await context.read(lists.lindex(context.commands, context.values, key, integer(index), None)))
 
 
-async def lpos(work: Work, key: bytes, word: bytes, *rest: bytes) -> Reply:
+async def lpos(context: CommandContext, key: bytes, element: bytes, *rest: bytes) -> Reply:
     """Return the index of an item, or with COUNT an array of indexes."""
     options = options_of(rest, (), (b"RANK", b"COUNT", b"MAXLEN"))
     rank, count, maxlen = (
@@ -250,40 +262,42 @@ async def lpos(work: Work, key: bytes, word: bytes, *rest: bytes) -> Reply:
             "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... "
             "or use negative to start from the end of the list"
         )
-    search = lists.lpos(work.commands, work.values, key, value_of(word), rank=rank, count=count, maxlen=maxlen)
-    found: Reply = await work.read(search)
+    search = lists.lpos(context.commands, context.values, key, value_of(element), rank=rank, count=count, maxlen=maxlen)
+    found: Reply = await context.read(search)
     return found
 
 
-async def lset(work: Work, key: bytes, index: bytes, word: bytes) -> Outcome:
+async def lset(context: CommandContext, key: bytes, index: bytes, element: bytes) -> Outcome:
     """Replace the item at an index."""
-    work.isolate()
-    length = await work.read(reads.count(work.commands, key, LIST))
+    context.isolate()
+    length = await context.read(reads.count(context.commands, key, LIST))
     if not length:
         raise ReplyError("ERR no such key")
     if not -length <= integer(index) < length:
         raise ReplyError("ERR index out of range")
-    return then(OK, lists.lset(work.values, key, integer(index), value_of(word)))
+    return then(OK, lists.lset(context.values, key, integer(index), value_of(element)))
 
 
-async def linsert(work: Work, key: bytes, where: bytes, pivot: bytes, word: bytes) -> Outcome:
+async def linsert(context: CommandContext, key: bytes, where: bytes, pivot: bytes, element: bytes) -> Outcome:
     """Add an item beside another, and return the new length; -1 without that item, 0 without the key."""
     side = _one_of(where, "BEFORE", "AFTER")
-    return Writes([lists.linsert(work.values, key, side, value_of(pivot), value_of(word))])
+    return Writes([lists.linsert(context.values, key, side, value_of(pivot), value_of(element))])
 
 
-async def lrem(work: Work, key: bytes, count: bytes, word: bytes) -> Outcome:
+async def lrem(context: CommandContext, key: bytes, count: bytes, element: bytes) -> Outcome:
     """Remove equal items and return their number."""
-    command = lists.lrem(work.values, key, max(integer(count), -limits.INTEGER_MAX), value_of(word))
-    if work.is_plain:
-        return await work.connection.run(lists.remove_all(work.commands, command))
+    command = lists.lrem(context.values, key, max(integer(count), -limits.INTEGER_MAX), value_of(element))
+    if context.is_plain:
+        return await context.connection.run(lists.remove_all(context.commands, command))
     return Writes([command], lambda results: results[0][1], may_remove_job=True)
 
 
-async def ltrim(work: Work, key: bytes, first: bytes, last: bytes) -> Outcome:
+async def ltrim(context: CommandContext, key: bytes, first: bytes, last: bytes) -> Outcome:
     """Keep only the items in a range of indexes."""
     command = lists.ltrim(key, integer(first), integer(last))
-    if not work.is_plain:
-        return Writes([command], lambda _: OK, may_remove_job=not work.written)  # a trim after a push only caps a list
-    await work.connection.run(lists.trim_all(work.commands, command))
+    if not context.is_plain:
+        return Writes(
+            [command], lambda _: OK, may_remove_job=not context.written
+        )  # a trim after a push only caps a list
+    await context.connection.run(lists.trim_all(context.commands, command))
     return OK

@@ -9,12 +9,12 @@ from collections.abc import Sequence
 
 from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key
+from gimmal.gateway.arguments import integer, options_of, string_of
+from gimmal.gateway.context import CommandContext
 from gimmal.gateway.databases import Pattern, clear_all, scan_page
 from gimmal.gateway.handlers.keys import deletion, exists, type_
 from gimmal.gateway.outcomes import Outcome, then
-from gimmal.gateway.resp import OK, REPLY_BYTES_MAX, WORD_OVERHEAD_BYTES, Reply, ReplyError, digits_of, too_large
-from gimmal.gateway.words import integer, options_of, word_of
-from gimmal.gateway.work import Work
+from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, OK, REPLY_BYTES_MAX, Reply, ReplyError, digits_of, too_large
 from gimmal.store import members
 from gimmal.store.collection import HASH, SCORE_BYTES, SORTED_SET, score_of
 from gimmal.wire import limits
@@ -31,18 +31,18 @@ def _arguments(cursor: bytes, rest: Sequence[bytes], *more: bytes) -> tuple[int,
     return int(cursor), Pattern(options.get(b"MATCH", b"*")), count, options
 
 
-async def scan(work: Work, cursor: bytes, *rest: bytes) -> Reply:
+async def scan(context: CommandContext, cursor: bytes, *rest: bytes) -> Reply:
     """Return the next cursor and a page of keys."""
     number, pattern, count, options = _arguments(cursor, rest, b"TYPE")
-    database, cursors = await work.database(), work.connection.shared.cursors
+    database, cursors = await context.database(), context.connection.shared.cursors
     # COUNT is a hint. A whole page of a node leaves the least to keep, but a script may work on each name.
-    names_max = limits.SCAN_EXAMINED_MAX if work.is_plain else count
+    names_max = limits.SCAN_EXAMINED_MAX if context.is_plain else count
     position = cursors.position_of(number, database) if number else None
     page, position = await scan_page(database, pattern, position, names_max)
-    page = await _after_writes(work, page, None if number else pattern)
+    page = await _after_writes(context, page, None if number else pattern)
     number = 0 if position is None else cursors.keep(database, position, position.size_bytes)
     if b"TYPE" in options:
-        found = await asyncio.gather(*[type_(work, database.key_of(name)) for name in page], return_exceptions=True)
+        found = await asyncio.gather(*[type_(context, database.key_of(name)) for name in page], return_exceptions=True)
         if error := next((one for one in found if isinstance(one, BaseException)), None):
             raise error
         wanted = options[b"TYPE"].lower().decode(errors="replace")
@@ -50,70 +50,72 @@ async def scan(work: Work, cursor: bytes, *rest: bytes) -> Reply:
     return [b"%d" % number, page]
 
 
-async def keys(work: Work, pattern: bytes) -> Reply:
+async def keys(context: CommandContext, pattern: bytes) -> Reply:
     """Return all keys that match a pattern."""
-    return await _names(work, Pattern(pattern))
+    return await _names(context, Pattern(pattern))
 
 
-async def _names(work: Work, pattern: Pattern) -> list[bytes]:
-    database = await work.database()
+async def _names(context: CommandContext, pattern: Pattern) -> list[bytes]:
+    database = await context.database()
     position, found, size = None, list[bytes](), 0
     while True:
         page, position = await scan_page(database, pattern, position)
-        size += sum(len(key) + WORD_OVERHEAD_BYTES for key in page)
+        size += sum(len(key) + ARGUMENT_OVERHEAD_BYTES for key in page)
         if size > REPLY_BYTES_MAX:
             raise too_large()
         found += page
         if position is None:
-            return await _after_writes(work, found, pattern)
+            return await _after_writes(context, found, pattern)
 
 
-async def _after_writes(work: Work, names: list[bytes], added: Pattern | None) -> list[bytes]:
+async def _after_writes(context: CommandContext, names: list[bytes], added: Pattern | None) -> list[bytes]:
     """Return names without those that the transaction has deleted, and with its new ones that match `added`."""
-    database, found = await work.database(), set(names)
-    for key in dict.fromkeys(key for command in work.written for key in keys_of(command)):
+    database, found = await context.database(), set(names)
+    for key in dict.fromkeys(key for command in context.written for key in keys_of(command)):
         if (name := database.name_of(key)) is not None and (name in found or (added and added.matches(name))):
             found.discard(name)
-            if await exists(work, key):
+            if await exists(context, key):
                 found.add(name)
     return sorted(found)
 
 
-async def dbsize(work: Work) -> Reply:
+async def dbsize(context: CommandContext) -> Reply:
     """Return the number of keys in the database."""
-    return len(await _names(work, Pattern(b"*"))) if work.written else await (await work.database()).count()
+    return len(await _names(context, Pattern(b"*"))) if context.written else await (await context.database()).count()
 
 
-async def flushdb(work: Work, *rest: bytes) -> Outcome:
+async def flushdb(context: CommandContext, *rest: bytes) -> Outcome:
     """Delete all keys of the database."""
     options_of(rest, (b"SYNC", b"ASYNC"), ())
-    database = await work.database()
-    if not work.is_plain:
-        return then(OK, *[deletion(database.key_of(name)) for name in await _names(work, Pattern(b"*"))])
+    database = await context.database()
+    if not context.is_plain:
+        return then(OK, *[deletion(database.key_of(name)) for name in await _names(context, Pattern(b"*"))])
     await database.clear()
     return OK
 
 
-async def flushall(work: Work, *rest: bytes) -> Reply:
+async def flushall(context: CommandContext, *rest: bytes) -> Reply:
     """Delete the keys of all databases."""
     options_of(rest, (b"SYNC", b"ASYNC"), ())
-    await clear_all(await work.database(0))
+    await clear_all(await context.database(0))
     return OK
 
 
-async def scan_members(kind: int, work: Work, key: bytes, cursor: bytes, *rest: bytes) -> Reply:
+async def scan_members(kind: int, context: CommandContext, key: bytes, cursor: bytes, *rest: bytes) -> Reply:
     """Return the next cursor and up to 1,000 members of a collection, each followed by its value or score."""
     number, pattern, _, _ = _arguments(cursor, rest)  # as in Redis, COUNT is only a hint
-    cursors = work.connection.shared.cursors
+    cursors = context.connection.shared.cursors
     low = cursors.position_of(number, key) if number else b""
-    if work.is_plain:
-        has_more, names, values = await work.read(work.commands.one((members.SCAN_MEMBERS, encode_key(key), kind, low)))
+    if context.is_plain:
+        has_more, names, values = await context.read(
+            context.commands.one((members.SCAN_MEMBERS, encode_key(key), kind, low))
+        )
     elif kind == SORTED_SET:  # a transaction reads it by scores, which may change between two pages
-        values, _ = await work.read(reads.stored_items(work.commands, key, kind, reads.ALL))
+        values, _ = await context.read(reads.stored_items(context.commands, key, kind, reads.ALL))
         has_more, names = False, [sort_key[SCORE_BYTES:] for sort_key in values]
     else:
         window = reads.Window(low, stop=limits.MEMBERS_MAX)
-        names, values = await work.read(reads.stored_items(work.commands, key, kind, window))
+        names, values = await context.read(reads.stored_items(context.commands, key, kind, window))
         has_more = len(names) == limits.MEMBERS_MAX
     number = cursors.keep(key, names[-1] + b"\0", len(key) + len(names[-1])) if has_more else 0
     page: list[Reply] = []
@@ -121,7 +123,7 @@ async def scan_members(kind: int, work: Work, key: bytes, cursor: bytes, *rest: 
         if pattern.matches(name):
             page.append(name)
             if kind == HASH:
-                page.append(word_of(work.values.decode(values[index])))
+                page.append(string_of(context.values.decode(values[index])))
             elif kind == SORTED_SET:
                 page.append(digits_of(score_of(values[index])))
     return [b"%d" % number, page]

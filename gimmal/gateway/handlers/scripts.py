@@ -3,68 +3,70 @@
 from collections.abc import Callable
 from typing import TypeAlias
 
+from gimmal.gateway.arguments import integer, options_of
+from gimmal.gateway.context import CommandContext, Request
 from gimmal.gateway.lua import is_read_only
 from gimmal.gateway.outcomes import Publication, Writes
 from gimmal.gateway.resp import OK, Reply, ReplyError
-from gimmal.gateway.words import integer, options_of
-from gimmal.gateway.work import Request, Work
 
 Parse: TypeAlias = Callable[[list[bytes]], Request]
 """Returns the request for a command of a script. That raises ReplyError if a script may not send the command."""
 
 
-async def eval_(parse: Parse, work: Work, text: bytes, key_count: bytes, *rest: bytes, may_write: bool = True) -> Reply:
+async def eval_(
+    parse: Parse, context: CommandContext, text: bytes, key_count: bytes, *rest: bytes, may_write: bool = True
+) -> Reply:
     """Run a script. As in Redis, an error in the script does not undo the writes before it."""
     count = integer(key_count)
     if count < 0:
         raise ReplyError("ERR Number of keys can't be negative")
     if count > len(rest):
         raise ReplyError("ERR Number of keys can't be greater than number of args")
-    shared, may_write = work.connection.shared, may_write and not is_read_only(text)
+    shared, may_write = context.connection.shared, may_write and not is_read_only(text)
 
-    async def call(words: list[bytes], protocol: int, is_ignored: bool) -> Reply:  # noqa: FBT001 - a callback
-        work.protocol = protocol
-        outcome = await work.outcome_of(parse(words))
+    async def call(argv: list[bytes], protocol: int, is_ignored: bool) -> Reply:  # noqa: FBT001 - a callback
+        context.protocol = protocol
+        outcome = await context.outcome_of(parse(argv))
         if not may_write and isinstance(outcome, Writes | Publication):
             return ReplyError("ERR Write commands are not allowed from read-only scripts.")
-        if is_ignored and work.defer_ignored(outcome):
+        if is_ignored and context.defer_ignored(outcome):
             return None
-        reply = await work.settle(outcome)
-        work.connection.log_refusal(words[0], reply)
+        reply = await context.settle(outcome)
+        context.connection.log_refusal(argv[0], reply)
         return reply
 
-    outside = work.protocol, work.database_number
+    outside = context.protocol, context.database_number
     try:
         reply = await shared.interpreters.run(text, rest[:count], rest[count:], call)
     finally:
-        work.protocol, work.database_number = outside
+        context.protocol, context.database_number = outside
     if not (isinstance(reply, ReplyError) and str(reply).startswith("ERR Error compiling")):
         shared.scripts.add(text)
     return reply
 
 
 async def evalsha(
-    parse: Parse, work: Work, digest: bytes, key_count: bytes, *rest: bytes, may_write: bool = True
+    parse: Parse, context: CommandContext, digest: bytes, key_count: bytes, *rest: bytes, may_write: bool = True
 ) -> Reply:
     """Run the loaded script with this SHA-1."""
-    if (text := work.connection.shared.scripts.get(digest)) is None:
+    if (text := context.connection.shared.scripts.get(digest)) is None:
         raise ReplyError("NOSCRIPT No matching script. Please use EVAL.")
-    return await eval_(parse, work, text, key_count, *rest, may_write=may_write)
+    return await eval_(parse, context, text, key_count, *rest, may_write=may_write)
 
 
-async def load(work: Work, text: bytes) -> Reply:
+async def load(context: CommandContext, text: bytes) -> Reply:
     """Check a script, keep it, and return its SHA-1."""
-    await work.connection.shared.interpreters.check(text)
-    return work.connection.shared.scripts.add(text)
+    await context.connection.shared.interpreters.check(text)
+    return context.connection.shared.scripts.add(text)
 
 
-async def exists(work: Work, digest: bytes, *more: bytes) -> Reply:
+async def exists(context: CommandContext, digest: bytes, *more: bytes) -> Reply:
     """Return for each SHA-1 whether its script is loaded."""
-    return [work.connection.shared.scripts.get(one) is not None for one in (digest, *more)]
+    return [context.connection.shared.scripts.get(one) is not None for one in (digest, *more)]
 
 
-async def flush(work: Work, *rest: bytes) -> Reply:
+async def flush(context: CommandContext, *rest: bytes) -> Reply:
     """Drop the scripts of this gateway."""
     options_of(rest, (b"SYNC", b"ASYNC"), ())
-    work.connection.shared.scripts.clear()
+    context.connection.shared.scripts.clear()
     return OK

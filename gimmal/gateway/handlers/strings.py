@@ -7,23 +7,23 @@ from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key
 from gimmal.client.core.calls import Call
 from gimmal.errors import TooLarge, WrongType
-from gimmal.gateway.handlers.keys import deletion, exists, expiry
-from gimmal.gateway.outcomes import Outcome, Writes, then
-from gimmal.gateway.resp import OK, REPLY_BYTES_MAX, Reply, ReplyError, too_large
-from gimmal.gateway.words import (
+from gimmal.gateway.arguments import (
     TIME_UNITS,
     WRONG_TYPE,
     decimal_sum,
-    has_word,
+    has_string_form,
     integer,
     one_of,
     options_of,
     pairs_of,
     seconds_until,
+    string_of,
     value_of,
-    word_of,
 )
-from gimmal.gateway.work import OVER_LIMIT, Work
+from gimmal.gateway.context import OVER_LIMIT, CommandContext
+from gimmal.gateway.handlers.keys import deletion, exists, expiry
+from gimmal.gateway.outcomes import Outcome, Writes, then
+from gimmal.gateway.resp import OK, REPLY_BYTES_MAX, Reply, ReplyError, too_large
 from gimmal.store import keys as kv
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -33,16 +33,16 @@ def _command(call: Call[Any]) -> Command:
     return call.parts[0][1]
 
 
-def _setting(work: Work, key: bytes, word: bytes, **options: Any) -> Command:
-    return _command(work.commands.set(key, value_of(word), **options))
+def _setting(context: CommandContext, key: bytes, string: bytes, **options: Any) -> Command:
+    return _command(context.commands.set(key, value_of(string), **options))
 
 
-async def get(work: Work, key: bytes) -> bytes | None:
+async def get(context: CommandContext, key: bytes) -> bytes | None:
     """Return a value."""
-    return word_of(await work.read(work.commands.get(key, None, "linearizable")))
+    return string_of(await context.read(context.commands.get(key, None, "linearizable")))
 
 
-async def mget(work: Work, key: bytes, *more: bytes) -> Reply:
+async def mget(context: CommandContext, key: bytes, *more: bytes) -> Reply:
     """Return several values. As in Redis, a value of another type is nil."""
     keys, size = list(dict.fromkeys((key, *more))), limits.OPERATIONS_MAX
     pages = [keys[start : start + size] for start in range(0, len(keys), size)]
@@ -50,11 +50,11 @@ async def mget(work: Work, key: bytes, *more: bytes) -> Reply:
     while pages:
         if sum([len(value) for value in found.values() if isinstance(value, bytes | str)]) > REPLY_BYTES_MAX:
             raise too_large()
-        call = work.commands.get_many(page := pages.pop(), "linearizable")
+        call = context.commands.get_many(page := pages.pop(), "linearizable")
         if pages or len(call.parts) > 1:
-            work.isolate_reads(keys)
+            context.isolate_reads(keys)
         try:
-            found |= await work.read(call)
+            found |= await context.read(call)
         except TooLarge as error:  # a reply of a node has a lower limit than one of the gateway
             if len(page) == 1 or isinstance(error, OVER_LIMIT):
                 raise
@@ -63,121 +63,121 @@ async def mget(work: Work, key: bytes, *more: bytes) -> Reply:
             if other := next((one for one in error.failed.values() if not isinstance(one, WrongType)), None):
                 raise other from None
             found.update(error.done)
-    word_by_key = {name: word_of(value) for name, value in found.items() if has_word(value)}
-    return [word_by_key.get(name) for name in (key, *more)]
+    string_by_key = {name: string_of(value) for name, value in found.items() if has_string_form(value)}
+    return [string_by_key.get(name) for name in (key, *more)]
 
 
-async def strlen(work: Work, key: bytes) -> Reply:
+async def strlen(context: CommandContext, key: bytes) -> Reply:
     """Return the length of a value."""
-    return len(await get(work, key) or b"")
+    return len(await get(context, key) or b"")
 
 
-async def getrange(work: Work, key: bytes, first: bytes, last: bytes) -> Reply:
+async def getrange(context: CommandContext, key: bytes, first: bytes, last: bytes) -> Reply:
     """Return a part of a value, with both ends. Negative positions count from its end."""
     start, end = integer(first), integer(last)
-    word = await get(work, key) or b""
+    string = await get(context, key) or b""
     if end < start < 0:
         return b""
-    return word[start : max(0, end + len(word) if end < 0 else end) + 1]
+    return string[start : max(0, end + len(string) if end < 0 else end) + 1]
 
 
-async def set_(work: Work, key: bytes, word: bytes, *rest: bytes) -> Outcome:
+async def set_(context: CommandContext, key: bytes, string: bytes, *rest: bytes) -> Outcome:
     """Set a key. Return OK, nil if the condition is not met, or with GET the previous value."""
     options = options_of(rest, (b"NX", b"XX", b"GET", b"KEEPTTL"), TIME_UNITS)
     condition, ttl = one_of(options, b"NX", b"XX"), _ttl_in(options)
     has_expired = ttl is not None and ttl <= 0
     flags = {"nx": condition == b"NX", "xx": condition == b"XX", "keep_ttl": b"KEEPTTL" in options}
-    write = deletion(key) if has_expired else _setting(work, key, word, ttl=ttl, **flags)
+    write = deletion(key) if has_expired else _setting(context, key, string, ttl=ttl, **flags)
     if b"GET" not in options and not has_expired:
         return Writes([write], lambda results: OK if results[0] else None)
-    work.isolate()
-    found = await work.read(reads.header(work.commands, key))
+    context.isolate()
+    found = await context.read(reads.header(context.commands, key))
     if b"GET" in options and found is not None and found.kind:
         raise ReplyError(WRONG_TYPE)
-    old = word_of(found.value) if b"GET" in options and found is not None else None
+    old = string_of(found.value) if b"GET" in options and found is not None else None
     if condition == (b"XX" if found is None else b"NX"):
         return old
     return then(old if b"GET" in options else OK, write)
 
 
-async def setex(unit: bytes, work: Work, key: bytes, ttl: bytes, word: bytes) -> Outcome:
+async def setex(unit: bytes, context: CommandContext, key: bytes, ttl: bytes, string: bytes) -> Outcome:
     """Set a key with a time to live."""
-    return await set_(work, key, word, unit, ttl)
+    return await set_(context, key, string, unit, ttl)
 
 
-async def setnx(work: Work, key: bytes, word: bytes) -> Outcome:
+async def setnx(context: CommandContext, key: bytes, string: bytes) -> Outcome:
     """Set a key; return 0 if it exists."""
-    return Writes([_setting(work, key, word, nx=True)])
+    return Writes([_setting(context, key, string, nx=True)])
 
 
-async def mset(work: Work, key: bytes, word: bytes, *more: bytes) -> Writes:
+async def mset(context: CommandContext, key: bytes, string: bytes, *more: bytes) -> Writes:
     """Set several keys."""
-    pairs = dict(pairs_of("mset", (key, word, *more)))
-    return Writes([_setting(work, name, given) for name, given in pairs.items()], lambda _: OK, is_divisible=True)
+    pairs = dict(pairs_of("mset", (key, string, *more)))
+    return Writes([_setting(context, name, given) for name, given in pairs.items()], lambda _: OK, is_divisible=True)
 
 
-async def msetnx(work: Work, key: bytes, word: bytes, *more: bytes) -> Outcome:
+async def msetnx(context: CommandContext, key: bytes, string: bytes, *more: bytes) -> Outcome:
     """Set several keys; set none and return 0 if one exists."""
-    work.isolate()
-    writes = await mset(work, key, word, *more)
-    return 0 if await exists(work, key, *more[::2]) else then(1, *writes.commands)
+    context.isolate()
+    writes = await mset(context, key, string, *more)
+    return 0 if await exists(context, key, *more[::2]) else then(1, *writes.commands)
 
 
-async def getset(work: Work, key: bytes, word: bytes) -> Outcome:
+async def getset(context: CommandContext, key: bytes, string: bytes) -> Outcome:
     """Set a key and return its previous value."""
-    return await set_(work, key, word, b"GET")
+    return await set_(context, key, string, b"GET")
 
 
-async def getdel(work: Work, key: bytes) -> Outcome:
+async def getdel(context: CommandContext, key: bytes) -> Outcome:
     """Delete a key and return its value."""
-    work.isolate()
-    old = await get(work, key)
+    context.isolate()
+    old = await get(context, key)
     return None if old is None else then(old, deletion(key))
 
 
-async def delex(work: Work, key: bytes, *rest: bytes) -> Outcome:
+async def delex(context: CommandContext, key: bytes, *rest: bytes) -> Outcome:
     """Delete a key, with IFEQ only if it has this value; return whether it was deleted."""
     if (expected := options_of(rest, (), (b"IFEQ",)).get(b"IFEQ")) is not None:
-        work.isolate()
-        if await get(work, key) != expected:
+        context.isolate()
+        if await get(context, key) != expected:
             return 0
     return Writes([deletion(key)])
 
 
-async def getex(work: Work, key: bytes, *rest: bytes) -> Outcome:
+async def getex(context: CommandContext, key: bytes, *rest: bytes) -> Outcome:
     """Return a value, and change its expiry."""
     options = options_of(rest, (b"PERSIST",), TIME_UNITS)
     unit = one_of(options, *TIME_UNITS, b"PERSIST")
-    work.isolate()
-    old = await get(work, key)
+    context.isolate()
+    old = await get(context, key)
     if old is None or unit is None:
         return old
     ttl = _ttl_in(options)  # as in Redis, the key is examined before the time
     return then(old, (kv.PERSIST, encode_key(key)) if ttl is None else expiry(key, ttl))
 
 
-async def append(work: Work, key: bytes, word: bytes) -> Outcome:
+async def append(context: CommandContext, key: bytes, string: bytes) -> Outcome:
     """Append to a value and return its length."""
-    work.isolate()
-    new = (await get(work, key) or b"") + word
-    return then(len(new), _setting(work, key, new, keep_ttl=True))
+    context.isolate()
+    new = (await get(context, key) or b"") + string
+    return then(len(new), _setting(context, key, new, keep_ttl=True))
 
 
-async def incrby(sign: int, work: Work, key: bytes, amount: bytes) -> Outcome:
+async def incrby(sign: int, context: CommandContext, key: bytes, amount: bytes) -> Outcome:
     """Add to a counter, or subtract from it, and return it."""
-    return Writes([_command(work.commands.incr(key, sign * integer(amount)))])
+    return Writes([_command(context.commands.incr(key, sign * integer(amount)))])
 
 
-async def incr(sign: int, work: Work, key: bytes) -> Outcome:
+async def incr(sign: int, context: CommandContext, key: bytes) -> Outcome:
     """Add 1 or -1 to a counter and return it."""
-    return await incrby(sign, work, key, b"1")
+    return await incrby(sign, context, key, b"1")
 
 
-async def incrbyfloat(work: Work, key: bytes, amount: bytes) -> Outcome:
+async def incrbyfloat(context: CommandContext, key: bytes, amount: bytes) -> Outcome:
     """Add to a decimal number and return it."""
-    work.isolate()
-    new = decimal_sum(await get(work, key), amount)
-    return then(new, _setting(work, key, new, keep_ttl=True))
+    context.isolate()
+    new = decimal_sum(await get(context, key), amount)
+    return then(new, _setting(context, key, new, keep_ttl=True))
 
 
 def _ttl_in(options: Mapping[bytes, bytes]) -> float | None:

@@ -6,17 +6,17 @@ Every gateway serves every key and never replies MOVED. An outdated map of slots
 from hashlib import sha256
 from itertools import groupby
 
+from gimmal.gateway.context import CommandContext
 from gimmal.gateway.resp import Reply
 from gimmal.gateway.settings import host_and_port
-from gimmal.gateway.work import Work
 from gimmal.hashing.slots import SLOTS, key_slot
 
 
-async def slots(work: Work) -> Reply:
+async def slots(context: CommandContext) -> Reply:
     """Return ranges of slots, each with the gateway beside its leader, or with this one if there is none."""
-    partitions = (await work.connection.db.cluster()).partitions
-    gateways = {node: host_and_port(address) for node, address in work.connection.settings.gateway_by_node.items()}
-    own = work.connection.writer.get_extra_info("sockname")[:2]
+    partitions = (await context.connection.db.cluster()).partitions
+    gateways = {node: host_and_port(address) for node, address in context.connection.settings.gateway_by_node.items()}
+    own = context.connection.writer.get_extra_info("sockname")[:2]
     ranges: list[Reply] = []
     start = 0
     for (host, port), adjacent in groupby(gateways.get(partition.leader or "", own) for partition in partitions):
@@ -27,12 +27,12 @@ async def slots(work: Work) -> Reply:
     return ranges
 
 
-async def keyslot(work: Work, key: bytes) -> Reply:
+async def keyslot(context: CommandContext, key: bytes) -> Reply:
     """Return the slot of a key."""
     return key_slot(key)
 
 
-async def info(work: Work) -> Reply:
+async def info(context: CommandContext) -> Reply:
     """Return whether all partitions have a leader."""
-    is_ok = all(partition.leader for partition in (await work.connection.db.cluster()).partitions)
+    is_ok = all(partition.leader for partition in (await context.connection.db.cluster()).partitions)
     return b"cluster_state:%b\r\ncluster_slots_assigned:%d\r\n" % (b"ok" if is_ok else b"fail", SLOTS)

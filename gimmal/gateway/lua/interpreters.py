@@ -1,10 +1,10 @@
 """Runs scripts in a pool of worker processes, and kills a worker whose script exceeds a limit.
 
-The gateway sends RESP to a worker. A worker sends arrays of words, which are checked like the requests of a client. The
-first word says what it is:
+The gateway sends RESP to a worker. A worker sends arrays of strings, which are checked like the requests of a client.
+The first string says what it is:
 
-    call PROTOCOL WORD...   execute a command; the answer is its reply, or STOP, which ends the script silently
-    do PROTOCOL WORD...     the same, but the script ignores the reply unless it is an error
+    call PROTOCOL ARG...    execute a command; the answer is its reply, or STOP, which ends the script silently
+    do PROTOCOL ARG...      the same, but the script ignores the reply unless it is an error
     code                    the script is not in the cache; the answer is its code
     sha1 DATA, log LEVEL TEXT
     reply ITEM...           the script has ended; an item is a marker of RESP, and a value or a number of elements
@@ -223,12 +223,12 @@ class _Worker:
             except TimeoutError:
                 raise _aborted(f"it ran for more than {seconds_max:g} s") from None
             match message:
-                case [b"call" | b"do" as verb, version, *words] if call and words:
+                case [b"call" | b"do" as verb, version, *argv] if call and argv:
                     protocol, called_s = 3 if version == b"3" else 2, clock()
                     if called_s > last_call_s:  # a loop around a slow command would use up its own time only in hours
                         raise _aborted(f"it ran for more than {total_max:g} s with its commands")
                     try:
-                        answer = await call(words, protocol, verb == b"do")
+                        answer = await call(argv, protocol, verb == b"do")
                     except BaseException:
                         self._writer.write(_STOP)
                         self.is_idle = True

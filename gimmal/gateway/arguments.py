@@ -1,7 +1,7 @@
-"""Converts between the words of Redis commands and the values and times of the client.
+"""Converts between the arguments of Redis commands and the values and times of the client.
 
-Redis has only byte strings. A word that is the usual form of a 64-bit integer is stored as an integer, so the nodes can
-add to it. Every word is read back unchanged.
+Redis has only byte strings. An argument that is the usual form of a 64-bit integer is stored as an integer, so the
+nodes can add to it. Every argument is read back unchanged.
 """
 
 import decimal
@@ -29,55 +29,55 @@ _DECIMALS: Final = decimal.Context(prec=19, Emin=-308, Emax=308, traps=[])
 _NOT_A_FLOAT: Final = "ERR value is not a valid float"
 
 
-def value_of(word: bytes) -> bytes | int:
-    """Return the value that is stored for a word."""
-    is_integer = _INTEGER.fullmatch(word) and limits.INTEGER_MIN <= int(word) <= limits.INTEGER_MAX
-    return int(word) if is_integer else word
+def value_of(argument: bytes) -> bytes | int:
+    """Return the value that is stored for an argument."""
+    is_integer = _INTEGER.fullmatch(argument) and limits.INTEGER_MIN <= int(argument) <= limits.INTEGER_MAX
+    return int(argument) if is_integer else argument
 
 
-def has_word(value: Any) -> bool:
+def has_string_form(value: Any) -> bool:
     """Return whether Redis clients can read a value. Python clients also store other types."""
     return type(value) in (bytes, str, int, float)
 
 
-def word_of(value: Any) -> bytes | None:
-    """Return the word for a stored value. None, for a missing key, stays None."""
+def string_of(value: Any) -> bytes | None:
+    """Return the Redis string for a stored value. None, for a missing key, stays None."""
     if value is None or isinstance(value, bytes):
         return value
-    if not has_word(value):
+    if not has_string_form(value):
         raise Unsupported(
             f"WRONGTYPE cannot read a value of type {type(value).__name__}: store text, bytes or a number"
         )
     return str(value).encode()
 
 
-def integer(word: bytes) -> int:
+def integer(argument: bytes) -> int:
     """Return an argument as an integer."""
-    if isinstance(value := value_of(word), bytes):
+    if isinstance(value := value_of(argument), bytes):
         raise ReplyError(NOT_AN_INTEGER)
     return value
 
 
-def score(word: bytes, otherwise: str = _NOT_A_FLOAT) -> float:
+def score(argument: bytes, otherwise: str = _NOT_A_FLOAT) -> float:
     """Return an argument as the score of a member."""
-    found = _SCORE.fullmatch(word)
-    if found is None or (found["digits"] and math.isinf(float(word))):
+    found = _SCORE.fullmatch(argument)
+    if found is None or (found["digits"] and math.isinf(float(argument))):
         raise ReplyError(otherwise)
-    return float(word)
+    return float(argument)
 
 
-def at_least(low: int, word: bytes, what: str) -> int:
+def at_least(low: int, argument: bytes, what: str) -> int:
     """Return an argument as an integer of at least 0 or 1."""
-    if isinstance(number := value_of(word), bytes) or number < low:
+    if isinstance(number := value_of(argument), bytes) or number < low:
         raise ReplyError(f"ERR {what} {'should be greater than 0' if low else 'is out of range, must be positive'}")
     return number
 
 
-def decimal_of(word: bytes, otherwise: str = _NOT_A_FLOAT) -> decimal.Decimal:
-    """Return a word as a decimal number."""
-    if not _DECIMAL.fullmatch(word):
+def decimal_of(argument: bytes, otherwise: str = _NOT_A_FLOAT) -> decimal.Decimal:
+    """Return an argument as a decimal number."""
+    if not _DECIMAL.fullmatch(argument):
         raise ReplyError(otherwise)
-    return decimal.Decimal(word.decode())
+    return decimal.Decimal(argument.decode())
 
 
 def decimal_sum(old: bytes | None, amount: bytes, if_old_is_invalid: str = _NOT_A_FLOAT) -> bytes:
@@ -88,56 +88,58 @@ def decimal_sum(old: bytes | None, amount: bytes, if_old_is_invalid: str = _NOT_
     return f"{_DECIMALS.normalize(total):f}".encode()
 
 
-def wait_seconds(word: bytes) -> float:
+def wait_seconds(argument: bytes) -> float:
     """Return the timeout of a blocking command. In Redis, 0 means for ever."""
-    seconds = score(word, "ERR timeout is not a float or out of range")
+    seconds = score(argument, "ERR timeout is not a float or out of range")
     if seconds < 0:
         raise ReplyError("ERR timeout is negative")
     return seconds if 0 < seconds <= TTL_MAX_S else math.inf
 
 
-def pairs_of(command: str, words: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
+def pairs_of(command: str, arguments: Sequence[bytes]) -> list[tuple[bytes, bytes]]:
     """Return the arguments of a command as one or more pairs."""
-    if not words or len(words) % 2:
+    if not arguments or len(arguments) % 2:
         raise ReplyError(f"ERR wrong number of arguments for '{command}' command")
-    return list(zip(words[::2], words[1::2], strict=True))
+    return list(zip(arguments[::2], arguments[1::2], strict=True))
 
 
-def portions(items: Sequence[_T]) -> list[list[_T]]:
+def batches(items: Sequence[_T]) -> list[list[_T]]:
     """Return members or items in lists that each fit into one write."""
     return [list(items[start : start + limits.MEMBERS_MAX]) for start in range(0, len(items), limits.MEMBERS_MAX)]
 
 
-def seconds_until(unit: bytes, word: bytes) -> float:
+def seconds_until(unit: bytes, argument: bytes) -> float:
     """Return the time to live for a time in one of `TIME_UNITS`; at most 0 if it has passed."""
     now_ms = time.time_ns() // 1_000_000
-    given_ms = integer(word) * (1 if unit.startswith(b"P") else 1000)
+    given_ms = integer(argument) * (1 if unit.startswith(b"P") else 1000)
     at_ms = given_ms if unit.endswith(b"AT") else now_ms + given_ms
     if given_ms < limits.INTEGER_MIN or at_ms > limits.INTEGER_MAX:
         raise ReplyError("ERR invalid expire time: in milliseconds since 1970, it exceeds 64 bits")
     return min((at_ms - now_ms) / 1000, TTL_MAX_S)
 
 
-def options_of(words: Iterable[bytes], flags: Collection[bytes], named: Collection[bytes]) -> dict[bytes, bytes]:
+def options_of(arguments: Iterable[bytes], flags: Collection[bytes], named: Collection[bytes]) -> dict[bytes, bytes]:
     """Return options by their names in capitals. Those in `named` are followed by a value."""
     options = {}
-    rest = iter(words)
-    for word in rest:
-        name = word.upper()
+    rest = iter(arguments)
+    for argument in rest:
+        name = argument.upper()
         if name not in flags and name not in named:
-            raise Unsupported(f"ERR syntax error: the gimmal gateway has no option '{shown(word)}' for this command")
+            raise Unsupported(
+                f"ERR syntax error: the gimmal gateway has no option '{shown(argument)}' for this command"
+            )
         value = next(rest, None) if name in named else b""
         if value is None:
-            raise ReplyError(f"ERR syntax error: option '{shown(word)}' needs a value")
+            raise ReplyError(f"ERR syntax error: option '{shown(argument)}' needs a value")
         options[name] = value
     return options
 
 
-def end_and_count(words: Sequence[bytes], *ends: bytes) -> tuple[bytes, int]:
+def end_and_count(arguments: Sequence[bytes], *ends: bytes) -> tuple[bytes, int]:
     """Return the arguments after the keys of LMPOP or ZMPOP: one of the ends, and the COUNT."""
-    if not 1 <= len(words) <= 3 or words[0].upper() not in ends:
+    if not 1 <= len(arguments) <= 3 or arguments[0].upper() not in ends:
         raise ReplyError(f"ERR syntax error: expected {b' or '.join(ends).decode()}, and at most one COUNT")
-    return words[0].upper(), at_least(1, options_of(words[1:], (), (b"COUNT",)).get(b"COUNT", b"1"), "count")
+    return arguments[0].upper(), at_least(1, options_of(arguments[1:], (), (b"COUNT",)).get(b"COUNT", b"1"), "count")
 
 
 def one_of(options: Collection[bytes], *names: bytes) -> bytes | None:

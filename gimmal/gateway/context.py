@@ -1,8 +1,8 @@
 """One attempt to execute a plain command, a block of MULTI or a script. Handlers read through it.
 
-Work is either *direct* or *isolated*. Direct work sends one read or one write to the cluster as it is, which is what
-most plain commands need. Isolated work is a transaction: its reads go through a `View`, and its writes are committed
-together, on the condition that these reads are still right. Blocks and scripts are always isolated.
+A context is either *direct* or *isolated*. A direct one sends one read or one write to the cluster as it is, which is
+what most plain commands need. An isolated one is a transaction: its reads go through a `View`, and its writes are
+committed together, on the condition that these reads are still right. Blocks and scripts are always isolated.
 
 Nothing is visible to other clients before `commit`, so an attempt that raises `Conflict` can be repeated.
 """
@@ -23,12 +23,12 @@ from gimmal.client.transactions.commit import (
 )
 from gimmal.client.transactions.reservations import Reservation, random_id
 from gimmal.client.transactions.view import View
+from gimmal.gateway.arguments import at_least
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.databases import Database, is_shared, number_of
 from gimmal.gateway.lua import ScriptAborted
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_reply
-from gimmal.gateway.resp import REQUEST_BYTES_MAX, WORD_OVERHEAD_BYTES, NoArray, Reply, ReplyError, Unsupported
-from gimmal.gateway.words import at_least
+from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, REQUEST_BYTES_MAX, NoArray, Reply, ReplyError, Unsupported
 from gimmal.security.escaping import escaped
 from gimmal.store.cache import as_cache
 from gimmal.store.channels import PUBLISH
@@ -47,7 +47,7 @@ _T = TypeVar("_T")
 logger = logging.getLogger("gimmal.gateway")
 
 _DROPPED_STEPS_MAX: Final = 100
-"""Reads and writes after which work continues without its client. Else each retry of it would time out in vain."""
+"""Reads and writes after which an attempt continues without its client. Else each retry would time out in vain."""
 
 OVER_LIMIT: Final = TooManyBytes, ScriptAborted
 """These end a whole block or script, and nothing of it is applied."""
@@ -72,11 +72,11 @@ _REPORT: Final = REPORT, bytes(limits.KEY_BYTES_MAX)
 """Stands for the step that a commit adds in each partition."""
 
 
-Request: TypeAlias = Callable[["Work"], Awaitable[Outcome]]
+Request: TypeAlias = Callable[["CommandContext"], Awaitable[Outcome]]
 """A handler with its arguments. It may raise a `ReplyError`, or an error of the client."""
 
 
-class Work:
+class CommandContext:
     """The reads and writes of one attempt. `watched` has the checks of WATCH, by key."""
 
     def __init__(self, connection: Connection, *, is_plain: bool, watched: Mapping[bytes, PlacedStep]) -> None:
@@ -121,11 +121,11 @@ class Work:
         """Return whether a key is in a database that the operator has declared as cache."""
         return number_of(key) in self.connection.settings.cache_databases and not is_shared(key)
 
-    async def counted_keys(self, count: bytes, *words: bytes) -> tuple[list[bytes], tuple[bytes, ...]]:
+    async def counted_keys(self, count: bytes, *arguments: bytes) -> tuple[list[bytes], tuple[bytes, ...]]:
         """Return the keys of a command that gives their number first, and the arguments after them."""
-        if (number := at_least(1, count, "numkeys")) > len(words):
+        if (number := at_least(1, count, "numkeys")) > len(arguments):
             raise ReplyError("ERR syntax error: there are fewer keys than numkeys")
-        return list(map((await self.database()).key_of, words[:number])), words[number:]
+        return list(map((await self.database()).key_of, arguments[:number])), arguments[number:]
 
     def isolate(self) -> None:
         """Make a plain command a transaction. A handler calls this before reads on which its writes depend."""
@@ -148,7 +148,7 @@ class Work:
             raise
 
     def on_pop(self) -> None:
-        """Let this work and the next writes use the reserve of a full node, because the client may have taken a job."""
+        """Let this attempt and the next writes use the reserve of a full node: the client may have taken a job."""
         self._may_remove_job = True
         self.connection.job_bytes_left = _JOB_BYTES_MAX
 
@@ -219,7 +219,7 @@ class Work:
         """Add an outcome to the commit, and return its reply now, for a script. This reads what that depends on."""
         assert not isinstance(outcome, Blocked), "a script does not block"
         if isinstance(outcome, Publication):
-            self._published_bytes += len(outcome.channel) + len(outcome.message) + WORD_OVERHEAD_BYTES
+            self._published_bytes += len(outcome.channel) + len(outcome.message) + ARGUMENT_OVERHEAD_BYTES
             if self._published_bytes > REQUEST_BYTES_MAX:
                 raise TooManyBytes(f"a script may publish at most {REQUEST_BYTES_MAX >> 20} MiB")
             self._publications.append(outcome)
@@ -247,7 +247,7 @@ class Work:
 
     @property
     def key_steps(self) -> list[PlacedStep]:
-        """The checks and writes of a transaction; none for direct work."""
+        """The checks and writes of a transaction; none for a direct context."""
         return [] if self._view is None else self._view.draft.key_steps
 
     async def check_reads(self) -> None:
