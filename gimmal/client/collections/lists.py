@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Any, Literal, TypeAlias
 
 from gimmal.client.collections import reads
-from gimmal.client.collections.reads import Window, item_value
+from gimmal.client.collections.reads import MemberRange, item_value
 from gimmal.client.commands import Commands, encode_key, new_ttl_to_ms
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow
@@ -108,14 +108,14 @@ def lindex(commands: Commands, values: Values, key: object, index: object, defau
         _, _, items = results[0]
         return item_value(values, key, items[0]) if items else default
 
-    window = reads.by_rank(index, index, names=("index", "index"))
-    return commands.one((members.RANGE, encode_key(key), LIST, tuple(window), 1), decode)
+    member_range = reads.by_rank(index, index, names=("index", "index"))
+    return commands.one((members.RANGE, encode_key(key), LIST, tuple(member_range), 1), decode)
 
 
 def first_items(commands: Commands, key: bytes, count: int, *, is_right: bool) -> Call[tuple[bytes, ...]]:
     """Return the call for up to `count` stored items from one end inwards: as many as fit into a page."""
-    window = Window(stop=count, is_reverse=is_right)
-    return commands.one((members.RANGE, key, LIST, tuple(window), count), lambda results: tuple(results[0][2]))
+    member_range = MemberRange(stop=count, is_reverse=is_right)
+    return commands.one((members.RANGE, key, LIST, tuple(member_range), count), lambda results: tuple(results[0][2]))
 
 
 def lpos(

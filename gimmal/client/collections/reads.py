@@ -1,7 +1,7 @@
 """The reads of collections, and the removal of ranges. Those that may take several commands are flows.
 
-All pages of a window show the same version of its key (`gimmal.node.data.windows`). A scan has no such state: each of
-its pages continues after the last member of the one before.
+All pages of a range show the same version of its key (`gimmal.node.data.read_snapshots`). A scan has no such state:
+each of its pages continues after the last member of the one before.
 """
 
 from collections.abc import Callable, Iterable
@@ -18,7 +18,7 @@ from gimmal.errors import Conflict, GimmalError, InvalidArgument, TooLarge
 from gimmal.store import keys as kv
 from gimmal.store import members
 from gimmal.store.collection import HASH, LIST, SCORE_BYTES, SET, SORTED_SET, STREAM, kind_in, pack_score, score_of
-from gimmal.store.transactions.bulk import REMOVE_WINDOW
+from gimmal.store.transactions.bulk import REMOVE_RANGE_AT_ONCE
 from gimmal.wire import limits
 
 T = TypeVar("T")
@@ -36,12 +36,12 @@ TYPES: Final[dict[int | None, KeyType]] = {
 """The name that Redis has for each kind of key."""
 
 _ATTEMPTS_MAX: Final = 5
-"""How often a read of a window begins. It begins again if its key has changed, and the leader has not kept it."""
+"""How often a read of a range begins. It begins again if its key has changed, and the leader has not kept it."""
 
 _text: Callable[[bytes], Any] = name_text.__wrapped__  # members would displace the names in its cache
 
 
-class Window(NamedTuple):
+class MemberRange(NamedTuple):
     """A part of a collection, as `gimmal.store.members` defines it. The default is all of it."""
 
     low: bytes = b""
@@ -51,7 +51,7 @@ class Window(NamedTuple):
     is_reverse: bool = False
 
 
-ALL: Final = Window()
+ALL: Final = MemberRange()
 
 
 class Contents(NamedTuple):
@@ -62,21 +62,23 @@ class Contents(NamedTuple):
     version: int
 
 
-def by_rank(start: object, end: object, *, desc: bool = False, names: tuple[str, str] = ("start", "end")) -> Window:
-    """Return the window with the ranks from `start` to `end`, inclusive. Negative ranks count from the end."""
+def by_rank(
+    start: object, end: object, *, desc: bool = False, names: tuple[str, str] = ("start", "end")
+) -> MemberRange:
+    """Return the range with the ranks from `start` to `end`, inclusive. Negative ranks count from the end."""
     stop = min(integer(names[1], end) + 1, limits.INTEGER_MAX)
-    return Window(start=integer(names[0], start), stop=stop or None, is_reverse=bool(desc))
+    return MemberRange(start=integer(names[0], start), stop=stop or None, is_reverse=bool(desc))
 
 
-def by_score(low: object, high: object, start: object = None, num: object = None, *, desc: bool = False) -> Window:
-    """Return the window with the scores from `low` to `high`, inclusive: `num` members after the first `start`."""
+def by_score(low: object, high: object, start: object = None, num: object = None, *, desc: bool = False) -> MemberRange:
+    """Return the range with the scores from `low` to `high`, inclusive: `num` members after the first `start`."""
     if (start is None) != (num is None):
         raise InvalidArgument("start and num must be given together; num=-1 stands for all further members")
     first = 0 if start is None else integer("start", start, 0)
     count = -1 if num is None else integer("num", num)
     above = int.from_bytes(pack_score(score("max", high))) + 1
     stop = None if count < 0 else min(first + count, limits.INTEGER_MAX)
-    return Window(pack_score(score("min", low)), above.to_bytes(SCORE_BYTES), first, stop, bool(desc))
+    return MemberRange(pack_score(score("min", low)), above.to_bytes(SCORE_BYTES), first, stop, bool(desc))
 
 
 # -- one command --------------------------------------------------------------------------------------------------
@@ -104,9 +106,9 @@ def header(commands: Commands, key: object) -> Call[Contents | None]:
     return commands.one((kv.GET, encode_key(key)), decode)
 
 
-def count(commands: Commands, key: object, kind: int, window: Window = ALL) -> Call[int]:
-    """Return the call for the number of members in a window."""
-    return commands.one((members.RANGE, encode_key(key), kind, tuple(window), 0), lambda results: results[0][0])
+def count(commands: Commands, key: object, kind: int, member_range: MemberRange = ALL) -> Call[int]:
+    """Return the call for the number of members in a range."""
+    return commands.one((members.RANGE, encode_key(key), kind, tuple(member_range), 0), lambda results: results[0][0])
 
 
 def value_of(commands: Commands, key: object, kind: int, member: object, decode: Callable[[Any], T]) -> Call[T]:
@@ -155,9 +157,11 @@ def stored_values(commands: Commands, key: object, kind: int, names: Iterable[ob
     return found
 
 
-def stored_items(commands: Commands, key: object, kind: int, window: Window) -> Flow[tuple[list[bytes], list[bytes]]]:
-    """Return the sort keys in a window at one moment, and the stored values of a hash or list."""
-    front = members.READ_WINDOW, encode_key(key), kind, tuple(window)
+def stored_items(
+    commands: Commands, key: object, kind: int, member_range: MemberRange
+) -> Flow[tuple[list[bytes], list[bytes]]]:
+    """Return the sort keys in a range at one moment, and the stored values of a hash or list."""
+    front = members.READ_RANGE, encode_key(key), kind, tuple(member_range)
     for _ in range(_ATTEMPTS_MAX):
         version, total, first_keys, first_values = yield commands.one((*front, 0, 0))
         sort_keys, values = list(first_keys), list(first_values)
@@ -196,21 +200,21 @@ def smembers(commands: Commands, key: object) -> Flow[set[Any]]:
     return set(map(_text, names))
 
 
-def scored(commands: Commands, key: object, window: Window) -> Flow[dict[Any, float]]:
-    """Return the members in a window with their scores, in its order."""
-    sort_keys, _ = yield from stored_items(commands, key, SORTED_SET, window)
+def scored(commands: Commands, key: object, member_range: MemberRange) -> Flow[dict[Any, float]]:
+    """Return the members in a range with their scores, in its order."""
+    sort_keys, _ = yield from stored_items(commands, key, SORTED_SET, member_range)
     return {_text(sort_key[SCORE_BYTES:]): score_of(sort_key) for sort_key in sort_keys}
 
 
-def zrange(commands: Commands, key: object, window: Window, *, withscores: bool) -> Flow[list[Any]]:
-    """Return the members in a window of a sorted set, or (member, score) for each."""
-    scores = yield from scored(commands, key, window)
+def zrange(commands: Commands, key: object, member_range: MemberRange, *, withscores: bool) -> Flow[list[Any]]:
+    """Return the members in a range of a sorted set, or (member, score) for each."""
+    scores = yield from scored(commands, key, member_range)
     return list(scores.items() if withscores else scores)
 
 
-def lrange(commands: Commands, values: Values, key: object, window: Window) -> Flow[list[Any]]:
-    """Return the items in a window of a list."""
-    _, stored = yield from stored_items(commands, key, LIST, window)
+def lrange(commands: Commands, values: Values, key: object, member_range: MemberRange) -> Flow[list[Any]]:
+    """Return the items in a range of a list."""
+    _, stored = yield from stored_items(commands, key, LIST, member_range)
     return [item_value(values, key, data) for data in stored]
 
 
@@ -246,22 +250,22 @@ def scanned_contents(commands: Commands, values: Values, key: object) -> Flow[Co
     return found._replace(value=value) if items else None
 
 
-def remove_range(commands: Commands, key: object, window: Window, kind: int = SORTED_SET) -> Flow[int]:
-    """Remove the members in an ascending window, and return their number."""
+def remove_range(commands: Commands, key: object, member_range: MemberRange, kind: int = SORTED_SET) -> Flow[int]:
+    """Remove the members in an ascending range, and return their number."""
     data, total = encode_key(key), 0
     while True:
         try:
             limit = limits.MEMBERS_MAX
-            removed: int = yield commands.one((members.REMOVE_RANGE, data, kind, tuple(window)))
+            removed: int = yield commands.one((members.REMOVE_RANGE, data, kind, tuple(member_range)))
         except TooLarge:
             limit = members.LARGEST_REMOVED_MAX
-            removed = yield commands.one((REMOVE_WINDOW, data, kind, tuple(window), limit))
+            removed = yield commands.one((REMOVE_RANGE_AT_ONCE, data, kind, tuple(member_range), limit))
         total += removed
-        start, stop = window.start, window.stop
+        start, stop = member_range.start, member_range.stop
         if removed < limit or -removed <= start < 0:
             return total
         # The removed members were after a start that counts from the end, and before a stop that counts from the front.
-        window = window._replace(
+        member_range = member_range._replace(
             start=start + removed if start < 0 else start, stop=stop - removed if stop and stop > 0 else stop
         )
 

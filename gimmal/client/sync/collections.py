@@ -343,8 +343,8 @@ class Collections(Keys):
             assert db.zrangebyscore("board", 0, 10, start=0, num=1, desc=True) == ["ada"]
             ```
         """
-        window = reads.by_score(min, max, start, num, desc=desc)
-        return self._run_pages(reads.zrange(self._commands, key, window, withscores=withscores), timeout)
+        member_range = reads.by_score(min, max, start, num, desc=desc)
+        return self._run_pages(reads.zrange(self._commands, key, member_range, withscores=withscores), timeout)
 
     def zscan_iter(self, key: Key, *, timeout: Duration | None = None) -> Iterator[tuple[Any, float]]:
         """Iterate over the (member, score) pairs of a sorted set of any size, sorted by the members' bytes.
@@ -362,8 +362,8 @@ class Collections(Keys):
 
     def zremrangebyrank(self, key: Key, min: int, max: int, *, timeout: Duration | None = None) -> int:
         """Remove the members with ranks from `min` to `max`, inclusive. It works like `zremrangebyscore`."""
-        window = reads.by_rank(min, max, names=("min", "max"))
-        return self._run_pages(reads.remove_range(self._commands, key, window), timeout)
+        member_range = reads.by_rank(min, max, names=("min", "max"))
+        return self._run_pages(reads.remove_range(self._commands, key, member_range), timeout)
 
     # -- lists ------------------------------------------------------------------------------------------------
 

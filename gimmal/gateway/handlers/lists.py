@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from gimmal.client import pops
 from gimmal.client.collections import lists, reads
-from gimmal.client.collections.reads import Window
+from gimmal.client.collections.reads import MemberRange
 from gimmal.errors import GimmalError
 from gimmal.gateway.arguments import (
     WRONG_TYPE,
@@ -63,7 +63,7 @@ def _element(context: CommandContext, key: object, item: bytes) -> bytes | None:
 async def _at_end(context: CommandContext, key: bytes, count: int, *, is_right: bool) -> list[bytes]:
     """Return the items that a pop or move in a transaction takes."""
     _, items = await context.read(
-        reads.stored_items(context.commands, key, LIST, Window(stop=count, is_reverse=is_right))
+        reads.stored_items(context.commands, key, LIST, MemberRange(stop=count, is_reverse=is_right))
     )
     if items:
         context.on_pop()
@@ -241,8 +241,8 @@ async def _move(
 
 async def lrange(context: CommandContext, key: bytes, first: bytes, last: bytes) -> list[Reply]:
     """Return the items in a range of indexes."""
-    window = reads.by_rank(integer(first), integer(last))
-    _, items = await context.read(reads.stored_items(context.commands, key, LIST, window))
+    member_range = reads.by_rank(integer(first), integer(last))
+    _, items = await context.read(reads.stored_items(context.commands, key, LIST, member_range))
     return [_element(context, key, item) for item in items]
 
 

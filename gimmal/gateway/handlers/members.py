@@ -6,14 +6,14 @@ from itertools import groupby
 from random import SystemRandom
 
 from gimmal.client.collections import reads, writes
-from gimmal.client.collections.reads import Window
+from gimmal.client.collections.reads import MemberRange
 from gimmal.client.commands import encode_key
 from gimmal.gateway.arguments import batches
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.outcomes import Outcome, Writes
 from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, REPLY_BYTES_MAX, Reply, too_large
 from gimmal.store.collection import SCORE_BYTES, SORTED_SET
-from gimmal.store.transactions.bulk import REMOVE_WINDOW
+from gimmal.store.transactions.bulk import REMOVE_RANGE_AT_ONCE
 from gimmal.wire import limits
 
 
@@ -56,11 +56,11 @@ async def count(kind: int, context: CommandContext, key: bytes) -> Reply:
     return await context.read(reads.count(context.commands, key, kind))
 
 
-async def remove_window(context: CommandContext, key: bytes, kind: int, window: Window) -> Outcome:
-    """Remove the members in an ascending window and return their number."""
+async def remove_range(context: CommandContext, key: bytes, kind: int, member_range: MemberRange) -> Outcome:
+    """Remove the members in an ascending range and return their number."""
     if context.is_plain:
-        return await context.connection.run(reads.remove_range(context.commands, key, window, kind))
+        return await context.connection.run(reads.remove_range(context.commands, key, member_range, kind))
     if not context.is_at_level_1:
-        return Writes([(REMOVE_WINDOW, encode_key(key), kind, tuple(window), limits.INTEGER_MAX)])
-    sort_keys, _ = await context.read(reads.stored_items(context.commands, key, kind, window))
+        return Writes([(REMOVE_RANGE_AT_ONCE, encode_key(key), kind, tuple(member_range), limits.INTEGER_MAX)])
+    sort_keys, _ = await context.read(reads.stored_items(context.commands, key, kind, member_range))
     return removing(key, kind, [sort_key[SCORE_BYTES if kind == SORTED_SET else 0 :] for sort_key in sort_keys])

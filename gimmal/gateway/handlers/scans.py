@@ -114,8 +114,8 @@ async def scan_members(kind: int, context: CommandContext, key: bytes, cursor: b
         values, _ = await context.read(reads.stored_items(context.commands, key, kind, reads.ALL))
         has_more, names = False, [sort_key[SCORE_BYTES:] for sort_key in values]
     else:
-        window = reads.Window(low, stop=limits.MEMBERS_MAX)
-        names, values = await context.read(reads.stored_items(context.commands, key, kind, window))
+        member_range = reads.MemberRange(low, stop=limits.MEMBERS_MAX)
+        names, values = await context.read(reads.stored_items(context.commands, key, kind, member_range))
         has_more = len(names) == limits.MEMBERS_MAX
     number = cursors.keep(key, names[-1] + b"\0", len(key) + len(names[-1])) if has_more else 0
     page: list[Reply] = []

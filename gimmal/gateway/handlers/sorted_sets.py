@@ -7,11 +7,11 @@ from typing import Final
 
 from gimmal import errors
 from gimmal.client.collections import reads, writes
-from gimmal.client.collections.reads import Window
+from gimmal.client.collections.reads import MemberRange
 from gimmal.gateway.arguments import at_least, end_and_count, integer, one_of, options_of, score, wait_seconds
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.handlers.keys import replacing
-from gimmal.gateway.handlers.members import drawn, putting, remove_window, removing
+from gimmal.gateway.handlers.members import drawn, putting, remove_range, removing
 from gimmal.gateway.outcomes import Blocked, Outcome, Writes
 from gimmal.gateway.resp import NoArray, Reply, ReplyError
 from gimmal.store.collection import SCORE_BYTES, SORTED_SET, pack_score, score_of
@@ -90,34 +90,34 @@ def storing(key: bytes, found: Scored) -> Writes:
 # -- ranges -----------------------------------------------------------------------------------------------------
 
 
-def _by_score(low: bytes, high: bytes) -> Window:
-    """Return the window between two scores. One that begins with `(` is excluded."""
+def _by_score(low: bytes, high: bytes) -> MemberRange:
+    """Return the range between two scores. One that begins with `(` is excluded."""
 
     def bound(argument: bytes, *, is_above: bool) -> bytes:
         packed = pack_score(score(argument.removeprefix(b"("), "ERR min or max is not a float"))
         return (int.from_bytes(packed) + 1).to_bytes(SCORE_BYTES) if is_above else packed
 
-    return Window(bound(low, is_above=low.startswith(b"(")), bound(high, is_above=not high.startswith(b"(")))
+    return MemberRange(bound(low, is_above=low.startswith(b"(")), bound(high, is_above=not high.startswith(b"(")))
 
 
-async def _by_name(context: CommandContext, key: bytes, low: bytes, high: bytes) -> Window:
-    """Return the window between two names. As in Redis, this assumes that all members have the same score."""
+async def _by_name(context: CommandContext, key: bytes, low: bytes, high: bytes) -> MemberRange:
+    """Return the range between two names. As in Redis, this assumes that all members have the same score."""
     if not all(argument in (b"-", b"+") or argument.startswith((b"(", b"[")) for argument in (low, high)):
         raise ReplyError("ERR min or max not valid string range item")
     context.isolate()
-    packed = b"".join([pack_score(number) for _, number in await scored(context, key, Window(stop=1))])
+    packed = b"".join([pack_score(number) for _, number in await scored(context, key, MemberRange(stop=1))])
 
     def bound(argument: bytes, *, is_above: bool) -> bytes:
         return {b"-": b"", b"+": b"\xff" * SCORE_BYTES}.get(
             argument, packed + argument[1:] + (b"\0" if is_above else b"")
         )
 
-    return Window(bound(low, is_above=low.startswith(b"(")), bound(high, is_above=high.startswith(b"[")))
+    return MemberRange(bound(low, is_above=low.startswith(b"(")), bound(high, is_above=high.startswith(b"[")))
 
 
-async def scored(context: CommandContext, key: bytes, window: Window) -> Scored:
-    """Return the members in a window with their scores."""
-    sort_keys, _ = await context.read(reads.stored_items(context.commands, key, SORTED_SET, window))
+async def scored(context: CommandContext, key: bytes, member_range: MemberRange) -> Scored:
+    """Return the members in a range with their scores."""
+    sort_keys, _ = await context.read(reads.stored_items(context.commands, key, SORTED_SET, member_range))
     return [(sort_key[SCORE_BYTES:], score_of(sort_key)) for sort_key in sort_keys]
 
 
@@ -167,7 +167,7 @@ async def zrange_with(
 
 async def zremrangebyscore(context: CommandContext, key: bytes, low: bytes, high: bytes) -> Outcome:
     """Remove the members in a range of scores and return their number."""
-    return await remove_window(context, key, SORTED_SET, _by_score(low, high))
+    return await remove_range(context, key, SORTED_SET, _by_score(low, high))
 
 
 async def zremrangebylex(context: CommandContext, key: bytes, low: bytes, high: bytes) -> Outcome:
@@ -178,7 +178,7 @@ async def zremrangebylex(context: CommandContext, key: bytes, low: bytes, high: 
 
 async def zremrangebyrank(context: CommandContext, key: bytes, first: bytes, last: bytes) -> Outcome:
     """Remove the members in a range of ranks and return their number."""
-    return await remove_window(context, key, SORTED_SET, reads.by_rank(integer(first), integer(last)))
+    return await remove_range(context, key, SORTED_SET, reads.by_rank(integer(first), integer(last)))
 
 
 def _range_options(arguments: Iterable[bytes], *allowed: bytes) -> tuple[set[bytes], tuple[int, int] | None]:
@@ -205,13 +205,13 @@ async def _range(
         offset, count = (0, 0) if offset < 0 else (offset, count)  # as in Redis, this selects nothing
         stop = None if count < 0 else min(offset + count, limits.INTEGER_MAX)
         low, high = (last, first) if desc else (first, last)
-        window = _by_score(low, high) if order == b"BYSCORE" else await _by_name(context, key, low, high)
-        window = window._replace(start=offset, stop=stop)
+        member_range = _by_score(low, high) if order == b"BYSCORE" else await _by_name(context, key, low, high)
+        member_range = member_range._replace(start=offset, stop=stop)
     elif limit is None:
-        window = reads.by_rank(integer(first), integer(last))
+        member_range = reads.by_rank(integer(first), integer(last))
     else:
         raise ReplyError("ERR syntax error, LIMIT is only supported in combination with BYSCORE or BYLEX")
-    return await scored(context, key, window._replace(is_reverse=desc))
+    return await scored(context, key, member_range._replace(is_reverse=desc))
 
 
 # -- pops -------------------------------------------------------------------------------------------------------
@@ -227,7 +227,7 @@ async def zpop(context: CommandContext, key: bytes, count: bytes | None = None, 
     """Remove and return the members with the lowest scores, or with the highest."""
     wanted = 1 if count is None else at_least(0, count, "value")
     context.isolate()
-    found = await scored(context, key, Window(stop=wanted, is_reverse=desc))
+    found = await scored(context, key, MemberRange(stop=wanted, is_reverse=desc))
     return _popping(context, key, found, _with_scores(found, is_nested=count is not None and context.protocol == 3))
 
 
@@ -256,7 +256,7 @@ async def _pop_first(
 ) -> Outcome:
     context.isolate()
     for key in keys:
-        if found := await scored(context, key, Window(stop=count or 1, is_reverse=desc)):
+        if found := await scored(context, key, MemberRange(stop=count or 1, is_reverse=desc)):
             name = (await context.database()).name_of(key)
             return _popping(context, key, found, [name, found] if count else [name, *found[0]])
     return None

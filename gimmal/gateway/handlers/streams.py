@@ -13,10 +13,10 @@ from functools import partial
 from typing import Final
 
 from gimmal.client.collections import reads
-from gimmal.client.collections.reads import Window
+from gimmal.client.collections.reads import MemberRange
 from gimmal.gateway.arguments import TTL_MAX_S, integer, options_of, pairs_of
 from gimmal.gateway.context import CommandContext
-from gimmal.gateway.handlers.members import putting, remove_window, removing
+from gimmal.gateway.handlers.members import putting, remove_range, removing
 from gimmal.gateway.outcomes import Blocked, Outcome, then
 from gimmal.gateway.resp import NoArray, Reply, ReplyError
 from gimmal.store.collection import STREAM
@@ -25,7 +25,7 @@ _ID_BYTES: Final = 16
 _SEQUENCES: Final = 2**64
 _ID_MAX: Final = _SEQUENCES**2 - 1
 _LAST_ID: Final = b""
-_ENTRIES: Final = Window(bytes(_ID_BYTES))
+_ENTRIES: Final = MemberRange(bytes(_ID_BYTES))
 _ID: Final = re.compile(rb"(\d{1,20})(?:-(\d{1,20}))?")
 _INVALID_ID: Final = "ERR Invalid stream ID specified as stream command argument"
 
@@ -55,8 +55,8 @@ async def _last_id(context: CommandContext, key: bytes) -> int | None:
     return None if data is None else int.from_bytes(context.values.decode(data))
 
 
-async def _entries(context: CommandContext, key: bytes, window: Window) -> list[Reply]:
-    ids, stored = await context.read(reads.stored_items(context.commands, key, STREAM, window))
+async def _entries(context: CommandContext, key: bytes, member_range: MemberRange) -> list[Reply]:
+    ids, stored = await context.read(reads.stored_items(context.commands, key, STREAM, member_range))
     return [[_text(int.from_bytes(one)), context.values.decode(data)] for one, data in zip(ids, stored, strict=True)]
 
 
@@ -74,7 +74,7 @@ class _Options:
 
     def read_threshold(self, name: bytes, rest: Iterator[bytes]) -> None:
         """Take the arguments after MAXLEN or MINID."""
-        if self.window(0) is not None:
+        if self.member_range(0) is not None:
             raise ReplyError("ERR syntax error, MAXLEN and MINID options at the same time are not compatible")
         if (threshold := _argument(rest)) in (b"~", b"="):
             self.limit, threshold = _TRIMMED_MAX if threshold == b"~" else None, _argument(rest)
@@ -85,7 +85,7 @@ class _Options:
         else:
             self.max_length = integer(threshold)
 
-    def window(self, added: int) -> Window | None:
+    def member_range(self, added: int) -> MemberRange | None:
         """Return the entries to remove, if so many are about to be added."""
         if self.max_length is not None:
             return _ENTRIES._replace(stop=min(0, added - self.max_length) or None)
@@ -120,14 +120,14 @@ def _options(arguments: Sequence[bytes]) -> tuple[_Options, list[bytes]]:
 
 async def _trimmed(context: CommandContext, key: bytes, options: _Options, added: int) -> list[bytes]:
     """Return the members that the options remove."""
-    if (window := options.window(added)) is None:
+    if (member_range := options.member_range(added)) is None:
         return []
     if options.limit is not None:
-        count = min(options.limit, await context.read(reads.count(context.commands, key, STREAM, window)))
+        count = min(options.limit, await context.read(reads.count(context.commands, key, STREAM, member_range)))
         if count < _TRIMMED_TOGETHER:
             return []
-        window = _ENTRIES._replace(stop=count - count % _TRIMMED_TOGETHER)
-    ids, _ = await context.read(reads.stored_items(context.commands, key, STREAM, window))
+        member_range = _ENTRIES._replace(stop=count - count % _TRIMMED_TOGETHER)
+    ids, _ = await context.read(reads.stored_items(context.commands, key, STREAM, member_range))
     return ids
 
 
@@ -166,10 +166,10 @@ async def xadd(context: CommandContext, key: bytes, first: bytes, second: bytes,
 async def xtrim(context: CommandContext, key: bytes, first: bytes, second: bytes, *more: bytes) -> Outcome:
     """Remove old entries and return their number."""
     options, others = _options((first, second, *more))
-    if others or not options.creates or (window := options.window(0)) is None:
+    if others or not options.creates or (member_range := options.member_range(0)) is None:
         raise ReplyError("ERR syntax error: expected MAXLEN or MINID")
     if options.limit is None:
-        return await remove_window(context, key, STREAM, window)
+        return await remove_range(context, key, STREAM, member_range)
     context.isolate()
     return removing(key, STREAM, await _trimmed(context, key, options, 0))
 
@@ -213,7 +213,7 @@ async def xrange(
     count = integer(options[b"COUNT"]) if options else None
     if count is not None and count <= 0:
         return [] if await _last_id(context, key) is None else NoArray()
-    return await _entries(context, key, Window(_member(low), _member(high) + b"\0", 0, count, desc))
+    return await _entries(context, key, MemberRange(_member(low), _member(high) + b"\0", 0, count, desc))
 
 
 async def xread(context: CommandContext, first: bytes, second: bytes, third: bytes, *more: bytes) -> Outcome:
@@ -250,7 +250,7 @@ async def _read_after(after: Sequence[tuple[bytes, int]], count: int | None, con
     context.isolate_reads([key for key, _ in after])
     database, found = await context.database(), list[tuple[bytes, Reply]]()
     for key, entry_id in after:
-        if entries := await _entries(context, key, Window(_member(entry_id) + b"\0", stop=count)):
+        if entries := await _entries(context, key, MemberRange(_member(entry_id) + b"\0", stop=count)):
             found.append((key.removeprefix(database.prefix), entries))
     by_name: Mapping[bytes, Reply] = dict(found)
     return (by_name if context.protocol == 3 else found) or None

@@ -9,10 +9,10 @@ from gimmal.node.data.admission import Admission
 from gimmal.node.data.eviction import Eviction
 from gimmal.node.data.expiry import Expiry
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
+from gimmal.node.data.read_snapshots import RangeReads
 from gimmal.node.data.scans import DigestResponder, Scanner, StateReaders
 from gimmal.node.data.sessions import SessionKeeper
 from gimmal.node.data.watches import Watches
-from gimmal.node.data.windows import WindowReaders
 from gimmal.node.leader.component import Component
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.throttle import Throttle
@@ -65,7 +65,7 @@ class Components:
         self.queue_dispatcher = self.add(QueueDispatcher(leadership, self.admission.admits_work, details.fits))
         self.add(Watches(leadership))
         self.scanner = self.add(Scanner(leadership))
-        self.add(WindowReaders(leadership, self.scanner, self.eviction))
+        self.add(RangeReads(leadership, self.scanner, self.eviction))
         self.add(StateReaders(leadership))
         self.digest_responder = self.add(DigestResponder(leadership))
         self.publisher = self.add(Publisher(leadership, broadcaster))

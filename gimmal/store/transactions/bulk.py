@@ -68,8 +68,8 @@ def _removal(found: Collection, command: Command) -> _Removal:
         start, end = arguments
         first, stop = lists.kept_by_trim(length, start, end)
     else:
-        _, window, limit = arguments
-        ranks = members.ranks_in(found, window)[:limit]
+        _, member_range, limit = arguments
+        ranks = members.ranks_in(found, member_range)[:limit]
         first, stop = (min(ranks[0], ranks[-1]), max(ranks[0], ranks[-1]) + 1) if ranks else (0, 0)
     if first >= stop:
         first = stop = 0
@@ -94,7 +94,7 @@ def removal_bytes(keys: Keys, command: Command) -> int:
         return 0
     removal = _removal(found, command)
     size_bytes = limits.MEMBER_BYTES_MIN * removal.changed_count
-    if code == REMOVE_WINDOW:
+    if code == REMOVE_RANGE_AT_ONCE:
         size_bytes += BYTES_PER_WORK * members.rank_work(found)
     if size_bytes <= limits.TRANSACTION_BYTES_MAX:
         size_bytes += sum([len(sort_key) + len(value) for sort_key, value in _rows(found, removal)]) // CONTENT_DIVISOR
@@ -121,15 +121,21 @@ def _remove(keys: Keys, seq: int, now_ms: int, command: Command) -> int | Refuse
     return removal.removed_count
 
 
-def _remove_window(keys: Keys, seq: int, now_ms: int, command: Command) -> int | Refused:
-    """Remove the first `limit` members of a window, and return their number."""
-    _, _key, _kind, _window, _limit = command
+def _remove_range_at_once(keys: Keys, seq: int, now_ms: int, command: Command) -> int | Refused:
+    """Remove the first `limit` members of a range, and return their number."""
+    _, _key, _kind, _member_range, _limit = command
     return _remove(keys, seq, now_ms, command)
 
 
-_WINDOW: Final = KEY, Int(SORTED_SET, STREAM), members.WINDOW, POSITIVE
-REMOVE_WINDOW: Final[int] = PART.write(
-    132, "remove window", _remove_window, *_WINDOW, permission=WRITE, growth=None, rule=members.names_fit
+_MEMBER_RANGE: Final = KEY, Int(SORTED_SET, STREAM), members.MEMBER_RANGE, POSITIVE
+REMOVE_RANGE_AT_ONCE: Final[int] = PART.write(
+    132,
+    "remove range at once",
+    _remove_range_at_once,
+    *_MEMBER_RANGE,
+    permission=WRITE,
+    growth=None,
+    rule=members.names_fit,
 )
 
 
@@ -143,7 +149,7 @@ TRIM_AT_ONCE: Final[int] = PART.write(
     133, "trim list at once", _trim_at_once, KEY, members.INDEX, members.INDEX, permission=WRITE, growth=None
 )
 
-REMOVALS: Final = frozenset([REMOVE_WINDOW, TRIM_AT_ONCE])
+REMOVALS: Final = frozenset([REMOVE_RANGE_AT_ONCE, TRIM_AT_ONCE])
 
 since(2, RENAME, *REMOVALS)
 as_step(RENAME, *REMOVALS, since=2)

@@ -13,13 +13,13 @@ from gimmal.client.transactions.draft import Draft
 from gimmal.client.transactions.stamps import Stamped
 from gimmal.client.transactions.view import View
 from gimmal.errors import NotAnInteger, OperationTimeout
-from gimmal.node.data import windows as kept
-from gimmal.node.data.windows import KeptWindows
+from gimmal.node.data import read_snapshots as kept
+from gimmal.node.data.read_snapshots import ReadSnapshots
 from gimmal.wire import limits
 from tests.harness.cluster.awaited import SimulatedClient
 from tests.sim.mutants.directed import of_test
 from tests.sim.mutants.mutant import always
-from tests.unit.node.data import test_windows as windows
+from tests.unit.node.data import test_read_snapshots as read_snapshots
 from tests.unit.node.transactions import test_stamped_reads as stamped_reads
 from tests.unit.node.transactions import test_transaction_reads as reads
 from tests.unit.store.test_collections import Direct
@@ -27,17 +27,17 @@ from tests.unit.store.test_collections import Direct
 
 def _filled(fixture: Callable[[str], Any]) -> Direct:
     fixture("monkeypatch").setattr(limits, "MEMBERS_MAX", 5)
-    fixture("monkeypatch").setattr(limits, "SNAPSHOT_MEMBERS_MAX", windows.SIZE)
+    fixture("monkeypatch").setattr(limits, "SNAPSHOT_MEMBERS_MAX", read_snapshots.SIZE)
     db = Direct()
-    db.fill("k", windows.SIZE)
+    db.fill("k", read_snapshots.SIZE)
     return db
 
 
-_of_window: Final = partial(of_test, fixtures={"db": _filled})
+_of_read_snapshot: Final = partial(of_test, fixtures={"db": _filled})
 
 
 def _with_any_version(original: Any) -> Any:
-    def read(self: KeptWindows, keys: Any, command: Any, now_s: float) -> object:
+    def read(self: ReadSnapshots, keys: Any, command: Any, now_s: float) -> object:
         current = int.from_bytes(keys.records[command[1]][:8])
         return original(self, keys, (*command[:4], current, command[5]), now_s)
 
@@ -45,18 +45,18 @@ def _with_any_version(original: Any) -> Any:
 
 
 def _with_the_first_total(original: Any) -> Any:
-    def read(self: KeptWindows, keys: Any, command: Any, now_s: float) -> object:
+    def read(self: ReadSnapshots, keys: Any, command: Any, now_s: float) -> object:
         page = original(self, keys, command, now_s)
-        return (page[0], windows.SIZE + 1, *page[2:]) if page and command[5] else page
+        return (page[0], read_snapshots.SIZE + 1, *page[2:]) if page and command[5] else page
 
     return read
 
 
 def _for_one_reader(original: Any) -> Any:
-    def keep(self: KeptWindows, *arguments: Any) -> object:
+    def keep(self: ReadSnapshots, *arguments: Any) -> object:
         is_kept = original(self, *arguments)
-        for window in self._windows.values():
-            window.reader_count = 1
+        for read_snapshot in self._snapshots.values():
+            read_snapshot.reader_count = 1
         return is_kept
 
     return keep
@@ -195,39 +195,39 @@ READS: Final = (
         (SimulatedClient, "transaction", cache),
         reads.test_each_attempt_has_its_own_transaction,
     ),
-    _of_window(
-        "the leader keeps no window",
-        (KeptWindows, "_keep", always(True)),
-        windows.test_a_whole_read_is_a_snapshot_beside_a_writer,
+    _of_read_snapshot(
+        "the leader keeps no read snapshot",
+        (ReadSnapshots, "_keep", always(True)),
+        read_snapshots.test_a_whole_read_is_a_snapshot_beside_a_writer,
     ),
-    _of_window(
+    _of_read_snapshot(
         "a page ignores the version of the first",
-        (KeptWindows, "read", _with_any_version),
-        windows.test_a_larger_read_is_consistent_or_a_conflict,
+        (ReadSnapshots, "read", _with_any_version),
+        read_snapshots.test_a_larger_read_is_consistent_or_a_conflict,
     ),
-    _of_window(
+    _of_read_snapshot(
         "a page ignores the size of the first",
-        (KeptWindows, "read", _with_the_first_total),
-        windows.test_a_read_begins_again_if_its_version_returns_with_other_members,
+        (ReadSnapshots, "read", _with_the_first_total),
+        read_snapshots.test_a_read_begins_again_if_its_version_returns_with_other_members,
     ),
-    _of_window(
-        "a window ends with its first reader",
-        (KeptWindows, "_keep", _for_one_reader),
-        windows.test_readers_of_one_version_share_a_window_until_the_last_has_ended,
+    _of_read_snapshot(
+        "a read snapshot ends with its first reader",
+        (ReadSnapshots, "_keep", _for_one_reader),
+        read_snapshots.test_readers_of_one_version_share_a_read_snapshot_until_the_last_has_ended,
     ),
-    _of_window(
-        "windows have no size",
-        (kept._Window, "size_bytes", always(0)),
-        windows.test_the_windows_of_a_node_are_bounded_and_idle_ones_are_dropped,
+    _of_read_snapshot(
+        "read snapshots have no size",
+        (kept._ReadSnapshot, "size_bytes", always(0)),
+        read_snapshots.test_the_read_snapshots_of_a_node_are_bounded_and_idle_ones_are_dropped,
     ),
-    _of_window(
-        "idle windows stay",
-        (KeptWindows, "drop_one_idle", always(None)),
-        windows.test_the_windows_of_a_node_are_bounded_and_idle_ones_are_dropped,
+    _of_read_snapshot(
+        "idle read snapshots stay",
+        (ReadSnapshots, "drop_one_idle", always(None)),
+        read_snapshots.test_the_read_snapshots_of_a_node_are_bounded_and_idle_ones_are_dropped,
     ),
-    _of_window(
+    _of_read_snapshot(
         "an iterator repeats the last member of a page",
         (Scan, "_take", _from_the_last_member),
-        windows.test_an_iterator_returns_each_lasting_member_once,
+        read_snapshots.test_an_iterator_returns_each_lasting_member_once,
     ),
 )

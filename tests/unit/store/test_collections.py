@@ -17,7 +17,7 @@ from gimmal.client.numbers import Duration
 from gimmal.client.sync.collections import Collections
 from gimmal.client.values import Values
 from gimmal.errors import CommandError, GimmalError, InvalidArgument, NotAnInteger, TooLarge, WrongType
-from gimmal.node.data.windows import KeptWindows
+from gimmal.node.data.read_snapshots import ReadSnapshots
 from gimmal.store import collection, members, snapshot, sorted_map
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
@@ -38,7 +38,7 @@ class Direct(Collections):
         self.engine = Engine(Footprint())
         self.seq, self.now_ms, self.command_count = 0, 1, 0
         self.after_command: Callable[[], object] = lambda: None
-        self.windows = KeptWindows()
+        self.read_snapshots = ReadSnapshots()
         self._values = Values()
         self._commands = Commands(1, self._values)
 
@@ -48,8 +48,8 @@ class Direct(Collections):
         if COMMANDS[command[0]].is_write:
             self.seq += 1
             result = self.engine.apply(self.seq, (1, self.now_ms, 0, 0, 0, command))
-        elif command[0] == members.READ_WINDOW:
-            result = self.windows.read(self.engine.keys, command, self.now_ms / 1000)
+        elif command[0] == members.READ_RANGE:
+            result = self.read_snapshots.read(self.engine.keys, command, self.now_ms / 1000)
         else:
             result = self.engine.read(self.now_ms, command)
         if type(result) is kv.Refused:

@@ -11,7 +11,7 @@ from gimmal.store.collection import HASH, SORTED_SET, pack_score
 from gimmal.store.footprint import Footprint
 from gimmal.store.sessions import Window
 from gimmal.store.sorted_map import SortedMap
-from gimmal.store.transactions.bulk import REMOVE_WINDOW, RENAME, TRIM_AT_ONCE
+from gimmal.store.transactions.bulk import REMOVE_RANGE_AT_ONCE, RENAME, TRIM_AT_ONCE
 from gimmal.store.transactions.commands import COMMIT
 from gimmal.store.transactions.state import LOCKED
 from gimmal.store.transactions.steps import REPORT
@@ -33,7 +33,7 @@ def filled(count: int) -> Partition:
 
 
 def removal(start: int, stop: int | None, key: bytes = b"z") -> Command:
-    return REMOVE_WINDOW, key, SORTED_SET, (b"", None, start, stop, False), limits.INTEGER_MAX
+    return REMOVE_RANGE_AT_ONCE, key, SORTED_SET, (b"", None, start, stop, False), limits.INTEGER_MAX
 
 
 def test_a_removal_in_one_step_has_the_effect_of_the_plain_command() -> None:

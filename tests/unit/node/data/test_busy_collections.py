@@ -84,10 +84,10 @@ def test_a_turn_tries_a_limited_number_of_transactions_on_a_large_collection() -
     assert planes.call("n1", (members.GET_MEMBERS, b"k", SORTED_SET, (b"0",))) == [(pack_score(2_000),)]
 
 
-@pytest.mark.parametrize("window", [reads.ALL, reads.Window(start=-11_000, stop=1_500)])
-def test_a_turn_removes_a_limited_number_of_members(window: reads.Window) -> None:
+@pytest.mark.parametrize("member_range", [reads.ALL, reads.MemberRange(start=-11_000, stop=1_500)])
+def test_a_turn_removes_a_limited_number_of_members(member_range: reads.MemberRange) -> None:
     planes = with_a_large_sorted_set()
-    numbers = planes.send("n1", *[(members.REMOVE_RANGE, b"k", SORTED_SET, tuple(window))] * 13)
+    numbers = planes.send("n1", *[(members.REMOVE_RANGE, b"k", SORTED_SET, tuple(member_range))] * 13)
     assert 0 < sum(planes.replies.get(number, 0) for number in numbers) <= limits.GROUP_WORK_MAX // 2
     planes.run(0.2)
     assert sum(planes.replies[number] for number in numbers) >= 11_000

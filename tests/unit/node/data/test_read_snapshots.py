@@ -9,11 +9,11 @@ from gimmal.client.collections import reads, writes
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow, intercepted
 from gimmal.errors import Conflict, Overloaded, WrongType
-from gimmal.node.data import windows
+from gimmal.node.data import read_snapshots
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.store.collection import SORTED_SET, pack_score
 from gimmal.store.keys import DELETE
-from gimmal.store.members import LOAD_COLLECTION, READ_WINDOW
+from gimmal.store.members import LOAD_COLLECTION, READ_RANGE
 from gimmal.wire import limits
 from tests.harness.cluster.queue_world import QueueWorld, RunningFlow
 from tests.unit.store.test_collections import Direct
@@ -42,13 +42,13 @@ def keep_moving_members(db: Direct) -> None:
 
 
 def page(db: Direct, version: int, offset: int) -> Any:
-    return db.execute((READ_WINDOW, b"k", SORTED_SET, tuple(reads.ALL), version, offset))
+    return db.execute((READ_RANGE, b"k", SORTED_SET, tuple(reads.ALL), version, offset))
 
 
 def test_a_whole_read_is_a_snapshot_beside_a_writer(db: Direct) -> None:
     keep_moving_members(db)
     assert db.zrange("k", 0, -1, withscores=True) == list(zip(NAMES, range(SIZE), strict=True))
-    assert not db.windows._windows, "the last page frees the window"
+    assert not db.read_snapshots._snapshots, "the last page frees the read snapshot"
 
 
 def test_a_snapshot_outlives_its_key(db: Direct, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -83,31 +83,31 @@ def test_an_iterator_returns_each_lasting_member_once(db: Direct) -> None:
         next(db.sscan_iter("k"))
 
 
-def test_readers_of_one_version_share_a_window_until_the_last_has_ended(db: Direct) -> None:
+def test_readers_of_one_version_share_a_read_snapshot_until_the_last_has_ended(db: Direct) -> None:
     (version, *_), _ = page(db, 0, 0), page(db, 0, 0)
     db.delete("k")
     assert page(db, version, 10) == page(db, version, 10) is not None
     assert page(db, version, 10) is None
 
 
-def test_the_windows_of_a_node_are_bounded_and_idle_ones_are_dropped(
+def test_the_read_snapshots_of_a_node_are_bounded_and_idle_ones_are_dropped(
     db: Direct, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(windows, "KEPT_BYTES_MAX", 500)
+    monkeypatch.setattr(read_snapshots, "KEPT_BYTES_MAX", 500)
     version, *_ = page(db, 0, 0)
     assert db.zrange("k", 1, -1) == NAMES[1:], "members that the collection still has do not count"
     db.zrem("k", "m0")
     with pytest.raises(Overloaded):
         db.zrange("k", 0, -1)
     assert db.zrange("k", 0, 1) == NAMES[1:3], "a single page needs no room"
-    db.windows.drop_one_idle(windows.KEPT_S + 1)
+    db.read_snapshots.drop_one_idle(read_snapshots.KEPT_S + 1)
     assert page(db, version, 5) is None
     assert db.zrange("k", 0, -1) == NAMES[1:]
 
 
 def test_a_read_begins_again_if_its_version_returns_with_other_members(db: Direct) -> None:
     """A restore loads a collection with its old version, in several commands."""
-    db.zadd("k", {"last": 99})  # too many for a window
+    db.zadd("k", {"last": 99})  # too many for a read snapshot
     pairs = tuple(part for score, name in enumerate(NAMES[5:]) for part in (name.encode(), pack_score(score)))
     restoring = [(LOAD_COLLECTION, b"k", SORTED_SET, pairs, 0, db.version(b"k")), (DELETE, b"k", None)]
 
@@ -120,15 +120,15 @@ def test_a_read_begins_again_if_its_version_returns_with_other_members(db: Direc
     assert db.zrange("k", 0, -1) == NAMES[5:]
 
 
-def test_the_number_of_windows_is_bounded(db: Direct, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(windows, "KEPT_MAX", 1)
+def test_the_number_of_read_snapshots_is_bounded(db: Direct, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(read_snapshots, "KEPT_MAX", 1)
     page(db, 0, 0)
     with pytest.raises(Overloaded):
         db.zrange("k", 1, -1)
-    assert db.zrange("k", 0, -1) == NAMES, "a further reader of a kept window needs no room"
+    assert db.zrange("k", 0, -1) == NAMES, "a further reader of a read snapshot needs no room"
 
 
-def test_a_full_node_keeps_a_window() -> None:
+def test_a_full_node_keeps_a_read_snapshot() -> None:
     world = QueueWorld(memory=dict.fromkeys(("n1", "n2", "n3"), MemoryLimits(max_memory_bytes=10**9)))
     client, commands = world.client(), world.commands
     for name in NAMES:

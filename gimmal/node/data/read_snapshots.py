@@ -1,13 +1,14 @@
-"""Answers READ_WINDOW, so that all pages of a long read show a collection in the same state.
+"""Answers READ_RANGE, so that all pages of a long read show a collection in the same state.
 
 A page names the version of the first one. As long as the key has that version, any leader can answer it from the
-collection. But a writer may be faster than the reader. So with the first page, the leader keeps the members of a window
+collection. But a writer may be faster than the reader. So with the first page, the leader keeps the members of a range
 that has at most `limits.SNAPSHOT_MEMBERS_MAX`. That copies references only.
 
-A kept window is no part of the partition's state. If it is missing, and the key has changed, the client begins again.
+A read snapshot is no part of the partition's state. If it is missing, and the key has changed, the client begins again.
 
-Windows do not count for `max_memory`, so that a full node serves them too. A new one needs the others to hold less than
-`KEPT_BYTES_MAX` of their own. All that they can hold beyond that is in the partitions at that moment: one copy of it.
+Read snapshots do not count for `max_memory`, so that a full node serves them too. A new one needs the others to hold
+less than `KEPT_BYTES_MAX` of their own. All that they can hold beyond that is in the partitions at that moment: one
+copy of it.
 """
 
 from dataclasses import dataclass
@@ -21,17 +22,17 @@ from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.timers import Timers
 from gimmal.replication.replica import Replica
 from gimmal.store.keys import Keys, Refused, version_of
-from gimmal.store.members import READ_WINDOW, first_page, window_items
+from gimmal.store.members import READ_RANGE, first_page, range_items
 from gimmal.types import Command, Operation
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
 
 KEPT_S: Final = 10.0
-"""Time without a request after which a window is dropped."""
+"""Time without a request after which a read snapshot is dropped."""
 
 KEPT_MAX = 1_024
 KEPT_BYTES_MAX = 256 * 1024 * 1024
-"""Windows, and their bytes, from which on a node keeps no further one. Members count when their key has changed."""
+"""Read snapshots, and their bytes, from which on a node keeps no further one. Members count when their key has changed."""
 
 _REFERENCE_BYTES: Final = 8
 _OBJECT_BYTES: Final = 41
@@ -40,12 +41,12 @@ _KEPT_PER_STEP: Final = 8  # members that are kept in the time in which a scan e
 _TOO_MANY: Final = Refused(Refusal.OVERLOADED, "too many long reads of collections are under way on this node")
 
 _Name: TypeAlias = tuple[bytes, int, Command, int]
-"""Key, kind, window and version."""
+"""Key, kind, range and version."""
 
 
 @dataclass
-class _Window:
-    """The members of a window. All clients that read it with the same version share them."""
+class _ReadSnapshot:
+    """The members of a range. All clients that read it with the same version share them."""
 
     keys: Keys
     sort_keys: list[bytes]
@@ -54,31 +55,31 @@ class _Window:
     reader_count: int = 0
 
     def size_bytes(self, name: _Name) -> int:
-        """Return the most memory that only this window holds."""
+        """Return the most memory that only this read snapshot holds."""
         key, _, _, version = name
         count = len(self.sort_keys) + len(self.values)
         is_shared = version_of(self.keys.records.get(key, b"")) == version
         return count * _REFERENCE_BYTES + (0 if is_shared else count * _OBJECT_BYTES + self.content_bytes)
 
 
-class KeptWindows:
-    """The windows that clients are reading. `steps` adds up the work of keeping them, in the unit of scans."""
+class ReadSnapshots:
+    """The read snapshots that clients are reading. `steps` adds up the work of keeping them, in the unit of scans."""
 
     def __init__(self) -> None:
         self.steps = 0
         self.timers: Final[Timers[_Name]] = Timers()
-        self._windows: dict[_Name, _Window] = {}
+        self._snapshots: dict[_Name, _ReadSnapshot] = {}
 
     def read(self, keys: Keys, command: Command, now_s: float) -> object:
-        """Return the result of a READ_WINDOW."""
-        _, key, kind, window, version, offset = command
-        name = key, kind, window, version
-        if offset and name in self._windows:
+        """Return the result of a READ_RANGE."""
+        _, key, kind, member_range, version, offset = command
+        name = key, kind, member_range, version
+        if offset and name in self._snapshots:
             return self._read_kept(name, offset, now_s)
         current = version_of(keys.records.get(key, b""))
         if offset and current != version:
             return None
-        found = window_items(keys, command, offset, offset + limits.MEMBERS_MAX)
+        found = range_items(keys, command, offset, offset + limits.MEMBERS_MAX)
         if isinstance(found, Refused):
             return found
         total, sort_keys, values = found
@@ -89,50 +90,52 @@ class KeptWindows:
         return current, total, *page
 
     def _keep(self, keys: Keys, command: Command, version: int, now_s: float) -> bool:
-        """Add a reader to a window. Return False if there is no room for it."""
+        """Add a reader to a read snapshot. Return False if there is no room for it."""
         name = command[1], command[2], command[3], version
-        if name not in self._windows:
-            self.steps += len(self._windows)
-            size_bytes = sum(kept.size_bytes(its_name) for its_name, kept in self._windows.items())
-            if len(self._windows) >= KEPT_MAX or size_bytes >= KEPT_BYTES_MAX:
+        if name not in self._snapshots:
+            self.steps += len(self._snapshots)
+            size_bytes = sum(kept.size_bytes(its_name) for its_name, kept in self._snapshots.items())
+            if len(self._snapshots) >= KEPT_MAX or size_bytes >= KEPT_BYTES_MAX:
                 return False
-            found = window_items(keys, command, 0, limits.SNAPSHOT_MEMBERS_MAX)
+            found = range_items(keys, command, 0, limits.SNAPSHOT_MEMBERS_MAX)
             assert not isinstance(found, Refused), "its first page was read from the same state"
             total, sort_keys, values = found
             self.steps += total // _KEPT_PER_STEP
-            self._windows[name] = _Window(keys, sort_keys, values, sum(map(len, sort_keys)) + sum(map(len, values)))
-        self._windows[name].reader_count += 1
+            self._snapshots[name] = _ReadSnapshot(
+                keys, sort_keys, values, sum(map(len, sort_keys)) + sum(map(len, values))
+            )
+        self._snapshots[name].reader_count += 1
         self.timers.set(name, now_s + KEPT_S)
         return True
 
     def _read_kept(self, name: _Name, offset: int, now_s: float) -> object:
-        kept, end = self._windows[name], offset + limits.MEMBERS_MAX
+        kept, end = self._snapshots[name], offset + limits.MEMBERS_MAX
         page = first_page(kept.sort_keys[offset:end], kept.values[offset:end])
         total = len(kept.sort_keys)
         self.timers.set(name, now_s + KEPT_S)
         if offset + len(page[0]) >= total:
             kept.reader_count -= 1
             if not kept.reader_count:
-                del self._windows[name]
+                del self._snapshots[name]
                 self.timers.cancel(name)
         return name[-1], total, *page
 
     def drop_one_idle(self, now_s: float) -> None:
-        """Drop a window whose readers have stopped. Only one, because that may free all its members."""
+        """Drop a read snapshot whose readers have stopped. Only one, because that may free all its members."""
         for name, _ in self.timers.take_due(now_s):
-            del self._windows[name]
+            del self._snapshots[name]
             return
 
 
-class WindowReaders(Component):
-    """The reads of windows on one incarnation."""
+class RangeReads(Component):
+    """The reads of ranges on one incarnation."""
 
     def __init__(self, leadership: Leadership, scanner: Scanner, eviction: Eviction) -> None:
         super().__init__(leadership)
-        self.executes = {READ_WINDOW: Runs.AS_READ}
+        self.executes = {READ_RANGE: Runs.AS_READ}
         self._scanner = scanner
         self._eviction = eviction
-        self._kept = KeptWindows()
+        self._kept = ReadSnapshots()
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         number, _, _, _, _, command = operation
@@ -141,7 +144,7 @@ class WindowReaders(Component):
         steps_before = self._kept.steps
         result = self._kept.read(replica.engine.keys, command, self.leadership.now.seconds)
         self._scanner.may_examine(self._kept.steps - steps_before)  # the next scans of this turn wait for it
-        self.leadership.replies.add_read(caller.peer, number, READ_WINDOW, result)
+        self.leadership.replies.add_read(caller.peer, number, READ_RANGE, result)
 
     def next_deadline(self) -> float:
         return self._kept.timers.next_at
