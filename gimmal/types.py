@@ -5,27 +5,28 @@ from typing import Any, Final, NamedTuple, TypeAlias
 Command: TypeAlias = tuple[Any, ...]
 """`(code, *arguments)`: one operation on a partition. `gimmal.wire.commands` defines codes and arguments."""
 
-Floor: TypeAlias = int | tuple[int, ...]
+LowWatermark: TypeAlias = int | tuple[int, ...]
 """The lowest number of a write session without a reply, or a tuple of it and further numbers, see `Operation`."""
 
-Operation: TypeAlias = tuple[int, int, int, int, Floor, Command]
-"""`(number, partition, leader epoch, session, floor, command)`: a command as a client sends it.
+Operation: TypeAlias = tuple[int, int, int, int, LowWatermark, Command]
+"""`(number, partition, leader epoch, session, low_watermark, command)`: a command as a client sends it.
 
 - `number`: chosen by the client, from 1 up, never reused. The reply repeats it.
 - `leader epoch`: the epoch that the client knows; 0 for any leader. With 0, any replica may answer a read.
 - `session`: the write session (`gimmal.store.sessions`); 0 for none.
-- `floor`: the lowest number of the session without a reply; 0 without a session. If the client has given up operations
-  above it, a tuple of the floor and their numbers: from then on, the partition does not apply them.
+- `low_watermark`: the lowest number of the session without a reply; 0 without a session. If the client has given up
+  operations above it, a tuple of the low watermark and their numbers: from then on, the partition does not apply them.
 """
 
-Origin: TypeAlias = tuple[int, int, Floor]
-"""`(session, number, floor)` of an operation; zeros for a command that no client has sent."""
+Origin: TypeAlias = tuple[int, int, LowWatermark]
+"""`(session, number, low_watermark)` of an operation; zeros for a command that no client has sent."""
 
 Entry: TypeAlias = tuple[Any, ...]
-"""`(leader epoch, now_ms, session, number, floor, command)`: a command in the log of a partition.
+"""`(leader epoch, now_ms, session, number, low_watermark, command)`: a command in the log of a partition.
 
 Its sequence number, from 1 up, is its position in the log. `now_ms` is the leader's clock at the time of the append,
-in Unix milliseconds. `session`, `number` and `floor` are those of the operation; 0 for the leader's own commands.
+in Unix milliseconds. `session`, `number` and `low_watermark` are those of the operation; 0 for the leader's own
+commands.
 
 The type has no fixed length, because compiled code would then build the tuple and its numbers anew for each call.
 """

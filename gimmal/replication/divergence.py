@@ -67,6 +67,6 @@ def _unapplied_starts(replica: Replica) -> list[EpochStart]:
     log, starts = replica.log, []
     for (_, end), (epoch, _) in pairwise(log.history()):
         if end >= replica.commit:
-            _epoch, now_ms, _session, _number, _floor, _command = log.entries[end - log.base]
+            _epoch, now_ms, _session, _number, _low_watermark, _command = log.entries[end - log.base]
             starts.append((epoch, end + 1, now_ms))
     return starts

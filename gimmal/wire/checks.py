@@ -15,7 +15,7 @@ def are_operations(operations: Any) -> bool:
     if type(operations) is not tuple or len(operations) > limits.OPERATIONS_MAX:
         return False
     highest = limits.INTEGER_MAX
-    for number, partition, epoch, session, floor, command in operations:
+    for number, partition, epoch, session, low_watermark, command in operations:
         if not (
             type(number) is type(partition) is type(epoch) is type(session) is type(command[0]) is int
             and type(command) is tuple
@@ -23,16 +23,16 @@ def are_operations(operations: Any) -> bool:
             and 0 <= partition < highest
             and 0 <= epoch <= highest
             and 0 <= session <= highest
-            and (0 <= floor <= highest if type(floor) is int else _is_long_floor(floor))
+            and (0 <= low_watermark <= highest if type(low_watermark) is int else _is_long_low_watermark(low_watermark))
             and is_request(command)
         ):
             return False
     return True
 
 
-def _is_long_floor(floor: Any) -> bool:
-    """Check a floor with the numbers of operations that the client has given up."""
-    return are_numbers(floor) and 2 <= len(floor) <= limits.SESSION_REPLIES_MAX
+def _is_long_low_watermark(low_watermark: Any) -> bool:
+    """Check a low watermark with the numbers of operations that the client has given up."""
+    return are_numbers(low_watermark) and 2 <= len(low_watermark) <= limits.SESSION_REPLIES_MAX
 
 
 def are_numbers(numbers: Any) -> bool:
@@ -61,14 +61,18 @@ def are_sections(sections: Any) -> bool:
         ):
             return False
         lowest = prev_epoch
-        for entry_epoch, now_ms, session, number, floor, command in entries:
+        for entry_epoch, now_ms, session, number, low_watermark, command in entries:
             if not (
                 type(entry_epoch) is type(now_ms) is type(session) is type(number) is int
                 and lowest <= entry_epoch <= epoch
                 and 0 <= now_ms <= highest
                 and 0 <= session <= highest
                 and 0 <= number <= highest
-                and (0 <= floor <= highest if type(floor) is int else _is_long_floor(floor))
+                and (
+                    0 <= low_watermark <= highest
+                    if type(low_watermark) is int
+                    else _is_long_low_watermark(low_watermark)
+                )
                 and type(command) is tuple
                 and type(command[0]) is int
                 and is_entry(command)

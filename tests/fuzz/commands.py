@@ -184,9 +184,9 @@ class FuzzedNode(StoredNode):
         used = [number for sender, number in self._sent if sender == peer][-3:]
         number = self._next_number() if rng.random() < 0.75 else rng.choice((*used, self._number))
         session = self._sessions.get(rng.choice((peer, peer, peer, rng.choice(self._peers), b"")), 0)
-        floor: Any = rng.choice((0, 0, 0, max(0, number - 3), number, (max(0, number - 3), number + 1)))
+        low_watermark: Any = rng.choice((0, 0, 0, max(0, number - 3), number, (max(0, number - 3), number + 1)))
         epoch = self.core.data.serving.replica_manager.replicas[_HOME].epoch
-        operation = number, _HOME, rng.choice((0, epoch, epoch)), session, floor, command
+        operation = number, _HOME, rng.choice((0, epoch, epoch)), session, low_watermark, command
         return mutated(operation, rng, (*NUMBERS, *self._known)) if rng.random() < 0.05 else operation
 
     def _other_message(self, peer: bytes) -> Message:

@@ -18,7 +18,7 @@
 What clients do in sessions. An attempt that is named again is the one that it was, under the id that s had then:
 
     open n1 s                   n1 is asked to open session s
-    count n1 s 2 [floor 2]      operation 2 of s, which adds 1 to a counter, reaches n1; s waits for nothing below floor
+    count n1 s 2 [watermark 2]  operation 2 of s, which adds 1 to a counter, reaches n1; s waits for nothing below 2
     close n1 s                  n1 finds s idle for too long
 
 The meta group, which nobody hears of before `tell`:
@@ -56,7 +56,7 @@ class Attempt(NamedTuple):
     partition: int
     session: int
     number: int
-    floor: int
+    low_watermark: int
     text: str
 
 
@@ -151,10 +151,10 @@ class Stage:
         self.propose(name, Attempt(0, 0, number, 0, session), (OPEN_SESSION, self.on.replica(name).log.last + 1))
         yield from ()
 
-    def count(self, name: str, session: str, number: str, *floor: str) -> Iterator[str]:
+    def count(self, name: str, session: str, number: str, *low_watermark: str) -> Iterator[str]:
         attempt = self.attempts.get((session, number))
         if attempt is None:
-            lowest = int(floor[1]) if floor else 0
+            lowest = int(low_watermark[1]) if low_watermark else 0
             attempt = Attempt(0, self.sessions[session], int(number), lowest, f"operation {number} of {session}")
             self.attempts[session, number] = attempt
         memory = self.memories.setdefault(name, {})
@@ -166,8 +166,8 @@ class Stage:
 
     def close(self, name: str, session: str) -> Iterator[str]:
         number = self.sessions[session]
-        window = self.on.replica(name).engine.sessions.write_sessions[number]
-        self.propose(name, None, (CLOSE_SESSION, number, window.highest))
+        reply_cache = self.on.replica(name).engine.sessions.write_sessions[number]
+        self.propose(name, None, (CLOSE_SESSION, number, reply_cache.highest))
         yield from ()
 
     def propose(self, name: str, attempt: Attempt | None, command: tuple[Any, ...]) -> None:

@@ -150,10 +150,10 @@ class ClientCore:
             for partition, command in call.parts:
                 call_by_number[number] = call
                 session = write_sessions.get(partition)
-                floor = session.admit(number) if session is not None and session.is_open else 0
-                if floor:
+                low_watermark = session.admit(number) if session is not None and session.is_open else 0
+                if low_watermark:
                     link, epoch = routes[partition]
-                    link.queue.append((number, partition, epoch, session.id, floor, command))  # type: ignore[union-attr]
+                    link.queue.append((number, partition, epoch, session.id, low_watermark, command))  # type: ignore[union-attr]
                     if deadline > link.deadline:
                         link.deadline = deadline
                 else:

@@ -1,8 +1,8 @@
 """Exactly-once write sessions: one `WriteSession` for each partition that a client writes to.
 
 A partition applies a write once, however often it arrives, if all attempts have the same session and the same number.
-The client also sends the *floor*: the lowest number without a reply, and the higher ones that it has given up. The
-partition forgets the replies below it. The other side is `gimmal.store.sessions`.
+The client also sends the *low watermark*: the lowest number without a reply, and the higher ones that it has given up.
+The partition forgets the replies below it. The other side is `gimmal.store.sessions`.
 
 Writes wait here until their session is open, or while as many writes are in flight as the partition keeps replies for.
 If a session has expired, writes that were in flight under it are *stale*: they are never sent under the next session
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from gimmal.errors import GimmalError
 from gimmal.timing.backoff import backoff_s
-from gimmal.types import Floor
+from gimmal.types import LowWatermark
 from gimmal.wire import limits
 
 if TYPE_CHECKING:
@@ -36,10 +36,10 @@ _OPENINGS_FROM: Final = 2**62
 class WriteSession:
     """The writes of one client to one partition. `under_way` contains all numbers that have no reply yet.
 
-    `numbers` starts at the floor and may contain finished numbers: they are dropped from its front by the next `admit`,
-    so a reply costs nothing here. `opening` is the number of the operation that opens the session (0: none). It is sent
-    again at `retry_at`; infinity if no write waits for it. `refusal` is the reason of its last refusal. `abandoned` has
-    the numbers that have ended without a reply and may still arrive at the partition.
+    `numbers` starts at the low watermark and may contain finished numbers: they are dropped from its front by the next
+    `admit`, so a reply costs nothing here. `opening` is the number of the operation that opens the session (0: none).
+    It is sent again at `retry_at`; infinity if no write waits for it. `refusal` is the reason of its last refusal.
+    `abandoned` has the numbers that have ended without a reply and may still arrive at the partition.
     """
 
     __slots__ = (
@@ -71,8 +71,8 @@ class WriteSession:
         self.attempts = 0
         self.refusal: tuple[type[GimmalError], str] | None = None
 
-    def admit(self, number: int) -> Floor:
-        """Add a number above all others; return the floor to send with it, or 0 if the session is full."""
+    def admit(self, number: int) -> LowWatermark:
+        """Add a number above all others; return the low watermark to send with it, or 0 if the session is full."""
         numbers, under_way = self.numbers, self._under_way
         while numbers and numbers[0] not in under_way:
             del numbers[0]
@@ -81,14 +81,16 @@ class WriteSession:
         numbers.append(number)
         return self._with_abandoned(numbers[0]) if self.abandoned else numbers[0]
 
-    def floor_for(self, number: int) -> Floor:
-        """Return the floor to send with a number that has no reply, admitted or not; 0 if the session is full."""
+    def low_watermark_for(self, number: int) -> LowWatermark:
+        """Return the low watermark to send with a number that has no reply, admitted or not; 0 if the session is full."""
         numbers = self.numbers
         if numbers and number <= numbers[-1]:
             at = bisect_left(numbers, number)
             if numbers[at] != number:  # an interrupt prevented `admit`; the partition checks whether it is too old
                 insort(numbers, number)
-            return self._with_abandoned(next(floor for floor in numbers if floor in self._under_way))
+            return self._with_abandoned(
+                next(low_watermark for low_watermark in numbers if low_watermark in self._under_way)
+            )
         return self.admit(number)
 
     def abandon(self, number: int) -> None:
@@ -97,9 +99,9 @@ class WriteSession:
         if at < len(self.numbers) and self.numbers[at] == number:
             self.abandoned.append(number)
 
-    def _with_abandoned(self, floor: int) -> Floor:
-        self.abandoned = [number for number in self.abandoned if number > floor]
-        return (floor, *self.abandoned) if self.abandoned else floor
+    def _with_abandoned(self, low_watermark: int) -> LowWatermark:
+        self.abandoned = [number for number in self.abandoned if number > low_watermark]
+        return (low_watermark, *self.abandoned) if self.abandoned else low_watermark
 
     def hold(self, number: int) -> None:
         """Queue a write until the session has an id and room."""
@@ -114,18 +116,18 @@ class WriteSession:
         at = bisect_left(self.waiting, number)
         return at < len(self.waiting) and self.waiting[at] == number
 
-    def release(self) -> list[tuple[int, Floor]]:
-        """Remove the writes that can be sent now from the queue, and return them as (number, floor)."""
-        found: list[tuple[int, Floor]] = []
+    def release(self) -> list[tuple[int, LowWatermark]]:
+        """Remove the writes that can be sent now from the queue, and return them as (number, low watermark)."""
+        found: list[tuple[int, LowWatermark]] = []
         if not self.id:
             return found
         count = 0
         for number in self.waiting:
             if number in self._under_way:
-                floor = self.floor_for(number)
-                if not floor:
+                low_watermark = self.low_watermark_for(number)
+                if not low_watermark:
                     break
-                found.append((number, floor))
+                found.append((number, low_watermark))
             count += 1
         del self.waiting[:count]
         self.is_open = not self.waiting
@@ -246,11 +248,11 @@ class WriteSessions:
         session.abandoned = []
         session.stale.update(in_flight)
 
-    def release(self) -> Iterator[tuple[WriteSession, int, Floor]]:
-        """Yield (session, number, floor) of all queued writes that can be sent now."""
+    def release(self) -> Iterator[tuple[WriteSession, int, LowWatermark]]:
+        """Yield (session, number, low watermark) of all queued writes that can be sent now."""
         for partition, session in list(self.held.items()):
-            for number, floor in session.release():
-                yield session, number, floor
+            for number, low_watermark in session.release():
+                yield session, number, low_watermark
             if not session.waiting:
                 del self.held[partition]
 

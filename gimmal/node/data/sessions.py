@@ -50,9 +50,9 @@ class SessionKeeper(Component):
         """Propose to close the session of an END_SESSION. If that is not possible now, it is closed as an idle one."""
         number, partition, _, _, _, command = operation
         _, session = command
-        window = replica.engine.sessions.write_sessions.get(session)
-        if window is not None and self._may_close(partition):
-            self.leadership.propose(partition, (CLOSE_SESSION, session, window.highest))
+        reply_cache = replica.engine.sessions.write_sessions.get(session)
+        if reply_cache is not None and self._may_close(partition):
+            self.leadership.propose(partition, (CLOSE_SESSION, session, reply_cache.highest))
         self.leadership.reply(caller, number, None)
 
     def _may_close(self, partition: int) -> bool:

@@ -32,7 +32,7 @@ from gimmal.wire.commands import COMMANDS
 from gimmal.wire.peer_messages import PeerMessage
 
 _NO_ORIGIN: Final = (0, 0, 0)
-"""The session, number and floor of a command that no client has sent."""
+"""The session, number and low watermark of a command that no client has sent."""
 
 _CHECK_LOG_TIME_S: Final = 1.0
 """The time of the logs runs a little faster or slower than the timers do. So no timer waits longer than this for it."""

@@ -60,9 +60,9 @@ def _without_dedup(original: Any) -> Any:
     """Execute a retried PRODUCE again."""
 
     def apply(sessions: Sessions, write: Any, state: Any, seq: int, entry: Entry) -> Any:
-        window = sessions.write_sessions.get(entry[2])
-        if window is not None and entry[5][0] == queue_commands.PRODUCE:
-            window.replies.pop(entry[3], None)
+        reply_cache = sessions.write_sessions.get(entry[2])
+        if reply_cache is not None and entry[5][0] == queue_commands.PRODUCE:
+            reply_cache.replies.pop(entry[3], None)
         return original(sessions, write, state, seq, entry)
 
     return apply

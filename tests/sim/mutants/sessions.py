@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from gimmal.replication.replica import Replica
 from gimmal.store.engine import Engine
-from gimmal.store.sessions import OPEN_SESSION, Sessions, Window, window_of
+from gimmal.store.sessions import OPEN_SESSION, ReplyCache, Sessions, reply_cache_of
 from tests.changes import Change
 from tests.sim.mutants.mutant import Mutant
 from tests.sim.replication import request_hooks
@@ -14,19 +14,19 @@ from tests.sim.replication.clients import Client, Request
 from tests.sim.replication.request_hooks import Attempt, Memory
 
 
-def _apply_without(*, dedup: bool, floor: bool) -> Callable[[Any], Any]:
-    """Apply operations again that were applied before, or that are below the floor."""
+def _apply_without(*, dedup: bool, low_watermark: bool) -> Callable[[Any], Any]:
+    """Apply operations again that were applied before, or that are below the low watermark."""
 
     def instead(original: Any) -> Any:
         def apply(sessions: Sessions, write: Any, state: Any, seq: int, entry: Any) -> Any:
-            window, number = sessions.write_sessions.get(entry[2]), entry[3]
-            if window is None or (number in window.replies and dedup):
+            reply_cache, number = sessions.write_sessions.get(entry[2]), entry[3]
+            if reply_cache is None or (number in reply_cache.replies and dedup):
                 return original(sessions, write, state, seq, entry)
-            window.replies.pop(number, None)
-            before = window.floor
-            window.floor = min(before, number) if floor else before
+            reply_cache.replies.pop(number, None)
+            before = reply_cache.low_watermark
+            reply_cache.low_watermark = min(before, number) if low_watermark else before
             result = original(sessions, write, state, seq, entry)
-            window.floor = max(window.floor, before)
+            reply_cache.low_watermark = max(reply_cache.low_watermark, before)
             return result
 
         return apply
@@ -34,12 +34,14 @@ def _apply_without(*, dedup: bool, floor: bool) -> Callable[[Any], Any]:
     return instead
 
 
-def _window_asked(_: Any) -> Any:
+def _reply_cache_asked(_: Any) -> Any:
     def known_reply(memory: Memory, replica: Replica, request: Attempt) -> Any:
-        window = replica.engine.sessions.write_sessions.get(request.session)
-        if window is None or (request.number not in window.replies and request.number >= window.floor):
+        reply_cache = replica.engine.sessions.write_sessions.get(request.session)
+        if reply_cache is None or (
+            request.number not in reply_cache.replies and request.number >= reply_cache.low_watermark
+        ):
             return request_hooks.NOTHING
-        return window.replies.get(request.number, request_hooks.SILENCE)
+        return reply_cache.replies.get(request.number, request_hooks.SILENCE)
 
     return known_reply
 
@@ -62,12 +64,12 @@ def _memory_kept(_: Any) -> Any:
     return on_result
 
 
-def _without_windows(original: Any) -> Any:
+def _without_reply_caches(original: Any) -> Any:
     def freeze(engine: Engine) -> Any:
         frozen = original(engine)
         write_sessions = {
-            session: window_of(window.floor, window.highest, window.last_ms, {})
-            for session, window in frozen.write_sessions.items()
+            session: reply_cache_of(reply_cache.low_watermark, reply_cache.highest, reply_cache.last_ms, {})
+            for session, reply_cache in frozen.write_sessions.items()
         }
         return frozen._replace(write_sessions=write_sessions)
 
@@ -82,7 +84,7 @@ def _called_as_chosen(original: Any) -> Any:
         if entry[5][0] != OPEN_SESSION:
             return original(engine, seq, entry)
         _, now_ms, _, chosen, *_ = entry
-        engine.sessions.write_sessions.setdefault(chosen, Window(now_ms))
+        engine.sessions.write_sessions.setdefault(chosen, ReplyCache(now_ms))
         return chosen
 
     return apply
@@ -110,12 +112,12 @@ def _numbers_go_on(original: Any) -> Any:
     return on_reply
 
 
-_NO_DEDUP: Final[Change] = (Sessions, "apply", _apply_without(dedup=False, floor=True))
+_NO_DEDUP: Final[Change] = (Sessions, "apply", _apply_without(dedup=False, low_watermark=True))
 
 SESSIONS: Final = (
     Mutant(
         "deduplication only at receipt",
-        (_NO_DEDUP, (request_hooks, "known_reply", _window_asked)),
+        (_NO_DEDUP, (request_hooks, "known_reply", _reply_cache_asked)),
         "replication_retry",
     ),
     Mutant(
@@ -125,12 +127,12 @@ SESSIONS: Final = (
     ),
     Mutant(
         "snapshot without session replies",
-        ((Engine, "freeze", _without_windows),),
+        ((Engine, "freeze", _without_reply_caches),),
         "replication_retry_after_snapshot",
     ),
     Mutant(
-        "floor not enforced",
-        ((Sessions, "apply", _apply_without(dedup=True, floor=True)),),
+        "low watermark not enforced",
+        ((Sessions, "apply", _apply_without(dedup=True, low_watermark=True)),),
         "replication_retry_too_late",
     ),
     Mutant(

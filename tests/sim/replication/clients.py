@@ -27,7 +27,7 @@ class Request(NamedTuple):
     partition: int
     session: int
     number: int
-    floor: int
+    low_watermark: int
     op: int
     command: Command
 
@@ -102,6 +102,10 @@ class Client:
             session.id, session.pending = 0, {}  # pending operations have an unknown outcome and are not retried
         elif reply.refusal == Refusal.TOO_OLD:
             is_over = request.number not in session.pending
-            require(is_over, "floor", f"op {request.op} is below the floor, but its client still waits for it")
+            require(
+                is_over,
+                "low_watermark",
+                f"op {request.op} is below the low watermark, but its client still waits for it",
+            )
         else:
             raise Violation("replies", f"op {request.op} was refused: {reply}")

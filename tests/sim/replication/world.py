@@ -291,7 +291,7 @@ class World:
             if known is not request_hooks.SILENCE:
                 request.client.on_reply(request, known)
             return
-        origin = (request.session, request.number, request.floor)
+        origin = (request.session, request.number, request.low_watermark)
         command = request.command
         if command == (OPEN_SESSION,):
             command = (OPEN_SESSION, replica.log.last + 1)  # unique, as the random ids of a node
@@ -302,8 +302,8 @@ class World:
         node = self._random_node()
         for replica in node.replica_manager.replicas.values() if node.is_up else ():
             if _is_served(replica) and replica.engine.sessions.write_sessions:
-                session, window = self.rng.choice(list(replica.engine.sessions.write_sessions.items()))
-                command = (CLOSE_SESSION, session, window.highest)
+                session, reply_cache = self.rng.choice(list(replica.engine.sessions.write_sessions.items()))
+                command = (CLOSE_SESSION, session, reply_cache.highest)
                 node.replica_manager.propose(replica, None, (0, 0, 0), command, node.at(self.now_s).unix_ms)
 
     def _read(self) -> None:

@@ -9,7 +9,7 @@ from gimmal.node.clients import PeerMemory, Usage
 from gimmal.store import keys as kv
 from gimmal.store.queues import Settings
 from gimmal.store.queues import commands as queue_commands
-from gimmal.store.sessions import OPEN_SESSION, Window, window_of
+from gimmal.store.sessions import OPEN_SESSION, ReplyCache, reply_cache_of
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal, Reply, Request
 from tests.harness.cluster.data_planes import CLUSTER, START, execute, home, new_core
@@ -62,7 +62,7 @@ def test_one_client_cannot_use_up_all_waiting_consume_requests() -> None:
 
 @pytest.mark.source_only
 def test_opening_a_session_does_not_read_the_others() -> None:
-    class Counting(OrderedDict[int, Window]):
+    class Counting(OrderedDict[int, ReplyCache]):
         lookups = 0
 
         def __contains__(self, session: object) -> bool:
@@ -70,15 +70,15 @@ def test_opening_a_session_does_not_read_the_others() -> None:
             return super().__contains__(session)
 
     core = new_core()
-    windows = core.serving.served[0].engine.sessions.write_sessions = Counting()
+    reply_caches = core.serving.served[0].engine.sessions.write_sessions = Counting()
     for number in range(200):
         execute(core, (OPEN_SESSION,), peer=b"%d" % number)
-    assert len(windows) == 200
-    assert windows.lookups <= 2 * 200
+    assert len(reply_caches) == 200
+    assert reply_caches.lookups <= 2 * 200
 
 
 def test_a_long_reply_takes_as_much_memory_as_is_counted() -> None:
-    window = window_of(0, 1, 0, {1: tuple(range(10**12, 10**12 + 1_000)), 2: (1, 2), 3: "text"})
-    assert sum(map(sys.getsizeof, window.replies.values())) < 9 * 1_000 + 300
-    assert window.copy().replies == window.replies
-    assert window.live_replies() == {1: tuple(range(10**12, 10**12 + 1_000)), 2: (1, 2), 3: "text"}
+    reply_cache = reply_cache_of(0, 1, 0, {1: tuple(range(10**12, 10**12 + 1_000)), 2: (1, 2), 3: "text"})
+    assert sum(map(sys.getsizeof, reply_cache.replies.values())) < 9 * 1_000 + 300
+    assert reply_cache.copy().replies == reply_cache.replies
+    assert reply_cache.live_replies() == {1: tuple(range(10**12, 10**12 + 1_000)), 2: (1, 2), 3: "text"}

@@ -9,7 +9,7 @@ from gimmal.store import keys as kv
 from gimmal.store import lists, members
 from gimmal.store.collection import HASH, SORTED_SET, pack_score
 from gimmal.store.footprint import Footprint
-from gimmal.store.sessions import Window
+from gimmal.store.sessions import ReplyCache
 from gimmal.store.sorted_map import SortedMap
 from gimmal.store.transactions.bulk import REMOVE_RANGE_AT_ONCE, RENAME, TRIM_AT_ONCE
 from gimmal.store.transactions.commands import COMMIT
@@ -108,12 +108,12 @@ def test_the_values_that_renames_copy_count_for_the_size(monkeypatch: pytest.Mon
 
 
 def test_the_results_in_a_write_session_fit_into_a_message() -> None:
-    window, vote = Window(0), (0, 0, bytes(12 * limits.TRANSACTION_STEPS_MAX))
-    while window.sweep():
-        window.replies[len(window.replies)] = vote
-        window.count_bytes(vote)
-    assert len(window.replies) > 1
-    assert window.kept_bytes + limits.SESSION_REPLIES_MAX * limits.POPPED_BYTES_MAX < limits.REPLY_BYTES_MAX
+    reply_cache, vote = ReplyCache(0), (0, 0, bytes(12 * limits.TRANSACTION_STEPS_MAX))
+    while reply_cache.sweep():
+        reply_cache.replies[len(reply_cache.replies)] = vote
+        reply_cache.count_bytes(vote)
+    assert len(reply_cache.replies) > 1
+    assert reply_cache.kept_bytes + limits.SESSION_REPLIES_MAX * limits.POPPED_BYTES_MAX < limits.REPLY_BYTES_MAX
 
 
 def test_a_transaction_that_an_earlier_release_has_logged_stays_valid() -> None:

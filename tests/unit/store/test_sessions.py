@@ -11,7 +11,7 @@ from gimmal.store.keys import Refused
 from gimmal.store.numbers import NOOP
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION, SESSION_BYTES
-from gimmal.types import Floor
+from gimmal.types import LowWatermark
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal
@@ -29,9 +29,9 @@ class Partition:
         self.seq = 0
         self.now_ms = 1_000
 
-    def apply(self, *command: Any, session: int = 0, number: int = 0, floor: Floor = 0) -> Any:
+    def apply(self, *command: Any, session: int = 0, number: int = 0, low_watermark: LowWatermark = 0) -> Any:
         self.seq += 1
-        return self.engine.apply(self.seq, (1, self.now_ms, session, number, floor, command))
+        return self.engine.apply(self.seq, (1, self.now_ms, session, number, low_watermark, command))
 
     def open(self) -> int:
         """Open a session; its id is the number of its entry."""
@@ -39,8 +39,8 @@ class Partition:
         assert session == self.seq
         return self.seq
 
-    def incr(self, session: int, number: int, floor: Floor = 0) -> Any:
-        return self.apply(*INCR, session=session, number=number, floor=floor)
+    def incr(self, session: int, number: int, low_watermark: LowWatermark = 0) -> Any:
+        return self.apply(*INCR, session=session, number=number, low_watermark=low_watermark)
 
     def open_sessions(self) -> list[int]:
         return list(self.engine.sessions.write_sessions)
@@ -102,49 +102,49 @@ def test_a_refused_command_has_a_reply_like_any_other(partition: Partition) -> N
     assert partition.incr(session, 2) == 1
 
 
-def test_an_operation_below_the_floor_is_never_applied(partition: Partition) -> None:
+def test_an_operation_below_the_low_watermark_is_never_applied(partition: Partition) -> None:
     session = partition.open()
-    assert partition.incr(session, 5, floor=3) == 1
-    assert partition.incr(session, 3, floor=3) == 2, "the floor itself is above it"
-    assert refusal_of(partition.incr(session, 2, floor=2)) is Refusal.TOO_OLD
-    assert partition.incr(session, 5, floor=5) == 1
-    assert partition.incr(session, 6, floor=6) == 3
-    assert refusal_of(partition.incr(session, 5, floor=5)) is Refusal.TOO_OLD, "answered and confirmed earlier"
-    assert partition.incr(session, 9) == 4, "a floor never decreases"
+    assert partition.incr(session, 5, low_watermark=3) == 1
+    assert partition.incr(session, 3, low_watermark=3) == 2, "the low watermark itself is above it"
+    assert refusal_of(partition.incr(session, 2, low_watermark=2)) is Refusal.TOO_OLD
+    assert partition.incr(session, 5, low_watermark=5) == 1
+    assert partition.incr(session, 6, low_watermark=6) == 3
+    assert refusal_of(partition.incr(session, 5, low_watermark=5)) is Refusal.TOO_OLD, "answered and confirmed earlier"
+    assert partition.incr(session, 9) == 4, "a low watermark never decreases"
     assert refusal_of(partition.incr(session, 5)) is Refusal.TOO_OLD
 
 
 def test_an_abandoned_operation_is_not_applied_later(partition: Partition) -> None:
     session = partition.open()
-    assert partition.incr(session, 1, floor=1) == 1
-    assert partition.incr(session, 5, floor=(2, 3, 4)) == 2  # 2 is in flight; 3 and 4 are abandoned
+    assert partition.incr(session, 1, low_watermark=1) == 1
+    assert partition.incr(session, 5, low_watermark=(2, 3, 4)) == 2  # 2 is in flight; 3 and 4 are abandoned
     for number in (3, 4):
-        assert refusal_of(partition.incr(session, number, floor=1)) is Refusal.TOO_OLD
-    assert partition.incr(session, 2, floor=2) == 3
-    assert partition.incr(session, 6, floor=6) == 4
+        assert refusal_of(partition.incr(session, number, low_watermark=1)) is Refusal.TOO_OLD
+    assert partition.incr(session, 2, low_watermark=2) == 3
+    assert partition.incr(session, 6, low_watermark=6) == 4
 
 
 def test_a_reply_from_before_the_operation_was_abandoned_is_kept(partition: Partition) -> None:
     session = partition.open()
-    assert partition.incr(session, 3, floor=2) == 1
-    assert partition.incr(session, 4, floor=(2, 3)) == 2
-    assert partition.incr(session, 3, floor=2) == 1
+    assert partition.incr(session, 3, low_watermark=2) == 1
+    assert partition.incr(session, 4, low_watermark=(2, 3)) == 2
+    assert partition.incr(session, 3, low_watermark=2) == 1
 
 
 def test_an_operation_with_invalid_abandoned_numbers_is_refused(partition: Partition) -> None:
     session = partition.open()
     for number in range(2, limits.SESSION_REPLIES_MAX + 2):
-        partition.incr(session, number, floor=1)
+        partition.incr(session, number, low_watermark=1)
     given_up = limits.SESSION_REPLIES_MAX + 2
-    assert refusal_of(partition.incr(session, given_up + 1, floor=(1, given_up))) is Refusal.OVERLOADED
+    assert refusal_of(partition.incr(session, given_up + 1, low_watermark=(1, given_up))) is Refusal.OVERLOADED
 
 
-def test_an_operation_with_a_floor_above_its_own_number_is_applied_once(partition: Partition) -> None:
+def test_an_operation_with_a_low_watermark_above_its_own_number_is_applied_once(partition: Partition) -> None:
     """Only a hostile client sends this, and it affects only its own session."""
     session = partition.open()
-    assert partition.incr(session, 5, floor=9) == 1
-    assert refusal_of(partition.incr(session, 5, floor=9)) is Refusal.TOO_OLD
-    assert partition.incr(session, 2**63 - 1, floor=2**63 - 1) == 2
+    assert partition.incr(session, 5, low_watermark=9) == 1
+    assert refusal_of(partition.incr(session, 5, low_watermark=9)) is Refusal.TOO_OLD
+    assert partition.incr(session, 2**63 - 1, low_watermark=2**63 - 1) == 2
 
 
 @pytest.mark.parametrize("session", [1, 3, 2**63 - 1])
@@ -172,33 +172,33 @@ def test_a_session_is_closed_only_if_it_is_unused_since(partition: Partition) ->
 # -- limits ---------------------------------------------------------
 
 
-def test_a_full_window_applies_nothing_until_the_floor_rises(partition: Partition) -> None:
+def test_a_full_reply_cache_applies_nothing_until_the_low_watermark_rises(partition: Partition) -> None:
     session = partition.open()
     count = limits.SESSION_REPLIES_MAX
     for number in range(1, count + 1):
-        assert partition.incr(session, number, floor=1) == number
+        assert partition.incr(session, number, low_watermark=1) == number
     for _ in range(2):
-        assert refusal_of(partition.incr(session, count + 1, floor=1)) is Refusal.OVERLOADED
-    assert partition.incr(session, 7, floor=1) == 7, "earlier replies are still returned"
-    assert partition.incr(session, count + 1, floor=2) == count + 1, (
-        "its own floor makes room for it, and is applied first"
+        assert refusal_of(partition.incr(session, count + 1, low_watermark=1)) is Refusal.OVERLOADED
+    assert partition.incr(session, 7, low_watermark=1) == 7, "earlier replies are still returned"
+    assert partition.incr(session, count + 1, low_watermark=2) == count + 1, (
+        "its own low watermark makes room for it, and is applied first"
     )
-    assert refusal_of(partition.incr(session, count + 2, floor=2)) is Refusal.OVERLOADED
-    assert refusal_of(partition.incr(session, count + 3, floor=2)) is Refusal.OVERLOADED
-    assert partition.incr(session, count + 3, floor=100) == count + 2
+    assert refusal_of(partition.incr(session, count + 2, low_watermark=2)) is Refusal.OVERLOADED
+    assert refusal_of(partition.incr(session, count + 3, low_watermark=2)) is Refusal.OVERLOADED
+    assert partition.incr(session, count + 3, low_watermark=100) == count + 2
     assert partition.apply(CLOSE_SESSION, session, count + 3) is True
 
 
-def test_the_number_at_the_floor_is_always_accepted(partition: Partition) -> None:
-    """The first request was lost, and the window is full of later ones: only the first can raise the floor."""
+def test_the_number_at_the_low_watermark_is_always_accepted(partition: Partition) -> None:
+    """The first request was lost, and the reply cache is full of later ones: only the first can raise the low watermark."""
     session = partition.open()
     count = limits.SESSION_REPLIES_MAX
     for number in range(2, count + 2):
-        partition.incr(session, number, floor=1)
-    assert refusal_of(partition.incr(session, count + 2, floor=1)) is Refusal.OVERLOADED
-    assert partition.incr(session, 1, floor=1) == count + 1
-    assert refusal_of(partition.incr(session, count + 2, floor=1)) is Refusal.OVERLOADED
-    assert partition.incr(session, 1, floor=1) == count + 1
+        partition.incr(session, number, low_watermark=1)
+    assert refusal_of(partition.incr(session, count + 2, low_watermark=1)) is Refusal.OVERLOADED
+    assert partition.incr(session, 1, low_watermark=1) == count + 1
+    assert refusal_of(partition.incr(session, count + 2, low_watermark=1)) is Refusal.OVERLOADED
+    assert partition.incr(session, 1, low_watermark=1) == count + 1
     assert len(partition.engine.sessions.write_sessions[session].replies) == count + 1
 
 
@@ -209,9 +209,9 @@ def test_a_list_of_numbers_counts_with_its_length(monkeypatch: pytest.MonkeyPatc
     partition.apply(queue_commands.DECLARE, b"q", (None,) * 9)
     produce = (queue_commands.PRODUCE, b"q", (0, 0, 0), ((b"p", b"", b""),) * 10)
     for number in (1, 2):
-        assert len(partition.apply(*produce, session=session, number=number, floor=1)) == 10
-    assert refusal_of(partition.apply(*produce, session=session, number=3, floor=1)) is Refusal.OVERLOADED
-    assert len(partition.apply(*produce, session=session, number=3, floor=2)) == 10
+        assert len(partition.apply(*produce, session=session, number=number, low_watermark=1)) == 10
+    assert refusal_of(partition.apply(*produce, session=session, number=3, low_watermark=1)) is Refusal.OVERLOADED
+    assert len(partition.apply(*produce, session=session, number=3, low_watermark=2)) == 10
 
 
 def test_the_bytes_of_replies_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -221,24 +221,24 @@ def test_the_bytes_of_replies_are_limited(monkeypatch: pytest.MonkeyPatch) -> No
     length = len(partition.incr(session, 1).text)
     monkeypatch.setattr(limits, "SESSION_REPLY_BYTES_MAX", 3 * length)
     for number in (2, 3):
-        assert refusal_of(partition.incr(session, number, floor=1)) is Refusal.NOT_AN_INTEGER
-    assert refusal_of(partition.incr(session, 4, floor=1)) is Refusal.OVERLOADED
-    assert refusal_of(partition.incr(session, 4, floor=2)) is Refusal.NOT_AN_INTEGER
-    assert refusal_of(partition.incr(session, 5, floor=2)) is Refusal.OVERLOADED
+        assert refusal_of(partition.incr(session, number, low_watermark=1)) is Refusal.NOT_AN_INTEGER
+    assert refusal_of(partition.incr(session, 4, low_watermark=1)) is Refusal.OVERLOADED
+    assert refusal_of(partition.incr(session, 4, low_watermark=2)) is Refusal.NOT_AN_INTEGER
+    assert refusal_of(partition.incr(session, 5, low_watermark=2)) is Refusal.OVERLOADED
     partition.apply(kv.DELETE, b"k", None)
     for number in range(6, 100):
-        assert partition.incr(session, number, floor=number) == number - 5
+        assert partition.incr(session, number, low_watermark=number) == number - 5
 
 
 def test_a_pipeline_keeps_at_most_twice_the_required_replies(partition: Partition) -> None:
     session = partition.open()
-    window = partition.engine.sessions.write_sessions[session]
+    reply_cache = partition.engine.sessions.write_sessions[session]
     for number in range(1, 2_000):
-        partition.incr(session, number, floor=max(1, number - 19))
-        assert len(window.replies) <= 2 * 20 + 8
+        partition.incr(session, number, low_watermark=max(1, number - 19))
+        assert len(reply_cache.replies) <= 2 * 20 + 8
     for number in range(2_000, 2_010):
-        partition.incr(session, number, floor=number)
-        assert len(window.replies) == 1
+        partition.incr(session, number, low_watermark=number)
+        assert len(reply_cache.replies) == 1
 
 
 def test_a_new_session_above_the_limit_replaces_the_one_that_was_idle_longest(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -280,7 +280,7 @@ def test_idle_sessions_are_returned_with_the_command_that_closes_them(partition:
     partition.incr(first, 7)
     partition.incr(third, 3)
     partition.now_ms += 100
-    partition.incr(first, 8, floor=8)
+    partition.incr(first, 8, low_watermark=8)
     idle_since = partition.engine.sessions.idle_since
     assert list(idle_since(999)) == []
     assert list(idle_since(1_000)) == [(second, 0)]
@@ -294,7 +294,7 @@ def test_an_entry_without_effect_is_recognized(partition: Partition) -> None:
     session = partition.open()
     sessions = partition.engine.sessions
     assert not sessions.is_over(session, 3)
-    partition.incr(session, 3, floor=3)
+    partition.incr(session, 3, low_watermark=3)
     assert [sessions.is_over(session, number) for number in (2, 3, 4)] == [True, True, False]
     assert sessions.is_over(session + 1, 4), "the session has expired"
     assert not sessions.is_over(0, 4), "a command without a session always has an effect"

@@ -1,10 +1,10 @@
 """Sessions against a plain model, with a network that loses, repeats and reorders what clients send.
 
-The model keeps of a session what the rules say, eagerly: the floor, and the reply of each number from there up. The
-clients follow the rules of windows (a number is one command; the floor is the lowest number without an answer) and so
-must see each of their commands executed at most once, and exactly once where they got an answer. A command that its
-client has given up is not executed after the answer to a later one. Hostile entries, with any numbers, only have to get
-what the model says.
+The model keeps of a session what the rules say, eagerly: the low watermark, and the reply of each number from there up.
+The clients follow the rules of write sessions (a number is one command; the low watermark is the lowest number without
+an answer) and so must see each of their commands executed at most once, and exactly once where they got an answer. A
+command that its client has given up is not executed after the answer to a later one. Hostile entries, with any numbers,
+only have to get what the model says.
 """
 
 from dataclasses import dataclass, field
@@ -20,12 +20,12 @@ from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import VERSION_BYTES, Refused
 from gimmal.store.sessions import CLOSE_SESSION, GIVEN_UP, OPEN_SESSION
-from gimmal.types import Entry, Floor
+from gimmal.types import Entry, LowWatermark
 from gimmal.wire import limits
 from gimmal.wire.codec import integer_of
 from gimmal.wire.messages import Refusal
 
-SESSIONS_MAX, REPLIES_MAX, REPLY_BYTES_MAX = 4, 5, 80  # two of the texts fill a window
+SESSIONS_MAX, REPLIES_MAX, REPLY_BYTES_MAX = 4, 5, 80  # two of the texts fill a reply cache
 TEXT = b"\xa4text"
 NOT_EXECUTED = frozenset([Refusal.SESSION_EXPIRED, Refusal.TOO_OLD, Refusal.OVERLOADED])
 
@@ -36,7 +36,7 @@ class ModelSession:
 
     last_ms: int
     since: int
-    floor: int = 0
+    low_watermark: int = 0
     highest: int = 0
     replies: dict[int, Any] = field(default_factory=dict)
 
@@ -60,7 +60,7 @@ class Client:
     def waiting(self) -> list[int]:
         return [number for number in self.commands if number not in self.answers and number not in self.given_up]
 
-    def floor(self) -> Floor:
+    def low_watermark(self) -> LowWatermark:
         lowest = min(self.waiting(), default=len(self.commands) + 1)
         given_up = sorted(number for number in self.given_up if number > lowest)
         return (lowest, *given_up) if given_up else lowest
@@ -79,7 +79,7 @@ class SessionsAgainstModel(RuleBasedStateMachine):
         self.model: dict[int, ModelSession] = {}
         self.counts: dict[bytes, int] = {}
         self.clients: list[Client] = []
-        self.network: list[tuple[Client, int, Floor]] = []
+        self.network: list[tuple[Client, int, LowWatermark]] = []
         self.seq = 0
         self.now_ms = 1_000
         self.apply((kv.SET, b"text", TEXT, 0, 0, None))
@@ -94,10 +94,10 @@ class SessionsAgainstModel(RuleBasedStateMachine):
 
     # what both sides do
 
-    def apply(self, command: Any, session: int = 0, number: int = 0, floor: Floor = 0) -> Any:
+    def apply(self, command: Any, session: int = 0, number: int = 0, low_watermark: LowWatermark = 0) -> Any:
         """Apply an entry, and check what came of it; return that."""
         self.seq += 1
-        entry = (1, self.now_ms, session, number, floor, command)
+        entry = (1, self.now_ms, session, number, low_watermark, command)
         expected = self.judge(entry) if session else None
         result = self.engine.apply(self.seq, entry)
         if isinstance(expected, Refusal):
@@ -109,39 +109,39 @@ class SessionsAgainstModel(RuleBasedStateMachine):
             self.note(command, result)
             if session in self.model:
                 self.model[session].replies[number] = result
-                self.drop_below_floor(self.model[session])
+                self.drop_below_low_watermark(self.model[session])
         return result
 
     def judge(self, entry: Entry) -> Any:
         """Return the refusal or the reply that an entry must get; None if it must be executed."""
-        _, now_ms, session, number, floor, _ = entry
+        _, now_ms, session, number, low_watermark, _ = entry
         known = self.model.get(session)
         if known is None:
             return Refusal.SESSION_EXPIRED
         if now_ms != known.last_ms:
             known.last_ms, known.since = now_ms, self.seq
-        if isinstance(floor, tuple):
-            floor = self.rule_out(known, floor)
-        if number < known.floor:
+        if isinstance(low_watermark, tuple):
+            low_watermark = self.rule_out(known, low_watermark)
+        if number < known.low_watermark:
             return Refusal.TOO_OLD
         if number in known.replies:
             return known.replies[number]
-        known.floor = max(known.floor, floor)
+        known.low_watermark = max(known.low_watermark, low_watermark)
         known.highest = max(known.highest, number)
-        self.drop_below_floor(known)
-        return Refusal.OVERLOADED if known.is_full() and number != known.floor else None
+        self.drop_below_low_watermark(known)
+        return Refusal.OVERLOADED if known.is_full() and number != known.low_watermark else None
 
-    def rule_out(self, known: ModelSession, floor: tuple[int, ...]) -> int:
-        known.floor = max(known.floor, floor[0])
-        self.drop_below_floor(known)
-        for number in floor[1:]:
-            if number >= known.floor and number not in known.replies and not known.is_full():
+    def rule_out(self, known: ModelSession, low_watermark: tuple[int, ...]) -> int:
+        known.low_watermark = max(known.low_watermark, low_watermark[0])
+        self.drop_below_low_watermark(known)
+        for number in low_watermark[1:]:
+            if number >= known.low_watermark and number not in known.replies and not known.is_full():
                 known.replies[number] = GIVEN_UP
                 known.highest = max(known.highest, number)
-        return floor[0]
+        return low_watermark[0]
 
-    def drop_below_floor(self, known: ModelSession) -> None:
-        known.replies = {number: reply for number, reply in known.replies.items() if number >= known.floor}
+    def drop_below_low_watermark(self, known: ModelSession) -> None:
+        known.replies = {number: reply for number, reply in known.replies.items() if number >= known.low_watermark}
 
     def note(self, command: Any, result: Any) -> None:
         """Check and count an execution."""
@@ -179,7 +179,7 @@ class SessionsAgainstModel(RuleBasedStateMachine):
             number = len(client.commands) + 1
             client.commands[number] = (kv.INCR, b"text" if is_refused else client.key, 1, 0, 0)
             client.ruled_out_by[number] = client.given_up.copy()
-            self.network.append((client, number, client.floor()))
+            self.network.append((client, number, client.low_watermark()))
 
     @precondition(lambda self: self.clients)
     @rule(which=st.integers(0, 4), operation=st.integers(0, 99))
@@ -187,7 +187,7 @@ class SessionsAgainstModel(RuleBasedStateMachine):
         client = self.clients[which % len(self.clients)]
         waiting = client.waiting()
         if waiting:
-            self.network.append((client, waiting[operation % len(waiting)], client.floor()))
+            self.network.append((client, waiting[operation % len(waiting)], client.low_watermark()))
 
     @precondition(lambda self: self.clients)
     @rule(which=st.integers(0, 4), operation=st.integers(0, 99))
@@ -204,9 +204,9 @@ class SessionsAgainstModel(RuleBasedStateMachine):
         for choice, is_repeated, is_heard in deliveries:
             if self.network:
                 place = choice % len(self.network)
-                client, number, floor = self.network[place] if is_repeated else self.network.pop(place)
+                client, number, low_watermark = self.network[place] if is_repeated else self.network.pop(place)
                 before = self.counts.get(client.key)
-                result = self.apply(client.commands[number], client.session, number, floor)
+                result = self.apply(client.commands[number], client.session, number, low_watermark)
                 assert number not in client.ruled_out or self.counts.get(client.key) == before
                 if is_heard and not (isinstance(result, Refused) and result.refusal in NOT_EXECUTED):
                     assert client.answers.setdefault(number, result) == result, "one operation, two replies"
@@ -215,14 +215,14 @@ class SessionsAgainstModel(RuleBasedStateMachine):
     @rule(
         session=st.integers(0, 12),
         number=st.integers(0, 9),
-        floor=st.integers(0, 9),
+        low_watermark=st.integers(0, 9),
         code=st.sampled_from([kv.INCR, kv.INCR, OPEN_SESSION, kv.PERSIST]),
     )
-    def somebody_else(self, session: int, number: int, floor: int, code: int) -> None:
+    def somebody_else(self, session: int, number: int, low_watermark: int, code: int) -> None:
         """Hostile: any numbers in any session that is no client's of ours."""
         command = {kv.INCR: (code, b"other", 1, 0, 0), kv.PERSIST: (code, b"text")}.get(code, (code, self.seq + 1))
         if session not in {client.session for client in self.clients}:
-            self.apply(command, session, number, floor)
+            self.apply(command, session, number, low_watermark)
 
     @precondition(lambda self: self.model)
     @rule(stale=st.sampled_from([0, 0, -1, 1]))
@@ -237,14 +237,18 @@ class SessionsAgainstModel(RuleBasedStateMachine):
     # invariants
 
     @invariant()
-    def the_windows_are_the_models(self) -> None:
+    def the_reply_caches_are_the_models(self) -> None:
         write_sessions = self.engine.sessions.write_sessions
         assert list(write_sessions) == sorted(self.model, key=self.idle_order)
         for session, known in self.model.items():
-            window = write_sessions[session]
-            assert (window.floor, window.highest, window.last_ms) == (known.floor, known.highest, known.last_ms)
-            assert list(window.live_replies().items()) == list(known.replies.items())
-            assert len(window.replies) <= REPLIES_MAX + 1
+            reply_cache = write_sessions[session]
+            assert (reply_cache.low_watermark, reply_cache.highest, reply_cache.last_ms) == (
+                known.low_watermark,
+                known.highest,
+                known.last_ms,
+            )
+            assert list(reply_cache.live_replies().items()) == list(known.replies.items())
+            assert len(reply_cache.replies) <= REPLIES_MAX + 1
 
     @invariant()
     def the_store_is_the_models(self) -> None:

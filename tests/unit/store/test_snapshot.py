@@ -38,9 +38,9 @@ def lived_in() -> Partition:
     partition.apply(kv.SET, b"a", ONE, 0, 0, None)
     session = partition.open()
     partition.open()
-    partition.apply(kv.INCR, b"c", 1, 0, 0, session=session, number=1, floor=1)
-    partition.apply(kv.INCR, b"a", 5, 0, 0, session=session, number=2, floor=1)
-    partition.apply(kv.DELETE, b"d", None, session=session, number=4, floor=1)
+    partition.apply(kv.INCR, b"c", 1, 0, 0, session=session, number=1, low_watermark=1)
+    partition.apply(kv.INCR, b"a", 5, 0, 0, session=session, number=2, low_watermark=1)
+    partition.apply(kv.DELETE, b"d", None, session=session, number=4, low_watermark=1)
     return partition
 
 
@@ -63,7 +63,7 @@ def test_a_restored_partition_behaves_like_the_original(bytes_max: int) -> None:
         assert partition.apply(kv.INCR, b"a", 5, 0, 0, session=7, number=2) == 6
         assert refusal_of(partition.apply(kv.INCR, b"c", 1, 0, 0, session=7, number=1)) is Refusal.NOT_AN_INTEGER
         assert partition.apply(kv.DELETE, b"d", None, session=7, number=4) is True
-        assert partition.apply(kv.INCR, b"a", 5, 0, 0, session=7, number=3, floor=3) == 11
+        assert partition.apply(kv.INCR, b"a", 5, 0, 0, session=7, number=3, low_watermark=3) == 11
         partition.now_ms += 50
         assert partition.apply(kv.PERSIST, b"b") is False
     assert restored.engine.digest() == original.engine.digest()
@@ -95,14 +95,14 @@ def test_a_snapshot_does_not_change_with_the_partition() -> None:
     partition.apply(kv.SET, b"a", TEXT, 10, 0, None)
     partition.apply(kv.DELETE, b"b", None)
     partition.apply(kv.SET, b"new", TEXT, 10, 0, None)
-    partition.apply(kv.INCR, b"c", 1, 0, 0, session=7, number=9, floor=9)
+    partition.apply(kv.INCR, b"c", 1, 0, 0, session=7, number=9, low_watermark=9)
     partition.apply(CLOSE_SESSION, 8, 0)
     partition.open()
     assert list(snapshot.chunks(queue_snapshot, 1_000)) == before
     assert trees_of(partition.engine) != before
 
 
-def test_a_restored_full_window_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_restored_full_reply_cache_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     partition = Partition()
     session = partition.open()
     partition.apply(kv.SET, b"k", TEXT, 0, 0, None)
@@ -111,7 +111,7 @@ def test_a_restored_full_window_is_full(monkeypatch: pytest.MonkeyPatch) -> None
     partition.engine = engine_of(Footprint(), trees_of(partition.engine))
     assert refusal_of(partition.incr(session, 3)) is Refusal.OVERLOADED
     assert partition.incr(session, 1) == refused[0]
-    assert refusal_of(partition.incr(session, 3, floor=2)) is Refusal.NOT_AN_INTEGER
+    assert refusal_of(partition.incr(session, 3, low_watermark=2)) is Refusal.NOT_AN_INTEGER
 
 
 def test_lists_of_numbers_in_replies_count_towards_the_chunk_size() -> None:
@@ -123,8 +123,8 @@ def test_lists_of_numbers_in_replies_count_towards_the_chunk_size() -> None:
     for _ in range(3):
         session = partition.open()
         produce = (queue_commands.PRODUCE, b"far", (0, 0, 0), ((b"p", b"", b""),) * 500)
-        numbers = partition.apply(*produce, session=session, number=1, floor=1)
-        assert partition.apply(*produce, session=session, number=1, floor=1) == numbers
+        numbers = partition.apply(*produce, session=session, number=1, low_watermark=1)
+        assert partition.apply(*produce, session=session, number=1, low_watermark=1) == numbers
     restored = engine_of(Footprint(), trees_of(partition.engine))
     assert restored.digest() == partition.engine.digest()
     assert restored.sessions.write_sessions[session].live_replies() == {1: numbers}
@@ -139,7 +139,7 @@ def test_chunks_have_about_the_requested_size(bytes_max: int) -> None:
         partition.apply(kv.SET, b"%0*d" % (1 + number % 50, number), bytes(1 + number % 99), number % 2, 0, None)
     session = partition.open()
     for number in range(1, 100):
-        partition.apply(kv.INCR, b"0", 2**62, 0, 0, session=session, number=number, floor=1)
+        partition.apply(kv.INCR, b"0", 2**62, 0, 0, session=session, number=number, low_watermark=1)
     trees = trees_of(partition.engine, bytes_max)
     sizes = [len(pack_tree(tree)) for tree in trees]
     assert all(size <= bytes_max or len(items) == 1 for size, (_, items) in zip(sizes, trees, strict=True))
@@ -194,9 +194,9 @@ def test_the_digest_depends_on_all_data(change: str) -> None:
 @pytest.mark.parametrize(
     "entry",
     [
-        {"number": 5, "floor": 1},
-        {"number": 1, "floor": 1, "later": True},
-        {"number": 9, "floor": 5},
+        {"number": 5, "low_watermark": 1},
+        {"number": 1, "low_watermark": 1, "later": True},
+        {"number": 9, "low_watermark": 5},
     ],
 )
 def test_the_digest_depends_on_write_sessions(entry: dict[str, int]) -> None:
@@ -218,9 +218,9 @@ def test_the_digest_depends_on_order_and_removals() -> None:
 
 
 def test_the_digest_ignores_state_that_has_no_effect() -> None:
-    """Two replicas, of which one was restored, keep different numbers of replies below the floor."""
+    """Two replicas, of which one was restored, keep different numbers of replies below the low watermark."""
     partition = lived_in()
-    partition.apply(kv.PERSIST, b"a", session=7, number=5, floor=3)
+    partition.apply(kv.PERSIST, b"a", session=7, number=5, low_watermark=3)
     restored = engine_of(Footprint(), trees_of(partition.engine))
     assert len(restored.sessions.write_sessions[7].replies) < len(partition.engine.sessions.write_sessions[7].replies)
     assert restored.digest() == partition.engine.digest()
@@ -293,7 +293,7 @@ MALFORMED: list[list[Any]] = [
     *[[with_record(2, record)] for record in (bytes(VERSION_BYTES), b"", "text", None)],
     *[[with_record(3, at_ms)] for at_ms in (-1, None, True, 2**64 - 1)],
     *[[with_session(1, session)] for session in (0, -1, None, b"", 2**63, True)],
-    *[[with_session(2, floor)] for floor in (-1, None, 2)],
+    *[[with_session(2, low_watermark)] for low_watermark in (-1, None, 2)],
     *[[with_session(3, highest)] for highest in (-1, None, 1)],
     *[[with_session(4, last_ms)] for last_ms in (-1, None)],
     *[[with_session(5, replies)] for replies in (None, b"", 7, (7,), ((1,),), ((1, 0),), ((1, 0, True), (1, 0, True)))],

@@ -47,7 +47,7 @@ COMMANDS = st.one_of(
 )
 REFUSED = st.just((kv.INCR, b"text", 1, 0, 0))
 ENTRIES = st.builds(
-    lambda step_ms, session, number, floor, command: (1, step_ms, session, number, floor, command),
+    lambda step_ms, session, number, low_watermark, command: (1, step_ms, session, number, low_watermark, command),
     st.sampled_from([0, 0, 1, 10]),
     st.sampled_from([0, 0, 1, 1, 1, 2, 2, 3, 7]),
     st.integers(1, 12),
@@ -103,9 +103,9 @@ def stamped(log: list[Entry]) -> list[Entry]:
     text: Entry = (1, 0, 0, 0, 0, (kv.SET, b"text", b"\xa4text", 0, 0, None))
     entries: list[Entry] = []
     now_ms = 1_000
-    for epoch, step_ms, session, number, floor, command in (*openings, text, *log):
+    for epoch, step_ms, session, number, low_watermark, command in (*openings, text, *log):
         now_ms += step_ms
-        entries.append((epoch, now_ms, session, number, floor, command))
+        entries.append((epoch, now_ms, session, number, low_watermark, command))
     return entries
 
 

@@ -237,8 +237,8 @@ def check_well_formed(message: Message) -> None:
     if isinstance(message, Request):
         assert natural(message.receipt)
         assert natural(message.milliseconds_left)
-        for number, partition, epoch, session, floor, command in message.operations:
-            assert all(map(natural, (number, partition, epoch, session, floor)))
+        for number, partition, epoch, session, low_watermark, command in message.operations:
+            assert all(map(natural, (number, partition, epoch, session, low_watermark)))
             assert number > 0
             check_command(command)
     elif isinstance(message, Reply):

@@ -82,14 +82,14 @@ def test_a_refused_write_is_not_retried(trio: Trio) -> None:
 
 
 @pytest.mark.parametrize("lost", [DROP, 3.0], ids=["lost", "late"])
-@pytest.mark.parametrize("is_floor_stuck", [False, True])
+@pytest.mark.parametrize("is_low_watermark_stuck", [False, True])
 def test_a_write_in_flight_does_not_overwrite_a_later_one(
-    trio: Trio, *, lost: float | None, is_floor_stuck: bool
+    trio: Trio, *, lost: float | None, is_low_watermark_stuck: bool
 ) -> None:
-    """The floor excludes a late attempt, also if an earlier write of the session still waits for its reply."""
+    """The low watermark excludes a late attempt, also if an earlier write of the session still waits for its reply."""
     client = trio.writer()
-    fates(trio, *([DROP] if is_floor_stuck else []), lost)
-    if is_floor_stuck:
+    fates(trio, *([DROP] if is_low_watermark_stuck else []), lost)
+    if is_low_watermark_stuck:
         waiting = set_(client, 7, OTHER_KEY, timeout=30.0)
         client.flush()
     old = set_(client, 1)
@@ -100,7 +100,7 @@ def test_a_write_in_flight_does_not_overwrite_a_later_one(
     assert new.result() is True
     trio.run(10.0)
     assert trio.value(KEY) == 2
-    if is_floor_stuck:
+    if is_low_watermark_stuck:
         assert waiting.result() is True
         assert trio.value(OTHER_KEY) == 7
 

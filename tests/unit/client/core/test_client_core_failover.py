@@ -1,4 +1,4 @@
-"""Exactly-once writes across failovers: write sessions, operation numbers and acknowledgement floors."""
+"""Exactly-once writes across failovers: write sessions, operation numbers and low watermarks."""
 
 import random
 from dataclasses import replace
@@ -229,7 +229,7 @@ def test_a_late_refusal_for_an_old_session_does_not_end_the_new_one(trio: Trio) 
     assert client.core.counters["sessions_expired"] == 1
 
 
-# -- numbers and floors -------------------------------------------------------------------------------------
+# -- numbers and low watermarks -------------------------------------------------------------------------------------
 
 
 def test_at_most_256_writes_of_a_partition_are_in_flight(trio: Trio) -> None:
@@ -257,7 +257,7 @@ def test_a_write_that_stayed_in_the_queue_fails_as_not_sent(trio: Trio) -> None:
 
 
 @pytest.mark.parametrize("seed", slow_after(2, range(10)))
-def test_the_floor_rises_and_stays_below_pending_numbers(seed: int) -> None:
+def test_the_low_watermark_rises_and_stays_below_pending_numbers(seed: int) -> None:
     trio = Trio(seed)
     client = trio.connect()
     rng = random.Random(seed)
@@ -269,11 +269,11 @@ def test_the_floor_rises_and_stays_below_pending_numbers(seed: int) -> None:
         trio.run(rng.uniform(0.0, 0.05))
         for request in client.sent(Request, since):
             is_open = [outcome.call.first for outcome in outcomes if not outcome.is_done]
-            for number, _, _, session, floor, command in request.operations:
+            for number, _, _, session, low_watermark, command in request.operations:
                 if command[0] == kv.INCR:
                     assert session > 0
-                    assert 0 < floor <= number
-                    assert floor <= min(is_open, default=floor)
+                    assert 0 < low_watermark <= number
+                    assert low_watermark <= min(is_open, default=low_watermark)
     trio.fate = lambda address, message: 0.001
     trio.run(10.0)
     last = client.incr("key")

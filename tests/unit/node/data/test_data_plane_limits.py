@@ -178,8 +178,8 @@ def test_a_full_node_returns_the_result_of_an_earlier_write() -> None:
     write, other = set_(b"a"), set_(b"b")
     (session,) = execute(core, (OPEN_SESSION,), operations=((1, home(write), 0, 0, 0, (OPEN_SESSION,)),))
 
-    def tried(number: int, floor: int, command: Command) -> Any:
-        operation = (number, home(write), 0, session, floor, command)
+    def tried(number: int, low_watermark: int, command: Command) -> Any:
+        operation = (number, home(write), 0, session, low_watermark, command)
         core.receive(b"peer", request(operations=(operation,)), START)
         ((_, reply),) = core.drain()
         assert isinstance(reply, Reply)
