@@ -1,8 +1,8 @@
 """Takes items from the ends of lists: pops, moves, and the wait for an item. Decision 0042 has the reasons.
 
 Each item goes to one caller, also if a write is sent again. Small items take one write. Large ones are read first, and
-then removed if they are still there, so their callers take turns with a `Reservation`. Items that a caller does not get
-are put back: after an error or an interrupt by the pop itself, and after a timeout by its sequel
+then removed if they are still there, so their callers take turns with an `AdvisoryLock`. Items that a caller does not
+get are put back: after an error or an interrupt by the pop itself, and after a timeout by its sequel
 (`gimmal.client.core.sequels`).
 """
 
@@ -22,8 +22,8 @@ from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import BackgroundStep, Flow, StartStep
 from gimmal.client.keys.watch import KEYS_MAX, KeyWatch, wait_for_records
 from gimmal.client.numbers import integer, seconds
+from gimmal.client.transactions.advisory_locks import AdvisoryLock, random_id, with_ack_mark
 from gimmal.client.transactions.commit import commit
-from gimmal.client.transactions.reservations import Reservation, random_id, with_ack_mark
 from gimmal.client.values import Values
 from gimmal.errors import Conflict, GimmalError, InvalidArgument, OperationTimeout, Unavailable
 from gimmal.store import lists
@@ -122,27 +122,27 @@ class _Pop:
         command: Command = lists.POP, self._key, count, self._is_right
         if (reply := (yield from self._write(command))) is None:
             self._raise_interrupt()
-            reservation = Reservation()
-            reservation.include([self._commands.part(command)])
-            if (reply := (yield from reservation.released_after(self._take(count, reservation)))) is None:
+            advisory_lock = AdvisoryLock()
+            advisory_lock.include([self._commands.part(command)])
+            if (reply := (yield from advisory_lock.released_after(self._take(count, advisory_lock)))) is None:
                 return False
         items, left, self._ttl_ms = self._removed(reply)
         self._items += items
         return bool(left)
 
-    def _take(self, count: int, reservation: Reservation) -> Flow[Any]:
+    def _take(self, count: int, advisory_lock: AdvisoryLock) -> Flow[Any]:
         """Read large items and remove them. Return the reply to the TAKE, or None if the list is empty.
 
         Even the first attempt waits in line, because its TAKE would get ahead of that of the caller whose turn it is.
         """
         while True:
-            yield from reservation.take()
+            yield from advisory_lock.take()
             self._read = yield first_items(self._commands, self._key, count, is_right=self._is_right)
             if not self._read:
                 return None
             take = lists.TAKE, self._key, len(self._read), self._is_right, lists.digest_of_items(self._read)
             try:
-                return (yield from self._write(take, reservation))
+                return (yield from self._write(take, advisory_lock))
             except Conflict:
                 self._raise_interrupt()
 
@@ -151,7 +151,7 @@ class _Pop:
         first, left, ttl_ms = reply
         return unpack_tree(first) if type(first) is bytes else self._read, left, ttl_ms
 
-    def _write(self, command: Command, reservation: Reservation | None = None) -> Flow[Any]:
+    def _write(self, command: Command, advisory_lock: AdvisoryLock | None = None) -> Flow[Any]:
         """Return the result of a write, also after an interrupt: only the reply shows which items it has removed."""
         call = self._commands.one(command)
         no_effect = lists.TAKE, self._key, 1, self._is_right, bytes(DIGEST_BYTES)  # no item has this digest
@@ -160,11 +160,11 @@ class _Pop:
         started_at = time.monotonic()
         while True:
             try:
-                if reservation is not None and reservation.token:
+                if advisory_lock is not None and advisory_lock.token:
                     # A plain write has no token, so it waits for the end of the turn, and runs before the next one.
                     if not call.first:
                         yield StartStep(call)
-                    yield from reservation.release()
+                    yield from advisory_lock.release()
                 return (yield call)
             except GeneratorExit:
                 raise
@@ -230,7 +230,7 @@ def mover(
 def _move(
     commands: Commands, decode: Decode, source: Key, *, to_key: bytes, from_right: bool, to_right: bool, cache: bool
 ) -> Flow[list[Any]]:
-    from_key, reservation = encode_key(source), Reservation(_id_of_a_move)
+    from_key, advisory_lock = encode_key(source), AdvisoryLock(_id_of_a_move)
     move_code, push_code = (CACHE_VARIANTS[code] if cache else code for code in (lists.MOVE, lists.PUSH))
     single = commands.one((move_code, from_key, to_key, from_right, to_right))
 
@@ -241,15 +241,15 @@ def _move(
             # A list that is rotated must not become empty, or it would lose its time to live.
             steps = [take, push] if from_key != to_key else [push, take] if from_right != to_right else []
             try:
-                yield from commit(steps, _id_of_a_move, reservation)
+                yield from commit(steps, _id_of_a_move, advisory_lock)
                 break
             except Conflict:
-                yield from reservation.take()
+                yield from advisory_lock.take()
         return list(items)
 
     with commands.open_pops.one():
         if single.parts[0][0] != commands.part((lists.MOVE, to_key))[0] or (moved := (yield single)) is None:
-            moved = yield from reservation.released_after(in_a_transaction())
+            moved = yield from advisory_lock.released_after(in_a_transaction())
         return [decode(source, item) for item in moved]
 
 

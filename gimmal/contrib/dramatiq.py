@@ -70,7 +70,7 @@ class GimmalBroker(dramatiq.Broker):
         return message
 
     def emit_before(self, signal: str, *args: Any, **kwargs: Any) -> None:
-        """Call a hook of all middleware. A thread that processes messages may use the reserve of a full node."""
+        """Call a hook of all middleware. A thread that processes messages may use the headroom of a full node."""
         if signal == "process_message":
             become_worker()
         super().emit_before(signal, *args, **kwargs)

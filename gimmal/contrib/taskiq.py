@@ -98,7 +98,7 @@ class GimmalBroker(AsyncBroker):
 
 
 class _WorkerRole(TaskiqMiddleware):
-    """Lets the asyncio task that runs a message use the reserve of a full node."""
+    """Lets the asyncio task that runs a message use the headroom of a full node."""
 
     def pre_execute(self, message: TaskiqMessage) -> TaskiqMessage:
         become_worker()

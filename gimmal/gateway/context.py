@@ -15,13 +15,13 @@ from gimmal import errors
 from gimmal.client.core.calls import Call
 from gimmal.client.core.workers import as_worker
 from gimmal.client.flows import Flow
+from gimmal.client.transactions.advisory_locks import AdvisoryLock, random_id
 from gimmal.client.transactions.commit import (
     PlacedStep,
     TooManyBytes,
     commit,
     commit_with_results,
 )
-from gimmal.client.transactions.reservations import Reservation, random_id
 from gimmal.client.transactions.view import View
 from gimmal.gateway.arguments import at_least
 from gimmal.gateway.connection import Connection
@@ -148,7 +148,7 @@ class CommandContext:
             raise
 
     def on_pop(self) -> None:
-        """Let this attempt and the next writes use the reserve of a full node: the client may have taken a job."""
+        """Let this attempt and the next writes use the headroom of a full node: the client may have taken a job."""
         self._may_remove_job = True
         self.connection.job_bytes_left = _JOB_BYTES_MAX
 
@@ -256,7 +256,7 @@ class CommandContext:
         if self._view is not None and (not is_one_read or self._watched or self.written):
             await self.connection.run(self._view.draft.check_reads())
 
-    async def commit(self, reservation: Reservation) -> None:
+    async def commit(self, advisory_lock: AdvisoryLock) -> None:
         """Apply the writes, and then send the messages.
 
         Raises:
@@ -266,9 +266,9 @@ class CommandContext:
             await self.check_reads()
         elif self._may_remove_job or self._charge_to_job():
             with as_worker():
-                await self._write(reservation)
+                await self._write(advisory_lock)
         else:
-            await self._write(reservation)
+            await self._write(advisory_lock)
         self.connection.database_number = self.database_number
         self._receiver_counts = [await self._publish(publication) for publication in self._publications]
 
@@ -279,15 +279,15 @@ class CommandContext:
             connection.job_bytes_left -= sum([max(_WRITE_BYTES_MIN, size_of(command)) for command in self.written])
         return connection.job_bytes_left > 0
 
-    async def _write(self, reservation: Reservation) -> None:
+    async def _write(self, advisory_lock: AdvisoryLock) -> None:
         if self._view is not None:
             steps = [(partition, self._as_sent(step)) for partition, step in self._view.draft.key_steps]
             db = self.connection.db
             with await db._large_commits.slot(self._view.draft.spread_step_count, db._timeout) as left_s:
                 if self.has_assumed_success:
-                    await db._run_flow(_commit_unless_refused(steps, reservation), left_s)
+                    await db._run_flow(_commit_unless_refused(steps, advisory_lock), left_s)
                 else:
-                    self._results = await db._run_flow(commit_with_results(steps, random_id, reservation), left_s)
+                    self._results = await db._run_flow(commit_with_results(steps, random_id, advisory_lock), left_s)
         elif self._is_divided:
             await self._write_in_parts()
         else:
@@ -325,9 +325,9 @@ class CommandContext:
             return error_reply(error, may_retry=self.is_plain)  # the rest of a block is applied
 
 
-def _commit_unless_refused(steps: list[PlacedStep], reservation: Reservation) -> Flow[None]:
+def _commit_unless_refused(steps: list[PlacedStep], advisory_lock: AdvisoryLock) -> Flow[None]:
     try:
-        yield from commit(steps, random_id, reservation)
+        yield from commit(steps, random_id, advisory_lock)
     except _OF_ONE_COMMAND as error:
         raise errors.Conflict(f"a script may have missed an error: {error}") from None
 

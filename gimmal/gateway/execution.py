@@ -14,8 +14,8 @@ from gimmal import errors
 from gimmal.client.aio.transaction import until_committed
 from gimmal.client.flows import Flow
 from gimmal.client.keys.watch import KeyWatch
+from gimmal.client.transactions.advisory_locks import AdvisoryLock, random_id
 from gimmal.client.transactions.commit import PlacedStep
-from gimmal.client.transactions.reservations import Reservation, random_id
 from gimmal.client.transactions.stamps import validation
 from gimmal.gateway.arguments import WRONG_TYPE
 from gimmal.gateway.connection import Connection
@@ -29,7 +29,7 @@ from gimmal.gateway.resp import REPLY_BYTES_MAX, NoArray, Reply, ReplyError, Uns
 _T = TypeVar("_T")
 
 _REPEATS_FOR_S: Final = 60.0
-"""A client of Redis expects no conflict, so this is long: enough for a slow script to get the longest reservation."""
+"""A client of Redis expects no conflict, so this is long: enough for a slow script to get the longest advisory lock."""
 
 
 async def execute_plain(connection: Connection, request: Request) -> Reply:
@@ -60,10 +60,10 @@ async def execute_block(
 async def execute_uncontended(connection: Connection, requests: Sequence[Request]) -> list[Reply]:
     """As `execute_block`, but raise `Conflict` instead of waiting in line for keys that others use."""
     context = CommandContext(connection, is_plain=False, watched={})
-    return await _attempt(context, requests, _NoReservation(random_id), is_first=False)
+    return await _attempt(context, requests, _NoAdvisoryLock(random_id), is_first=False)
 
 
-class _NoReservation(Reservation):
+class _NoAdvisoryLock(AdvisoryLock):
     def take(self) -> Flow[None]:
         raise errors.Conflict("another transaction has locked a key; nothing was applied")
 
@@ -73,21 +73,21 @@ async def _until_committed(
 ) -> tuple[CommandContext, list[Any]]:
     attempts = count()
 
-    async def attempt(reservation: Reservation) -> tuple[CommandContext, list[Any]]:
+    async def attempt(advisory_lock: AdvisoryLock) -> tuple[CommandContext, list[Any]]:
         context = CommandContext(connection, is_plain=is_plain, watched=watched)
         for key in watched:
             if (await context.database(number_of(key))).name_of(key) is None:
                 return context, NoArray()  # the layout has changed since WATCH, so others write to another key now
         began_at = time.monotonic()
         try:
-            return context, await _attempt(context, requests, reservation, is_first=not next(attempts))
+            return context, await _attempt(context, requests, advisory_lock, is_first=not next(attempts))
         except errors.Conflict as conflict:
             if watched and not await connection.run(validation(watched.values())):
                 return context, NoArray()
             if not context.key_steps:  # a plain read of a large collection that keeps changing
                 raise error_reply(conflict) from None
-            reservation.include(context.key_steps)
-            reservation.attempt_s = time.monotonic() - began_at
+            advisory_lock.include(context.key_steps)
+            advisory_lock.attempt_s = time.monotonic() - began_at
             raise
 
     try:
@@ -97,7 +97,7 @@ async def _until_committed(
 
 
 async def _attempt(
-    context: CommandContext, requests: Sequence[Request], reservation: Reservation, *, is_first: bool
+    context: CommandContext, requests: Sequence[Request], advisory_lock: AdvisoryLock, *, is_first: bool
 ) -> list[Any]:
     replies, size_bytes = [], 0
     context.may_assume_success = is_first and len(requests) == 1  # other commands need the results of the commit
@@ -109,7 +109,7 @@ async def _attempt(
                 if (size_bytes := size_bytes + _size_of(outcome)) > REPLY_BYTES_MAX:
                     raise too_large()
                 await asyncio.sleep(0)  # commands such as PING never wait
-        await context.commit(reservation)
+        await context.commit(advisory_lock)
     except OVER_LIMIT as error:
         if context.has_assumed_success:
             raise errors.Conflict("a script may have missed an error that would have ended it") from None

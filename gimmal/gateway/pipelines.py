@@ -48,7 +48,7 @@ async def execute_batch(connection: Connection, requests: Sequence[Parsed]) -> l
     """Return the replies to requests of `batchable`; None if nothing was applied, and they have to run one by one."""
     job_bytes_left = connection.job_bytes_left
     try:
-        return await execute_uncontended(connection, [partial(_without_reserve, one) for one in overlapping(requests)])
+        return await execute_uncontended(connection, [partial(_without_headroom, one) for one in overlapping(requests)])
     except (ReplyError, errors.GimmalError, ConnectionAbortedError) as error:  # plain commands outlive their client
         if isinstance(error, errors.DataLost) or (isinstance(error, errors.OperationTimeout) and error.maybe_applied):
             return [error_reply(error)] * len(requests)
@@ -56,8 +56,8 @@ async def execute_batch(connection: Connection, requests: Sequence[Parsed]) -> l
         return None
 
 
-async def _without_reserve(request: Request, context: CommandContext) -> Outcome:
-    """Run a request, but do not let its neighbours use the reserve of a full node because it may remove a job."""
+async def _without_headroom(request: Request, context: CommandContext) -> Outcome:
+    """Run a request, but do not let its neighbours use the headroom of a full node because it may remove a job."""
     outcome = await request(context)
     return replace(outcome, may_remove_job=False) if isinstance(outcome, Writes) and outcome.may_remove_job else outcome
 

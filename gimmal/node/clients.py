@@ -4,8 +4,8 @@ A client is one connection. `Replies` collects results and refusals during a tur
 client.
 
 `PeerMemory` counts the memory of clients besides keys and queues. Each purpose has a limit for one client and a limit
-for all. Once all clients together have reached theirs, each may still use a reserve. So one client cannot take what the
-others need.
+for all. Once all clients together have reached theirs, each may still use an allowance. So one client cannot take what
+the others need.
 
 A ROUTER socket does not report whether a client reads. So each reply contains a receipt, a random number, which the
 client sends back with its next request: it has then read all replies up to that one. A client cannot guess a receipt,
@@ -49,38 +49,38 @@ class Caller:
 class Usage:
     """The memory for one purpose, in bytes. `size_bytes` is that of all clients together."""
 
-    __slots__ = ("_by_peer", "_client_bytes_max", "_excess_bytes", "_reserve_bytes", "_total_bytes_max", "size_bytes")
+    __slots__ = ("_allowance_bytes", "_by_peer", "_client_bytes_max", "_excess_bytes", "_total_bytes_max", "size_bytes")
 
-    def __init__(self, client_bytes_max: int, total_bytes_max: int, reserve_bytes: int) -> None:
+    def __init__(self, client_bytes_max: int, total_bytes_max: int, allowance_bytes: int) -> None:
         self._client_bytes_max = client_bytes_max
         self._total_bytes_max = total_bytes_max
-        self._reserve_bytes = reserve_bytes
+        self._allowance_bytes = allowance_bytes
         self._by_peer: dict[Hashable, int] = {}  # its values add up to `size_bytes`
-        self._excess_bytes = 0  # what clients use above their reserves
+        self._excess_bytes = 0  # what clients use above their allowances
         self.size_bytes = 0
 
     def is_exceeded_by(self, peer: Hashable) -> bool:
         """Return whether a client uses more than its limit, which is lower while all clients together exceed theirs."""
-        max_bytes = self._client_bytes_max if self.size_bytes <= self._total_bytes_max else self._reserve_bytes
+        max_bytes = self._client_bytes_max if self.size_bytes <= self._total_bytes_max else self._allowance_bytes
         return self._by_peer.get(peer, 0) > max_bytes
 
     def has_room(self, peer: Hashable, size_bytes: int) -> bool:
-        """Return whether more memory fits into a client's reserve, or into the limit for all above the reserves."""
-        fits_reserve = self._by_peer.get(peer, 0) + size_bytes <= self._reserve_bytes
-        return fits_reserve or self._excess_bytes + size_bytes <= self._total_bytes_max
+        """Return whether more memory fits into a client's allowance, or into the limit for all above the allowances."""
+        fits_allowance = self._by_peer.get(peer, 0) + size_bytes <= self._allowance_bytes
+        return fits_allowance or self._excess_bytes + size_bytes <= self._total_bytes_max
 
     def add(self, peer: Hashable, size_bytes: int) -> None:
         self.size_bytes += size_bytes
         used = self._by_peer[peer] = self._by_peer.get(peer, 0) + size_bytes
-        if used > self._reserve_bytes:
-            self._excess_bytes += min(size_bytes, used - self._reserve_bytes)
+        if used > self._allowance_bytes:
+            self._excess_bytes += min(size_bytes, used - self._allowance_bytes)
 
     def subtract(self, peer: Hashable, size_bytes: int) -> None:
         """Stop counting memory of a client that was counted before."""
         self.size_bytes -= size_bytes
         used = self._by_peer.get(peer, 0)
-        if used > self._reserve_bytes:
-            self._excess_bytes -= min(size_bytes, used - self._reserve_bytes)
+        if used > self._allowance_bytes:
+            self._excess_bytes -= min(size_bytes, used - self._allowance_bytes)
         left = used - size_bytes
         if left:
             self._by_peer[peer] = left
@@ -226,7 +226,7 @@ RESULT_BYTES: Final = 24
 """The approximate size of a result without a value."""
 
 _SMALL_RESULT_BYTES: Final = 64 * 1024
-"""Smaller results are not checked one by one: they exceed the reserve of a client by little."""
+"""Smaller results are not checked one by one: they exceed the allowance of a client by little."""
 
 Header: TypeAlias = tuple[bytes, int, int, int]
 

@@ -415,8 +415,8 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
         target = Replicated()
         before = usage_of(target.engine)
         entries, size_bytes = growth(target.engine.keys, target.engine.queues, command)
-        has_reserve = ceiling_percent(target.engine.keys, command, is_worker=False) > 100
-        excess_bytes = before.size_bytes // 10 if has_reserve else 0
+        has_headroom = ceiling_percent(target.engine.keys, command, is_worker=False) > 100
+        excess_bytes = before.size_bytes // 10 if has_headroom else 0
         if spec.has_steps and adds_nothing(target.engine.keys, target.engine.queues, 0, command[-1]):
             excess_bytes = size_bytes  # only until the transaction ends
         if spec.name.startswith(("nack", "revoke", "release", "pass on")):

@@ -292,7 +292,7 @@ def check_room(needs: Mapping[str, Footprint], statuses: Statuses) -> None:
 
 def _room(status: Mapping[str, int], limit: str) -> int:
     """Return how much a node can load. That may exceed its limit, because workers may have done so before a backup."""
-    return status[limit] * status.get("restore_percent", 100) // 100  # nodes of 0.2.0 have no such reserve
+    return status[limit] * status.get("restore_percent", 100) // 100  # nodes of 0.2.0 have no such headroom
 
 
 def check_evictions(before: Statuses, after: Statuses) -> None:

@@ -1,8 +1,8 @@
 """Knows whether the current thread or task is a *worker*: one that is handling a job.
 
-A job frees its memory only when it ends, and often has to write first. So a full node keeps a reserve for the writes of
+A job frees its memory only when it ends, and often has to write first. So a full node keeps headroom for the writes of
 workers. The role belongs to the thread or task, and not to a client: a handler may write through any client, and may
-share it with a producer that would use up the reserve. Each `Call` notes the role when it is created.
+share it with a producer that would use up the headroom. Each `Call` notes the role when it is created.
 """
 
 from collections.abc import Callable, Iterator

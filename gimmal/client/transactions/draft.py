@@ -10,8 +10,8 @@ from gimmal.client.flows import Flow
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, shard_of
 from gimmal.client.queues.settle import revoked
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
+from gimmal.client.transactions.advisory_locks import AdvisoryLock
 from gimmal.client.transactions.commit import PlacedStep, check_size, commit, not_applied
-from gimmal.client.transactions.reservations import Reservation
 from gimmal.client.transactions.stamps import validate
 from gimmal.errors import (
     ClientClosed,
@@ -89,7 +89,7 @@ class Draft:
         (check,) = call.parts
         _, key, version = step = check[1]
         if (key, version) not in self._checks:
-            self._reserve(step)
+            self._charge(step)
             self._checks[key, version] = check
 
     def depend_on(self, checks: Iterable[PlacedStep]) -> None:
@@ -98,20 +98,20 @@ class Draft:
             _, key, version, _ = step = check[1]
             other = self._checks.get((key, version))
             if other is None:
-                self._reserve(step)
+                self._charge(step)
             if other is None or other[1][0] == CHECK or check < other:
                 self._checks[key, version] = check
 
     def write(self, call: Call[Any]) -> None:
         """Add the write of a call on one key."""
         (step,) = call.parts
-        self._reserve(step[1])
+        self._charge(step[1])
         self._writes.append(step)
 
     def produce(self, shards: QueueShards, options: DeliveryOptions, message: EncodedMessage) -> ProducedMessage:
         """Add a message for a queue. The commit finds its id only if the caller still has the result."""
         payload, group_key, dedup_id = message
-        self._reserve((PRODUCE, b"", options, ((payload, group_key, dedup_id or bytes(ID_BYTES)),)))
+        self._charge((PRODUCE, b"", options, ((payload, group_key, dedup_id or bytes(ID_BYTES)),)))
         result = ProducedMessage()
         self._messages.append(_Message(shards, options, message, weakref.ref(result)))
         return result
@@ -125,19 +125,19 @@ class Draft:
                 "acknowledges must be from one shard of one queue"
             )
         if receipt not in self._acks:
-            self._reserve((ACK, b"", *_ack_arguments(receipt)))
+            self._charge((ACK, b"", *_ack_arguments(receipt)))
             self._acks[receipt] = shards
 
     def leave_room(self, step: Command) -> None:
         """Count a step that the commit will add."""
-        self._reserve(step)
+        self._charge(step)
 
-    def _reserve(self, step: Command) -> None:
+    def _charge(self, step: Command) -> None:
         size_bytes = self._size_bytes + step_bytes(step)
         check_size(size_bytes)
         self._size_bytes = size_bytes
 
-    def commit(self, new_id: Callable[[], bytes], reservation: Reservation | None = None) -> Flow[None]:
+    def commit(self, new_id: Callable[[], bytes], advisory_lock: AdvisoryLock | None = None) -> Flow[None]:
         """Apply all steps or none. Queues are declared first, and again if one was deleted."""
         if not (self._writes or self._messages or self._acks):
             yield from self.check_reads()
@@ -149,7 +149,7 @@ class Draft:
                 raise error
             messages, lookups = self._placed_messages(infos, new_id)
             try:
-                yield from commit([*self.key_steps, *messages, *acks], new_id, reservation)
+                yield from commit([*self.key_steps, *messages, *acks], new_id, advisory_lock)
                 break
             except QueueNotFound:
                 if not attempts_left:

@@ -19,7 +19,7 @@ Mingle.compatible_transports.add("gimmal")  # a starting worker gets the revocat
 @signals.task_received.connect
 @signals.task_prerun.connect
 def _on_task(task: Any = None, **_: Any) -> None:
-    """Let the threads of a worker use the reserve of a full node. An eager task runs in the thread of its producer."""
+    """Let the threads of a worker use the headroom of a full node. An eager task runs in the thread of its producer."""
     if task is None or not task.request.is_eager:
         become_worker()
 

@@ -17,7 +17,7 @@ decision depends on them, a write waits for their end. Decisions 0016 and 0045 h
 In a larger cluster, nodes have different replicas. So a nearly full node reports its kept data to its leaders, which
 apply the ceilings to that too. A node can still find itself above its limit when it returns, or starts
 with a lower one. The ceilings of workers then rise by that excess, because otherwise nothing could drain. But what
-workers have added themselves is no such excess, or each return would give them another reserve.
+workers have added themselves is no such excess, or each return would give them more headroom.
 """
 
 from dataclasses import dataclass
@@ -170,7 +170,7 @@ class MemoryLimiter(Component):
         self._memory_usage = memory_usage
         self._me = leadership.me.name
         self.is_limited = limits.is_limited
-        # Where the reserve of workers begins, if that is above the limit: the least kept data that this node has had,
+        # Where the headroom of workers begins, if that is above the limit: the least kept data that this node has had,
         # plus what its replicas have brought when they caught up. Admitted writes never raise it.
         self._inherited_bytes = INTEGER_MAX
         self._least_bytes_by_lagging: dict[int, int] = {}  # by partition, since its replica here is out of sync
@@ -203,8 +203,8 @@ class MemoryLimiter(Component):
     @property
     def restore_percent(self) -> int:
         """The part of each limit that a backup may take. A restore writes as a worker, but `lru` would evict keys."""
-        has_reserve = self._limits.policy == "refuse" and self.leadership.level >= WORKER_REQUEST_LEVEL
-        return WORKER_MESSAGES_PERCENT if has_reserve else 100
+        has_headroom = self._limits.policy == "refuse" and self.leadership.level >= WORKER_REQUEST_LEVEL
+        return WORKER_MESSAGES_PERCENT if has_headroom else 100
 
     def parts_of(self, footprint: Footprint) -> dict[str, int]:
         """Return the three parts of the node's memory, and how close it is to refusing writes."""
@@ -371,7 +371,7 @@ class MemoryLimiter(Component):
             lagging[partition] = min(lagging[partition], self._kept_bytes_of(partition))
 
     def _inherited_percent(self, kept_bytes: int) -> int:
-        """Return where the reserve of workers begins, including what replicas that catch up have brought so far."""
+        """Return where the headroom of workers begins, including what replicas that catch up have brought so far."""
         limit_bytes, lagging = self._limits.max_memory_bytes or INTEGER_MAX, self._least_bytes_by_lagging
         brought_bytes = sum([max(0, self._kept_bytes_of(partition) - lagging[partition]) for partition in lagging])
         return ceil(100 * min(kept_bytes, max(self._inherited_bytes, limit_bytes) + brought_bytes) / limit_bytes)

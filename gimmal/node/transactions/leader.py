@@ -13,8 +13,8 @@ from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import ACK, Outcome
+from gimmal.store.transactions.advisory_locks import RESERVING, TOKEN_BYTES
 from gimmal.store.transactions.commands import ABORT, COMMIT, PART, PREPARE, named_partitions, vote_against
-from gimmal.store.transactions.reservations import RESERVING, TOKEN_BYTES
 from gimmal.store.transactions.state import locks_of
 from gimmal.store.transactions.steps import ORDER, REPORT, Steps, outdated_check
 from gimmal.types import Command, Operation
@@ -57,7 +57,7 @@ class TransactionLeader(Component):
         self.lock_waits.on_not_led(partition)
 
     def on_connection_ended(self, peer: bytes) -> None:
-        self.lock_waits.reservations.on_connection_ended(peer)
+        self.lock_waits.advisory_locks.on_connection_ended(peer)
 
     def receive(self, message: Any) -> None:
         self._coordinator.receive(message)
@@ -95,8 +95,8 @@ class TransactionLeader(Component):
         """
         if type(result) is Refused:
             return
-        if command[0] in (PREPARE, COMMIT) and self.lock_waits.reservations.tokens:
-            self.lock_waits.end_reservation(partition, command[1][:TOKEN_BYTES])
+        if command[0] in (PREPARE, COMMIT) and self.lock_waits.advisory_locks.tokens:
+            self.lock_waits.end_advisory_lock(partition, command[1][:TOKEN_BYTES])
         steps = self._coordinator.on_committed(partition, command, result, self.leadership.now.seconds)
         if command[0] != COMMIT:
             self.lock_waits.on_released(partition, locks_of(steps))
@@ -115,15 +115,15 @@ class TransactionLeader(Component):
             self._watch_expiry(partition, step)
 
     def next_deadline(self) -> float:
-        return min(self._coordinator.check_at_s, self.lock_waits.check_at_s, self.lock_waits.reservations.check_at_s)
+        return min(self._coordinator.check_at_s, self.lock_waits.check_at_s, self.lock_waits.advisory_locks.check_at_s)
 
     def tick(self) -> None:
         if self._coordinator.check_at_s <= self.leadership.now.seconds:
             self._coordinator.tick(self.leadership.now)
         if self.lock_waits.check_at_s <= self.leadership.now.seconds:
             self.lock_waits.tick()
-        if self.lock_waits.reservations.check_at_s <= self.leadership.now.seconds:
-            self.lock_waits.expire_reservations()
+        if self.lock_waits.advisory_locks.check_at_s <= self.leadership.now.seconds:
+            self.lock_waits.expire_advisory_locks()
 
     def end_turn(self) -> None:
         table = self.leadership.table

@@ -7,8 +7,8 @@ PREPAREs have a second queue for each lock. All other operations go first, becau
 or a COMMIT that holds locks elsewhere, waits for one transaction and not for all. A PREPARE that still waits at its
 deadline gets a vote against it, and takes no lock.
 
-A write also waits for the `Reservations` of others. A RESERVE waits as a PREPARE does, and in the same queue.
-On a busy key one reservation follows another, so an operation that needs two such keys would never find both free.
+A write also waits for the `AdvisoryLocks` of others. A RESERVE waits as a PREPARE does, and in the same queue.
+On a busy key one advisory lock follows another, so an operation that needs two such keys would never find both free.
 Therefore each partition *favours* the most urgent of these operations: a RESERVE for one of its keys queues behind it.
 """
 
@@ -20,10 +20,10 @@ from typing import Final, NamedTuple
 from gimmal.node.clients import Caller
 from gimmal.node.leader.leadership import Leadership, Resumed
 from gimmal.node.leader.purgatory import TO_TAKE, Condition, is_to_take
-from gimmal.node.transactions.reservations import Reservations
+from gimmal.node.transactions.advisory_locks import AdvisoryLocks
 from gimmal.replication.replica import Replica
+from gimmal.store.transactions.advisory_locks import RESERVING, terms_of
 from gimmal.store.transactions.commands import PREPARE, vote_against
-from gimmal.store.transactions.reservations import RESERVING, terms_of
 from gimmal.store.transactions.state import LOCKED, Lock, first_locked, locks_needed_by, locks_of
 from gimmal.types import Command, Operation
 from gimmal.wire.messages import Refusal
@@ -52,7 +52,7 @@ class LockWaits:
 
     def __init__(self, leadership: Leadership) -> None:
         self.claims: Final[dict[int, Claims]] = {}  # by partition; each is served, and has entries
-        self.reservations: Final = Reservations(leadership)
+        self.advisory_locks: Final = AdvisoryLocks(leadership)
         self.check_at_s = math.inf  # when to call `tick`
         self._leadership = leadership
         self._served = leadership.served
@@ -87,8 +87,8 @@ class LockWaits:
         lock = first_locked(replica.engine.locks, command)
         if lock is None and partition in self.claims:
             lock = first_locked(self.claims[partition].locks, command)
-        if lock is None and self.reservations.tokens:
-            lock = self.reservations.first_reserved(partition, command)
+        if lock is None and self.advisory_locks.tokens:
+            lock = self.advisory_locks.first_reserved(partition, command)
         return lock
 
     def reserve(self, replica: Replica, caller: Caller, operation: Operation) -> None:
@@ -96,18 +96,18 @@ class LockWaits:
         number, partition, _, _, _, command = operation
         token, hold_ms = terms_of(command)
         if not hold_ms:
-            self.reservations.retire(partition, token)
-            self.end_reservation(partition, token)
+            self.advisory_locks.retire(partition, token)
+            self.end_advisory_lock(partition, token)
             self._replies.add(caller.peer, number, result=False)
             self.resume_released()
-        elif self.reservations.is_retired(partition, token) or not self._replies.can_reach(caller.peer):
+        elif self.advisory_locks.is_retired(partition, token) or not self._replies.can_reach(caller.peer):
             self._replies.add(caller.peer, number, result=False)
         elif (lock := self._first_taken(replica, command)) is not None:
             self._delay_and_favour(lock, caller, operation)
         elif (lock := self._gives_way_at(partition, caller, locks_needed_by(command))) is not None:
             self._delay(lock, caller, operation)
         else:
-            self.reservations.add(replica, caller, operation)
+            self.advisory_locks.add(replica, caller, operation)
 
     def _more_urgent(self, partition: int, caller: Caller) -> _Favoured | None:
         """Return the favoured operation if it still waits, and times out no later than those of a caller."""
@@ -130,14 +130,14 @@ class LockWaits:
             if len(locks) > 1:
                 self._favoured[partition] = _Favoured(caller, number, locks, lock)
 
-    def end_reservation(self, partition: int, token: bytes) -> None:
-        """End a reservation, if there is one. `resume_released` continues the operations that wait for its keys."""
-        self.on_released(partition, self.reservations.end(partition, token))
+    def end_advisory_lock(self, partition: int, token: bytes) -> None:
+        """End an advisory lock, if there is one. `resume_released` continues the operations that wait for its keys."""
+        self.on_released(partition, self.advisory_locks.end(partition, token))
 
-    def expire_reservations(self) -> None:
-        """End the reservations whose time is over."""
-        for partition, token in self.reservations.take_expired():
-            self.end_reservation(partition, token)
+    def expire_advisory_locks(self) -> None:
+        """End the advisory locks whose time is over."""
+        for partition, token in self.advisory_locks.take_expired():
+            self.end_advisory_lock(partition, token)
         self.resume_released()
 
     def count(self, replica: Replica) -> int:
@@ -191,8 +191,8 @@ class LockWaits:
         if self.claims:
             for partition, claims in list(self.claims.items()):
                 self._end_claims(self._served[partition], claims)
-        if self.reservations.tokens:
-            self.reservations.answer_ready()
+        if self.advisory_locks.tokens:
+            self.advisory_locks.answer_ready()
         self.resume_released()
 
     def resume_released(self) -> None:
@@ -239,7 +239,7 @@ class LockWaits:
                 self._vote_locked(lock, delayed.caller, delayed.operation)
 
     def _is_taken(self, partition: int, lock: Lock) -> bool:
-        if (partition, lock) in self.reservations.tokens:
+        if (partition, lock) in self.advisory_locks.tokens:
             return True
         claims = self.claims.get(partition)
         return lock in self._served[partition].engine.locks or (claims is not None and lock in claims.locks)
@@ -248,7 +248,7 @@ class LockWaits:
         """Refuse the operations that wait in a partition that is not served any more."""
         self.claims.pop(partition, None)
         self._favoured.pop(partition, None)
-        self.reservations.on_not_led(partition)
+        self.advisory_locks.on_not_led(partition)
         conditions = [one for one in self._purgatory.waiting if isinstance(one, tuple) and one[0] == partition]
         for condition in conditions:
             self._leadership.refuse.all_moved(self._purgatory.take(condition))

@@ -248,7 +248,7 @@ def test_no_acknowledged_push_is_lost_when_a_gateway_is_killed(
             with running(work) as wait:
                 wait(has_counted_more(30), "the clients have begun")
                 until_the_kill.close()
-                wait(has_counted_more(10), "the locks and reservations of the killed gateway have ended")
+                wait(has_counted_more(10), "the locks and advisory locks of the killed gateway have ended")
 
     counted = client.lrange("counted", 0, -1)
     found = Counter([*client.lrange("plain", 0, -1), *counted])

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from gimmal import errors
-from gimmal.client.transactions.reservations import Reservation
+from gimmal.client.transactions.advisory_locks import AdvisoryLock
 from gimmal.gateway import pipelines
 from gimmal.gateway.connection import Connection, EndOfInput, Shared
 from gimmal.gateway.dispatch import Dispatcher
@@ -122,7 +122,7 @@ def test_pipelines_on_busy_keys_do_not_take_turns(
     async def use(connection: Connection) -> None:
         await asyncio.gather(*(replies_to(connection, "incr a", "incr b", "incr c", last) for _ in range(10)))
 
-    monkeypatch.setattr(Reservation, "take", Mock(side_effect=AssertionError))
+    monkeypatch.setattr(AdvisoryLock, "take", Mock(side_effect=AssertionError))
     in_process(cluster, use)
     assert client.mget("a", "b", "c") == [b"10"] * 3
 

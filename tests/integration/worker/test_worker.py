@@ -202,7 +202,7 @@ def test_a_new_job_without_room_for_its_queue_does_not_stop_the_others(tmp_path:
         db = gimmal.shared(url)
         db.queue("wait").produce_many([str(tmp_path)] * 2)
         db.set("ballast", bytes(100_000))
-        db.queue("wait", lease=600).consume()  # so this thread fills the reserve of workers too
+        db.queue("wait", lease=600).consume()  # so this thread fills the headroom of workers too
         fill(url)
         with Worker(tmp_path, url, f"{jobs.__name__}:app", "--only=deposit", "--only=wait") as worker:
             worker.wait_for("job deposit not started")

@@ -21,7 +21,7 @@ from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call, FollowUp
 from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Deadline, Flow, StartStep
 from gimmal.client.keys import watch
-from gimmal.client.transactions import reservations
+from gimmal.client.transactions import advisory_locks
 from gimmal.client.values import Values
 from gimmal.errors import GimmalError, OperationTimeout
 from gimmal.store import lists
@@ -112,7 +112,7 @@ class ListWorkload:
         with (
             mock.patch.multiple(pops, time=clock, logger=logger),
             mock.patch.object(watch, "time", clock),
-            mock.patch.object(reservations, "os", system),
+            mock.patch.object(advisory_locks, "os", system),
         ):
             yield
 

@@ -85,7 +85,7 @@ MARKED, LRU, LRU_BY_ENTRIES = "marked", "lru", "lru_by_entries"
 _MAX_MEMORY: Final = 1_500_000
 _MAX_MEMORY_WITH_LISTS: Final = 6_000_000
 """The other workloads need about a tenth of this at most. So they can finish when the backlog has drained, and the
-nodes differ by less than the reserve of the workers: a leader admits messages without regard to fuller followers."""
+nodes differ by less than the headroom of the workers: a leader admits messages without regard to fuller followers."""
 _MAX_ENTRIES: Final = 40
 _ROOMY: Final = MemoryLimits(max_memory_bytes=1 << 30)
 """Limits that are never reached. Without any, nodes would not count their memory."""

@@ -9,16 +9,16 @@ from typing import Any, Final
 from gimmal.client.core import pending
 from gimmal.client.core.retry import Attempts, ErrorBuilder
 from gimmal.client.queues.shards import QueueShards
-from gimmal.client.transactions import commit, draft, reservations
+from gimmal.client.transactions import advisory_locks, commit, draft
 from gimmal.node.data import admission, handler, memory
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.data.reads import Reads
 from gimmal.node.leader.leadership import WriteTicket
 from gimmal.node.leader.purgatory import GROUP_WORK, TO_TAKE, Purgatory
 from gimmal.node.transactions import leader, lock_waits
+from gimmal.node.transactions.advisory_locks import AdvisoryLocks
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.node.transactions.lock_waits import LockWaits
-from gimmal.node.transactions.reservations import Reservations
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.security.access import Client
 from gimmal.store import changes, engine
@@ -40,11 +40,11 @@ from tests.sim.cluster.plan import Plan
 from tests.sim.cluster.transactions.workload import ATOMIC, IN_PLACE, SERIALIZABLE, UNLOCKED
 from tests.sim.mutants.directed import of_test, with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
+from tests.unit.node.transactions import test_advisory_locks as reserving
 from tests.unit.node.transactions import test_commit_order as order
 from tests.unit.node.transactions import test_draining as draining
 from tests.unit.node.transactions import test_overload as overload
 from tests.unit.node.transactions import test_raised_limits as raised
-from tests.unit.node.transactions import test_reservations as reserving
 from tests.unit.node.transactions import test_stamped_reads as stamped_reads
 from tests.unit.node.transactions import test_transaction_protocol as protocol
 from tests.unit.security import test_access as access
@@ -139,9 +139,9 @@ def _aborting_on_errors(original: Any) -> Any:
 
 
 def _with_one_id(original: Any) -> Any:
-    def with_one_id(steps: Any, new_id: Any, reservation: Any) -> Any:
+    def with_one_id(steps: Any, new_id: Any, advisory_lock: Any) -> Any:
         transaction = new_id()
-        return original(steps, lambda: transaction, reservation)
+        return original(steps, lambda: transaction, advisory_lock)
 
     return with_one_id
 
@@ -208,7 +208,7 @@ def _without_votes(original: Any) -> Any:
 
 
 def _without_expiry(original: Any) -> Any:
-    return lambda reservations: original(reservations)[:0]
+    return lambda advisory_locks: original(advisory_locks)[:0]
 
 
 def _declining_without_session(original: Any) -> Any:
@@ -384,23 +384,23 @@ TRANSACTIONS: Final = (
         draining.test_a_transaction_that_adds_nothing_is_accepted_like_a_delete,
     ),
     of_test(
-        "no reserve for acks",
+        "no headroom for acks",
         (memory, "ceiling_percent", always(100)),
         draining.test_workers_empty_their_queue_although_the_memory_is_full,
         at_once=2,
     ),
     of_test(
-        "a reserve for all transactions",
+        "headroom for all transactions",
         (memory, "ceiling_percent", always(110)),
-        draining.test_a_transaction_without_an_ack_has_no_reserve_and_leaves_no_lock,
+        draining.test_a_transaction_without_an_ack_has_no_headroom_and_leaves_no_lock,
     ),
     of_test(
-        "a larger reserve",
+        "more headroom",
         (memory, "WORKER_MESSAGES_PERCENT", lambda _: 115),
         draining.test_all_transactions_with_an_ack_exceed_the_limit_by_a_tenth_at_most,
     ),
     of_test(
-        "bookkeeping uses up the reserve",
+        "bookkeeping uses up the headroom",
         (memory.MemoryLimiter, "bookkeeping_bytes", always(0)),
         draining.test_workers_empty_their_queue_although_the_memory_is_full,
         at_once=draining.MESSAGES,
@@ -408,7 +408,7 @@ TRANSACTIONS: Final = (
     of_test(
         "a full node refuses COMMIT without the log",
         (admission, "named_partitions", always(())),
-        draining.test_a_transaction_without_an_ack_has_no_reserve_and_leaves_no_lock,
+        draining.test_a_transaction_without_an_ack_has_no_headroom_and_leaves_no_lock,
     ),
     of_test(
         "a full disk refuses all transactions",
@@ -446,18 +446,18 @@ TRANSACTIONS: Final = (
     ),
     of_test(
         "transactions wait in line until their timeout",
-        (reservations, "_SPARE_SHARE", lambda _: 0.0),
+        (advisory_locks, "_SPARE_SHARE", lambda _: 0.0),
         overload.test_a_waiter_that_cannot_finish_in_time_goes_to_the_end,
     ),
     of_test(
-        "a reservation outlasts its release",
-        (Reservations, "retire", always(None)),
+        "an advisory lock outlasts its release",
+        (AdvisoryLocks, "retire", always(None)),
         reserving.test_a_cancelled_waiter_gets_no_turn,
     ),
     of_test(
-        "a reservation lacks the locks of messages",
+        "an advisory lock lacks the locks of messages",
         (
-            reservations,
+            advisory_locks,
             "locks_of",
             lambda original: lambda steps: [one for one in original(steps) if type(one) is bytes],
         ),
@@ -465,15 +465,15 @@ TRANSACTIONS: Final = (
         kind="produces",
     ),
     of_test(
-        "a reservation lacks the mark of an ack",
-        (reservations, "ACK", lambda _: None),
+        "an advisory lock lacks the mark of an ack",
+        (advisory_locks, "ACK", lambda _: None),
         reserving.test_transact_needs_two_attempts_beside_a_busy_writer,
         kind="acknowledges",
     ),
     of_test(
-        "resent reservations wait twice",
+        "resent advisory locks wait twice",
         (Purgatory, "add_once", lambda _: Purgatory.add),
-        overload.test_a_resent_reservation_waits_once,
+        overload.test_a_resent_advisory_lock_waits_once,
     ),
     of_test(
         "PREPAREs get a lock first",
@@ -561,7 +561,7 @@ TRANSACTIONS: Final = (
         at_once=2,
     ),
     of_test(
-        "no reserve to declare a queue for an ack",
+        "no headroom to declare a queue for an ack",
         (
             QueueShards,
             "ensure_declared",
@@ -606,37 +606,37 @@ TRANSACTIONS: Final = (
         draining.test_a_late_copy_of_a_declined_commit_is_not_applied,
     ),
     of_test(
-        "writes ignore reservations",
-        (Reservations, "first_reserved", always(None)),
+        "writes ignore advisory locks",
+        (AdvisoryLocks, "first_reserved", always(None)),
         reserving.test_only_its_holder_writes_a_reserved_key,
     ),
     of_test(
-        "a commit keeps its reservation",
-        (LockWaits, "end_reservation", always(None)),
+        "a commit keeps its advisory lock",
+        (LockWaits, "end_advisory_lock", always(None)),
         reserving.test_only_its_holder_writes_a_reserved_key,
     ),
     of_test(
-        "a reservation outlasts its leader",
-        (Reservations, "on_not_led", always(None)),
-        reserving.test_a_reservation_ends_with_its_leader,
+        "an advisory lock outlasts its leader",
+        (AdvisoryLocks, "on_not_led", always(None)),
+        reserving.test_an_advisory_lock_ends_with_its_leader,
     ),
     of_test(
-        "reservations never expire",
-        (Reservations, "take_expired", _without_expiry),
-        reserving.test_reservations_take_turns_after_the_waiting_writes,
+        "advisory locks never expire",
+        (AdvisoryLocks, "take_expired", _without_expiry),
+        reserving.test_advisory_locks_take_turns_after_the_waiting_writes,
         end="expiry",
     ),
     of_test(
-        "reservations overtake a write to several keys",
+        "advisory locks overtake a write to several keys",
         (LockWaits, "_gives_way_at", always(None)),
         reserving.test_two_busy_keys_do_not_starve_what_needs_both,
         waiter="commit",
     ),
     of_test(
-        "reservations overtake one of several keys",
+        "advisory locks overtake one of several keys",
         (LockWaits, "_gives_way_at", always(None)),
         reserving.test_two_busy_keys_do_not_starve_what_needs_both,
-        waiter="reservation",
+        waiter="advisory_lock",
     ),
     of_test(
         "validation compares only versions",

@@ -1,4 +1,4 @@
-"""The memory that clients use on a node has a limit for each client and for all, and a reserve for small clients."""
+"""The memory that clients use on a node has a limit for each client and for all, and an allowance for small clients."""
 
 import sys
 from collections import OrderedDict
@@ -15,8 +15,8 @@ from gimmal.wire.messages import Refusal, Reply, Request
 from tests.harness.cluster.data_planes import CLUSTER, START, execute, home, new_core
 
 
-def test_a_client_has_a_limit_and_a_reserve_when_all_use_too_much() -> None:
-    usage = Usage(client_bytes_max=100, total_bytes_max=250, reserve_bytes=10)
+def test_a_client_has_a_limit_and_an_allowance_when_all_use_too_much() -> None:
+    usage = Usage(client_bytes_max=100, total_bytes_max=250, allowance_bytes=10)
     usage.add(b"a", 100)
     assert not usage.is_exceeded_by(b"a")
     usage.add(b"a", 1)

@@ -8,7 +8,7 @@ import pytest
 
 from gimmal.client.admin.restore import _load_collections
 from gimmal.client.core.calls import Call
-from gimmal.client.transactions.reservations import Reservation
+from gimmal.client.transactions.advisory_locks import AdvisoryLock
 from gimmal.errors import InvalidArgument, TooLarge
 from gimmal.store import keys as kv
 from gimmal.store import lists, positions, snapshot, sorted_map
@@ -28,7 +28,7 @@ from tests.unit.store.test_collections import Direct, from_reader, outcome_of
 
 @pytest.fixture
 def db(monkeypatch: pytest.MonkeyPatch) -> Direct:
-    monkeypatch.setattr(Reservation, "take", lambda *_: iter(()))  # it waits at a leader, which an engine alone lacks
+    monkeypatch.setattr(AdvisoryLock, "take", lambda *_: iter(()))  # it waits at a leader, which an engine alone lacks
     return Direct()
 
 

@@ -45,7 +45,7 @@ _FOLLOW_UP: Final = "after-"
 _JOB_PERCENT: Final = 3.0
 _FOLLOW_UP_PERCENT: Final = 0.5
 _LOGIN_PERCENT: Final = 0.5
-_LOGINS: Final = 7  # together larger than a job, so that a follow-up job fits only into the reserve
+_LOGINS: Final = 7  # together larger than a job, so that a follow-up job fits only into the headroom
 _WORKERS: Final = 3
 _LEASE_MS: Final = 3_000
 _PAUSE_S: Final = 0.3
@@ -160,10 +160,10 @@ class BacklogWorkload:
 
     def _handle(self, job: str) -> Flow[GimmalError | None]:
         """Run the handler of a job, and return its error."""
-        has_reserve = kinds.EARLIER_LEVEL not in self._plan.kinds  # earlier nodes do not know who is a worker
+        has_headroom = kinds.EARLIER_LEVEL not in self._plan.kinds  # earlier nodes do not know who is a worker
         try:
             yield from self._store(f"result:{job}", 0.0)
-            if has_reserve and not job.startswith(_FOLLOW_UP):
+            if has_headroom and not job.startswith(_FOLLOW_UP):
                 yield from self._produce(self._shards[-1], _FOLLOW_UP + job, _FOLLOW_UP_PERCENT)
         except GimmalError as error:
             self._world.counts["backlog_handlers_failed"] += 1

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 _FIRST_AT_S: Final = 6.0
 _CHANGE_EVERY_S: Final = 3.0
-_FILLED: Final = (0.8, 1.0, 1.0, 1.05)  # the limit, as a part of the memory in use; 0.8 leaves no reserve either
+_FILLED: Final = (0.8, 1.0, 1.0, 1.05)  # the limit, as a part of the memory in use; 0.8 leaves no headroom either
 
 
 class FullNodes:

@@ -22,7 +22,7 @@ from gimmal.client.core.calls import Call
 from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Deadline, Flow
 from gimmal.client.keys.watch import wait_for_records
 from gimmal.client.transactions import commit
-from gimmal.client.transactions.reservations import Reservation
+from gimmal.client.transactions.advisory_locks import AdvisoryLock
 from gimmal.client.transactions.stamps import stamped
 from gimmal.client.transactions.view import View
 from gimmal.client.values import Values
@@ -236,42 +236,42 @@ class TransactionWorkload:
         self._ledger.read_total([balance // _UNIT for balance in balances.values()], 0)
         self._require(SERIALIZABLE, self._ledger.check_reads())
 
-    def _in_turn(self, attempt: Callable[[View, Reservation], Flow[None]]) -> Flow[None]:
-        """Repeat an attempt with a reservation after each conflict, as `transact` does. Some begin with one."""
-        reservation = Reservation(self._new_id)
+    def _in_turn(self, attempt: Callable[[View, AdvisoryLock], Flow[None]]) -> Flow[None]:
+        """Repeat an attempt with an advisory lock after each conflict, as `transact` does. Some begin with one."""
+        advisory_lock = AdvisoryLock(self._new_id)
         for key in self._rng.sample(_ACCOUNTS, self._rng.choice((0, 2))):
-            reservation.include(self._balance(key).parts)
+            advisory_lock.include(self._balance(key).parts)
 
         def attempts() -> Flow[None]:
             while True:
-                yield from reservation.take()
+                yield from advisory_lock.take()
                 view = View(self._commands)
                 try:
-                    return (yield from attempt(view, reservation))
+                    return (yield from attempt(view, advisory_lock))
                 except Conflict:
                     self._world.counts["transactions_repeated"] += 1
-                    reservation.include(view.draft.key_steps)
+                    advisory_lock.include(view.draft.key_steps)
 
-        return reservation.released_after(attempts())
+        return advisory_lock.released_after(attempts())
 
-    def _reported_transfer(self, view: View, reservation: Reservation) -> Flow[None]:
+    def _reported_transfer(self, view: View, advisory_lock: AdvisoryLock) -> Flow[None]:
         """Read two balances and change them. The results of the steps must follow from these reads."""
         amounts, expected = self._draw_amounts(), []
         for key, amount in amounts.items():
             expected.append((yield from view.read(self._balance(key))) + amount)
             view.write(self._increment(key, amount))
-        send = partial(commit.commit_with_results, reservation=reservation)
+        send = partial(commit.commit_with_results, advisory_lock=advisory_lock)
         *results, _mark = yield from self._commit(amounts, Call(view.draft.key_steps, list), send=send)
         self._world.counts["transactions_with_results"] += 1
         if results != expected and not self.is_suspended:
             raise Violation(SERIALIZABLE, f"a commit has returned {results}, and its reads imply {expected}")
 
-    def _validated_audit(self, view: View, reservation: Reservation) -> Flow[None]:
+    def _validated_audit(self, view: View, advisory_lock: AdvisoryLock) -> Flow[None]:
         balances = []
         for key in _ACCOUNTS:
             balance = yield from view.read(self._balance(key))
             balances.append(balance // _UNIT)
-        yield from view.draft.commit(self._new_id, reservation)
+        yield from view.draft.commit(self._new_id, advisory_lock)
         self._world.counts["transactions_validated"] += 1
         self._ledger.read_total(balances, 0)
         self._require(SERIALIZABLE, self._ledger.check_reads())

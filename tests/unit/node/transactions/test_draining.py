@@ -74,7 +74,7 @@ class FullCluster:
 
 @pytest.mark.parametrize("at_once", [2, MESSAGES])
 def test_workers_empty_their_queue_although_the_memory_is_full(at_once: int) -> None:
-    """With all messages at once, the prepared increments alone are larger than the reserve."""
+    """With all messages at once, the prepared increments alone are larger than the headroom."""
     full = FullCluster()
     for first in range(0, MESSAGES, at_once):
         assert full.finish(*map(full.pay, range(first, first + at_once))) == [None] * at_once
@@ -153,7 +153,7 @@ def test_decisions_that_add_nothing_are_bounded(monkeypatch: pytest.MonkeyPatch)
     assert len(world.cores[world.leader_address(key)].serving.served[home].engine.transactions.decisions) == 1
 
 
-def test_a_transaction_without_an_ack_has_no_reserve_and_leaves_no_lock() -> None:
+def test_a_transaction_without_an_ack_has_no_headroom_and_leaves_no_lock() -> None:
     full = FullCluster()
     low, high = keys_in(full.world, 0, 7)
     (error,) = full.finish(Steps(full.client).incr(low).set(high, bytes(300)).commit())

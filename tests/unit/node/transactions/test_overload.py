@@ -13,8 +13,8 @@ from gimmal.client.transactions.large_commits import AsyncLargeCommits, LargeCom
 from gimmal.errors import FeatureNotEnabled, OperationTimeout, PermissionDenied
 from gimmal.node.data.group_work import GroupWork
 from gimmal.store import keys as kv
+from gimmal.store.transactions.advisory_locks import RESERVE
 from gimmal.store.transactions.commands import ABORT, COMMIT, PREPARE
-from gimmal.store.transactions.reservations import RESERVE
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
 from tests.changes import changed
@@ -113,7 +113,7 @@ def test_a_waiter_holds_no_lock_that_could_end(world: QueueWorld, client: QueueC
     assert (running.result(), len(client.sent_operations(COMMIT))) == (None, 1)
 
 
-def test_a_resent_reservation_waits_once(world: QueueWorld, client: QueueClient) -> None:
+def test_a_resent_advisory_lock_waits_once(world: QueueWorld, client: QueueClient) -> None:
     hot, high = keys_in(world, 0, 7)
     lock_for(client, hot, 2.0)
     Steps(client).incr(hot, high).commit()

@@ -1,8 +1,9 @@
 """The commands with which a transaction waits for busy keys, and keeps other writes away during its next attempt.
 
-A transaction reads without locks, so on a busy key it could lose each time. A *reservation* gives it a turn. It is not
-logged, and correctness never depends on it: the commit still checks all reads. So a new leader simply has none, and the
-worst result is another conflict. `gimmal.node.transactions.reservations` keeps them. Decision 0053 has the reasons.
+A transaction reads without locks, so on a busy key it could lose each time. An *advisory lock* gives it a turn. It is
+not logged, and correctness never depends on it: the commit still checks all reads. So a new leader simply has none, and
+the worst result is another conflict. `gimmal.node.transactions.advisory_locks` keeps them. Decision 0053 has the
+reasons.
 """
 
 from typing import Final
@@ -25,7 +26,7 @@ _HOLD_MS: Final = Int(0, limits.TRANSACTION_HOLD_MS_MAX)
 RESERVE: Final = PART.on_leader(192, "reserve keys", _TOKEN, _KEYS, _HOLD_MS, permission=WRITE)
 """Wait until the keys are free, and reserve them for a time. The result is whether they are reserved.
 
-A reservation ends earlier with a PREPARE or COMMIT of its token, or with a RESERVE for the time 0. That also ends
+An advisory lock ends earlier with a PREPARE or COMMIT of its token, or with a RESERVE for the time 0. That also ends
 the wait for it.
 """
 

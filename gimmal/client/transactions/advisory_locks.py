@@ -1,4 +1,4 @@
-"""The one line in which transactions, moves and pops wait for busy keys (`gimmal.store.transactions.reservations`).
+"""The one line in which transactions, moves and pops wait for busy keys (`gimmal.store.transactions.advisory_locks`).
 
 A first attempt waits for nothing. If it meets a lock or loses a conflict, the next one reserves what it needs, and
 other writers then wait for it. A RESERVE is no write, so any number of them can wait without filling a write session.
@@ -13,8 +13,8 @@ from gimmal.client.flows import BackgroundStep, Flow
 from gimmal.errors import FeatureNotEnabled, OperationTimeout, PermissionDenied, Unavailable
 from gimmal.store import keys as kv
 from gimmal.store.queues.commands import ACK, PRODUCE
+from gimmal.store.transactions.advisory_locks import RESERVE, RESERVE_STEPS, TOKEN_BYTES
 from gimmal.store.transactions.commands import ACK_MARK, ID_BYTES
-from gimmal.store.transactions.reservations import RESERVE, RESERVE_STEPS, TOKEN_BYTES
 from gimmal.store.transactions.state import locks_of
 from gimmal.store.transactions.steps import ORDER
 from gimmal.types import Command
@@ -30,7 +30,7 @@ _SPARE_SHARE: Final = 0.2
 to the one that has waited longest, and has no time left to commit."""
 
 _WAITS_MAX: Final = 4
-"""How often it queues before it tries without a turn. A node that has no room for reservations would never give one."""
+"""How often it queues before it tries without a turn. A node that has no room for advisory locks would never give one."""
 
 
 def random_id() -> bytes:
@@ -43,7 +43,7 @@ def with_ack_mark(secret: bytes) -> bytes:
     return ACK_MARK + secret[len(ACK_MARK) :]
 
 
-class Reservation:
+class AdvisoryLock:
     """What the attempts of one operation have needed so far, and where it is reserved now."""
 
     def __init__(self, new_id: Callable[[], bytes] = random_id) -> None:
@@ -105,7 +105,7 @@ class Reservation:
             yield BackgroundStep(GatherCall(parts))
 
     def released_after(self, flow: Flow[T]) -> Flow[T]:
-        """Return the result of a flow that may `take` this reservation, and release it however the flow ends."""
+        """Return the result of a flow that may `take` this advisory lock, and release it however the flow ends."""
         try:
             return (yield from flow)
         except GeneratorExit:

@@ -1,4 +1,4 @@
-"""The keys that a leader has reserved for transactions (`gimmal.store.transactions.reservations`).
+"""The keys that a leader has reserved for transactions (`gimmal.store.transactions.advisory_locks`).
 
 `LockWaits` delays the writes of others while a key is reserved, as it does for a lock. Reads do not wait.
 """
@@ -11,7 +11,7 @@ from typing import Final
 from gimmal.node.clients import Caller
 from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
-from gimmal.store.transactions.reservations import RESERVE, TOKEN_BYTES, terms_of
+from gimmal.store.transactions.advisory_locks import RESERVE, TOKEN_BYTES, terms_of
 from gimmal.store.transactions.state import Lock, locks_needed_by
 from gimmal.types import Command, Operation
 from gimmal.wire import limits
@@ -24,7 +24,7 @@ _RETIRED_MAX: Final = 8_192
 
 
 @dataclass
-class _Reservation:
+class _AdvisoryLock:
     """`after_seq` was the last entry of the log when it began. `waiting` is its RESERVE, until that has committed."""
 
     peer: bytes
@@ -34,14 +34,14 @@ class _Reservation:
     waiting: tuple[Caller, int] | None
 
 
-class Reservations:
-    """The reservations in the served partitions."""
+class AdvisoryLocks:
+    """The advisory locks in the served partitions."""
 
     def __init__(self, leadership: Leadership) -> None:
         self.tokens: Final[dict[tuple[int, Lock], bytes]] = {}  # by partition and key; exactly those of `_held`
-        self.check_at_s = math.inf  # no reservation expires earlier
-        self._held: Final[dict[_Place, _Reservation]] = {}
-        self._unanswered: Final[dict[_Place, _Reservation]] = {}  # those of `_held` that have `waiting`
+        self.check_at_s = math.inf  # no advisory lock expires earlier
+        self._held: Final[dict[_Place, _AdvisoryLock]] = {}
+        self._unanswered: Final[dict[_Place, _AdvisoryLock]] = {}  # those of `_held` that have `waiting`
         self._retired: Final[OrderedDict[_Place, None]] = OrderedDict()
         self._leadership: Final = leadership
 
@@ -68,38 +68,38 @@ class Reservations:
             self._leadership.reply(caller, number, place in self._held)
         else:
             until_s = self._leadership.now.seconds + hold_ms / 1000
-            reservation = _Reservation(
+            advisory_lock = _AdvisoryLock(
                 caller.peer, list(dict.fromkeys(keys)), until_s, replica.log.last, (caller, number)
             )
-            self._held[place] = self._unanswered[place] = reservation
-            self.tokens.update([((partition, key), token) for key in reservation.keys])
+            self._held[place] = self._unanswered[place] = advisory_lock
+            self.tokens.update([((partition, key), token) for key in advisory_lock.keys])
             self.check_at_s = min(self.check_at_s, until_s)
-            if replica.commit >= reservation.after_seq:  # `answer_ready` would take quadratic time in a burst
+            if replica.commit >= advisory_lock.after_seq:  # `answer_ready` would take quadratic time in a burst
                 self._answer(place, is_reserved=True)
 
     def answer_ready(self) -> None:
-        """Confirm the reservations whose earlier writes have committed."""
-        for place, reservation in list(self._unanswered.items()):
-            if self._leadership.served[place[0]].commit >= reservation.after_seq:
+        """Confirm the advisory locks whose earlier writes have committed."""
+        for place, advisory_lock in list(self._unanswered.items()):
+            if self._leadership.served[place[0]].commit >= advisory_lock.after_seq:
                 self._answer(place, is_reserved=True)
 
     def _answer(self, place: _Place, *, is_reserved: bool) -> None:
-        reservation = self._unanswered.pop(place, None)
-        if reservation is not None and reservation.waiting is not None:
-            caller, number = reservation.waiting
-            reservation.waiting = None
+        advisory_lock = self._unanswered.pop(place, None)
+        if advisory_lock is not None and advisory_lock.waiting is not None:
+            caller, number = advisory_lock.waiting
+            advisory_lock.waiting = None
             self._leadership.reply(caller, number, is_reserved)
 
     def end(self, partition: int, token: bytes) -> list[Lock]:
-        """End a reservation, if there is one. Return its keys."""
-        reservation = self._held.pop((partition, token), None)
-        if reservation is None:
+        """End an advisory lock, if there is one. Return its keys."""
+        advisory_lock = self._held.pop((partition, token), None)
+        if advisory_lock is None:
             return []
         self.retire(partition, token)
         self._answer((partition, token), is_reserved=False)
-        for key in reservation.keys:
+        for key in advisory_lock.keys:
             del self.tokens[partition, key]
-        return reservation.keys
+        return advisory_lock.keys
 
     def retire(self, partition: int, token: bytes) -> None:
         """Give a token no further turn. Nobody would use that of a RESERVE that still waits, or of a late copy."""
@@ -112,19 +112,19 @@ class Reservations:
         return (partition, token) in self._retired
 
     def take_expired(self) -> list[_Place]:
-        """Return the reservations whose time is over. The caller ends them."""
+        """Return the advisory locks whose time is over. The caller ends them."""
         now_s = self._leadership.now.seconds
         self.check_at_s = min([one.until_s for one in self._held.values() if one.until_s > now_s], default=math.inf)
         return [place for place, one in self._held.items() if one.until_s <= now_s]
 
     def on_connection_ended(self, peer: bytes) -> None:
-        """Let the reservations of a client expire now, because it has probably crashed."""
-        for reservation in self._held.values():
-            if reservation.peer == peer:
-                reservation.until_s = self.check_at_s = self._leadership.now.seconds
+        """Let the advisory locks of a client expire now, because it has probably crashed."""
+        for advisory_lock in self._held.values():
+            if advisory_lock.peer == peer:
+                advisory_lock.until_s = self.check_at_s = self._leadership.now.seconds
 
     def on_not_led(self, partition: int) -> None:
-        """End the reservations of a partition."""
+        """End the advisory locks of a partition."""
         for its_partition, token in list(self._held):
             if its_partition == partition:
                 self.end(partition, token)

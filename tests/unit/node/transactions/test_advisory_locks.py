@@ -1,4 +1,4 @@
-"""Reservations, the runner that takes them after a conflict, the results of steps, and checks without locks."""
+"""Advisory locks, the runner that takes them after a conflict, the results of steps, and checks without locks."""
 
 import asyncio
 from dataclasses import replace
@@ -10,12 +10,12 @@ import pytest
 from gimmal import AsyncTransaction
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow
+from gimmal.client.transactions.advisory_locks import AdvisoryLock, random_id
 from gimmal.client.transactions.commit import commit_with_results
-from gimmal.client.transactions.reservations import Reservation, random_id
 from gimmal.client.transactions.stamps import stamped, validation
 from gimmal.errors import Conflict, NotAnInteger, PermissionDenied
+from gimmal.store.transactions.advisory_locks import RESERVE
 from gimmal.store.transactions.commands import COMMIT, ID_BYTES, PREPARE
-from gimmal.store.transactions.reservations import RESERVE
 from gimmal.wire import limits
 from gimmal.wire.codec import decode
 from gimmal.wire.peer_messages import Append
@@ -48,10 +48,10 @@ def start(client: QueueClient, work: Call[Any] | Flow[Any], run_s: float = 0.05)
     return running
 
 
-def reserved(client: QueueClient, *keys: str) -> tuple[Reservation, RunningFlow]:
-    reservation = Reservation()
-    reservation.include(Steps(client).incr(*keys).draft.key_steps)
-    return reservation, start(client, reservation.take())
+def reserved(client: QueueClient, *keys: str) -> tuple[AdvisoryLock, RunningFlow]:
+    advisory_lock = AdvisoryLock()
+    advisory_lock.include(Steps(client).incr(*keys).draft.key_steps)
+    return advisory_lock, start(client, advisory_lock.take())
 
 
 def test_a_commit_returns_each_result_and_skips_refused_writes(world: QueueWorld, client: QueueClient) -> None:
@@ -78,7 +78,7 @@ def test_the_next_leader_of_the_home_returns_the_same_results(world: QueueWorld,
     assert (running.result(), list(map(world.value, keys))) == ([1, 1, 2], [1, 2])
 
 
-def test_a_reservation_ends_with_its_leader(world: QueueWorld, client: QueueClient) -> None:
+def test_an_advisory_lock_ends_with_its_leader(world: QueueWorld, client: QueueClient) -> None:
     low, high = led_apart(world, 2)
     (key,) = keys_in(world, low)
     reserved(client, key)
@@ -86,21 +86,23 @@ def test_a_reservation_ends_with_its_leader(world: QueueWorld, client: QueueClie
     world.become(world.with_leaders({low: world.table.partitions[high].leader or ""}))
     world.run(0.5)
     assert write.result() == 1
-    assert not any(core.serving.components.transactions.lock_waits.reservations.tokens for core in world.cores.values())
+    assert not any(
+        core.serving.components.transactions.lock_waits.advisory_locks.tokens for core in world.cores.values()
+    )
 
 
 def test_only_its_holder_writes_a_reserved_key(world: QueueWorld, client: QueueClient) -> None:
     low, high = keys_in(world, 0, 7)
-    reservation, _ = reserved(client, low, high)
+    advisory_lock, _ = reserved(client, low, high)
     others = [start(client, world.commands.incr(low, 1)), Steps(client).incr(low, high).commit()]
     assert start(client, world.commands.get(low, 0, "linearizable")).result() == 0, "reads do not wait"
     assert not any(other.is_done for other in others)
-    start(client, Steps(client).set(low, 10).set(high, 10).draft.commit(random_id, reservation), 0.2).result()
+    start(client, Steps(client).set(low, 10).set(high, 10).draft.commit(random_id, advisory_lock), 0.2).result()
     assert (world.value(low), world.value(high)) == (12, 11)
 
 
 @pytest.mark.parametrize("end", ["release", "expiry"])
-def test_reservations_take_turns_after_the_waiting_writes(world: QueueWorld, client: QueueClient, end: str) -> None:
+def test_advisory_locks_take_turns_after_the_waiting_writes(world: QueueWorld, client: QueueClient, end: str) -> None:
     first, _ = reserved(client, "key")
     _, second = reserved(client, "key")
     write = start(client, world.commands.incr("key", 1))
@@ -111,16 +113,16 @@ def test_reservations_take_turns_after_the_waiting_writes(world: QueueWorld, cli
 
 
 def test_the_first_turn_outlasts_a_slow_attempt(world: QueueWorld, client: QueueClient) -> None:
-    reservation = Reservation()
-    reservation.include(Steps(client).incr("key").draft.key_steps)
-    reservation.attempt_s = 1.5
-    start(client, reservation.take())
-    start(world.client(), world.commands.incr("key", 1), reservation.attempt_s)
-    start(client, Steps(client).check("key", 0).incr("key").draft.commit(random_id, reservation), 0.2).result()
+    advisory_lock = AdvisoryLock()
+    advisory_lock.include(Steps(client).incr("key").draft.key_steps)
+    advisory_lock.attempt_s = 1.5
+    start(client, advisory_lock.take())
+    start(world.client(), world.commands.incr("key", 1), advisory_lock.attempt_s)
+    start(client, Steps(client).check("key", 0).incr("key").draft.commit(random_id, advisory_lock), 0.2).result()
     assert world.value("key") == 2
 
 
-def test_a_reservation_begins_after_earlier_writes_and_locks(world: QueueWorld, client: QueueClient) -> None:
+def test_an_advisory_lock_begins_after_earlier_writes_and_locks(world: QueueWorld, client: QueueClient) -> None:
     start(client, world.commands.incr("key", 1))
     world.peer_fate = lambda address, frame: 0.2 if isinstance(decode(frame), Append) else PEER_DELAY_S
     write = start(client, world.commands.incr("key", 1), 0.01)
@@ -136,7 +138,7 @@ def test_a_reservation_begins_after_earlier_writes_and_locks(world: QueueWorld, 
     assert taking.is_done
 
 
-@pytest.mark.parametrize("waiter", ["commit", "reservation"])
+@pytest.mark.parametrize("waiter", ["commit", "advisory_lock"])
 def test_two_busy_keys_do_not_starve_what_needs_both(world: QueueWorld, client: QueueClient, waiter: str) -> None:
     keys = "{a}1", "{a}2"
     queues = [[reserved(client, key) for _ in range(2)] for key in keys]
@@ -189,11 +191,11 @@ def test_a_client_that_has_crashed_loses_its_turn_and_its_places(world: QueueWor
 
 
 def test_a_client_without_permission_asks_for_a_turn_only_once(client: QueueClient) -> None:
-    reservation = Reservation()
-    reservation.include(Steps(client).incr("key").draft.key_steps)
-    next(taking := reservation.take())
+    advisory_lock = AdvisoryLock()
+    advisory_lock.include(Steps(client).incr("key").draft.key_steps)
+    next(taking := advisory_lock.take())
     taking.throw(PermissionDenied("it may only read"))
-    assert list(reservation.take()) == []
+    assert list(advisory_lock.take()) == []
 
 
 @pytest.mark.parametrize("change", ["prepared", "expired"])
@@ -214,10 +216,10 @@ def test_validation_notices_a_change_between_two_reads(world: QueueWorld, client
         run(world, read_both())
 
 
-def test_a_late_copy_of_a_reservation_gets_no_turn(world: QueueWorld, client: QueueClient) -> None:
-    reservation, _ = reserved(client, "key")
+def test_a_late_copy_of_an_advisory_lock_gets_no_turn(world: QueueWorld, client: QueueClient) -> None:
+    advisory_lock, _ = reserved(client, "key")
     ((_, (*_, command)),) = client.sent_operations(RESERVE)
-    start(client, Steps(client).incr("key").draft.commit(random_id, reservation))
+    start(client, Steps(client).incr("key").draft.commit(random_id, advisory_lock))
     assert start(client, Call([(world.partition("key"), command)], all)).result() is False
 
 
@@ -259,7 +261,7 @@ def test_transact_needs_two_attempts_beside_a_busy_writer(world: QueueWorld, cli
     task = Task(world, db.transact(slowly), 0.05)
     finish(world, task, Task(world, keep_writing()))
     assert (task.error, len(attempts)) == (None, 2)
-    assert world.now - task.starts_at < 0.9, "nobody has waited for a reservation to expire"
+    assert world.now - task.starts_at < 0.9, "nobody has waited for an advisory lock to expire"
     if kind == "acknowledges":
         assert all(hold_ms for _, (*_, (_, _, _, hold_ms)) in client.sent_operations(RESERVE)), "it has kept its turn"
 
