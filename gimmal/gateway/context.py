@@ -100,7 +100,7 @@ class CommandContext:
         self._published_bytes = 0  # by scripts; the messages of a block are bounded by its request
         self._receiver_counts: list[Reply] = []  # of `_publications`, after the commit
         if not is_plain:
-            self._isolated().draft.depend_on(watched.values())
+            self._isolated().buffer.depend_on(watched.values())
 
     # -- for handlers -----------------------------------------------------------------------------------------
 
@@ -156,7 +156,7 @@ class CommandContext:
         if self._view is None:
             assert not self.read_count, "a read before `isolate` would not be checked"
             self._view = View(self.commands, skips_refused=True)
-            self._view.draft.leave_room(_REPORT)
+            self._view.buffer.leave_room(_REPORT)
         return self._view
 
     # -- commands ---------------------------------------------------------------------------------------------
@@ -248,13 +248,13 @@ class CommandContext:
     @property
     def key_steps(self) -> list[PlacedStep]:
         """The checks and writes of a transaction; none for a direct context."""
-        return [] if self._view is None else self._view.draft.key_steps
+        return [] if self._view is None else self._view.buffer.key_steps
 
     async def check_reads(self) -> None:
         """Raise Conflict unless there was a moment in which all reads were right, and no watched key had changed."""
         is_one_read = self.read_count == 1 and len({partition for partition, _ in self.key_steps}) == 1
         if self._view is not None and (not is_one_read or self._watched or self.written):
-            await self.connection.run(self._view.draft.check_reads())
+            await self.connection.run(self._view.buffer.check_reads())
 
     async def commit(self, advisory_lock: AdvisoryLock) -> None:
         """Apply the writes, and then send the messages.
@@ -281,9 +281,9 @@ class CommandContext:
 
     async def _write(self, advisory_lock: AdvisoryLock) -> None:
         if self._view is not None:
-            steps = [(partition, self._as_sent(step)) for partition, step in self._view.draft.key_steps]
+            steps = [(partition, self._as_sent(step)) for partition, step in self._view.buffer.key_steps]
             db = self.connection.db
-            with await db._large_commits.slot(self._view.draft.spread_step_count, db._timeout) as left_s:
+            with await db._large_commits.slot(self._view.buffer.spread_step_count, db._timeout) as left_s:
                 if self.has_assumed_success:
                     await db._run_flow(_commit_unless_refused(steps, advisory_lock), left_s)
                 else:

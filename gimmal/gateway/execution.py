@@ -16,7 +16,7 @@ from gimmal.client.flows import Flow
 from gimmal.client.keys.watch import KeyWatch
 from gimmal.client.transactions.advisory_locks import AdvisoryLock, random_id
 from gimmal.client.transactions.commit import PlacedStep
-from gimmal.client.transactions.stamps import validation
+from gimmal.client.transactions.read_versions import validation
 from gimmal.gateway.arguments import WRONG_TYPE
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.context import OVER_LIMIT, CommandContext, Request

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from gimmal.store.keys import GET, GET_MANY, Refused
-from gimmal.store.transactions.stamps import STAMPED
+from gimmal.store.transactions.read_versions import VERSIONED
 from gimmal.types import Instant
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal, Reply
@@ -248,7 +248,7 @@ class Replies:
     """The pending replies to all clients. `header` returns the header of a message to clients.
 
     `memory` counts what the clients make the node keep. `hits` and `misses` count the keys of GET and GET_MANY,
-    also of stamped ones. `can_reach` returns whether the connection of a client is open, as far as the node knows.
+    also of versioned ones. `can_reach` returns whether the connection of a client is open, as far as the node knows.
     """
 
     def __init__(self, clients: Clients, header: Callable[[], Header]) -> None:
@@ -303,9 +303,9 @@ class Replies:
                 self.hits += 1
         elif code == GET_MANY:
             self._count_hits(result)
-        elif code == STAMPED[GET]:
+        elif code == VERSIONED[GET]:
             self._count_hits(result[2:])
-        elif code == STAMPED[GET_MANY]:
+        elif code == VERSIONED[GET_MANY]:
             self._count_hits(result[2])
         self.add(peer, number, result, is_read=True)
 

@@ -40,7 +40,7 @@ from gimmal.store.queues.schedules import SCHEDULE
 from gimmal.store.queues.snapshot import without_uses
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.commands import ABORT, COMMIT, PREPARE
-from gimmal.store.transactions.stamps import EXACT_CHECK, TRACK_CHANGES, stamp_of
+from gimmal.store.transactions.read_versions import EXACT_CHECK, TRACK_CHANGES, read_version_of
 from gimmal.types import Command
 from gimmal.wire import permissions
 from gimmal.wire.codec import decode, encode, pack_integer, pack_tree, unpack_tree
@@ -598,12 +598,12 @@ def test_a_changed_value_gets_the_version_of_its_entry(spec: Spec) -> None:
 
 
 @pytest.mark.parametrize("spec", LOGGED_ON_KEYS, ids=name_of)
-def test_a_changed_key_fails_the_check_of_its_stamp(spec: Spec) -> None:
+def test_a_changed_key_fails_the_check_of_its_read_version(spec: Spec) -> None:
     def check(command: Command) -> None:
         engine = with_keys()
         apply_to(engine, (TRACK_CHANGES,))
         before, _ = contents_of(engine, _NOW_MS)
-        checks = {key: (EXACT_CHECK, key, *stamp_of(engine.keys, key)) for key in KEYS}
+        checks = {key: (EXACT_CHECK, key, *read_version_of(engine.keys, key)) for key in KEYS}
         apply_to(engine, command)
         after, _ = contents_of(engine, _NOW_MS)
         for key in KEYS:
@@ -649,7 +649,7 @@ def _keeps_version(keys: kv.Keys, seq: int, now_ms: int, command: Command) -> No
         (_forgets_expiry, test_a_write_treats_an_expired_key_as_missing),
         (_leaves_members, test_only_the_key_of_a_collection_has_members),
         (_keeps_version, test_a_changed_value_gets_the_version_of_its_entry),
-        (_hides_expiry, test_a_changed_key_fails_the_check_of_its_stamp),
+        (_hides_expiry, test_a_changed_key_fails_the_check_of_its_read_version),
     ],
 )
 def test_a_handler_that_breaks_a_rule_is_detected(handler: Write, test: Callable[[Spec], None]) -> None:

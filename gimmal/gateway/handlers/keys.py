@@ -8,7 +8,7 @@ from itertools import zip_longest
 from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key, ttl_to_ms
 from gimmal.client.transactions.commit import check_size
-from gimmal.client.transactions.stamps import stamped
+from gimmal.client.transactions.read_versions import versioned
 from gimmal.gateway.arguments import batches, one_of, options_of, seconds_until
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.databases import database_number
@@ -149,7 +149,7 @@ async def watch(context: CommandContext, key: bytes, *more: bytes) -> Reply:
             f"ERR cannot watch the keys: a transaction has at most {limits.TRANSACTION_STEPS_MAX:,} steps"
         )
     for name in new:
-        (watched[name],) = (await context.read(stamped(context.commands.exists(name, "linearizable")))).checks
+        (watched[name],) = (await context.read(versioned(context.commands.exists(name, "linearizable")))).checks
     return OK
 
 

@@ -2,7 +2,7 @@
 
 - A read is answered from committed state: at once under a lease, else when the followers have confirmed the leader.
 - It waits while a transaction has locked one of its keys, and until the EXPIRE of an expired key has committed.
-- The first stamped read of a partition waits until TRACK_CHANGES has committed.
+- The first versioned read of a partition waits until TRACK_CHANGES has committed.
 - A read under leader epoch 0 accepts stale data. It needs no confirmation, and a follower may answer it.
 
 The commands that a component executes take the same way, as far as their `Runs` asks for it.
@@ -18,12 +18,12 @@ from gimmal.node.leader.leadership import Leadership, Resumed, Ticket
 from gimmal.node.leader.refusals import TOO_MANY_SCANS, TOO_MANY_WRITES
 from gimmal.node.queues.dates import with_dates
 from gimmal.replication.replica import Replica
-from gimmal.store.transactions.stamps import STAMPED, TRACK_CHANGES
+from gimmal.store.transactions.read_versions import TRACK_CHANGES, VERSIONED
 from gimmal.types import Command, Operation
 from gimmal.wire.commands import COMMANDS, Kind, Spec, keys_of
 from gimmal.wire.messages import Refusal
 
-_STAMPED_READS: Final = frozenset(STAMPED.values())
+_VERSIONED_READS: Final = frozenset(VERSIONED.values())
 
 
 class WaitingRead(Ticket):
@@ -135,7 +135,7 @@ class Reads:
         number, _, _, _, _, command = operation
         if self._waits_for_keys(replica, caller, operation):
             return True
-        if command[0] in _STAMPED_READS and self._waits_for_tracking(replica, caller, operation):
+        if command[0] in _VERSIONED_READS and self._waits_for_tracking(replica, caller, operation):
             return True
         if self._eviction.tracks_use:
             self._eviction.on_read(replica.partition, command)
@@ -176,7 +176,7 @@ class Reads:
         return bool(expiries) and self._waits_for_commit(replica, caller, operation, expiries)
 
     def _waits_for_tracking(self, replica: Replica, caller: Caller, operation: Operation) -> bool:
-        """Return whether a stamped read is answered later, or was refused, because no changes are recorded yet."""
+        """Return whether a versioned read is answered later, or was refused, because no changes are recorded yet."""
         is_tracked = replica.engine.keys.changes is not None
         return not is_tracked and self._waits_for_commit(replica, caller, operation, [(TRACK_CHANGES,)])
 

@@ -5,13 +5,13 @@
 
 `steps` tries and applies the steps, `state` has the prepared transactions with their locks, and `commands` the rows.
 `gimmal.client.transactions` sends PREPARE and COMMIT, and `gimmal.node.transactions` the rest. Decision 0028 has the
-reasons. `backups` has the rows with which a backup gets all of each transaction or nothing. `stamps` has the
+reasons. `backups` has the rows with which a backup gets all of each transaction or nothing. `read_versions` has the
 reads of transactions, and the step that checks them. `advisory_locks` lets a transaction finish on a busy key.
 `bulk` has the steps that rename a key or remove a range.
 """
 
-from gimmal.store.transactions import advisory_locks, backups, stamps
+from gimmal.store.transactions import advisory_locks, backups, read_versions
 from gimmal.store.transactions.commands import PART
 from gimmal.store.transactions.state import Transactions
 
-__all__ = ["PART", "Transactions", "advisory_locks", "backups", "stamps"]
+__all__ = ["PART", "Transactions", "advisory_locks", "backups", "read_versions"]

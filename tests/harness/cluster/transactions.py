@@ -1,7 +1,7 @@
 """Transactions of the clients of a `QueueWorld`.
 
-draft = Steps(client).incr("a").produce("q", 1).ack(message)
-running = draft.commit()                 a `RunningFlow`; `result()` is available after `world.run`
+buffer = Steps(client).incr("a").produce("q", 1).ack(message)
+running = buffer.commit()                 a `RunningFlow`; `result()` is available after `world.run`
 """
 
 from collections.abc import Callable
@@ -12,8 +12,8 @@ from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow
 from gimmal.client.queues import produce
 from gimmal.client.queues.settle import receipt_of
-from gimmal.client.transactions.draft import Draft
-from gimmal.client.transactions.stamps import Stamped, stamped
+from gimmal.client.transactions.buffer import TransactionBuffer
+from gimmal.client.transactions.read_versions import VersionedRead, versioned
 from gimmal.store.engine import Engine
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.wire.messages import Message, Request
@@ -22,50 +22,50 @@ from tests.harness.cluster.queue_world import QueueClient, QueueWorld, RunningFl
 
 
 class Steps:
-    """A `Draft` with the arguments of the public methods."""
+    """A `TransactionBuffer` with the arguments of the public methods."""
 
     def __init__(self, client: QueueClient) -> None:
         self.client = client
-        self.draft = Draft()
+        self.buffer = TransactionBuffer()
         self._commands = client.world.commands
 
     def check(self, key: str, version: int) -> Self:
-        self.draft.check(self._commands.check(key, version))
+        self.buffer.check(self._commands.check(key, version))
         return self
 
     def read(self, call: Call[Any]) -> Any:
         """Return the result of a read, and depend on it. This takes 0.05 s."""
 
-        def flow() -> Flow[Stamped[Any]]:
-            found: Stamped[Any] = yield stamped(call)
+        def flow() -> Flow[VersionedRead[Any]]:
+            found: VersionedRead[Any] = yield versioned(call)
             return found
 
         running = RunningFlow(self.client, flow(), 5.0, 0.0)
         self.client.world.run(0.05)
-        self.draft.depend_on(running.result().checks)
+        self.buffer.depend_on(running.result().checks)
         return running.result().result()
 
     def set(self, key: str, value: Any, ttl: float | None = None) -> Self:
-        self.draft.write(self._commands.set(key, value, ttl))
+        self.buffer.write(self._commands.set(key, value, ttl))
         return self
 
     def incr(self, *keys: str) -> Self:
         for key in keys:
-            self.draft.write(self._commands.incr(key, 1))
+            self.buffer.write(self._commands.incr(key, 1))
         return self
 
     def produce(self, queue: str, payload: Any, group_key: str | None = None) -> Self:
         message = produce.encode_message(self.client.values, payload, group_key, None)
-        self.draft.produce(self.client.queue(queue).shards, (0, 0, 0), message)
+        self.buffer.produce(self.client.queue(queue).shards, (0, 0, 0), message)
         return self
 
     def ack(self, message: Any) -> Self:
         shards = self.client.queue(message.queue).shards
-        self.draft.ack(shards, receipt_of(shards, message))
+        self.buffer.ack(shards, receipt_of(shards, message))
         return self
 
     def commit(self, timeout: float = 5.0) -> RunningFlow:
-        flow = self.draft.commit(partial(self.client.world.rng.randbytes, ID_BYTES))
+        flow = self.buffer.commit(partial(self.client.world.rng.randbytes, ID_BYTES))
         return RunningFlow(self.client, flow, timeout, 0.0)
 
 

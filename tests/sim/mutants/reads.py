@@ -9,8 +9,8 @@ from gimmal.client.aio import transaction
 from gimmal.client.collections.reads import Scan
 from gimmal.client.transactions import view
 from gimmal.client.transactions.awaiting import StartedReads
-from gimmal.client.transactions.draft import Draft
-from gimmal.client.transactions.stamps import Stamped
+from gimmal.client.transactions.buffer import TransactionBuffer
+from gimmal.client.transactions.read_versions import VersionedRead
 from gimmal.client.transactions.view import View
 from gimmal.errors import NotAnInteger, OperationTimeout
 from gimmal.node.data import read_snapshots as kept
@@ -20,8 +20,8 @@ from tests.harness.cluster.awaited import SimulatedClient
 from tests.sim.mutants.directed import of_test
 from tests.sim.mutants.mutant import always
 from tests.unit.node.data import test_read_snapshots as read_snapshots
-from tests.unit.node.transactions import test_stamped_reads as stamped_reads
 from tests.unit.node.transactions import test_transaction_reads as reads
+from tests.unit.node.transactions import test_versioned_reads as versioned_reads
 from tests.unit.store.test_collections import Direct
 
 
@@ -62,17 +62,17 @@ def _for_one_reader(original: Any) -> Any:
     return keep
 
 
-def _with_the_last_stamp(original: Any) -> Any:
-    def depend_on(draft: Draft, checks: Any) -> None:
-        draft._checks.clear()
-        original(draft, checks)
+def _with_the_last_read_version(original: Any) -> Any:
+    def depend_on(buffer: TransactionBuffer, checks: Any) -> None:
+        buffer._checks.clear()
+        original(buffer, checks)
 
     return depend_on
 
 
-def _replacing_stamps(original: Any) -> Any:
-    def check(draft: Draft, call: Any) -> None:
-        draft._checks[call.parts[0][1][1:]] = call.parts[0]
+def _replacing_read_versions(original: Any) -> Any:
+    def check(buffer: TransactionBuffer, call: Any) -> None:
+        buffer._checks[call.parts[0][1][1:]] = call.parts[0]
 
     return check
 
@@ -90,9 +90,9 @@ def _without_refused_reads(original: Any) -> Any:
 
 
 def _ignoring_timeouts(original: Any) -> Any:
-    def check_reads(draft: Draft) -> Any:
+    def check_reads(buffer: TransactionBuffer) -> Any:
         with suppress(OperationTimeout):
-            yield from original(draft)
+            yield from original(buffer)
 
     return check_reads
 
@@ -109,30 +109,30 @@ def _from_the_last_member(original: Any) -> Any:
 READS: Final = (
     of_test(
         "a read adds no check",
-        (Draft, "check", always(None)),
+        (TransactionBuffer, "check", always(None)),
         reads.test_an_error_that_the_function_catches_is_a_read_too,
     ),
     of_test(
         "a read of the time to live checks only the version",
-        (Draft, "depend_on", always(None)),
+        (TransactionBuffer, "depend_on", always(None)),
         reads.test_a_new_time_to_live_is_a_conflict_only_for_those_who_have_read_it,
         read="ttl",
     ),
     of_test(
-        "a later stamp replaces the first",
-        (Draft, "depend_on", _with_the_last_stamp),
-        stamped_reads.test_the_first_stamp_of_a_key_covers_later_ones,
+        "a later read version replaces the first",
+        (TransactionBuffer, "depend_on", _with_the_last_read_version),
+        versioned_reads.test_the_first_read_version_of_a_key_covers_later_ones,
     ),
     of_test(
-        "a version replaces a stamp",
-        (Draft, "check", _replacing_stamps),
+        "a version replaces a read version",
+        (TransactionBuffer, "check", _replacing_read_versions),
         reads.test_a_key_that_is_read_is_one_step_with_its_strictest_check,
         reads=("check", "get"),
     ),
     of_test(
-        "a refused read has no stamp",
-        (Stamped, "checks", _without_refused_reads),
-        stamped_reads.test_a_refused_read_has_a_stamp,
+        "a refused read has no read version",
+        (VersionedRead, "checks", _without_refused_reads),
+        versioned_reads.test_a_refused_read_has_a_read_version,
     ),
     of_test(
         "reads may see two versions of a key",
@@ -146,7 +146,7 @@ READS: Final = (
     ),
     of_test(
         "a read misses the own writes",
-        (View, "write", lambda original: lambda view, call: view.draft.write(call)),
+        (View, "write", lambda original: lambda view, call: view.buffer.write(call)),
         reads.test_the_removal_of_the_last_member_ends_the_key_and_its_time_to_live,
     ),
     of_test(
@@ -161,7 +161,7 @@ READS: Final = (
     ),
     of_test(
         "an error leaves without a check of the reads",
-        (Draft, "may_have_caused", always(False)),
+        (TransactionBuffer, "may_have_caused", always(False)),
         reads.test_an_error_leaves_only_if_the_reads_are_still_right,
         fails_with=(KeyError,),
         error=KeyError,
@@ -176,7 +176,7 @@ READS: Final = (
     ),
     of_test(
         "an error leaves if the reads cannot be checked",
-        (Draft, "check_reads", _ignoring_timeouts),
+        (TransactionBuffer, "check_reads", _ignoring_timeouts),
         reads.test_an_error_does_not_leave_if_the_reads_cannot_be_checked,
         fails_with=(KeyError,),
     ),

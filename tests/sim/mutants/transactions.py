@@ -9,7 +9,7 @@ from typing import Any, Final
 from gimmal.client.core import pending
 from gimmal.client.core.retry import Attempts, ErrorBuilder
 from gimmal.client.queues.shards import QueueShards
-from gimmal.client.transactions import advisory_locks, commit, draft
+from gimmal.client.transactions import advisory_locks, buffer, commit
 from gimmal.node.data import admission, handler, memory
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.data.reads import Reads
@@ -45,11 +45,11 @@ from tests.unit.node.transactions import test_commit_order as order
 from tests.unit.node.transactions import test_draining as draining
 from tests.unit.node.transactions import test_overload as overload
 from tests.unit.node.transactions import test_raised_limits as raised
-from tests.unit.node.transactions import test_stamped_reads as stamped_reads
 from tests.unit.node.transactions import test_transaction_protocol as protocol
+from tests.unit.node.transactions import test_versioned_reads as versioned_reads
 from tests.unit.security import test_access as access
 from tests.unit.store import test_large_transactions as large
-from tests.unit.store import test_stamps as stamps
+from tests.unit.store import test_read_versions as read_versions
 from tests.unit.store import test_transactions
 
 _SAFETY: Final = (ATOMIC, SERIALIZABLE)
@@ -273,7 +273,7 @@ TRANSACTIONS: Final = (
     ),
     of_test(
         "one id for all attempts",
-        (draft, "commit", _with_one_id),
+        (buffer, "commit", _with_one_id),
         protocol.test_a_commit_after_the_deadline_fails_and_a_later_attempt_has_more_time,
     ),
     of_test(
@@ -349,33 +349,33 @@ TRANSACTIONS: Final = (
     of_test(
         "a check compares only versions",
         (RecentKeys, "may_have", always(False)),
-        stamped_reads.test_a_stamp_outlasts_its_leader,
+        versioned_reads.test_a_read_version_outlasts_its_leader,
         is_changed=True,
     ),
     of_test(
-        "a stamp ignores the time to live",
+        "a read version ignores the time to live",
         (Keys, "on_amended", always(None)),
-        stamps.test_a_time_to_live_that_is_set_and_removed_fails_a_check_and_keeps_the_version,
+        read_versions.test_a_time_to_live_that_is_set_and_removed_fails_a_check_and_keeps_the_version,
     ),
     of_test(
-        "a stamp outlasts the expiry of its key",
+        "a read version outlasts the expiry of its key",
         (Keys, "has_expired", always(False)),
-        stamps.test_a_key_that_has_expired_and_is_still_stored_fails_a_check,
+        read_versions.test_a_key_that_has_expired_and_is_still_stored_fails_a_check,
     ),
     of_test(
         "a check trusts forgotten changes",
         (RecentKeys, "may_have", _trusting_forgotten_positions),
-        stamps.test_a_check_fails_when_the_changes_since_its_read_are_forgotten,
+        read_versions.test_a_check_fails_when_the_changes_since_its_read_are_forgotten,
     ),
     of_test(
         "a snapshot lacks the recent changes",
         (engine.Engine, "freeze", _without_changes),
-        stamps.test_a_snapshot_has_the_changes_and_a_backup_does_not,
+        read_versions.test_a_snapshot_has_the_changes_and_a_backup_does_not,
     ),
     of_test(
-        "stamps before changes are recorded",
+        "read versions before changes are recorded",
         (Reads, "_waits_for_tracking", always(False)),
-        stamped_reads.test_a_stamp_outlasts_its_leader,
+        versioned_reads.test_a_read_version_outlasts_its_leader,
         is_changed=False,
     ),
     of_test(
@@ -530,29 +530,29 @@ TRANSACTIONS: Final = (
     of_test(
         "a removal is not recorded",
         (RecentKeys, "add", always(None)),
-        stamps.test_a_key_that_is_created_and_removed_fails_a_check,
-        removal=stamps.REMOVE,
+        read_versions.test_a_key_that_is_created_and_removed_fails_a_check,
+        removal=read_versions.REMOVE,
     ),
     of_test(
-        "a restored key keeps its stamp",
+        "a restored key keeps its read version",
         (Keys, "on_amended", always(None)),
-        stamps.test_a_key_that_is_restored_with_its_version_fails_a_check,
+        read_versions.test_a_key_that_is_restored_with_its_version_fails_a_check,
         is_collection=True,
     ),
     of_test(
-        "a stamp outlasts the data of its partition",
+        "a read version outlasts the data of its partition",
         (RecentKeys, "__init__", _counting_from_zero),
-        stamps.test_a_partition_that_has_lost_its_data_accepts_no_earlier_stamp,
+        read_versions.test_a_partition_that_has_lost_its_data_accepts_no_earlier_read_version,
     ),
     of_test(
         "any removal fails the check of a missing key",
         (changes, "_checksum", always(bytes(4))),
-        stamps.test_few_checks_fail_without_need_while_other_keys_expire,
+        read_versions.test_few_checks_fail_without_need_while_other_keys_expire,
     ),
     of_test(
         "recent changes are never forgotten",
         (changes, "CHECKSUMS_BYTES_MAX", lambda _: math.inf),
-        stamps.test_a_check_fails_when_the_changes_since_its_read_are_forgotten,
+        read_versions.test_a_check_fails_when_the_changes_since_its_read_are_forgotten,
     ),
     of_test(
         "participants do not learn of an ack",

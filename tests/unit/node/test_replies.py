@@ -74,6 +74,6 @@ def test_the_size_of_a_result_includes_its_parts() -> None:
 
 
 def test_the_size_of_a_result_covers_its_numbers() -> None:
-    """A stamped read of missing keys has nothing else. A client that reads no replies must still reach its limit."""
+    """A versioned read of missing keys has nothing else. A client that reads no replies must still reach its limit."""
     result = ((0, 2**62),) * 1_000, 0, (None,) * 1_000
     assert size_of(result) >= len(pack_tree(result))

@@ -23,7 +23,7 @@ from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Deadline, 
 from gimmal.client.keys.watch import wait_for_records
 from gimmal.client.transactions import commit
 from gimmal.client.transactions.advisory_locks import AdvisoryLock
-from gimmal.client.transactions.stamps import stamped
+from gimmal.client.transactions.read_versions import versioned
 from gimmal.client.transactions.view import View
 from gimmal.client.values import Values
 from gimmal.errors import Conflict, GimmalError, OperationTimeout, OutOfMemory
@@ -250,7 +250,7 @@ class TransactionWorkload:
                     return (yield from attempt(view, advisory_lock))
                 except Conflict:
                     self._world.counts["transactions_repeated"] += 1
-                    advisory_lock.include(view.draft.key_steps)
+                    advisory_lock.include(view.buffer.key_steps)
 
         return advisory_lock.released_after(attempts())
 
@@ -261,7 +261,7 @@ class TransactionWorkload:
             expected.append((yield from view.read(self._balance(key))) + amount)
             view.write(self._increment(key, amount))
         send = partial(commit.commit_with_results, advisory_lock=advisory_lock)
-        *results, _mark = yield from self._commit(amounts, Call(view.draft.key_steps, list), send=send)
+        *results, _mark = yield from self._commit(amounts, Call(view.buffer.key_steps, list), send=send)
         self._world.counts["transactions_with_results"] += 1
         if results != expected and not self.is_suspended:
             raise Violation(SERIALIZABLE, f"a commit has returned {results}, and its reads imply {expected}")
@@ -271,7 +271,7 @@ class TransactionWorkload:
         for key in _ACCOUNTS:
             balance = yield from view.read(self._balance(key))
             balances.append(balance // _UNIT)
-        yield from view.draft.commit(self._new_id, advisory_lock)
+        yield from view.buffer.commit(self._new_id, advisory_lock)
         self._world.counts["transactions_validated"] += 1
         self._ledger.read_total(balances, 0)
         self._require(SERIALIZABLE, self._ledger.check_reads())
@@ -320,7 +320,7 @@ class TransactionWorkload:
 
     def _take(self, meanwhile: Flow[None] | None = None) -> Flow[None]:
         """Check the work set, read it with a plain call, and pay for its members. None must be paid twice."""
-        found = yield stamped(self._commands.exists(_WORK_SET, "linearizable"))
+        found = yield versioned(self._commands.exists(_WORK_SET, "linearizable"))
         if not found.result():
             yield self._commands.one(writes.sadd(_WORK_SET, (self._name("invoice:"),), None))
         invoices = yield from reads.smembers(self._commands, _WORK_SET)

@@ -166,7 +166,7 @@ def test_a_handler_that_runs_on_after_its_ack_loses_no_lease(
     receipt = receipt_in(messages[0])
     if in_transaction:
         steps = Steps(queue.client)
-        steps.draft.ack(queue.shards, receipt)
+        steps.buffer.ack(queue.shards, receipt)
         queue.now(steps.commit())
     else:
         queue.now(queue.begin(settle_one(queue.shards, wire.ACK, receipt)))

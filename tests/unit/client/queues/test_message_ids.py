@@ -13,7 +13,7 @@ from tests.harness.cluster.transactions import Steps, keys_in
 
 
 def produce(steps: Steps, queue: Handle, payload: int, dedup_id: str | None = None) -> ProducedMessage:
-    return steps.draft.produce(queue.shards, (0, 0, 0), encode_message(VALUES, payload, None, dedup_id))
+    return steps.buffer.produce(queue.shards, (0, 0, 0), encode_message(VALUES, payload, None, dedup_id))
 
 
 def test_each_shard_tells_the_state_of_its_messages() -> None:

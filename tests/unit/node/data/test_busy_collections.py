@@ -60,7 +60,7 @@ def test_a_collection_is_evicted_although_a_transaction_always_waits_for_it() ->
         running = [flow for flow in running if not flow.is_done]
         while len(running) < 4:
             steps = Steps(client).incr(high)
-            steps.draft.write(world.commands.one(put(low, next(numbers))))
+            steps.buffer.write(world.commands.one(put(low, next(numbers))))
             running.append(steps.commit())
         world.run(0.002)
         assert all(engine.keys.footprint.size_bytes < 200_000 for engine in engines(world))

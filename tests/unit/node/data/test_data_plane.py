@@ -10,7 +10,7 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.store import keys as kv
 from gimmal.store.keys import record_bytes
-from gimmal.store.transactions.stamps import STAMPED
+from gimmal.store.transactions.read_versions import VERSIONED
 from gimmal.types import Command, Instant
 from gimmal.wire import commands, limits
 from gimmal.wire.codec import decode, frames, pack_value
@@ -317,7 +317,7 @@ def test_each_key_of_a_get_is_a_hit_or_a_miss(core: DataPlane) -> None:
 
 
 def test_the_gets_of_transactions_are_hits_and_misses_too(core: DataPlane) -> None:
-    execute(core, set_(b"{k}1"), (STAMPED[kv.GET], b"{k}1"), (STAMPED[kv.GET_MANY], (b"{k}1", b"{k}2", b"{k}3")))
+    execute(core, set_(b"{k}1"), (VERSIONED[kv.GET], b"{k}1"), (VERSIONED[kv.GET_MANY], (b"{k}1", b"{k}2", b"{k}3")))
     assert (status_of(core)["hits"], status_of(core)["misses"]) == (2, 2)
 
 

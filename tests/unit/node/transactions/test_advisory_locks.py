@@ -12,7 +12,7 @@ from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow
 from gimmal.client.transactions.advisory_locks import AdvisoryLock, random_id
 from gimmal.client.transactions.commit import commit_with_results
-from gimmal.client.transactions.stamps import stamped, validation
+from gimmal.client.transactions.read_versions import validation, versioned
 from gimmal.errors import Conflict, NotAnInteger, PermissionDenied
 from gimmal.store.transactions.advisory_locks import RESERVE
 from gimmal.store.transactions.commands import COMMIT, ID_BYTES, PREPARE
@@ -50,17 +50,17 @@ def start(client: QueueClient, work: Call[Any] | Flow[Any], run_s: float = 0.05)
 
 def reserved(client: QueueClient, *keys: str) -> tuple[AdvisoryLock, RunningFlow]:
     advisory_lock = AdvisoryLock()
-    advisory_lock.include(Steps(client).incr(*keys).draft.key_steps)
+    advisory_lock.include(Steps(client).incr(*keys).buffer.key_steps)
     return advisory_lock, start(client, advisory_lock.take())
 
 
 def test_a_commit_returns_each_result_and_skips_refused_writes(world: QueueWorld, client: QueueClient) -> None:
     low, high = keys_in(world, 0, 7)
     new_id = partial(world.rng.randbytes, ID_BYTES)
-    steps = Steps(client).incr(high).set(low, "text").incr(low, high).draft.key_steps
+    steps = Steps(client).incr(high).set(low, "text").incr(low, high).buffer.key_steps
     first, is_set, refused, second = start(client, commit_with_results(steps, new_id), 0.2).result()
     assert (first, is_set, type(refused), second) == (1, True, NotAnInteger, 2)
-    steps = Steps(client).check(low, 0).incr(high).draft.key_steps
+    steps = Steps(client).check(low, 0).incr(high).buffer.key_steps
     assert isinstance(start(client, commit_with_results(steps, new_id), 0.2).error(), Conflict)
     text = start(client, world.commands.get(low, None, "linearizable")).result()
     assert (text, world.value(high), is_settled(world)) == ("text", 2, True)
@@ -70,7 +70,7 @@ def test_the_next_leader_of_the_home_returns_the_same_results(world: QueueWorld,
     low, high = led_apart(world, 2)
     keys = keys_in(world, low, high)
     lose_finishes(world, low, 0.7)
-    steps = Steps(client).incr(*keys, keys[1]).draft.key_steps
+    steps = Steps(client).incr(*keys, keys[1]).buffer.key_steps
     running = start(client, commit_with_results(steps, partial(world.rng.randbytes, ID_BYTES)), 0.2)
     assert (world.value(keys[1]), running.is_done) == (2, False)
     world.kill(world.table.partitions[high].leader or "")
@@ -97,7 +97,7 @@ def test_only_its_holder_writes_a_reserved_key(world: QueueWorld, client: QueueC
     others = [start(client, world.commands.incr(low, 1)), Steps(client).incr(low, high).commit()]
     assert start(client, world.commands.get(low, 0, "linearizable")).result() == 0, "reads do not wait"
     assert not any(other.is_done for other in others)
-    start(client, Steps(client).set(low, 10).set(high, 10).draft.commit(random_id, advisory_lock), 0.2).result()
+    start(client, Steps(client).set(low, 10).set(high, 10).buffer.commit(random_id, advisory_lock), 0.2).result()
     assert (world.value(low), world.value(high)) == (12, 11)
 
 
@@ -114,11 +114,11 @@ def test_advisory_locks_take_turns_after_the_waiting_writes(world: QueueWorld, c
 
 def test_the_first_turn_outlasts_a_slow_attempt(world: QueueWorld, client: QueueClient) -> None:
     advisory_lock = AdvisoryLock()
-    advisory_lock.include(Steps(client).incr("key").draft.key_steps)
+    advisory_lock.include(Steps(client).incr("key").buffer.key_steps)
     advisory_lock.attempt_s = 1.5
     start(client, advisory_lock.take())
     start(world.client(), world.commands.incr("key", 1), advisory_lock.attempt_s)
-    start(client, Steps(client).check("key", 0).incr("key").draft.commit(random_id, advisory_lock), 0.2).result()
+    start(client, Steps(client).check("key", 0).incr("key").buffer.commit(random_id, advisory_lock), 0.2).result()
     assert world.value("key") == 2
 
 
@@ -159,7 +159,7 @@ def test_a_node_reserves_a_limited_number_of_keys(world: QueueWorld, client: Que
 
 
 def test_validation_notices_a_key_that_was_created_and_deleted(world: QueueWorld, client: QueueClient) -> None:
-    checks = start(client, stamped(world.commands.get_many(keys_in(world, 0, 7), "linearizable"))).result().checks
+    checks = start(client, versioned(world.commands.get_many(keys_in(world, 0, 7), "linearizable"))).result().checks
     assert start(client, validation(checks)).result()
     start(client, world.commands.set(keys_in(world, 7)[0], 1))
     start(client, world.commands.delete(keys_in(world, 7)[0]))
@@ -192,7 +192,7 @@ def test_a_client_that_has_crashed_loses_its_turn_and_its_places(world: QueueWor
 
 def test_a_client_without_permission_asks_for_a_turn_only_once(client: QueueClient) -> None:
     advisory_lock = AdvisoryLock()
-    advisory_lock.include(Steps(client).incr("key").draft.key_steps)
+    advisory_lock.include(Steps(client).incr("key").buffer.key_steps)
     next(taking := advisory_lock.take())
     taking.throw(PermissionDenied("it may only read"))
     assert list(advisory_lock.take()) == []
@@ -219,7 +219,7 @@ def test_validation_notices_a_change_between_two_reads(world: QueueWorld, client
 def test_a_late_copy_of_an_advisory_lock_gets_no_turn(world: QueueWorld, client: QueueClient) -> None:
     advisory_lock, _ = reserved(client, "key")
     ((_, (*_, command)),) = client.sent_operations(RESERVE)
-    start(client, Steps(client).incr("key").draft.commit(random_id, advisory_lock))
+    start(client, Steps(client).incr("key").buffer.commit(random_id, advisory_lock))
     assert start(client, Call([(world.partition("key"), command)], all)).result() is False
 
 

@@ -95,7 +95,7 @@ def test_all_transactions_with_an_ack_exceed_the_limit_by_a_tenth_at_most() -> N
 def test_a_transaction_that_adds_nothing_is_accepted_like_a_delete() -> None:
     full = FullCluster()
     steps = Steps(full.client).incr(*keys_in(full.world, 0, 7)).check("missing", 0)
-    steps.draft.write(full.world.commands.delete("ballast"))
+    steps.buffer.write(full.world.commands.delete("ballast"))
     assert full.finish(steps.commit()) == [None]
     assert full.used_bytes() < LIMIT_BYTES / 2
 
@@ -112,7 +112,7 @@ def test_several_writes_to_one_key_are_refused_if_they_add_data_together() -> No
     full = FullCluster()
     (key,), steps = keys_in(full.world, 0), Steps(full.client)
     for _ in range(2):
-        steps.draft.write(full.world.commands.incr(key, 100))
+        steps.buffer.write(full.world.commands.incr(key, 100))
     assert [type(error) for error in full.finish(steps.commit())] == [OutOfMemory]
 
 

@@ -167,12 +167,12 @@ def test_transactions_in_line_leave_room_for_other_writes(world: QueueWorld, cli
 
 def test_a_client_sends_few_large_commits_at_a_time(world: QueueWorld, client: QueueClient) -> None:
     async def started(*tags: str) -> int:
-        draft = Steps(client).incr(*[f"{{{tag}}}{number}" for tag in tags for number in range(500)]).draft
+        buffer = Steps(client).incr(*[f"{{{tag}}}{number}" for tag in tags for number in range(500)]).buffer
         commits, count = AsyncLargeCommits(), 0
 
         async def commit() -> None:
             nonlocal count
-            with await commits.slot(draft.spread_step_count, 60.0):
+            with await commits.slot(buffer.spread_step_count, 60.0):
                 count += 1
                 await asyncio.Event().wait()
 

@@ -11,7 +11,7 @@ import pytest
 
 from gimmal import AsyncTransaction
 from gimmal.errors import CommandError, Conflict, NotAnInteger, OperationTimeout, TooLarge, WrongType
-from gimmal.store.transactions.stamps import VALIDATE
+from gimmal.store.transactions.read_versions import VALIDATE
 from gimmal.wire import limits
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import Message, Reply

@@ -1,4 +1,4 @@
-"""A stamp shows every change of its key, and hardly any change of another one."""
+"""A read version shows every change of its key, and hardly any change of another one."""
 
 from random import Random
 
@@ -10,7 +10,7 @@ from gimmal.store.changes import CHECKSUMS_BYTES_MAX
 from gimmal.store.collection import SET
 from gimmal.store.engine import backup_chunks
 from gimmal.store.numbers import SKIP_NUMBERS
-from gimmal.store.transactions.stamps import EXACT_CHECK, STAMPED, TRACK_CHANGES
+from gimmal.store.transactions.read_versions import EXACT_CHECK, TRACK_CHANGES, VERSIONED
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
@@ -28,8 +28,8 @@ class Tracked(Partition):
         self.apply(TRACK_CHANGES)
 
     def check_of(self, key: bytes = b"k") -> Command:
-        (stamp,), _, _ = self.engine.read(self.now_ms, (STAMPED[kv.EXISTS], key))
-        return EXACT_CHECK, key, *stamp
+        (read_version,), _, _ = self.engine.read(self.now_ms, (VERSIONED[kv.EXISTS], key))
+        return EXACT_CHECK, key, *read_version
 
     def passes(self, check: Command) -> bool:
         refusal, _, _ = self.commit(check)
@@ -56,7 +56,7 @@ def test_a_key_that_is_created_and_removed_fails_a_check(removal: Command) -> No
     partition.apply(*removal)
     assert partition.apply(TRACK_CHANGES) is False
     assert (partition.passes(check), partition.prepare(check)[0]) == (False, Refusal.CONFLICT)
-    assert partition.passes((kv.CHECK, b"k", 0)), "the check of a version ignores stamps"
+    assert partition.passes((kv.CHECK, b"k", 0)), "the check of a version ignores read versions"
     assert partition.passes(partition.check_of())
 
 
@@ -105,7 +105,7 @@ def test_a_check_fails_when_the_changes_since_its_read_are_forgotten() -> None:
     assert len(partition.engine.keys.changes.removed.checksums) == CHECKSUMS_BYTES_MAX
 
 
-def test_a_partition_that_has_lost_its_data_accepts_no_earlier_stamp() -> None:
+def test_a_partition_that_has_lost_its_data_accepts_no_earlier_read_version() -> None:
     check, empty = Tracked().check_of(), Partition()
     assert empty.commit(check)[0] == Refusal.CONFLICT
     empty.apply(SKIP_NUMBERS, 1_000_000)

@@ -1,7 +1,7 @@
-"""Turns any read of keys into one that also returns their stamps (`gimmal.store.transactions.stamps`).
+"""Turns any read of keys into one that also returns their read versions (`gimmal.store.transactions.read_versions`).
 
-found = yield stamped(commands.ttl(key, "linearizable"))
-draft.depend_on(found.checks)
+found = yield versioned(commands.ttl(key, "linearizable"))
+buffer.depend_on(found.checks)
 seconds = found.result()
 """
 
@@ -14,26 +14,26 @@ from gimmal.client.core.retry import ACTION_BY_REFUSAL, UNKNOWN_REFUSAL
 from gimmal.client.flows import Flow
 from gimmal.errors import Conflict
 from gimmal.store.keys import CHECK, EXISTS
-from gimmal.store.transactions.stamps import EXACT_CHECK, STAMPED, VALIDATE, StampedResult
+from gimmal.store.transactions.read_versions import EXACT_CHECK, VALIDATE, VERSIONED, VersionedResult
 from gimmal.types import Command
 from gimmal.wire.commands import keys_of, name_of
 
 T = TypeVar("T")
 
 
-class Stamped(NamedTuple, Generic[T]):
-    """The replies to a stamped `read`, one for each of its parts."""
+class VersionedRead(NamedTuple, Generic[T]):
+    """The replies to a versioned `read`, one for each of its parts."""
 
     read: Call[T]
-    replies: list[StampedResult]
+    replies: list[VersionedResult]
 
     @property
     def checks(self) -> list[tuple[int, Command]]:
         """(partition, step) for each key of the read: the step requires that the key is still as the read found it."""
         return [
-            (partition, (EXACT_CHECK, key, *stamp))
-            for (partition, command), (stamps, _, _) in zip(self.read.parts, self.replies, strict=True)
-            for key, stamp in zip(keys_of(command), stamps, strict=True)
+            (partition, (EXACT_CHECK, key, *read_version))
+            for (partition, command), (read_versions, _, _) in zip(self.read.parts, self.replies, strict=True)
+            for key, read_version in zip(keys_of(command), read_versions, strict=True)
         ]
 
     def result(self) -> T:
@@ -46,14 +46,14 @@ class Stamped(NamedTuple, Generic[T]):
         return self.read.decode(results)
 
 
-def stamped(read: Call[T]) -> Call[Stamped[T]]:
-    """Return the call to send in place of a read. Each partition takes its result and its stamps from one state."""
-    parts = [(partition, (STAMPED[command[0]], *command[1:])) for partition, command in read.parts]
-    return Call(parts, lambda replies: Stamped(read, replies))
+def versioned(read: Call[T]) -> Call[VersionedRead[T]]:
+    """Return the call to send in place of a read. Each partition takes its result and its read versions from one state."""
+    parts = [(partition, (VERSIONED[command[0]], *command[1:])) for partition, command in read.parts]
+    return Call(parts, lambda replies: VersionedRead(read, replies))
 
 
 def validation(checks: Iterable[tuple[int, Command]]) -> Call[bool]:
-    """Return the call for whether `Stamped.checks` still hold. It locks nothing, and takes no entry of a log.
+    """Return the call for whether `VersionedRead.checks` still hold. It locks nothing, and takes no entry of a log.
 
     If they do, each key was unchanged from its read until this call. So all reads were right when the call began.
     """
@@ -64,30 +64,33 @@ def validation(checks: Iterable[tuple[int, Command]]) -> Call[bool]:
 
 
 def validate(
-    checks: Sequence[tuple[int, Command]], stamps: Mapping[tuple[bytes, int], tuple[int, Command]]
+    checks: Sequence[tuple[int, Command]], read_versions: Mapping[tuple[bytes, int], tuple[int, Command]]
 ) -> Flow[None]:
-    """Raise Conflict unless all checks hold at one moment. `stamps` has the exact checks of reads, by key and version.
+    """Raise Conflict unless all checks hold at one moment. `read_versions` has the exact checks of reads, by key and version.
 
-    Usually all stamps are still valid. But a CHECK asks only for a version, so it can outlast the stamp of its key.
+    Usually all read versions are still valid. But a CHECK asks only for a version, so it can outlast the read version
+    of its key.
     """
     exact = [(partition, step) for partition, step in checks if step[0] == EXACT_CHECK]
     others = [(partition, step) for partition, step in checks if step[0] == CHECK]
     versions = [(partition, key, version) for partition, (_, key, version) in others]
-    known = [stamps[key, version] for _, key, version in versions if (key, version) in stamps]
+    known = [read_versions[key, version] for _, key, version in versions if (key, version) in read_versions]
     if not checks or (len(known) == len(versions) and (yield validation([*exact, *known]))):
         return
-    # A key that is missing before and after the moment may have existed in it. Only a stamp shows that.
-    exact += yield from _new_stamps([(partition, key, 0) for partition, key, version in versions if not version])
+    # A key that is missing before and after the moment may have existed in it. Only a read version shows that.
+    exact += yield from _new_read_versions([(partition, key, 0) for partition, key, version in versions if not version])
     if exact and not (yield validation(exact)):
         raise Conflict("a key has changed since the transaction has read or checked it; nothing was applied")
-    yield from _new_stamps([(partition, key, version) for partition, key, version in versions if version])
+    yield from _new_read_versions([(partition, key, version) for partition, key, version in versions if version])
 
 
-def _new_stamps(versions: Sequence[tuple[int, bytes, int]]) -> Flow[list[tuple[int, Command]]]:
+def _new_read_versions(versions: Sequence[tuple[int, bytes, int]]) -> Flow[list[tuple[int, Command]]]:
     """Return an exact check for each (partition, key, version). Raise Conflict if a key has another version."""
     if not versions:
         return []
-    found: Stamped[Any] = yield stamped(Call([(partition, (EXISTS, key)) for partition, key, _ in versions], list))
+    found: VersionedRead[Any] = yield versioned(
+        Call([(partition, (EXISTS, key)) for partition, key, _ in versions], list)
+    )
     for (_, key, expected), (_, (_, _, version, _)) in zip(versions, found.checks, strict=True):
         if version != expected:
             raise Conflict(f"check {name_text(key)!r} in a transaction: the key has changed; nothing was applied")

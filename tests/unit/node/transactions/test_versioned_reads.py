@@ -1,4 +1,4 @@
-"""Reads that return the stamps of their keys, with real clients and nodes and a simulated network."""
+"""Reads that return the read versions of their keys, with real clients and nodes and a simulated network."""
 
 import pytest
 
@@ -36,7 +36,7 @@ def commits(steps: Steps) -> bool:
 
 
 @pytest.mark.parametrize("is_changed", [False, True])
-def test_a_stamp_outlasts_its_leader(world: QueueWorld, client: QueueClient, is_changed: bool) -> None:
+def test_a_read_version_outlasts_its_leader(world: QueueWorld, client: QueueClient, is_changed: bool) -> None:
     (key, result), steps = keys_in(world, 0, 7), Steps(client)
     assert steps.read(world.commands.exists(key, "linearizable")) is False
     assert sum(engine.keys.changes is not None for engine in engines(world)) <= 3, "only its partition records changes"
@@ -55,7 +55,7 @@ def test_a_read_of_several_keys_depends_on_each(world: QueueWorld, client: Queue
     assert not commits(steps)
 
 
-def test_a_refused_read_has_a_stamp(world: QueueWorld, client: QueueClient) -> None:
+def test_a_refused_read_has_a_read_version(world: QueueWorld, client: QueueClient) -> None:
     steps = Steps(client)
     client.incr("k")
     world.run(0.05)
@@ -66,10 +66,10 @@ def test_a_refused_read_has_a_stamp(world: QueueWorld, client: QueueClient) -> N
     assert not commits(steps)
 
 
-def test_the_first_stamp_of_a_key_covers_later_ones(world: QueueWorld, client: QueueClient) -> None:
+def test_the_first_read_version_of_a_key_covers_later_ones(world: QueueWorld, client: QueueClient) -> None:
     steps = Steps(client)
     for _ in range(2):
         create_and_delete(client, "k")
         assert steps.read(world.commands.ttl("k", "linearizable")) == -2
     assert not commits(steps)
-    assert len(steps.draft.key_steps) == 1
+    assert len(steps.buffer.key_steps) == 1

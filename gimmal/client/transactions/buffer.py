@@ -12,7 +12,7 @@ from gimmal.client.queues.settle import revoked
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
 from gimmal.client.transactions.advisory_locks import AdvisoryLock
 from gimmal.client.transactions.commit import PlacedStep, check_size, commit, not_applied
-from gimmal.client.transactions.stamps import validate
+from gimmal.client.transactions.read_versions import validate
 from gimmal.errors import (
     ClientClosed,
     Conflict,
@@ -60,11 +60,13 @@ _Lookups: TypeAlias = dict[tuple[int, bytes], list[_Lookup]]
 """By the partition and the key of a shard."""
 
 
-class Draft:
+class TransactionBuffer:
     """The steps of one transaction. A method that raises an error adds nothing."""
 
     def __init__(self) -> None:
-        self.stamps: dict[tuple[bytes, int], PlacedStep] = {}  # exact checks of the first reads, by key and version
+        self.read_versions: dict[
+            tuple[bytes, int], PlacedStep
+        ] = {}  # exact checks of the first reads, by key and version
         self._checks: dict[tuple[bytes, int], PlacedStep] = {}  # by key and version
         self._writes: list[PlacedStep] = []
         self._messages: list[_Message] = []
@@ -93,7 +95,7 @@ class Draft:
             self._checks[key, version] = check
 
     def depend_on(self, checks: Iterable[PlacedStep]) -> None:
-        """Add the `checks` of a stamped read. The earliest one covers all other checks of its key and version."""
+        """Add the `checks` of a versioned read. The earliest one covers all other checks of its key and version."""
         for check in checks:
             _, key, version, _ = step = check[1]
             other = self._checks.get((key, version))
@@ -167,7 +169,7 @@ class Draft:
 
     def check_reads(self) -> Flow[None]:
         """Raise Conflict unless all reads are right at one moment. This locks nothing, and takes no entry of a log."""
-        return validate(list(self._checks.values()), self.stamps)
+        return validate(list(self._checks.values()), self.read_versions)
 
     def _declare(self) -> Flow[dict[QueueShards, QueueInfo]]:
         infos: dict[QueueShards, QueueInfo] = {}
