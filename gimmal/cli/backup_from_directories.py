@@ -46,8 +46,8 @@ class Findings(NamedTuple):
                 "finished": len(self.outcomes.finished),
                 "aborted": len(self.outcomes.aborted),
                 "undecided": [
-                    {"home": home, "is_home_missing": is_missing, "names": list(map(name_text, names))}
-                    for home, is_missing, names in self.outcomes.undecided.values()
+                    {"home": coordinator, "is_home_missing": is_missing, "names": list(map(name_text, names))}
+                    for coordinator, is_missing, names in self.outcomes.undecided.values()
                 ],
             },
             "directories": [
@@ -93,10 +93,10 @@ class Findings(NamedTuple):
 def _transaction_lines(outcomes: Outcomes) -> Iterator[str]:
     if outcomes.finished or outcomes.aborted:
         yield f"prepared transactions: {len(outcomes.finished):,} finished, {len(outcomes.aborted):,} aborted"
-    for home, is_missing, names in outcomes.undecided.values():
+    for coordinator, is_missing, names in outcomes.undecided.values():
         shown = ", ".join(repr(name_text(name)) for name in names)
         why = "is missing" if is_missing else "may lack writes"
-        yield f"unknown: whether a transaction on {shown} has committed. Its home, partition {home}, {why}. Aborted"
+        yield f"unknown: whether a transaction on {shown} has committed. Its coordinator, partition {coordinator}, {why}. Aborted"
 
 
 def _notes(survey: Survey) -> Iterator[str]:

@@ -44,7 +44,7 @@ _CHUNK_BYTES = 256
 _CANDIDATES = 500
 
 TRANSFER = {_TAGS[_DECIDED] + b"from": pack_integer(-5), _TAGS[_PREPARED] + b"to": pack_integer(5)}
-"""The writes of a transaction that has committed at its home, and is only prepared in the other partition."""
+"""The writes of a transaction that has committed at its coordinator, and is only prepared in the other partition."""
 
 
 def write_release(directory: Path) -> None:
@@ -114,9 +114,11 @@ def _add_rare_states(node: StoredNode) -> None:
     node.kill()
     _append(node, HOME, [])  # the disk lacks the last commit
     transaction, deadline_ms = b"committed, open.", _NOW_MS + TRANSACTION_HOLD_MS_MAX
-    at_home, elsewhere = (((kv.SET, key, value, 0, 0, None),) for key, value in TRANSFER.items())
+    at_coordinator, elsewhere = (((kv.SET, key, value, 0, 0, None),) for key, value in TRANSFER.items())
     _append(node, _PREPARED, [(PREPARE, transaction, _DECIDED, TRANSACTION_HOLD_MS_MAX, False, elsewhere)])
-    _append(node, _DECIDED, [(COMMIT, transaction, deadline_ms, (_PREPARED,), at_home), (PAUSE, 1, PAUSE_MS_MAX)])
+    _append(
+        node, _DECIDED, [(COMMIT, transaction, deadline_ms, (_PREPARED,), at_coordinator), (PAUSE, 1, PAUSE_MS_MAX)]
+    )
 
 
 def _append(

@@ -2,7 +2,7 @@
 
 Each group has entries of its own for a message. So a command of a few kilobytes that adds or drops 1,000 messages can
 change 256,000 entries. Work is counted in messages times groups. These count in the same unit: writes of many
-members, a REMOVE_RANGE, and transactions (`change_work`, `removal_work` and `trial_work` of `gimmal.store.members`),
+members, a REMOVE_RANGE, and transactions (`change_work`, `removal_work` and `dry_run_work` of `gimmal.store.members`),
 and removals from lists (`gimmal.store.lists.costly_work`).
 
 Every replica does this work when the command has committed, and many commands may commit in one turn. So a command
@@ -15,7 +15,7 @@ from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
 from gimmal.store.cache import with_variants
 from gimmal.store.lists import COSTLY, PUSH, PUT_BACK, costly_work
-from gimmal.store.members import PUT_MEMBERS, REMOVE_MEMBERS, change_work, trial_work
+from gimmal.store.members import PUT_MEMBERS, REMOVE_MEMBERS, change_work, dry_run_work
 from gimmal.store.queues.commands import PRODUCE
 from gimmal.store.transactions import bulk
 from gimmal.store.transactions.commands import COMMIT, PREPARE
@@ -76,7 +76,7 @@ class GroupWork:
                 return work  # it fills a turn anyway, and the estimates take time too
             if step[0] in BATCHED and step[0] not in _NAMING_MEMBERS:
                 work += self.batch_of(replica, step)[1]
-        return work + (trial_work(replica.engine.keys, keys_of(command)) if replica.engine.keys.collections else 0)
+        return work + (dry_run_work(replica.engine.keys, keys_of(command)) if replica.engine.keys.collections else 0)
 
     def add_creation(self, replica: Replica, command: Command) -> None:
         """Count the CREATE_GROUP that is proposed to a replica next: its group receives all later messages."""

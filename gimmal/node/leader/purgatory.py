@@ -120,7 +120,8 @@ class Purgatory:
     def tick(self, now_s: float) -> None:
         """Drop the operations that wait for a partition or a lock, and have timed out at their clients.
 
-        A leader may never become ready, and a home never decide. The other conditions are met after a limited time.
+        A leader may never become ready, and a coordinator never decide. The other conditions are met after a limited
+        time.
         """
         if not (self.waiting and now_s >= self._check_at_s):
             return

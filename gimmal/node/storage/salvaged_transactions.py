@@ -1,9 +1,11 @@
 """Ends the prepared transactions in the replicas that `gimmal.node.storage.salvage` has chosen.
 
-All nodes are stopped, so no home decides any more. A transaction is finished if the final state of its home has the
-decision, and aborted otherwise. A home drops a decision only after each participant has committed its FINISH.
+All nodes are stopped, so no coordinator decides any more. A transaction is finished if the final state of its
+coordinator has the decision, and aborted otherwise. A coordinator drops a decision only after each participant has
+committed its FINISH.
 
-If the home is missing or may lack writes, the decision may be lost. Then the transaction is aborted too, and named.
+If the coordinator is missing or may lack writes, the decision may be lost. Then the transaction is aborted too, and
+named.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,14 +18,14 @@ from gimmal.store.transactions.state import Prepared
 from gimmal.wire.commands import COMMANDS
 
 Decisions: TypeAlias = Mapping[int, frozenset[bytes]]
-"""The ids of committed transactions in the replicas of one directory, by their home."""
+"""The ids of committed transactions in the replicas of one directory, by their coordinator."""
 
 
 class Undecided(NamedTuple):
     """A transaction whose decision may be lost. `names` are the keys and queues of its dropped steps."""
 
-    home: int
-    is_home_missing: bool
+    coordinator: int
+    is_coordinator_missing: bool
     names: list[bytes]
 
 
@@ -40,7 +42,9 @@ class Outcomes:
         self.aborted: set[bytes] = set()
         self.undecided: dict[bytes, Undecided] = {}
         self._doubts = salvage.doubts
-        self._decisions = {home: decisions[source][home] for home, source in salvage.sources.items()}
+        self._decisions = {
+            coordinator: decisions[source][coordinator] for coordinator, source in salvage.sources.items()
+        }
 
     def end_all(self, replica: StoredReplica) -> None:
         """Append a FINISH or ABORT for each transaction that is prepared in a chosen replica, and apply them."""
@@ -49,12 +53,14 @@ class Outcomes:
         replica.append(replica.last, replica.last_epoch, entries, replica.last + len(entries))
 
     def _end(self, transaction: bytes, prepared: Prepared) -> tuple[object, ...]:
-        home = prepared.home
-        if transaction in self._decisions.get(home, ()):
+        coordinator = prepared.coordinator
+        if transaction in self._decisions.get(coordinator, ()):
             self.finished.add(transaction)
-            return FINISH, transaction, home
-        if home in self._doubts:
-            found = self.undecided.setdefault(transaction, Undecided(home, self._doubts[home] is Doubt.MISSING, []))
+            return FINISH, transaction, coordinator
+        if coordinator in self._doubts:
+            found = self.undecided.setdefault(
+                transaction, Undecided(coordinator, self._doubts[coordinator] is Doubt.MISSING, [])
+            )
             names = [name for step in prepared.steps for name in COMMANDS[step[0]].names(step)]
             found.names[:] = dict.fromkeys([*found.names, *names])
         else:

@@ -1,14 +1,15 @@
 """Ends the transactions of the partitions that one incarnation leads, without their clients.
 
-    COMMIT at the home ── FINISH ──> participant ── FORGET ──> home
-    deadline at a participant ── RESOLVE ──> home ── ABORT ──> participant
+    COMMIT at the coordinator ── FINISH ──> participant ── FORGET ──> coordinator
+    deadline at a participant ── RESOLVE ──> coordinator ── ABORT ──> participant
 
 FINISH, FORGET and ABORT each follow from a committed entry, never from the state of a leader: it may have been replaced
 without knowing it. So any of them may be lost, late or repeated. FINISH and RESOLVE are sent again every 0.2 s.
 A leader does not log one again before it has committed: the repeats would slow down a slow partition further.
 
 The reply to a COMMIT waits until all participants have finished, so that every later call finds all its steps. A leader
-that is replaced meanwhile leaves the reply to the next one, which gets a retry. The home logs one FORGET for all.
+that is replaced meanwhile leaves the reply to the next one, which gets a retry. The coordinator logs one FORGET for
+all.
 """
 
 import math
@@ -103,10 +104,10 @@ class Coordinator:
         if code in _BETWEEN_LEADERS:
             self._seq_by_proposal.pop((partition, command), None)
         if code == PREPARE:
-            home, hold_ms, _, steps = arguments
+            coordinator, hold_ms, _, steps = arguments
             refusal, deadline_ms, _ = result
             if not refusal:
-                prepared = Prepared(home, at_ms=deadline_ms - hold_ms, deadline_ms=deadline_ms, steps=steps)
+                prepared = Prepared(coordinator, at_ms=deadline_ms - hold_ms, deadline_ms=deadline_ms, steps=steps)
                 self._waiting[place] = _Waiting(prepared)
         elif code == COMMIT and not result[0]:
             _, participants, steps = arguments
@@ -158,9 +159,9 @@ class Coordinator:
             self.outbox.append((partition, command))
 
     def _send_finish(self, place: tuple[int, bytes], decided: _Decided) -> None:
-        home, transaction = place
+        coordinator, transaction = place
         for partition in sorted(decided.unfinished):
-            self.send(partition, (FINISH, transaction, home))
+            self.send(partition, (FINISH, transaction, coordinator))
 
     def receive(self, message: TransactionCommands) -> None:
         """Process the commands of another leader. Raises RemoteProtocolError if one does not end a transaction."""
@@ -205,10 +206,10 @@ class Coordinator:
         """Ask for the outcome of transactions after their deadline, and repeat what has had no effect."""
         now_s, now_ms = now
         for (partition, transaction), waiting in self._waiting.items():
-            home, _, deadline_ms, _ = waiting.prepared
+            coordinator, _, deadline_ms, _ = waiting.prepared
             if deadline_ms < now_ms and waiting.resolve_at_s <= now_s:
                 waiting.resolve_at_s = now_s + RESEND_AFTER_S
-                self.send(home, (RESOLVE, transaction, partition, deadline_ms))
+                self.send(coordinator, (RESOLVE, transaction, partition, deadline_ms))
         for place, decided in self._decided.items():
             if decided.resend_at_s <= now_s:
                 decided.resend_at_s = now_s + RESEND_AFTER_S

@@ -86,7 +86,7 @@ class TransactionLeader(Component):
     def on_proposed(self, write: Write) -> None:
         self.leadership.busy_s += extra_time_of_steps_s(steps_of(write.command))
         if write.command[0] == PREPARE and not write.is_retry:  # a retry takes no lock, so nothing waits for it
-            self.lock_waits.claim(write.replica, write.command)
+            self.lock_waits.add_pending(write.replica, write.command)
 
     def on_committed(self, partition: int, command: Command, result: Any) -> None:
         """Continue a transaction, and report the steps that it has applied to the other components.

@@ -1,7 +1,8 @@
 """Delays the operations that need a lock of a transaction. They wait in the `Purgatory`, in one queue for each lock.
 
-A read waits for the locks of committed PREPAREs: the transaction may have committed at its home already. A write also
-waits for *claims*, the locks of PREPAREs that are only proposed. It would follow them in the log, and be refused there.
+A read waits for the locks of committed PREPAREs: the transaction may have committed at its coordinator already. A write
+also waits for *pending locks*, those of PREPAREs that are only proposed. It would follow them in the log, and be
+refused there.
 
 PREPAREs have a second queue for each lock. All other operations go first, because they do not take the lock. So a read,
 or a COMMIT that holds locks elsewhere, waits for one transaction and not for all. A PREPARE that still waits at its
@@ -31,7 +32,7 @@ from gimmal.wire.messages import Refusal
 _CHECK_EVERY_S: Final = 0.05
 
 
-class Claims(NamedTuple):
+class PendingLocks(NamedTuple):
     """The locks of the uncommitted PREPAREs of a partition, and (sequence number, locks) of each of these entries."""
 
     locks: dict[Lock, bytes]
@@ -51,7 +52,7 @@ class LockWaits:
     """The operations of one incarnation that wait for locks."""
 
     def __init__(self, leadership: Leadership) -> None:
-        self.claims: Final[dict[int, Claims]] = {}  # by partition; each is served, and has entries
+        self.pending_locks: Final[dict[int, PendingLocks]] = {}  # by partition; each is served, and has entries
         self.advisory_locks: Final = AdvisoryLocks(leadership)
         self.check_at_s = math.inf  # when to call `tick`
         self._leadership = leadership
@@ -82,11 +83,11 @@ class LockWaits:
         return True
 
     def _first_taken(self, replica: Replica, command: Command) -> Lock | None:
-        """Return the first lock of a command that another transaction holds, claims or has reserved."""
+        """Return the first lock of a command that another transaction holds, is about to lock or has reserved."""
         partition = replica.partition
         lock = first_locked(replica.engine.locks, command)
-        if lock is None and partition in self.claims:
-            lock = first_locked(self.claims[partition].locks, command)
+        if lock is None and partition in self.pending_locks:
+            lock = first_locked(self.pending_locks[partition].locks, command)
         if lock is None and self.advisory_locks.tokens:
             lock = self.advisory_locks.first_reserved(partition, command)
         return lock
@@ -141,9 +142,9 @@ class LockWaits:
         self.resume_released()
 
     def count(self, replica: Replica) -> int:
-        """Return the number of locks and claims in the partition of a replica."""
-        claims = self.claims.get(replica.partition)
-        return len(replica.engine.locks) + (0 if claims is None else len(claims.locks))
+        """Return the number of held and pending locks in the partition of a replica."""
+        pending = self.pending_locks.get(replica.partition)
+        return len(replica.engine.locks) + (0 if pending is None else len(pending.locks))
 
     def _delay(self, lock: Lock, caller: Caller, operation: Operation) -> bool:
         """Return whether an operation waits for a lock now. If not, it was refused."""
@@ -179,18 +180,18 @@ class LockWaits:
                 self._vote_locked(condition[1], caller, operation)
         self.check_at_s = now_s + _CHECK_EVERY_S if conditions else math.inf
 
-    def claim(self, replica: Replica, prepare: Command) -> None:
+    def add_pending(self, replica: Replica, prepare: Command) -> None:
         """Count the locks of the PREPARE that is the last entry in the log of a replica."""
-        claims = self.claims.setdefault(replica.partition, Claims({}, deque()))
-        locks = [lock for lock in dict.fromkeys(locks_of(prepare[-1])) if lock not in claims.locks]
-        claims.locks.update([(lock, prepare[1]) for lock in locks])
-        claims.entries.append((replica.log.last, locks))
+        pending = self.pending_locks.setdefault(replica.partition, PendingLocks({}, deque()))
+        locks = [lock for lock in dict.fromkeys(locks_of(prepare[-1])) if lock not in pending.locks]
+        pending.locks.update([(lock, prepare[1]) for lock in locks])
+        pending.entries.append((replica.log.last, locks))
 
     def after_commits(self) -> None:
         """Resume the operations whose locks the last commits have released."""
-        if self.claims:
-            for partition, claims in list(self.claims.items()):
-                self._end_claims(self._served[partition], claims)
+        if self.pending_locks:
+            for partition, pending in list(self.pending_locks.items()):
+                self._end_pending(self._served[partition], pending)
         if self.advisory_locks.tokens:
             self.advisory_locks.answer_ready()
         self.resume_released()
@@ -200,15 +201,15 @@ class LockWaits:
         if self._released:
             self._leadership.resume(self._ready())
 
-    def _end_claims(self, replica: Replica, claims: Claims) -> None:
-        """Drop the claims of committed entries: these have taken their locks, have failed, or were duplicates."""
-        while claims.entries and claims.entries[0][0] <= replica.commit:
-            _, locks = claims.entries.popleft()
+    def _end_pending(self, replica: Replica, pending: PendingLocks) -> None:
+        """Drop the pending locks of committed entries: these have taken their locks, have failed, or were duplicates."""
+        while pending.entries and pending.entries[0][0] <= replica.commit:
+            _, locks = pending.entries.popleft()
             for lock in locks:
-                del claims.locks[lock]
+                del pending.locks[lock]
             self.on_released(replica.partition, locks)
-        if not claims.entries:
-            del self.claims[replica.partition]
+        if not pending.entries:
+            del self.pending_locks[replica.partition]
 
     def on_released(self, partition: int, locks: Iterable[Lock]) -> None:
         """Let `after_commits` look at the operations that wait for these locks."""
@@ -241,12 +242,12 @@ class LockWaits:
     def _is_taken(self, partition: int, lock: Lock) -> bool:
         if (partition, lock) in self.advisory_locks.tokens:
             return True
-        claims = self.claims.get(partition)
-        return lock in self._served[partition].engine.locks or (claims is not None and lock in claims.locks)
+        pending = self.pending_locks.get(partition)
+        return lock in self._served[partition].engine.locks or (pending is not None and lock in pending.locks)
 
     def on_not_led(self, partition: int) -> None:
         """Refuse the operations that wait in a partition that is not served any more."""
-        self.claims.pop(partition, None)
+        self.pending_locks.pop(partition, None)
         self._favoured.pop(partition, None)
         self.advisory_locks.on_not_led(partition)
         conditions = [one for one in self._purgatory.waiting if isinstance(one, tuple) and one[0] == partition]

@@ -1,9 +1,9 @@
-"""What a backup needs from the home of transactions: a pause of its decisions, and the proof that there were none.
+"""What a backup needs from the coordinator of transactions: a pause of its decisions, and the proof that there were none.
 
 A backup reads one partition after the other. It has all of each transaction or nothing if
 
-- before its first state, no home has a decision that a participant may not have finished, and
-- after its last state, no home has made another decision.
+- before its first state, no coordinator has a decision that a participant may not have finished, and
+- after its last state, no coordinator has made another decision.
 
 DECIDED shows both. PAUSE only makes them come true: a pause that ends too early costs the backup, not its consistency.
 `gimmal.client.admin.backup_consistency` sends these commands.

@@ -4,8 +4,8 @@ The first argument is the id of the transaction: 16 bytes, random and new for ea
 ACK, the first four are `ACK_MARK`: its participants do not see that step, and a full node needs to know of it.
 
 A transaction commits exactly if its COMMIT succeeds. COMMIT fails after the deadline, and RESOLVE aborts only after it,
-both by the time in the log of the home. That time never decreases. So they exclude each other whatever the clocks of
-the nodes show, and an abort needs no record.
+both by the time in the log of the coordinator. That time never decreases. So they exclude each other whatever the
+clocks of the nodes show, and an abort needs no record.
 
 A failure of PREPARE or COMMIT is a result, not a `Refused`. That of a COMMIT always comes from the log, so it proves to
 the client that the transaction has aborted.
@@ -25,7 +25,7 @@ from gimmal.wire.permissions import ANY_WRITE
 from gimmal.wire.schema import BOOL, NATURAL, Bytes, Int
 
 Vote: TypeAlias = tuple[int, int, bytes]
-"""The result of PREPARE and COMMIT: (0, deadline in Unix ms, `Trial.results`), or (refusal, step, reason)."""
+"""The result of PREPARE and COMMIT: (0, deadline in Unix ms, `DryRun.results`), or (refusal, step, reason)."""
 
 PART: Final[Part] = Part("transactions")
 
@@ -47,7 +47,7 @@ def vote_against(index: int, refused: Refused) -> Vote:
 
 
 def named_partitions(command: Command) -> tuple[int, ...]:
-    """Return the home of a PREPARE, or the participants of a COMMIT."""
+    """Return the coordinator of a PREPARE, or the participants of a COMMIT."""
     partitions: tuple[int, ...] = (command[2],) if command[0] == PREPARE else command[3]
     return partitions
 
@@ -57,13 +57,13 @@ def named_partitions(command: Command) -> tuple[int, ...]:
 
 def _prepare(state: Transactions, seq: int, now_ms: int, command: Command) -> Vote:
     """Lock and store steps that would succeed. `may_wait` is for the leader: whether to wait for locks of others."""
-    _, transaction, home, hold_ms, _may_wait, steps = command
+    _, transaction, coordinator, hold_ms, _may_wait, steps = command
     if transaction in state.prepared:
         return vote_against(0, _ID_IN_USE)
     failure, results = try_steps(state.keys, state.queues, now_ms, steps)
     if failure is not None:
         return vote_against(*failure)
-    state.hold(transaction, Prepared(home, now_ms, now_ms + hold_ms, steps))
+    state.hold(transaction, Prepared(coordinator, now_ms, now_ms + hold_ms, steps))
     return 0, now_ms + hold_ms, results
 
 
@@ -88,7 +88,7 @@ def may_commit(now_ms: int, deadline_ms: int) -> bool:
 
 
 def _commit(state: Transactions, seq: int, now_ms: int, command: Command) -> Vote:
-    """Decide a transaction, and apply the steps of the home. `deadline_ms` is the earliest of all participants."""
+    """Decide a transaction, and apply the steps of the coordinator. `deadline_ms` is the earliest of all participants."""
     _, transaction, deadline_ms, participants, steps = command
     if transaction in state.decisions:
         return vote_against(0, _ID_IN_USE)
@@ -128,7 +128,7 @@ DECLINE: Final = PART.internal(103, "decline (leader)", _decline, ID, _REFUSAL, 
 
 
 def _abort(state: Transactions, seq: int, now_ms: int, command: Command) -> bool:
-    """Return whether the transaction was prepared. Its client sends this, or its home after a RESOLVE."""
+    """Return whether the transaction was prepared. Its client sends this, or its coordinator after a RESOLVE."""
     return state.release(command[1]) is not None
 
 
@@ -139,8 +139,8 @@ ABORT: Final = PART.write(99, "abort", _abort, ID, permission=ANY_WRITE, growth=
 
 
 def _finish(state: Transactions, seq: int, now_ms: int, command: Command) -> bool:
-    """Apply the steps of a transaction that has committed at its home. Return whether it was still prepared."""
-    _, transaction, _home = command
+    """Apply the steps of a transaction that has committed at its coordinator. Return whether it was still prepared."""
+    _, transaction, _coordinator = command
     prepared = state.release(transaction)
     if prepared is not None:
         apply_steps(state.keys, state.queues, seq, prepared.steps, tried_ms=prepared.at_ms, now_ms=now_ms)

@@ -1,6 +1,6 @@
 """The items of a snapshot (`gimmal.store.snapshot`) for transactions. Locks follow from the steps.
 
-PREPARED   id, home, at_ms, deadline_ms, steps
+PREPARED   id, coordinator, at_ms, deadline_ms, steps
 DECISION   id, participants
 DECIDED    `Transactions.decided_last`, if it is not 0
 PAUSE      backup, until_ms

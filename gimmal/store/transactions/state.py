@@ -32,9 +32,9 @@ _PARTICIPANTS_PER_UNIT: Final = 32
 
 
 class Prepared(NamedTuple):
-    """A transaction that waits for the decision of partition `home`. Times are Unix milliseconds."""
+    """A transaction that waits for the decision of partition `coordinator`. Times are Unix milliseconds."""
 
-    home: int
+    coordinator: int
     at_ms: int
     deadline_ms: int
     steps: Steps

@@ -82,8 +82,8 @@ def _transaction_faults(plan: Plan) -> Plan:
 class _Skew:
     """Lets the logs of nodes have times that are seconds apart. The time of the cluster would prevent that.
 
-    The skew heals with the other faults. Until then it prolongs the locks of a transaction, because the home compares
-    their deadline with its own time.
+    The skew heals with the other faults. Until then it prolongs the locks of a transaction, because the coordinator
+    compares their deadline with its own time.
     """
 
     def __init__(self) -> None:
@@ -282,13 +282,13 @@ TRANSACTIONS: Final = (
         protocol.test_transactions_on_the_same_keys_neither_deadlock_nor_lose_a_write,
     ),
     of_test(
-        "a low home locks its keys last",
+        "a low coordinator locks its keys last",
         (commit, "may_lock_last", always(True)),
-        protocol.test_a_commit_at_a_low_home_waits_for_no_transaction_that_waits_for_it,
+        protocol.test_a_commit_at_a_low_coordinator_waits_for_no_transaction_that_waits_for_it,
     ),
     of_test(
         "writes ignore proposed PREPAREs",
-        (LockWaits, "claim", always(None)),
+        (LockWaits, "add_pending", always(None)),
         protocol.test_transactions_on_the_same_keys_neither_deadlock_nor_lose_a_write,
     ),
     of_test(
@@ -422,7 +422,7 @@ TRANSACTIONS: Final = (
         event="retry",
     ),
     of_test(
-        "a replaced home answers the COMMIT",
+        "a replaced coordinator answers the COMMIT",
         (Coordinator, "_leave_to_next_leader", _answering_at_once),
         order.test_a_produce_after_a_commit_follows_its_message,
         event="early transfer",
@@ -431,7 +431,7 @@ TRANSACTIONS: Final = (
         "messages ignore common keys",
         (commit, "ordering_steps", always([])),
         order.test_transactions_on_one_key_deliver_in_the_order_of_their_commits,
-        second_home="key",
+        second_coordinator="key",
     ),
     of_test(
         "no abort after a COMMIT that was not sent",

@@ -124,22 +124,22 @@ def test_a_log_that_was_cut_after_an_orderly_end_gives_no_success(capsys: pytest
 
 
 def stop_during_transactions(monkeypatch: pytest.MonkeyPatch) -> tuple[int, list[bytes]]:
-    """Create `prepared`, with a committed and an open transaction. Return their home, and their keys beside it."""
+    """Create `prepared`, with a committed and an open transaction. Return their coordinator, and their keys beside it."""
     monkeypatch.setattr(Coordinator, "send", lambda *_: None)
     node, partitions = StoredNode(), {key: partition_of(key_slot(key), PARTITIONS) for key in KEYS}
-    home, others = partitions[KEYS[0]], [key for key in KEYS if partitions[key] != partitions[KEYS[0]]][:2]
+    coordinator, others = partitions[KEYS[0]], [key for key in KEYS if partitions[key] != partitions[KEYS[0]]][:2]
     for transaction, key in zip((b"c" * 16, b"o" * 16), others, strict=True):
-        _, deadline_ms, _ = node.ask((PREPARE, transaction, home, 8_000, False, ((kv.INCR, key, 1, 0, 0),)))
+        _, deadline_ms, _ = node.ask((PREPARE, transaction, coordinator, 8_000, False, ((kv.INCR, key, 1, 0, 0),)))
     node.ask((COMMIT, b"c" * 16, deadline_ms, (partitions[others[0]],), ((kv.INCR, KEYS[0], 1, 0, 0),)))
     save(node, Path("prepared"))
-    return home, others
+    return coordinator, others
 
 
 def keys_in_backup() -> set[bytes]:
     return {key for state in Backup(Path("file").read_bytes()).states() for key in state.frozen.records}
 
 
-def test_prepared_transactions_end_by_the_decisions_of_their_homes(
+def test_prepared_transactions_end_by_the_decisions_of_their_coordinators(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     _, (committed, _) = stop_during_transactions(monkeypatch)
@@ -149,27 +149,30 @@ def test_prepared_transactions_end_by_the_decisions_of_their_homes(
     assert check_backup(Path("file")).is_consistent
 
 
-def test_transactions_whose_home_is_missing_are_named(
+def test_transactions_whose_coordinator_is_missing_are_named(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    home, keys = stop_during_transactions(monkeypatch)
+    coordinator, keys = stop_during_transactions(monkeypatch)
 
-    def without_home(surveys: list[Survey]) -> Salvage:
-        del surveys[0].ends[home]
+    def without_coordinator(surveys: list[Survey]) -> Salvage:
+        del surveys[0].ends[coordinator]
         salvage = choose_replicas(surveys)
-        assert salvage.doubts == {home: Doubt.MISSING}
+        assert salvage.doubts == {coordinator: Doubt.MISSING}
         return salvage
 
-    monkeypatch.setattr(stopped_node, "choose_replicas", without_home)
+    monkeypatch.setattr(stopped_node, "choose_replicas", without_coordinator)
     assert back_up("file", "prepared") == 3
     output = capsys.readouterr().out
     for key in keys:
-        assert f"a transaction on {key.decode()!r} has committed. Its home, partition {home}, is missing" in output
+        assert (
+            f"a transaction on {key.decode()!r} has committed. Its coordinator, partition {coordinator}, is missing"
+            in output
+        )
     assert "it may have only a part of a transaction" in output
     assert not keys_in_backup()
     assert back_up("other", "prepared", "--json") == 3
     undecided = json.loads(capsys.readouterr().out)["transactions"]["undecided"]
-    assert {"home": home, "is_home_missing": True, "names": [keys[0].decode()]} in undecided
+    assert {"home": coordinator, "is_home_missing": True, "names": [keys[0].decode()]} in undecided
 
 
 def test_the_backup_itself_says_that_partitions_are_missing(capsys: pytest.CaptureFixture[str]) -> None:

@@ -304,9 +304,9 @@ def test_a_deleted_collection_stops_counting_at_once_and_is_freed_in_batches(db:
 @pytest.mark.usefixtures("small")
 def test_writes_on_an_excerpt_do_not_change_the_state(db: Direct) -> None:
     db.fill("k", 30)
-    trial = Direct()
-    trial.engine._parts[kv.PART] = db.engine.keys.excerpt([b"k", b"missing"])
-    assert (trial.zincrby("k", 1, "m7"), trial.zremrangebyrank("k", 0, -1), trial.sadd("k", "a")) == (8.0, 30, 1)
+    dry_run = Direct()
+    dry_run.engine._parts[kv.PART] = db.engine.keys.excerpt([b"k", b"missing"])
+    assert (dry_run.zincrby("k", 1, "m7"), dry_run.zremrangebyrank("k", 0, -1), dry_run.sadd("k", "a")) == (8.0, 30, 1)
     assert db.zrange("k", 0, -1) == [f"m{number}" for number in range(30)]
 
 

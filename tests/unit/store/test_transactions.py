@@ -25,7 +25,7 @@ from gimmal.wire.queue_settings import given_of
 
 ID, OTHER, CLIENT = b"i" * 16, b"o" * 16, b"c" * 16
 SHARD = b"{tasks/0}"
-HOME, HOLD_MS = 3, 2_000
+COORDINATOR, HOLD_MS = 3, 2_000
 INCR = kv.INCR, b"k", 1, 0, 0
 PRODUCE = queues.PRODUCE, SHARD, (0, 0, 0), ((b"payload", b"", b""),)
 
@@ -42,7 +42,7 @@ class Partition:
         return self.engine.apply(self.seq, (1, self.now_ms, session, number, 0, command))
 
     def prepare(self, *steps: Command, transaction: bytes = ID) -> Any:
-        return self.apply(PREPARE, transaction, HOME, HOLD_MS, False, steps)
+        return self.apply(PREPARE, transaction, COORDINATOR, HOLD_MS, False, steps)
 
     def commit(self, *steps: Command, deadline_ms: int = 0, participants: tuple[int, ...] = ()) -> Any:
         return self.apply(COMMIT, ID, deadline_ms, participants, steps)
@@ -93,7 +93,7 @@ def test_a_decision_stays_until_all_participants_have_finished(partition: Partit
         (members.PUT_MEMBERS, b"k", SET, (b"m", b""), 0, 0, None),
         (queues.PRODUCE, SHARD, (0, 0, 0), ((b"later", b"lane", b""),)),
         (queues.DELETE_IDLE, SHARD, 2),
-        (PREPARE, OTHER, HOME, HOLD_MS, True, (INCR,)),
+        (PREPARE, OTHER, COORDINATOR, HOLD_MS, True, (INCR,)),
         (COMMIT, OTHER, 0, (), ((kv.CHECK, b"k", 1),)),
     ],
 )
@@ -112,7 +112,7 @@ def test_a_session_keeps_the_reply_of_a_write_and_not_its_refusal_by_a_lock(part
     assert partition.apply(*INCR, session=session, number=1) == 1
     partition.prepare(INCR)
     assert [partition.apply(*INCR, session=session, number=number) for number in (1, 2)] == [1, LOCKED]
-    partition.apply(FINISH, ID, HOME)
+    partition.apply(FINISH, ID, COORDINATOR)
     assert partition.apply(*INCR, session=session, number=2) == 3
 
 
@@ -120,7 +120,7 @@ def test_finish_writes_keys_at_the_time_of_its_prepare_and_once(partition: Parti
     partition.apply(kv.SET, b"k", pack_integer(5), 100, 0, None)
     partition.prepare(INCR, (kv.PERSIST, b"k"))
     partition.now_ms += 5_000
-    assert [partition.apply(FINISH, ID, HOME), partition.apply(FINISH, ID, HOME)] == [True, False]
+    assert [partition.apply(FINISH, ID, COORDINATOR), partition.apply(FINISH, ID, COORDINATOR)] == [True, False]
     assert (partition.apply(ABORT, ID), partition.count(), partition.engine.locks) == (False, 6, {})
 
 
@@ -130,10 +130,10 @@ def test_finish_ignores_max_length_and_a_deleted_queue_drops_its_message(partiti
     partition.prepare(PRODUCE)
     partition.prepare(PRODUCE, INCR, transaction=OTHER)
     partition.apply(*PRODUCE)
-    partition.apply(FINISH, ID, HOME)
+    partition.apply(FINISH, ID, COORDINATOR)
     assert len(partition.engine.queues.shards[SHARD].messages) == 2
     partition.apply(queues.DELETE_QUEUE, SHARD)
-    assert (partition.apply(FINISH, OTHER, HOME), partition.count()) == (True, 1)
+    assert (partition.apply(FINISH, OTHER, COORDINATOR), partition.count()) == (True, 1)
 
 
 def test_checks_see_the_state_before_all_steps_and_writes_see_earlier_ones(partition: Partition) -> None:
@@ -143,7 +143,7 @@ def test_checks_see_the_state_before_all_steps_and_writes_see_earlier_ones(parti
     assert partition.count() == 2
 
 
-def test_a_failed_trial_leaves_a_collection_as_it_was(partition: Partition) -> None:
+def test_a_failed_dry_run_leaves_a_collection_as_it_was(partition: Partition) -> None:
     partition.apply(members.PUT_MEMBERS, b"k", SET, (b"a", b""), 0, 0, None)
     before = partition.engine.digest()
     added, removed = (members.PUT_MEMBERS, b"k", SET, (b"b", b""), 0, 0, None), (kv.DELETE, b"k", None)
@@ -162,7 +162,7 @@ def test_an_ack_needs_the_present_delivery_and_belongs_to_the_commit(partition: 
     def ack(client: bytes = CLIENT, token: int = token) -> Command:
         return queues.ACK, SHARD, b"default", client, ((number, token),)
 
-    assert not is_request((PREPARE, ID, HOME, HOLD_MS, False, (ack(),)))
+    assert not is_request((PREPARE, ID, COORDINATOR, HOLD_MS, False, (ack(),)))
     votes = [partition.commit(INCR, step)[0] for step in (ack(client=OTHER), ack(token=token - 1), ack(), ack())]
     assert votes == [Refusal.STALE_DELIVERY, Refusal.STALE_DELIVERY, 0, Refusal.STALE_DELIVERY]
     assert partition.count() == 1
@@ -179,10 +179,10 @@ def test_the_work_for_consumer_groups_is_limited(partition: Partition) -> None:
 def test_the_estimate_of_a_prepare_covers_it_and_its_finish(partition: Partition) -> None:
     steps = (kv.SET, b"k", bytes(1_000), 0, 0, None), (kv.SET_TTL, b"k", 5, None), (kv.INCR, b"l", 1, 0, 0)
     engine = partition.engine
-    entries, size_bytes = growth(engine.keys, engine.queues, (PREPARE, ID, HOME, HOLD_MS, False, steps))
+    entries, size_bytes = growth(engine.keys, engine.queues, (PREPARE, ID, COORDINATOR, HOLD_MS, False, steps))
     partition.prepare(*steps)
     assert 1_000 < engine.keys.footprint.pinned_bytes <= size_bytes
-    partition.apply(FINISH, ID, HOME)
+    partition.apply(FINISH, ID, COORDINATOR)
     assert (engine.keys.footprint.entries, engine.keys.footprint.pinned_bytes) == (entries, 0)
     assert engine.keys.footprint.size_bytes <= size_bytes
 
@@ -196,7 +196,7 @@ def test_a_snapshot_has_locks_and_decisions_and_a_backup_has_neither(partition: 
     assert len({empty, decided, before.digest()}) == 3
     partition.reload(snapshot.chunks(before.freeze(), 64))
     assert (partition.engine.digest(), partition.engine.keys.footprint) == (before.digest(), before.keys.footprint)
-    assert (partition.apply(*INCR), partition.apply(FINISH, OTHER, HOME), partition.count()) == (LOCKED, True, 1)
+    assert (partition.apply(*INCR), partition.apply(FINISH, OTHER, COORDINATOR), partition.count()) == (LOCKED, True, 1)
     partition.reload(backup_chunks(before, 64, 10))
     assert partition.engine.digest() == empty
     before.discard()
@@ -216,7 +216,7 @@ def test_steps_are_limited_by_their_size() -> None:
     assert not accepts((COMMIT, ID, 0, (), (INCR,)))
 
 
-def test_a_trial_looks_at_each_dedup_id_once(partition: Partition, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dry_run_looks_at_each_dedup_id_once(partition: Partition, monkeypatch: pytest.MonkeyPatch) -> None:
     steps = [(*PRODUCE[:3], ((b"payload", b"", b"%d" % number),)) for number in range(100)]
     partition.apply(queues.DECLARE, SHARD, given_of(max_length=100))
     assert partition.commit(*steps)[0] == 0
@@ -242,7 +242,7 @@ def test_a_prepare_reserves_the_memory_of_its_messages_in_all_groups(partition: 
     assert footprint.pinned_bytes == empty_bytes
     partition.prepare(*[PRODUCE] * 10)
     prepared_bytes = footprint.pinned_bytes
-    partition.apply(FINISH, ID, HOME)
+    partition.apply(FINISH, ID, COORDINATOR)
     assert empty_bytes < footprint.pinned_bytes <= prepared_bytes
 
 

@@ -1,4 +1,4 @@
-"""Backups beside transactions, with real clients and nodes on a simulated network. Partition 7 is the home."""
+"""Backups beside transactions, with real clients and nodes on a simulated network. Partition 7 is the coordinator."""
 
 from collections.abc import Callable
 from io import BytesIO
@@ -105,12 +105,12 @@ def test_a_consistent_backup_waits_for_a_transaction_that_is_not_finished(scene:
     assert scene.values_in_backup() == [1, 1]
 
 
-@pytest.mark.parametrize("kills_home", [False, True])
-def test_transactions_wait_for_a_long_backup_without_locks(scene: Scene, kills_home: bool) -> None:
+@pytest.mark.parametrize("kills_coordinator", [False, True])
+def test_transactions_wait_for_a_long_backup_without_locks(scene: Scene, kills_coordinator: bool) -> None:
     world, backup = scene.world, scene.back_up(consistent=True, step_s=PAUSE_S / 2)
     world.run(0.1)
     waiting, impatient = scene.transaction(), scene.transaction(timeout=3.0)
-    if kills_home:
+    if kills_coordinator:
         world.kill(world.table.partitions[7].leader or "")
     world.run(4.0)
     assert is_settled(world)

@@ -66,7 +66,7 @@ def test_a_commit_returns_each_result_and_skips_refused_writes(world: QueueWorld
     assert (text, world.value(high), is_settled(world)) == ("text", 2, True)
 
 
-def test_the_next_leader_of_the_home_returns_the_same_results(world: QueueWorld, client: QueueClient) -> None:
+def test_the_next_leader_of_the_coordinator_returns_the_same_results(world: QueueWorld, client: QueueClient) -> None:
     low, high = led_apart(world, 2)
     keys = keys_in(world, low, high)
     lose_finishes(world, low, 0.7)
@@ -200,8 +200,8 @@ def test_a_client_without_permission_asks_for_a_turn_only_once(client: QueueClie
 
 @pytest.mark.parametrize("change", ["prepared", "expired"])
 def test_validation_notices_a_change_between_two_reads(world: QueueWorld, client: QueueClient, change: str) -> None:
-    participant, home = led_apart(world, 2)
-    first, second = keys_in(world, participant, home)
+    participant, coordinator = led_apart(world, 2)
+    first, second = keys_in(world, participant, coordinator)
     start(client, world.commands.set(first, 0, 0.3 if change == "expired" else None))
 
     async def read_both() -> None:

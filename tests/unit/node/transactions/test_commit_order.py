@@ -87,12 +87,12 @@ def test_a_produce_after_a_commit_follows_its_message(world: QueueWorld, client:
     lose_finishes(world, low, 1.5 if event == "retry" else 0.7)
     running = Steps(client).produce(name, "first").incr(*keys_in(world, high)).commit()
     if event == "early transfer":  # the COMMIT is in the log, and commits when its leader has stopped serving
-        (home,) = [core.serving for core in world.cores.values() if high in core.serving.served]
-        while not (client.sent_operations(COMMIT) and home.served[high].tail_bytes):
+        (coordinator,) = [core.serving for core in world.cores.values() if high in core.serving.served]
+        while not (client.sent_operations(COMMIT) and coordinator.served[high].tail_bytes):
             world.run(0.0002)
         row = world.table.partitions[high]
-        home.transfer_leadership(LeadershipTransfer(high, row.epoch, row.version, successor))
-        assert high not in home.served
+        coordinator.transfer_leadership(LeadershipTransfer(high, row.epoch, row.version, successor))
+        assert high not in coordinator.served
     if "transfer" in event:
         world.post(0.1, lambda: world.become(world.with_leaders({high: successor})))
     finished(world, running)
@@ -111,7 +111,7 @@ def test_a_commit_that_is_not_in_place_in_time_may_have_been_applied(world: Queu
 
 
 def test_a_commit_that_waits_for_a_participant_only_delays_later_writes(world: QueueWorld, client: QueueClient) -> None:
-    """The home keeps the replies of all writes that follow the COMMIT in its session."""
+    """The coordinator keeps the replies of all writes that follow the COMMIT in its session."""
     low, high = led_apart(world, 2)
     (counter,) = keys_in(world, high, prefix="counter")
     lose_finishes(world, low, 0.7)
@@ -162,14 +162,14 @@ def test_a_refusal_that_is_handled_twice_aborts_no_commit(world: QueueWorld, cli
     assert error.maybe_applied
 
 
-@pytest.mark.parametrize("second_home", ["key", "queue"])
+@pytest.mark.parametrize("second_coordinator", ["key", "queue"])
 def test_transactions_on_one_key_deliver_in_the_order_of_their_commits(
-    world: QueueWorld, client: QueueClient, second_home: str
+    world: QueueWorld, client: QueueClient, second_coordinator: str
 ) -> None:
     low, middle, high = led_apart(world, 3)
-    (name, queue), (key,) = queue_in(client, low if second_home == "key" else middle), keys_in(world, high)
+    (name, queue), (key,) = queue_in(client, low if second_coordinator == "key" else middle), keys_in(world, high)
     first = Steps(client).incr(key)
-    if second_home == "queue":
+    if second_coordinator == "queue":
         (key,) = keys_in(world, low)
         first.incr(key)
     lose_finishes(world, world.partition(name), 0.5, only_first=True)

@@ -145,12 +145,14 @@ def test_decisions_that_add_nothing_are_bounded(monkeypatch: pytest.MonkeyPatch)
     """A client can name a participant that does not answer, without a PREPARE."""
     monkeypatch.setattr(memory, "HELD_BYTES_MAX", 1)
     full = FullCluster()
-    world, (participant, home) = full.world, led_apart(full.world, 2)
-    (key,) = keys_in(world, home, prefix="missing")
+    world, (participant, coordinator) = full.world, led_apart(full.world, 2)
+    (key,) = keys_in(world, coordinator, prefix="missing")
     world.peer_fate = lambda address, frame: DROP if type(decode(frame)) is TransactionCommands else PEER_DELAY_S
     for number in range(2):
-        full.send(home, COMMIT, bytes([number]) * ID_BYTES, 2**62, (participant,), ((kv.CHECK, key.encode(), 0),))
-    assert len(world.cores[world.leader_address(key)].serving.served[home].engine.transactions.decisions) == 1
+        full.send(
+            coordinator, COMMIT, bytes([number]) * ID_BYTES, 2**62, (participant,), ((kv.CHECK, key.encode(), 0),)
+        )
+    assert len(world.cores[world.leader_address(key)].serving.served[coordinator].engine.transactions.decisions) == 1
 
 
 def test_a_transaction_without_an_ack_has_no_headroom_and_leaves_no_lock() -> None:
@@ -176,8 +178,8 @@ def test_a_late_copy_of_a_declined_commit_is_not_applied() -> None:
 def test_a_declined_copy_of_a_logged_commit_is_not_answered_before_its_steps_are_in_place() -> None:
     """The node has become full between the two copies, and the session gives the second the vote of the first."""
     full = FullCluster()
-    world, (participant, home) = full.world, led_apart(full.world, 2)
-    low, high = keys_in(world, participant, home, prefix="new")
+    world, (participant, coordinator) = full.world, led_apart(full.world, 2)
+    low, high = keys_in(world, participant, coordinator, prefix="new")
     for core in world.cores.values():
         core.serving.components.memory._limits = MemoryLimits(max_memory_bytes=10**9)
     full.client.incr(f"{{{high}}}other")  # opens the session
@@ -185,7 +187,7 @@ def test_a_declined_copy_of_a_logged_commit_is_not_answered_before_its_steps_are
     world.peer_fate = lambda address, frame: DROP if type(decode(frame)) is TransactionCommands else 0.05
     running = Steps(full.client).incr(low, high).commit()
     leader = world.cores[world.leader_address(high)]
-    replica = leader.serving.served[home]
+    replica = leader.serving.served[coordinator]
     while not (full.client.sent_operations(COMMIT) and replica.log.last > replica.commit):
         world.run(0.002)
     leader.serving.components.memory._limits = MemoryLimits(max_memory_bytes=1)

@@ -141,8 +141,8 @@ def large(client: QueueClient, name: str, *tags: str, count: int = 40) -> Runnin
 @pytest.mark.source_only
 def test_a_large_commit_goes_before_large_prepares(world: QueueWorld, client: QueueClient) -> None:
     leader = world.table.partitions[0].leader
-    home = max(number for number, row in enumerate(world.table.partitions) if row.leader == leader)
-    tags = keys_in(world, 0, home)
+    coordinator = max(number for number, row in enumerate(world.table.partitions) if row.leader == leader)
+    tags = keys_in(world, 0, coordinator)
     with changed(((GroupWork, "has_room", lambda _: lambda work: not work._total),)):  # one at a time
         running = [large(client, str(number), *tags) for number in range(12)]
         while not any(one.is_done for one in running):

@@ -107,13 +107,13 @@ def test_a_client_does_not_repeat_a_large_commit_while_the_node_is_busy(monkeypa
         return 3.0 if has(COMMIT)(message) else 0.001
 
     world.fate = delay
-    db, (participant, home) = SimulatedClient(world.client()), keys_in(world, 0, 3)
+    db, (participant, coordinator) = SimulatedClient(world.client()), keys_in(world, 0, 3)
 
     async def commit() -> None:
         async with db.transaction() as tx:
             tx.incr(participant)  # which has to hold its lock meanwhile
-            tx.sadd(home, *map(str, range(1_000)))
-            tx.sadd(home, "more")
+            tx.sadd(coordinator, *map(str, range(1_000)))
+            tx.sadd(coordinator, "more")
 
     run(world, commit())
     assert len(commits) == 1

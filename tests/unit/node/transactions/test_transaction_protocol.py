@@ -90,7 +90,7 @@ def test_one_partition_needs_one_entry(world: QueueWorld, client: QueueClient) -
     assert values(world, "{a}1", "{a}2") == [1, 1]
 
 
-@pytest.mark.parametrize("last", [0, 7], ids=["participant", "home"])
+@pytest.mark.parametrize("last", [0, 7], ids=["participant", "coordinator"])
 @pytest.mark.parametrize("error", [Conflict, NotAnInteger, QueueFull])
 def test_an_error_in_the_last_step_applies_none(
     world: QueueWorld, client: QueueClient, last: int, error: type[Exception]
@@ -115,7 +115,7 @@ def test_an_error_in_the_last_step_applies_none(
     assert is_settled(world)
 
 
-@pytest.mark.parametrize("last", [0, 7], ids=["participant", "home"])
+@pytest.mark.parametrize("last", [0, 7], ids=["participant", "coordinator"])
 def test_a_full_node_applies_no_step(last: int) -> None:
     limits = dict.fromkeys(("n1", "n2", "n3"), MemoryLimits(max_memory_bytes=100_000))
     world = QueueWorld(table=three_replicas(8), memory=limits)
@@ -147,7 +147,7 @@ def test_no_write_waits_for_the_retry_of_a_prepare(world: QueueWorld, client: Qu
     leader = world.cores[address]
     leader.receive(client.identity, request, world.instant())
     assert leader.serving.served[0].tail_bytes, "it is logged"
-    assert not leader.serving.components.transactions.lock_waits.claims
+    assert not leader.serving.components.transactions.lock_waits.pending_locks
 
 
 def test_a_message_commits_one_transaction(world: QueueWorld, client: QueueClient) -> None:
@@ -244,7 +244,7 @@ def test_an_interrupt_before_the_commit_frees_the_keys_at_once(world: QueueWorld
     assert is_settled(world)
 
 
-@pytest.mark.parametrize("killed", [0, 7], ids=["participant", "home"])
+@pytest.mark.parametrize("killed", [0, 7], ids=["participant", "coordinator"])
 @pytest.mark.parametrize("after_ms", range(1, 13))
 def test_a_new_leader_continues_a_transaction(
     world: QueueWorld, client: QueueClient, killed: int, after_ms: int
@@ -306,7 +306,7 @@ def test_a_commit_and_reads_wait_for_a_slow_participant(world: QueueWorld, clien
 
 def test_transactions_on_the_same_keys_neither_deadlock_nor_lose_a_write(world: QueueWorld) -> None:
     clients, keys = [world.client() for _ in range(3)], keys_in(world, *range(8))
-    tasks = clients[0].queue(f"{{{keys[3]}}}")  # so the home is not the highest partition
+    tasks = clients[0].queue(f"{{{keys[3]}}}")  # so the coordinator is not the highest partition
     tasks.now(tasks.produce_many(range(6)))
     messages = tasks.now(tasks.consume(most=6))
     world.fate = lambda address, message: world.rng.uniform(0.001, 0.003)
@@ -320,7 +320,7 @@ def test_transactions_on_the_same_keys_neither_deadlock_nor_lose_a_write(world: 
     assert not any(client.core.counters["overloaded"] for client in clients), "writes wait behind a proposed PREPARE"
 
 
-def test_a_commit_at_a_low_home_waits_for_no_transaction_that_waits_for_it(
+def test_a_commit_at_a_low_coordinator_waits_for_no_transaction_that_waits_for_it(
     world: QueueWorld, client: QueueClient
 ) -> None:
     low, high = keys_in(world, 0, 7)
@@ -399,7 +399,7 @@ def test_a_write_that_is_logged_behind_a_lock_is_applied_by_its_retry(world: Que
     low, high = keys_in(world, 0, 7)
     client.incr(low)
     world.run(0.1)
-    with changed(((LockWaits, "claim", lambda _: lambda *_: None),)):
+    with changed(((LockWaits, "add_pending", lambda _: lambda *_: None),)):
         running = Steps(client).incr(low, high).commit()
         client.flush()  # in one turn, the PREPARE would be sent last
         write = client.incr(low)
