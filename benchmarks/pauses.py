@@ -175,7 +175,7 @@ class Leader:
         self.plane = DataPlane("n1", limits or MemoryLimits(), Random(1), self._now)
         self.plane.on_lease(math.inf)
         self.plane.adopt(self._table, 1, self._now)
-        self._receipt = 0
+        self._flow_token = 0
 
     def _turn(self, event: Callable[[], None] = lambda: None) -> None:
         def turn() -> None:
@@ -184,7 +184,7 @@ class Leader:
             for _, reply in self.plane.drain():
                 assert isinstance(reply, Reply)
                 assert not reply.refusals, reply.refusals
-                self._receipt = reply.receipt
+                self._flow_token = reply.flow_token
             self.plane.drain_for_nodes(self._now)
 
         self._step(self.phase, turn)
@@ -198,13 +198,13 @@ class Leader:
         operations = tuple((number, partition, 0, 0, 0, one) for number, one in enumerate(batch, self._number + 1))
         self._number += len(batch)
         self._advance(0.0001)
-        request = Request(bytes(16), 0, 0, 1, self._receipt, 5_000, operations)
+        request = Request(bytes(16), 0, 0, 1, self._flow_token, 5_000, operations)
         self._turn(partial(self.plane.receive, b"peer", request, self._now))
 
     def call_encoded(self, command: Command) -> None:
         """Run a turn that also decodes the frame of an operation, for the first partition."""
         self._number += 1
-        frame = encode(Request(bytes(16), 0, 0, 1, self._receipt, 5_000, ((self._number, 0, 0, 0, 0, command),)))
+        frame = encode(Request(bytes(16), 0, 0, 1, self._flow_token, 5_000, ((self._number, 0, 0, 0, 0, command),)))
         self._turn(lambda: self.plane.receive(b"peer", decode(frame), self._now))
 
     def _advance(self, seconds: float) -> None:

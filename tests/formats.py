@@ -32,6 +32,8 @@ from tests.data.writer import write_data
 PATH = Path(__file__).with_suffix(".txt")
 _LEVEL = "feature level "
 _SINCE = ", since level "
+_RENAMED_FIELDS = {"receipt": "flow_token"}
+"""Fields of messages that had another name in a release. They are sent by position, so their format is the same."""
 
 Formats = dict[str, list[str]]
 """The lines of each format, by its name and version, such as "protocol 4"."""
@@ -125,7 +127,10 @@ def current() -> Formats:
 
 def recorded(path: Path = PATH) -> Formats:
     """Return the formats in a `formats.txt`."""
-    sections = [section.splitlines() for section in path.read_text().split("\n\n")]
+    text = path.read_text()
+    for old, new in _RENAMED_FIELDS.items():
+        text = text.replace(f", {old} ", f", {new} ")
+    sections = [section.splitlines() for section in text.split("\n\n")]
     return {title.strip("[]"): lines for title, *lines in sections}
 
 

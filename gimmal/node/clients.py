@@ -7,10 +7,10 @@ client.
 for all. Once all clients together have reached theirs, each may still use an allowance. So one client cannot take what
 the others need.
 
-A ROUTER socket does not report whether a client reads. So each reply contains a receipt, a random number, which the
-client sends back with its next request: it has then read all replies up to that one. A client cannot guess a receipt,
-so one that does not read cannot pretend to. Above its limit, the operations of a client are refused. Refusals take
-memory too, so the connection ends if the client does not read them either.
+A ROUTER socket does not report whether a client reads. So each reply contains a flow-control token, a random number,
+which the client sends back with its next request: it has then read all replies up to that one. A client cannot guess a
+flow-control token, so one that does not read cannot pretend to. Above its limit, the operations of a client are
+refused. Refusals take memory too, so the connection ends if the client does not read them either.
 """
 
 from collections.abc import Callable, Hashable
@@ -115,7 +115,7 @@ _SWEEP_EVERY_S: Final = 10.0
 class ClientState:
     """One client connection, named by its socket identity.
 
-    `sent_bytes_by_receipt` has the unread replies in the order of sending, with all bytes sent up to each of them.
+    `sent_bytes_by_flow_token` has the unread replies in the order of sending, with all bytes sent up to each of them.
     """
 
     seen_at_s: float
@@ -123,7 +123,7 @@ class ClientState:
     unread: Usage
     sent_bytes: int = 0
     read_bytes: int = 0
-    sent_bytes_by_receipt: dict[int, int] = field(default_factory=dict)
+    sent_bytes_by_flow_token: dict[int, int] = field(default_factory=dict)
 
     is_overloaded: bool = False
     """Whether requests are refused until the client has read its replies."""
@@ -131,28 +131,28 @@ class ClientState:
     refused_bytes: int = 0
     """The size of the refusals that were sent above the limit, since the client last confirmed a reply."""
 
-    def on_sent(self, size_bytes: int, receipt: int | None = None) -> None:
-        """Count sent bytes, and store the receipt that will confirm them."""
+    def on_sent(self, size_bytes: int, flow_token: int | None = None) -> None:
+        """Count sent bytes, and store the flow-control token that will confirm them."""
         self.sent_bytes += size_bytes
         self.unread.add(self.peer, size_bytes)
-        if receipt is not None:
-            self.sent_bytes_by_receipt[receipt] = self.sent_bytes
+        if flow_token is not None:
+            self.sent_bytes_by_flow_token[flow_token] = self.sent_bytes
         self.update_limit()
 
-    def on_receipt(self, receipt: int) -> None:
-        """Count all replies up to a receipt as read; ignore an unknown receipt."""
-        total = self.sent_bytes_by_receipt.get(receipt)
+    def on_flow_token(self, flow_token: int) -> None:
+        """Count all replies up to a flow-control token as read; ignore an unknown flow-control token."""
+        total = self.sent_bytes_by_flow_token.get(flow_token)
         if total is None:
             return
         self.unread.subtract(self.peer, total - self.read_bytes)
         self.read_bytes, self.refused_bytes = total, 0
         confirmed = []
-        for older in self.sent_bytes_by_receipt:
+        for older in self.sent_bytes_by_flow_token:
             confirmed.append(older)
-            if older == receipt:
+            if older == flow_token:
                 break
         for older in confirmed:
-            del self.sent_bytes_by_receipt[older]
+            del self.sent_bytes_by_flow_token[older]
         self.update_limit()
 
     @property
@@ -161,7 +161,7 @@ class ClientState:
         return self.sent_bytes - self.read_bytes
 
     def update_limit(self) -> None:
-        is_full = len(self.sent_bytes_by_receipt) >= limits.UNREAD_REPLIES_MAX
+        is_full = len(self.sent_bytes_by_flow_token) >= limits.UNREAD_REPLIES_MAX
         self.is_overloaded = is_full or self.unread.is_exceeded_by(self.peer)
 
 
@@ -188,7 +188,7 @@ class Clients:
         return client
 
     def on_reply(self, peer: bytes, size_bytes: int, refused_bytes: int = 0) -> int:
-        """Count a reply, of which `refused_bytes` are refusals, and return its receipt."""
+        """Count a reply, of which `refused_bytes` are refusals, and return its flow-control token."""
         client = self._client_by_peer.get(peer)
         if client is None:
             return 0
@@ -196,13 +196,13 @@ class Clients:
             client.refused_bytes += refused_bytes
             if client.refused_bytes > limits.UNREAD_REFUSAL_BYTES_MAX:
                 self.end_connection(peer)
-        unread = client.sent_bytes_by_receipt
-        # Refusals are replies too, and continue while the client does not read. So its oldest receipt is dropped.
+        unread = client.sent_bytes_by_flow_token
+        # Refusals are replies too, and continue while the client does not read. So its oldest flow-control token is dropped.
         if len(unread) >= limits.UNREAD_REPLIES_MAX:
             del unread[next(iter(unread))]
-        receipt = self._rng.getrandbits(48) | 1  # never 0, which means no receipt
-        client.on_sent(size_bytes, receipt)
-        return receipt
+        flow_token = self._rng.getrandbits(48) | 1  # never 0, which means no flow-control token
+        client.on_sent(size_bytes, flow_token)
+        return flow_token
 
     def remove(self, peer: bytes) -> None:
         """Forget a client, if it is known. Its replies no longer count."""
@@ -334,10 +334,10 @@ class Replies:
         """Move the pending reply to a client into the outbox."""
         pending = self._pending_by_peer.pop(peer)
         if pending.numbers or pending.refusals:
-            receipt = self._clients.on_reply(peer, pending.size_bytes, pending.refused_bytes)
+            flow_token = self._clients.on_reply(peer, pending.size_bytes, pending.refused_bytes)
             numbers, results, refusals = tuple(pending.numbers), tuple(pending.results), tuple(pending.refusals)
             cluster, source, destination, version = self._header()
-            reply = Reply(cluster, source, destination, version, receipt, numbers, results, refusals)
+            reply = Reply(cluster, source, destination, version, flow_token, numbers, results, refusals)
             self._outbox.append((peer, reply))
 
 

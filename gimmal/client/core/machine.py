@@ -335,9 +335,11 @@ class ClientCore:
             batch, start = tuple(operations[start:end]), end
             request: Request
             if is_of_workers:
-                request = WorkerRequest(cluster, source, destination, version, link.receipt, milliseconds_left, batch)
+                request = WorkerRequest(
+                    cluster, source, destination, version, link.flow_token, milliseconds_left, batch
+                )
             else:
-                request = Request(cluster, source, destination, version, link.receipt, milliseconds_left, batch)
+                request = Request(cluster, source, destination, version, link.flow_token, milliseconds_left, batch)
             outbox.append((link.address, request))
 
     def _next_batch(self, operations: list[Operation], start: int) -> tuple[int, bool]:
@@ -452,8 +454,8 @@ class ClientCore:
 
     def _on_reply(self, address: str, reply: Reply) -> list[Call[Any]]:
         link = self._routes.links.get(address)
-        if link is not None and reply.receipt:
-            link.receipt = reply.receipt
+        if link is not None and reply.flow_token:
+            link.flow_token = reply.flow_token
         finished: list[Call[Any]] = []
         call_by_number = self._call_by_number
         for number, result in zip(reply.numbers, reply.results):  # noqa: B905 - a keyword is not compiled

@@ -65,8 +65,8 @@ class Attempts:
     """The attempts of one operation: their number, their backoff, and whether the outcome is uncertain."""
 
     __slots__ = (
+        "_flow_token",
         "_index",
-        "_receipt",
         "_refused",
         "attempts",
         "is_uncertain",
@@ -88,16 +88,18 @@ class Attempts:
         self.sent_to: NodeRow | None = None  # the node that has a message to publish, if the table has changed since
         self.why: GimmalError | None = None  # the last refusal
         self._refused = 0
-        self._receipt = self._index = 0  # of the last refusal: the receipt of its Reply, and its place there
+        self._flow_token = self._index = (
+            0  # of the last refusal: the flow-control token of its Reply, and its place there
+        )
 
-    def is_new_refusal(self, receipt: int, index: int) -> bool:
+    def is_new_refusal(self, flow_token: int, index: int) -> bool:
         """Return False if a refusal was seen before: after an interrupt, the client handles the same Reply again.
 
         Counted twice, it would also stand for an attempt that was applied, and the error would deny that.
         """
-        if receipt and receipt == self._receipt and index <= self._index:
+        if flow_token and flow_token == self._flow_token and index <= self._index:
             return False
-        self._receipt, self._index = receipt, index
+        self._flow_token, self._index = flow_token, index
         return True
 
     def on_refusal(self, *, is_attempt_over: bool, is_waiting: bool) -> None:

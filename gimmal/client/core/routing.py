@@ -21,13 +21,13 @@ class Link:
     __slots__ = (
         "address",
         "deadline",
+        "flow_token",
         "incarnation",
         "is_ready",
         "is_watched",
         "name_error",
         "opened_at",
         "queue",
-        "receipt",
     )
 
     def __init__(self, address: str, now: float) -> None:
@@ -38,7 +38,7 @@ class Link:
         self.is_watched = False
         self.name_error = ""
         self.queue: list[Operation] = []
-        self.receipt = 0
+        self.flow_token = 0
         self.deadline = 0.0  # the latest of those in `queue`
 
 

@@ -18,7 +18,8 @@ REPEAT_AFTER_S: Final = 0.25
 _OPERATION_BYTES: Final = 192
 """What an operation counts besides its size: more than its refusal takes.
 
-A receipt waits behind the requests in the window. Their refusals must stay below `limits.UNREAD_REFUSAL_BYTES_MAX`.
+A flow-control token waits behind the requests in the window. Their refusals must stay below
+`limits.UNREAD_REFUSAL_BYTES_MAX`.
 """
 
 

@@ -300,13 +300,13 @@ class Transport:
         return finished
 
     def _confirm(self, address: str, socket: zmq.Socket[bytes]) -> bool:
-        """Send the receipt of large replies; return whether it was due. Until then they count as memory of the node."""
+        """Send the flow-control token of large replies; return whether it was due. Until then they count as memory of the node."""
         if self._unconfirmed_bytes.get(address, 0) < limits.UNREAD_SHARE_BYTES:
             return False
         self._unconfirmed_bytes[address] = 0
         link = self.core.links.get(address)
         if link is not None:
-            _send(socket, self._window_by_address[address], encode(Request(b"", 0, 0, 0, link.receipt, 0, ())))
+            _send(socket, self._window_by_address[address], encode(Request(b"", 0, 0, 0, link.flow_token, 0, ())))
         return True
 
     def _take(self, address: str) -> list[Call[Any]]:

@@ -269,7 +269,7 @@ class DataPlane:
         if self._is_for_other_cluster(request):
             self._on_wrong_cluster(peer, request)
             return
-        self._clients.seen(peer, now).on_receipt(request.receipt)
+        self._clients.seen(peer, now).on_flow_token(request.flow_token)
         self._refuse_all(peer, request, Refusal.MOVED, reason[: limits.TEXT_BYTES_MAX])
 
     def forbid(self, peer: bytes, refusals: list[tuple[int, str]], now: Instant) -> None:
@@ -447,7 +447,7 @@ class DataPlane:
 
     def _on_request(self, peer: bytes, request: Request, now: Instant) -> None:
         client = self._clients.seen(peer, now)
-        client.on_receipt(request.receipt)
+        client.on_flow_token(request.flow_token)
         self.counters["requests"] += 1
         self.counters["operations"] += len(request.operations)
         if request.destination not in (0, self.incarnation):
@@ -489,7 +489,7 @@ class DataPlane:
         ours, theirs = self.table.cluster.hex(), message.cluster.hex()
         text = f"{self.name} belongs to cluster {ours}, not {theirs}: connect a new client"
         if isinstance(message, Request):
-            self._clients.seen(peer, self._now).on_receipt(message.receipt)
+            self._clients.seen(peer, self._now).on_flow_token(message.flow_token)
             self._on_protocol_error(peer, text)
             self._refuse_all(peer, message, Refusal.WRONG_CLUSTER, text)
         else:

@@ -53,14 +53,14 @@ def pubsub_address(cluster: LocalCluster) -> str:
 def test_replies_of_write_sessions(cluster: LocalCluster) -> None:
     """600 sessions, each with eight replies that have not been confirmed, of 1,000 numbers each."""
     partition = partition_of(key_slot(QUEUE), PARTITIONS)
-    numbers, receipt = count(1), 0
+    numbers, flow_token = count(1), 0
     with zmq.Context() as context, context.socket(zmq.DEALER) as client:
         client.setsockopt(zmq.LINGER, 0)
         client.connect(f"tcp://{cluster.addresses['n1']}")
 
         def ask(session: int, *wanted: tuple[object, ...]) -> Reply:
             operations = tuple((next(numbers), partition, 0, session, 0, command) for command in wanted)
-            client.send(encode(Request(b"", 0, 0, 0, receipt, LONG_MS, operations)))
+            client.send(encode(Request(b"", 0, 0, 0, flow_token, LONG_MS, operations)))
             assert client.poll(LONG_MS)
             reply = decode(client.recv())
             assert isinstance(reply, Reply)
@@ -71,8 +71,8 @@ def test_replies_of_write_sessions(cluster: LocalCluster) -> None:
         produce = queue_commands.PRODUCE, QUEUE, (0, 0, 0), ((b"\1", b"", b""),) * limits.PRODUCE_MAX
         for _ in range(600):
             reply = ask(0, (OPEN_SESSION,))
-            receipt = reply.receipt
-            receipt = ask(reply.results[0], *[produce] * 8).receipt
+            flow_token = reply.flow_token
+            flow_token = ask(reply.results[0], *[produce] * 8).flow_token
 
 
 def test_subscriptions_to_unknown_topics(cluster: LocalCluster) -> None:

@@ -1,4 +1,4 @@
-"""State of a node for each client: receipts are random, unread replies are limited, silent clients are removed."""
+"""State of a node for each client: flow-control tokens are random, unread replies are limited, silent clients are removed."""
 
 import random
 
@@ -33,41 +33,41 @@ def test_a_single_reply_may_exceed_the_limit(clients: Clients) -> None:
     assert overloaded(client)
 
 
-def test_a_receipt_confirms_everything_up_to_it(clients: Clients) -> None:
+def test_a_flow_token_confirms_everything_up_to_it(clients: Clients) -> None:
     client = clients.seen(PEER, at(0))
-    receipts = [clients.on_reply(PEER, limits.UNREAD_REPLY_BYTES_MAX // 2) for _ in range(4)]
+    flow_tokens = [clients.on_reply(PEER, limits.UNREAD_REPLY_BYTES_MAX // 2) for _ in range(4)]
     assert overloaded(client)
-    client.on_receipt(receipts[0])
+    client.on_flow_token(flow_tokens[0])
     assert overloaded(client), "one and a half times the limit is unread"
-    client.on_receipt(receipts[2])
+    client.on_flow_token(flow_tokens[2])
     assert not overloaded(client)
-    assert list(client.sent_bytes_by_receipt) == receipts[3:]
-    client.on_receipt(receipts[0])
+    assert list(client.sent_bytes_by_flow_token) == flow_tokens[3:]
+    client.on_flow_token(flow_tokens[0])
     assert client.sent_bytes - client.read_bytes == limits.UNREAD_REPLY_BYTES_MAX // 2, (
-        "an older receipt changes nothing"
+        "an older flow-control token changes nothing"
     )
 
 
-def test_an_unknown_receipt_is_ignored(clients: Clients) -> None:
+def test_an_unknown_flow_token_is_ignored(clients: Clients) -> None:
     client = clients.seen(PEER, at(0))
     theirs = clients.seen(b"another", at(0))
-    receipt = clients.on_reply(PEER, limits.UNREAD_REPLY_BYTES_MAX + 1)
+    flow_token = clients.on_reply(PEER, limits.UNREAD_REPLY_BYTES_MAX + 1)
     stolen = clients.on_reply(b"another", 5)
-    for guess in (0, 1, receipt + 2, receipt ^ 4, stolen, 2**48 - 1):
-        client.on_receipt(guess)
+    for guess in (0, 1, flow_token + 2, flow_token ^ 4, stolen, 2**48 - 1):
+        client.on_flow_token(guess)
         assert overloaded(client)
-    theirs.on_receipt(stolen)
-    client.on_receipt(receipt)
+    theirs.on_flow_token(stolen)
+    client.on_flow_token(flow_token)
     assert not overloaded(client)
 
 
-def test_receipts_have_many_bits_and_are_never_zero(clients: Clients) -> None:
+def test_flow_tokens_have_many_bits_and_are_never_zero(clients: Clients) -> None:
     clients.seen(PEER, at(0))
-    receipts = [clients.on_reply(PEER, 1) for _ in range(1_000)]
-    assert len(set(receipts)) == 1_000
-    assert 0 not in receipts
-    assert all(receipt < 2**48 for receipt in receipts)
-    assert sum(receipt > 2**44 for receipt in receipts) > 850
+    flow_tokens = [clients.on_reply(PEER, 1) for _ in range(1_000)]
+    assert len(set(flow_tokens)) == 1_000
+    assert 0 not in flow_tokens
+    assert all(flow_token < 2**48 for flow_token in flow_tokens)
+    assert sum(flow_token > 2**44 for flow_token in flow_tokens) > 850
 
 
 def test_the_number_of_unread_replies_is_bounded(clients: Clients) -> None:
@@ -75,17 +75,17 @@ def test_the_number_of_unread_replies_is_bounded(clients: Clients) -> None:
     for _ in range(limits.UNREAD_REPLIES_MAX - 1):
         clients.on_reply(PEER, 0)
     assert not overloaded(client)
-    receipts = [clients.on_reply(PEER, 0) for _ in range(10_000)]
+    flow_tokens = [clients.on_reply(PEER, 0) for _ in range(10_000)]
     assert overloaded(client)
-    assert len(client.sent_bytes_by_receipt) == limits.UNREAD_REPLIES_MAX, "refusals are replies too"
-    client.on_receipt(receipts[0])
+    assert len(client.sent_bytes_by_flow_token) == limits.UNREAD_REPLIES_MAX, "refusals are replies too"
+    client.on_flow_token(flow_tokens[0])
     assert overloaded(client)
-    client.on_receipt(receipts[-1])
+    client.on_flow_token(flow_tokens[-1])
     assert not overloaded(client)
-    assert client.sent_bytes_by_receipt == {}
+    assert client.sent_bytes_by_flow_token == {}
 
 
-def test_a_reply_without_a_client_has_no_receipt(clients: Clients) -> None:
+def test_a_reply_without_a_client_has_no_flow_token(clients: Clients) -> None:
     assert clients.on_reply(b"unheard of", 5) == 0
 
 

@@ -54,7 +54,7 @@ def test_long_results_are_sent_before_the_frame_exceeds_its_limit() -> None:
         replies.add(b"a", number, bytes(limits.PLAIN_FRAME_BYTES_MAX // 3))
     sent = replies.drain()
     assert [reply.numbers for _, reply in sent] == [(0, 1, 2), (3, 4, 5), (6, 7, 8), (9,)]
-    assert len({reply.receipt for _, reply in sent}) == 4
+    assert len({reply.flow_token for _, reply in sent}) == 4
 
 
 def test_a_result_that_exceeds_the_message_size_is_refused() -> None:

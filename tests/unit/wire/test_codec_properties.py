@@ -235,14 +235,14 @@ def check_well_formed(message: Message) -> None:
     assert len(message.cluster) in (0, 16)
     assert all(map(natural, (message.source, message.destination, message.table_version)))
     if isinstance(message, Request):
-        assert natural(message.receipt)
+        assert natural(message.flow_token)
         assert natural(message.milliseconds_left)
         for number, partition, epoch, session, low_watermark, command in message.operations:
             assert all(map(natural, (number, partition, epoch, session, low_watermark)))
             assert number > 0
             check_command(command)
     elif isinstance(message, Reply):
-        assert natural(message.receipt)
+        assert natural(message.flow_token)
         assert all(map(natural, message.numbers))
         assert type(message.results) is tuple
         for number, refusal, text in message.refusals:
@@ -385,7 +385,7 @@ def test_a_request_is_cut_without_loss(values: list[bytes]) -> None:
         assert decode(frame) == part
         assert isinstance(part, Request)
         assert len(frame) <= limits.PLAIN_FRAME_BYTES_MAX or len(part.operations) == 1
-        assert (part.receipt, part.milliseconds_left) == (4, 5)
+        assert (part.flow_token, part.milliseconds_left) == (4, 5)
         sent += part.operations
     assert tuple(sent) == operations
 
@@ -405,7 +405,7 @@ def test_a_reply_is_cut_without_loss(values: list[bytes], texts: list[str]) -> N
         assert isinstance(part, Reply)
         count = len(part.numbers) + len(part.refusals)
         assert len(frame) <= limits.PLAIN_FRAME_BYTES_MAX or count == 1
-        assert part.receipt == 4
+        assert part.flow_token == 4
         answered += zip(part.numbers, part.results, strict=True)
         refused += part.refusals
     assert tuple(answered) == tuple(zip(numbers, values, strict=True))

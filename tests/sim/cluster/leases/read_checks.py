@@ -44,14 +44,14 @@ class ReadChecks:
         # The latest epoch of each partition with a leader that accepts writes, and the time since when it does:
         self._ready: list[tuple[int, float]] = [(0, 0.0)] * PARTITIONS
         self._reads: dict[tuple[str, int], _Read] = {}
-        self._receipts: Counter[str] = Counter()
+        self._flow_tokens: Counter[str] = Counter()
 
     def on_turn(self, host: Host) -> None:
         """Check the replies of a host's turn, and look for new leaders."""
         replies, host.answers = host.answers, []
         for peer, message in replies:
             if isinstance(message, Reply) and peer == _CLIENT:
-                self._receipts[host.name] = message.receipt
+                self._flow_tokens[host.name] = message.flow_token
                 for number in message.numbers:
                     self._on_reply(host, number)
                 for number, *_ in message.refusals:
@@ -79,7 +79,7 @@ class ReadChecks:
             number = self.counts["reads"]
             self._reads[host.name, number] = _Read(partition, replica.epoch, host.time)
             operation = (number, partition, replica.epoch, 0, 0, (GET, KEYS[partition]))
-            request = Request(CLUSTER, 0, 0, 0, self._receipts[host.name], 500, (operation,))
+            request = Request(CLUSTER, 0, 0, 0, self._flow_tokens[host.name], 500, (operation,))
             host.from_clients.waiting.append((_CLIENT, request))
 
     def _on_reply(self, host: Host, number: int) -> None:

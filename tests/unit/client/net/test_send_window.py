@@ -122,10 +122,10 @@ def test_a_mark_that_was_not_sent_opens_no_window(node: Node) -> None:
 
 
 def test_large_replies_are_confirmed_without_a_further_call(node: Node) -> None:
-    for receipt in (5, 7):
+    for flow_token in (5, 7):
         assert not node.unread
         node.replies.append(
-            encode(Reply(CLUSTER, 1, 0, 1, receipt, (9,), (bytes(limits.UNREAD_SHARE_BYTES // 2),), ()))
+            encode(Reply(CLUSTER, 1, 0, 1, flow_token, (9,), (bytes(limits.UNREAD_SHARE_BYTES // 2),), ()))
         )
         node.transport.receive(NODE)
     assert list(map(decode, node.unread)) == [Request(b"", 0, 0, 0, 7, 0, ())]

@@ -227,51 +227,51 @@ def test_a_long_reply_with_results_and_refusals_is_split(core: DataPlane) -> Non
 BIG = limits.VALUE_BYTES_MAX
 
 
-def receipt_of(core: DataPlane, *wanted: Command, receipt: int = 0, now: Instant = START) -> tuple[int, bool]:
-    """Return the receipt of the reply, and whether all operations were refused as overload."""
-    core.receive(b"peer", request(*wanted, receipt=receipt), now)
+def flow_token_of(core: DataPlane, *wanted: Command, flow_token: int = 0, now: Instant = START) -> tuple[int, bool]:
+    """Return the flow-control token of the reply, and whether all operations were refused as overload."""
+    core.receive(b"peer", request(*wanted, flow_token=flow_token), now)
     ((_, reply),) = core.drain()
     assert isinstance(reply, Reply)
     refused = {refusal for _, refusal, _ in reply.refusals}
     assert refused <= {Refusal.OVERLOADED}
-    return reply.receipt, bool(refused)
+    return reply.flow_token, bool(refused)
 
 
 def fill_up(core: DataPlane) -> int:
-    """Exceed the limit of unread replies of a client; return the last receipt before the refusal."""
+    """Exceed the limit of unread replies of a client; return the last flow-control token before the refusal."""
     execute(core, set_(b"big", bytes(BIG)))
     last = 0
     for _ in range(limits.UNREAD_REPLY_BYTES_MAX // BIG + 5):
-        receipt, refused = receipt_of(core, get(b"big"))
+        flow_token, refused = flow_token_of(core, get(b"big"))
         if refused:
             return last
-        last = receipt
+        last = flow_token
     raise AssertionError("a client may leave everything unread")
 
 
 def test_a_client_that_does_not_read_is_refused_until_it_does(core: DataPlane) -> None:
     last = fill_up(core)
     for guess in (0, 1, last + 2, last ^ 2):
-        assert receipt_of(core, get(b"big"), incr(b"n"), receipt=guess)[1]
+        assert flow_token_of(core, get(b"big"), incr(b"n"), flow_token=guess)[1]
     assert execute(core, get(b"n"), peer=b"other") == [None], (
         "refused operations are not executed, and others are served"
     )
-    assert not receipt_of(core, get(b"big"), receipt=last)[1]
+    assert not flow_token_of(core, get(b"big"), flow_token=last)[1]
 
 
 def test_a_silent_overloaded_client_is_removed(core: DataPlane) -> None:
     fill_up(core)
     core.tick(later(60))
-    assert receipt_of(core, get(b"big"), now=later(60))[1]
+    assert flow_token_of(core, get(b"big"), now=later(60))[1]
     core.tick(later(200))
-    assert not receipt_of(core, get(b"big"), now=later(200))[1]
+    assert not flow_token_of(core, get(b"big"), now=later(200))[1]
 
 
 def test_an_overloaded_client_gets_no_table(core: DataPlane) -> None:
     last = fill_up(core)
     core.receive(b"peer", FetchTable(CLUSTER, 0, 0, 0), START)
     assert core.drain() == []
-    receipt_of(core, get(b"n"), receipt=last)
+    flow_token_of(core, get(b"n"), flow_token=last)
     assert isinstance(reply_to(core, FetchTable(CLUSTER, 0, 0, 0)), TableRows)
 
 

@@ -141,16 +141,16 @@ def test_the_unread_replies_of_all_clients_are_limited() -> None:
     clients, now = Clients(random.Random(1)), Instant(0.0, 0)
     count = limits.UNREAD_TOTAL_BYTES_MAX // limits.UNREAD_REPLY_BYTES_MAX
     peers = [b"greedy %d" % number for number in range(count)]
-    receipts = {}
+    flow_tokens = {}
     for peer in peers:
         clients.seen(peer, now)
-        receipts[peer] = clients.on_reply(peer, limits.UNREAD_REPLY_BYTES_MAX)
+        flow_tokens[peer] = clients.on_reply(peer, limits.UNREAD_REPLY_BYTES_MAX)
     for peer, size_bytes in ((b"modest", limits.UNREAD_SHARE_BYTES), (b"late", limits.UNREAD_SHARE_BYTES + 1)):
         clients.seen(peer, now)
         clients.on_reply(peer, size_bytes)
     assert not clients.seen(b"modest", now).is_overloaded
     assert all(clients.seen(peer, now).is_overloaded for peer in (b"late", *peers))
-    clients.seen(peers[0], now).on_receipt(receipts[peers[0]])
+    clients.seen(peers[0], now).on_flow_token(flow_tokens[peers[0]])
     assert not any(clients.seen(peer, now).is_overloaded for peer in (b"late", *peers))
 
 

@@ -51,7 +51,7 @@ def test_the_connection_ends_if_refusals_are_not_read(core: DataPlane, ended: li
         ((_, reply),) = core.drain()
         assert isinstance(reply, Reply)
         if reads:
-            core.receive(b"peer", request(receipt=reply.receipt), START)
+            core.receive(b"peer", request(flow_token=reply.flow_token), START)
         if ended:
             break
     assert ended == ([] if reads else [b"peer"])
