@@ -2,8 +2,8 @@
 
 Each item goes to one caller, also if a write is sent again. Small items take one write. Large ones are read first, and
 then removed if they are still there, so their callers take turns with an `AdvisoryLock`. Items that a caller does not
-get are put back: after an error or an interrupt by the pop itself, and after a timeout by its sequel
-(`gimmal.client.core.sequels`).
+get are put back: after an error or an interrupt by the pop itself, and after a timeout by its compensation
+(`gimmal.client.core.compensations`).
 """
 
 import logging
@@ -70,7 +70,7 @@ def _was_not_applied(error: GimmalError) -> bool:
 def ending_pops(commands: Commands, core: ClientCore, until: float) -> Iterator[float]:
     """Begin no more pops, and yield pauses in seconds until the others have ended. The last is 0 if some remain."""
     commands.open_pops.is_closing = True
-    while count := len(commands.open_pops.running) + len(core.sequels.calls):
+    while count := len(commands.open_pops.running) + len(core.compensations.calls):
         if time.monotonic() >= until:
             logger.warning("the client closes during pops of lists, whose items may be lost: %d", count)
             yield 0.0
@@ -169,9 +169,9 @@ class _Pop:
             except GeneratorExit:
                 raise
             except GimmalError as error:
-                if call.sequel is None:
+                if call.compensation is None:
                     raise
-                yield BackgroundStep(call.sequel)
+                yield BackgroundStep(call.compensation)
                 text = f"{error}. If a reply still arrives, this client puts the items back"
                 raise PopTimeout(text, maybe_applied=True) from None
             except BaseException as interrupt:
@@ -189,17 +189,17 @@ class _Pop:
             try:
                 yield from self._write(command)
             except PopTimeout:
-                continue  # its sequel reports a failure
+                continue  # its compensation reports a failure
             except GimmalError as error:
                 self._warn(error)
                 if _was_not_applied(error):
                     yield BackgroundStep(self._commands.one(command))
 
-    def _follow_up(self, sequel: Call[Any]) -> Command | None:
+    def _follow_up(self, compensation: Call[Any]) -> Command | None:
         """Return the write that undoes one that has ended after its timeout, or None if there is nothing to undo."""
-        ((_, command),) = sequel.parts
+        ((_, command),) = compensation.parts
         try:
-            reply = sequel.outcome()
+            reply = compensation.outcome()
         except GimmalError as error:
             if command[0] == lists.PUT_BACK or (isinstance(error, OperationTimeout) and error.maybe_applied):
                 self._warn(error)

@@ -98,7 +98,7 @@ def _count_by_partition(prefix: bytes, core: ClientCore) -> Flow[Counter[int]]:
 
 def delete(prefix: bytes, core: ClientCore) -> Flow[int]:
     """Delete the keys with a prefix, and return their number. Partitions without such keys get no command."""
-    core.recent_reads.drop_prefix(prefix)  # also those that others have deleted: they cause no write
+    core.read_cache.drop_prefix(prefix)  # also those that others have deleted: they cause no write
     counts = yield from _count_by_partition(prefix, core)
     cursors = {partition: _START for partition, number in counts.items() if number}
     deleted = 0

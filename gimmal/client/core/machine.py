@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.client.core.calls import Call
 from gimmal.client.core.cluster_check import ClusterCheck, may_succeed
+from gimmal.client.core.compensations import Compensations
 from gimmal.client.core.pending import REFRESH_WHILE_WAITING_S, SLOW_AFTER_S, PendingOperations
-from gimmal.client.core.recent_reads import RecentReads
+from gimmal.client.core.read_cache import ReadCache
 from gimmal.client.core.retry import ErrorBuilder
 from gimmal.client.core.routing import Link, Routes
-from gimmal.client.core.sequels import Sequels
 from gimmal.client.core.table_refresh import RefreshWaiters, TableRefresh
 from gimmal.cluster.table import NodeRow, Table
 from gimmal.compilation import mypyc_attr
@@ -64,7 +64,7 @@ class ClientCore:
         self.on_new_cluster: Callable[[], None] = lambda: None  # called before calls continue in another cluster
         self.problem_by_address: dict[str, str] = {}  # why nodes do not serve this client, the latest last
         self.counters: Counter[str] = Counter()
-        self.sequels = Sequels()
+        self.compensations = Compensations()
         self._routes = Routes(seeds, network, now)
         self._rng = rng
         self._now = now
@@ -87,11 +87,11 @@ class ClientCore:
         self.cluster_check = ClusterCheck(self._seeds)
         self._table_refresh = TableRefresh(self._rng, self._now)
         self._pending_operations = PendingOperations(
-            self._routes, self._table_refresh, self.sequels, self.counters, self._rng
+            self._routes, self._table_refresh, self.compensations, self.counters, self._rng
         )
         self._call_by_number = self._pending_operations.call_by_number
         self._write_sessions = self._pending_operations.write_sessions
-        self.recent_reads = RecentReads(self._call_by_number, self._write_sessions)
+        self.read_cache = ReadCache(self._call_by_number, self._write_sessions)
 
     @property
     def links(self) -> dict[str, Link]:
@@ -137,8 +137,8 @@ class ClientCore:
         """
         self._now = now
         self._check_earlier_limits(call, now)
-        if self.recent_reads.is_used:
-            self.recent_reads.on_start(call)
+        if self.read_cache.is_used:
+            self.read_cache.on_start(call)
         first = call.first = self._next_number
         self._next_number = first + len(call.parts)  # first: after an interrupt, no number is used twice
         self._set_deadline(call, timeout, now)
@@ -444,13 +444,13 @@ class ClientCore:
             and address in self._routes.links
         ):
             self._table_refresh.on_newer_version(address, message.table_version, now)
-        if self.sequels.calls:
+        if self.compensations.calls:
             self._follow_up()
         return finished
 
     def _follow_up(self) -> None:
-        for sequel in self.sequels.follow_up():
-            self.start(sequel, limits.TIMEOUT_MAX_S, self._now)
+        for compensation in self.compensations.follow_up():
+            self.start(compensation, limits.TIMEOUT_MAX_S, self._now)
 
     def _on_reply(self, address: str, reply: Reply) -> list[Call[Any]]:
         link = self._routes.links.get(address)
@@ -601,7 +601,7 @@ class ClientCore:
             self._ask_for_cluster(self.cluster_check.to_ask(self._connected(), now))
         if self._write_sessions.held:
             self._pending_operations.release_held()
-        if self.sequels.calls:
+        if self.compensations.calls:
             self._follow_up()
         return finished
 

@@ -161,13 +161,13 @@ class ListWorkload:
             self._proceed(running, partial(running.flow.throw, CancelledError()))
 
     def _observe(self, call: Call[Any]) -> None:
-        """Record the items that a call puts back, and those that its sequel does."""
+        """Record the items that a call puts back, and those that its compensation does."""
         follow_up = call.follow_up
 
-        def observed(sequel: Call[Any]) -> Command | None:
+        def observed(compensation: Call[Any]) -> Command | None:
             assert follow_up is not None
             with self._simulated():
-                return self._noted(follow_up.then(sequel), "list_items_put_back_late")
+                return self._noted(follow_up.then(compensation), "list_items_put_back_late")
 
         if follow_up is not None:
             call.follow_up = FollowUp(follow_up.command, observed)
@@ -240,9 +240,13 @@ class ListWorkload:
         """Return what can still change the lists."""
         if self._is_suspended:
             return []
-        sequels = sum(len(machine.core.sequels.calls) for machine in self._clients.machines)
+        compensations = sum(len(machine.core.compensations.calls) for machine in self._clients.machines)
         leaders = self._leaders()
-        found = [f"{len(self._running)} flows and {sequels} sequels are running"] if self._running or sequels else []
+        found = (
+            [f"{len(self._running)} flows and {compensations} compensations are running"]
+            if self._running or compensations
+            else []
+        )
         return found + [
             f"{key} is not served, or locked"
             for key in _KEYS

@@ -174,7 +174,7 @@ def test_a_pop_that_has_timed_out_puts_its_items_back_when_the_reply_arrives(
     assert not any(b"k" in engine.keys.records for engine in engines(world))
     world.run(12.0)
     assert (run(world, other.lrange("k", 0, -1)), run(world, other.ttl("k")) > 500) == ([1, item, 3], True)
-    assert not db.client.core.sequels.calls
+    assert not db.client.core.compensations.calls
 
 
 def test_a_pop_that_has_timed_out_is_not_applied_later(world: QueueWorld, db: SimulatedClient) -> None:
@@ -199,7 +199,7 @@ def test_an_interrupted_pop_ends_only_when_its_items_are_back(world: QueueWorld,
 
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
-def test_a_sequel_outlasts_an_outage(world: QueueWorld, db: SimulatedClient, is_interrupted: bool) -> None:
+def test_a_compensation_outlasts_an_outage(world: QueueWorld, db: SimulatedClient, is_interrupted: bool) -> None:
     run(world, db.rpush("k", 1))
     lose_replies(world, lists.POP, 6.0)
     running = start_pop(db)
@@ -227,7 +227,7 @@ def test_a_pop_whose_reply_never_arrives_is_logged(
     start_pop(db)
     world.run(5.0)
     assert "items of a failed pop may be lost: key b'k'" in caplog.text
-    assert not db.client.core.sequels.calls
+    assert not db.client.core.compensations.calls
 
 
 def test_a_client_that_closes_completes_its_pops_and_begins_no_other(world: QueueWorld, db: SimulatedClient) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call, GatherCall
-from gimmal.client.core.recent_reads import RecentRead
+from gimmal.client.core.read_cache import CachedRead
 from gimmal.client.keys.watch import wait_for_records
 from gimmal.errors import Conflict, InvalidArgument, NotAnInteger, OperationTimeout, OutOfMemory, QueueFull, StaleLease
 from gimmal.node.data.group_work import GroupWork
@@ -449,13 +449,13 @@ def test_a_refused_retry_of_a_commit_does_not_hide_that_it_was_applied(world: Qu
     assert (error.maybe_applied, values(world, *keys)) == (True, [1, 1])
 
 
-def test_a_transaction_drops_only_its_keys_from_the_recent_reads(world: QueueWorld, client: QueueClient) -> None:
+def test_a_transaction_drops_only_its_keys_from_the_read_cache(world: QueueWorld, client: QueueClient) -> None:
     low, other, high = keys_in(world, 0, 3, 7)
-    cache = client.core.recent_reads
+    cache = client.core.read_cache
     cache.is_used = True
     for key in (low, other, high):
-        read = client.call(lambda commands: RecentRead(commands.part((kv.GET, key.encode())))).call  # noqa: B023
-        assert isinstance(read, RecentRead)
+        read = client.call(lambda commands: CachedRead(commands.part((kv.GET, key.encode())))).call  # noqa: B023
+        assert isinstance(read, CachedRead)
         cache.store(read, world.now, None)
     Steps(client).incr(low, high).commit()
     world.run(0.1)

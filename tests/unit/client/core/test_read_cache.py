@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from gimmal.client.commands import Commands
-from gimmal.client.core import recent_reads
+from gimmal.client.core import read_cache
 from gimmal.client.core.calls import Call
-from gimmal.client.core.recent_reads import RecentRead
+from gimmal.client.core.read_cache import CachedRead
 from gimmal.client.values import Values
 from gimmal.store import keys as kv
 from gimmal.wire.commands import Spec, keys_of
@@ -21,7 +21,7 @@ class Reader:
     def __init__(self) -> None:
         self.world = QueueWorld()
         self.core = self.world.client().core
-        self.cache = self.core.recent_reads
+        self.cache = self.core.read_cache
         self.commands = Commands(len(self.world.table.partitions), Values())
 
     def start(self, call: Call[Any]) -> None:
@@ -31,13 +31,13 @@ class Reader:
         while not call.is_done:
             self.world.run(0.005)
 
-    def ask(self, key: bytes = b"k") -> RecentRead:
+    def ask(self, key: bytes = b"k") -> CachedRead:
         self.cache.is_used = True
-        read = RecentRead(self.commands.part((kv.GET, key)))
+        read = CachedRead(self.commands.part((kv.GET, key)))
         self.start(read)
         return read
 
-    def stores(self, read: RecentRead) -> bool:
+    def stores(self, read: CachedRead) -> bool:
         self.cache.store(read, 10.0, b"record")
         return self.has(read.parts[0][1][1])
 
@@ -51,9 +51,9 @@ def test_a_record_is_found_until_it_is_too_old() -> None:
     assert not reader.has()
     assert reader.stores(first), "a later read does not take its place"
     reader.cache.store(second, 5.0, b"older")
-    slot = reader.cache.find(b"k", 9.0)
-    assert slot is not None
-    assert slot.state == (10.0, b"record")
+    entry = reader.cache.find(b"k", 9.0)
+    assert entry is not None
+    assert entry.state == (10.0, b"record")
     assert reader.cache.find(b"k", 10.0) is None
 
 
@@ -82,7 +82,7 @@ def test_a_write_before_the_first_use_counts_and_other_keys_do_not() -> None:
 
 @pytest.mark.source_only
 def test_the_oldest_records_leave_a_full_cache(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recent_reads, "GENERATION_BYTES", 3_000)
+    monkeypatch.setattr(read_cache, "GENERATION_BYTES", 3_000)
     reader, keys = Reader(), [b"%d" % number for number in range(100)]
     for key in keys:
         reader.stores(reader.ask(key))

@@ -1,11 +1,11 @@
 """The cache of `get(key, max_age=...)`: the records that one client has read, and when it asked for them.
 
-A read gets a `Slot` when it starts, and fills it with its reply. A write of this client removes the slots of its keys
-when it starts, so the reply to an earlier read fills a slot outside the cache. While a write has no reply, reads of its
-keys get no slot: they could overtake it.
+A read gets a `CacheEntry` when it starts, and fills it with its reply. A write of this client removes the entries of
+its keys when it starts, so the reply to an earlier read fills an entry outside the cache. While a write has no reply,
+reads of its keys get no entry: they could overtake it.
 
-The slots are in two generations. When the young one is full, the old one is dropped. So a hit changes nothing, and any
-thread may call `find` and `store`. Times are monotonic seconds.
+The entries are in two generations. When the young one is full, the old one is dropped. So a hit changes nothing, and
+any thread may call `find` and `store`. Times are monotonic seconds.
 """
 
 import math
@@ -20,10 +20,10 @@ from gimmal.wire.commands import COMMANDS, keys_of
 
 GENERATION_BYTES = 16 * 1024 * 1024
 
-_SLOT_BYTES: Final = 256
+_ENTRY_BYTES: Final = 256
 
 
-class Slot:
+class CacheEntry:
     """`state` is (time before the request, record or None). It is one field, so that threads see both or neither."""
 
     __slots__ = ("state",)
@@ -32,46 +32,46 @@ class Slot:
         self.state: tuple[float, bytes | None] = -math.inf, None
 
 
-class RecentRead(Call[Any]):
-    """A GET whose result is the record, for the cache. `slot` is None if the record must not be stored."""
+class CachedRead(Call[Any]):
+    """A GET whose result is the record, for the cache. `entry` is None if the record must not be stored."""
 
-    __slots__ = ("slot",)
+    __slots__ = ("entry",)
 
     def __init__(self, part: tuple[int, Command]) -> None:
         super().__init__((part,), list)
-        self.slot: Slot | None = None
+        self.entry: CacheEntry | None = None
 
 
-class RecentReads:
+class ReadCache:
     """The cache of one client. It sees no call until `is_used` is set."""
 
     def __init__(self, call_by_number: Mapping[int, Call[Any]], write_sessions: WriteSessions) -> None:
         self.is_used = False
         self._call_by_number = call_by_number
         self._write_sessions = write_sessions
-        self._young: dict[bytes, Slot] = {}
-        self._old: dict[bytes, Slot] = {}
+        self._young: dict[bytes, CacheEntry] = {}
+        self._old: dict[bytes, CacheEntry] = {}
         self._young_bytes = 0  # removals do not reduce it
 
-    def find(self, key: bytes, since: float) -> Slot | None:
-        """Return the slot of a key, if its record was requested after `since`."""
-        for slot in (self._young.get(key), self._old.get(key)):
-            if slot is not None and slot.state[0] > since:
-                return slot
+    def find(self, key: bytes, since: float) -> CacheEntry | None:
+        """Return the entry of a key, if its record was requested after `since`."""
+        for entry in (self._young.get(key), self._old.get(key)):
+            if entry is not None and entry.state[0] > since:
+                return entry
         return None
 
-    def store(self, read: RecentRead, asked_at: float, record: bytes | None) -> None:
+    def store(self, read: CachedRead, asked_at: float, record: bytes | None) -> None:
         """Store the reply to a read, unless a later read was faster, or concurrent reads have filled the cache."""
-        slot = read.slot
-        if slot is not None and slot.state[0] < asked_at and self._young_bytes <= GENERATION_BYTES:
-            self._young_bytes += max(0, len(record or b"") - len(slot.state[1] or b""))
-            slot.state = asked_at, record
+        entry = read.entry
+        if entry is not None and entry.state[0] < asked_at and self._young_bytes <= GENERATION_BYTES:
+            self._young_bytes += max(0, len(record or b"") - len(entry.state[1] or b""))
+            entry.state = asked_at, record
 
     def on_start(self, call: Call[Any]) -> None:
         """Process a call that is about to be sent."""
-        if isinstance(call, RecentRead):
+        if isinstance(call, CachedRead):
             partition, command = call.parts[0]
-            call.slot = None if self._is_being_written(partition, command[1]) else self._slot_of(command[1])
+            call.entry = None if self._is_being_written(partition, command[1]) else self._entry_of(command[1])
         elif call.is_write:
             prefixes: dict[bytes, None] = {}
             for _, command in call.parts:
@@ -86,20 +86,20 @@ class RecentReads:
 
     def drop_prefix(self, prefix: bytes) -> None:
         """Drop the keys that start with a prefix. Any thread may call this."""
-        for slots in (self._young, self._old):
-            for key in list(slots):
+        for entries in (self._young, self._old):
+            for key in list(entries):
                 if key.startswith(prefix):
-                    slots.pop(key, None)
+                    entries.pop(key, None)
 
-    def _slot_of(self, key: bytes) -> Slot:
-        """Return the slot that all reads of a key share. With one for each, overlapping reads would never fill it."""
+    def _entry_of(self, key: bytes) -> CacheEntry:
+        """Return the entry that all reads of a key share. With one for each, overlapping reads would never fill it."""
         if self._young_bytes > GENERATION_BYTES:
             self._old, self._young, self._young_bytes = self._young, {}, 0
-        slot = self._young.get(key)
-        if slot is None:
-            slot = self._young[key] = Slot()
-            self._young_bytes += _SLOT_BYTES + len(key)
-        return slot
+        entry = self._young.get(key)
+        if entry is None:
+            entry = self._young[key] = CacheEntry()
+            self._young_bytes += _ENTRY_BYTES + len(key)
+        return entry
 
     def _is_being_written(self, partition: int, key: bytes) -> bool:
         session = self._write_sessions.by_partition.get(partition)
