@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _NODES: Final = 3
 _NODES_MAX: Final = 20
 _REDIS_PORT: Final = 6379
-_LOOKS_EVERY_S: Final = 0.1
+_POLL_INTERVAL_S: Final = 0.1
 _FILES_OF_ONE_NODE: Final = ("journal", "gimmal.toml")
 _OWN_SETTINGS: Final = ("listen", "data_dir")
 _NODE_SETTINGS: Final = (
@@ -229,7 +229,7 @@ class _Restarter:
     def look(self) -> None:
         """Wait a moment, and then handle the nodes that have ended or are due to start."""
         cluster, after_s, starts_at = self._cluster, self._after_s, self._starts_at
-        time.sleep(_LOOKS_EVERY_S)
+        time.sleep(_POLL_INTERVAL_S)
         for name in sorted({*cluster.names} - {*cluster.pids, *starts_at}):
             starts_at[name] = time.monotonic() + after_s
             plan = f"; it starts again in {after_s:g} s" if after_s < math.inf else ""

@@ -9,7 +9,7 @@ The texts name no nodes, because probes need no password.
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from gimmal.errors import with_way_out
+from gimmal.errors import with_recovery_advice
 
 DOWN: Final = "down"
 """The state that operators see for a node that the meta group has fenced."""
@@ -34,8 +34,10 @@ def outage(statuses: Iterable[Mapping[str, int | str]]) -> str:
     reachable, voters = int(best["voters_reachable"]), int(best["voters"])
     counts = f"{reachable} of {voters} voters reachable" if voters else "no voter reachable"
     if reachable > voters // 2:
-        return with_way_out(f"no leader of the meta group: {counts}. Retry; if this lasts, read the logs of the voters")
-    return with_way_out(f"no majority: {counts}. Start the other voters, or repair the network")
+        return with_recovery_advice(
+            f"no leader of the meta group: {counts}. Retry; if this lasts, read the logs of the voters"
+        )
+    return with_recovery_advice(f"no majority: {counts}. Start the other voters, or repair the network")
 
 
 def is_serving(status: Mapping[str, int | str]) -> bool:

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from gimmal.client.admin.balance import NodePlan
 
 
-_LOOKS_EVERY_S: Final = 0.5
+_POLL_INTERVAL_S: Final = 0.5
 _REPORTS_EVERY_S: Final = 2.0
 _STATUS_TIMEOUT_S: Final = 1.0
 _AS_REGISTERED: Final = "default"
@@ -185,7 +185,7 @@ def _wait_for_move(
                 if obstacle and obstacle != reported:
                     progress.print_problem(f"{name}: {obstacle}")
                 reported, reports_at = obstacle, now + _REPORTS_EVERY_S
-            time.sleep(min(_LOOKS_EVERY_S, give_up_at - now))
+            time.sleep(min(_POLL_INTERVAL_S, give_up_at - now))
             try:
                 cluster = client.cluster()
             except (NoRoute, OperationTimeout) as error:

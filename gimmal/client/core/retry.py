@@ -156,7 +156,7 @@ class Retries:
             longest_s = max(longest_s, backoff_s(record.overloads, _PAUSE_FIRST_S, _BUSY_PAUSE_MAX_S))
             record.overloads += 1
         pause_s = backoff_s(record.pauses, _PAUSE_FIRST_S, longest_s, self._rng)
-        if action is RetryAction.FINAL_ALONE:  # it only waits for the replies to earlier attempts, which are slow
+        if action is RetryAction.FAIL_IF_CERTAIN:  # it only waits for the replies to earlier attempts, which are slow
             pause_s = max(pause_s, call.timeout - (call.deadline - now))
         record.pauses += 1
         return self._before_deadline(call, pause_s, now)
@@ -168,10 +168,10 @@ class Retries:
         last_from = last_until - reply_s / 2  # a range, so that calls that began together do not return together
         return min(now + pause_s, self._rng.uniform(last_from, last_until)) if now < last_from else math.inf
 
-    def forget_finished(self, under_way: Container[int]) -> None:
+    def forget_finished(self, pending: Container[int]) -> None:
         """Drop the records of operations that are not under way."""
         records = self.record_by_number.items()
-        self.record_by_number = {number: record for number, record in records if number in under_way}
+        self.record_by_number = {number: record for number, record in records if number in pending}
 
 
 class QueueDeleted(QueueNotFound):
@@ -186,13 +186,13 @@ class RetryAction(Enum):
     """What the client does after a refusal."""
 
     FINAL = auto()  # fail: every attempt is refused in the same way
-    FINAL_ALONE = auto()  # fail, unless another attempt may have been applied: then retry at the same leader
+    FAIL_IF_CERTAIN = auto()  # fail, unless another attempt may have been applied: then retry at the same leader
     FOREIGN = auto()  # fail; with an unknown outcome if another attempt may have been applied
     TOO_OLD = auto()  # fail with an unknown outcome: the partition has forgotten the reply
     EXPIRED = auto()  # retry under a new session
     MOVED = auto()  # refresh the table, and retry at the new leader
     UNDECIDED = auto()  # the same; this attempt may still be applied
-    SHORT = auto()  # retry at the same leader, and ask other nodes whether it was replaced
+    UNDER_REPLICATED = auto()  # retry at the same leader, and ask other nodes whether it was replaced
     OVERLOADED = auto()  # retry at the same leader, after longer pauses
     BLOCKED = auto()  # retry at the same leader within a second: a lock or a backup may end at any time
 
@@ -203,26 +203,26 @@ ACTION_BY_REFUSAL: Final[dict[int, tuple[RetryAction, type[GimmalError]]]] = {
     Refusal.INTEGER_OVERFLOW: (RetryAction.FINAL, IntegerOverflow),
     Refusal.WRONG_TYPE: (RetryAction.FINAL, WrongType),
     Refusal.TOO_LARGE: (RetryAction.FINAL, TooLarge),
-    Refusal.DATA_LOST: (RetryAction.FINAL_ALONE, DataLost),  # a replica with an earlier attempt may return
+    Refusal.DATA_LOST: (RetryAction.FAIL_IF_CERTAIN, DataLost),  # a replica with an earlier attempt may return
     Refusal.NO_QUEUE: (RetryAction.FINAL, QueueNotFound),
     Refusal.NO_GROUP: (RetryAction.FINAL, GroupNotFound),
     Refusal.QUEUE_DELETED: (RetryAction.FINAL, QueueDeleted),
     Refusal.GROUP_DELETED: (RetryAction.FINAL, GroupDeleted),
     Refusal.SETTINGS_MISMATCH: (RetryAction.FINAL, QueueSettingsMismatch),
-    Refusal.FORBIDDEN: (RetryAction.FINAL_ALONE, PermissionDenied),
-    Refusal.NOT_ENABLED: (RetryAction.FINAL_ALONE, FeatureNotEnabled),
+    Refusal.FORBIDDEN: (RetryAction.FAIL_IF_CERTAIN, PermissionDenied),
+    Refusal.NOT_ENABLED: (RetryAction.FAIL_IF_CERTAIN, FeatureNotEnabled),
     Refusal.CONFLICT: (RetryAction.FINAL, Conflict),
     Refusal.STALE_DELIVERY: (RetryAction.FINAL, StaleLease),
     Refusal.TOO_LATE: (RetryAction.FINAL, Unavailable),
-    Refusal.QUEUE_FULL: (RetryAction.FINAL_ALONE, QueueFull),
-    Refusal.OUT_OF_MEMORY: (RetryAction.FINAL_ALONE, OutOfMemory),
-    Refusal.OUT_OF_DISK: (RetryAction.FINAL_ALONE, OutOfDisk),
+    Refusal.QUEUE_FULL: (RetryAction.FAIL_IF_CERTAIN, QueueFull),
+    Refusal.OUT_OF_MEMORY: (RetryAction.FAIL_IF_CERTAIN, OutOfMemory),
+    Refusal.OUT_OF_DISK: (RetryAction.FAIL_IF_CERTAIN, OutOfDisk),
     Refusal.WRONG_CLUSTER: (RetryAction.FOREIGN, RemoteProtocolError),
     Refusal.TOO_OLD: (RetryAction.TOO_OLD, Unavailable),
     Refusal.SESSION_EXPIRED: (RetryAction.EXPIRED, Unavailable),
     Refusal.MOVED: (RetryAction.MOVED, NoRoute),
     Refusal.UNDECIDED: (RetryAction.UNDECIDED, NoRoute),
-    Refusal.NOT_ENOUGH_REPLICAS: (RetryAction.SHORT, NotEnoughReplicas),
+    Refusal.NOT_ENOUGH_REPLICAS: (RetryAction.UNDER_REPLICATED, NotEnoughReplicas),
     Refusal.PAUSED: (RetryAction.BLOCKED, Overloaded),
     Refusal.LOCKED: (RetryAction.BLOCKED, Overloaded),
     Refusal.OVERLOADED: (RetryAction.OVERLOADED, Overloaded),

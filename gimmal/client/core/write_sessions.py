@@ -34,7 +34,7 @@ _OPENINGS_FROM: Final = 2**62
 
 
 class WriteSession:
-    """The writes of one client to one partition. `under_way` contains all numbers that have no reply yet.
+    """The writes of one client to one partition. `pending` contains all numbers that have no reply yet.
 
     `numbers` starts at the low watermark and may contain finished numbers: they are dropped from its front by the next
     `admit`, so a reply costs nothing here. `opening` is the number of the operation that opens the session (0: none).
@@ -43,7 +43,7 @@ class WriteSession:
     """
 
     __slots__ = (
-        "_under_way",
+        "_pending",
         "abandoned",
         "attempts",
         "id",
@@ -57,8 +57,8 @@ class WriteSession:
         "waiting",
     )
 
-    def __init__(self, partition: int, under_way: Container[int]) -> None:
-        self._under_way = under_way
+    def __init__(self, partition: int, pending: Container[int]) -> None:
+        self._pending = pending
         self.partition = partition
         self.id = 0
         self.is_open = False
@@ -73,8 +73,8 @@ class WriteSession:
 
     def admit(self, number: int) -> LowWatermark:
         """Add a number above all others; return the low watermark to send with it, or 0 if the session is full."""
-        numbers, under_way = self.numbers, self._under_way
-        while numbers and numbers[0] not in under_way:
+        numbers, pending = self.numbers, self._pending
+        while numbers and numbers[0] not in pending:
             del numbers[0]
         if len(numbers) >= limits.SESSION_REPLIES_MAX:
             return 0
@@ -89,7 +89,7 @@ class WriteSession:
             if numbers[at] != number:  # an interrupt prevented `admit`; the partition checks whether it is too old
                 insort(numbers, number)
             return self._with_abandoned(
-                next(low_watermark for low_watermark in numbers if low_watermark in self._under_way)
+                next(low_watermark for low_watermark in numbers if low_watermark in self._pending)
             )
         return self.admit(number)
 
@@ -123,7 +123,7 @@ class WriteSession:
             return found
         count = 0
         for number in self.waiting:
-            if number in self._under_way:
+            if number in self._pending:
                 low_watermark = self.low_watermark_for(number)
                 if not low_watermark:
                     break
@@ -135,11 +135,11 @@ class WriteSession:
 
     def is_idle(self) -> bool:
         """Return whether the session is open, and none of its writes is under way."""
-        return self.is_open and not any(number in self._under_way for number in self.numbers)
+        return self.is_open and not any(number in self._pending for number in self.numbers)
 
     def has_waiting(self) -> bool:
         """Drop finished writes from the queue; return whether any are left."""
-        self.waiting = [number for number in self.waiting if number in self._under_way]
+        self.waiting = [number for number in self.waiting if number in self._pending]
         return bool(self.waiting)
 
 
@@ -150,20 +150,20 @@ class WriteSessions:
     them is sent again. `held` has the sessions that may have queued writes, by partition.
     """
 
-    def __init__(self, under_way: Container[int], rng: "Random") -> None:
+    def __init__(self, pending: Container[int], rng: "Random") -> None:
         self.by_partition: dict[int, WriteSession] = {}
         self.openings: dict[int, WriteSession] = {}
         self.held: dict[int, WriteSession] = {}
         self.retry_at = math.inf
         self._next_opening = _OPENINGS_FROM
-        self._under_way = under_way
+        self._pending = pending
         self._rng = rng
 
     def hold(self, partition: int, number: int) -> WriteSession:
         """Queue a write in the session of its partition, and return the session."""
         session = self.by_partition.get(partition)
         if session is None:
-            session = self.by_partition[partition] = WriteSession(partition, self._under_way)
+            session = self.by_partition[partition] = WriteSession(partition, self._pending)
         session.hold(number)
         self.held[partition] = session
         return session
@@ -260,7 +260,7 @@ class WriteSessions:
         """Drop finished writes; return those `queued` openings that no write waits for."""
         for session in self.by_partition.values():
             if session.stale:
-                session.stale = {number for number in session.stale if number in self._under_way}
+                session.stale = {number for number in session.stale if number in self._pending}
         in_vain: set[int] = set()
         for session in self.held.values():
             if not session.has_waiting() and session.opening in queued:

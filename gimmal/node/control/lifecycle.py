@@ -37,7 +37,7 @@ from gimmal.cluster.meta.commands import Outcome, Registration, Restored, read_r
 from gimmal.cluster.meta.group import genesis, read_genesis
 from gimmal.cluster.raft import Snapshot
 from gimmal.cluster.table import FENCED, Addresses, Table
-from gimmal.errors import SEE_STATUS, WAY_OUT, ConfigError, RemoteProtocolError
+from gimmal.errors import SEE_DISASTER_RECOVERY, SEE_STATUS, ConfigError, RemoteProtocolError
 from gimmal.node.config import NodeConfig
 from gimmal.node.control.meta_member import MetaMember, node_name
 from gimmal.node.control.voter_search import VoterSearch
@@ -216,7 +216,7 @@ class NodeLifecycle:
     def _forgotten_table_text(self) -> str:
         return (
             f"{self.me.name} has a cluster table that the meta group has forgotten: the journal of a voter has gone "
-            f"back. This node may have acknowledged writes that the others lack: keep its data directory. {WAY_OUT}"
+            f"back. This node may have acknowledged writes that the others lack: keep its data directory. {SEE_DISASTER_RECOVERY}"
         )
 
     def _no_reply_reason(self) -> str:

@@ -27,7 +27,7 @@ from gimmal.cluster.meta.voters import voters_wanted
 from gimmal.cluster.raft import FollowerLostEntries, JournalFault, Save, SecondLeader
 from gimmal.cluster.table import FENCED, Table
 from gimmal.cluster.table_sync import TableSync
-from gimmal.errors import WAY_OUT, RemoteProtocolError
+from gimmal.errors import SEE_DISASTER_RECOVERY, RemoteProtocolError
 from gimmal.node.config import NodeConfig
 from gimmal.node.control.latency import LatencyReporter
 from gimmal.node.control.lifecycle import (
@@ -603,7 +603,7 @@ class ControlPlane:
                 "warning",
                 f"no leader of the meta group for {waited_s:.0f} s: an election needs a majority of {voters}. Start "
                 "them, or repair the network. If addresses have changed, give all nodes a --join with the new ones. "
-                + WAY_OUT,
+                + SEE_DISASTER_RECOVERY,
             )
 
     def _described(self, voter: str, now: float) -> str:
@@ -701,10 +701,10 @@ def _journal_fault(event: JournalFault) -> str:
     if isinstance(event, SecondLeader):
         return (
             f"node {name} is a second leader of the meta group in term {event.term}: the journal of a voter has gone "
-            f"back. Stop all nodes, and keep their data directories. {WAY_OUT}"
+            f"back. Stop all nodes, and keep their data directories. {SEE_DISASTER_RECOVERY}"
         )
     return (
         f"node {name} has committed entry {event.committed} of the meta group, which this leader lacks: the journal "
         f"of another voter has gone back. Node {name} may have acknowledged writes that the others lack: keep its "
-        f"data directory. {WAY_OUT}"
+        f"data directory. {SEE_DISASTER_RECOVERY}"
     )

@@ -33,7 +33,7 @@ class GroupWork:
     """The work under way in the partitions that one incarnation leads."""
 
     def __init__(self) -> None:
-        self._under_way: list[tuple[Replica, int, int]] = []  # replica, sequence number, work
+        self._pending: list[tuple[Replica, int, int]] = []  # replica, sequence number, work
         self._total = 0
         # By shard: the sequence number of its last CREATE_GROUP under way, and the names of the groups.
         self._creating: dict[tuple[Replica, bytes], tuple[int, set[bytes]]] = {}
@@ -88,7 +88,7 @@ class GroupWork:
 
     def add(self, replica: Replica, work: int) -> None:
         """Count the command that is proposed to a replica next."""
-        self._under_way.append((replica, replica.log.last + 1, work))
+        self._pending.append((replica, replica.log.last + 1, work))
         self._total += work
 
     def admit(self, replica: Replica, work: int) -> bool:
@@ -100,22 +100,20 @@ class GroupWork:
 
     def end_turn(self, leadership: Leadership) -> None:
         """Stop counting committed commands, and those of partitions that are stuck: they must not block the others."""
-        if self._under_way:
-            self._under_way = [
-                (replica, seq, work)
-                for replica, seq, work in self._under_way
-                if _is_under_way(leadership, replica, seq)
+        if self._pending:
+            self._pending = [
+                (replica, seq, work) for replica, seq, work in self._pending if _is_pending(leadership, replica, seq)
             ]
-            self._total = sum(work for _, _, work in self._under_way)
+            self._total = sum(work for _, _, work in self._pending)
         if self._creating:
             self._creating = {
                 (replica, key): (seq, names)
                 for (replica, key), (seq, names) in self._creating.items()
-                if _is_under_way(leadership, replica, seq)
+                if _is_pending(leadership, replica, seq)
             }
 
 
-def _is_under_way(leadership: Leadership, replica: Replica, seq: int) -> bool:
+def _is_pending(leadership: Leadership, replica: Replica, seq: int) -> bool:
     """Return whether an entry has not committed yet, and can be expected to."""
     is_served = leadership.served.get(replica.partition) is replica
     return replica.commit < seq and is_served and leadership.may_write(replica)

@@ -126,7 +126,7 @@ class MemoryLimits:
         return footprint.entries - kept_entries, footprint.size_bytes - kept_bytes
 
 
-class Objection(NamedTuple):
+class Rejection(NamedTuple):
     """Why a write is not accepted now. With `may_wait`, writes under way may change that."""
 
     reason: str
@@ -232,7 +232,7 @@ class MemoryLimiter(Component):
 
     # -- the rule -------------------------------------------------------------------------------------------------
 
-    def objection_to(
+    def rejection_of(
         self,
         engine: Engine,
         command: Command,
@@ -240,7 +240,7 @@ class MemoryLimiter(Component):
         *,
         is_worker: bool = False,
         replicas: tuple[Incarnation, ...] = (),
-    ) -> Objection | None:
+    ) -> Rejection | None:
         """Return why a write is not accepted, or None if it is.
 
         `waited_s` is how long it has waited already, and `replicas` are the nodes that would store it.
@@ -252,21 +252,21 @@ class MemoryLimiter(Component):
         percent = ceiling_percent(engine.keys, command, is_worker=is_worker)
         if percent < 100 and self.leadership.level < WORKER_REQUEST_LEVEL and not is_pinned(command):
             percent = 100  # it may be a restore that loads a long collection, and cannot say so yet
-        objection = self._compare(added, percent, waited_s, 0)
-        if objection is not None and COMMANDS[command[0]].has_steps and self._may_hold_more(command):
-            objection = self._compare_steps(engine, command, added, percent, waited_s)
-        if objection is None and self._report_by_follower:
-            objection = self._compare_followers(replicas, added, percent, waited_s)
-            if objection is not None and self._adds_no_kept_data(engine, command, added):
-                objection = None
-        if objection is not None:
-            return Objection(objection.reason + _backlog(engine.queues, command), objection.may_wait)
+        rejection = self._compare(added, percent, waited_s, 0)
+        if rejection is not None and COMMANDS[command[0]].has_steps and self._may_hold_more(command):
+            rejection = self._compare_steps(engine, command, added, percent, waited_s)
+        if rejection is None and self._report_by_follower:
+            rejection = self._compare_followers(replicas, added, percent, waited_s)
+            if rejection is not None and self._adds_no_kept_data(engine, command, added):
+                rejection = None
+        if rejection is not None:
+            return Rejection(rejection.reason + _backlog(engine.queues, command), rejection.may_wait)
         if waited_s < WAIT_S_MAX and self._is_eviction_behind():
-            return Objection("", may_wait=True)
+            return Rejection("", may_wait=True)
         return None
 
-    def _compare(self, added: Footprint, percent: int, waited_s: float, excused_bytes: int) -> Objection | None:
-        """Return the objection to new data, if it does not fit beside the kept data below a ceiling."""
+    def _compare(self, added: Footprint, percent: int, waited_s: float, excused_bytes: int) -> Rejection | None:
+        """Return the rejection of new data, if it does not fit beside the kept data below a ceiling."""
         limits, usage = self._limits, self._memory_usage
         kept_entries, kept_bytes = limits.kept(usage.total)
         upcoming_entries, upcoming_bytes = limits.kept(usage.upcoming)
@@ -277,7 +277,7 @@ class MemoryLimiter(Component):
             reserved = own_entries + new_entries if new_entries else 0
             if not self._fits(added.entries, rest=room - upcoming_entries, reserved=reserved, waited_s=waited_s):
                 text = f"the node has reached max_entries: it holds {kept_entries} of {limits.max_entries} keys"
-                return self._object(text + " that it may not evict", percent, room, waited_s)
+                return self._reject(text + " that it may not evict", percent, room, waited_s)
         if limits.max_memory_bytes is not None and added.size_bytes > 0:
             self._lower_inherited(kept_bytes + upcoming_bytes, limits.max_memory_bytes)
             if percent > 100:  # many workers that return would else take their own room, with their write sessions
@@ -291,7 +291,7 @@ class MemoryLimiter(Component):
                     f"the node would exceed max_memory: {kept_bytes} of {limits.max_memory_bytes} bytes are in use by "
                     f"queues and keys that it may not evict, and {added.size_bytes} more are needed"
                 )
-                return self._object(text, percent, room, waited_s)
+                return self._reject(text, percent, room, waited_s)
         return None
 
     def _fits(self, needed: int, *, rest: int, reserved: int, waited_s: float) -> bool:
@@ -312,13 +312,13 @@ class MemoryLimiter(Component):
             has_turn or (waited_s >= WAIT_S_MAX and reserved == needed)  # with many leaders, its turn may be far away
         )
 
-    def _object(self, text: str, percent: int, room: int, waited_s: float) -> Objection:
-        """Return the objection to a write that would leave `room` if no other write were under way."""
+    def _reject(self, text: str, percent: int, room: int, waited_s: float) -> Rejection:
+        """Return the rejection of a write that would leave `room` if no other write were under way."""
         if percent < 100:
             what = "messages and list items" if percent == MESSAGES_PERCENT else "items of long sorted sets and streams"
             text += f"; new {what} are refused from {percent} % on"
         wait_s = _SHARE_WAIT_S_MAX if room >= 0 else WAIT_S_MAX * (self._memory_usage.freeing > 0)
-        return Objection(text, waited_s < wait_s)
+        return Rejection(text, waited_s < wait_s)
 
     def _is_eviction_behind(self) -> bool:
         """Return whether much cache is above the limits, because writes arrive faster than it is evicted."""
@@ -408,8 +408,8 @@ class MemoryLimiter(Component):
 
     def _compare_followers(
         self, replicas: tuple[Incarnation, ...], added: Footprint, percent: int, waited_s: float
-    ) -> Objection | None:
-        """Return an objection if a follower is above a ceiling. The write waits, because its report may be old."""
+    ) -> Rejection | None:
+        """Return a rejection if a follower is above a ceiling. The write waits, because its report may be old."""
         if percent > 100:  # writes under way may have taken the follower past a ceiling, and it must still drain
             percent += _INHERITED_PERCENT_MAX
         for report in self._reports():
@@ -418,7 +418,7 @@ class MemoryLimiter(Component):
                 reported, setting = report.entries_percent, "max_entries"
             if reported > percent and report.sender in [member.name for member in replicas]:
                 text = f"its follower {report.sender} is full: it keeps {reported} % of its {setting}"
-                return Objection(text, waited_s < WAIT_S_MAX)
+                return Rejection(text, waited_s < WAIT_S_MAX)
         return None
 
     def _adds_no_kept_data(self, engine: Engine, command: Command, added: Footprint) -> bool:
@@ -430,8 +430,8 @@ class MemoryLimiter(Component):
 
     def _compare_steps(
         self, engine: Engine, command: Command, added: Footprint, percent: int, waited_s: float
-    ) -> Objection | None:
-        """Apply the rule to only the data of transactions. This takes longer, so it follows an objection.
+    ) -> Rejection | None:
+        """Apply the rule to only the data of transactions. This takes longer, so it follows a rejection.
 
         Their *bookkeeping*, the locks and decisions, ends with them. If it counted, transactions that each have a part
         prepared could fill the node and then all wait for each other.

@@ -22,7 +22,7 @@ from typing import Final, Protocol
 
 from gimmal.cluster.meta.group import replayed
 from gimmal.cluster.raft import JournalCorrupt, Save, Stored, read_journal, rewritten
-from gimmal.errors import WAY_OUT, ConfigError, GimmalError, RemoteProtocolError
+from gimmal.errors import SEE_DISASTER_RECOVERY, ConfigError, GimmalError, RemoteProtocolError
 from gimmal.node.control.meta_member import ProcessStarts, node_name
 from gimmal.node.storage.files import DiskReserve, DurableFiles, LogError, LogFiles, write_all
 from gimmal.system.calls import sync_data, sync_file, sync_path
@@ -214,7 +214,7 @@ def recover_journal(journal: JournalStorage, name: str) -> bytes:
         raise JournalCorrupt(
             f"node {name} cannot use the data directory {journal.directory}: {damage}. If the other nodes have a "
             "majority of the voters (`gimmal status` shows it), move the content of this directory to another place, "
-            f"and start the node with --join: it gets its replicas from the others. {WAY_OUT}"
+            f"and start the node with --join: it gets its replicas from the others. {SEE_DISASTER_RECOVERY}"
         ) from None
     owner = node_name(found.identity.voter)
     if owner != name:

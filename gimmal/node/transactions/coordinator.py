@@ -91,8 +91,8 @@ class Coordinator:
     def _propose(self, partition: int, command: Command) -> None:
         """Log a command, unless it waits for its commit already or the partition accepts no writes. It is repeated."""
         replica = self._served[partition]
-        is_under_way = replica.commit < self._seq_by_proposal.get((partition, command), 0)
-        if not is_under_way and self._leadership.may_write(replica):
+        is_pending = replica.commit < self._seq_by_proposal.get((partition, command), 0)
+        if not is_pending and self._leadership.may_write(replica):
             self._leadership.propose(partition, command)
             self._seq_by_proposal[partition, command] = replica.log.last
 

@@ -10,7 +10,7 @@ import pytest
 
 import gimmal
 from gimmal.client.net import sockets
-from gimmal.errors import WAY_OUT, NoRoute, OperationTimeout, Unavailable
+from gimmal.errors import SEE_DISASTER_RECOVERY, NoRoute, OperationTimeout, Unavailable
 from gimmal.testing import LocalCluster
 from tests.integration.node.test_node_process import free_addresses, node
 from tests.integration.waiting import wait_until
@@ -117,7 +117,7 @@ def test_the_error_says_that_an_advertised_name_does_not_resolve(tmp_path: Path,
         with pytest.raises(gimmal.GimmalError, match=r"cannot resolve 'node\.test'.* advertises a name") as caught:
             db.get("key", timeout=3)
         assert "not reachable from here" in str(caught.value)
-        assert WAY_OUT not in str(caught.value), "the cluster is healthy"
+        assert SEE_DISASTER_RECOVERY not in str(caught.value), "the cluster is healthy"
         with pytest.raises(gimmal.GimmalError, match=r"cannot resolve 'node\.test'"):
             db.set("key", 1, timeout=1)
         names.ends["node.test"] = [("127.0.0.1", 0)]

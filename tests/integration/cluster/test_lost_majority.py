@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from gimmal.errors import SEE_STATUS, WAY_OUT, GimmalError
+from gimmal.errors import SEE_DISASTER_RECOVERY, SEE_STATUS, GimmalError
 from gimmal.testing import LocalCluster
 from tests.integration.monitoring.http_client import fetch, metric
 from tests.integration.shell import Shell
@@ -12,7 +12,7 @@ from tests.integration.waiting import wait_until
 
 
 @pytest.mark.slow
-def test_each_error_points_to_the_way_out(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_each_error_points_to_disaster_recovery(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     gimmal = Shell(capsys)
     with LocalCluster(3, partitions=8, http=True) as cluster, cluster.connect(timeout=30) as db:
         url, seeds = cluster.urls["n1"], ("--seeds", cluster.addresses["n1"], "--timeout", "2")
@@ -31,10 +31,10 @@ def test_each_error_points_to_the_way_out(capsys: pytest.CaptureFixture[str], tm
                     call(key, *arguments, timeout=timeout_s)
                 timeout_s = 1.0
                 text = str(caught.value)
-                assert ("gimmal status" in text, WAY_OUT in text) == (True, False), text
+                assert ("gimmal status" in text, SEE_DISASTER_RECOVERY in text) == (True, False), text
         for words in (("backup", str(tmp_path / "backup")), ("count",), ("drain", "n1"), ("rebalance", "--pause")):
             status, _, error = gimmal(*words, *seeds)
-            assert (status, "gimmal status" in error or WAY_OUT in error) == (1, True), error
+            assert (status, "gimmal status" in error or SEE_DISASTER_RECOVERY in error) == (1, True), error
         assert "the result is unknown" in error
         assert "NoRoute" in gimmal("rebalance", "--pause", "--seeds", "127.0.0.1:1", "--timeout", "0.2")[2]
 
@@ -53,5 +53,5 @@ def test_survivors_that_restart_say_the_same(capsys: pytest.CaptureFixture[str])
             wait_until(lambda: gimmal("health", "--node", address)[1].startswith("no majority"), "it has loaded")  # noqa: B023
             for words in (("status",), ("doctor",), ("recover",), ("get", "key"), ("rebalance", "--pause")):
                 status, output, error = gimmal(*words, "--seeds", address, "--timeout", "2")
-                advice = SEE_STATUS if words[0] in ("get", "rebalance") else WAY_OUT
+                advice = SEE_STATUS if words[0] in ("get", "rebalance") else SEE_DISASTER_RECOVERY
                 assert (status, advice in (output or error).splitlines()[0]) == (1, True), (name, output, error)

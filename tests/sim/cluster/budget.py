@@ -23,7 +23,7 @@
 - A second node may take the name of a single replica that is on a disk. The first node has to return with its data.
   While partitions wait for that disk, it may be their only copy. So only the files of other machines are damaged then.
 
-`tests/sim/cluster/recovery` has the faults beyond this budget, each with the way out that the documentation names.
+`tests/sim/cluster/recovery` has the faults beyond this budget, each with the recovery that the documentation names.
 """
 
 from collections.abc import Container, Iterator, Mapping
@@ -109,7 +109,7 @@ class Budget:
         return self._may_lose and is_damaged and replica.end < self._ends_before_older_log.get(partition, (0, 0))
 
     def may_have_disaster(self) -> bool:
-        """Return whether each acknowledged write is on the disks of the cluster, so that the way out can return it."""
+        """Return whether each acknowledged write is on the disks of the cluster, so that disaster recovery can return it."""
         hosts = [host for host in self._world.hosts if host.group != FOREIGN]
         is_intact = not self._world.counts["partitions_lost"] and all(
             host.group == HOME and not host.retired for host in hosts

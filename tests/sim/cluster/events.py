@@ -104,7 +104,7 @@ _EVENTS_BY_FEATURE: Final = {
         *("damaged_journals_refused", "logs_flipped", "logs_cut", "logs_older", "logs_deleted"),
     ),
     kinds.LONE_FIRST: ("first_nodes_emptied", "second_clusters_stopped"),
-    kinds.DISKS_LOST: (f"disasters_{kinds.DISKS_LOST}", "ways_out"),
+    kinds.DISKS_LOST: (f"disasters_{kinds.DISKS_LOST}", "disaster_recoveries"),
     kinds.JOURNALS_DAMAGED: (f"disasters_{kinds.JOURNALS_DAMAGED}",),
     kinds.OLD_VOTER: (f"disasters_{kinds.OLD_VOTER}", "losses_reported"),
 }

@@ -10,7 +10,7 @@ that appear only without it. The phases of a schedule:
 Some schedules have a half-healed phase before: one machine can only send or only receive, and the others must keep
 their leader. Some have a phase with broken links after it. In some, one node fails at the end, and the outage is timed.
 In others, one node is slow at the end, and the writes are timed.
-A schedule with a disaster ends with the way out instead: `tests/sim/cluster/recovery/disasters.py`.
+A schedule with a disaster ends with disaster recovery instead: `tests/sim/cluster/recovery/disasters.py`.
 """
 
 from dataclasses import dataclass, field, replace
@@ -91,7 +91,7 @@ _ROOMY: Final = MemoryLimits(max_memory_bytes=1 << 30)
 """Limits that are never reached. Without any, nodes would not count their memory."""
 
 DISASTERS: Final = (DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER)
-"""Faults that the meta group does not survive. A schedule has one at most, and ends with the way out."""
+"""Faults that the meta group does not survive. A schedule has one at most, and ends with disaster recovery."""
 
 _DISASTER_SHARE: Final = 0.15
 _TRANSACTIONS_SHARE: Final = 0.75

@@ -57,7 +57,7 @@ RECOVERY_RULES: Final = (
         "backup from the shortest replica",
         ((salvage, "_best", _shortest),),
         test=test_salvage.test_uncommitted_entries_count_because_followers_learn_of_a_commit_late,
-        detected_by=("the way out returns all writes", "a backup names what it lacks"),
+        detected_by=("disaster recovery returns all writes", "a backup names what it lacks"),
         workload=_with_lagging_replicas,
     ),
     Mutant(
@@ -66,7 +66,7 @@ RECOVERY_RULES: Final = (
         test=with_fixtures(
             test_divergence.test_entries_of_a_forgotten_epoch_are_kept_although_their_commit_is_not_known, elections=2
         ),
-        detected_by=("a loss is reported", "the way out returns all writes", "no error in a node"),
+        detected_by=("a loss is reported", "disaster recovery returns all writes", "no error in a node"),
         workload=_only(kinds.OLD_VOTER),
     ),
     Mutant(

@@ -12,7 +12,7 @@ from gimmal.client.admin import requests
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.machine import ClientCore
 from gimmal.cluster.meta.commands import Outcome
-from gimmal.errors import WAY_OUT, GimmalError, NoRoute, OperationTimeout
+from gimmal.errors import SEE_DISASTER_RECOVERY, GimmalError, NoRoute, OperationTimeout
 from gimmal.monitoring.readiness import is_serving, risk_of_stopping
 from gimmal.wire.messages import AdminReply, TableRows
 from tests.integration.shell import Shell
@@ -82,7 +82,11 @@ def test_all_checks_name_a_lost_majority_first(nodes: Nodes, gimmal: Shell, faul
     nodes.do(f"{fault} n2", f"{fault} n3", "run 10")
     for words in (*CHECKS, ("forget", "n2")):
         status, line = first_line(gimmal, *words)
-        assert (status, line.startswith("no majority: 1 of 3 voters"), line.endswith(WAY_OUT)) == (1, True, True), words
+        assert (status, line.startswith("no majority: 1 of 3 voters"), line.endswith(SEE_DISASTER_RECOVERY)) == (
+            1,
+            True,
+            True,
+        ), words
     for command in ("health", "status", "doctor", "recover"):
         assert gimmal.json(command)[1]["outage"] == line
     assert "serving" not in gimmal("status")[1] + gimmal("health")[1]
@@ -182,7 +186,7 @@ def test_a_command_that_was_sent_and_not_decided_has_an_unknown_result(
     status, error = gimmal.json("rebalance", "--pause", "--seeds", "n1:7700")
     assert (status, error["error"]) == (1, kind)
     assert ("the result is unknown" in error["message"]) == (kind != "NoRoute")
-    assert WAY_OUT not in error["message"], "a missing reply does not show that the cluster is down"
+    assert SEE_DISASTER_RECOVERY not in error["message"], "a missing reply does not show that the cluster is down"
 
 
 def test_the_search_behind_a_silent_seed_does_not_wait_for_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from gimmal.client.cluster_info import cluster_info
 from gimmal.client.core.machine import ClientCore
 from gimmal.cluster.meta import commands
 from gimmal.cluster.table import DAMAGED
-from gimmal.errors import WAY_OUT, NoRoute
+from gimmal.errors import SEE_DISASTER_RECOVERY, NoRoute
 from gimmal.wire.messages import AdminReply, FetchLogEnds, LogEnds, TableRows
 from tests.harness.cluster.data_planes import execute, home, new_core, reply_to, set_
 from tests.harness.cluster.meta_states import CLUSTER, Meta
@@ -140,13 +140,15 @@ def test_partitions_that_wait_for_failed_nodes_are_reported_and_not_changed(
 
 
 @pytest.mark.parametrize("words", [(), ("--accept-loss",)])
-def test_diverged_replicas_are_reported_with_the_way_out(nodes: Nodes, gimmal: Shell, words: tuple[str, ...]) -> None:
+def test_diverged_replicas_are_reported_with_disaster_recovery(
+    nodes: Nodes, gimmal: Shell, words: tuple[str, ...]
+) -> None:
     nodes.meta.unfence("a")
     nodes.diverged = "b"
     status, output, errors = gimmal("recover", *words)
     assert status == 1
     assert "acknowledged writes of b in partition 3" in output + errors
-    assert WAY_OUT in output + errors
+    assert SEE_DISASTER_RECOVERY in output + errors
 
 
 def test_a_node_that_is_shut_out_is_reported(nodes: Nodes, gimmal: Shell) -> None:

@@ -92,7 +92,7 @@ def test_a_waiting_pop_sends_no_further_request_and_prefers_the_first_key(
         run(world, db.blpop(["a", "b"]))
 
 
-def test_the_end_of_the_wait_does_not_end_a_pop_under_way(world: QueueWorld, db: SimulatedClient) -> None:
+def test_the_end_of_the_wait_does_not_end_a_pop_in_progress(world: QueueWorld, db: SimulatedClient) -> None:
     run(world, db.rpush("k", 1))
     world.fate = delaying(lists.POP, 0.2)
     assert run(world, db.blpop("k", 0.05)) == ("k", 1)

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from gimmal.cluster.meta import commands
-from gimmal.errors import WAY_OUT
+from gimmal.errors import SEE_DISASTER_RECOVERY
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.storage.salvage import Doubt, choose_replicas, survey
@@ -229,7 +229,7 @@ def test_a_running_node_logs_once_and_reports_that_it_has_diverged() -> None:
     assert planes["n2"].diverged_partitions == [replica.partition]
     assert planes["n2"].status()["replicas_diverged"] == 1
     ((level, text),) = planes["n2"].log_lines()
-    assert (level, WAY_OUT in text) == ("error", True)
+    assert (level, SEE_DISASTER_RECOVERY in text) == ("error", True)
 
 
 def test_a_running_node_that_is_registered_again_keeps_its_stored_replicas() -> None:

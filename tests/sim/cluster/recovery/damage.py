@@ -14,7 +14,7 @@ from gimmal.cluster.raft import JournalCorrupt, read_journal
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.disk import Disk, SegmentDisk
 from tests.sim.cluster.host import HOME, Host
-from tests.sim.cluster.recovery.way_out import stored_keys
+from tests.sim.cluster.recovery.disaster_recovery import stored_keys
 from tests.sim.cluster.segment_log import SegmentLog
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@
   rest on them are no longer checked. No node may fail, and a node must report it if an acknowledged write is missing.
   If the cluster reports that a node is shut out, the operator first stops the process that the report names.
 
-Then the operator stops all nodes, and takes the way out: `tests/sim/cluster/recovery/way_out.py`.
+Then the operator stops all nodes, and begins disaster recovery: `tests/sim/cluster/recovery/disaster_recovery.py`.
 """
 
 import re
@@ -19,7 +19,7 @@ from tests.sim.cluster.disk import Disk
 from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.node_subject import PARTITIONS
 from tests.sim.cluster.recovery.damage import DirectoryCopy, empty_directory, flip_bit, is_refused
-from tests.sim.cluster.recovery.way_out import CheckStates, check_way_out, only_on_lost_machines
+from tests.sim.cluster.recovery.disaster_recovery import CheckStates, check_disaster_recovery, only_on_lost_machines
 from tests.sim.cluster.workload import partition_of
 from tests.sim.violation import Violation
 
@@ -217,7 +217,7 @@ class Disasters:
         diverged, receipts = self._diverged(), self._workload.receipts()
         self._stop(hosts)
         has_all_disks = self.kind != kinds.DISKS_LOST
-        check_way_out(
+        check_disaster_recovery(
             self._world,
             hosts,
             receipts,

@@ -29,7 +29,7 @@ from tests.sim.cluster.client import ClientMachine, Clients, resume
 from tests.sim.cluster.faults import Faults, both_ways
 from tests.sim.cluster.host import Host
 from tests.sim.cluster.node_subject import PARTITIONS
-from tests.sim.cluster.recovery.way_out import CheckStates
+from tests.sim.cluster.recovery.disaster_recovery import CheckStates
 from tests.sim.cluster.workload import partition_of
 from tests.sim.cluster.world import World
 from tests.sim.violation import Violation

@@ -54,8 +54,8 @@ def test_sessions_that_fill_a_node_do_not_stop_its_workers(monkeypatch: pytest.M
     assert not any(delete.result() for delete in deletes)
     serving = trio.cores[trio.leader_address("key")].serving
     engine, write = serving.served[trio.partition("key")].engine, (kv.SET_MANY, (b"key", b"\1"), 0)
-    assert serving.components.memory.objection_to(engine, write) is not None
-    assert serving.components.memory.objection_to(engine, write, is_worker=True) is None
+    assert serving.components.memory.rejection_of(engine, write) is not None
+    assert serving.components.memory.rejection_of(engine, write, is_worker=True) is None
 
 
 def test_a_copy_of_a_write_that_arrives_after_the_close_is_not_applied() -> None:

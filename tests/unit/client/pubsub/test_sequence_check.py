@@ -44,11 +44,11 @@ def test_a_message_for_an_earlier_subscription_is_ignored() -> None:
     node.broadcaster.lead(partition_of(b"news"), 1)
     listener, _ = wire.listen(b"news")
     node.publish(b"news", b"1")
-    under_way = node.turn(wire.now)
+    pending = node.turn(wire.now)
     wire.subscriber.end(listener)
     inbox = Inbox("news", 10, "drop_oldest")
     wire.subscriber.listen(topics.topic_of(topics.CHANNEL, b"news"), inbox, wire.now)
-    for topic, message in under_way:
+    for topic, message in pending:
         wire.subscriber.receive("a:3", topic, message, wire.now)
     node.publish(b"news", b"2")
     node.turn(wire.now)

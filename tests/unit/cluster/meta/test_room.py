@@ -21,7 +21,7 @@ def waits_for(cluster: RebalancedCluster) -> str:
 
 
 @pytest.mark.parametrize(("limits", "setting"), [((0, 1_000), "max_memory"), ((1_000, 0), "max_entries")])
-def test_moves_under_way_count_against_the_room_of_a_new_node(limits: tuple[int, int], setting: str) -> None:
+def test_moves_in_progress_count_against_the_room_of_a_new_node(limits: tuple[int, int], setting: str) -> None:
     cluster = limited("abc", limits)
     cluster.kept, cluster.slow = dict.fromkeys(range(16), 310), "d"
     cluster.join("d")

@@ -34,7 +34,7 @@ def put(key: str, number: int) -> Command:
         ((kv.INCR, b"k", 1, 100, 0), incr(b"k")),
     ],
 )
-def test_a_key_expires_although_a_write_was_under_way_at_its_time(first: Command, second: Command) -> None:
+def test_a_key_expires_although_a_write_was_in_progress_at_its_time(first: Command, second: Command) -> None:
     planes = DataPlanes()
     planes.call("n1", first)
     planes.send("n1", second)
@@ -43,7 +43,7 @@ def test_a_key_expires_although_a_write_was_under_way_at_its_time(first: Command
     assert planes["n1"].status()["entries"] == 0
 
 
-def test_a_collection_is_evicted_although_a_write_is_always_under_way() -> None:
+def test_a_collection_is_evicted_although_a_write_is_always_in_progress() -> None:
     planes = DataPlanes(memory=LIMITED)
     for number in range(100):
         planes.send("n1", put("k", number))

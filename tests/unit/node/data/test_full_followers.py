@@ -90,8 +90,8 @@ def test_workers_cannot_fill_a_follower_without_bounds(percent: int, is_accepted
     cluster = Cluster()
     cluster.write(set_(b"ballast", bytes(LIMIT_BYTES * percent // 100)))
     memory, engine = cluster["n1"].serving.components.memory, cluster.replica("n1", b"a").engine
-    objection = memory.objection_to(engine, set_(b"a"), is_worker=True, replicas=cluster.in_sync("n3"))
-    assert (objection is None) == is_accepted
+    rejection = memory.rejection_of(engine, set_(b"a"), is_worker=True, replicas=cluster.in_sync("n3"))
+    assert (rejection is None) == is_accepted
 
 
 def test_a_lost_share_is_repeated_and_its_copies_evict_nothing_more() -> None:
@@ -133,7 +133,7 @@ def test_cache_makes_room_while_a_snapshot_arrives(monkeypatch: pytest.MonkeyPat
 def admits_worker(cluster: Cluster, name: str, percent: int) -> bool:
     """Return whether a node would let a worker add a part of `LIMIT_BYTES`."""
     memory, engine = cluster[name].serving.components.memory, cluster.replica(name, b"a").engine
-    return memory.objection_to(engine, set_(b"a", bytes(LIMIT_BYTES * percent // 100)), is_worker=True) is None
+    return memory.rejection_of(engine, set_(b"a", bytes(LIMIT_BYTES * percent // 100)), is_worker=True) is None
 
 
 @pytest.mark.parametrize(("before", "brought", "room"), [(106, 0, 2), (80, 50, 8)])

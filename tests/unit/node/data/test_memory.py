@@ -49,7 +49,7 @@ class Leader:
     def write(self, *command: Any, is_worker: bool = False) -> Any:
         """Return the result, or the reason of the refusal as a str."""
         partition = self.home(commands.keys_of(command)[0])
-        refused = self.memory.objection_to(self.engines[partition], command, is_worker=is_worker)
+        refused = self.memory.rejection_of(self.engines[partition], command, is_worker=is_worker)
         if refused:
             assert not refused.may_wait
             return refused.reason

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from gimmal.cluster.raft import HardState, Identity, Stored, Unsaved, read_journal, rewritten, save_of
-from gimmal.errors import WAY_OUT, ConfigError
+from gimmal.errors import SEE_DISASTER_RECOVERY, ConfigError
 from gimmal.node.storage.journal import recover_journal
 from tests.harness.cluster.single_node import Node
 
@@ -58,5 +58,5 @@ def test_damage_to_the_last_append_stops_the_node_and_the_error_has_the_remedy()
     storage = Storage(node.journal.replace(b"the last entry", b"the lost entry"))
     with pytest.raises(ConfigError, match=r"data: the journal is damaged at byte .* move the content") as error:
         recover_journal(storage, "a")
-    assert str(error.value).endswith(WAY_OUT)
+    assert str(error.value).endswith(SEE_DISASTER_RECOVERY)
     assert not storage.replacements

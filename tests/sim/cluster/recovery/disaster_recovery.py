@@ -1,4 +1,4 @@
-"""The way out of docs/how-to/recovery.md: a backup from the data directories of the stopped nodes.
+"""The disaster recovery of docs/how-to/recovery.md: a backup from the data directories of the stopped nodes.
 
 - It has each acknowledged write that one of the disks has. If replicas have diverged, further backups have the rest.
 - Each acknowledged write is on a disk, unless disks are lost, or damage has removed it from a single replica.
@@ -60,7 +60,7 @@ def only_on_lost_machines(hosts: list[Host], receipts: list[str]) -> set[str]:
     return {key for key in candidates if not any(one.has(key) for one in others)}
 
 
-def check_way_out(
+def check_disaster_recovery(
     world: "World",
     hosts: list[Host],
     receipts: list[str],
@@ -87,9 +87,9 @@ def check_way_out(
         return
     salvage, returned = _backup(directories, receipts)
     has_damage = any(world.counts[event] for event in ("logs_cut", "logs_older", "logs_flipped", "directories_older"))
-    world.counts["ways_out"] += 1
-    world.counts["way_out_writes"] += len(returned)
-    world.counts["way_out_doubts"] += len(salvage.doubts)
+    world.counts["disaster_recoveries"] += 1
+    world.counts["disaster_recovery_writes"] += len(returned)
+    world.counts["disaster_recovery_doubts"] += len(salvage.doubts)
     if salvage.behind and salvage.is_current and not world.checks.is_suspended and not has_damage:
         raise Violation("stopped nodes are of one moment", str(salvage))
     for key in receipts:
@@ -101,7 +101,8 @@ def check_way_out(
         if key not in returned:
             holders = [one.name for one in directories if one.has(key)]
             raise Violation(
-                "the way out returns all writes", f"{key} of partition {partition_of(key)} is on {holders}: {salvage}"
+                "disaster recovery returns all writes",
+                f"{key} of partition {partition_of(key)} is on {holders}: {salvage}",
             )
     if not world.checks.is_suspended:
         _check_entries(world, directories, salvage)
@@ -115,9 +116,9 @@ def _ended_states(world: "World", directories: list[_Directory], salvage: Salvag
     replicas = {partition: directories[index].replicas[partition] for partition, index in salvage.sources.items()}
     for replica in replicas.values():
         outcomes.end_all(replica)
-    world.counts["way_out_states_checked"] += 1
-    world.counts["way_out_transactions_finished"] += len(outcomes.finished)
-    world.counts["way_out_transactions_aborted"] += len(outcomes.aborted) + len(outcomes.undecided)
+    world.counts["disaster_recovery_states_checked"] += 1
+    world.counts["disaster_recovery_transactions_finished"] += len(outcomes.finished)
+    world.counts["disaster_recovery_transactions_aborted"] += len(outcomes.aborted) + len(outcomes.undecided)
     return {partition: replica.engine for partition, replica in replicas.items()}
 
 
