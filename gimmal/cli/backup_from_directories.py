@@ -96,7 +96,10 @@ def _transaction_lines(outcomes: Outcomes) -> Iterator[str]:
     for coordinator, is_missing, names in outcomes.undecided.values():
         shown = ", ".join(repr(name_text(name)) for name in names)
         why = "is missing" if is_missing else "may lack writes"
-        yield f"unknown: whether a transaction on {shown} has committed. Its coordinator, partition {coordinator}, {why}. Aborted"
+        yield (
+            f"unknown: whether a transaction on {shown} has committed. "
+            f"Its coordinator, partition {coordinator}, {why}. Aborted"
+        )
 
 
 def _notes(survey: Survey) -> Iterator[str]:

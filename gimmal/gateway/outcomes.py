@@ -29,7 +29,7 @@ class Writes:
     is_divisible: bool = field(default=False, kw_only=True)
     """Whether a plain command that is too large for one transaction may be applied in parts."""
     may_remove_job: bool = field(default=False, kw_only=True)
-    """Whether workers take or end jobs with this command. If so, its transaction may use the headroom of a full node."""
+    """Whether workers take or end jobs with this command. If so, its transaction may use a full node's headroom."""
 
     def reply_to(self, results: list[Any]) -> Reply:
         """Return the reply. Each result may be the error of its write."""

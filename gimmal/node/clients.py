@@ -197,7 +197,7 @@ class Clients:
             if client.refused_bytes > limits.UNREAD_REFUSAL_BYTES_MAX:
                 self.end_connection(peer)
         unread = client.sent_bytes_by_flow_token
-        # Refusals are replies too, and continue while the client does not read. So its oldest flow-control token is dropped.
+        # Refusals are replies too, and continue while the client does not read. So its oldest token is dropped.
         if len(unread) >= limits.UNREAD_REPLIES_MAX:
             del unread[next(iter(unread))]
         flow_token = self._rng.getrandbits(48) | 1  # never 0, which means no flow-control token

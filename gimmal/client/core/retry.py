@@ -306,7 +306,7 @@ class ErrorBuilder:
         return NoRoute(f"{text}; nothing was sent; {advice}{after}")
 
     def held(self, call: Call[Any], number: int, session: WriteSession, oldest: Call[Any] | None) -> GimmalError:
-        """Return the error for a write that waited for its session. `oldest` is the call at the session's low watermark."""
+        """Return the error for a write that waited for its session. `oldest` is the call at the low watermark."""
         if session.refusal is not None:
             return self.refused(call, number, *session.refusal)
         text = f"{self.describe(call, number)}: no reply within {call.timeout:g} s"

@@ -82,7 +82,7 @@ class WriteSession:
         return self._with_abandoned(numbers[0]) if self.abandoned else numbers[0]
 
     def low_watermark_for(self, number: int) -> LowWatermark:
-        """Return the low watermark to send with a number that has no reply, admitted or not; 0 if the session is full."""
+        """Return the low watermark for a number that has no reply, admitted or not; 0 if the session is full."""
         numbers = self.numbers
         if numbers and number <= numbers[-1]:
             at = bisect_left(numbers, number)

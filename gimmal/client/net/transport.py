@@ -300,7 +300,7 @@ class Transport:
         return finished
 
     def _confirm(self, address: str, socket: zmq.Socket[bytes]) -> bool:
-        """Send the flow-control token of large replies; return whether it was due. Until then they count as memory of the node."""
+        """Confirm large replies, which count as memory of the node until then. Return whether that was due."""
         if self._unconfirmed_bytes.get(address, 0) < limits.UNREAD_SHARE_BYTES:
             return False
         self._unconfirmed_bytes[address] = 0

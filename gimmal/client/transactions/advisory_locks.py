@@ -30,7 +30,7 @@ _SPARE_SHARE: Final = 0.2
 to the one that has waited longest, and has no time left to commit."""
 
 _WAITS_MAX: Final = 4
-"""How often it queues before it tries without a turn. A node that has no room for advisory locks would never give one."""
+"""How often it queues before it tries without a turn. A node without room for advisory locks would never give one."""
 
 
 def random_id() -> bytes:

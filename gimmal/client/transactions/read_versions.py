@@ -47,7 +47,7 @@ class VersionedRead(NamedTuple, Generic[T]):
 
 
 def versioned(read: Call[T]) -> Call[VersionedRead[T]]:
-    """Return the call to send in place of a read. Each partition takes its result and its read versions from one state."""
+    """Return the call to send in place of a read. A partition takes result and read versions from one state."""
     parts = [(partition, (VERSIONED[command[0]], *command[1:])) for partition, command in read.parts]
     return Call(parts, lambda replies: VersionedRead(read, replies))
 
@@ -66,8 +66,9 @@ def validation(checks: Iterable[tuple[int, Command]]) -> Call[bool]:
 def validate(
     checks: Sequence[tuple[int, Command]], read_versions: Mapping[tuple[bytes, int], tuple[int, Command]]
 ) -> Flow[None]:
-    """Raise Conflict unless all checks hold at one moment. `read_versions` has the exact checks of reads, by key and version.
+    """Raise Conflict unless all checks hold at one moment.
 
+    `read_versions` has the exact checks of reads, by key and version.
     Usually all read versions are still valid. But a CHECK asks only for a version, so it can outlast the read version
     of its key.
     """

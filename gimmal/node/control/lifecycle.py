@@ -216,7 +216,8 @@ class NodeLifecycle:
     def _forgotten_table_text(self) -> str:
         return (
             f"{self.me.name} has a cluster table that the meta group has forgotten: the journal of a voter has gone "
-            f"back. This node may have acknowledged writes that the others lack: keep its data directory. {SEE_DISASTER_RECOVERY}"
+            f"back. This node may have acknowledged writes that the others lack: keep its data directory. "
+            f"{SEE_DISASTER_RECOVERY}"
         )
 
     def _no_reply_reason(self) -> str:

@@ -32,7 +32,7 @@ KEPT_S: Final = 10.0
 
 KEPT_MAX = 1_024
 KEPT_BYTES_MAX = 256 * 1024 * 1024
-"""Read snapshots, and their bytes, from which on a node keeps no further one. Members count when their key has changed."""
+"""A node keeps no further snapshot at this number, or these bytes. Members count when their key has changed."""
 
 _REFERENCE_BYTES: Final = 8
 _OBJECT_BYTES: Final = 41

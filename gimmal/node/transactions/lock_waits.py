@@ -202,7 +202,7 @@ class LockWaits:
             self._leadership.resume(self._ready())
 
     def _end_pending(self, replica: Replica, pending: PendingLocks) -> None:
-        """Drop the pending locks of committed entries: these have taken their locks, have failed, or were duplicates."""
+        """Drop the pending locks of committed entries: these have taken their locks, failed, or were duplicates."""
         while pending.entries and pending.entries[0][0] <= replica.commit:
             _, locks = pending.entries.popleft()
             for lock in locks:

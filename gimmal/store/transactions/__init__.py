@@ -1,7 +1,7 @@
 """The transactions of one partition: two-phase commit with presumed abort.
 
     participant    PREPARE: try the steps, store them, lock     FINISH: apply, unlock     ABORT: unlock
-    coordinator           COMMIT: try, apply, store the decision       FORGET: drop it           RESOLVE: has it aborted?
+    coordinator    COMMIT: try, apply, store the decision       FORGET: drop it           RESOLVE: has it aborted?
 
 `steps` tries and applies the steps, `state` has the prepared transactions with their locks, and `commands` the rows.
 `gimmal.client.transactions` sends PREPARE and COMMIT, and `gimmal.node.transactions` the rest. Decision 0028 has the

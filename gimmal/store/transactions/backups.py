@@ -1,4 +1,4 @@
-"""What a backup needs from the coordinator of transactions: a pause of its decisions, and the proof that there were none.
+"""What a backup needs from a coordinator partition: a pause of its decisions, and the proof that there were none.
 
 A backup reads one partition after the other. It has all of each transaction or nothing if
 

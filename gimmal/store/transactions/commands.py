@@ -88,7 +88,7 @@ def may_commit(now_ms: int, deadline_ms: int) -> bool:
 
 
 def _commit(state: Transactions, seq: int, now_ms: int, command: Command) -> Vote:
-    """Decide a transaction, and apply the steps of the coordinator. `deadline_ms` is the earliest of all participants."""
+    """Decide a transaction, and apply the coordinator's steps. `deadline_ms` is the earliest of all participants."""
     _, transaction, deadline_ms, participants, steps = command
     if transaction in state.decisions:
         return vote_against(0, _ID_IN_USE)

@@ -1,4 +1,4 @@
-"""Read versions: how a transaction learns that a key has not changed at all since a read. Decision 0039 has the reasons.
+"""Read versions: how a transaction learns that a key has not changed at all since a read (decision 0039).
 
 A read version is `(version, position)`: the version of a key, 0 if it is missing, and the position that the partition's
 recent changes (`gimmal.store.changes`) had at the read. Each read of keys has a versioned form, which returns the read
@@ -21,7 +21,10 @@ from gimmal.wire.schema import NATURAL
 ReadVersion: TypeAlias = tuple[int, int]
 
 VersionedResult: TypeAlias = tuple[tuple[ReadVersion, ...], int, object]
-"""(a read version for each key of the read, 0, its result), or (read versions, refusal, reason): a refusal depends on the key too."""
+"""(a read version for each key of the read, 0, its result), or (read versions, refusal, reason).
+
+A refusal depends on the key too.
+"""
 
 
 def _track_changes(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
@@ -69,7 +72,7 @@ as_step(EXACT_CHECK)
 
 
 def _validate(keys: Keys, now_ms: int, command: Command) -> bool:
-    """Return whether all read versions are still valid. This ends a transaction without writes, which needs no locks."""
+    """Return whether all read versions are valid. This ends a transaction without writes, which needs no locks."""
     _, rows = command
     checks = [(EXACT_CHECK, *rows[index : index + 3]) for index in range(0, len(rows), 3)]
     return all(is_unchanged(keys, now_ms, check) for check in checks)

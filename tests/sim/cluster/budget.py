@@ -109,7 +109,7 @@ class Budget:
         return self._may_lose and is_damaged and replica.end < self._ends_before_older_log.get(partition, (0, 0))
 
     def may_have_disaster(self) -> bool:
-        """Return whether each acknowledged write is on the disks of the cluster, so that disaster recovery can return it."""
+        """Return whether each acknowledged write is on the cluster's disks, so that disaster recovery can return it."""
         hosts = [host for host in self._world.hosts if host.group != FOREIGN]
         is_intact = not self._world.counts["partitions_lost"] and all(
             host.group == HOME and not host.retired for host in hosts

@@ -124,7 +124,7 @@ def test_a_log_that_was_cut_after_an_orderly_end_gives_no_success(capsys: pytest
 
 
 def stop_during_transactions(monkeypatch: pytest.MonkeyPatch) -> tuple[int, list[bytes]]:
-    """Create `prepared`, with a committed and an open transaction. Return their coordinator, and their keys beside it."""
+    """Create `prepared`, with a committed and an open transaction. Return their coordinator and other keys."""
     monkeypatch.setattr(Coordinator, "send", lambda *_: None)
     node, partitions = StoredNode(), {key: partition_of(key_slot(key), PARTITIONS) for key in KEYS}
     coordinator, others = partitions[KEYS[0]], [key for key in KEYS if partitions[key] != partitions[KEYS[0]]][:2]

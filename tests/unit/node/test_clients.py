@@ -1,4 +1,4 @@
-"""State of a node for each client: flow-control tokens are random, unread replies are limited, silent clients are removed."""
+"""A node's clients: flow-control tokens are random, unread replies are limited, silent clients are removed."""
 
 import random
 

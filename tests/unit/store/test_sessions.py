@@ -190,7 +190,7 @@ def test_a_full_reply_cache_applies_nothing_until_the_low_watermark_rises(partit
 
 
 def test_the_number_at_the_low_watermark_is_always_accepted(partition: Partition) -> None:
-    """The first request was lost, and the reply cache is full of later ones: only the first can raise the low watermark."""
+    """The first request was lost, and the reply cache is full of later ones: only it can raise the low watermark."""
     session = partition.open()
     count = limits.SESSION_REPLIES_MAX
     for number in range(2, count + 2):
