@@ -220,13 +220,13 @@ class ClusterFound(NamedTuple):
     peers: tuple[str, ...]
 
 
-class Conflict(NamedTuple):
+class DuplicateNode(NamedTuple):
     """Two nodes have the same name or address, and cannot be in one cluster. `text` is for operators."""
 
     text: str
 
 
-Event: TypeAlias = Ready | GenesisReceived | ClusterFound | Conflict
+Event: TypeAlias = Ready | GenesisReceived | ClusterFound | DuplicateNode
 
 
 @dataclass(slots=True)
@@ -379,13 +379,13 @@ class Bootstrapper:
         if message.reason:
             self._note_conflict(self._me.name, message.reason)
         if conflict:
-            return [Conflict(conflict)]
+            return [DuplicateNode(conflict)]
         known = self._others.get(other.name)
         if known is not None and known.registration.uuid != other.uuid:
             self._on_restarted(known.registration)
         if known is not None or len(self._others) < _CANDIDATES_MAX:
             self._others[other.name] = _Candidate(other, addresses, message.expect, self._now)
-        return [Conflict(message.reason)] if message.reason else []
+        return [DuplicateNode(message.reason)] if message.reason else []
 
     def _conflict_with(self, other: Registration, addresses: frozenset[tuple[str, str]]) -> str:
         """Return the conflict if another node has the name or an address of a known one, else an empty string."""

@@ -9,7 +9,7 @@ import pytest
 
 import gimmal
 from gimmal import Client
-from gimmal.client.admin.backup import Backup, PartitionState, back_up
+from gimmal.client.admin.backup import Backup, PartitionBackup, back_up
 from gimmal.client.admin.restore import restore_backup
 from gimmal.client.local.directory import StoreDirectory
 from gimmal.errors import ConfigError
@@ -27,7 +27,7 @@ COUNTER, QUEUE = KEYS[0], "tasks"
 """A key with the value 7, and the queue of `SHARD`."""
 
 
-def lasting_data(states: Iterable[PartitionState]) -> dict[bytes | int, Any]:
+def lasting_data(states: Iterable[PartitionBackup]) -> dict[bytes | int, Any]:
     """Return the keys without a TTL, with their versions and members, and the messages of `QUEUE` by number."""
     found: dict[bytes | int, Any] = {}
     for state in states:

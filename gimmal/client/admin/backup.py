@@ -174,7 +174,7 @@ class BackupWriter:
         return contents_of(self.cluster, times_ms, counts, partitions, is_consistent=is_consistent)
 
 
-class PartitionState(NamedTuple):
+class PartitionBackup(NamedTuple):
     """The keys and queues of a partition in a backup, the highest number that it has used, and its share of all."""
 
     partition: int
@@ -238,7 +238,7 @@ class Backup:
         """The highest number that any partition has used."""
         return max(state.number for state in self._states)
 
-    def states(self, progress: Progress = SILENT, *, with_payloads: bool = True) -> Iterator[PartitionState]:
+    def states(self, progress: Progress = SILENT, *, with_payloads: bool = True) -> Iterator[PartitionBackup]:
         """Yield the state of each partition that is not missing. `progress` gets the `BYTES` that are dealt with.
 
         One queue can have most of the data. Without `with_payloads`, a message has a reference to its payload, which
@@ -255,7 +255,7 @@ class Backup:
             if state.offsets:
                 size_bytes = sum(sizes[offset] for offset in state.offsets)
                 share = size_bytes / total_bytes
-                yield PartitionState(
+                yield PartitionBackup(
                     partition, state.number, share, *self._read_snapshot(partition, is_whole=with_payloads)
                 )
                 done_bytes += size_bytes

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from gimmal.client import prefixes
-from gimmal.client.admin.backup import Backup, Contents, PartitionState, contents_of, now_ms
+from gimmal.client.admin.backup import Backup, Contents, PartitionBackup, contents_of, now_ms
 from gimmal.client.admin.backup_check import Counts
 from gimmal.client.admin.backup_files import BackupError, source
 from gimmal.client.admin.progress import BYTES, SILENT, Progress
@@ -185,7 +185,7 @@ def inspect(backup: Backup, at_ms: int, progress: Progress = SILENT) -> Inspecti
     return Inspection(contents, footprints, layouts)
 
 
-def _key_sizes(state: PartitionState, at_ms: int) -> Iterator[tuple[bytes, int, int]]:
+def _key_sizes(state: PartitionBackup, at_ms: int) -> Iterator[tuple[bytes, int, int]]:
     """Check the keys, and yield (key, entries, bytes) of each. An expired key takes nothing."""
     for _, command in key_commands(state.frozen, lambda _: 0):
         if not commands.is_request(command):
@@ -205,7 +205,7 @@ def _key_sizes(state: PartitionState, at_ms: int) -> Iterator[tuple[bytes, int, 
             yield key, 1, size_bytes + (EXPIRY_OVERHEAD_BYTES if expires_at_ms else 0)
 
 
-def _shard_sizes(backup: Backup, state: PartitionState, at_ms: int) -> Iterator[tuple[bytes, int, int]]:
+def _shard_sizes(backup: Backup, state: PartitionBackup, at_ms: int) -> Iterator[tuple[bytes, int, int]]:
     """Load each queue shard into an empty state, and yield (key, 0, bytes)."""
     for key, shard in state.queues.shards.items():
         name = f"queue shard {name_text(key)!r}"

@@ -70,7 +70,7 @@ class Probe:
 
 
 @dataclass(slots=True)
-class Relay:
+class IndirectPing:
     """A ping that `requester` has asked for, under its own number `requester_number`."""
 
     requester: str
@@ -104,7 +104,7 @@ class Prober:
         self._parameters = parameters
         self._number = UNAWAITED  # the last number used; probes and relays share them, so an Ack matches only one
         self._probe: Probe | None = None
-        self._relays: dict[int, Relay] = {}  # by the number of the ping of this node, in the order of `nack_at`
+        self._relays: dict[int, IndirectPing] = {}  # by the number of the ping of this node, in the order of `nack_at`
         self.probe_at = inf
         self.timeout_at = inf  # finite only while there is a `_probe`
         self.relays_at = inf
@@ -152,7 +152,7 @@ class Prober:
         if target not in self._members.all or len(self._relays) >= RELAYS_MAX:
             return
         self._number += 1
-        self._relays[self._number] = Relay(sender, number, target, now + self._parameters.probe_timeout_s)
+        self._relays[self._number] = IndirectPing(sender, number, target, now + self._parameters.probe_timeout_s)
         self._schedule_relays()
         self._outbox.ping(target, self._number)
 

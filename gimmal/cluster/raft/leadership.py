@@ -152,7 +152,7 @@ class _Round(NamedTuple):
     started_at: float
 
 
-class Leadership:
+class RaftLeader:
     """The leadership of voter `me` in one term. Times are seconds of a monotonic clock."""
 
     def __init__(self, me: str, term: int, log: Log, parameters: RaftParameters, now: float) -> None:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cluster.raft.configuration import Configuration, is_single_change, read_configuration
 from gimmal.cluster.raft.events import BecameLeader, Event, HardState, SecondLeader, SteppedDown, Unsaved
-from gimmal.cluster.raft.leadership import Leadership
+from gimmal.cluster.raft.leadership import RaftLeader
 from gimmal.cluster.raft.log import COMMAND, CONFIGURATION, MARK_MAX, NOOP, Entry, Log, Snapshot, Stored, read_entries
 from gimmal.cluster.raft.parameters import RaftParameters
 from gimmal.cluster.raft.quorum import is_up_to_date, tally
@@ -105,7 +105,7 @@ class Raft:
         # The role follows from `_campaign` and `_leadership`, of which at most one is set.
         self._campaign: Campaign | None = None
         self._campaigns = 0  # since this node last knew a leader
-        self._leadership: Leadership | None = None
+        self._leadership: RaftLeader | None = None
         self._raft_log = RaftLog(stored)
         self._events: list[Event] = []
         self._outbox: list[tuple[str, RaftMessage]] = []
@@ -423,7 +423,7 @@ class Raft:
     def _lead(self, now: float) -> None:
         self._campaign, self._campaigns = None, 0
         self.leader = self.me
-        self._leadership = Leadership(self.me, self.term, self.log, self._parameters, now)
+        self._leadership = RaftLeader(self.me, self.term, self.log, self._parameters, now)
         self._leadership.start_round(now)
         self._events.append(BecameLeader(self.term))
         # Entries of earlier terms commit only with one of this term, and there may be no proposal for a long time.

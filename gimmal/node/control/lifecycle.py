@@ -22,7 +22,7 @@ from gimmal.cluster.bootstrap import (
     INVITED_WITHIN_S,
     Bootstrapper,
     ClusterFound,
-    Conflict,
+    DuplicateNode,
     GenesisReceived,
     JoinResponder,
     Ready,
@@ -474,7 +474,7 @@ class NodeLifecycle:
                 found += self._create_cluster(event, now)
             elif isinstance(event, GenesisReceived):
                 found += self._accept_genesis(event.genesis, now)
-            elif isinstance(event, Conflict):
+            elif isinstance(event, DuplicateNode):
                 self._event_log.log_limited(
                     "error", "conflict", f"node {self.me.name} cannot bootstrap a cluster: {event.text}", now
                 )

@@ -18,7 +18,7 @@ from gimmal.errors import ConfigError
 from gimmal.node.config import CLUSTER_KEY, NodeConfig
 from gimmal.node.event_log import RateLimit
 from gimmal.node.net.sockets import ReceivingSocket
-from gimmal.security.access import CLUSTER_CLIENT, Access, Client
+from gimmal.security.access import CLUSTER_CLIENT, Access, Principal
 from gimmal.security.curve import NODES, SUBSCRIBERS
 from gimmal.security.key_files import parse_cluster_key, read_text
 from gimmal.security.key_pairs import ClientKey, ClusterKey, encode, shown
@@ -41,7 +41,7 @@ class AccessControl:
         self._file = file
         self._text = ""
         self._problem = ""
-        self.client_by_key: Mapping[str, Client] = {}  # replaced, never changed
+        self.client_by_key: Mapping[str, Principal] = {}  # replaced, never changed
         self._access = Access({})
         self._adopt(read_text(file, "access file") if file is not None else "")
 
@@ -93,7 +93,7 @@ class AccessControl:
         """Return the key for a new connection to another node."""
         return self.key.as_client()
 
-    def client_of(self, key: str) -> Client | None:
+    def client_of(self, key: str) -> Principal | None:
         """Return the owner of a public key; None if the node does not accept it."""
         return self.client_by_key.get(key)
 

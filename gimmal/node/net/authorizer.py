@@ -13,7 +13,7 @@ from gimmal.node.net.connections import Connections
 from gimmal.node.net.listeners import Listeners
 from gimmal.node.net.relay import Relay
 from gimmal.node.net.sockets import KeyedClientSocket
-from gimmal.security.access import Client
+from gimmal.security.access import Principal
 from gimmal.security.curve import CLIENTS, SUBSCRIBERS
 from gimmal.types import Command, Instant, Operation
 from gimmal.wire.codec import encode
@@ -84,7 +84,7 @@ class Authorizer:
                     del socket.key_by_descriptor[descriptor]
                     end(descriptor)
 
-    def _end_restricted(self, before: Mapping[str, Client]) -> None:
+    def _end_restricted(self, before: Mapping[str, Principal]) -> None:
         """End the connections of clients that have lost a permission. They reconnect and resend their operations."""
         now = self._access.client_by_key
         keys = {key for key in before.keys() & now.keys() if not now[key].keeps_commands_of(before[key])}
@@ -115,7 +115,7 @@ class Authorizer:
         """
         return self._access.admits(self._subscribers.key_by_descriptor.get(descriptor, ""), SUBSCRIBERS)
 
-    def _permitted(self, peer: bytes, request: Request, client: Client, now: Instant) -> Request:
+    def _permitted(self, peer: bytes, request: Request, client: Principal, now: Instant) -> Request:
         """Refuse the operations that the client may not send; return a request with the others."""
         if client.is_admin:
             return request
@@ -128,7 +128,7 @@ class Authorizer:
             self._core.data.forbid(peer, texts, now)
         return replace(request, operations=permitted)
 
-    def _explain_refusal(self, client: Client, command: Command) -> str:
+    def _explain_refusal(self, client: Principal, command: Command) -> str:
         """Return why a client may not send a command. For a transaction, name the step."""
         spec = COMMANDS[command[0]]
         if spec.is_revealing:
@@ -144,7 +144,7 @@ class Authorizer:
         text = name[:64].decode(errors="backslashreplace")
         return f"{action} {text!r} in a transaction: {self._explain(client, permissions)}"
 
-    def _explain(self, client: Client, permissions: Sequence[str]) -> str:
+    def _explain(self, client: Principal, permissions: Sequence[str]) -> str:
         return f"{client.explain(permissions)[:_TEXT_MAX]} (access file of node {self._core.name})"
 
 

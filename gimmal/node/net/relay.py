@@ -14,7 +14,7 @@ import zmq
 
 from gimmal.node.net.authenticator import AccessControl
 from gimmal.node.net.sockets import EFFORT_MAX, ClientSocket
-from gimmal.security.access import Client
+from gimmal.security.access import Principal
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import ErrorCode, ErrorReply, Relayed, Subscribe, SubscribeReply
@@ -36,7 +36,7 @@ class _Connection:
 
     descriptor: int
     key: str
-    client: Client
+    client: Principal
     receivers: set[bytes] = field(default_factory=set)
     is_slow: bool = False
 
@@ -74,7 +74,7 @@ class Relay:
 
     # -- subscriptions --------------------------------------------------------------------------------------------
 
-    def receive(self, peer: bytes, message: Subscribe, key: str, client: Client) -> None:
+    def receive(self, peer: bytes, message: Subscribe, key: str, client: Principal) -> None:
         """Process a message of the client with this public key."""
         connection = self._connections.get(peer)
         if connection is None:

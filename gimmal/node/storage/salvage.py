@@ -108,7 +108,7 @@ class ReplicaEnd(NamedTuple):
         return self.end[1] - sum(seq > shared for _, seq, _ in self.starts)
 
 
-class Membership(NamedTuple):
+class StoredMembership(NamedTuple):
     """What an intact journal says about its node.
 
     - `states`: by the uuid of each start, how much of its acknowledged writes the log has, such as `COMPLETE`.
@@ -143,7 +143,7 @@ class Survey(NamedTuple):
     ends: dict[int, ReplicaEnd]
     is_damaged: bool
     partition_count: int
-    membership: Membership | None
+    membership: StoredMembership | None
     journal_fault: str
 
 
@@ -217,7 +217,9 @@ def survey(
     return Survey(label, cluster, ends, is_damaged, _partition_count(replicas), membership, fault)
 
 
-def _read_membership(journal: bytes, cluster: bytes, boot_id: str, *, is_damaged: bool) -> tuple[bytes, Membership]:
+def _read_membership(
+    journal: bytes, cluster: bytes, boot_id: str, *, is_damaged: bool
+) -> tuple[bytes, StoredMembership]:
     found = read_journal(journal)
     identity = found.identity
     if identity is None:
@@ -228,7 +230,7 @@ def _read_membership(journal: bytes, cluster: bytes, boot_id: str, *, is_damaged
     starts = stored.followed_by(b"", boot_id, syncs_writes=True, is_damaged=is_damaged)  # as a restart judges them
     table = replayed(found.stored).table
     states = dict(starts.states[:-1])
-    return identity.cluster, Membership(
+    return identity.cluster, StoredMembership(
         identity.voter, states, _position(found.stored), table, stored.has_stopped, identity.level
     )
 
@@ -341,7 +343,7 @@ def _best(ends: Mapping[int, ReplicaEnd]) -> int:
     return max((replica.end, key) for key, replica in ends.items() if not replica.lacks_commits_of(committed))[1]
 
 
-def _is_older_copy(member: Membership, table: Table | None) -> bool:
+def _is_older_copy(member: StoredMembership, table: Table | None) -> bool:
     """Return whether the table has a start of the node that its journal does not have."""
     node = table.node(member.name) if table is not None else None
     return node is not None and bool(member.states) and node.uuid not in member.states
@@ -371,7 +373,7 @@ def _incompleteness(
     return {COMPLETE: None, UNSYNCED: Doubt.UNSYNCED, DAMAGED: Doubt.DAMAGED}[min(states)]
 
 
-def _state_of(member: Membership, row: PartitionRow, table: Table) -> int | None:
+def _state_of(member: StoredMembership, row: PartitionRow, table: Table) -> int | None:
     """Return how much a node's replica has of the acknowledged writes; None if it did not have to have all."""
     node = table.node(member.name)
     if node is None:

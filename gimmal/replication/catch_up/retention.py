@@ -15,7 +15,7 @@ from gimmal.replication.log import LogMemory
 from gimmal.replication.replica import Replica
 
 
-class Retention:
+class LogRetention:
     """The limits of all logs of a node, which count their entries in `memory`."""
 
     def __init__(self, bytes_max: int) -> None:

@@ -16,7 +16,7 @@ from gimmal.cluster.meta import rows
 from gimmal.cluster.meta.fencing import Fencing
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.raft import Raft, journal
-from gimmal.cluster.raft.leadership import Leadership
+from gimmal.cluster.raft.leadership import RaftLeader
 from gimmal.node.control import meta_member
 from gimmal.replication.leader_state import LeaderState
 from gimmal.replication.replica import Replica
@@ -246,7 +246,7 @@ CLUSTER: Final = (
     ),
     Mutant(
         "entry of an older term committed by counting replicas",
-        ((Leadership, "_may_commit", always(True)),),
+        ((RaftLeader, "_may_commit", always(True)),),
         test=test_raft_safety.test_an_entry_of_an_older_term_does_not_commit_by_its_replica_count,
         detected_by=_LOST_COMMITS,
         workload=_meta_leader_changes,

@@ -20,7 +20,7 @@ from gimmal.node.transactions.advisory_locks import AdvisoryLocks
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.node.transactions.lock_waits import LockWaits
 from gimmal.replication.replica_manager import ReplicaManager
-from gimmal.security.access import Client
+from gimmal.security.access import Principal
 from gimmal.store import changes, engine
 from gimmal.store.changes import RecentKeys
 from gimmal.store.keys import Keys, Refused
@@ -519,7 +519,7 @@ TRANSACTIONS: Final = (
     ),
     of_test(
         "ORDER needs no permission to its keys",
-        (Client, "forbidden_foreign_key", always(None)),
+        (Principal, "forbidden_foreign_key", always(None)),
         access.test_the_order_of_messages_locks_only_keys_that_the_client_may_write,
     ),
     of_test(

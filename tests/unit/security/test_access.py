@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 
 from gimmal.node.pubsub.patterns import Patterns as Matcher
-from gimmal.security.access import CLUSTER_CLIENT, Access, Client
+from gimmal.security.access import CLUSTER_CLIENT, Access, Principal
 from gimmal.security.access_text import with_key
 from gimmal.security.key_pairs import SECRET_PREFIX, KeyPair, encode
 from gimmal.store import keys as kv
@@ -61,7 +61,7 @@ PERMITTED: dict[int, Command] = {
 """Arguments that `page:*` and `emails` cover."""
 
 
-def granting(text: str) -> Client:
+def granting(text: str) -> Principal:
     return Access.parse(f"[clients.web]\n{text}").clients["web"]
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from gimmal.client.admin.backup import Backup, PartitionState
+from gimmal.client.admin.backup import Backup, PartitionBackup
 from gimmal.client.admin.backup_files import BackupError
 from gimmal.store.collection import Collection
 from gimmal.store.engine import Engine
@@ -50,7 +50,7 @@ class BackupChecks:
         """Note that a backup begins. It must have all entries that are committed now."""
         self._committed_at_start = [history.committed_max for history in self._histories]
 
-    def read(self, file: bytes) -> list[PartitionState]:
+    def read(self, file: bytes) -> list[PartitionBackup]:
         """Return the states in a backup. Raises Violation unless it has a readable one for each partition."""
         with requiring_readable():
             states = list(Backup(file).states())
@@ -58,7 +58,7 @@ class BackupChecks:
             raise Violation(ONE_STATE, f"it has only the partitions {[state.partition for state in states]}")
         return states
 
-    def compare(self, states: Sequence[PartitionState]) -> dict[int, Engine]:
+    def compare(self, states: Sequence[PartitionBackup]) -> dict[int, Engine]:
         """Check the states of a backup that ends now. Return an equal engine for each one that could be compared.
 
         Raises:
@@ -69,7 +69,7 @@ class BackupChecks:
         self._counts["backup_states_without_history"] += len(states) - len(found)
         return found
 
-    def _replay_until(self, state: PartitionState) -> bool:
+    def _replay_until(self, state: PartitionBackup) -> bool:
         """Apply entries until the engine of a partition has this state. Return False if its history is unknown."""
         partition = state.partition
         history, engine = self._histories[partition], self._engines[partition]
@@ -92,7 +92,7 @@ class BackupChecks:
         return True
 
 
-def _has_state(engine: Engine, state: PartitionState) -> bool:
+def _has_state(engine: Engine, state: PartitionBackup) -> bool:
     return (
         engine.keys.records == state.frozen.records
         and engine.keys.expires_at_ms == state.frozen.expires_at_ms

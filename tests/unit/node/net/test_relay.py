@@ -8,12 +8,12 @@ import pytest
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.net import relay
 from gimmal.node.net.sockets import OpenConnections
-from gimmal.security.access import Client, Patterns
+from gimmal.security.access import Patterns, Principal
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Relayed, Subscribe
 
-WEB = Client("web", patterns={"subscribe": Patterns.parse(["news*"])})
+WEB = Principal("web", patterns={"subscribe": Patterns.parse(["news*"])})
 NEWS = topics.topic_of(topics.CHANNEL, b"news")
 
 
@@ -46,7 +46,7 @@ class Node:
     def subscribe(self, peer: bytes, *receivers: bytes, change: bytes = b"\1") -> None:
         self.relay.receive(peer, Subscribe(b"", 0, 0, 0, tuple(change + one for one in receivers)), "key", WEB)
 
-    def grant(self, client: Client | None) -> None:
+    def grant(self, client: Principal | None) -> None:
         access: Any = SimpleNamespace(client_of=lambda key: client)
         self.relay.update(access)
 
@@ -59,8 +59,8 @@ def test_a_refused_receiver_gets_only_the_refusal() -> None:
     assert (node.sent, node.events) == ([(b"a", receiver(1, secret))], [])
 
 
-@pytest.mark.parametrize("client", [None, Client("web")])
-def test_waiting_frames_are_not_sent_after_a_withdrawal(client: Client | None) -> None:
+@pytest.mark.parametrize("client", [None, Principal("web")])
+def test_waiting_frames_are_not_sent_after_a_withdrawal(client: Principal | None) -> None:
     node = Node()
     node.subscribe(b"a", receiver(1))
     node.relay.turn()
@@ -75,7 +75,7 @@ def test_a_connection_ends_if_it_misses_a_refusal() -> None:
     node = Node()
     node.subscribe(b"a", receiver(1))
     node.is_full = True
-    node.grant(Client("web"))
+    node.grant(Principal("web"))
     assert node.ended == [1]
 
 

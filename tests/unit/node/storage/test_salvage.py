@@ -8,7 +8,7 @@ import pytest
 from gimmal.cluster.table import ALIVE, COMPLETE, DAMAGED, UNSYNCED, NodeRow, PartitionRow, ReturnedReplica, Table
 from gimmal.errors import ConfigError
 from gimmal.hashing import key_slot, partition_of
-from gimmal.node.storage.salvage import Doubt, Membership, Survey, choose_replicas, final_state, survey
+from gimmal.node.storage.salvage import Doubt, StoredMembership, Survey, choose_replicas, final_state, survey
 from gimmal.replication.replica import NUMBERS_PER_EPOCH
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.store import keys as kv
@@ -45,7 +45,7 @@ def directory(
 ) -> Survey:
     """Return a directory with partition 0. Without a table its journal is missing."""
     found = survey(name, CLUSTER, b"", {0: stored})
-    member = Membership(f"{name}/a", {name.encode(): state}, (1, index), known)
+    member = StoredMembership(f"{name}/a", {name.encode(): state}, (1, index), known)
     return found._replace(membership=member) if known is not None else found
 
 
@@ -174,7 +174,7 @@ def test_the_journals_of_a_majority_show_that_there_was_no_later_table() -> None
     assert choose_replicas([first, second]).is_current
     assert not choose_replicas([first]).is_current
     assert not choose_replicas([first, first]).is_current
-    older = second._replace(membership=Membership("n2/a", {b"earlier start": COMPLETE}, (1, 1), table()))
+    older = second._replace(membership=StoredMembership("n2/a", {b"earlier start": COMPLETE}, (1, 1), table()))
     assert not choose_replicas([first, older]).is_current
     assert outcome(older) == ("n2", Doubt.DAMAGED)
 
