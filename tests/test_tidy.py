@@ -156,6 +156,12 @@ def module_docstring_size(tree: Tree) -> list[str]:
     return [f"{path}: a docstring of {size} lines" for path, size in sizes.items() if size > MODULE_DOCSTRING_LINES_MAX]
 
 
+def type_checking_blocks(tree: Tree) -> list[str]:
+    """A module has its imports for type checkers in one place."""
+    counts = {path: text.count("\nif TYPE_CHECKING:") for path, text in tree.items() if path.endswith(".py")}
+    return [f"{path}: {count} blocks `if TYPE_CHECKING`" for path, count in counts.items() if count > 1]
+
+
 def machine_paths(tree: Tree) -> list[str]:
     """No path of somebody's machine. An image has a home for its user, so a Dockerfile may name one."""
     anywhere = re.compile(r"(?<![\w.~-])/(work|root|home|Users)/")
@@ -236,6 +242,7 @@ RULES: dict[str, Rule] = {
         module_names,
         docstrings,
         module_docstring_size,
+        type_checking_blocks,
         machine_paths,
         sleeps,
         benchmark_packages,

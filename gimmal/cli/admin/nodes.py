@@ -32,10 +32,9 @@ from gimmal.cli.app import (
 from gimmal.errors import InvalidArgument, NoRoute, OperationTimeout
 
 if TYPE_CHECKING:
-    from gimmal.client.cluster_info import Cluster, NodeInfo
-if TYPE_CHECKING:
     from gimmal.cli.admin.report import ClusterReport
     from gimmal.client.admin.balance import NodePlan
+    from gimmal.client.cluster_info import Cluster, NodeInfo
 
 
 _POLL_INTERVAL_S: Final = 0.5

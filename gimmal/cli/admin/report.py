@@ -13,13 +13,9 @@ from gimmal.errors import DIVERGED_ADVICE, GimmalError, NoRoute, RemoteProtocolE
 from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from gimmal.client.cluster_info import Cluster, NodeInfo
 
 
 _CLIENT_MEMORY: Final = ("unread_bytes", "consume_bytes", "delayed_bytes", "subscription_bytes", "backlog_bytes")

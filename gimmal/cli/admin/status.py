@@ -36,9 +36,8 @@ from gimmal.security.escaping import escaped
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-if TYPE_CHECKING:
+
     from gimmal.cli.admin.report import ClusterReport
-if TYPE_CHECKING:
     from gimmal.client.admin.requests import ReplicasReport
 
 
