@@ -1,4 +1,4 @@
-"""When this process has loaded its code. A queue takes its settings from the process that has started last."""
+"""Records when this process imported gimmal, so that the newest process of a deployment decides a queue's settings."""
 
 import time
 from typing import Final

@@ -1,4 +1,7 @@
-"""`gimmal backup --from-data-dir`: writes the best replicas of stopped nodes, and describes what may be lost."""
+"""`gimmal backup --from-data-dir`: disaster recovery from the data directories of stopped nodes.
+
+It writes the most complete replica of each partition into a backup, and reports which data may be lost.
+"""
 
 import logging
 import time

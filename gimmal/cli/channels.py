@@ -1,4 +1,4 @@
-"""`gimmal publish` and `gimmal subscribe`.
+"""`gimmal publish` and `gimmal subscribe`: pub/sub from the command line.
 
 `subscribe` prints messages to standard output, and the start of the subscription and missed messages to standard error.
 With `--json`, missed messages are objects on standard output.

@@ -1,4 +1,4 @@
-"""`gimmal type`, and the commands on hashes, sets and sorted sets. Most have the names of Redis."""
+"""The `gimmal` subcommands for hashes, sets and sorted sets, and `gimmal type`. Most are named as in Redis."""
 
 import math
 from typing import Annotated, Any, Final

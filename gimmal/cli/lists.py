@@ -1,4 +1,4 @@
-"""The commands on lists. They have the names of Redis."""
+"""The `gimmal` subcommands for lists, such as `lpush` and `lrange`. They are named as in Redis."""
 
 from typing import Annotated, Any, Final
 

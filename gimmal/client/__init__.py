@@ -1,4 +1,6 @@
-"""The client: `core` decides without I/O, `net` has the sockets, `sync` and `aio` the public classes and their loops.
+"""The client library, through which applications use a cluster or a local store, from threads or from asyncio.
+
+`core` decides without I/O, `net` has the sockets, `sync` and `aio` the public classes and their loops.
 
 An operation builds a `Call` with `commands`, or a `Flow` of several calls, and the client runs it. Operations are
 written once, in `aio`; `python tools/unasync.py` generates those in `sync`. `queues` and `pubsub` contain queues and

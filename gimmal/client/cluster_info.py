@@ -1,4 +1,4 @@
-"""The result of `db.cluster()`: nodes and partitions."""
+"""The description of a cluster that `db.cluster()` returns: the state of its nodes and partitions."""
 
 from collections import Counter
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Operations of several calls, as flows that both clients run in the same way.
+"""Flows: client operations that take several round trips, written once for both threads and asyncio.
 
 A flow is a generator without I/O. It yields a `Call` and receives its outcome, or the error is thrown in. It yields a
 `BackgroundStep` for a call whose reply it does not need. Its return value is the result of the operation.

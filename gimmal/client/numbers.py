@@ -1,4 +1,4 @@
-"""Checks the numbers that users pass to calls. All calls use these functions, so all have the same rules.
+"""Validates the numeric arguments of client calls, such as counts, scores and durations, by one set of rules.
 
 - A number out of range raises `InvalidArgument` before anything is sent. So do NaN, and infinity unless it is allowed.
 - Numbers of other types (`Decimal`, `Fraction`, those of numpy) are converted.

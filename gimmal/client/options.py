@@ -1,4 +1,4 @@
-"""Combines the arguments of `connect` with the options in a URL. An argument takes precedence.
+"""Parses the connection options of a client from the arguments of `connect` and its URL. Arguments take precedence.
 
 Seeds are `host:port,host:port`, or a URL `gimmal://...` with options. The credentials may also come from the
 environment (`find_key`). A URL without a host, `gimmal:///path`, names a local store: see `gimmal.client.local`.

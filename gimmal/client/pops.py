@@ -1,4 +1,4 @@
-"""Takes items from the ends of lists: pops, moves, and the wait for an item. Decision 0042 has the reasons.
+"""The client side of list pops and moves, also blocking ones. Decision 0042 has the reasons for the design.
 
 Each item goes to one caller, also if a write is sent again. Small items take one write. Large ones are read first, and
 then removed if they are still there, so their callers take turns with an `AdvisoryLock`. Items that a caller does not

@@ -1,4 +1,4 @@
-"""Stored keys and values of the adapters for caches and rate limits.
+"""Key naming and value serialization that the adapters for caches and rate limits share.
 
 The adapters mark their entries as cache, which a full node evicts. They keep sessions, which they recognise by name.
 They also keep what `add` and increments create, because applications build locks and rate limits from these.

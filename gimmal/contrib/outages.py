@@ -1,4 +1,4 @@
-"""What adapters do while the cluster is unavailable: caches can ignore errors, and task queues retry."""
+"""Error handling that the adapters share for an unavailable cluster: caches can ignore errors, task queues retry."""
 
 import logging
 import math

@@ -1,4 +1,4 @@
-"""The feed of a consumer for frameworks that take a message in one call and settle it in another, in any thread."""
+"""Prefetches queue messages for task frameworks, which take a message in one call and ack it later, in any thread."""
 
 import sys
 from collections.abc import Callable

@@ -1,4 +1,6 @@
-"""One attempt to execute a plain command, a block of MULTI or a script. Handlers read through it.
+"""The context in which the handler of a Redis command runs: it serves the reads, and commits the writes.
+
+Each attempt to execute a plain command, a block of MULTI or a script has its own.
 
 A context is either *direct* or *isolated*. A direct one sends one read or one write to the cluster as it is, which is
 what most plain commands need. An isolated one is a transaction: its reads go through a `View`, and its writes are

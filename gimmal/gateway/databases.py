@@ -1,4 +1,4 @@
-"""The numbered databases of Redis, and scans of their keys.
+"""Maps the numbered databases of Redis to key prefixes in the cluster, and implements the cursors of SCAN.
 
 A database is a prefix of keys, which depends on its layout (`gimmal.gateway.layouts`). No key is in two databases.
 

@@ -1,4 +1,4 @@
-"""Executes requests until they have a reply: it repeats a transaction after a conflict, and waits for blocked commands.
+"""Runs Redis commands to completion: retries a transaction after a conflict, and lets blocking commands wait.
 
 Redis has no conflicts, because it runs one command at a time. So only a key of WATCH may end a transaction here. After
 any other conflict the next attempt first reserves its keys, and other writers then wait for it.

@@ -1,4 +1,4 @@
-"""Keeps the layout of each database the same in all gateways. Decision 0054 has the reasons.
+"""Makes all gateways agree on the *layout* of each Redis database: how its keys map to partitions (decision 0054).
 
 The first gateway that uses a database stores its layout in the key `Database.layout_key`, which no Redis client can
 name, and no node evicts. A gateway uses what it has read for `LEASE_S`, and checks that again after each command. To

@@ -1,6 +1,7 @@
-"""What the handler of a command returns. A handler changes nothing itself: it reads, and describes what is to be done.
+"""The results that the handler of a Redis command can return: a reply, writes, a message to publish, or a wait.
 
-That is why one handler serves a plain command, a block of MULTI and a script, and why an attempt can be repeated.
+A handler changes nothing itself: it reads, and describes what is to be done. That is why one handler serves a plain
+command, a block of MULTI and a script, and why an attempt can be repeated.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Runs commands that have arrived together as one transaction, so that they share their round trips to the cluster.
+"""Speeds up Redis pipelines: runs commands that arrive together as one transaction, so that they share round trips.
 
 Sending them side by side would not keep their order, because a node may refuse one and accept the next, and because
 partitions fail over independently. A transaction takes effect in one moment, however often its parts are retried.

@@ -1,4 +1,7 @@
-"""The table of all commands of the gateway. A test compares it with the one in `docs/how-to/integrations/redis.md`."""
+"""The gateway's command table: maps each supported Redis command to its handler, and parses requests by it.
+
+A test compares it with the table in `docs/how-to/integrations/redis.md`.
+"""
 
 import inspect
 import sys

@@ -1,4 +1,7 @@
-"""The settings of a gateway. Its clients have the permissions of its key file, so it is not open by accident."""
+"""The settings of the Redis gateway, and their validation.
+
+Redis clients get the permissions of the gateway's key file, so it must not be open by accident.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,4 +1,6 @@
-"""A solver for minimum-cost flows with integer bounds and costs. Results are deterministic.
+"""A deterministic minimum-cost flow solver, with which placement finds the fewest moves of replicas and leaders.
+
+Bounds and costs are integers.
 
 The caller adds arcs with an initial flow: the present assignment. It respects the bounds, but at some vertices inflow
 and outflow differ (`Network.excess`). `Network.settle` reroutes the flow until they are equal, at the least total cost.

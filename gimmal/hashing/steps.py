@@ -1,4 +1,4 @@
-"""Computations in steps, so that an event loop can do other work in between."""
+"""Lets a long placement computation yield every few milliseconds, so that it does not block a node's event loop."""
 
 from collections.abc import Generator
 from typing import Final, TypeAlias, TypeVar

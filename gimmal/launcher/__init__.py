@@ -1,4 +1,5 @@
-"""Runs a node with the services that `gimmal.node` cannot import: HTTP, and the report to the users of a local store.
+"""The entry points of node processes: for `gimmal node`, for a local store, and for `LocalCluster`.
 
-`gimmal node` and `on_demand` use it. It needs no packages of the command line.
+It adds the services that `gimmal.node` cannot import: HTTP, and the report to the users of a local store.
+It needs no packages of the command line.
 """

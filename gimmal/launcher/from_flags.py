@@ -1,4 +1,4 @@
-"""A node of `LocalCluster`: `python -m gimmal.launcher.from_flags --name=n1 ...`.
+"""The entry point of the nodes that `LocalCluster` starts: `python -m gimmal.launcher.from_flags --name=n1 ...`.
 
 It takes the flags of `gimmal node` in the form `--flag=value`, and needs none of the packages of the command line.
 """

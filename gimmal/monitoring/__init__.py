@@ -1,4 +1,4 @@
-"""HTTP at a node: metrics, probes and the live page. Start with `routes`.
+"""A node's HTTP monitoring: Prometheus metrics, health probes and the live status page. Start with `routes`.
 
 `docs/how-to/monitoring.md` describes the use.
 """

@@ -1,4 +1,4 @@
-"""The nodes and partitions of the live page: the table of this node, and the status that each node reports."""
+"""Collects the data on nodes and partitions for the live status page, from the cluster table and each node's status."""
 
 import asyncio
 from collections.abc import Callable

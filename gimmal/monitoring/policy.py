@@ -1,4 +1,4 @@
-"""Decides which HTTP requests are permitted. Probes need no permission.
+"""Access control for the HTTP endpoints of a node. Health probes need no permission.
 
 - Names, counts and messages need the password. A node with a key and without a password does not serve them.
 - Without a password, a request must name this node as its host. Otherwise a web site could point its own name at the

@@ -1,4 +1,4 @@
-"""The queues and their messages on the live page, read through an admin client. The caller checks permissions.
+"""Collects the data on queues for the live status page, through an admin client. The caller checks permissions.
 
 The client connects at its first use. It runs in one thread, so a long reply does not block the loop of the node, and
 only one reply is in memory at a time.

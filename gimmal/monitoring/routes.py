@@ -1,4 +1,4 @@
-"""The paths that a node serves over HTTP. Those below `/api` are private to the live page."""
+"""The HTTP endpoints of a node: metrics, health probes and the live page. Those below `/api` serve only the page."""
 
 import asyncio
 import json

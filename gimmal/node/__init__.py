@@ -1,4 +1,4 @@
-"""A node: its core without I/O (`core`), and the I/O layer with sockets and clocks (`server`)."""
+"""The server process of gimmal: its logic without I/O (`core`), and the layer with sockets and clocks (`server`)."""
 
 import logging
 

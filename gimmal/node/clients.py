@@ -1,4 +1,4 @@
-"""What a node keeps for its clients: their pending replies, and the memory that they make it use. No I/O.
+"""A node's state for each client connection: batches its replies, and limits the memory that it can occupy. No I/O.
 
 A client is one connection. `Replies` collects results and refusals during a turn, and returns one `Reply` for each
 client.

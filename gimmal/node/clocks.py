@@ -1,4 +1,4 @@
-"""The clocks of a node, and the time at which a turn reads them.
+"""Reads the monotonic clock and the wall clock once for each turn of a node's loop, so that lease checks are safe.
 
 A turn has one time for all its decisions, such as "is the lease valid?" and "when did this heartbeat arrive?". The
 clocks are read after the socket was drained and before any message is processed. With an earlier reading, a process

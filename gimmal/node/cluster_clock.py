@@ -1,4 +1,4 @@
-"""The time and the date of the cluster, as one node knows them. Decision 0035 has the reasons for these rules.
+"""Clock synchronization: gives all nodes a common time for expiry, and a common date for schedules (decision 0035).
 
 The *time* measures durations, and leaders stamp log entries with it. It advances with the monotonic clocks. Heartbeats
 carry it to the leader of the meta group, and its replies carry it back. A clock that was paused is behind, never ahead,

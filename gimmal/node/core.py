@@ -1,4 +1,4 @@
-"""A node without its sockets, its disk and its clocks: two planes, and the calls between them.
+"""The whole logic of a node as one state machine without I/O. It connects the control plane and the data plane.
 
 - `control`: cluster membership, registration and the table. Talks to other nodes.
 - `data`: the partitions that the table assigns to this node. Talks to clients.

@@ -1,4 +1,4 @@
-"""Holds the new entries of a leader while its last batch is in flight, so that they leave together.
+"""Batching for replication: holds a leader's new entries while its last batch is in flight, so they leave together.
 
 Each batch costs every replica a message, a turn and a sync, however few entries it has. Under load, the writes that
 arrive during one round trip therefore wait, and form the next batch. Kafka has the same effect with one fetch in

@@ -1,4 +1,4 @@
-"""Restores the replicas of a node from the messages that its disk has received (`gimmal.replication.disk_stream`).
+"""Rebuilds the replicas of a restarted node by replaying its write-ahead log (`gimmal.replication.disk_stream`).
 
 A stored replica is what a follower has after these messages: the state after the last entry that was known to be
 committed, and the entries after it. An Append continues the log of its partitions, or replaces the end of one that the

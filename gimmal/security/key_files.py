@@ -1,4 +1,4 @@
-"""Reads and writes key files: TOML with mode 0600. A key file is never overwritten.
+"""Reads and writes the credentials of clusters and clients: TOML files with mode 0600, which are never overwritten.
 
 secrets = ["gimmal-secret-..."]     # cluster.key, the same for all nodes
 switched = true                     # only during a rotation: the first of two secrets is the new one

@@ -1,4 +1,4 @@
-"""The keys of clusters and clients: 32 bytes each, as texts of 43 characters in base64url.
+"""The CURVE key pairs with which nodes and clients authenticate. A key has 32 bytes, or 43 characters in base64url.
 
 A secret begins with `gimmal-secret-`, so that people and scanners recognise it. The public key is computed from it.
 Secrets are not part of `repr`, errors or log lines.

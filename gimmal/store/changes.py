@@ -1,4 +1,4 @@
-"""The last changes of a partition's keys that their versions do not show. Read versions refer to them.
+"""Records recent deletions and TTL changes of keys, so that transactions detect conflicts that versions do not show.
 
 A key that is created and removed again has version 0 before and after, and a new expiry time keeps the version. A
 partition cannot remember each key that it has ever had, so it keeps the checksums of the last keys with such a change.

@@ -1,4 +1,4 @@
-"""The command of channels. They have no state in a partition: `gimmal.node.pubsub` sends their messages."""
+"""Declares the command PUBLISH. Channels have no state in a partition: `gimmal.node.pubsub` sends their messages."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""A hash, set, sorted set, stream or list: members with values, in order.
+"""The one data structure behind hashes, sets, sorted sets, streams and lists: ordered members with values.
 
     kind          value of a member                sort key
     hash          the stored value of the field    the member

@@ -1,4 +1,8 @@
-"""The numbers of a partition's entries, and the commands that only use up numbers."""
+"""Sequence numbers: a partition derives key versions, message ids and fencing tokens from its log position.
+
+Clients keep these numbers, so they must never decrease. A restore therefore jumps past the highest one in its backup,
+with SKIP_NUMBERS. NOOP, the first entry of each leader epoch, is defined here too.
+"""
 
 from typing import Final, TypeAlias
 

@@ -1,4 +1,4 @@
-"""The calls that only Linux has, each with an alternative for macOS. No other module depends on the operating system.
+"""The portability layer: Linux system calls, each with a fallback for macOS. No other module depends on the system.
 
 An alternative may be slower or less exact, but it keeps the guarantee for which the call exists.
 `docs/reference/systems.md` has the differences.

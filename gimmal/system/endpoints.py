@@ -1,4 +1,4 @@
-"""Numeric endpoints of `host:port` addresses, for the I/O layers of nodes and clients.
+"""Resolves `host:port` addresses to numeric ZeroMQ endpoints, for the I/O layers of nodes and clients.
 
 libzmq resolves a name to one address only, and in the thread that carries all messages. So it only gets numeric ones.
 """

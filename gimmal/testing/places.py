@@ -1,4 +1,4 @@
-"""The addresses of a `LocalCluster` that listens at a given address instead of free ports."""
+"""Assigns fixed ports to the nodes of a `LocalCluster` that was given an address, and checks that they are free."""
 
 import socket
 from typing import Final

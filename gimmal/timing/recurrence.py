@@ -1,4 +1,4 @@
-"""The times of a schedule: multiples of an interval, or the matches of a cron rule in a time zone.
+"""Computes when a schedule fires: at the multiples of an interval, or by a cron rule in a time zone.
 
 cronsim finds the local times that match a rule. This module maps them to instants, because cronsim follows Debian's
 cron where the clocks change:

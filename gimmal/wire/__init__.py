@@ -1,4 +1,4 @@
-"""The wire protocol: `messages`, `peer_messages`, `component_messages`, `commands`, `codec` and `limits`.
+"""The wire protocol of clients and nodes: the definitions of messages and commands, their encoding and their limits.
 
 See `docs/reference/protocol.md`.
 """

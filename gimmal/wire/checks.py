@@ -1,6 +1,6 @@
-"""The checks of fields that hold many operations, entries or payloads.
+"""Fast validation of the large fields of incoming messages: lists of operations, log entries and published payloads.
 
-They are written out, because nested shapes take several times as long. A message declares each as a
+These checks are written out, because nested shapes take several times as long. A message declares each as a
 `gimmal.wire.schema.Check`, so a check may also raise an error for a malformed value.
 """
 

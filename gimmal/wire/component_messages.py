@@ -1,6 +1,8 @@
-"""The messages that the components of leaders (`gimmal.node.leader.component`) send to those on other nodes.
+"""The wire messages that partition leaders exchange about queues, channels, transactions and memory.
 
-They are declared and sent like those in `gimmal.wire.peer_messages`.
+The components of a leader (`gimmal.node.leader.component`) send and receive them.
+
+The messages are declared and sent like those in `gimmal.wire.peer_messages`.
 """
 
 from dataclasses import dataclass

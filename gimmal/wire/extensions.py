@@ -1,6 +1,6 @@
-"""The everyday types that msgpack lacks, and their text: dates, times, durations, UUIDs and decimals.
+"""Serializes the Python types that msgpack lacks: dates, times, durations, UUIDs and decimals.
 
-A value stores such an object as a msgpack extension type, whose data is the text in ASCII. The command line prints the
+A value stores such an object as a msgpack extension type, whose data is its text in ASCII. The command line prints the
 same text. It follows ISO 8601, with suffixes in brackets as in RFC 9557:
 
     2026-10-25T02:30:00+01:00[Europe/Berlin][fold=1]

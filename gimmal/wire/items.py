@@ -1,4 +1,4 @@
-"""Counts the items of msgpack data without building them: entries of lists and maps, those of nested ones included.
+"""Protects the decoder from msgpack bombs: counts the entries of all lists and maps in data without building them.
 
 A few megabytes of empty lists would otherwise take gigabytes of memory and seconds of CPU time. Regular expressions
 read runs of short items, because a Python step for each item would take as long. The regular expression is possessive:

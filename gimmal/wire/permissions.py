@@ -1,4 +1,4 @@
-"""The permissions of clients.
+"""The names of the permissions that a command can require of a client, such as `read`, `write` and `admin`.
 
 `access.toml` grants permissions for names. The row of a command (`gimmal.wire.commands`) says which permission a client
 needs for every name in the command. Clients with the permission `ADMIN` may send every command.

@@ -1,4 +1,4 @@
-"""The table of queue settings.
+"""Declares each setting of a queue, such as its lease and its retries, with its default and its valid range.
 
 A setting is one field of `Settings`. Its range on the wire, the check in the client, its option of `gimmal queue
 update` and its value in `Client.queues` follow from that field. `gimmal.client.arguments.QueueSettings` repeats its

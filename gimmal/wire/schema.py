@@ -1,4 +1,4 @@
-"""Shapes: the type and the range of a value that arrives from another process.
+"""A small schema language that validates incoming messages. A *shape* gives the type and the range of one value.
 
 A command or a message declares the shapes of its parts once. Its check is derived from them, and tests generate valid
 and invalid examples from them. Types are compared exactly: `True` is not an integer, and a list is not a tuple.

@@ -1,4 +1,4 @@
-"""The format of the log: segments, which consist of a header and numbered frames. Numbers are big-endian.
+"""The file format of the write-ahead log: segments, each with a header and numbered frames. Numbers are big-endian.
 
     header   "GIMMALOG", format u16, cluster id (16 bytes), first u64, synced u64, oldest u64, mark (4 bytes), CRC-32
     frame    mark (4 bytes), length of the payload u32, CRC-32, number u64, synced u64, payload

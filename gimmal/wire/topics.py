@@ -1,4 +1,4 @@
-"""The ZeroMQ topics of channels. No topic is a prefix of another, as ZeroMQ matches prefixes.
+"""Encodes pub/sub channels and patterns as ZeroMQ topics. None is a prefix of another, as ZeroMQ matches prefixes.
 
     c len name      messages of a channel, sent by the leader of its partition     len: 2 bytes, big-endian
     p len pattern   messages of the channels that match a pattern, sent by every node

@@ -1,4 +1,7 @@
-"""The jobs of an application. Each has its own queue, so a worker never receives a job that its code does not know."""
+"""`App` and its decorators, with which an application registers functions as background jobs and enqueues them.
+
+Each job has its own queue, so a worker never receives a job that its code does not know.
+"""
 
 import functools
 import inspect

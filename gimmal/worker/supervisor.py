@@ -1,4 +1,4 @@
-"""Starts the processes of a worker, replaces them, and stops them.
+"""The supervisor of `gimmal worker`: starts the worker processes, replaces those that exit, and stops them.
 
 The supervisor imports no code of the application and opens no client, so no job can harm it. It has a socket to each
 process. The process reports `STARTED` and `STOPPING` on it, and stops when it closes, so it never stays as an orphan.

@@ -1,1 +1,1 @@
-"""The commands of operators."""
+"""The `gimmal` subcommands that inspect and administer a cluster, such as `status`, `drain` and `recover`."""

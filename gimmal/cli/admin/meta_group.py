@@ -1,4 +1,4 @@
-"""Reads the cluster table, sends commands to the meta group and prints the result, for the commands of operators."""
+"""Shared steps of the admin subcommands: fetch the cluster table, send a command to the meta group, print results."""
 
 from collections.abc import Iterator
 from contextlib import suppress

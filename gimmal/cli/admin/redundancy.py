@@ -1,4 +1,4 @@
-"""Finds the replicas that a cluster lacks, and what the loss of each node would cost now."""
+"""Risk analysis for `gimmal doctor` and others: which replicas are missing, and what losing each node would cost."""
 
 from collections import Counter
 from dataclasses import asdict, dataclass

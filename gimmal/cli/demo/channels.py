@@ -1,4 +1,4 @@
-"""The chapter about channels: three subscribers, and failover of the channel while a client publishes.
+"""The pub/sub chapter of `gimmal demo`: three subscribers, and a failover while a client publishes.
 
 The client publishes consecutive numbers. So the events of a subscriber show whether it missed messages without a gap.
 """

@@ -1,4 +1,4 @@
-"""The chapter about nodes that join, and nodes that are lost for good."""
+"""The rebalancing chapter of `gimmal demo`: nodes join the cluster, and nodes are lost for good."""
 
 from collections import Counter
 from typing import Final

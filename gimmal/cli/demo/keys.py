@@ -1,4 +1,4 @@
-"""The chapters about keys: placement, expiry, eviction, counters, batches and failover.
+"""The key-value chapters of `gimmal demo`: placement, expiry, eviction, counters, batches and failover.
 
 Statements about nodes are checked with the counters that the nodes report, not only computed from the cluster table.
 """

@@ -1,4 +1,4 @@
-"""The chapters about queues: two consumers of one queue, and failover while consumers hold messages."""
+"""The queue chapters of `gimmal demo`: two consumers of one queue, and a failover while they hold messages."""
 
 import logging
 import threading

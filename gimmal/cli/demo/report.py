@@ -1,4 +1,4 @@
-"""Prints the demo. A statement with a tick is printed only after `check` has compared it.
+"""Prints the output of `gimmal demo`. A claim gets its tick only after `check` has verified it.
 
 The first check that fails ends the demo with `CheckFailed`.
 """

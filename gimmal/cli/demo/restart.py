@@ -1,4 +1,4 @@
-"""The chapter about data directories: all nodes fail at once, and return with keys, counters and queues."""
+"""The durability chapter of `gimmal demo`: all nodes fail at once, and reload their keys and queues from disk."""
 
 import time
 from typing import Final

@@ -1,6 +1,6 @@
-"""The chapter about transactions: transfers from a queue, while a worker and a node are killed.
+"""The transaction chapter of `gimmal demo`: transfers from a queue, while a worker and a node are killed.
 
-As a program, this module is the worker. Its argument are the seeds.
+As a program, this module is the worker. Its argument is the list of seeds.
 """
 
 import sys

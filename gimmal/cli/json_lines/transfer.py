@@ -1,4 +1,4 @@
-"""Prints keys as JSON lines, and sets the keys of such lines.
+"""Implements `gimmal export` and `gimmal import`: writes keys as JSON lines, and loads them from such lines.
 
 A line is `{"key": "user:7", "value": {"name": "Ada"}, "ttl": 3599.2}`, without `ttl` for a key that does not expire.
 A key that is marked as cache also has `"cache": true`.

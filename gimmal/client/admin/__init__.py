@@ -1,1 +1,1 @@
-"""Calls of operators: status, digests, balance and backups."""
+"""The client side of cluster administration: node status, comparison of replicas, balance, backup and restore."""

@@ -1,4 +1,4 @@
-"""Finds out whether a backup has all of each transaction or nothing, and pauses transactions so that it has.
+"""Transaction-consistent backups: detects whether a backup has split a transaction, or pauses commits to prevent it.
 
 `gimmal.store.transactions.backups` has the rule and the commands. Both flows run another flow that reads the states.
 """

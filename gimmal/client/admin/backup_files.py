@@ -1,4 +1,4 @@
-"""Where a backup is written to and read from: files, links, devices and pipes."""
+"""Opens the destination of a backup and the source of a restore: a file, a link, a device or a pipe."""
 
 import mmap
 import os

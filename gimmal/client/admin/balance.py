@@ -1,4 +1,7 @@
-"""Computes from a cluster's table which replicas and leaderships will still move, by the rules of the meta group."""
+"""Predicts rebalancing for operators: which replicas and leaderships will still move.
+
+It applies the placement rules of the meta group to the cluster table.
+"""
 
 from collections import Counter
 from collections.abc import Mapping

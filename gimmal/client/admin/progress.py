@@ -1,4 +1,4 @@
-"""How a long call of an operator reports its progress. `gimmal.cli.progress` shows it."""
+"""The interface through which backups and other long admin calls report progress. `gimmal.cli.progress` shows it."""
 
 from typing import Final
 

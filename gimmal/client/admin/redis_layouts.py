@@ -1,4 +1,4 @@
-"""How the layouts of Redis databases are stored and restored. With a wrong layout, a database would look empty.
+"""Restores the key layout of each database of the Redis gateway. With a wrong layout, a database would look empty.
 
 Loading the keys of the layouts (`gimmal.gateway.layouts`) is not enough. Release 0.2.0 did not store its defaults. And
 a gateway that runs during a restore stores its layout again, which the restore would keep as the write of a client.

@@ -1,4 +1,4 @@
-"""Requests to one node, without a client: status, digests, and admin commands.
+"""Admin requests that go directly to one node, without a `Client`: status, replica digests and admin commands.
 
 The status needs neither a cluster table nor another node, so health checks use it. The node forwards admin commands to
 the leader of the meta group.

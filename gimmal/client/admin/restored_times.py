@@ -1,4 +1,4 @@
-"""Moves the times of a backup to the time of the cluster that loads it.
+"""Adjusts the timestamps in a backup to the clock of the cluster that restores it.
 
 Two clusters have the same date, but their times differ if the date of one was corrected (`gimmal.timing.calendar`).
 Without this, each time to live, delay and retention would be off by that correction.

@@ -1,1 +1,1 @@
-"""The public classes for asyncio."""
+"""The client's public API for asyncio: `AsyncClient`, with its queues, locks, transactions and subscriptions."""

@@ -1,6 +1,6 @@
-"""The threads in which a consumer for asyncio calls a handler that is a plain function.
+"""The thread pool in which an asyncio consumer runs blocking handlers, so that they do not stall the event loop.
 
-They are daemon threads. With a `ThreadPoolExecutor`, a handler that hangs would keep the process from exiting.
+Its threads are daemons. With a `ThreadPoolExecutor`, a handler that hangs would keep the process from exiting.
 """
 
 import asyncio

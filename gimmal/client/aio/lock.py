@@ -1,4 +1,4 @@
-"""Locks between clients, for asyncio.
+"""Distributed locks with a lease and a fencing token, for asyncio.
 
 A lock is a key that expires: `lock:` and its name. Its version is the fencing token, and the condition of each further
 operation. So a task that has lost its lease can neither release nor extend the lock of the next one.

@@ -1,4 +1,4 @@
-"""Sends the messages of `AsyncQueue.submit`, with one task for each queue that has some."""
+"""The background producer behind `AsyncQueue.submit`: one task for each queue sends its messages in batches."""
 
 import asyncio
 import math

@@ -1,1 +1,1 @@
-"""From the arguments of calls on collections to commands, and from their results to Python values."""
+"""The client side of hashes, sets, sorted sets and lists: builds their commands, and decodes the results."""

@@ -1,4 +1,4 @@
-"""The calls on lists, but those that take items from an end (`gimmal.client.pops`).
+"""Builds the client's commands for lists, such as push, insert and trim. Pops and moves are in `gimmal.client.pops`.
 
 A client sends each write as a call, and a transaction as a step. Invalid arguments raise an error before anything is
 sent.

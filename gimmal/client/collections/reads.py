@@ -1,4 +1,6 @@
-"""The reads of collections, and the removal of ranges. Those that may take several commands are flows.
+"""Builds the client's reads of hashes, sets, sorted sets and lists, and its removals of ranges.
+
+Those that may need several pages are flows.
 
 All pages of a range show the same version of its key (`gimmal.node.data.read_snapshots`). A scan has no such state:
 each of its pages continues after the last member of the one before.

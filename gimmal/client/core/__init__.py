@@ -1,1 +1,1 @@
-"""Routing, batching, retries and write sessions. No I/O."""
+"""The client's protocol logic, as a state machine without I/O: routing, batching, retries and write sessions."""

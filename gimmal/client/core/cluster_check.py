@@ -1,4 +1,4 @@
-"""Decides whether the nodes of a client form one cluster, and when the client continues in another one.
+"""Keeps a client from mixing up two clusters, and decides when it switches to a cluster that was recreated.
 
 A client takes its first table from any seed, and then asks the other seeds for their cluster.
 

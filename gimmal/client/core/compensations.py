@@ -1,4 +1,4 @@
-"""What keeps a client from losing the items of a pop whose caller can no longer get them.
+"""Compensation for list pops that time out: puts the popped items back, so that they are not lost.
 
 Only the reply to a pop shows which items it has removed. So a pop that times out with an unknown outcome is not given
 up. A *compensation* takes over its operation: a call without a caller, which asks for the reply for another

@@ -1,4 +1,4 @@
-"""The cache of `get(key, max_age=...)`: the records that one client has read, and when it asked for them.
+"""The client-side read cache behind `get(key, max_age=...)`, which answers repeated reads without a round trip.
 
 A read gets a `CacheEntry` when it starts, and fills it with its reply. A write of this client removes the entries of
 its keys when it starts, so the reply to an earlier read fills an entry outside the cache. While a write has no reply,

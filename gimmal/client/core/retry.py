@@ -1,4 +1,6 @@
-"""Decides when an operation is sent again. It is retried until its deadline, however many attempts that takes.
+"""The client's retry policy: which failures are retried, with what backoff, and which error the caller gets.
+
+An operation is retried until its deadline, however many attempts that takes.
 
 The pauses between attempts double, and have jitter. They grow to 8 s if the node is overloaded or does not reply,
 because each attempt adds to its work. After other refusals they grow only to 1 s, so that a call continues soon after

@@ -1,4 +1,4 @@
-"""Routes operations: one `Link` for each node address, and the link and leader epoch of each partition.
+"""The client's routing table: the connection (`Link`) to each node, and the leader and epoch of each partition.
 
 Operations go to the partition's leader. Reads with `consistency="any"` take turns among its replicas (`any_link`).
 """

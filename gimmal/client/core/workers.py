@@ -1,4 +1,4 @@
-"""Knows whether the current thread or task is a *worker*: one that is handling a job.
+"""Marks a thread or task that is handling a job as a *worker*, so that a full node still accepts its writes.
 
 A job frees its memory only when it ends, and often has to write first. So a full node keeps headroom for the writes of
 workers. The role belongs to the thread or task, and not to a client: a handler may write through any client, and may

@@ -1,1 +1,1 @@
-"""What both clients build on the calls on keys: watches, the cache of `max_age`, and cached functions. No I/O."""
+"""Client features that are built on plain keys: watches, cached reads and cached functions. No I/O."""

@@ -1,4 +1,4 @@
-"""Writes the entries of cached functions and of cache adapters as cache, if the cluster can mark them.
+"""Marks the entries of cached functions and cache adapters as evictable, if the cluster's feature level allows it.
 
 The application has not asked for that mark, so it must not get an error from a cluster that is still being upgraded.
 The client tries the marked write first, because that is what makes a local store enable the feature level.

@@ -1,4 +1,4 @@
-"""Takes and frees a key that one caller at a time may have, such as that of a lock.
+"""Acquires and releases a key for mutual exclusion, such as that of a lock, also if the caller is cancelled.
 
 A caller that is cancelled or times out does not learn what its write has done. So the key is freed in the background.
 The write session refuses the abandoned write from then on, in case it arrives later.

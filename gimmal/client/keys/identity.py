@@ -1,4 +1,4 @@
-"""Decides which calls of a cached function share a result: those with the same name, version and arguments.
+"""Derives the cache key for a call of a cached function, from the function's name, version and arguments.
 
 All processes must derive the same key for one call, and two calls that can differ must never get the same key. What
 does not identify a call beyond doubt is refused with a `TypeError` that names the option to pass.

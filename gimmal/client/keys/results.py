@@ -1,4 +1,4 @@
-"""Stores the result of a cached function so that it returns equal, and with the same types.
+"""Serializes the result of a cached function, so that a cache hit returns an equal value with the same types.
 
 The stored form is a msgpack list: the result, and a map of notes if it needs any.
 

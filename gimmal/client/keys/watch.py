@@ -1,4 +1,4 @@
-"""Waits for changes of keys. Locks, cached functions and the adapters wait in the same way.
+"""The client side of watches: long-polls for changes of keys. Locks, cached functions and adapters wait with it too.
 
 A request names the version that the client knows, and the leader keeps it while the key has that version
 (`gimmal.node.data.watches`). So a retry at another leader misses no change. A leader replies after 60 s at the latest;

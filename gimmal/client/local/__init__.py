@@ -1,1 +1,1 @@
-"""Local stores: directories whose node runs while a process has them open. See `docs/how-to/local-store.md`."""
+"""Local stores (`gimmal.open`): a directory for which a node is started on demand. See `docs/how-to/local-store.md`."""

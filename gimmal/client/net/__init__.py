@@ -1,1 +1,1 @@
-"""The sockets of both clients."""
+"""The network layer of the clients for threads and asyncio: sockets, name resolution, flow control and keepalives."""

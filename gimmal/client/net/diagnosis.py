@@ -1,4 +1,4 @@
-"""Finds out why there is no reply from the address of a node: for error messages, and to notice a refused key."""
+"""Diagnoses why a client gets no reply from a node, to give a useful error and to detect rejected credentials."""
 
 import math
 import re

@@ -1,9 +1,9 @@
-"""Sends a keepalive to nodes once a second, from the time at which a client holds messages or waits for some.
+"""Consumer heartbeats: tells nodes that this client is alive, so that they do not redeliver its queue messages.
 
-It names the client to which the connection belongs. While the connection is open, the client is alive. ZeroMQ's own
-heartbeats keep it open, also if no thread of the program can run. A thread with its own sockets sends the keepalives to
-all nodes with replicas of the partitions concerned, because each may be the next leader. Details:
-`docs/explanation/client.md`.
+A client sends a keepalive once a second, from the time at which it holds messages or waits for some. It names the
+client to which the connection belongs. While the connection is open, the client is alive. ZeroMQ's own heartbeats keep
+it open, also if no thread of the program can run. A thread with its own sockets sends the keepalives to all nodes with
+replicas of the partitions concerned, because each may be the next leader. Details: `docs/explanation/client.md`.
 
 A keepalive names the incarnation for which it is meant, and only another one replies. The thread then looks the name up
 again, because the right node would report this client as lost.

@@ -1,4 +1,4 @@
-"""Finds, among all addresses of a name, one at which a ZeroMQ socket listens.
+"""Resolves the host name of a node to an IP address at which a ZeroMQ socket really listens.
 
 Names often have several addresses: `localhost` is ::1 and 127.0.0.1, but a node listens on one of them. All are tried
 at the same time. The first that sends the ZeroMQ greeting is used, because a proxy may accept connections although no

@@ -1,4 +1,4 @@
-"""Asks the seeds for the cluster table over further connections, while no node serves a client.
+"""Cluster discovery for a client that no node serves: asks the seed addresses for the table over new connections.
 
 One seed may be several processes: a name with several addresses, or a load balancer. The client's socket reaches one of
 them, which may hang or have no cluster. Only a new connection can reach another one. The socket stays open meanwhile,

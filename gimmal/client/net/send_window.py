@@ -1,4 +1,4 @@
-"""Limits the bytes that a client has sent to one node, and that the node has not read. No I/O.
+"""Flow control for requests: limits the bytes that a client has sent to a node and that it has not read. No I/O.
 
 libzmq reads a connection as fast as it can, so TCP does not slow a client down. A node ends a connection that is too
 far ahead (`limits.INPUT_BYTES_MAX`). Replies do not show how far the node has read: some come late, and some belong to

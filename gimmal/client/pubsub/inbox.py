@@ -1,4 +1,6 @@
-"""The messages of one subscription that its user has not taken yet: bounded, in order, with a `Gap` for dropped ones.
+"""The bounded buffer of a pub/sub subscription: holds messages in order until the application takes them.
+
+A `Gap` takes the place of dropped messages.
 
 Also checks the arguments of `publish` and `subscribe`.
 """

@@ -1,4 +1,6 @@
-"""The sockets of a client's subscriptions, in an event loop: the user's, or that of a `ReceiverThread` for threads.
+"""The network I/O of a client's subscriptions: connects to nodes, and receives their published messages.
+
+It runs in the application's event loop, or for threads in that of a `ReceiverThread`.
 
 If the inbox of a subscription is more than half full, the receiver pauses, so that messages wait at the nodes. If the
 user has not caught up within `PAUSE_MAX_S`, the receiver continues, and that subscription drops messages instead.

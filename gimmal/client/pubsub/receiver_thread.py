@@ -1,4 +1,4 @@
-"""Runs the `Receiver` of the client for threads in a thread with its own event loop."""
+"""Receives pub/sub messages for the blocking client: runs its `Receiver` in a thread with its own event loop."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Checks the messages of one topic, and reports missing ones as gaps. No I/O.
+"""Detects lost pub/sub messages by their sequence numbers, and reports them to the subscriber as gaps. No I/O.
 
 Messages of a node are numbered, so a missing number is a gap of known size. Each partition has a leader epoch: from the
 first message of a higher epoch on, those of lower ones are dropped. After a leadership transfer, the new leader

@@ -1,1 +1,1 @@
-"""The client's code for work queues: one module for each operation, and the facades `Queue` and `AsyncQueue`."""
+"""The client side of message queues, with one module for each operation. `Queue` and `AsyncQueue` are built on it."""

@@ -1,4 +1,4 @@
-"""Decides when a consumer requests messages, starts them, and sends their settlements. No I/O, no locks.
+"""Prefetching and ack batching: decides when a consumer fetches, starts and settles messages. No I/O, no locks.
 
     request ──> ahead ── a slot is free ──> ready ──> running ──> ended ──> sending ──> answered
                   └────── no slot within `HOLD_S` ─────────────────┘

@@ -1,4 +1,4 @@
-"""Gives their type to the payloads of messages that were read without taking them."""
+"""Converts the payloads of messages that were only inspected, not consumed, to the Python type of a typed queue."""
 
 from dataclasses import replace
 from typing import Any, TypeVar

@@ -1,4 +1,4 @@
-"""Defines, lists and removes the schedules of a queue. Its shard 0 has them.
+"""Creates, lists and removes schedules, which produce a message at intervals or by a cron rule. Shard 0 stores them.
 
 The client evaluates a rule before it sends it: replicas store any text, and a leader could only log an error.
 """

@@ -1,1 +1,1 @@
-"""The public classes for threads. They mirror `gimmal.client.aio`."""
+"""The client's blocking public API, for threads. It mirrors `gimmal.client.aio`, from which a part is generated."""

@@ -1,5 +1,8 @@
 # Generated from aio/cached.py by `python tools/unasync.py`. Change that file, not this one.
-"""Cached functions, for threads. `gimmal.client.keys.cached` describes their entries."""
+"""The decorator `@db.cached` for threads, which stores the results of a function in the cluster.
+
+`gimmal.client.keys.cached` describes the cache entries.
+"""
 
 import functools
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Connects for all threads that need a connection, where a call connects: in `gimmal.shared`, and after a fork."""
+"""Lets threads share one connection attempt when a client connects lazily: in `gimmal.shared`, and after a fork."""
 
 import math
 import threading

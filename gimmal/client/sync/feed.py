@@ -1,4 +1,4 @@
-"""Drives the feed of a consumer with three threads: one requests messages, one settles them, one renews leases.
+"""The background threads of a queue consumer: one fetches messages, one sends acks and nacks, one renews leases.
 
 Any thread can take a message and end it. Neither waits for a node. `Consumer` and the adapters for frameworks use it.
 """

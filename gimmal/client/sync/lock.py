@@ -1,5 +1,5 @@
 # Generated from aio/lock.py by `python tools/unasync.py`. Change that file, not this one.
-"""Locks between clients, for threads.
+"""Distributed locks with a lease and a fencing token, for threads.
 
 A lock is a key that expires: `lock:` and its name. Its version is the fencing token, and the condition of each further
 operation. So a thread that has lost its lease can neither release nor extend the lock of the next one.

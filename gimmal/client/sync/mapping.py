@@ -1,4 +1,4 @@
-"""The keys under a prefix as a mutable mapping, for threads."""
+"""`KeyMap` lets blocking code use the keys under a prefix like a `dict`."""
 
 from collections.abc import Callable, Iterator, MutableMapping
 from typing import Any, Final

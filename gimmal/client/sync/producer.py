@@ -1,4 +1,4 @@
-"""Sends the messages of `Queue.submit`, with one thread for each queue that has some."""
+"""The background producer behind `Queue.submit`: one thread for each queue sends its messages in batches."""
 
 import math
 import threading

@@ -1,4 +1,6 @@
-"""The one line in which transactions, moves and pops wait for busy keys (`gimmal.store.transactions.advisory_locks`).
+"""The client side of advisory locks, with which transactions, moves and pops take turns on contended keys.
+
+`gimmal.store.transactions.advisory_locks` has the commands.
 
 A first attempt waits for nothing. If it meets a lock or loses a conflict, the next one reserves what it needs, and
 other writers then wait for it. A RESERVE is no write, so any number of them can wait without filling a write session.

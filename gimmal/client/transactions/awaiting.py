@@ -1,6 +1,6 @@
-"""Notices the reads of a transaction for asyncio that nobody has awaited.
+"""Detects a forgotten `await` on a read in an asyncio transaction, and makes it an error.
 
-Python only warns about them. But without its `await`, `tx.check` protects nothing, and `if tx.exists(key)` is true.
+Python only warns about it. But without its `await`, `tx.check` protects nothing, and `if tx.exists(key)` is true.
 """
 
 import inspect

@@ -1,4 +1,4 @@
-"""Collects the steps of a transaction until its commit. Both clients use it; it checks the limits of each new step."""
+"""Buffers the writes, checks, messages and acks of a transaction until its commit, and enforces its size limits."""
 
 import weakref
 from collections.abc import Callable, Iterable

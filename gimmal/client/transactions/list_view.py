@@ -1,4 +1,4 @@
-"""A list of the cluster with the writes of a transaction applied to it, without fetching its items."""
+"""Read-your-writes for lists in a transaction: overlays its writes on a stored list, without fetching the items."""
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence

@@ -1,8 +1,10 @@
-"""Turns any read of keys into one that also returns their read versions (`gimmal.store.transactions.read_versions`).
+"""Conflict detection in the client: fetches the read versions of keys with each read, and validates them later.
 
-found = yield versioned(commands.ttl(key, "linearizable"))
-buffer.depend_on(found.checks)
-seconds = found.result()
+`gimmal.store.transactions.read_versions` defines them. A flow uses them like this:
+
+    found = yield versioned(commands.ttl(key, "linearizable"))
+    buffer.depend_on(found.checks)
+    seconds = found.result()
 """
 
 from collections.abc import Iterable, Mapping, Sequence

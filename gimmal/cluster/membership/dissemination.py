@@ -1,4 +1,4 @@
-"""Dissemination: chooses the rumors for each message, as in SWIM (section 4.1).
+"""Gossip: chooses which membership updates (*rumors*) each outgoing message carries, as in SWIM (section 4.1).
 
 Each node sends each rumor a bounded number of times, and the least sent rumors first. Nodes that miss one get it when
 they compare their whole views (`machine`). Gossip may repeat a rumor to the same node; other messages do not, because

@@ -1,4 +1,4 @@
-"""The view of one node: the state of every member, itself included, and the order of probes.
+"""One node's membership list: whether each member is alive, suspected or dead, and which one to probe next.
 
 Members are probed in a random order that is shuffled after each round, and new ones are inserted at a random position.
 This bounds the time until a member is probed (SWIM, section 4.3).

@@ -1,4 +1,4 @@
-"""Probes one member at a time: first directly, then with the help of other members (SWIM, section 3.1).
+"""The failure detector: pings one member at a time, first directly, then through other members (SWIM, section 3.1).
 
     probe_at              ping the next member
     timeout_at            no reply: ping it again, and ask helpers to ping it

@@ -1,4 +1,4 @@
-"""Rumors about members, and the order that decides between two of them (SWIM, section 4.2).
+"""Rumors, the gossiped claims that a node is alive, suspected or dead, and their precedence (SWIM, section 4.2).
 
 A rumor has an `incarnation`, which the meta group assigns when a node registers, and a `refutation`, which only the
 node itself raises. The higher (incarnation, refutation, state) wins. So a new incarnation overrides all earlier rumors,

@@ -1,4 +1,4 @@
-"""The duration of a suspicion: how long a suspected member has to refute ("LHA-Suspicion" in Lifeguard, 2017).
+"""The suspicion timeout: how long a suspected node has to prove that it is alive ("LHA-Suspicion" in Lifeguard).
 
 With one accuser the member has much time, because the accuser itself may be slow. Each further member whose own probe
 fails shortens it, on a logarithmic scale.

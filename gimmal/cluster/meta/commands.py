@@ -1,4 +1,6 @@
-"""The commands of the meta group, as tuples `(code, *arguments)` on the wire and in the log.
+"""The commands that change the cluster's metadata, such as registering or fencing a node, with their handlers.
+
+A command is a tuple `(code, *arguments)` on the wire and in the log.
 
 Each command is one row below its handler: the code, the name, the handler, who may propose it, and the shape of its
 arguments. The value of the row is the code. Codes are part of the stored log, so they never change.

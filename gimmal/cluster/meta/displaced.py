@@ -1,4 +1,4 @@
-"""Remembers the stored replicas whose node has registered without them, so that they count again when they return.
+"""Remembers the replicas of a node that has restarted without its data directory, in case that directory returns.
 
 A node may start without its volume, or a second node may take its name. Its replicas then leave the ELR and the
 returned replicas, because the process with that name is empty. But the first data directory still has all acknowledged

@@ -1,4 +1,6 @@
-"""Decides, on the leader of the meta group, which nodes to fence and which to unfence, from their heartbeats.
+"""Decides from heartbeats which nodes are declared failed (*fenced*), and when they may return.
+
+It runs on the leader of the meta group.
 
 - **Fence** a node without heartbeats for `fence_after_s`, or for `doubt_after_s` if two members suspect it or a later
   process has its replicas; at once if its address refuses connections, or if it shuts down. Gossip alone never fences.

@@ -1,4 +1,4 @@
-"""Heartbeats of nodes that wait for a lease, on the leader of the meta group.
+"""Grants read leases to nodes, once a Raft quorum has confirmed that this node still leads the meta group.
 
 A lease promises that no other node gets the partitions that its holder leads. Only a leader that was still the leader
 after the heartbeat arrived can promise that. So a heartbeat waits until a quorum has replied to a Raft round that

@@ -1,4 +1,4 @@
-"""The parameters of the autopilot: when the leader of the meta group acts."""
+"""The timeouts after which the autopilot fences nodes, replaces voters and moves replicas."""
 
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,4 +1,6 @@
-"""Decides when the leader of the meta group plans the placement, and for which nodes. `rebalancer` carries a plan out.
+"""Decides when to compute a new replica placement, and over which nodes. `rebalancer` carries the plan out.
+
+It runs on the leader of the meta group.
 
 Nodes with a weight above 0 get replicas. A fenced node keeps its place until it is lost: after `lost_after_s`, or
 after `urgent_after_s` if a partition cannot commit without it. While a node is fenced and not lost, no plan begins:

@@ -1,4 +1,4 @@
-"""Decides whether a node has room for a replica, by the sizes of the partitions.
+"""The capacity check of rebalancing: whether a node has the memory for another replica, by the sizes of partitions.
 
 Partitions can differ widely in size, because a queue lives in one. So from feature level 2 on, each node reports its
 limits, and the kept data of the partitions that it leads. Cache does not count, because a node can evict it.

@@ -1,4 +1,4 @@
-"""The rules for the row of one partition: in-sync replicas, eligible leader replicas and leader, as pure functions.
+"""Leader election and in-sync set changes for one partition, as pure functions on its row of the cluster table.
 
 They follow Kafka: the ISR has all acknowledged writes, and so has the ELR, the eligible leader replicas (KIP-966).
 

@@ -1,4 +1,4 @@
-"""The file format of a voter's durable state: records to bytes and back. The node does the file I/O.
+"""Encodes and decodes the journal, the file with a Raft member's term, vote and log. The node does the file I/O.
 
 A record is `length u32, CRC-32 u32, payload`, big-endian. The payload is a msgpack array:
 

@@ -1,4 +1,4 @@
-"""The state of a leader in one term.
+"""The leader's side of Raft for one term: replicates entries to the followers, and decides when they are committed.
 
 - **Replicate.** `messages` returns the messages that are due, so all proposals of a turn go into one per follower.
 - **Commit.** An entry of the leader's own term is committed when a quorum, which may include the leader, has it on

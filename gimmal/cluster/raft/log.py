@@ -1,4 +1,4 @@
-"""The log of one member: a snapshot, and the entries after `base_index`.
+"""The data structure of a Raft log in memory: a snapshot, and the entries after `base_index`.
 
         base_index          snapshot.index        last_index
     compacted |  kept for slow    |     entries       |

@@ -1,4 +1,4 @@
-"""The parameters of Raft, and the cost of larger and smaller values."""
+"""The timeouts and size limits of Raft, each with the cost of a larger and of a smaller value."""
 
 from dataclasses import dataclass, field
 from math import inf

@@ -1,4 +1,4 @@
-"""The log of one member with its commit index and saved index, and the follower's side of log matching.
+"""Tracks how much of a Raft log is committed and how much is on disk, and does the follower's log matching.
 
 Invariants: `log.snapshot.index <= commit_index <= log.last_index`; committed entries are never replaced; each entry
 after the snapshot is returned as `Committed` once, in order.

@@ -1,4 +1,6 @@
-"""The operations of an AMQP channel on gimmal's queues. The publisher routes each message by the stored bindings.
+"""The kombu channel of the Celery broker: maps AMQP operations to gimmal's queues.
+
+The publisher routes each message by the stored bindings.
 
 A message is kombu's envelope as JSON. It stays in its queue until it is settled, so the channel restores nothing.
 """

@@ -1,4 +1,6 @@
-"""Collects the parts of a chord, and selects the worker that finishes it. Each step can be repeated at any time.
+"""Celery chords: collects the results of the header's tasks, and selects the one worker that sends the callback.
+
+Each step can be repeated at any time.
 
 A run is one application of a chord. Its parts are in numbered slots. The counter of the slots starts at a number that
 identifies the run, so one `incr` returns both, and a late task of an earlier run cannot overwrite a slot.

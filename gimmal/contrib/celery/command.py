@@ -1,4 +1,4 @@
-"""The entry point for the program `celery`, which imports its plugins first. kombu has none for transports."""
+"""A plugin that makes the `celery` program import gimmal's broker, because kombu has no entry point for transports."""
 
 import click
 

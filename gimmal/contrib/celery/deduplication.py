@@ -1,4 +1,4 @@
-"""Gives the same ids to the messages of a step that is repeated, so that their queues add each of them once.
+"""Makes the steps of a Celery workflow idempotent: a repeated step sends the same ids, so queues drop the duplicates.
 
 Celery draws new task ids and group ids while it applies a nested workflow, also a frozen one. It has no hook for them,
 so this module replaces the function that `celery.canvas` uses. Outside a step, the ids are random as before.

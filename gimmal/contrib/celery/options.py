@@ -1,4 +1,4 @@
-"""The options that applications bring from Redis. Each has the same meaning here, or is refused by its name."""
+"""Checks the Celery options that were written for Redis. Each keeps its meaning here, or is refused by its name."""
 
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final

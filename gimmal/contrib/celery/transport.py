@@ -1,4 +1,4 @@
-"""A kombu transport. Its connections use the shared client of their URL.
+"""The kombu transport that makes gimmal a broker for Celery. Its connections use the shared client of their URL.
 
 Threads prefetch messages and wake the connection. Callbacks run only in `drain_events`, or in the worker's event loop.
 """

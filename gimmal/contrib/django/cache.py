@@ -1,4 +1,4 @@
-"""The cache backend, with the additional methods of django-redis.
+"""A backend for Django's cache framework, with the additional methods of django-redis.
 
 Django creates a backend for each thread and task. All of them use the shared client of the process.
 """

@@ -1,4 +1,4 @@
-"""The lock of `cache.lock`: a lock of the client, with the interface that django-redis has from redis-py."""
+"""The distributed lock behind Django's `cache.lock`, with the interface that django-redis has from redis-py."""
 
 import threading
 from collections.abc import Callable

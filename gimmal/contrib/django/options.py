@@ -1,4 +1,4 @@
-"""Reads the settings of a cache. Those of django-redis and Django's RedisCache keep their meaning, or are refused."""
+"""Parses an entry of Django's `CACHES`. Options of django-redis and RedisCache keep their meaning, or are refused."""
 
 import logging
 import pickle

@@ -1,4 +1,6 @@
-"""Commands on channels. Each subscription of a connection is one of the client, with a task that forwards messages.
+"""The gateway's handlers for Redis pub/sub, such as PUBLISH and SUBSCRIBE.
+
+Each subscription of a connection is one of the gimmal client, with a task that forwards its messages.
 
 The protocol has no event for missed messages: Redis only loses them with the connection. So a `Gap` ends it.
 """

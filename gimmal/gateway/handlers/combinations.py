@@ -1,4 +1,7 @@
-"""Unions, intersections and differences of sets and sorted sets. The gateway reads all members, and combines them."""
+"""The gateway's handlers for unions, intersections and differences of sets, such as SINTER and ZUNIONSTORE.
+
+The gateway reads all members, and combines them itself.
+"""
 
 import math
 from collections.abc import Callable, Sequence

@@ -1,4 +1,4 @@
-"""Commands with which clients set up, check and end a connection."""
+"""The gateway's handlers for the connection and server commands of Redis, such as HELLO, AUTH, SELECT and INFO."""
 
 import hmac
 import re

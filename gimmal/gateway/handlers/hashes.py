@@ -1,4 +1,4 @@
-"""Commands on hashes. The values of fields are stored as those of strings."""
+"""The gateway's handlers for Redis hashes, such as HSET and HGETALL. Field values are stored like strings."""
 
 from dataclasses import replace
 

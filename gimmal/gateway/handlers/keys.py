@@ -1,4 +1,4 @@
-"""Commands that delete, rename and expire keys of any type."""
+"""The gateway's handlers for the Redis commands on keys of any type, such as DEL, RENAME and EXPIRE."""
 
 import math
 import time

@@ -1,4 +1,4 @@
-"""Commands on lists. Items are stored as the values of strings are.
+"""The gateway's handlers for Redis lists, such as LPUSH and BLPOP. Items are stored like strings.
 
 A plain pop or move is one write without a read (`gimmal.client.pops`), so many workers on one list do not conflict. In
 a transaction it reads the items and trims the list, because its commit could not return large items.

@@ -1,4 +1,4 @@
-"""The reads and writes that hashes, sets, sorted sets and streams have in common."""
+"""The reads and writes that the gateway's handlers for hashes, sets, sorted sets and streams share."""
 
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Commands that find keys or members by a pattern, and those on whole databases.
+"""The gateway's handlers for SCAN and KEYS, the scans of collections, and commands on databases such as FLUSHDB.
 
 In a block or a script, the keys that a scan finds include the writes of its transaction. But a key that another client
 adds or deletes meanwhile causes no conflict.

@@ -1,4 +1,4 @@
-"""Commands on Lua scripts. A script runs in `gimmal.gateway.lua`, and its commands are part of one transaction."""
+"""The gateway's handlers for EVAL, EVALSHA and SCRIPT. A script runs in `gimmal.gateway.lua`, as one transaction."""
 
 from collections.abc import Callable
 from typing import TypeAlias

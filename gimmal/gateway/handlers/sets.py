@@ -1,4 +1,4 @@
-"""Commands on sets."""
+"""The gateway's handlers for Redis sets, such as SADD and SMEMBERS."""
 
 from gimmal.client.collections import reads
 from gimmal.gateway.arguments import at_least, integer

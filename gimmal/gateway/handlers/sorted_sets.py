@@ -1,4 +1,4 @@
-"""Commands on sorted sets."""
+"""The gateway's handlers for Redis sorted sets, such as ZADD and ZRANGE."""
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace

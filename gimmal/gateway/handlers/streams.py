@@ -1,4 +1,4 @@
-"""Commands on streams, without consumer groups.
+"""The gateway's handlers for Redis streams, such as XADD and XREAD. Consumer groups are not supported.
 
 A stream is a collection whose members are ids: 8 bytes of milliseconds and 8 of a sequence number, so that their order
 is that of the entries. The value of each is the list of its fields and values. The empty member has the highest id that

@@ -1,4 +1,4 @@
-"""Commands on strings and counters."""
+"""The gateway's handlers for Redis strings and counters, such as GET, SET and INCR."""
 
 from collections.abc import Mapping
 from typing import Any

@@ -1,4 +1,4 @@
-"""Commands for clients of Redis Cluster, which has the same slots as gimmal.
+"""The gateway's handlers for CLUSTER, so that clients of Redis Cluster can connect. gimmal has the same hash slots.
 
 Every gateway serves every key and never replies MOVED. An outdated map of slots only costs one hop in the network.
 """

@@ -1,4 +1,4 @@
-"""The scripts that clients have loaded, by their SHA-1.
+"""The script cache for EVALSHA: the Lua scripts that Redis clients have loaded, by their SHA-1.
 
 Each gateway has its own, in memory. That is enough, because clients load a script again after the error NOSCRIPT.
 """

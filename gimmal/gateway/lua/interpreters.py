@@ -1,4 +1,4 @@
-"""Runs scripts in a pool of worker processes, and kills a worker whose script exceeds a limit.
+"""Runs Lua scripts in a pool of worker processes, and kills a worker whose script exceeds a limit.
 
 The gateway sends RESP to a worker. A worker sends arrays of strings, which are checked like the requests of a client.
 The first string says what it is:

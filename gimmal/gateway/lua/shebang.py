@@ -1,4 +1,4 @@
-"""Reads the first line of a script, such as `#!lua flags=no-writes`."""
+"""Parses the flags that a Redis script declares in its first line, such as `#!lua flags=no-writes`."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""The process that runs scripts: `python -I -S worker.py FOLDER_OF_LUPA BYTES_MAX GATEWAY_PID`.
+"""The sandbox process that runs Lua scripts: `python -I -S worker.py FOLDER_OF_LUPA BYTES_MAX GATEWAY_PID`.
 
 It imports nothing of gimmal, so that it starts quickly. Lua gets only strings and numbers from here, and talks to the
 gateway through the standard streams by itself. So there is no Python object that a script could find.

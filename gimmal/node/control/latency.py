@@ -1,4 +1,4 @@
-"""This node's part in finding slow nodes (`gimmal.cluster.slow_nodes`): what it reports, and what it has been told."""
+"""Reports a node's latencies for the detection of slow nodes (`gimmal.cluster.slow_nodes`), and keeps the verdict."""
 
 from collections import deque
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The way of a node into a cluster, and its registration there.
+"""The start-up state machine of a node: it loads its data, creates or joins a cluster, and registers there.
 
     loading       the node restores its replicas from its disk. Until then, it does not register or create a cluster
     no cluster    `Bootstrapper` creates a cluster with other nodes, or finds one

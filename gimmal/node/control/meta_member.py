@@ -1,4 +1,4 @@
-"""This node's member of the meta group: its vote and its log, if it has any, and the leader's duties.
+"""Runs this node's member of the meta group, the Raft group that manages the cluster, and its duties as the leader.
 
 It replies to heartbeats and requests of other nodes. The leader decides about them; other members name the leader. The
 leader grants a lease by its reply to a heartbeat, as soon as a quorum has confirmed its leadership after that

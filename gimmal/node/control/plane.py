@@ -1,4 +1,4 @@
-"""The cluster side of a node: passes each message of other nodes to its component, and writes the headers of replies.
+"""The control plane of a node: dispatches the messages of cluster management, and writes the headers of replies.
 
     NodeLifecycle  the cluster that this node belongs to, and its incarnation
     VoterSearch    the addresses of the voters while they have no leader; a part of the lifecycle

@@ -1,4 +1,6 @@
-"""The voters that a node has heard from. The cluster table cannot say it: without a majority, it does not change.
+"""Tracks which voters of the meta group this node can reach, so that health checks can report a lost majority.
+
+The cluster table cannot show that: without a majority, it does not change.
 
 While the meta group has no leader, each voter asks the others for votes, and each node sends its heartbeats to random
 voters. So a node then hears from all voters that it can reach. With a leader, it hears from the leader only.

@@ -1,4 +1,4 @@
-"""The list of a leader's components, and the tables that lead from a command or a message to them.
+"""Creates the components of a partition leader, such as expiry and queues, and routes commands and messages to them.
 
 `gimmal.node.leader.component` describes what a component is, and how to write one.
 """

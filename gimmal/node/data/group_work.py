@@ -1,4 +1,4 @@
-"""Limits the work that one turn does for queues with several consumer groups, and for large collections.
+"""A work budget for each turn of the loop, so that writes to many consumer groups or members do not stall a node.
 
 Each group has entries of its own for a message. So a command of a few kilobytes that adds or drops 1,000 messages can
 change 256,000 entries. Work is counted in messages times groups. These count in the same unit: writes of many

@@ -1,4 +1,4 @@
-"""Converts the table rows of the partitions on one node to `PartitionState`."""
+"""Tells replication what the cluster table means for this node: converts its partitions' rows to `PartitionState`."""
 
 from collections.abc import Iterable, Iterator
 

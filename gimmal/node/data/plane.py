@@ -1,4 +1,4 @@
-"""The data plane of a node: requests of clients in, one reply for each client and turn out.
+"""The data plane of a node: receives the requests of clients, has them executed, and batches the replies.
 
 `receive` checks the cluster and the incarnation that a request is for. `OperationHandler` executes its operations, at
 once or when they have committed. Results collect in `Replies` and leave with `drain`, as one `Reply` for each client.

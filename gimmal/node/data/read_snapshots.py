@@ -1,4 +1,4 @@
-"""Answers READ_RANGE, so that all pages of a long read show a collection in the same state.
+"""Snapshots for paged reads (READ_RANGE), so that all pages show a collection in the same state.
 
 A page names the version of the first one. As long as the key has that version, any leader can answer it from the
 collection. But a writer may be faster than the reader. So with the first page, the leader keeps the members of a range

@@ -1,4 +1,4 @@
-"""Answers the operations that are not logged, when this node may do so.
+"""The read path of a node: answers reads and other unlogged operations, and delays them until that is linearizable.
 
 - A read is answered from committed state: at once under a lease, else when the followers have confirmed the leader.
 - It waits while a transaction has locked one of its keys, and until the EXPIRE of an expired key has committed.

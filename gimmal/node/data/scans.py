@@ -1,4 +1,4 @@
-"""Answers the requests that take long, within a limit for each turn.
+"""Serves expensive reads, such as key scans, backups and digests, in small steps so that they do not stall a node.
 
 A node that computes for seconds without a heartbeat would be fenced.
 

@@ -1,4 +1,6 @@
-"""Gives new write sessions their id. Closes them when their client asks, or after ten minutes without an entry.
+"""The leader's side of write sessions, which deduplicate retried writes: it assigns their ids, and closes them.
+
+A session is closed when its client asks, or after ten minutes without an entry.
 
 CLOSE_SESSION names the session's highest operation number, and does nothing if the session was used since. Clients
 retry an operation for at most one minute, so differences between the clocks of two leaders do no harm.

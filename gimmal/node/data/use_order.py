@@ -1,4 +1,4 @@
-"""The order in which the cache keys of a leader were last used, which is the order of their eviction.
+"""The LRU list for eviction: orders the cache keys of a leader by their last use.
 
 No step may take long, also with millions of keys:
 

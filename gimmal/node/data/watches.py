@@ -1,4 +1,6 @@
-"""Keeps each WATCH at the leader until its key changes, its wait ends, or its connection ends. Nothing is logged.
+"""The leader's side of watches: holds a long-poll request until its key changes, it times out, or its client leaves.
+
+Nothing is logged.
 
 A watch begins as a read: `Reads` passes it on when it could answer a GET. Its reply needs no further lease.
 Each committed state that follows that read was the current one at some time while the request waited.

@@ -1,1 +1,1 @@
-"""What the components of a leader have in common: their interface, their shared state, and ways to wait."""
+"""The framework for the components of a partition leader, such as expiry and queues: interface, state and timers."""

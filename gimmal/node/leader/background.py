@@ -1,4 +1,4 @@
-"""Work that is too long for one turn, such as reading all keys of a partition that a node has begun to lead."""
+"""Spreads long jobs over many turns of a node's loop, such as a new leader's pass over all keys of a partition."""
 
 import math
 from collections import deque

@@ -1,4 +1,6 @@
-"""What the node of a local store knows about the time before its start. Decision 0038 has the reasons.
+"""Tells the node of a reopened local store which earlier clients have exited, so that it need not wait for them.
+
+Decision 0038 has the reasons.
 
 A new leader gives the clients of its predecessor some time to come back. The node of a local store may end before that
 time has passed, again and again. But it knows which clients cannot come back: the users of earlier openings.

@@ -1,4 +1,4 @@
-"""The interface of everything that a leader does besides logging writes and answering reads.
+"""`Component`, the base class for each feature of a partition leader beyond plain reads and writes.
 
 Expiry, eviction, watches, queues, channels and transactions are such components. Each one overrides the methods that it
 needs, and names the commands and messages that concern it. `gimmal.node.data.components` has the list of all of them.

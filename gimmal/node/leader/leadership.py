@@ -1,4 +1,4 @@
-"""The state that all components of a leader share, and the ways in which they cause further work.
+"""The context that the components of a leader share: its partitions, and methods to reply, propose and resume.
 
 A component never calls the handler, and `propose` never calls back. It only appends to a log, also in a partition
 without followers. Commits and resumed operations wait in queues, and `OperationHandler` empties these when the

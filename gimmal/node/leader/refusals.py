@@ -1,4 +1,4 @@
-"""The refusals of operations that this node cannot execute now, with their texts."""
+"""Builds the error replies for a partition that this node cannot serve: it has moved, is lost, or lacks replicas."""
 
 from collections import Counter
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""A set of named timers, for the components that have one timer for each request, message, queue or client."""
+"""Named timers for the components of a leader, which need a deadline for each request, message, queue or client."""
 
 import heapq
 import math

@@ -1,4 +1,4 @@
-"""The connections that libzmq has accepted, as the operating system sees them.
+"""Lets a node inspect and close single TCP connections that libzmq has accepted, through their file descriptors.
 
 libzmq reports only the descriptor of a connection. `shutdown` on it ends the connection. Then libzmq closes it, as if
 the peer had disconnected. libzmq may close a descriptor at any time, and use its number again. So each use compares the

@@ -1,4 +1,4 @@
-"""The keys that a node accepts, the permissions of their owners, and the socket that admits connections by their keys.
+"""Authentication: admits a connection by its public key, and loads the accepted keys and their permissions.
 
 With the key of the cluster, a client has all permissions. Other clients have those of the access file. The node reads
 both files again when their content has changed. A file that cannot be used changes nothing.

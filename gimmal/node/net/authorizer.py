@@ -1,4 +1,4 @@
-"""Passes the messages of clients with keys to the core, without the operations for which a client has no permission.
+"""Authorization: refuses the operations for which a client has no permission, before they reach the node's core.
 
 A key that was withdrawn ends its connections: libzmq asks the authenticator only about new ones. So does a permission
 that was withdrawn: operations are checked when they arrive, and a consume request may then wait for a minute.

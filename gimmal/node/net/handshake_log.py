@@ -1,4 +1,4 @@
-"""Logs the connections of a socket with keys that end before the authenticator sees a key.
+"""Logs failed encryption handshakes: connections that close before the authenticator has seen their credentials.
 
 libzmq reports a failed handshake without its connection, and directly afterwards the end of that connection. It does
 not report addresses. The node reads an address from the descriptor, which fails if libzmq has closed it already.

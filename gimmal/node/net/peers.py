@@ -1,4 +1,4 @@
-"""Sends frames to other nodes: one link for each peer address.
+"""A node's outgoing connections to other nodes, with one link for each peer address.
 
 - A link is one ZeroMQ connection, used in one direction. The other node replies on its own link to this node.
 - Frames may be lost: the protocols above repeat them. A link queues frames only until its connection is established.
@@ -9,13 +9,13 @@
 
 Reasons: `docs/explanation/decisions/0009-one-connection-per-link.md`.
 
-    Addresses are resolved and tested without blocking the loop. libzmq resolves names in the thread that carries all
-    messages of a node, so a slow name server would stop the node. Here a separate thread resolves them, and libzmq gets
-    numeric addresses.
+Addresses are resolved and tested without blocking the loop. libzmq resolves names in the thread that carries all
+messages of a node, so a slow name server would stop the node. Here a separate thread resolves them, and libzmq gets
+numeric addresses.
 
-    Only a refused connection proves that a process has ended: its machine is up, and no process listens. No answer, an
-    unreachable host or an unknown name prove nothing. Addresses come from other nodes, so an invalid one counts as
-    unknown.
+Only a refused connection proves that a process has ended: its machine is up, and no process listens. No answer, an
+unreachable host or an unknown name prove nothing. Addresses come from other nodes, so an invalid one counts as
+unknown.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Serves subscriptions through the client socket, for clients that may subscribe to some channels only.
+"""Relays pub/sub messages through the client socket, for clients that may subscribe to some channels only.
 
 The core gets the same events as from the XPUB, and clients get the same frames. A receiver (`gimmal.wire.topics`) also
 subscribes to its channel or pattern, and to heartbeats. Frames that do not fit into a queue are dropped, and clients

@@ -1,4 +1,4 @@
-"""Limits what subscribers take of a node: waiting messages, and the memory of topics."""
+"""Limits the memory that pub/sub subscribers occupy on a node, with unsent messages and with subscribed topics."""
 
 from collections.abc import Iterable
 from typing import Final

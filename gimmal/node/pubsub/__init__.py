@@ -1,1 +1,1 @@
-"""Channels on their leader. Nothing is logged. No I/O."""
+"""The node side of pub/sub: a channel's leader sends each message to the subscribers, and logs nothing. No I/O."""

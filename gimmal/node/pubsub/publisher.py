@@ -1,4 +1,4 @@
-"""Connects the `Broadcaster`, which outlives incarnations, to the partitions that one incarnation serves.
+"""The leader component that executes PUBLISH, by passing messages to the `Broadcaster`, which outlives incarnations.
 
 A PUBLISH is executed in this turn if the broadcaster has time left, and else in a later one. Messages keep their order.
 

@@ -1,1 +1,1 @@
-"""Queues on their leader: waiting consumers, leases of messages, liveness of consumers. No I/O."""
+"""The leader's side of message queues: dispatch to consumers, leases, lost consumers and schedules. No I/O."""

@@ -1,4 +1,4 @@
-"""Gives the messages of queues to the consumers that wait for them, for the partitions that one incarnation leads.
+"""Dispatches queue messages to waiting consumers, in the partitions that this node leads.
 
     CONSUME ──> waits (`WaitQueue`) ── a message is ready ──> GRANT ── committed ──> reply with the messages
                                                                   └── the consume has ended ──> CANCEL_GRANT

@@ -1,4 +1,4 @@
-"""Decides whether the messages of lost consumers are granted together or alone, for the partitions that a node leads.
+"""Isolates poison messages, which crash their consumer: decides whether messages are redelivered together or alone.
 
 Most consumers are lost for other reasons than a message, and may hold hundreds. GRANT_TOGETHER redelivers them in a few
 requests. A GRANT delivers each of them alone. That takes one request for each, so a leader proposes it for them only

@@ -1,4 +1,4 @@
-"""Fires the schedules of the queues that a node leads.
+"""Produces the messages of cron and interval schedules when they are due, for the queues that a node leads.
 
 Each schedule has a timer for its planned time. When that is due, the leader computes the first time after now, and
 proposes a FIRE with it (`gimmal.store.queues.schedules`). So times that were missed give one message. The commit of the

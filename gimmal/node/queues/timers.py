@@ -1,4 +1,4 @@
-"""The timers of the queues that a node leads: leases of messages in flight, and `idle_ttl`.
+"""The queue timers of a leader: they expire the leases of unacked messages, and delete idle queues (`idle_ttl`).
 
 Deadlines of leases are not replicated: a new leader restarts all leases at full length, because their consumers could
 not extend them while the partition had no leader. The replicated state has, for each delivery, the sequence number of

@@ -1,4 +1,4 @@
-"""Files in the data directory: what the journal and the log share, and the segments of the log.
+"""File I/O in the data directory: durable writes, spare space for a full disk, and the write-ahead log's segments.
 
 After an error of the disk, the node has to stop: when fsync fails, the kernel may drop the data, and a second fsync
 succeeds nevertheless. `DurableFiles` enforces this for both.

@@ -1,4 +1,4 @@
-"""The journal file of a node, in a data directory that one process at a time can use.
+"""Stores the journal, a node's Raft state for the meta group, and locks the data directory against other processes.
 
 - `append` returns when the data is on the disk. After a crash during the call, the file may end with any prefix of it.
 - `replace` returns when the new content is on the disk. After a crash during the call, the file has the old or the new

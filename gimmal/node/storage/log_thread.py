@@ -1,4 +1,4 @@
-"""The thread that makes the slow calls of a node's log, one after the other.
+"""The I/O thread of the write-ahead log: runs slow disk calls in order, so that they do not block the event loop.
 
 It takes calls from a queue, and wakes the event loop through a pipe. `run_in_executor` does the same with two futures,
 their locks and two iterations of asyncio, which a node with a slow disk would pay for each sync.

@@ -1,4 +1,6 @@
-"""Chooses the best replica of each partition from the data directories of stopped nodes, without a meta group.
+"""Disaster recovery: chooses the best replica of each partition from the data directories of stopped nodes.
+
+It works without a meta group, in three steps:
 
     survey           what one directory has, without the states: these may not fit into the memory together
     choose_replicas  the directory for each partition, and the partitions that may lack acknowledged writes

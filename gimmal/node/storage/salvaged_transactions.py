@@ -1,4 +1,4 @@
-"""Ends the prepared transactions in the replicas that `gimmal.node.storage.salvage` has chosen.
+"""Disaster recovery: commits or aborts the in-doubt transactions of the replicas that `salvage` has chosen.
 
 All nodes are stopped, so no coordinator decides any more. A transaction is finished if the final state of its
 coordinator has the decision, and aborted otherwise. A coordinator drops a decision only after each participant has

@@ -1,4 +1,4 @@
-"""The log with the replicas of a node: read at its start, then appended to.
+"""The write-ahead log, which makes the replicas of a node durable: recovery at the start, appends, and scrubbing.
 
 A process reads the page cache, which may have data that is not on the disk: `gimmal.node.storage.journal`. So a node
 first writes and syncs again what was not known to be synced. That is the end of the last segment, and takes no space.

@@ -1,1 +1,1 @@
-"""On a leader: ends the transactions of its partitions, and delays the operations that meet their locks."""
+"""The leader's side of transactions: completes two-phase commits, and delays the operations that meet their locks."""

@@ -1,4 +1,6 @@
-"""The keys that a leader has reserved for transactions (`gimmal.store.transactions.advisory_locks`).
+"""A leader's table of advisory locks, which reserve contended keys for the next attempt of one transaction.
+
+`gimmal.store.transactions.advisory_locks` has the commands.
 
 `LockWaits` delays the writes of others while a key is reserved, as it does for a lock. Reads do not wait.
 """

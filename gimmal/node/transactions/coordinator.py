@@ -1,4 +1,4 @@
-"""Ends the transactions of the partitions that one incarnation leads, without their clients.
+"""The second phase of two-phase commit: leaders finish or abort prepared transactions, even if the client has failed.
 
     COMMIT at the coordinator ── FINISH ──> participant ── FORGET ──> coordinator
     deadline at a participant ── RESOLVE ──> coordinator ── ABORT ──> participant

@@ -1,4 +1,4 @@
-"""What the leader of a partition does for transactions: it joins `Coordinator` and `LockWaits` into one component."""
+"""The leader component for transactions: passes commands and timers to the `Coordinator` and to `LockWaits`."""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,1 +1,1 @@
-"""What a leader does so that a follower that is behind catches up: it keeps its log, and slows its writers."""
+"""Helps a lagging follower catch up: its leader retains the log that it needs, and throttles the writers."""

@@ -1,1 +1,1 @@
-"""The memory of all replicas on a node, and what writes may add to it."""
+"""Memory accounting for `max_memory`: what the replicas of a node use, and how much a write may add."""

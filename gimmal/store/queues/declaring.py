@@ -1,4 +1,6 @@
-"""The commands with which clients declare a queue, from feature level 2 on. Why: decision 0048.
+"""Creates a queue, and decides whose settings apply when clients and operators disagree (decision 0048).
+
+These commands need feature level 2.
 
 A *choice* is a value that code has given for a setting. Shard 0 remembers the latest choices beside its settings. So it
 can tell a default from a choice, and changed code from unchanged code whose setting an operator has updated.

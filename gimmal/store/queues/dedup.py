@@ -1,4 +1,4 @@
-"""The deduplication ids of a shard, in the order in which they were stored.
+"""Remembers the deduplication ids of a queue shard, oldest first, so that a message produced twice is added once.
 
 The ids are in small blocks, which snapshots share until they change. An `OrderedDict` with a million ids would stop the
 node for a quarter of a second when it grows, and a snapshot would have to copy it.

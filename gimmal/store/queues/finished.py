@@ -1,4 +1,4 @@
-"""What a consumer group remembers of the messages that it has finished.
+"""A consumer group's record of finished messages, to refuse stale acks and to report how a message has ended.
 
 `FinishedMessages` has their last tokens, with which the group refuses the late ACK of an earlier delivery. It keeps
 them for as long as it exists. So they are in arrays, which take a seventh of the memory of a dictionary.

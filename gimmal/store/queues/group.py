@@ -1,4 +1,4 @@
-"""The state of each message of a shard for one consumer group.
+"""A consumer group's delivery state machine: tracks which messages of a shard are ready, in flight, delayed or dead.
 
     ready ──GRANT──> in flight ──ACK──────────────────────────────> settled
       ^                │  │  │

@@ -1,4 +1,4 @@
-"""Loads queue shards of a backup: the commands for the state of a shard, and their handlers.
+"""Restores queues from a backup: converts the state of a shard to LOAD commands, and has their handlers.
 
 LOAD_QUEUE creates the shard with its groups, each `(name, is_claimed, Group.totals())`. Then follow LOAD_CHOICES,
 LOAD_ENDINGS, LOAD_CURSOR, LOAD_MESSAGES or for retained messages LOAD_RETAINED, LOAD_DEDUP_IDS and LOAD_SCHEDULE.

@@ -1,4 +1,4 @@
-"""A message, its deliveries in one consumer group, their failures, and a schedule of messages."""
+"""The records that a queue stores: a message, its deliveries and failures in a consumer group, and a schedule."""
 
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple

@@ -1,4 +1,4 @@
-"""The commands that look at messages, and change nothing: PEEK lists those of a group, and the others find single ones.
+"""The read-only commands that inspect a queue: PEEK lists the messages of a group, and the others find single ones.
 
 Their work depends on the number of messages that they return, and not on the length of the queue. For PEEK, a message
 has the state in which `Shard.counts` counts it.

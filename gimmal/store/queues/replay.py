@@ -1,4 +1,4 @@
-"""The commands for retained messages: a group that begins in the past, a read without a group, and the timer.
+"""The commands that replay a queue's retained messages, directly or to a new consumer group, and that expire them.
 
 Retention holds a message as one more consumer group does (`Shard.trim`). A group with a cursor takes its messages from
 the retained ones, a batch in each GRANT that lacks messages (`Shard.replay`). Why: decision 0031.

@@ -1,4 +1,4 @@
-"""The messages that a shard retains, in the order of their numbers.
+"""The index of the messages that a queue shard retains for replay, in the order of their numbers.
 
 A shard numbers its messages consecutively. Numbers jump only after a restore or a loss of data. So retained messages
 are a few ranges of numbers, and a copy for a snapshot takes no time for each message.

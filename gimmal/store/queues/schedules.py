@@ -1,4 +1,4 @@
-"""The commands for the schedules of a queue, which its shard 0 stores.
+"""The commands that store and fire a queue's schedules, which produce recurring messages. Shard 0 stores them.
 
     SCHEDULE ──> not planned ──FIRE──> planned for `next_ms` ──FIRE──> a message, and planned for the next time
 

@@ -1,4 +1,4 @@
-"""The queue shards of one partition: settings, messages, deduplication ids, and consumer groups."""
+"""The state of a queue shard, the part of a queue in one partition: settings, messages, dedup ids, consumer groups."""
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence

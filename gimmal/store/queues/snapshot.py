@@ -1,4 +1,6 @@
-"""The items of queue shards in a snapshot (`gimmal.store.snapshot`). Derived state and tombstones are left out.
+"""Serializes queue shards for a snapshot (`gimmal.store.snapshot`), and reads them back.
+
+Derived state and tombstones are left out. These are the items:
 
 SHARD     key, settings, base, last message number            followed by the items of the shard:
 USED      `Shard.used_until_ms`, if it is not 0

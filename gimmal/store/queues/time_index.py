@@ -1,4 +1,4 @@
-"""Messages by the time at which something happens to them.
+"""An index of queue messages by time, with which a consumer group finds those that are due or have expired.
 
 The items are sorted in blocks, as in the `SortedList` of sortedcontainers. So messages can be added, removed, and
 counted up to any time, without examining all of them.

@@ -1,4 +1,4 @@
-"""The commands with which a transaction waits for busy keys, and keeps other writes away during its next attempt.
+"""The commands for advisory locks, which keep an optimistic transaction from starving on contended keys.
 
 A transaction reads without locks, so on a busy key it could lose each time. An *advisory lock* gives it a turn. It is
 not logged, and correctness never depends on it: the commit still checks all reads. So a new leader simply has none, and

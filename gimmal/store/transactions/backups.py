@@ -1,4 +1,4 @@
-"""What a backup needs from a coordinator partition: a pause of its decisions, and the proof that there were none.
+"""The commands for transaction-consistent backups: they pause a partition's commit decisions, and detect new ones.
 
 A backup reads one partition after the other. It has all of each transaction or nothing if
 

@@ -1,4 +1,4 @@
-"""The steps that change many members without naming them, so that a transaction does not grow with its data.
+"""Transaction steps that rename a key or remove a range on the node, so that the client need not send all members.
 
 A rename takes the same time for any collection. A removal takes time for each member, so the members count towards the
 size of its transaction (`removal_bytes`). If fewer stay than go, only those count: a new collection is built from them.

@@ -1,4 +1,6 @@
-"""The commands of transactions. Each has its row below its handler (`gimmal.wire.commands`).
+"""A partition's command handlers for two-phase commit: PREPARE, COMMIT, FINISH, ABORT, RESOLVE and FORGET.
+
+Each command has its row below its handler (`gimmal.wire.commands`).
 
 The first argument is the id of the transaction: 16 bytes, random and new for each attempt. If the transaction has an
 ACK, the first four are `ACK_MARK`: its participants do not see that step, and a full node needs to know of it.

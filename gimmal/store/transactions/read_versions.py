@@ -1,4 +1,4 @@
-"""Read versions: how a transaction learns that a key has not changed at all since a read (decision 0039).
+"""Read versions, with which a commit detects any change of a key since the transaction read it (decision 0039).
 
 A read version is `(version, position)`: the version of a key, 0 if it is missing, and the position that the partition's
 recent changes (`gimmal.store.changes`) had at the read. Each read of keys has a versioned form, which returns the read

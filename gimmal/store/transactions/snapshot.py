@@ -1,4 +1,4 @@
-"""The items of a snapshot (`gimmal.store.snapshot`) for transactions. Locks follow from the steps.
+"""Serializes the state of two-phase commits for a snapshot (`gimmal.store.snapshot`). Locks follow from the steps.
 
 PREPARED   id, coordinator, at_ms, deadline_ms, steps
 DECISION   id, participants

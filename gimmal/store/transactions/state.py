@@ -1,4 +1,6 @@
-"""The prepared transactions of one partition with their locks, and its decisions. Both count as pinned memory.
+"""A partition's state for two-phase commit: prepared transactions, their locks, and commit decisions.
+
+All of it counts as pinned memory.
 
 A lock is a key, or (shard, group key) of a message: messages with one group key keep the order of their transactions.
 So do the messages of transactions with a common key in another partition: their lock is (b"", key), of `ORDER`.

@@ -1,4 +1,4 @@
-"""Ledgers for a counter and a set of elements. They compare the final state with the acknowledged operations.
+"""Test checkers that find lost or duplicate writes: they compare a counter or a set with the acknowledged operations.
 
 Their cost grows linearly, so they can check any number of concurrent operations. Use `leave_open` for
 operations whose outcome is unknown. Ledgers are thread-safe.

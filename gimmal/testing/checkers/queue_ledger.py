@@ -1,4 +1,4 @@
-"""A ledger for one queue and one consumer group: finds lost, duplicate and reordered messages.
+"""A test checker that finds lost, duplicate and reordered messages, for one queue and one consumer group.
 
     ledger = QueueLedger()
     ledger.produced("job 7", message_id)

@@ -1,4 +1,4 @@
-"""A ledger for transactions that add amounts to keys, such as transfers between accounts.
+"""A test checker for the atomicity of transactions that add amounts to keys, such as transfers between accounts.
 
 Each transaction leaves a receipt: a message or a key of its own. The receipts say which transactions were applied, also
 those without a known outcome. The final values then have to be exact. The ledger is thread-safe.
