@@ -27,8 +27,8 @@ _MIN_TIMEOUT_S: Final = 0.001
 class BackgroundStep(NamedTuple):
     """A call whose reply the flow does not need; it is retried for `BACKGROUND_TIMEOUT_S`.
 
-    `ended` is an earlier call of the flow: the client stops waiting for its replies. A call that is under way already,
-    such as a `compensation`, keeps its own deadline.
+    `ended` is an earlier call of the flow: the client stops waiting for its replies. A call that is in progress
+    already, such as a `compensation`, keeps its own deadline.
     """
 
     call: Call[Any]

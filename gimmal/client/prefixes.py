@@ -22,7 +22,7 @@ _DELETED_AT_ONCE: Final = 4_096
 
 
 class Sweep:
-    """A read of all keys with a prefix that is under way. `code` is SCAN or COUNT.
+    """A read of all keys with a prefix that is in progress. `code` is SCAN or COUNT.
 
     Each partition that is not finished has a cursor: (position, removals). `gimmal.store.keys` explains why it misses
     no key.

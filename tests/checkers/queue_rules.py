@@ -278,7 +278,7 @@ class RetentionLedger:
             self._replays.append((numbers, _number_of(first_id), _number_of(last_id)))
 
     def check(self, retained: Iterable[tuple[Hashable, str]]) -> RetentionResult:
-        """Check the records when no operation is under way. `retained` are all messages that `read` returns then."""
+        """Check the records when no operation is in progress. `retained` are all messages that `read` returns then."""
         with self._lock:
             kept = {self._learn(*message) for message in retained}
             log = sorted(self._elements)

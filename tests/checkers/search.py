@@ -12,7 +12,7 @@ A `Step` is an operation with its result. Its effect is `function(state, argumen
 state, or None if the result is not possible in this state. Operations with an unknown outcome also return None if
 they would change nothing, as they may never take effect. `Search` checks that each version is used only once.
 
-A `Timeline` prepares the history for the search: a list of events, and the operations under way at each.
+A `Timeline` prepares the history for the search: a list of events, and the operations in progress at each.
 An event is the number of an operation at its start, and the complement (`~number`) at its end. Open operations, whose
 outcome is unknown, have no end; open reads are left out. Rules for open writes keep the search small:
 
@@ -275,9 +275,9 @@ class Timeline:
         self.events = [event for _, event in marks]
         self.bits = [0] * len(self.tokens)
         self.others_at: list[tuple[int, ...]] = [()] * len(self.events)
-        """At the end of an operation: the other ones under way, without open ones."""
+        """At the end of an operation: the other ones in progress, without open ones."""
         self.rest_at = bytearray(len(self.events))
-        """BUSY; IDLE if no operation is under way afterwards, except open ones; or SETTLED if, in addition, the last
+        """BUSY; IDLE if no operation is in progress afterwards, except open ones; or SETTLED if, in addition, the last
         operation ran alone and determines the state, so that earlier ones do not matter."""
         self.first_open_at = len(self.events)
         self.first_revealed: dict[Hashable, int] = {}
@@ -310,7 +310,7 @@ class Timeline:
                 self.steps[number] = step._replace(argument=_UNREAD)
 
     def _lay_out(self) -> None:
-        """Give each operation a bit that is unique while it is under way, and fill the lists by event."""
+        """Give each operation a bit that is unique while it is in progress, and fill the lists by event."""
         active: dict[int, None] = {}
         free: list[int] = []
         for at, event in enumerate(self.events):
@@ -524,7 +524,7 @@ class Search:
         return after, self._with_pure(at, after, done, used) & ~timeline.bits[number]
 
     def _rests(self, at: int, state: State, used: int) -> bool:
-        """Handle an event after which no operation is under way. Return whether the search was here before."""
+        """Handle an event after which no operation is in progress. Return whether the search was here before."""
         if self._timeline.rest_at[at] == SETTLED and not used:
             self._stack.clear()
             self.settled = (at + 1, state, 0, 0, False)
@@ -569,7 +569,7 @@ class Search:
         self._stack += promising
 
     def _open_groups(self, at: int, done: int) -> Iterable[OpenGroup]:
-        """Return the open writes that can matter to the operations under way."""
+        """Return the open writes that can matter to the operations in progress."""
         timeline = self._timeline
         if not timeline.open_groups:
             return ()
@@ -601,7 +601,7 @@ class Search:
         return any(done & timeline.bits[number] and timeline.named[number] == version for number in around)
 
     def _with_pure(self, at: int, state: State, done: int, used: int) -> int:
-        """Return `done` with all operations under way that can take effect here without changing the state."""
+        """Return `done` with all operations in progress that can take effect here without changing the state."""
         timeline = self._timeline
         _, version = state
         if version == UNKNOWN_VERSION and self._last_states is None:

@@ -171,7 +171,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
         Without a `timeout`, an outage does not block this call for ever: as soon as one submitted message has timed
         out, the unsent messages of its queue fail with `ClientClosed`.
 
-        It also waits for the pops of lists that are under way, so that their items reach the callers or return to the
+        It also waits for the pops of lists that are in progress, so that their items reach the callers or return to the
         list. Without a `timeout`, that wait ends after the client's own timeout.
 
         The last client of a local store also waits for the store's node to exit, again for at most `timeout` seconds.

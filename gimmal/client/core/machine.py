@@ -239,7 +239,7 @@ class ClientCore:
     def end_sessions(self) -> bool:
         """Ask the connected leaders to close the write sessions, once and without waiting. Return whether any is asked.
 
-        A session with a write under way stays, because that write may still wait on its leader. Nodes close the
+        A session with a write in progress stays, because that write may still wait on its leader. Nodes close the
         sessions that remain after ten minutes.
         """
         if self.table is None or self.table.level < COMMANDS[END_SESSION].level:

@@ -171,7 +171,7 @@ class Retries:
         return min(now + pause_s, self._rng.uniform(last_from, last_until)) if now < last_from else math.inf
 
     def forget_finished(self, pending: Container[int]) -> None:
-        """Drop the records of operations that are not under way."""
+        """Drop the records of operations that are not in progress."""
         records = self.record_by_number.items()
         self.record_by_number = {number: record for number, record in records if number in pending}
 

@@ -134,7 +134,7 @@ class WriteSession:
         return found
 
     def is_idle(self) -> bool:
-        """Return whether the session is open, and none of its writes is under way."""
+        """Return whether the session is open, and none of its writes is in progress."""
         return self.is_open and not any(number in self._pending for number in self.numbers)
 
     def has_waiting(self) -> bool:

@@ -319,7 +319,7 @@ class FailedConnects:
         self._why = str(error)
 
     def wait_s(self, timeout: float, now: float) -> float:
-        """Return how long to wait for the attempt under way: infinity, unless attempts have failed for `timeout`."""
+        """Return how long to wait for the attempt in progress: infinity, unless attempts have failed for `timeout`."""
         if now < self._failing_since + timeout:
             return math.inf
         return max(0.0, self._began_at + _CONNECTS_WITHIN_S - now)

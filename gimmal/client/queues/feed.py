@@ -3,8 +3,8 @@
     request ──> ahead ── a slot is free ──> ready ──> running ──> ended ──> sending ──> answered
                   └────── no slot within `HOLD_S` ─────────────────┘
 
-A consumer has one consume request and one batch of settlements under way at a time. What ends meanwhile leaves with the
-next batch. A request asks for the free slots plus a *credit*: the messages that the handlers will start within
+A consumer has one consume request and one batch of settlements in progress at a time. What ends meanwhile leaves with
+the next batch. A request asks for the free slots plus a *credit*: the messages that the handlers will start within
 `AHEAD_S`, at their measured rate. So fast handlers share each round of replication, and slow ones get no credit.
 
 With one slot and one shard, messages start in the order of the queue. Later ones must not overtake those that the feed
@@ -131,7 +131,7 @@ class Feed:
 
     def end_request(self, messages: list[Message], now: float) -> None:
         """Add the messages of the request; none if it has failed."""
-        assert self._request is not None, "a request is under way"
+        assert self._request is not None, "a request is in progress"
         self._has_backlog, self._request = len(messages) == sum(self._request), None
         self._ahead += [(message, now + HOLD_S) for message in messages]
         if self._may_overtake():

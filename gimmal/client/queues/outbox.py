@@ -1,7 +1,7 @@
 """The producer's send buffer: holds the messages of `submit` until each has its id or its error. No I/O, no locks.
 
-One batch is under way at a time, so messages keep their order. What is submitted meanwhile leaves with the next batch.
-No failure is silent: it is in the future of its message, it is logged, and the next `flush` raises it.
+One batch is in progress at a time, so messages keep their order. What is submitted meanwhile leaves with the next
+batch. No failure is silent: it is in the future of its message, it is logged, and the next `flush` raises it.
 """
 
 import logging

@@ -27,7 +27,7 @@ class Connector(Generic[T]):
         self._failures = FailedConnects()
 
     def connect(self, connect: Callable[[], T], timeout: float = 0.0) -> T:
-        """Return the result of `connect`, or that of the attempt under way.
+        """Return the result of `connect`, or that of the attempt in progress.
 
         `connect` has to store its connection: it may return when no thread waits any more. `timeout` is the least time
         in seconds for which attempts must have failed, before this call fails fast.

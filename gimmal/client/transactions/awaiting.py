@@ -22,7 +22,7 @@ class StartedReads:
         self._reads.append(read)
 
     def check_ended(self) -> None:
-        """Raise TypeError if a read has not begun, or is still under way."""
+        """Raise TypeError if a read has not begun, or is still in progress."""
         for read in self._reads:
             if inspect.getcoroutinestate(read) != inspect.CORO_CLOSED:
                 name = cast("Any", read).__name__

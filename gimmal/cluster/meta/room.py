@@ -4,7 +4,7 @@ Partitions can differ widely in size, because a queue lives in one. So from feat
 limits, and the kept data of the partitions that it leads. Cache does not count, because a node can evict it.
 
 A node is charged for each replica from the moment at which it is assigned until it is removed. So moves that are
-under way cannot claim the same room twice.
+in progress cannot claim the same room twice.
 """
 
 from collections import Counter

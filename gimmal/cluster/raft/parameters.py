@@ -38,7 +38,7 @@ class Grace:
         return max(self._disk_s, self._busy_s)
 
     def on_large_transaction(self, leader: str, busy_s: float, now: float) -> None:
-        """Record an announcement. Those of different leaders add up, but each leader has one under way at a time."""
+        """Record an announcement. Those of different leaders add up, but each leader has one in progress at a time."""
         self._applied_at_s[leader] = now + min(busy_s, _GRACE_MAX_S)
         left_s = min(sum([max(0.0, at_s - now) for at_s in self._applied_at_s.values()]), _GRACE_MAX_S)
         if now + left_s > self._busy_until_s:

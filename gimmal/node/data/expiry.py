@@ -69,7 +69,7 @@ class Expiry(Component):
     def on_committed(self, partition: int, command: Command, result: Any) -> None:
         """Add the expiry times that a committed write has set, and that of a key which an EXPIRE has left.
 
-        A write that was under way at the expiry time gives the key another version, and may keep the time.
+        A write that was in progress at the expiry time gives the key another version, and may keep the time.
         """
         if self._led[partition].expires_at_ms:
             spec = COMMANDS[command[0]]

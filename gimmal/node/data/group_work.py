@@ -30,12 +30,12 @@ BATCHED: Final = frozenset([PRODUCE, *_NAMING_MEMBERS, *COSTLY, *bulk.REMOVALS, 
 
 
 class GroupWork:
-    """The work under way in the partitions that one incarnation leads."""
+    """The work in progress in the partitions that one incarnation leads."""
 
     def __init__(self) -> None:
         self._pending: list[tuple[Replica, int, int]] = []  # replica, sequence number, work
         self._total = 0
-        # By shard: the sequence number of its last CREATE_GROUP under way, and the names of the groups.
+        # By shard: the sequence number of its last CREATE_GROUP in progress, and the names of the groups.
         self._creating: dict[tuple[Replica, bytes], tuple[int, set[bytes]]] = {}
 
     def has_room(self) -> bool:

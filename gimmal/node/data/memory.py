@@ -11,7 +11,7 @@ write helps to empty the node, the higher its ceiling is, as a part of each limi
 So a backlog stops its producers first, while logins still work. Workers can store results and follow-up jobs even when
 keys have taken the rest. A write that adds nothing, such as a delete or an ACK, is always accepted.
 
-The limits apply to all replicas on the node, also to those of other leaders. Writes under way count too. If the
+The limits apply to all replicas on the node, also to those of other leaders. Pending writes count too. If the
 decision depends on them, a write waits for their end. Decisions 0016 and 0045 have the reasons.
 
 In a larger cluster, nodes have different replicas. So a nearly full node reports its kept data to its leaders, which
@@ -127,7 +127,7 @@ class MemoryLimits:
 
 
 class Rejection(NamedTuple):
-    """Why a write is not accepted now. With `may_wait`, writes under way may change that."""
+    """Why a write is not accepted now. With `may_wait`, pending writes may change that."""
 
     reason: str
     may_wait: bool
@@ -295,10 +295,10 @@ class MemoryLimiter(Component):
         return None
 
     def _fits(self, needed: int, *, rest: int, reserved: int, waited_s: float) -> bool:
-        """Return whether a write fits. `rest` is what it leaves of a limit, after the writes under way.
+        """Return whether a write fits. `rest` is what it leaves of a limit, after the pending writes.
 
         The latest writes of the other leaders are not known here, nor those of this node there. So each leader assumes
-        that each other one has as much under way as itself: `reserved`. If the rest is too small to be shared, the
+        that each other one has as much in progress as itself: `reserved`. If the rest is too small to be shared, the
         leaders take turns.
         """
         if rest < 0:
@@ -313,7 +313,7 @@ class MemoryLimiter(Component):
         )
 
     def _reject(self, text: str, percent: int, room: int, waited_s: float) -> Rejection:
-        """Return the rejection of a write that would leave `room` if no other write were under way."""
+        """Return the rejection of a write that would leave `room` if no other write were in progress."""
         if percent < 100:
             what = "messages and list items" if percent == MESSAGES_PERCENT else "items of long sorted sets and streams"
             text += f"; new {what} are refused from {percent} % on"
@@ -410,7 +410,7 @@ class MemoryLimiter(Component):
         self, replicas: tuple[Incarnation, ...], added: Footprint, percent: int, waited_s: float
     ) -> Rejection | None:
         """Return a rejection if a follower is above a ceiling. The write waits, because its report may be old."""
-        if percent > 100:  # writes under way may have taken the follower past a ceiling, and it must still drain
+        if percent > 100:  # pending writes may have taken the follower past a ceiling, and it must still drain
             percent += _INHERITED_PERCENT_MAX
         for report in self._reports():
             reported, setting = report.memory_percent, "max_memory"

@@ -38,7 +38,7 @@ _REFERENCE_BYTES: Final = 8
 _OBJECT_BYTES: Final = 41
 _KEPT_PER_STEP: Final = 8  # members that are kept in the time in which a scan examines a key
 
-_TOO_MANY: Final = Refused(Refusal.OVERLOADED, "too many long reads of collections are under way on this node")
+_TOO_MANY: Final = Refused(Refusal.OVERLOADED, "too many long reads of collections are in progress on this node")
 
 _Name: TypeAlias = tuple[bytes, int, Command, int]
 """Key, kind, range and version."""

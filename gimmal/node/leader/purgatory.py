@@ -4,7 +4,7 @@
     a partition number   all that are for this partition                    its new leader knows what is committed
     (partition, lock)    those that need this lock of a transaction         `LockWaits` finds it free
     (..., TO_TAKE)       PREPAREs and RESERVEs that need it, after those    the same, or it answers them as too late
-    FREE_MEMORY          writes that may fit after the writes under way     `MemoryLimiter` accepts or refuses them
+    FREE_MEMORY          writes that may fit after the pending writes       `MemoryLimiter` accepts or refuses them
     GROUP_WORK           writes for many groups or large collections        `GroupWork` has room for them
     DECISION_WORK        such COMMITs with participants, before those       the same
     (CATCH_UP, ...)      a client's writes that outrun a follower           `Throttle` lets them continue

@@ -194,7 +194,7 @@ class QueueDispatcher(Component):
         waiter.until_s = self._now_s + wait_ms / 1000
         self._propose_grants(group_ref, group, may_write=may_write)
         if waiter.share or self._waiting.find(group_ref, client, request) is not waiter:
-            return  # its GRANT is under way, or it was dropped
+            return  # its GRANT is in progress, or it was dropped
         if wait_ms and may_wait:
             self._waiting.watch(waiter)
             self._set_delay_timer(group_ref, group)
@@ -407,7 +407,7 @@ class QueueDispatcher(Component):
                 self._set_delay_timer(group_ref, group)
 
     def _refuse_deleted(self, partition: int, shard: bytes) -> None:
-        """Refuse the requests that wait for a group that was deleted. A GRANT under way is refused when it commits."""
+        """Refuse the requests that wait for a group that was deleted. A pending GRANT is refused when it commits."""
         for waiter in self._waiting.all_at(partition, shard):
             found = self._find(waiter.group_ref)
             if isinstance(found, Refused) and not waiter.share:

@@ -35,7 +35,7 @@ class FailureDetails(Component):
         return size_bytes * _SHARES <= self._room_below(_CEILING_PERCENT)
 
     def prepare(self, write: Write) -> bool:
-        """Replace the text of a NACK unless it fits for all messages in flight: their NACKs may be under way."""
+        """Replace the text of a NACK unless it fits for all messages in flight: their NACKs may be in progress."""
         code, key, name, client, deliveries, retry, reason = write.command
         found = group_of(write.replica.engine.queues, write.command)
         if reason and not isinstance(found, Refused):

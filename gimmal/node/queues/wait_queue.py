@@ -36,7 +36,7 @@ class WaitingRequest:
     - `until_s`: after this time it receives no messages.
     - `place`: grows with the order of arrival.
     - `counted_for`: the connection whose memory it counts towards, also after a retry by another one.
-    - `share`: number of messages reserved for its GRANT under way; 0 while it waits.
+    - `share`: number of messages reserved for its pending GRANT; 0 while it waits.
     """
 
     __slots__ = (
@@ -74,7 +74,7 @@ class WaitingRequest:
 
 
 class WaitQueue:
-    """All requests that wait or have a GRANT under way. `memory` counts them for each connection."""
+    """All requests that wait or have a pending GRANT. `memory` counts them for each connection."""
 
     def __init__(self, memory: Usage) -> None:
         self._memory = memory
@@ -147,13 +147,13 @@ class WaitQueue:
         return len(self._waiters_by_group[group_ref])
 
     def all_in(self, partition: int) -> list[WaitingRequest]:
-        """Return all requests of a partition, including those with a GRANT under way."""
+        """Return all requests of a partition, including those with a pending GRANT."""
         if all(group_ref.partition != partition for group_ref in (*self._waiters_by_group, *self.reserved)):
             return []  # the common case: there are fewer groups than requests
         return [waiter for waiter in self._by_request.values() if waiter.group_ref.partition == partition]
 
     def all_at(self, partition: int, shard: bytes) -> list[WaitingRequest]:
-        """Return all requests for messages of a shard, including those with a GRANT under way."""
+        """Return all requests for messages of a shard, including those with a pending GRANT."""
         return list(self._by_shard.get((partition, shard), ()))
 
     def is_shard_waited_for(self, partition: int, shard: bytes) -> bool:
@@ -204,7 +204,7 @@ class WaitQueue:
         return self._ends.next_at
 
     def take_ended(self, now_s: float) -> list[WaitingRequest]:
-        """Remove and return the requests that have timed out, except those with a GRANT under way."""
+        """Remove and return the requests that have timed out, except those with a pending GRANT."""
         ended: list[WaitingRequest] = []
         for waiter, _ in self._ends.take_due(now_s):
             if self.is_known(waiter) and not waiter.share and waiter.until_s <= now_s:

@@ -259,7 +259,7 @@ class QueueLedger:
     # -- the end ----------------------------------------------------------------------------------------------------
 
     def check(self, left: Iterable[Hashable] = (), dead: Iterable[Hashable] = ()) -> QueueResult:
-        """Check the records when no operation is under way. `left` are messages still queued, `dead` dead letters."""
+        """Check the records when no operation is in progress. `left` are messages still queued, `dead` dead letters."""
         with self._lock:
             remaining = dict.fromkeys((*left, *dead))
             for element in remaining:

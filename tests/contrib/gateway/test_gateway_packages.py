@@ -136,7 +136,7 @@ def run_with_a_kill(use: Use, cluster: LocalCluster, port: int, directory: Path)
         if not run.has_ended():
             victim = cluster.leader_of("{redis-db:0}")
             gates["continue"].close()
-            time.sleep(0.005)  # so that the kill meets commands that are under way
+            time.sleep(0.005)  # so that the kill meets commands that are in progress
             cluster.kill(victim)
             stack.callback(cluster.start, victim)
             gates["killed"].close()

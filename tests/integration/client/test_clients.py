@@ -262,7 +262,7 @@ def test_cancelled_tasks_leave_nothing_behind(gimmal_cluster: LocalCluster, gimm
     async def use() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: complaints.append(context))
         async with gimmal_cluster.connect_async(timeout=LONG_S) as db:
-            for turns in range(8):  # cancelled before it was sent, while it is under way, when it is answered
+            for turns in range(8):  # cancelled before it was sent, while it is in progress, when it is answered
                 tasks = [asyncio.create_task(db.incr(f"{gimmal_prefix}{i}")) for i in range(100)]
                 for _ in range(turns):
                     await asyncio.sleep(0)

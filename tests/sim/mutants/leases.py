@@ -149,7 +149,7 @@ def _from_receipt(original: Any) -> Any:
 
 
 def _keeps_reading(original: Any) -> Any:
-    """Reads go on while a leadership transfer is under way; writes have stopped."""
+    """Reads go on while a leadership transfer is in progress; writes have stopped."""
 
     def transfer_leadership(handler: OperationHandler, transfer: LeadershipTransfer) -> None:
         stop, handler.stop_serving = handler.stop_serving, lambda partition: None  # type: ignore[method-assign]

@@ -148,7 +148,7 @@ class Walk:
         self.group.restart(self.a_name())
 
     def silence(self) -> None:
-        """A process hangs: what is under way from and to it waits."""
+        """A process hangs: what is in progress from and to it waits."""
         self.silent.add(self.a_name())
 
     def heal(self) -> None:

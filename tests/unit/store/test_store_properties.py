@@ -37,7 +37,7 @@ class Item:
 
 @dataclass
 class Scan:
-    """One scan under way: what it has to bring, and what it has brought."""
+    """One scan in progress: what it has to bring, and what it has brought."""
 
     prefix: bytes
     owed: set[bytes]

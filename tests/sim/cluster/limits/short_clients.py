@@ -1,4 +1,4 @@
-"""Clients that write a little and close, also with writes under way. So END_SESSION meets all faults.
+"""Clients that write a little and close, also with pending writes. So END_SESSION meets all faults.
 
 They only delete missing keys. The checks of the other workloads show if that harms a replica or another session.
 """

@@ -16,7 +16,7 @@ from tests.harness.cluster.queue_world import QueueWorld
 
 
 class Reader:
-    """The core of a client. Its calls are under way until `finish`."""
+    """The core of a client. Its calls are in progress until `finish`."""
 
     def __init__(self) -> None:
         self.world = QueueWorld()

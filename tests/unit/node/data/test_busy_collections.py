@@ -1,4 +1,4 @@
-"""Expiry, eviction and the work of a turn, while writes to a collection are under way."""
+"""Expiry, eviction and the work of a turn, while writes to a collection are in progress."""
 
 from itertools import count
 

@@ -93,7 +93,7 @@ def test_an_outdated_time_is_dropped() -> None:
 
 
 def test_writes_that_set_the_same_time_cause_one_proposal() -> None:
-    """A proposal is not applied before the next one is made, so the state does not show that it is under way."""
+    """A proposal is not applied before the next one is made, so the state does not show that it is in progress."""
     leader = Leader()
     for _ in range(50):
         leader.set(b"k", 10)

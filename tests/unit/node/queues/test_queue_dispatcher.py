@@ -514,7 +514,7 @@ def test_a_consume_that_need_not_wait_is_served_although_too_many_others_do() ->
 @pytest.mark.parametrize("is_repeated", [False, True])
 @pytest.mark.parametrize("is_empty", [False, True])
 def test_a_grant_does_not_answer_a_consume_that_was_refused_meanwhile(is_repeated: bool, is_empty: bool) -> None:
-    """A node that is registered again serves its partitions in the same epoch, with the GRANTs that are under way."""
+    """A node that is registered again serves its partitions in the same epoch, with the GRANTs that are in progress."""
     queue = ReplicatedQueue(lease_ms=3_000)
     planes, consume = queue.planes, (q.CONSUME, SHARD, b"default", (ANNA, b"worker"), 9, (1, 9_000, 0, 0))
     (number,) = queue.produce(b"one")
