@@ -218,7 +218,7 @@ class LogReader:
             self.first_missing = self.next
 
 
-SEGMENT_BYTES: Final = 64 * 1024 * 1024
+SEGMENT_BYTES = 64 * 1024 * 1024
 
 
 class LogWriter:
@@ -240,6 +240,13 @@ class LogWriter:
     def needs_segment(self) -> bool:
         """Whether the next frame starts a new segment, because there is none or the last one is full."""
         return not self._mark or self._segment_bytes >= SEGMENT_BYTES
+
+    def copy(self) -> "LogWriter":
+        """Return an independent writer at the same position."""
+        writer = LogWriter(self.next, self.synced, self.oldest)
+        writer._mark = self._mark
+        writer._segment_bytes = self._segment_bytes
+        return writer
 
     def end_segment(self) -> None:
         """Let the next frame start a new segment, unless it is the first of one."""

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from random import Random
 from types import SimpleNamespace
 from typing import Any, Final
+from unittest.mock import NonCallableMock
 
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.net.authenticator import AccessControl
@@ -96,16 +97,13 @@ def _access_control() -> AccessControl:
 _ACCESS: Final = _access_control()
 
 
-class _Socket(KeyedClientSocket):
-    """What the authorizer uses of the socket."""
-
-    def __init__(self, on_message: Callable[[bytes, Message], None]) -> None:
-        self.key_by_peer = {peer: _key_of(peer) for peer in _PERMISSIONS}
-        self._on_message = on_message
-
-    def send(self, peer: bytes, frame: Any) -> bool:
-        self._on_message(peer, decode(frame))
-        return True
+def _socket(on_message: Callable[[bytes, Message], None]) -> Any:
+    """Return what the authorizer uses of the socket. A compiled class cannot have an interpreted subclass."""
+    return NonCallableMock(
+        KeyedClientSocket,
+        key_by_peer={peer: _key_of(peer) for peer in _PERMISSIONS},
+        send=lambda peer, frame: on_message(peer, decode(frame)),
+    )
 
 
 class FuzzedNode(StoredNode):
@@ -134,7 +132,7 @@ class FuzzedNode(StoredNode):
     def boot(self) -> None:
         super().boot()
         unused: Any = None
-        listeners: Any = SimpleNamespace(clients=_Socket(self._on_message), authenticator=self, subscribers=unused)
+        listeners: Any = SimpleNamespace(clients=_socket(self._on_message), authenticator=self, subscribers=unused)
         self._authorizer = Authorizer(_ACCESS, listeners, unused, self.core, unused)
 
     def _fill(self) -> None:

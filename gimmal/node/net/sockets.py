@@ -22,6 +22,7 @@ from typing import Final, TypeAlias
 import zmq
 import zmq.backend
 
+from gimmal.compilation import mypyc_attr
 from gimmal.node.net.handshake_log import FAILURES
 from gimmal.wire import limits, topics
 
@@ -146,6 +147,7 @@ _OPTIONS: Final[Options] = {
 }
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class ReceivingSocket:
     """A socket that a loop can wait for."""
 
@@ -233,11 +235,14 @@ class BoundSocket(ReceivingSocket):
         super().close()
 
     def _source_of(self, frame: zmq.Frame) -> int:
-        """Return the descriptor of the connection that a frame came from."""
+        """Return the descriptor of the connection that a frame came from. With keys, store that of the connection."""
         try:
-            return int(frame.get(zmq.SRCFD))
+            descriptor = int(frame.get(zmq.SRCFD))
         except zmq.ZMQError:
             return NO_CONNECTION
+        if descriptor != NO_CONNECTION and zmq.CURVE_SERVER in self._options:
+            self.key_by_descriptor[descriptor] = _key_of(frame)
+        return descriptor
 
     @property
     def domain(self) -> str:
@@ -390,17 +395,7 @@ def _key_of(frame: zmq.Frame) -> str:
         return ""
 
 
-class _KeyedSocket(BoundSocket):
-    """Stores the key of each connection."""
-
-    def _source_of(self, frame: zmq.Frame) -> int:
-        descriptor = super()._source_of(frame)
-        if descriptor != NO_CONNECTION:
-            self.key_by_descriptor[descriptor] = _key_of(frame)
-        return descriptor
-
-
-class KeyedClientSocket(_KeyedSocket, ClientSocket):
+class KeyedClientSocket(ClientSocket):
     """A `ClientSocket` for clients with keys. `key_by_peer` has those of the messages that `receive` returned last.
 
     The key is read for each message, because the identity of a connection proves nothing.
@@ -426,7 +421,7 @@ class KeyedClientSocket(_KeyedSocket, ClientSocket):
         return peer
 
 
-class KeyedSubscriberSocket(_KeyedSocket, SubscriberSocket):
+class KeyedSubscriberSocket(SubscriberSocket):
     """A `SubscriberSocket` for clients with keys."""
 
     def __init__(self, context: _Context, address: str, waiting_max: int, keys: Options) -> None:

@@ -7,32 +7,25 @@ After damage or an error of the disk, it writes a copy of all replicas instead. 
 ones when a later header says that those are not needed any more. Until then, a start that is interrupted leaves the
 earlier ones valid, and the next start deletes its incomplete copy. Segments that the node could not read are never
 deleted: it sets them aside. So it does with the whole log before it replaces a replica that has become void.
-
-`scrub` reads the log of a running node once a day, to find damage while the memory still has all data.
 """
 
-import asyncio
 import contextlib
 import logging
 import secrets
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from copy import copy
-from functools import partial
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, Protocol
 
 from gimmal.errors import ConfigError, GimmalError
 from gimmal.node.event_log import named_partitions
-from gimmal.node.storage.files import UNREADABLE, VOID, DiskFull, FileContent, LogError, LogFiles
+from gimmal.node.storage.files import UNREADABLE, VOID, DiskFull
 from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts
 from gimmal.replication.stored_replicas import NEXT_PROCESS, StoredReplica, StoredReplicas
-from gimmal.system.calls import bypass_cache
 from gimmal.wire.segments import HEADER_BYTES, MARK_BYTES, Content, LogReader, LogWriter, Tail, read_header
 
 logger = logging.getLogger("gimmal.node")
 
-_WRITE_BYTES: Final = 1024 * 1024
+_WRITE_BYTES = 1024 * 1024
 _READING_PERCENT: Final = 80
 """The part of `WriteAheadLog.restore` that reads. The rest writes a copy, if one is needed."""
 
@@ -257,7 +250,7 @@ class WriteAheadLog:
 
     def _write(self, cluster: bytes, payloads: list[bytes]) -> None:
         payloads = payloads or [b""]  # a segment without a frame would have the name of the next one
-        writer = copy(self._writer)  # the disk may be full
+        writer = self._writer.copy()  # the disk may be full
         if writer.needs_segment:
             first, header = writer.next, writer.start_segment(cluster, secrets.token_bytes(MARK_BYTES))
             self._files.create(first, header + writer.encode(payloads))
@@ -278,7 +271,7 @@ class WriteAheadLog:
     def _drop_earlier(self, cluster: bytes) -> None:
         """Write a header which says that the segments before `_rewritten_from` are not needed, and delete them."""
         self._must_drop = True
-        writer = copy(self._writer)
+        writer = self._writer.copy()
         writer.oldest = self._rewritten_from
         writer.on_synced()  # `create` syncs the last segment first
         self._files.create(writer.next, writer.start_segment(cluster, secrets.token_bytes(MARK_BYTES)))
@@ -347,51 +340,3 @@ class WriteAheadLog:
             with contextlib.suppress(GimmalError):
                 self._files.delete([segment for segment in self._files.segments() if segment >= self._rewritten_from])
             raise
-
-
-SCRUB_EVERY_S: Final = 24 * 3600.0
-_BYTES_PER_S: Final = 8 * 1024 * 1024
-
-
-async def scrub(data_dir: Path, on_damage: Callable[[], None]) -> None:
-    """Check the segments every `SCRUB_EVERY_S`, until the task is cancelled."""
-    while True:
-        await asyncio.sleep(SCRUB_EVERY_S)
-        files = LogFiles(data_dir)
-        segment, damage = await find_damage(files.paths())
-        if damage:
-            logger.error("log damaged, all replicas are written anew: %s. Check the disk", damage)
-            try:
-                logger.error("damaged segment kept in %s", await asyncio.to_thread(files.set_aside, [segment]))
-            except LogError as error:  # the memory may have the only intact replica, so the repair matters more
-                logger.error("damaged segment not kept: %s", error.__cause__)
-            on_damage()
-
-
-async def find_damage(segments: dict[int, Path]) -> tuple[int, str]:
-    """Return the first damaged segment and its fault; (0, "") if there is none. The node may write meanwhile."""
-    first = 0
-    try:
-        headers = {}
-        for first, path in segments.items():
-            headers[first] = read_header(await asyncio.to_thread(_read, path, 0, HEADER_BYTES))
-        reader = LogReader(headers)
-        for first, path in segments.items():
-            if first >= reader.oldest:
-                content = FileContent(partial(_read, path), (await asyncio.to_thread(path.stat)).st_size)
-                await asyncio.to_thread(deque, reader.payloads(first, content), 0)
-                if reader.damage:  # missing frames at the end of a segment show only in the next one
-                    return max([one for one in segments if one <= reader.first_missing], default=first), reader.damage
-                await asyncio.sleep(len(content) / _BYTES_PER_S)
-    except FileNotFoundError:
-        pass  # a rewrite has replaced these segments
-    except OSError as reason:
-        return first, str(reason)
-    return 0, ""
-
-
-def _read(path: Path, start: int, size_bytes: int) -> bytes:
-    with path.open("rb") as file:
-        bypass_cache(file.fileno())  # the page cache would hide the damage
-        file.seek(start)
-        return file.read(size_bytes)

@@ -17,6 +17,7 @@ from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
 from gimmal.node.net.faults import FaultFile, FaultyLinks
 from gimmal.node.net.peers import PeerLinks
+from gimmal.node.run import serve
 from gimmal.node.server import Server
 from gimmal.system.ports import free_places
 from gimmal.testing.local_cluster import FaultLog
@@ -97,7 +98,7 @@ def run_node(log: FaultLog, scenario: Callable[[Server, Recorder], Awaitable[Non
     server = Server(core, anywhere(), None, FaultFile("a", log.file))
 
     async def run() -> None:
-        running = asyncio.ensure_future(server.run())
+        running = asyncio.ensure_future(serve(server))
         await asyncio.sleep(0)  # it begins
         try:
             await scenario(server, core)

@@ -13,6 +13,7 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
+from gimmal.node.run import serve
 from gimmal.node.server import Server
 from gimmal.node.storage.files import LogFiles
 from gimmal.node.storage.wal import WriteAheadLog
@@ -43,7 +44,7 @@ def test_what_is_too_long_is_dropped_and_told_of_once_and_the_node_goes_on(caplo
     server = Server(core, config, None)
 
     async def run() -> None:
-        running = asyncio.ensure_future(server.run())
+        running = asyncio.ensure_future(serve(server))
         while int(core.transport_status()["dropped_messages"]) < 6 and not running.done():
             await asyncio.sleep(0.01)
         server.stop()
@@ -68,7 +69,7 @@ def test_the_free_space_of_the_disk_is_checked_periodically(
     server = Server(core, config, None, log=WriteAheadLog(LogFiles(tmp_path), b""))
 
     async def run() -> None:
-        running = asyncio.ensure_future(server.run())
+        running = asyncio.ensure_future(serve(server))
         async with asyncio.timeout(5.0):
             while "disk space: new data is accepted again" not in caplog.messages:
                 await asyncio.sleep(0.01)
@@ -93,7 +94,7 @@ def test_the_core_is_told_of_an_end_that_was_found_between_the_events_of_the_loo
     server = Server(core, NodeConfig(client=place.client, peer=place.peer, pubsub=place.pubsub), None)
 
     async def run() -> None:
-        running = asyncio.ensure_future(server.run())
+        running = asyncio.ensure_future(serve(server))
         with zmq.Context() as context, context.socket(zmq.DEALER) as client:
             client.connect(f"tcp://{place.client}")
             client.send(b"not a message")
@@ -123,7 +124,7 @@ def test_a_node_answers_and_stops_while_it_reads_its_log(tmp_path: Path, monkeyp
     server = Server(core, config, None, log=WriteAheadLog(LogFiles(tmp_path), b""))
 
     async def run() -> str:
-        running = asyncio.ensure_future(server.run())
+        running = asyncio.ensure_future(serve(server))
         why = ""
         while "45 %" not in why:
             why = str((await asyncio.to_thread(ask_status, place.client, 30.0))["why"])

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gimmal.node.storage import wal
+from gimmal.node.storage import scrubber, wal
 from gimmal.node.storage.files import LogFiles
 from gimmal.replication.disk_stream import DiskWrite
 from gimmal.wire import segments
@@ -71,21 +71,21 @@ def test_an_idle_node_writes_a_damaged_log_anew(node: StoredNode) -> None:
 
 
 def test_a_scrub_finds_damage_and_ignores_a_write_in_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wal, "SCRUB_EVERY_S", 0.0)
+    monkeypatch.setattr(scrubber, "SCRUB_EVERY_S", 0.0)
     files = LogFiles(tmp_path)
     log = restore_log(files, b"")
     log.append(bytes(16), DiskWrite(1, [b"frame"]))
     log.close()
     (path,) = files.paths().values()
     path.write_bytes(path.read_bytes() + b"a part of the next one")
-    assert asyncio.run(wal.find_damage(files.paths())) == (0, "")
+    assert asyncio.run(scrubber.find_damage(files.paths())) == (0, "")
     path.write_bytes(path.read_bytes().replace(b"frame", b"flame"))
 
     def on_damage() -> None:
         raise LookupError
 
     with pytest.raises(LookupError):
-        asyncio.run(wal.scrub(tmp_path, on_damage))
+        asyncio.run(scrubber.scrub(tmp_path, on_damage))
     assert b"flame" in (tmp_path / "unreadable-1" / path.name).read_bytes()
 
     def refuse(*_: object, **__: object) -> None:
@@ -93,7 +93,7 @@ def test_a_scrub_finds_damage_and_ignores_a_write_in_progress(tmp_path: Path, mo
 
     monkeypatch.setattr(Path, "mkdir", refuse)
     with pytest.raises(LookupError):  # the log is repaired also if the segment cannot be kept
-        asyncio.run(wal.scrub(tmp_path, on_damage))
+        asyncio.run(scrubber.scrub(tmp_path, on_damage))
 
 
 def test_a_restart_logs_no_warning(node: StoredNode) -> None:
