@@ -57,17 +57,24 @@ class DurableFiles:
 
     @contextlib.contextmanager
     def _fatal(self, action: str) -> Iterator[None]:
-        if self.is_broken:
-            raise self._error_type(f"cannot {action} {self._name}{self._BROKEN}. Restart the node")
+        """Make an error of the disk in this block final. Frequent calls use its two halves, which is much faster."""
+        self._check_intact(action)
         try:
             yield
         except OSError as reason:
-            self.is_broken = True
-            self._record_failure()
-            raise self._error_type(
-                f"cannot {action} {self._name}: {reason.strerror}. The node stops. Check the disk, then restart the "
-                "node"
-            ) from reason
+            raise self._mark_broken(action, reason) from reason
+
+    def _check_intact(self, action: str) -> None:
+        if self.is_broken:
+            raise self._error_type(f"cannot {action} {self._name}{self._BROKEN}. Restart the node")
+
+    def _mark_broken(self, action: str, reason: OSError) -> GimmalError:
+        """Refuse all further use, and return the error to raise."""
+        self.is_broken = True
+        self._record_failure()
+        return self._error_type(
+            f"cannot {action} {self._name}: {reason.strerror}. The node stops. Check the disk, then restart the node"
+        )
 
     def _record_failure(self) -> None:
         """Report the error to the next process, if that needs to know."""
@@ -278,10 +285,17 @@ class LogFiles(DurableFiles):
             DiskFull: the disk has no space for the data.
             LogError: the data was not written, or only a part of it.
         """
-        with self._fatal("write"):
-            size_bytes = os.fstat(self._last).st_size
-            with self._undo_if_full(lambda: os.ftruncate(self._last, size_bytes)):
-                write_all(self._write_with_reserve, data)
+        self._check_intact("write")
+        rest = memoryview(data)
+        try:
+            while rest:
+                rest = rest[self._write_with_reserve(rest) :]
+        except OSError:
+            with self._fatal("write"), self._undo_if_full(partial(self._remove_last, len(data) - len(rest))):
+                raise
+
+    def _remove_last(self, size_bytes: int) -> None:
+        os.ftruncate(self._last, os.fstat(self._last).st_size - size_bytes)
 
     def _write_with_reserve(self, data: memoryview) -> int:
         if self._reserve is None:
@@ -297,8 +311,11 @@ class LogFiles(DurableFiles):
             LogError: the data may not be on the disk.
         """
         if self._last >= 0:
-            with self._fatal("write"):
+            self._check_intact("write")
+            try:
                 sync_data(self._last)
+            except OSError as reason:
+                raise self._mark_broken("write", reason) from reason
 
     def delete(self, segments: Iterable[int]) -> None:
         """Delete segments.
