@@ -159,11 +159,14 @@ class WriteSessions:
         self._pending = pending
         self._rng = rng
 
+    def add(self, partition: int) -> WriteSession:
+        """Return the first session of a partition, which is not open yet."""
+        session = self.by_partition[partition] = WriteSession(partition, self._pending)
+        return session
+
     def hold(self, partition: int, number: int) -> WriteSession:
         """Queue a write in the session of its partition, and return the session."""
-        session = self.by_partition.get(partition)
-        if session is None:
-            session = self.by_partition[partition] = WriteSession(partition, self._pending)
+        session = self.by_partition.get(partition) or self.add(partition)
         session.hold(number)
         self.held[partition] = session
         return session
@@ -262,7 +265,7 @@ class WriteSessions:
             if session.stale:
                 session.stale = {number for number in session.stale if number in self._pending}
         in_vain: set[int] = set()
-        for session in self.held.values():
+        for session in [*self.held.values(), *self.openings.values()]:
             if not session.has_waiting() and session.opening in queued:
                 in_vain.add(session.opening)
                 self.pause(session)
