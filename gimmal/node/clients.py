@@ -140,7 +140,7 @@ class ClientState:
         self.update_limit()
 
     def on_flow_token(self, flow_token: int) -> None:
-        """Count all replies up to a flow-control token as read; ignore an unknown flow-control token."""
+        """Count all replies up to a flow-control token as read; ignore an unknown token."""
         total = self.sent_bytes_by_flow_token.get(flow_token)
         if total is None:
             return
@@ -200,7 +200,7 @@ class Clients:
         # Refusals are replies too, and continue while the client does not read. So its oldest token is dropped.
         if len(unread) >= limits.UNREAD_REPLIES_MAX:
             del unread[next(iter(unread))]
-        flow_token = self._rng.getrandbits(48) | 1  # never 0, which means no flow-control token
+        flow_token = self._rng.getrandbits(48) | 1  # never 0, which means no token
         client.on_sent(size_bytes, flow_token)
         return flow_token
 

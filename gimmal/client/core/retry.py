@@ -90,9 +90,7 @@ class Attempts:
         self.sent_to: NodeRow | None = None  # the node that has a message to publish, if the table has changed since
         self.why: GimmalError | None = None  # the last refusal
         self._refused = 0
-        self._flow_token = self._index = (
-            0  # of the last refusal: the flow-control token of its Reply, and its place there
-        )
+        self._flow_token = self._index = 0  # of the last refusal: the token of its Reply, and its place there
 
     def is_new_refusal(self, flow_token: int, index: int) -> bool:
         """Return False if a refusal was seen before: after an interrupt, the client handles the same Reply again.

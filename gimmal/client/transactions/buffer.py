@@ -64,9 +64,7 @@ class TransactionBuffer:
     """The steps of one transaction. A method that raises an error adds nothing."""
 
     def __init__(self) -> None:
-        self.read_versions: dict[
-            tuple[bytes, int], PlacedStep
-        ] = {}  # exact checks of the first reads, by key and version
+        self.read_versions: dict[tuple[bytes, int], PlacedStep] = {}  # checks of the first reads, by key and version
         self._checks: dict[tuple[bytes, int], PlacedStep] = {}  # by key and version
         self._writes: list[PlacedStep] = []
         self._messages: list[_Message] = []

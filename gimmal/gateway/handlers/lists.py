@@ -296,8 +296,7 @@ async def ltrim(context: CommandContext, key: bytes, first: bytes, last: bytes) 
     """Keep only the items in a range of indexes."""
     command = lists.ltrim(key, integer(first), integer(last))
     if not context.is_plain:
-        return Writes(
-            [command], lambda _: OK, may_remove_job=not context.written
-        )  # a trim after a push only caps a list
+        # A trim after a push only caps a list.
+        return Writes([command], lambda _: OK, may_remove_job=not context.written)
     await context.connection.run(lists.trim_all(context.commands, command))
     return OK

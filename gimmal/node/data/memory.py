@@ -313,7 +313,7 @@ class MemoryLimiter(Component):
         )
 
     def _reject(self, text: str, percent: int, room: int, waited_s: float) -> Rejection:
-        """Return the rejection of a write that would leave `room` if no other write were in progress."""
+        """Return the rejection of a write that would leave `room` if no other write were pending."""
         if percent < 100:
             what = "messages and list items" if percent == MESSAGES_PERCENT else "items of long sorted sets and streams"
             text += f"; new {what} are refused from {percent} % on"

@@ -104,7 +104,7 @@ class Client:
             is_over = request.number not in session.pending
             require(
                 is_over,
-                "low_watermark",
+                "low watermark",
                 f"op {request.op} is below the low watermark, but its client still waits for it",
             )
         else:

@@ -229,7 +229,7 @@ def test_a_late_refusal_for_an_old_session_does_not_end_the_new_one(trio: Trio) 
     assert client.core.counters["sessions_expired"] == 1
 
 
-# -- numbers and low watermarks -------------------------------------------------------------------------------------
+# -- numbers and low watermarks -----------------------------------------------------------------------------
 
 
 def test_at_most_256_writes_of_a_partition_are_in_flight(trio: Trio) -> None:
