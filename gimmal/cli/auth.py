@@ -3,18 +3,19 @@
 import os
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from gimmal.cli.app import DONE, FAILED, Json, app, print_json, print_lines, print_text
+from gimmal.cli.app import DONE, FAILED, Json, app, print_json, print_text
 from gimmal.errors import ConfigError, InvalidArgument
 from gimmal.system.calls import sync_file
 
 if TYPE_CHECKING:
     from gimmal.security.access import Access
-    from gimmal.security.key_pairs import ClusterKey
+    from gimmal.security.key_pairs import ClientKey, ClusterKey
 
 auth = typer.Typer(
     name="auth", help="Create key files for nodes and clients, and check permissions.", rich_markup_mode=None
@@ -26,15 +27,6 @@ _PUBLIC_MODE: Final = 0o644
 _CLUSTER_FILE: Final = Path("cluster.key")
 _ACCESS_FILE: Final = Path("access.toml")
 _STEPS: Final = ("add", "use", "drop")
-
-_MANIFEST: Final = """\
-apiVersion: v1
-kind: Secret
-metadata:
-  name: gimmal-cluster-key
-stringData:
-  cluster.key: |
-"""
 
 ClusterKeyFile = Annotated[
     Path,
@@ -71,9 +63,6 @@ def new(
     admin: Annotated[
         bool, typer.Option("--admin", help="Give the client all permissions.", rich_help_panel=_PERMISSIONS)
     ] = False,
-    kubernetes: Annotated[
-        bool, typer.Option("--kubernetes", help="Also print the cluster's key file as a Kubernetes Secret.")
-    ] = False,
     cluster_key_file: ClusterKeyFile = _CLUSTER_FILE,
     access_file: AccessFile = _ACCESS_FILE,
     as_json: Json = False,
@@ -96,10 +85,8 @@ def new(
             raise InvalidArgument(
                 "the cluster's key file always has all permissions: the permission options are for clients"
             )
-        _make_cluster_key(ClusterKey((KeyPair.create(),)), cluster_key_file, as_json=as_json, prints=kubernetes)
+        _make_cluster_key(ClusterKey((KeyPair.create(),)), cluster_key_file, as_json=as_json)
         return
-    if kubernetes:
-        raise InvalidArgument("--kubernetes is only for the cluster's key file: gimmal auth new cluster --kubernetes")
     _make_client_key(name, given, cluster_key_file, access_file, as_json=as_json)
 
 
@@ -140,14 +127,11 @@ def _make_client_key(
     print_text(f"{access_file}: {permissions}. Then copy the file to all nodes")
 
 
-def _make_cluster_key(key: "Any", file: Path, *, as_json: bool, prints: bool) -> None:
+def _make_cluster_key(key: "ClusterKey", file: Path, *, as_json: bool) -> None:
     from gimmal.security.key_files import cluster_key_text, write_new  # noqa: PLC0415 - see gimmal.cli
 
-    text = cluster_key_text(key)
-    write_new(file, text)
-    if prints:
-        print_lines(_MANIFEST + "".join(f"    {line}\n" for line in text.splitlines()).rstrip("\n"))
-    elif as_json:
+    write_new(file, cluster_key_text(key))
+    if as_json:
         print_json({"key_file": str(file)})
     else:
         print_text(f"{file}: the cluster's key file. Copy it to all nodes, but never to a client")
@@ -228,6 +212,73 @@ def _rotated(key: "ClusterKey", step: str, file: Path) -> "ClusterKey":
 
 
 @auth.command()
+def push(
+    *,
+    release: Annotated[str, typer.Option(metavar="NAME", help="The name of the Helm release.")] = "gimmal",
+    namespace: Annotated[str, typer.Option(metavar="NAME", help="Default: the namespace of the context.")] = "",
+    context: Annotated[str, typer.Option(metavar="NAME", help="Default: the current context of kubectl.")] = "",
+    client: Annotated[
+        str, typer.Option(metavar="NAME", help="Store only this client's key file, as for another namespace.")
+    ] = "",
+    wait: Annotated[
+        float, typer.Option(min=0.0, metavar="SECONDS", help="Maximum time to wait for each node.")
+    ] = 180.0,
+    cluster_key_file: ClusterKeyFile = _CLUSTER_FILE,
+    access_file: AccessFile = _ACCESS_FILE,
+    as_json: Json = False,
+) -> None:
+    """Copy the credentials to Kubernetes, as Secrets for the Helm chart.
+
+    Run it before the installation, and after each change of the files. It needs kubectl. It stores the cluster's key
+    file and the access file, and waits until all running nodes use them. It then stores each client's key file that is
+    in this directory, with the cluster's present public keys. The first run also creates the passwords for the live
+    page and the Redis gateway.
+
+    It refuses to replace the secret of another cluster, or to skip a step of a rotation. It is safe to repeat.
+    """
+    from gimmal.cli.admin.kubernetes import Release  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.security.key_files import parse_cluster_key, read_text  # noqa: PLC0415
+
+    steps: list[str] = []
+    target = Release(release, namespace, context, wait, steps.append if as_json else print_text)
+    key = parse_cluster_key(read_text(cluster_key_file, "cluster key file"), str(cluster_key_file))
+    if not client and access_file == _ACCESS_FILE and not access_file.exists():
+        target.push_to_nodes(key, "")
+    else:
+        text, access = _read_access(access_file)
+        names = [client] if client else [name for name in access.clients if Path(f"{name}.key").exists()]
+        key_by_secret = {target.secret_of(name): _read_client_key(name, access, key) for name in names}
+        if not client:
+            target.push_to_nodes(key, text)
+        for secret, client_key in key_by_secret.items():
+            target.push_to_client(secret, client_key)
+    if as_json:
+        print_json({"release": release, "steps": steps})
+
+
+def _read_client_key(name: str, access: "Access", cluster: "ClusterKey") -> "ClientKey":
+    """Return a client's credentials with the present public keys of the cluster, which a rotation changes."""
+    from gimmal.security.key_files import parse_client_key, read_text  # noqa: PLC0415 - see gimmal.cli
+
+    file = Path(f"{name}.key")
+    key = parse_client_key(read_text(file, "key file"), str(file))
+    if access.name_by_key.get(key.pair.public) != name:
+        raise ConfigError(f"the access file does not accept {file} for client {name!r}: move the key file away")
+    return replace(key, cluster=cluster.publics)
+
+
+def _read_access(file: Path) -> "tuple[str, Access]":
+    from gimmal.security.access import Access  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.security.key_files import read_text  # noqa: PLC0415
+
+    text = read_text(file, "access file")
+    try:
+        return text, Access.parse(text)
+    except ValueError as reason:
+        raise ConfigError(f"{file}: {reason}") from None
+
+
+@auth.command()
 def check(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The client's name.")],
     permission: Annotated[
@@ -244,13 +295,7 @@ def check(
 
     Exits with status 1 if it does not.
     """
-    from gimmal.security.access import Access  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.security.key_files import read_text  # noqa: PLC0415
-
-    try:
-        access = Access.parse(read_text(access_file, "access file"))
-    except ValueError as reason:
-        raise ConfigError(f"{access_file}: {reason}") from None
+    _, access = _read_access(access_file)
     is_allowed, reason_text = _decide(access, name, permission, target)
     if as_json:
         print_json(

@@ -72,6 +72,15 @@ class ClusterKey:
     def publics(self) -> tuple[bytes, ...]:
         return tuple([pair.public for pair in self.pairs])
 
+    @property
+    def fingerprints(self) -> str:
+        """The beginnings of the public keys, as the status of a node shows them."""
+        return " ".join(shown(encode(public)) for public in self.publics)
+
+    def may_follow(self, earlier: "ClusterKey") -> bool:
+        """Return whether nodes with this key and nodes with the earlier one accept each other."""
+        return self.served in earlier.pairs and earlier.served in self.pairs
+
     def as_client(self) -> "ClientKey":
         """Return the key with which nodes connect to each other, and operators to the nodes."""
         return ClientKey(CLUSTER, self.served, self.publics)

@@ -14,7 +14,7 @@ import typer
 
 from gimmal.cli.admin.meta_group import TIMEOUT_S, fetch_cluster, print_result, send_command
 from gimmal.cli.admin.redundancy import replica_bytes, waits_for, why_not_drained
-from gimmal.cli.admin.report import fetch_outage, fetch_report
+from gimmal.cli.admin.report import fetch_outage, fetch_report, is_empty
 from gimmal.cli.app import (
     DEFAULT_SEEDS,
     DONE,
@@ -84,7 +84,7 @@ def drain(
         return print_result(reply.text, is_done=False, as_json=as_json, node=node, drained=False)
     _warn_of_lone_voter(node, report.cluster)
     row, problem = _wait_for_move(node, seeds, timeout, wait, is_quiet=as_json)
-    is_drained = _is_empty(row)
+    is_drained = is_empty(row)
     text = f"{node} is drained: stop it" if is_drained else f"{node} has {_described(row)} left; the drain continues"
     is_done = is_drained or (wait == 0 and not problem)
     return print_result(problem or text, is_done=is_done, as_json=as_json, node=node, drained=is_drained)
@@ -173,7 +173,7 @@ def _wait_for_move(
             held = row.partitions_held if row is not None else 0
             held_max = max(held_max, held)
             progress.update(held_max - held, 1 - held / held_max if held_max else None)
-            if row is None or (_is_empty(row) and not until_removed):
+            if row is None or (is_empty(row) and not until_removed):
                 return row, ""
             problem = _ended(row, until_removed=until_removed) if has_begun or not row.weight else ""
             if problem or now >= give_up_at:
@@ -205,10 +205,6 @@ def _ended(row: "NodeInfo", *, until_removed: bool) -> str:
 
 def _row_of(name: str, cluster: "Cluster") -> "NodeInfo | None":
     return next((node for node in cluster.nodes if node.name == name), None)
-
-
-def _is_empty(row: "NodeInfo | None") -> bool:
-    return row is None or not (row.partitions_held or row.role or row.weight)
 
 
 def _described(row: "NodeInfo | None") -> str:

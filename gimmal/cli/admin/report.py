@@ -201,6 +201,11 @@ class ClusterReport:
         return [number for number, partition in enumerate(partitions) if matches(partition)]
 
 
+def is_empty(row: "NodeInfo | None") -> bool:
+    """Return whether a node is drained or removed: it has no replica and no vote, and gets none."""
+    return row is None or not (row.partitions_held or row.role or row.weight)
+
+
 _CONCURRENT_REQUESTS: Final = 32
 _ROUNDS_MAX: Final = 3
 _SEARCH_AFTER_S: Final = 0.25

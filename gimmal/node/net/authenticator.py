@@ -74,14 +74,14 @@ class AccessControl:
         key = parse_cluster_key(read_text(self._key_file, "cluster key file"), str(self._key_file))
         if key == self.key:
             return
-        if key.pairs[0] not in self.key.pairs or self.key.pairs[0] not in key.pairs:
+        if not key.may_follow(self.key):
             raise ConfigError(
                 f"{self._key_file} skips a step of `gimmal auth rotate`, so other nodes would refuse this one. Take "
                 "each step on all nodes, or restart all of them with the new file"
             )
         self.key = key
         self._adopt(self._text)
-        logger.info("cluster key file changed: %s", self.status()["cluster_keys"])
+        logger.info("cluster key file changed: %s", key.fingerprints)
 
     def _reload_permissions(self) -> None:
         text = read_text(self._file, "access file") if self._file is not None else ""
@@ -109,7 +109,7 @@ class AccessControl:
     def status(self) -> dict[str, int | str]:
         """Return the part of the node's status that describes its key and its access file."""
         return {
-            "cluster_keys": " ".join(shown(encode(public)) for public in self.key.publics),
+            "cluster_keys": self.key.fingerprints,
             "access_digest": self._access.digest,
             "access_problem": self._problem[:_TEXT_MAX],
         }

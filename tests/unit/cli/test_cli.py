@@ -24,7 +24,7 @@ from gimmal.node.config import SETTINGS, NodeConfig, load_config
 
 COMMANDS = ["node", "demo", "status", "health", "recover", "unsafe-elect", "verify", "get"]
 COMMANDS += ["set", "del", "incr", "ttl", "watch", "type", "count", "publish"]
-COMMANDS += ["subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor"]
+COMMANDS += ["subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor", "preflight"]
 COMMANDS += ["features", "backup", "restore", "export", "import", "redis", "dev", "keys", "worker"]
 
 QUEUE_COMMANDS = [
@@ -61,6 +61,7 @@ QUEUE_COMMANDS = [
         "collection hset",
         "auth new",
         "auth rotate",
+        "auth push",
         "auth check",
     ],
 )

@@ -13,6 +13,7 @@ from gimmal.cli import main
 from gimmal.cli.admin import nodes
 from gimmal.cli.admin import nodes as rebalance
 from gimmal.cli.admin import status as doctor
+from gimmal.cli.admin.preflight import obstacles
 from gimmal.cli.admin.redundancy import notes
 from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.client.admin import requests
@@ -467,3 +468,23 @@ def test_too_few_nodes_and_a_pause_are_shown() -> None:
         "rebalancing is limited to repairs: to continue, run gimmal rebalance --resume",
         "the replication factor is 3: it needs 2 more nodes",
     ]
+
+
+# -- preflight
+
+
+@pytest.mark.parametrize(
+    ("weight", "role", "holder", "is_drained"),
+    [(0, "", "n3", True), (1, "", "n3", False), (0, "voter", "n3", False), (0, "", "n4", False)],
+)
+def test_preflight_lets_only_a_drained_node_be_removed(weight: int, role: str, holder: str, is_drained: bool) -> None:
+    cluster = cluster_of(*THREE.nodes, node("n4", weight=weight, role=role), partitions=[partition("n1", "n2", holder)])
+    report = reported(cluster, partitions_under_replicated=0, voters_lacking=0)
+    expected = [] if is_drained else ["n4 would be removed, but is not drained: run gimmal drain n4"]
+    for only_removals in (False, True):
+        assert obstacles(report, ["n1", "n2", "n3"], only_removals=only_removals) == expected
+
+
+@pytest.mark.parametrize(("partitions", "voters"), [(1, 0), (0, 1)])
+def test_preflight_waits_for_replicas_and_voters(partitions: int, voters: int) -> None:
+    assert obstacles(reported(THREE, partitions_under_replicated=partitions, voters_lacking=voters), ())

@@ -204,3 +204,17 @@ def test_the_search_behind_a_silent_seed_does_not_wait_for_its_timeout(monkeypat
     monkeypatch.setattr(report, "_fetch_status", stay_silent)
     with pytest.raises(NoRoute, match="no node replied"):
         report.fetch_report(("127.0.0.1:1",), PATIENCE_S)
+
+
+@pytest.mark.slow
+def test_preflight_refuses_a_restart_while_a_node_is_down(nodes: Nodes, gimmal: Shell) -> None:
+    rollback = "preflight", "--only-removals", "--keep=n1", "--keep=n2", "--keep=n3"
+    nodes.start(3)
+    assert gimmal("preflight")[0] == 0
+    nodes.do("kill n3")
+    assert first_line(gimmal, "preflight") == (1, "the change must not begin: n3 is unreachable")
+    nodes.do("run 10")
+    assert first_line(gimmal, "preflight") == (1, "the change must not begin: n3 is down")
+    assert gimmal(*rollback)[0] == 0
+    nodes.do("kill n2", "run 10")
+    assert gimmal(*rollback)[0] == 1, "without a majority, the cluster table may lack nodes"

@@ -63,15 +63,6 @@ def test_check_names_the_pattern_that_decides(capsys: pytest.CaptureFixture[str]
         assert main(["auth", "check", *words.split()]) == 2
 
 
-def test_the_cluster_key_as_a_kubernetes_secret(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["auth", "new", "cluster", "--kubernetes"]) == 0
-    printed = capsys.readouterr().out
-    assert "kind: Secret" in printed
-    content = printed.partition("cluster.key: |\n")[2]
-    printed_key = parse_cluster_key("\n".join(line.strip() for line in content.splitlines()), "")
-    assert printed_key == parse_cluster_key((directory / "cluster.key").read_text(), "")
-
-
 SECRET = SECRET_PREFIX + encode(bytes(range(32)))
 
 
