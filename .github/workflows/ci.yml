@@ -24,7 +24,7 @@ jobs:
           persist-credentials: false
       - uses: docker://rhysd/actionlint:1.7.12
 
-  # The job is not root, so .ci/run installs nothing. The runner has make, a compiler, Docker, PHP and Chrome.
+  # The job is not root, so .ci/run installs nothing. The runner has make, a compiler, Docker, Helm, PHP and Chrome.
   tests:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
@@ -49,6 +49,60 @@ jobs:
           path: |
             dist/*.tar.gz
             dist/*-none-any.whl
+          if-no-files-found: error
+
+  # The runner has kind and kubectl.
+  kubernetes:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        family: [ipv4, ipv6]
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: azure/setup-helm@v4
+        with:
+          version: v4.2.0
+      - run: docker build --file compose/Dockerfile --tag gimmal:test .
+      - run: |
+          kind create cluster --wait 5m --config - <<END
+          kind: Cluster
+          apiVersion: kind.x-k8s.io/v1alpha4
+          networking: {ipFamily: ${{ matrix.family }}}
+          nodes: [{role: control-plane}, {role: worker}, {role: worker}, {role: worker}]
+          END
+          kind load docker-image gimmal:test
+      - name: Let CoreDNS cache the names of pods for 30 s, as many clusters do
+        run: |
+          kubectl -n kube-system get configmap coredns -o yaml | sed -E '/^ *disable (success|denial) /d' | kubectl replace -f -
+          kubectl -n kube-system rollout restart deployment coredns
+          kubectl -n kube-system rollout status deployment coredns
+      - run: make faults PART=kubernetes CONTEXT=kind-kind IMAGE=gimmal:test
+
+  image:
+    if: github.ref_type == 'tag'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - run: |
+          version=${GITHUB_REF_NAME#v}
+          docker build --file compose/Dockerfile --tag "gimmal:$version" .
+          test "$(docker run --rm "gimmal:$version" --version)" = "gimmal $version"
+          helm package compose/kubernetes/gimmal --destination dist
+          docker save --output "dist/gimmal-$version-image.tar" "gimmal:$version"
+      - uses: actions/upload-artifact@v6
+        with:
+          name: image-and-chart
+          path: dist
           if-no-files-found: error
 
   versions:
