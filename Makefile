@@ -6,6 +6,8 @@ BIN := $(VENV)/bin
 PYTHON ?=
 ARGS ?=
 TESTS =
+# The cluster of `make faults PART=kubernetes`. Only the command line names it, never the environment.
+CONTEXT =
 
 # PART selects what `sim`, `faults` and `bench` run. $(call part,names) is that one of the names; by default the first.
 PART =
@@ -120,14 +122,17 @@ simulate.mutants = $(BIN)/python -m tests.sim.mutants
 sim: $(VENV)/.dev $(PACKAGE) ## simulate faults (PART=cluster|replication|leases|mutants; SEEDS=1000 or MINUTES=8, FIRST=1; SEED=7 replays one)
 	@$(simulate.$(call part,cluster replication leases mutants)) $(ARGS)
 
-faults: $(VENV)/.dev $(PACKAGE) ## inject faults into real nodes under load (PART=processes|soak|docker; MINUTES=10, TRIES=30; SEED=7 repeats a plan)
+faults: $(VENV)/.dev $(PACKAGE) ## inject faults into real nodes under load (PART=processes|soak|docker|kubernetes; MINUTES=10, TRIES=30; SEED=7 repeats a plan)
 ifeq ($(PART),docker)
 	@$(RUN) -m pytest tests/docker --tries $(or $(TRIES),10) --minutes $(or $(MINUTES),5) \
 	    $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
+else ifeq ($(PART),kubernetes)
+	@$(if $(and $(CONTEXT),$(IMAGE)),,$(error name a context of kubectl, and an image that its cluster can run: CONTEXT=kind-kind IMAGE=gimmal:test))
+	@$(RUN) -m pytest tests/kubernetes --kube-context='$(CONTEXT)' --kube-image='$(IMAGE)' --exitfirst -rfEs -v $(ARGS)
 else ifeq ($(PART),soak)
 	@$(RUN) -m pytest tests/integration/faults/test_soak.py --minutes $(or $(MINUTES),10) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
 else
-	@: $(call part,processes soak docker)
+	@: $(call part,processes soak docker kubernetes)
 	@$(RUN) -m pytest tests/integration/faults --minutes $(or $(MINUTES),10) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
 	@# ARGS may select only tests of the first command; pytest then exits with 5.
 	@$(if $(SEED),,$(RUN) -m pytest tests/integration/cluster/test_meta_group.py tests/integration/cluster/test_rebalancing.py \

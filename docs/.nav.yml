@@ -16,6 +16,7 @@ nav:
       - Operate:
           - how-to/deployment.md
           - Containers: how-to/containers.md
+          - Kubernetes: how-to/kubernetes.md
           - how-to/security.md
           - how-to/memory.md
           - how-to/monitoring.md

@@ -6,6 +6,7 @@ stall. All print the code that reproduces a failure.
 """
 
 import gc
+import re
 from collections.abc import Callable, Generator, Iterator
 
 import pytest
@@ -49,6 +50,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     parser.addoption("--fault-seed", type=int, help="seed of the fault plan; random by default")
     parser.addoption("--upgrade-from", metavar="COMMIT", help="start of the rolling upgrade; default: last release")
+    parser.addoption("--kube-context", help="the context of kubectl in which tests/kubernetes creates its namespace")
+    parser.addoption("--kube-image", help="the image of gimmal for tests/kubernetes")
     parser.addoption("--source-image", action="store_true", help="test containers without compiling their package")
     parser.addoption(
         "--rewrite",
@@ -90,7 +93,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     """
     report = yield
     is_required = item.config.option.require_programs and not item.nodeid.startswith("tests/docker/")
-    if report.skipped and is_required and "apt-get install" in report.longreprtext:
+    if report.skipped and is_required and re.search("(apt-get|micromamba) install", report.longreprtext):
         report.outcome, report.longrepr = "failed", report.longreprtext
     return report
 

@@ -277,7 +277,7 @@ COMMANDS: dict[str, Callable[[list[str]], str | None]] = {
     "docker": _docker,
     "git": _git,
     "gimmal": _gimmal,
-    **dict.fromkeys(("install", "journalctl", "systemctl", "useradd"), _no_complaint),
+    **dict.fromkeys(("helm", "install", "journalctl", "systemctl", "useradd"), _no_complaint),
     **dict.fromkeys(
         ("apt-get", "cd", "export", "kill", "kubectl", "lint-imports", "mypy", "ruff", "source", "wait", "."),
         _no_complaint,
@@ -360,7 +360,7 @@ def complaints_about_block(block: Block, files: set[str]) -> list[str]:
 
 
 def _is_excerpt(text: str, path: Path) -> bool:
-    if not path.is_file():
+    if not path.is_file() or path.suffix == ".pyc":
         return False
     lines = [line.strip() for line in path.read_text(encoding="utf-8").splitlines()]
     wanted = [line.strip() for line in text.splitlines()]

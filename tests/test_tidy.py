@@ -32,6 +32,7 @@ USERS_API = (
 MAY_SLEEP = (
     "tests/integration/",
     "tests/docker/",
+    "tests/kubernetes/",
     "tests/contrib/framework_suites/redis_packages/",
     "tests/contrib/gateway/test_gateway_packages.py",
 )

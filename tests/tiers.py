@@ -101,6 +101,7 @@ GROUPS: Final = (
         ON_REQUEST,
         (
             "docker/long",
+            "kubernetes",
             "integration/faults/test_soak.py",
             "integration/worker/test_deployment.py",
             "integration/worker/test_worker.py::test_a_job_that_holds_the_gil_ends_with_its_process",

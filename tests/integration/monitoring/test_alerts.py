@@ -1,4 +1,4 @@
-"""The alert rules of `compose/prometheus`, with real nodes and a real Prometheus."""
+"""The alert rules, with real nodes and a real Prometheus."""
 
 import json
 import re
@@ -21,7 +21,7 @@ from tests.doc_pages import ROOT
 from tests.integration.monitoring.http_client import fetch
 from tests.integration.waiting import wait_until
 
-RULES_FILE = ROOT / "compose" / "prometheus" / "alerts.yaml"
+RULES_FILE = ROOT / "compose" / "kubernetes" / "gimmal" / "alerts.yaml"
 RULES = [rule for group in yaml.safe_load(RULES_FILE.read_text(encoding="utf-8"))["groups"] for rule in group["rules"]]
 SCRAPE_INTERVAL_BY_JOB = {"gimmal": "15s", "gimmal-often": "1s"}
 """The longest documented interval delays an alert most. The short one sees each step of a restart."""

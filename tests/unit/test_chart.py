@@ -1,0 +1,182 @@
+"""The Helm chart: it passes lint, its resources are valid, and its commands and settings are valid for gimmal.
+
+`tests/kubernetes` runs it.
+"""
+
+import functools
+import os
+import re
+import shlex
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import kubernetes_validate
+import pytest
+import yaml
+
+import gimmal
+from gimmal.node.config import NodeConfig, load_config
+from tests.doc_pages import ROOT, Command, complaint_about
+from tests.kubernetes.namespace import CHART, GUIDE
+
+pytestmark = pytest.mark.slow
+
+OLDEST_KUBERNETES = "1.31"
+EVERYTHING = (
+    "redis.enabled=true,monitoring.enabled=true,backup.enabled=true,spreadOverZones=true,storage.className=fast,"
+    "imagePullSecrets[0].name=registry,nodeSelector.disk=ssd,tolerations[0].operator=Exists,podAnnotations.team=db"
+)
+
+
+def helm(*arguments: str) -> subprocess.CompletedProcess[str]:
+    if shutil.which("helm") is None:
+        pytest.skip("helm is not installed: micromamba install -c conda-forge kubernetes-helm")
+    command = "helm", *arguments, str(CHART), "--namespace=db", f"--kube-version={OLDEST_KUBERNETES}.0"
+    return subprocess.run(command, capture_output=True, text=True, check=False)
+
+
+@functools.cache
+def rendered(values: str = "nodes=3", option: str = "--set") -> dict[str, Any]:
+    """Return the resources of the release `store` by "kind/name"."""
+    done = helm("template", "store", "--set=image=gimmal:test", option, values)
+    assert done.returncode == 0, done.stderr
+    return {f"{one['kind']}/{one['metadata']['name']}": one for one in yaml.safe_load_all(done.stdout) if one}
+
+
+def pods_of(resources: dict[str, Any]) -> dict[str, Any]:
+    specs = {name: one.get("spec", {}).get("jobTemplate", one).get("spec", {}) for name, one in resources.items()}
+    return {name: spec["template"] for name, spec in specs.items() if "template" in spec}
+
+
+def container_of(resources: dict[str, Any], name: str = "StatefulSet/store") -> Any:
+    (container,) = pods_of(resources)[name]["spec"]["containers"]
+    return container
+
+
+def settings_of(resources: dict[str, Any], address: str = "10.0.0.5") -> NodeConfig:
+    fields = {"metadata.name": "store-1", "status.podIP": address}
+    environment = {}
+    for variable in container_of(resources)["env"]:
+        match variable.get("valueFrom"):
+            case {"fieldRef": {"fieldPath": path}}:
+                environment[variable["name"]] = fields.get(path, "")
+            case {"configMapKeyRef": {"name": name, "key": key}}:
+                environment[variable["name"]] = resources[f"ConfigMap/{name}"]["data"][key]
+            case _:
+                environment[variable["name"]] = variable["value"]
+    return load_config({}, environment)
+
+
+def test_the_chart_passes_lint() -> None:
+    done = helm("lint", "--strict", f"--set=image=gimmal:test,{EVERYTHING}")
+    assert done.returncode == 0, done.stdout
+
+
+def test_all_resources_are_valid() -> None:
+    example = yaml.safe_load((CHART / "example" / "worker.yaml").read_text(encoding="utf-8"))
+    for resource in (*rendered(EVERYTHING).values(), rendered("stopped=true")["StatefulSet/store"], example):
+        if not resource["apiVersion"].startswith("monitoring.coreos.com/"):  # the validator has no schemas for these
+            kubernetes_validate.validate(resource, OLDEST_KUBERNETES, strict=True)
+    example["spec"]["template"]["spec"]["containers"][0]["livenessProbes"] = {}
+    with pytest.raises(kubernetes_validate.ValidationError, match="livenessProbes"):
+        kubernetes_validate.validate(example, OLDEST_KUBERNETES, strict=True)
+
+
+def test_the_chart_has_the_version_of_the_package() -> None:
+    chart = yaml.safe_load((CHART / "Chart.yaml").read_text(encoding="utf-8"))
+    assert chart["appVersion"] == chart["version"].replace("-", ".") == gimmal.__version__
+
+
+@pytest.mark.parametrize(
+    ("values", "complaint"),
+    [
+        ("image=", "set image"),
+        ("nodes=2", "nodes"),
+        ("backup.enable=true", "enable"),
+        ("resources.limits.memory=1.5Gi", "memory"),
+        ("resources.limits.memory=128Mi", "at least 256Mi"),
+        ("settings.max_memory=4gb", "remove settings.max_memory"),
+        ("spreadOverZones=true,nodes=5", "needs Kubernetes 1.35"),
+    ],
+)
+def test_a_value_that_would_not_work_is_refused(values: str, complaint: str) -> None:
+    done = helm("template", "store", f"--set=image=gimmal:test,{values}")
+    assert (done.returncode, complaint in done.stderr) == (1, True), done.stderr
+
+
+@pytest.mark.parametrize(("address", "advertised"), [("10.0.0.5", "10.0.0.5:7700"), ("fd00::5", "[fd00::5]:7700")])
+def test_a_node_has_the_name_and_address_of_its_pod(address: str, advertised: str) -> None:
+    config = settings_of(rendered(EVERYTHING), address)
+    assert (config.name, config.advertise_client) == ("store-1", advertised)
+    assert "store-1.store.db.svc:7701" in config.join
+
+
+def test_the_values_become_settings() -> None:
+    config = settings_of(rendered('resources.limits.memory="3Gi",settings.max_entries=2000000', "--set-json"))
+    assert (config.max_memory, config.max_entries) == (3 * 2**29, 2_000_000)
+
+
+def test_a_node_has_credentials_that_kubernetes_updates() -> None:
+    config, mounts = settings_of(rendered()), container_of(rendered())["volumeMounts"]
+    for file in (config.cluster_key_file, config.access_file, config.http_password_file):
+        assert file is not None
+        assert str(file.parent) in [mount["mountPath"] for mount in mounts if "subPath" not in mount]
+
+
+def test_scaling_restarts_no_node() -> None:
+    three, five = rendered(), rendered("nodes=5")
+    assert pods_of(three)["StatefulSet/store"] == pods_of(five)["StatefulSet/store"]
+    assert settings_of(five).expect == len(settings_of(five).join) == 5
+
+
+def test_nodes_find_each_other_before_they_are_ready() -> None:
+    service, nodes = rendered()["Service/store"]["spec"], rendered()["StatefulSet/store"]["spec"]
+    assert (service["clusterIP"], service["publishNotReadyAddresses"]) == ("None", True)
+    assert nodes["podManagementPolicy"] == "Parallel"
+
+
+def test_only_the_start_of_a_pod_depends_on_the_other_nodes() -> None:
+    probes = [container_of(rendered())[f"{kind}Probe"] for kind in ("startup", "readiness", "liveness")]
+    assert [probe["httpGet"]["path"] for probe in probes] == ["/syncz", "/readyz", "/healthz"]
+
+
+def test_only_nodes_are_seeds_and_count_for_the_budget() -> None:
+    resources = rendered(EVERYTHING)
+    selector = resources["Service/store"]["spec"]["selector"]
+    for name in ("PodDisruptionBudget/store", "PodMonitor/store"):
+        assert resources[name]["spec"]["selector"]["matchLabels"] == selector
+    labels = {name: pod["metadata"]["labels"] for name, pod in pods_of(resources).items()}
+    assert [name for name in labels if selector.items() <= labels[name].items()] == ["StatefulSet/store"]
+
+
+@pytest.mark.parametrize("name", ["Job/store-pre-upgrade", "Job/store-pre-rollback", "Deployment/store-redis"])
+def test_the_command_of_a_pod_exists(name: str) -> None:
+    command = shlex.join(["gimmal", *container_of(rendered(EVERYTHING), name)["args"]])
+    assert complaint_about(Command(0, command, None)) is None
+
+
+def test_the_alerts_reach_prometheus_unchanged() -> None:
+    alerts = yaml.safe_load((CHART / "alerts.yaml").read_text(encoding="utf-8"))
+    assert rendered(EVERYTHING)["PrometheusRule/store"]["spec"] == alerts
+
+
+@pytest.mark.parametrize("year", [2001, 2999], ids=["right clock", "clock behind"])
+def test_old_backups_are_deleted_only_after_a_new_one(tmp_path: Path, year: int) -> None:
+    old = [tmp_path / f"{year}010{day}T030000Z.gimmal" for day in range(1, 10)]
+    for file in (*old, tmp_path / "mine.gimmal", tmp_path / "gimmal"):
+        file.touch(0o700)
+    command = container_of(rendered(EVERYTHING), "CronJob/store-backup")["command"]
+    for backup, status, kept in (("exit 1", 1, old), ('touch "$2"', 0, old[-6:])):
+        (tmp_path / "gimmal").write_text(f"#!/bin/sh\n{backup}\n", encoding="utf-8")
+        done = subprocess.run(command, cwd=tmp_path, env={"PATH": f"{tmp_path}:{os.defpath}"}, check=False)
+        assert (done.returncode, [file for file in old if file.exists()]) == (status, kept)
+    assert (tmp_path / "latest").exists()
+    assert (tmp_path / "mine.gimmal").exists()
+
+
+def test_each_procedure_of_the_guide_has_a_test() -> None:
+    source = "".join(file.read_text(encoding="utf-8") for file in (ROOT / "tests" / "kubernetes").glob("*.py"))
+    procedures = {heading for heading, blocks in GUIDE.items() if blocks} - {"Build the image", "Test this guide"}
+    assert set(re.findall(r'GUIDE\["(.+?)"\]', source)) == procedures
