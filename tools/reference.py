@@ -314,8 +314,8 @@ def _argument_names() -> dict[int, list[str]]:
             constants = row[len(row) - len(spec.shapes) :]
             names = names_by_code[code] = []
             for constant, target in zip(constants, chain(_unpacked(module, row[0]), repeat("_")), strict=False):
-                # Handlers call the key of a shard `key`.
-                name = constant if target == "_" or constant == "SHARD" else target
+                # Handlers call the key of a shard `key`, and the name of a group `name`.
+                name = constant if target == "_" or constant in ("SHARD", "GROUP") else target
                 is_named = name.isidentifier() and name not in ("BOOL", "NATURAL", "POSITIVE")
                 assert is_named, f"{spec.name!r}: unpack its arguments in the handler, or give {name} a constant"
                 names.append(name.strip("_").lower())

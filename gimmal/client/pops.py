@@ -27,7 +27,7 @@ from gimmal.client.transactions.commit import commit
 from gimmal.client.values import Values
 from gimmal.errors import Conflict, GimmalError, InvalidArgument, OperationTimeout, Unavailable
 from gimmal.store import lists
-from gimmal.store.cache import CACHE_VARIANTS
+from gimmal.store.cache import as_cache
 from gimmal.store.collection import DIGEST_BYTES
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -140,7 +140,7 @@ class _Pop:
             self._read = yield first_items(self._commands, self._key, count, is_right=self._is_right)
             if not self._read:
                 return None
-            take = lists.TAKE, self._key, len(self._read), self._is_right, lists.digest_of_items(self._read)
+            take = lists.take_command(self._key, self._read, is_right=self._is_right)
             try:
                 return (yield from self._write(take, advisory_lock))
             except Conflict:
@@ -231,13 +231,14 @@ def _move(
     commands: Commands, decode: Decode, source: Key, *, to_key: bytes, from_right: bool, to_right: bool, cache: bool
 ) -> Flow[list[Any]]:
     from_key, advisory_lock = encode_key(source), AdvisoryLock(_id_of_a_move)
-    move_code, push_code = (CACHE_VARIANTS[code] if cache else code for code in (lists.MOVE, lists.PUSH))
-    single = commands.one((move_code, from_key, to_key, from_right, to_right))
+    at_once = lists.MOVE, from_key, to_key, from_right, to_right
+    single = commands.one(as_cache(at_once) if cache else at_once)
 
     def in_a_transaction() -> Flow[Sequence[bytes]]:
         while items := (yield first_items(commands, from_key, 1, is_right=from_right)):
-            take = commands.part((lists.TAKE, from_key, 1, from_right, lists.digest_of_items(items)))
-            push = commands.part((push_code, to_key, items, 0, to_right, False))
+            take = commands.part(lists.take_command(from_key, items, is_right=from_right))
+            plain_push = lists.push_command(to_key, items, is_right=to_right)
+            push = commands.part(as_cache(plain_push) if cache else plain_push)
             # A list that is rotated must not become empty, or it would lose its time to live.
             steps = [take, push] if from_key != to_key else [push, take] if from_right != to_right else []
             try:

@@ -9,10 +9,9 @@ from gimmal.client.arguments import DEFAULT_GROUP, reason_bytes
 from gimmal.client.queues.consume import consume_one_queue
 from gimmal.client.queues.consumer_core import ConsumerOptions
 from gimmal.client.queues.feed import ACK, RELEASE
-from gimmal.client.queues.settle import Settlement
+from gimmal.client.queues.settle import Settlement, nack_settlement
 from gimmal.client.sync.feed import LAST_FLUSH_S, ThreadFeed
 from gimmal.errors import ClientClosed, OperationTimeout, OutOfDisk, OutOfMemory, Unavailable
-from gimmal.store.queues.commands import NACK
 
 LEASE_S: Final = 600.0
 """The default lease. It can be long, because nodes detect a failed worker by its connections."""
@@ -37,7 +36,7 @@ class Delivery:
 
     def reject(self, reason: str) -> None:
         """Make the message a dead letter."""
-        self._settle((NACK, (False, None), reason_bytes(reason)))
+        self._settle(nack_settlement(reason_bytes(reason), requeue=False))
 
     def release(self) -> None:
         """Requeue the message."""

@@ -34,7 +34,7 @@ from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, REQUEST_BYTES_MAX, NoAr
 from gimmal.security.escaping import escaped
 from gimmal.store.cache import as_cache
 from gimmal.store.channels import PUBLISH
-from gimmal.store.keys import CHECK
+from gimmal.store.keys import check_command
 from gimmal.store.lists import PUSH, TRIM
 from gimmal.store.members import PUT_MEMBERS
 from gimmal.store.transactions.bulk import TRIM_AT_ONCE
@@ -135,7 +135,7 @@ class CommandContext:
 
     def isolate_reads(self, keys: Collection[bytes]) -> None:
         """Let the reads of several keys see one moment, unless a plain command has too many for a transaction."""
-        size_bytes = sum([step_bytes((CHECK, key, 0)) for key in keys]) + step_bytes(_REPORT)
+        size_bytes = sum([step_bytes(check_command(key, version=0)) for key in keys]) + step_bytes(_REPORT)
         is_allowed = len(keys) < limits.LEVEL_1_STEPS_MAX or not self.is_at_level_1
         if len(keys) > 1 and size_bytes <= limits.TRANSACTION_BYTES_MAX and is_allowed:
             self._isolated()

@@ -107,9 +107,7 @@ def _of_script(argv: list[bytes]) -> Request:
         try:
             request = parse(argv)
         except Unsupported as error:
-            raise Unsupported(
-                f"ERR Unknown Redis command called from script: {str(error).removeprefix('ERR ')}"
-            ) from None
+            raise Unsupported(f"ERR Unknown Redis command called from script: {error.message}") from None
         except ReplyError:
             raise ReplyError("ERR Wrong number of args calling Redis command from script") from None
         if request.use is not Use.ANYWHERE:  # Redis allows a few of these, such as FLUSHALL

@@ -29,8 +29,8 @@ from gimmal.errors import CommandError, GimmalError, InvalidArgument, RemoteProt
 from gimmal.store import keys as kv
 from gimmal.store.cache import as_cache
 from gimmal.store.collection import HASH, LIST, SET, SORTED_SET, STREAM, pack_score
-from gimmal.store.lists import PUSH
-from gimmal.store.members import KEY_EXISTS, PUT_MEMBERS
+from gimmal.store.lists import push_command
+from gimmal.store.members import KEY_EXISTS, put_members_command
 from gimmal.types import Command
 
 _KEYS_AT_ONCE: Final = 200
@@ -154,14 +154,14 @@ def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any, *
     data = encode_key(key)
     first, *others = writes.batches([(writes.encode_member(one), value) for one, value in pairs], _COMMAND_BYTES)
     return [
-        (kv.DELETE, data, None),
-        (PUT_MEMBERS, data, kind, first, new_ttl_to_ms(ttl), 0, None),
-        *[(PUT_MEMBERS, data, kind, more, 0, KEY_EXISTS, None) for more in others],
+        kv.delete_command(data),
+        put_members_command(data, kind, first, ttl_ms=new_ttl_to_ms(ttl)),
+        *[put_members_command(data, kind, more, flags=KEY_EXISTS) for more in others],
     ]
 
 
 def _list_writes(key: bytes, items: list[Any], ttl_ms: int, *, is_cache: bool) -> list[Command]:
     """A kept list without a time to live is created again: workers may empty it in between."""
     first, *others = writes.item_batches(map(_VALUES.encode, items), _COMMAND_BYTES)
-    pushes = [(PUSH, key, more, 0, True, bool(ttl_ms) or is_cache) for more in others]
-    return [(kv.DELETE, key, None), (PUSH, key, first, ttl_ms, True, False), *pushes]
+    pushes = [push_command(key, more, is_right=True, must_exist=bool(ttl_ms) or is_cache) for more in others]
+    return [kv.delete_command(key), push_command(key, first, ttl_ms=ttl_ms, is_right=True), *pushes]

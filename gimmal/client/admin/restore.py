@@ -462,9 +462,13 @@ def collection_commands(frozen: Frozen, key: bytes) -> Iterator[Command]:
     creation = members.LOAD_COLLECTION, key, found.kind, next(pairs), at_ms, version
     yield as_cache(creation) if is_cache else creation
     if found.kind == LIST:
-        yield from ((lists.PUSH, key, more[1::2], 0, True, bool(at_ms) or is_cache) for more in pairs)
+        yield from (
+            lists.push_command(key, more[1::2], is_right=True, must_exist=bool(at_ms) or is_cache) for more in pairs
+        )
     else:
-        yield from ((members.PUT_MEMBERS, key, found.kind, more, 0, kv.NX | members.KEY_EXISTS, None) for more in pairs)
+        yield from (
+            members.put_members_command(key, found.kind, more, flags=kv.NX | members.KEY_EXISTS) for more in pairs
+        )
 
 
 def _load_collections(frozen: Frozen, partition_of: Callable[[bytes], int]) -> Flow[int]:

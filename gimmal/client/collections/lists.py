@@ -52,7 +52,9 @@ def push(values: Values, key: object, items: Iterable[Any], *, is_right: bool, x
         raise InvalidArgument(f"a push must have 1 to {limits.MEMBERS_MAX} items, not {len(stored)}{advice}")
     if xx and ttl is not None:
         raise InvalidArgument("ttl applies only to a new list, and xx creates none: use expire")
-    return lists.PUSH, encode_key(key), _checked_size(stored), new_ttl_to_ms(ttl), is_right, bool(xx)
+    return lists.push_command(
+        encode_key(key), _checked_size(stored), ttl_ms=new_ttl_to_ms(ttl), is_right=is_right, must_exist=bool(xx)
+    )
 
 
 def lset(values: Values, key: object, index: object, item: Any) -> Command:
@@ -109,13 +111,15 @@ def lindex(commands: Commands, values: Values, key: object, index: object, defau
         return item_value(values, key, items[0]) if items else default
 
     member_range = reads.by_rank(index, index, names=("index", "index"))
-    return commands.one((members.RANGE, encode_key(key), LIST, tuple(member_range), 1), decode)
+    return commands.one(members.range_command(encode_key(key), LIST, member_range, limit=1), decode)
 
 
 def first_items(commands: Commands, key: bytes, count: int, *, is_right: bool) -> Call[tuple[bytes, ...]]:
     """Return the call for up to `count` stored items from one end inwards: as many as fit into a page."""
     member_range = MemberRange(stop=count, is_reverse=is_right)
-    return commands.one((members.RANGE, key, LIST, tuple(member_range), count), lambda results: tuple(results[0][2]))
+    return commands.one(
+        members.range_command(key, LIST, member_range, limit=count), lambda results: tuple(results[0][2])
+    )
 
 
 def lpos(
@@ -127,10 +131,11 @@ def lpos(
         raise InvalidArgument("rank is 1 for the first equal item, or -1 for the last one, not 0")
     wanted = 1 if count is None else integer("count", count, 0) or limits.INTEGER_MAX
     within = (0 if maxlen is None else integer("maxlen", maxlen, 0)) or limits.INTEGER_MAX
-    front = lists.FIND, encode_key(key), values.encode(item)
+    data, stored = encode_key(key), values.encode(item)
     found: list[int] = []
     while limit := min(wanted - len(found), limits.MEMBERS_MAX):
-        length, indexes = yield commands.one((*front, abs(first) - 1 + len(found), limit, first < 0))
+        find = lists.find_command(data, stored, skipped=abs(first) - 1 + len(found), limit=limit, is_reverse=first < 0)
+        length, indexes = yield commands.one(find)
         near = [index for index in indexes if (length - 1 - index if first < 0 else index) < within]
         found += near
         if len(near) < limit:

@@ -110,7 +110,9 @@ def header(commands: Commands, key: object) -> Call[Contents | None]:
 
 def count(commands: Commands, key: object, kind: int, member_range: MemberRange = ALL) -> Call[int]:
     """Return the call for the number of members in a range."""
-    return commands.one((members.RANGE, encode_key(key), kind, tuple(member_range), 0), lambda results: results[0][0])
+    return commands.one(
+        members.range_command(encode_key(key), kind, member_range, limit=0), lambda results: results[0][0]
+    )
 
 
 def value_of(commands: Commands, key: object, kind: int, member: object, decode: Callable[[Any], T]) -> Call[T]:

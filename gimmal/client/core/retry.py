@@ -47,6 +47,7 @@ from gimmal.errors import (
     TooLarge,
     Unavailable,
     WrongType,
+    with_advice,
 )
 from gimmal.timing.backoff import backoff_s
 from gimmal.wire import commands, limits
@@ -261,8 +262,8 @@ class ErrorBuilder:
         """Return the error for an operation that may have been applied and cannot be retried."""
         if not call.has_effect:
             return OperationTimeout(f"{self.describe(call, number)}: {text}; retry", maybe_applied=False)
-        text = f"{self.describe(call, number)}: {text}; {_maybe_applied(call)}"
-        return OperationTimeout(text, maybe_applied=True)
+        error = OperationTimeout(f"{self.describe(call, number)}: {text}", maybe_applied=True)
+        return with_advice(error, _maybe_applied(call), separator="; ")
 
     def explain_outage(self, error: GimmalError) -> None:
         """Add to the text of an error that this client misses most voters. It cannot know whether they are down."""
@@ -278,8 +279,8 @@ class ErrorBuilder:
         tried = f" in {record.attempts} attempts" if record.attempts > 1 else ""
         before = f" (last refusal: {record.why})" if record.why is not None else ""
         if call.has_effect:
-            text = f"{text}{tried}; {_maybe_applied(call)}{before}"
-            return OperationTimeout(text, maybe_applied=True)
+            error = OperationTimeout(f"{text}{tried}", maybe_applied=True)
+            return with_advice(error, f"{_maybe_applied(call)}{before}", separator="; ")
         return OperationTimeout(f"{text}{tried}; check the node, then retry{before}", maybe_applied=False)
 
     def unsent(self, call: Call[Any], number: int, link: Link, before: object) -> GimmalError:

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.queues.settle import Settlement, Settlements
-from gimmal.store.queues import commands as wire
+from gimmal.store.queues import commands as queue_commands
 
 PREFETCH: Final = 256
 """The default limit of the credit. A larger one gains little, and a crash repeats more messages."""
@@ -31,9 +31,9 @@ HOLD_S: Final = 0.05
 POISON_HOLD_S: Final = 1.0
 """How long a poison message may wait for earlier settlements. After a longer pause, another consumer may have it."""
 
-ACK: Final[Settlement] = (wire.ACK,)
-RELEASE: Final[Settlement] = (wire.RELEASE,)
-UNSTARTED: Final[Settlement] = (wire.RELEASE_UNSTARTED,)
+ACK: Final[Settlement] = (queue_commands.ACK,)
+RELEASE: Final[Settlement] = (queue_commands.RELEASE,)
+UNSTARTED: Final[Settlement] = (queue_commands.RELEASE_UNSTARTED,)
 
 _READY_MAX: Final = 100  # a framework may have slots without a limit
 _SAMPLES: Final = 16

@@ -23,7 +23,7 @@ from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow, with_role
 from gimmal.errors import FeatureNotEnabled, GimmalError, GroupNotFound, QueueNotFound, QueueSettingsMismatch
 from gimmal.started import STARTED_AT
-from gimmal.store.queues import commands as wire
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING, LAYOUT, Chooser, Verdict
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.types import Command
@@ -250,7 +250,7 @@ class QueueShards:
         Raises:
             QueueNotFound: the queue does not exist.
         """
-        return _description((yield from self.call_first((wire.DESCRIBE,))))
+        return _description((yield from self.call_first((queue_commands.DESCRIBE,))))
 
     def not_found(self) -> QueueNotFound:
         """Return the error for a queue that does not exist."""
@@ -268,11 +268,13 @@ class QueueShards:
 
     def update(self, given: Given) -> Flow[None]:
         """Change settings, first in shard 0. A repeated call converges if a shard did not reply."""
-        settings = Settings(*(yield from self.call_first((wire.UPDATE, given))))
+        settings = Settings(*(yield from self.call_first((queue_commands.UPDATE, given))))
         info = self._cache.info_by_name.get(self.queue_name.name)
         if info is not None:
             self.follow(info, settings)
-        yield from self.call([(shard, (wire.DECLARE, tuple(settings))) for shard in range(1, settings.shards)])
+        yield from self.call(
+            [(shard, (queue_commands.DECLARE, tuple(settings))) for shard in range(1, settings.shards)]
+        )
 
     def delete(self) -> Flow[None]:
         """Delete the queue. Shard 0 is deleted after the others, so that a repeated call finds them.
@@ -287,7 +289,7 @@ class QueueShards:
         if not (count or others):
             raise self.not_found()
         for shards in (others, [0], others):
-            yield from self.call([(shard, (wire.DELETE_QUEUE,)) for shard in shards])
+            yield from self.call([(shard, (queue_commands.DELETE_QUEUE,)) for shard in shards])
         info = self._cache.info_by_name.get(self.queue_name.name)
         if info is not None:
             self.forget(info, is_deleted=True)
@@ -301,7 +303,9 @@ class QueueShards:
         numbers = range(first, 1 if self.queue_name.is_tagged else limits.SHARDS_MAX)
         if not numbers:
             return []
-        call = GatherCall([self.part(shard, (wire.DESCRIBE,)) for shard in numbers], max_timeout_s=_STRAYS_TIMEOUT_S)
+        call = GatherCall(
+            [self.part(shard, (queue_commands.DESCRIBE,)) for shard in numbers], max_timeout_s=_STRAYS_TIMEOUT_S
+        )
         yield call
         replies = dict(zip(numbers, call.outcome(), strict=True))
         for reply in replies.values():
@@ -327,7 +331,11 @@ class QueueShards:
         if info is not None and info.fresh_until <= self.deliveries.clock():
             info = yield from self._refresh(info)
         if info is None or len(info.shards) < info.count:
-            flow = self._declare(info, wire.DECLARE_FOR_ACK if is_for_ack else wire.DECLARE, will_produce=will_produce)
+            flow = self._declare(
+                info,
+                queue_commands.DECLARE_FOR_ACK if is_for_ack else queue_commands.DECLARE,
+                will_produce=will_produce,
+            )
             info = yield from (with_role(flow, is_worker=True) if is_for_ack else flow)
         self._agreed = info
         return info
@@ -408,7 +416,7 @@ class QueueShards:
     def _refresh(self, info: QueueInfo) -> Flow[QueueInfo | None]:
         """Follow changes of the settings. Return None if the queue was deleted, or has other shards now."""
         info.fresh_until = self.deliveries.clock() + info.fresh_s
-        code = LAYOUT if info.is_provisional else wire.DESCRIBE
+        code = LAYOUT if info.is_provisional else queue_commands.DESCRIBE
         (reply,) = yield from self.call_each([(0, (code,))], _REFRESH_TIMEOUT_S)
         if isinstance(reply, QueueNotFound):
             self.forget(info)
@@ -452,7 +460,9 @@ class QueueShards:
 
     def create_group(self, group: bytes, since_ms: int | None = None) -> Flow[tuple[QueueInfo, bool]]:
         """Create a consumer group in all shards; return whether one of them did not have it."""
-        command: Command = (wire.CREATE_GROUP, group) if since_ms is None else (CREATE_GROUP_SINCE, group, since_ms)
+        command: Command = (
+            (queue_commands.CREATE_GROUP, group) if since_ms is None else (CREATE_GROUP_SINCE, group, since_ms)
+        )
         is_new = False
         for _ in range(ATTEMPTS_MAX):
             info = yield from (
@@ -485,7 +495,7 @@ class QueueShards:
 
         If the queue was deleted and created again, it may have fewer shards.
         """
-        replies = yield from self.call_each([(shard, (wire.DESCRIBE,)) for shard in range(count)])
+        replies = yield from self.call_each([(shard, (queue_commands.DESCRIBE,)) for shard in range(count)])
         found = [_description(reply) for reply in replies if not isinstance(reply, GimmalError)]
         if not found:
             return
@@ -493,9 +503,11 @@ class QueueShards:
         expected = replies[: newest.shard_count]
         missing = [shard for shard, reply in enumerate(expected) if isinstance(reply, QueueNotFound)]
         if missing:
-            yield from self.call([(shard, (wire.DECLARE, tuple(newest.settings))) for shard in missing])
+            yield from self.call([(shard, (queue_commands.DECLARE, tuple(newest.settings))) for shard in missing])
             groups = dict.fromkeys(group for description in found for group in description.groups)
-            yield from self.call([(shard, (wire.CREATE_GROUP, group)) for shard in missing for group in groups])
+            yield from self.call(
+                [(shard, (queue_commands.CREATE_GROUP, group)) for shard in missing for group in groups]
+            )
 
     # -- sending --------------------------------------------------------------------------------------------------
 

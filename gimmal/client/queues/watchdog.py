@@ -19,7 +19,6 @@ from gimmal.client.queues import settle
 from gimmal.client.queues.consumer_core import ConsumerOptions
 from gimmal.client.queues.feed import receipt_in
 from gimmal.client.queues.shards import QueueShards
-from gimmal.store.queues import commands as wire
 
 if TYPE_CHECKING:
     import asyncio
@@ -99,7 +98,7 @@ class Watchdog:
         self._held_up: set[Attempt] = set()  # at their limit, and waiting for the event loop
         self._is_closed = threading.Event()
         reason = f"the handler exceeded its time limit of {self._limit_s:g} s"
-        self.nack: settle.Settlement = wire.NACK, (True, None), reason.encode()
+        self.nack = settle.nack_settlement(reason.encode())
 
     def start(self) -> None:
         """Start the thread. Raises RuntimeError if the system has too many."""

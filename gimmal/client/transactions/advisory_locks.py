@@ -14,7 +14,7 @@ from gimmal.client.core.calls import Call, GatherCall
 from gimmal.client.flows import BackgroundStep, Flow
 from gimmal.errors import FeatureNotEnabled, OperationTimeout, PermissionDenied, Unavailable
 from gimmal.store import keys as kv
-from gimmal.store.queues.commands import ACK, PRODUCE
+from gimmal.store.queues.commands import ACK, produce_command
 from gimmal.store.transactions.advisory_locks import RESERVE, RESERVE_STEPS, TOKEN_BYTES
 from gimmal.store.transactions.commands import ACK_MARK, ID_BYTES
 from gimmal.store.transactions.state import locks_of
@@ -130,6 +130,6 @@ def _locking_steps(step: Command) -> Iterator[Command]:
             case (_, key) if code == ORDER:
                 yield ORDER, shard, (key,)
             case (_, group_key):
-                yield PRODUCE, shard, (0, 0, 0), ((b"\0", group_key, b""),)
+                yield produce_command(shard, ((b"\0", group_key, b""),))
             case key:
-                yield kv.CHECK, key, 0
+                yield kv.check_command(key, version=0)

@@ -15,7 +15,8 @@ WRITES: Final = frozenset([lists.PUSH, lists.INSERT, lists.REPLACE, lists.REMOVE
 
 def searched_by(commands: Iterable[Command]) -> list[bytes]:
     """Return the items that writes search for."""
-    return [command[2] for command in commands if command[0] in (lists.INSERT, lists.REMOVE)]
+    searches = [command for command in commands if command[0] in (lists.INSERT, lists.REMOVE)]
+    return [item for _code, _key, item, *_ in searches]
 
 
 class ListView:

@@ -215,7 +215,10 @@ def read_registration(tree: Any) -> Registration:
 
 def read_restored(command: Command) -> Restored:
     """Return what a node has restored from its disk, from a well-formed REGISTER."""
-    return Restored(*command[2]) if command[2:] else Restored()
+    match command:
+        case (_code, _registration, restored, *_):
+            return Restored(*restored)
+    return Restored()
 
 
 def registration_conflict(nodes: Mapping[str, NodeRow], member: Registration, restored: Restored) -> str:
@@ -372,7 +375,8 @@ REGISTER: Final = _define(2, "register", _register, Proposer.NODE, Check(_is_reg
 
 
 def _fence(state: MetaState, index: int, command: Command) -> Result:
-    members = [Incarnation(*member) for member in zip(command[1::2], command[2::2], strict=True)]
+    _, *pairs = command
+    members = [Incarnation(*member) for member in zip(pairs[::2], pairs[1::2], strict=True)]
     failed = frozenset(member for member in members if state.is_alive(member))
     if not failed:
         names = ", ".join(f"{name} (incarnation {number})" for name, number in members)

@@ -286,4 +286,5 @@ class Fencing:
 
 def _by_node(command: tuple[Any, ...]) -> list[tuple[object, ...]]:
     """Return a FENCE of several nodes as one command for each node, and other commands for one node as they are."""
-    return [(command[0], name, incarnation) for name, incarnation in zip(command[1::2], command[2::2], strict=False)]
+    code, *pairs = command
+    return [(code, name, incarnation) for name, incarnation in zip(pairs[::2], pairs[1::2], strict=False)]

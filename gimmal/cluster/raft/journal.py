@@ -26,7 +26,7 @@ from gimmal import version
 from gimmal.cluster.raft.configuration import read_configuration
 from gimmal.cluster.raft.events import HardState, Unsaved
 from gimmal.cluster.raft.log import MARK_MAX, Entry, Log, Snapshot, Stored, read_entries
-from gimmal.errors import ConfigError, RemoteProtocolError
+from gimmal.errors import ConfigError, RemoteProtocolError, with_advice
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.messages import Wire
@@ -156,9 +156,8 @@ def read_journal(data: bytes) -> Journal:
             raise JournalCorrupt(f"the journal is damaged: invalid record at byte {start}: {reason}") from None
         length = end
     if length < reader.synced or (length < len(data) and _is_synced(data, length)):
-        raise JournalCorrupt(
-            f"the journal is damaged at byte {length}. These bytes had been synced, so this is not an incomplete write"
-        )
+        error = JournalCorrupt(f"the journal is damaged at byte {length}")
+        raise with_advice(error, "These bytes had been synced, so this is not an incomplete write")
     return reader.journal(length)
 
 

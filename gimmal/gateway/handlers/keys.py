@@ -17,7 +17,7 @@ from gimmal.gateway.outcomes import Outcome, Writes, then
 from gimmal.gateway.resp import OK, Reply, ReplyError, Unsupported
 from gimmal.store import keys as kv
 from gimmal.store.collection import LIST, SCORE_BYTES, SORTED_SET
-from gimmal.store.lists import PUSH
+from gimmal.store.lists import push_command
 from gimmal.store.transactions.bulk import RENAME
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -25,12 +25,12 @@ from gimmal.wire import limits
 
 def deletion(key: bytes) -> Command:
     """Return the write that deletes a key."""
-    return kv.DELETE, encode_key(key), None
+    return kv.delete_command(encode_key(key))
 
 
 def expiry(key: bytes, seconds: float) -> Command:
     """Return the write that gives a key a time to live, or deletes it if that has passed."""
-    return deletion(key) if seconds <= 0 else (kv.SET_TTL, encode_key(key), ttl_to_ms(seconds), None)
+    return deletion(key) if seconds <= 0 else kv.set_ttl_command(encode_key(key), ttl_ms=ttl_to_ms(seconds))
 
 
 def replacing(key: bytes, kind: int, pairs: Sequence[tuple[bytes, bytes]]) -> Writes:
@@ -97,7 +97,7 @@ async def _copy_of_members(context: CommandContext, source: bytes, kind: int, de
     check_size(count * limits.MEMBER_BYTES_MIN)  # before a large key is fetched
     sort_keys, values = await context.read(reads.stored_items(context.commands, source, kind, reads.ALL))
     if kind == LIST:
-        return [(PUSH, destination, tuple(part), 0, True, False) for part in batches(values)]
+        return [push_command(destination, part, is_right=True) for part in batches(values)]
     if kind == SORTED_SET:
         pairs = [(sort_key[SCORE_BYTES:], sort_key[:SCORE_BYTES]) for sort_key in sort_keys]
     else:

@@ -33,7 +33,7 @@ from gimmal.gateway.outcomes import Outcome, Writes, then
 from gimmal.gateway.resp import OK, NoArray, Reply, ReplyError
 from gimmal.store.cache import KEPT_PERCENT
 from gimmal.store.collection import LIST
-from gimmal.store.lists import PUSH
+from gimmal.store.lists import push_command
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
@@ -232,8 +232,8 @@ async def _move(
     if await context.read(reads.kind_of(context.commands, destination)) not in (None, LIST):
         raise ReplyError(WRONG_TYPE)
     # In this order, a list that is rotated never becomes empty, and so keeps its expiry time.
-    pushing = PUSH, destination, tuple(items), 0, dest == "RIGHT", False
-    return then(_element(context, source, items[0]), pushing, _dropping(source, 1, is_right=src == "RIGHT"))
+    push = push_command(destination, items, is_right=dest == "RIGHT")
+    return then(_element(context, source, items[0]), push, _dropping(source, 1, is_right=src == "RIGHT"))
 
 
 # -- any place of a list ----------------------------------------------------------------------------------------

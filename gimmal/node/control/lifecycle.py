@@ -522,7 +522,8 @@ class NodeLifecycle:
     def _on_completed(self, answer: RequestCompleted, table_version: int, now: float) -> list[Event]:
         command, result = answer
         if command[0] in (commands.ALTER_ISR, commands.TRANSFER_LEADERSHIP):
-            return [RequestAnswered(command[3], table_version)] if command[2] == self.incarnation else []
+            _, _leader, incarnation, number, _changes = command
+            return [RequestAnswered(number, table_version)] if incarnation == self.incarnation else []
         if command[0] != commands.REGISTER:
             return [answer]
         if result.outcome == Outcome.DONE:

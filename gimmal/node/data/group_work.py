@@ -80,7 +80,7 @@ class GroupWork:
 
     def add_creation(self, replica: Replica, command: Command) -> None:
         """Count the CREATE_GROUP that is proposed to a replica next: its group receives all later messages."""
-        key, name = command[1:3]
+        _, key, name, *_ = command
         _, names = self._creating.get((replica, key), (0, set[bytes]()))
         if len(names) < limits.GROUPS_MAX:
             names.add(name)

@@ -91,7 +91,8 @@ class ReadSnapshots:
 
     def _keep(self, keys: Keys, command: Command, version: int, now_s: float) -> bool:
         """Add a reader to a read snapshot. Return False if there is no room for it."""
-        name = command[1], command[2], command[3], version
+        _, key, kind, member_range, _, _ = command
+        name = key, kind, member_range, version
         if name not in self._snapshots:
             self.steps += len(self._snapshots)
             size_bytes = sum(kept.size_bytes(its_name) for its_name, kept in self._snapshots.items())

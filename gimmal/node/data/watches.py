@@ -51,10 +51,15 @@ class Watch:
         self.peer = caller.peer
         self.number: int = number
         self.partition: int = partition
-        self.key: bytes = command[1]
         self.is_in_line: bool = command[0] == WATCH_LIST
-        self.version: int | None = 0 if self.is_in_line else command[2]
-        self.watcher: int = command[-2]
+        version: int | None = 0
+        if self.is_in_line:
+            _, key, watcher, _ = command
+        else:
+            _, key, version, watcher, _ = command
+        self.key: bytes = key
+        self.version: int | None = version
+        self.watcher: int = watcher
         self.is_waiting = False  # whether the indexes of `Watches` have it
 
     def is_answered_by(self, record: bytes | None) -> bool:
@@ -118,7 +123,9 @@ class Watches(Component):
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Answer a WATCH, or keep it."""
-        watch, wait_ms = Watch(caller, operation), operation[-1][-1]
+        _, _, _, _, _, command = operation
+        *_, wait_ms = command
+        watch = Watch(caller, operation)
         earlier = self._by_peer.get(watch.peer, {}).get(watch.watcher)
         if earlier is not None:
             if earlier.number > watch.number:

@@ -156,22 +156,23 @@ class QueueDispatcher(Component):
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Process a CONSUME or CANCEL."""
-        number, partition, *_, command = operation
+        number, partition, _, _, _, command = operation
+        code, key, name, *_ = command
         peer = caller.peer
         may_write = self.leadership.may_write(replica) and not self.leadership.is_congested
-        group_ref = GroupRef(partition, command[1], command[2])
+        group_ref = GroupRef(partition, key, name)
         found = self._find(group_ref)
         if isinstance(found, Refused):
             self._replies.refuse(peer, number, found.refusal, found.text)
             return
         shard, group = found
         self._idle_queues.on_used(partition, group_ref.shard, shard, self.leadership.now)
-        if command[0] == queue_commands.CANCEL:
+        if code == queue_commands.CANCEL:
             self._cancel(group_ref, group, WriteTicket(caller, number), command, may_write=may_write)
             return
         if not self._replies.can_reach(peer):
             return  # a client that is alive sends the request again
-        (client, consumer), request, (count, wait_ms, lease_ms, credit) = command[3:]
+        _, _, _, (client, consumer), request, (count, wait_ms, lease_ms, credit) = command
         max_messages = min(count + credit, limits.CONSUME_MAX) if shard.allows_prefetch else count
         self._consumer_liveness.on_consumer(client, partition, group_ref.shard, self._now_s)
         before = group.got(client, request)
@@ -388,9 +389,10 @@ class QueueDispatcher(Component):
         if shard is None or isinstance(result, Refused):
             return
         if code == queue_commands.EXTEND:
-            group_ref = GroupRef(partition, command[1], command[2])
+            _, key, group_name, _, deliveries, _ = command
+            group_ref = GroupRef(partition, key, group_name)
             extended = [
-                number for (number, _), outcome in zip(command[4], result, strict=True) if outcome == Outcome.DONE
+                number for (number, _), outcome in zip(deliveries, result, strict=True) if outcome == Outcome.DONE
             ]
             self._leases.start(group_ref, extended, self._now_s)
             return
@@ -582,4 +584,5 @@ def _made_ready_by(command: Command, name: bytes, group: Group) -> int:
     if command[0] == queue_commands.PRODUCE:
         _, _, (delay_ms, _, _), messages = command
         return 0 if delay_ms else len(messages)
-    return min(group.message_groups.waiting, len(command[4])) if name == command[2] else 0
+    _, _, acked_group, _, deliveries = command
+    return min(group.message_groups.waiting, len(deliveries)) if name == acked_group else 0

@@ -37,7 +37,7 @@ class FailureDetails(Component):
     def prepare(self, write: Write) -> bool:
         """Replace the text of a NACK unless it fits for all messages in flight: their NACKs may be in progress."""
         code, key, name, client, deliveries, retry, reason = write.command
-        found = group_of(write.replica.engine.queues, write.command)
+        found = group_of(write.replica.engine.queues, key, name)
         if reason and not isinstance(found, Refused):
             _, group = found
             if not self.fits(len(reason) * len(group.in_flight)):

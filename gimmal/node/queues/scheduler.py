@@ -21,7 +21,7 @@ from gimmal.node.leader.timers import Timers
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import queue_of
 from gimmal.store.queues.message import Schedule
-from gimmal.store.queues.schedules import FIRE, PLANNING, Fired, without_message
+from gimmal.store.queues.schedules import PLANNING, Fired, fire_command, without_message
 from gimmal.timing.recurrence import Recurrence
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -84,7 +84,7 @@ class Scheduler(Component):
         """Set the next timer of a schedule that a committed command has changed."""
         if not result or type(result) is Refused:
             return
-        key, name = command[1:3]
+        _, key, name, *_ = command
         schedule = self._find(partition, key, name)
         if schedule is not None:
             self._watch(_Planned(partition, key, name, schedule.version), schedule)
@@ -127,7 +127,7 @@ class Scheduler(Component):
         elif leadership.is_writable(partition) and self._admit(partition, self._led[partition].receiver_count(key)):
             is_due = 0 < schedule.next_ms <= date_ms
             due_ms = max(1, calendar.time_of(schedule.next_ms)) if is_due else 0
-            fire: Command = FIRE, key, name, version, due_ms, min(next_ms, limits.INTEGER_MAX), False
+            fire = fire_command(key, name, version, due_ms=due_ms, next_ms=min(next_ms, limits.INTEGER_MAX))
             leadership.propose(partition, fire if self._has_room_for(partition, fire) else without_message(fire))
         else:
             self._timers.set(planned, date_ms + _RETRY_AFTER_MS)

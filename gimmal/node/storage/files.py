@@ -20,7 +20,7 @@ from itertools import count
 from pathlib import Path
 from typing import ClassVar, Final, TypeVar
 
-from gimmal.errors import GimmalError
+from gimmal.errors import GimmalError, with_advice
 from gimmal.system.calls import allocate, sync_data, sync_file, sync_path
 from gimmal.wire.segments import Content, Tail
 
@@ -72,9 +72,8 @@ class DurableFiles:
         """Refuse all further use, and return the error to raise."""
         self.is_broken = True
         self._record_failure()
-        return self._error_type(
-            f"cannot {action} {self._name}: {reason.strerror}. The node stops. Check the disk, then restart the node"
-        )
+        error = self._error_type(f"cannot {action} {self._name}: {reason.strerror}")
+        return with_advice(error, "The node stops. Check the disk, then restart the node")
 
     def _record_failure(self) -> None:
         """Report the error to the next process, if that needs to know."""

@@ -31,7 +31,7 @@ from gimmal import version
 from gimmal.cluster.meta.group import replayed
 from gimmal.cluster.raft import Stored, read_journal
 from gimmal.cluster.table import COMPLETE, DAMAGED, UNSYNCED, PartitionRow, Table
-from gimmal.errors import ConfigError, GimmalError
+from gimmal.errors import ConfigError, GimmalError, without_advice
 from gimmal.hashing import SLOTS, key_slot, partition_of
 from gimmal.node.control.meta_member import ProcessStarts
 from gimmal.replication.divergence import has_other_entry
@@ -215,7 +215,7 @@ def survey(
     try:
         cluster, membership = _read_membership(journal, cluster, boot_id, is_damaged=is_damaged)
     except GimmalError as error:
-        fault = str(error).partition(". ")[0]  # the rest is advice for the start of a node
+        fault = without_advice(error)  # the advice is for the start of a node
     return Survey(label, cluster, ends, is_damaged, _partition_count(replicas), membership, fault)
 
 

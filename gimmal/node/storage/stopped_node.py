@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Self
 
 from gimmal.cluster.raft import JournalCorrupt, read_journal
-from gimmal.errors import ConfigError, GimmalError
+from gimmal.errors import ConfigError, GimmalError, without_advice
 from gimmal.node.storage.files import UNREADABLE, VOID, LogError, LogFiles
 from gimmal.node.storage.journal import JOURNAL, LOCK, last_frame_in
 from gimmal.node.storage.salvage import Salvage, Survey, choose_replicas, survey
@@ -94,7 +94,7 @@ class StoppedNodes:
             log = WriteAheadLog(files, cluster, last_frame=last_frame_in(journal))
             deque(log.read(), 0)
         except GimmalError as error:
-            reason = str(error).partition(". The node stops")[0]
+            reason = without_advice(error)
             raise LogError(f"cannot use the data directory {directory}: {reason}. Or leave it out") from None
         self._replicas = log.replicas
         boot_id = "" if log.has_failed else read_boot_id()

@@ -137,7 +137,10 @@ class TransactionLeader(Component):
 
 def _result_of(step: Command) -> tuple[int, ...]:
     """Return the result of an applied step, as far as components need it: all its acknowledgements have succeeded."""
-    return (int(Outcome.DONE),) * len(step[4]) if step[0] == ACK else ()
+    if step[0] != ACK:
+        return ()
+    _, _, _, _, deliveries = step
+    return (int(Outcome.DONE),) * len(deliveries)
 
 
 def names_real_partitions(command: Command, partition_count: int) -> bool:

@@ -27,6 +27,7 @@ from gimmal.store.transactions.advisory_locks import RESERVING, terms_of
 from gimmal.store.transactions.commands import PREPARE, vote_against
 from gimmal.store.transactions.state import LOCKED, Lock, first_locked, locks_needed_by, locks_of
 from gimmal.types import Command, Operation
+from gimmal.wire.commands import steps_of
 from gimmal.wire.messages import Refusal
 
 _CHECK_EVERY_S: Final = 0.05
@@ -167,7 +168,7 @@ class LockWaits:
         if prepare[0] in RESERVING:
             self._replies.add(caller.peer, number, result=False)
             return
-        index = next(at for at, step in enumerate(prepare[-1]) if lock in locks_of((step,)))
+        index = next(at for at, step in enumerate(steps_of(prepare)) if lock in locks_of((step,)))
         self._replies.add(caller.peer, number, vote_against(index, LOCKED))
 
     def tick(self) -> None:
@@ -183,7 +184,7 @@ class LockWaits:
     def add_pending(self, replica: Replica, prepare: Command) -> None:
         """Count the locks of the PREPARE that is the last entry in the log of a replica."""
         pending = self.pending_locks.setdefault(replica.partition, PendingLocks({}, deque()))
-        locks = [lock for lock in dict.fromkeys(locks_of(prepare[-1])) if lock not in pending.locks]
+        locks = [lock for lock in dict.fromkeys(locks_of(steps_of(prepare))) if lock not in pending.locks]
         pending.locks.update([(lock, prepare[1]) for lock in locks])
         pending.entries.append((replica.log.last, locks))
 
@@ -257,4 +258,7 @@ class LockWaits:
 
 def may_wait(command: Command) -> bool:
     """Return whether a write may wait for a lock. A PREPARE must not if its transaction may hold a higher partition."""
-    return command[0] != PREPARE or bool(command[4])
+    if command[0] != PREPARE:
+        return True
+    _, _, _, _, is_allowed_to_wait, _ = command
+    return bool(is_allowed_to_wait)

@@ -185,12 +185,12 @@ def _create_shard(queues: Queues, seq: int, key: bytes, settings: Settings, base
 
 
 def _queue_growth(queues: Queues, command: Command) -> tuple[int, int]:
-    _, key, _, _, groups = command[:5]
+    _, key, _, _, groups, *_ = command
     return 0, 0 if key in queues.shards else SHARD_BYTES + GROUP_BYTES * len(groups)
 
 
 def _groups_differ(command: Command) -> bool:
-    _, _, _, _, groups = command[:5]
+    _, _, _, _, groups, *_ = command
     return len({name for name, _, _ in groups}) == len(groups)
 
 

@@ -63,8 +63,8 @@ def _peek(queues: Queues, now_ms: int, command: Command) -> tuple[Any, ...] | Re
     A row is (number, payload, created_ms, due_ms, state, priority, attempts, retries, consumer). The result ends early
     when its payloads have reached `GRANT_BYTES_MAX`.
     """
-    _, _, _, only_state, skip, limit = command
-    found = group_of(queues, command)
+    _, key, name, only_state, skip, limit = command
+    found = group_of(queues, key, name)
     if isinstance(found, Refused):
         return found
     shard, group = found
@@ -83,7 +83,8 @@ def _peek(queues: Queues, now_ms: int, command: Command) -> tuple[Any, ...] | Re
 
 
 def _peek_steps(queues: Queues, command: Command) -> int:
-    return int(command[5])
+    *_, limit = command
+    return int(limit)
 
 
 PEEK: Final = PART.scan(
@@ -120,8 +121,8 @@ def _get_message(queues: Queues, now_ms: int, command: Command) -> tuple[str, in
 
     The absence of a message proves nothing: it may have been purged or lost, or never have reached the group.
     """
-    _, _, _, number = command
-    found = group_of(queues, command)
+    _, key, name, number = command
+    found = group_of(queues, key, name)
     if isinstance(found, Refused):
         return found
     shard, group = found

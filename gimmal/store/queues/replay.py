@@ -87,7 +87,8 @@ def _read(queues: Queues, now_ms: int, command: Command) -> tuple[Any, ...] | Re
 
 
 def _read_steps(queues: Queues, command: Command) -> int:
-    return int(command[3])
+    *_, limit = command
+    return int(limit)
 
 
 READ_RETAINED: Final = PART.scan(

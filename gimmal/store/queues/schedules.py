@@ -78,7 +78,8 @@ def is_rule(rule: tuple[int, bytes, bytes]) -> bool:
 
 
 def _is_definition(command: Command) -> bool:
-    return shard_number(command[1]) == b"0" and is_rule(command[3])
+    _, key, _, rule, *_ = command
+    return shard_number(key) == b"0" and is_rule(rule)
 
 
 def _put(queues: Queues, key: bytes, name: bytes, schedule: Schedule) -> bool | Refused:
@@ -109,7 +110,7 @@ def _schedule(queues: Queues, seq: int, now_ms: int, command: Command) -> bool |
 
 def _schedule_growth(queues: Queues, command: Command) -> tuple[int, int]:
     """A schedule that is declared again adds nothing, so that workers can start while a node is full."""
-    key, name, rule, template = command[1:5]
+    _, key, name, rule, template, *_ = command
     shard = queues.shards.get(key)
     before = None if shard is None else shard.schedules.get(name)
     before_bytes = 0 if before is None else schedule_bytes(name, before)
@@ -134,7 +135,8 @@ def _load_schedule(queues: Queues, seq: int, now_ms: int, command: Command) -> b
 
 
 def _is_loadable(command: Command) -> bool:
-    return _is_definition(command) and is_in_order(command[-1])
+    *_, fired = command
+    return _is_definition(command) and is_in_order(fired)
 
 
 LOAD_SCHEDULE: Final = PART.write(
@@ -153,8 +155,9 @@ LOAD_SCHEDULE: Final = PART.write(
 
 def _unschedule(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
     """Return whether the schedule existed."""
-    shard = queues.shards.get(command[1])
-    return NO_QUEUE if shard is None else shard.remove_schedule(command[2])
+    _, key, name = command
+    shard = queues.shards.get(key)
+    return NO_QUEUE if shard is None else shard.remove_schedule(name)
 
 
 UNSCHEDULE: Final = PART.write(142, "unschedule", _unschedule, SHARD, NAME, permission=permissions.PRODUCE, growth=None)
@@ -162,7 +165,7 @@ UNSCHEDULE: Final = PART.write(142, "unschedule", _unschedule, SHARD, NAME, perm
 
 def _named_by(queues: Queues, fire: Command) -> Schedule | None:
     """Return the schedule of a FIRE, unless it has changed since the leader saw it."""
-    key, name, version = fire[1:4]
+    _, key, name, version, *_ = fire
     shard = queues.shards.get(key)
     schedule = None if shard is None else shard.schedules.get(name)
     return schedule if schedule is not None and schedule.version == version else None
@@ -196,11 +199,11 @@ def _produce(shard: Shard, schedule: Schedule, now_ms: int, due_ms: int, date_ms
 
 def _fire_growth(queues: Queues, command: Command) -> tuple[int, int]:
     schedule = _named_by(queues, command)
-    due_ms, is_node_full = command[4], command[-1]
+    _, key, _, _, due_ms, _, is_node_full = command
     if schedule is None or not (due_ms and schedule.next_ms) or is_node_full:
         return 0, 0
     payload, group_key, _, _ = schedule.template
-    return 0, message_bytes(payload, group_key, queues.receiver_count(command[1]))
+    return 0, message_bytes(payload, group_key, queues.receiver_count(key))
 
 
 _NAMED: Final = SHARD, NAME, POSITIVE
@@ -211,9 +214,16 @@ FIRE: Final = PART.internal(
 next date, and whether the leader has no memory or disk for a message."""
 
 
+def fire_command(
+    key: bytes, name: bytes, version: int, *, due_ms: int, next_ms: int, is_node_full: bool = False
+) -> Command:
+    return FIRE, key, name, version, due_ms, next_ms, is_node_full
+
+
 def without_message(fire: Command) -> Command:
     """Return a FIRE that skips its time, for a node that is out of memory or disk."""
-    return *fire[:-1], True
+    _, key, name, version, due_ms, next_ms, _ = fire
+    return fire_command(key, name, version, due_ms=due_ms, next_ms=next_ms, is_node_full=True)
 
 
 def _list(queues: Queues, now_ms: int, command: Command) -> tuple[Any, ...] | Refused:

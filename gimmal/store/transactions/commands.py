@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import ACK
 from gimmal.store.transactions.state import PAUSED, Prepared, Transactions, decision_bytes, prepared_bytes
-from gimmal.store.transactions.steps import apply_steps, commit_steps, try_steps
+from gimmal.store.transactions.steps import Steps, apply_steps, commit_steps, try_steps
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import STEPS, Name, Part, TransactionList, steps_of
@@ -50,8 +50,12 @@ def vote_against(index: int, refused: Refused) -> Vote:
 
 def named_partitions(command: Command) -> tuple[int, ...]:
     """Return the coordinator of a PREPARE, or the participants of a COMMIT."""
-    partitions: tuple[int, ...] = (command[2],) if command[0] == PREPARE else command[3]
-    return partitions
+    if command[0] == PREPARE:
+        _, _, coordinator, _, _, _ = command
+        return (coordinator,)
+    participants: tuple[int, ...]
+    _, _, _, participants, _ = command
+    return participants
 
 
 # -- from clients -------------------------------------------------------------------------------------------------
@@ -84,6 +88,12 @@ PREPARE: Final = PART.write(
 )
 
 
+def prepare_command(
+    transaction: bytes, steps: Steps, *, coordinator: int, hold_ms: int, may_wait: bool = False
+) -> Command:
+    return PREPARE, transaction, coordinator, hold_ms, may_wait, steps
+
+
 def may_commit(now_ms: int, deadline_ms: int) -> bool:
     """Return whether no RESOLVE can have aborted a transaction yet."""
     return now_ms <= deadline_ms
@@ -114,6 +124,13 @@ def _commit_growth(state: Any, command: Command) -> tuple[int, int]:
 COMMIT: Final = PART.write(
     98, "commit", _commit, ID, NATURAL, PARTICIPANTS, STEPS, permission=ANY_WRITE, growth=_commit_growth
 )
+
+
+def commit_command(
+    transaction: bytes, steps: Steps, *, deadline_ms: int = 0, participants: tuple[int, ...] = ()
+) -> Command:
+    """Return a COMMIT. A transaction within one partition has no participants, and needs no deadline."""
+    return COMMIT, transaction, deadline_ms, participants, steps
 
 
 def _decline(state: Transactions, seq: int, now_ms: int, command: Command) -> Vote:

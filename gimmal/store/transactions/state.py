@@ -120,7 +120,8 @@ class Transactions:
         if command[0] == queue_commands.DELETE_IDLE:  # a queue that is about to get a message is in use
             return command[1] in self._message_counts
         if command[0] in (queue_commands.CREATE_GROUP, CREATE_GROUP_SINCE):
-            return self._multiplies_messages(command[1], command[2])
+            _, key, group, *_ = command
+            return self._multiplies_messages(key, group)
         return first_locked(self.locks, command) is not None
 
     def _multiplies_messages(self, key: bytes, group: bytes) -> bool:
@@ -162,9 +163,11 @@ def locks_of(commands: Steps) -> list[Lock]:
         if spec.part is kv.PART:
             locks += spec.keys(command)
         elif spec.code == queue_commands.PRODUCE:
-            locks += [(command[1], group_key) for _, group_key, _ in command[3] if group_key]
+            _, shard, _, messages = command
+            locks += [(shard, group_key) for _, group_key, _ in messages if group_key]
         elif spec.code == ORDER:
-            locks += [(b"", key) for key in command[2]]
+            _, _, foreign_keys = command
+            locks += [(b"", key) for key in foreign_keys]
     return locks
 
 
