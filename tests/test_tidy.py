@@ -199,6 +199,28 @@ def sleeps(tree: Tree) -> list[str]:
     return found
 
 
+def command_indexes(tree: Tree) -> list[str]:
+    """Commands are unpacked into names. Only code and key have an index, unless the line says what was `measured:`.
+
+    The rule knows a command by the name of its variable, or as the last field of an operation or of a part of a call.
+    """
+    command = r"(command|\b(step|prepare|commit|check|fire)|\b(op|operation|entry)\[(5|-1)\]|\.parts\[\w+\]\[1\])"
+    code_key_or_all_arguments = r"(0|1|:1|:2|1:2|1:)\]"
+    pattern = re.compile(rf"{command}\[(?!{code_key_or_all_arguments})[-\d:]+\](?!.*#.*measured: )")
+    return _lines_matching(_sources(tree), pattern, "unpack the command")
+
+
+def error_texts(tree: Tree) -> list[str]:
+    """The package does not take the text of an error apart: rewording it would break the reader. Use an attribute."""
+    text = r"str\(\w*(error|failure|reason)\)"
+    pattern = re.compile(rf"{text}\.(r?partition|r?split|startswith|endswith|remove|replace|find)| in {text}")
+    return _lines_matching(_sources(tree, "gimmal/"), pattern, "parses the text of an error")
+
+
+def _sources(tree: Tree, under: str = "") -> Tree:
+    return {path: text for path, text in tree.items() if path.endswith(".py") and path.startswith(under)}
+
+
 def benchmark_packages(tree: Tree) -> list[str]:
     """`make bench` installs only the extra `bench`. The tests have more, so they would not notice a missing package."""
     project = tomllib.loads(tree["pyproject.toml"])["project"]
@@ -246,6 +268,8 @@ RULES: dict[str, Rule] = {
         type_checking_blocks,
         machine_paths,
         sleeps,
+        command_indexes,
+        error_texts,
         benchmark_packages,
     )
 }
@@ -261,3 +285,11 @@ def tree() -> Tree:
 @pytest.mark.parametrize("rule", RULES)
 def test_the_house_is_tidy(rule: str, tree: Tree) -> None:
     assert RULES[rule](tree) == []
+
+
+@pytest.mark.parametrize("command", ["command", "write.command", "step", "operation[5]", "call.parts[0][1]"])
+def test_only_code_and_key_of_a_command_may_be_indexed(command: str) -> None:
+    for index in ("[2]", "[10]", "[-1]", "[1:3]", "[:-1]", "[1::2]", "[2]  # faster"):
+        assert command_indexes({"a.py": command + index})
+    for index in ("[0]", "[1]", "[1:]", "[place]", "[2]  # measured: twice as fast"):
+        assert not command_indexes({"a.py": command + index})

@@ -26,7 +26,7 @@ from gimmal.security.key_pairs import ClusterKey, KeyPair
 from gimmal.security.key_pairs import encode as encode_key
 from gimmal.store import keys as kv
 from gimmal.store.queues import Settings
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command, Instant, Operation
 from gimmal.wire import permissions
@@ -118,7 +118,11 @@ class FuzzedNode(StoredNode):
         self._sessions: dict[bytes, int] = {}
         self._number = 0
         # A case with few kinds of commands reaches deeper states than one with all.
-        self._specs = [*rng.sample(specs(), rng.choice((6, 12, 40))), COMMANDS[q.PRODUCE], COMMANDS[q.CONSUME]]
+        self._specs = [
+            *rng.sample(specs(), rng.choice((6, 12, 40))),
+            COMMANDS[queue_commands.PRODUCE],
+            COMMANDS[queue_commands.CONSUME],
+        ]
         self._peers = [b"worker"] * 3 + [*_PERMISSIONS]
         settings = rng.choice(_MEMORY_LIMITS)
         if settings.get("policy") or rng.random() < 0.5:  # eviction and an administrator may change everything
@@ -139,9 +143,9 @@ class FuzzedNode(StoredNode):
         defaults, message = (None,) * len(Settings._fields), (_SECRET, b"", b"")
         for command in (
             (kv.SET_MANY, (_GUARDED_KEY, _SECRET, _HIDDEN_KEY, _SECRET), 0),
-            (q.DECLARE, _GUARDED_SHARD, defaults),
-            (q.PRODUCE, _GUARDED_SHARD, (0, 0, 0), (message,)),
-            (q.DECLARE, SHARD, (self._choose.randrange(3), 1_000, *defaults[2:])),
+            (queue_commands.DECLARE, _GUARDED_SHARD, defaults),
+            (queue_commands.PRODUCE, _GUARDED_SHARD, (0, 0, 0), (message,)),
+            (queue_commands.DECLARE, SHARD, (self._choose.randrange(3), 1_000, *defaults[2:])),
         ):
             self._request(_ADMIN, [(self._next_number(), _HOME, 0, 0, 0, command)])
         for peer in _PERMISSIONS:

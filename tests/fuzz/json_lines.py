@@ -41,7 +41,8 @@ def case(rng: Random, note: Callable[[str], None]) -> Counter[str]:
         return Counter(["InvalidArgument"])
     assert all(map(commands.is_request, writes)), "a node refuses the key"
     if writes[0][0] == SET:
-        to_json(Values().decode(writes[0][2]))  # as `gimmal export` prints it
+        _, _, value, *_ = writes[0]
+        to_json(Values().decode(value))  # as `gimmal export` prints it
     return Counter(["accepted"])
 
 

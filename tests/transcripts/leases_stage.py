@@ -29,7 +29,7 @@ from typing import Any
 
 from gimmal.cluster.table import FENCED
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
-from gimmal.store.keys import GET, SET
+from gimmal.store.keys import GET, set_command
 from gimmal.wire.messages import Refusal, Reply, Request
 from gimmal.wire.peer_messages import PeerMessage
 from tests.harness.cluster.meta_states import CLUSTER
@@ -163,7 +163,7 @@ class Stage:
         return self.ask(name, int(partition), "read", (GET, KEYS[int(partition)]))
 
     def write(self, name: str, partition: str) -> Iterator[str]:
-        return self.ask(name, int(partition), "write", (SET, KEYS[int(partition)], b"\1", 0, 0, b""))
+        return self.ask(name, int(partition), "write", set_command(KEYS[int(partition)], b"\1", if_version=b""))
 
     def ask(self, name: str, partition: int, what: str, command: tuple[Any, ...]) -> Iterator[str]:
         host = self.host(name)

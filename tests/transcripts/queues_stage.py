@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from gimmal.store.queues import Settings
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire.messages import KeepAlive, Refusal
 from tests.harness.cluster.data_planes import CLUSTER
 from tests.harness.cluster.replicated_queue import NOTHING, ReplicatedQueue
@@ -89,14 +89,14 @@ class Stage:
         key, dedup = (options.get(name, "").encode() for name in ("key", "dedup"))
         messages = tuple((payload.encode(), key, dedup) for payload in words[:place])
         delay, expires = (int(options.get(name, 0)) * 1000 for name in ("delay", "expires"))
-        answer = self.on.call(q.PRODUCE, (delay, expires, int(options.get("priority", 0))), messages)
+        answer = self.on.call(queue_commands.PRODUCE, (delay, expires, int(options.get("priority", 0))), messages)
         if isinstance(answer, Refusal):
             yield f"refused: {answer.name}"
         else:
             yield "taken as " + ", ".join(str(number - self.on.first) for number in answer)
 
     def drop(self, number: str) -> Iterator[str]:
-        is_cancelled = self.on.call(q.CANCEL_MESSAGE, int(number) + self.on.first)
+        is_cancelled = self.on.call(queue_commands.CANCEL_MESSAGE, int(number) + self.on.first)
         yield "cancelled" if is_cancelled else "too late: it does not wait"
 
     def stats(self) -> Iterator[str]:
@@ -105,26 +105,26 @@ class Stage:
         yield ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items() if count) or "nothing"
 
     def dead(self) -> Iterator[str]:
-        for _, payload, _, attempts, retries, failures in self.on.call(q.DEAD_LETTERS, GROUP, 0, 100):
+        for _, payload, _, attempts, retries, failures in self.on.call(queue_commands.DEAD_LETTERS, GROUP, 0, 100):
             told = ", ".join(
                 f"{cause} by {consumer.decode()}: {text.decode()}" for consumer, cause, text, _ in failures
             )
             yield f"{payload.decode()}: given {attempts} times, failed {retries} times; {told}"
 
     def redrive(self, count: str) -> Iterator[str]:
-        yield f"{self.on.call(q.REDRIVE, GROUP, int(count))} let in again"
+        yield f"{self.on.call(queue_commands.REDRIVE, GROUP, int(count))} let in again"
 
     def purge(self, count: str) -> Iterator[str]:
-        yield f"{self.on.call(q.PURGE_DEAD_LETTERS, GROUP, int(count))} dropped"
+        yield f"{self.on.call(queue_commands.PURGE_DEAD_LETTERS, GROUP, int(count))} dropped"
 
     def purge_waiting(self) -> Iterator[str]:
-        yield f"{self.on.call(q.PURGE, GROUP)} dropped"
+        yield f"{self.on.call(queue_commands.PURGE, GROUP)} dropped"
 
     def delete_queue(self) -> Iterator[str]:
-        yield "deleted" if self.on.call(q.DELETE_QUEUE) else "there is none"
+        yield "deleted" if self.on.call(queue_commands.DELETE_QUEUE) else "there is none"
 
     def declare(self) -> Iterator[str]:
-        self.on.call(q.DECLARE, (None,) * len(Settings._fields))
+        self.on.call(queue_commands.DECLARE, (None,) * len(Settings._fields))
         yield from ()
 
     # -- consumers
@@ -144,28 +144,28 @@ class Stage:
         yield from ()
 
     def cancel(self, name: str) -> Iterator[str]:
-        self.on.call(q.CANCEL, GROUP, _client(name), self.requests[name][0])
+        self.on.call(queue_commands.CANCEL, GROUP, _client(name), self.requests[name][0])
         self.waiting = {number: who for number, who in self.waiting.items() if who != name}
         yield from ()
 
     def ack(self, name: str, payload: str) -> Iterator[str]:
-        yield from self._settle(q.ACK, name, payload)
+        yield from self._settle(queue_commands.ACK, name, payload)
 
     def nack(self, name: str, payload: str, *text: str) -> Iterator[str]:
-        yield from self._settle(q.NACK, name, payload, (True, None), " ".join(text).encode())
+        yield from self._settle(queue_commands.NACK, name, payload, (True, None), " ".join(text).encode())
 
     def reject(self, name: str, payload: str) -> Iterator[str]:
-        yield from self._settle(q.NACK, name, payload, (False, None), b"never again")
+        yield from self._settle(queue_commands.NACK, name, payload, (False, None), b"never again")
 
     def release(self, name: str, payload: str) -> Iterator[str]:
-        yield from self._settle(q.RELEASE, name, payload)
+        yield from self._settle(queue_commands.RELEASE, name, payload)
 
     def extend(self, name: str, payload: str, seconds: str) -> Iterator[str]:
-        yield from self._settle(q.EXTEND, name, payload, int(seconds) * 1000)
+        yield from self._settle(queue_commands.EXTEND, name, payload, int(seconds) * 1000)
 
     def guess(self, name: str, holder: str, payload: str) -> Iterator[str]:
         self.held[name, payload] = self.held[holder, payload]
-        yield from self._settle(q.ACK, name, payload)
+        yield from self._settle(queue_commands.ACK, name, payload)
 
     def _settle(self, code: int, name: str, payload: str, *more: Any) -> Iterator[str]:
         answer = self.on.call(code, GROUP, _client(name), (self.held[name, payload],), *more)
@@ -173,7 +173,7 @@ class Stage:
             yield f"refused: {answer.name}"
             return
         outcome = answer[0]
-        yield "done" if outcome == q.Outcome.DONE else "stale: it is not this consumer's any more"
+        yield "done" if outcome == queue_commands.Outcome.DONE else "stale: it is not this consumer's any more"
 
     # -- the world
 
@@ -227,7 +227,7 @@ class Stage:
 
 
 def _client(name: str) -> bytes:
-    return name.encode().ljust(q.CLIENT_BYTES, b".")
+    return name.encode().ljust(queue_commands.CLIENT_BYTES, b".")
 
 
 def _options(words: tuple[str, ...]) -> dict[str, int]:

@@ -160,7 +160,7 @@ class Stage:
         memory = self.memories.setdefault(name, {})
         known = request_hooks.known_reply(memory, self.on.replica(name), attempt)
         if known is request_hooks.NOTHING:
-            self.propose(name, attempt, (kv.INCR, b"counter", 1, 0, 0))
+            self.propose(name, attempt, kv.incr_command(b"counter", 1))
         elif known is not request_hooks.SILENCE:
             yield from self.answered(name, attempt, known)
 

@@ -39,18 +39,19 @@ from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.schedules import SCHEDULE
 from gimmal.store.queues.snapshot import without_uses
 from gimmal.store.sessions import OPEN_SESSION
-from gimmal.store.transactions.commands import ABORT, COMMIT, PREPARE
+from gimmal.store.transactions.commands import ABORT, COMMIT, commit_command, prepare_command
 from gimmal.store.transactions.read_versions import EXACT_CHECK, TRACK_CHANGES, read_version_of
 from gimmal.types import Command
 from gimmal.wire import permissions
 from gimmal.wire.codec import decode, encode, pack_integer, pack_tree, unpack_tree
-from gimmal.wire.commands import CODES, COMMANDS, KEY, VALUE, Spec, Write, is_entry, is_request
+from gimmal.wire.commands import CODES, COMMANDS, KEY, VALUE, Spec, Write, is_entry, is_request, steps_of
 from gimmal.wire.limits import SESSION_REPLY_BYTES_MAX, TRANSACTION_HOLD_MS_MAX, TTL_MS_MAX, VALUE_BYTES_MAX
 from gimmal.wire.messages import FROM_CLIENTS, Refusal, Request
 from gimmal.wire.queue_settings import given_of
 from tests.examples import CLIENT, GROUPS, KEYS, SHARD, command_of, entry_of, name_of, specs
 from tests.harness.cluster.data_planes import CLUSTER, DataPlanes
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode, read_log, restore_log
+from tests.harness.commands import consume_command, delete_prefix_command, nack_command
 
 HOME = partition_of(key_slot(SHARD), PARTITIONS)
 NUMBER = 1_000
@@ -60,14 +61,14 @@ TRANSACTION = b"prepared already"
 
 _COUNTER, _TEXT, _SHORT, _FIELDS, _BOARD, _ITEMS, _ = KEYS
 KEY_WRITES: tuple[Command, ...] = (
-    (kv.SET, _COUNTER, pack_integer(7), 0, 0, None),
-    (kv.SET, _SHORT, b"\xa5short", 600_000, 0, None),
-    (members.PUT_MEMBERS, _FIELDS, HASH, (CLIENT, pack_integer(7), b"\xa4text", b"\xa4text"), 0, 0, None),
-    (members.PUT_MEMBERS, _BOARD, SORTED_SET, (CLIENT, pack_score(2.0)), 0, 0, None),
-    (lists.PUSH, _ITEMS, (CLIENT, pack_integer(7), b"\xa4text", CLIENT), 0, True, False),
+    kv.set_command(_COUNTER, pack_integer(7)),
+    kv.set_command(_SHORT, b"\xa5short", ttl_ms=600_000),
+    members.put_members_command(_FIELDS, HASH, (CLIENT, pack_integer(7), b"\xa4text", b"\xa4text")),
+    members.put_members_command(_BOARD, SORTED_SET, (CLIENT, pack_score(2.0))),
+    lists.push_command(_ITEMS, (CLIENT, pack_integer(7), b"\xa4text", CLIENT), is_right=True),
     (MARK_AS_CACHE, _SHORT),
     (MARK_AS_CACHE, _BOARD),
-    (kv.SET, _TEXT, b"\xa4text", 0, kv.VERSION, None),
+    kv.set_command(_TEXT, b"\xa4text", flags=kv.VERSION),
 )
 """Create a key of each kind, two of them as cache. The last one returns its version."""
 
@@ -117,20 +118,20 @@ class Target:
         for group in (default, audit):
             self.send((queue_commands.CREATE_GROUP, SHARD, group))
         messages = (b"dead", b"", b""), (b"held", b"lane", b""), (b"behind", b"lane", b""), (b"ready", b"", b"id")
-        numbers = self.send((queue_commands.PRODUCE, SHARD, (0, 0, 0), messages))
-        numbers += self.send((queue_commands.PRODUCE, SHARD, (600_000, 0, 0), ((b"delayed", b"", b""),)))
-        granted = self.send((queue_commands.CONSUME, SHARD, default, (CLIENT, b"Ada"), 1, (2, 0, 0, 0)))
+        numbers = self.send(queue_commands.produce_command(SHARD, messages))
+        numbers += self.send(queue_commands.produce_command(SHARD, ((b"delayed", b"", b""),), delay_ms=600_000))
+        granted = self.send(consume_command(SHARD, default, (CLIENT, b"Ada"), request=1, count=2))
         dead, held = [(number, token) for number, token, *_ in granted]
-        self.send((queue_commands.NACK, SHARD, default, CLIENT, (dead,), (False, None), b"no"))
-        (gone,) = self.send((queue_commands.PRODUCE, SHARD, (0, 0, 0), ((b"gone", b"", b""),)))
+        self.send(nack_command(SHARD, default, CLIENT, (dead,), requeue=False, reason=b"no"))
+        (gone,) = self.send(queue_commands.produce_command(SHARD, ((b"gone", b"", b""),)))
         self.send((queue_commands.CANCEL_MESSAGE, SHARD, gone))
         in_backup = gone, b"gone", b"", 0, (0, 0, 0), ((0, 0, (), ()),)
         self.send((SCHEDULE, SHARD, b"yearly", (0, b"0 0 1 7 *", b""), (b"report", b"", 0, 0)))
         self.send((queue_commands.UPDATE, SHARD, given_of(retention=TTL_MS_MAX)))
-        retained = self.send((queue_commands.PRODUCE, SHARD, (0, 0, 0), ((b"kept", b"lane", b""), (b"too", b"", b""))))
+        retained = self.send(queue_commands.produce_command(SHARD, ((b"kept", b"lane", b""), (b"too", b"", b""))))
         self.send((CREATE_GROUP_SINCE, SHARD, b"replay", 0))
-        steps = (kv.SET, SHARD + b"locked", b"\xa3new", 0, 0, None), (kv.CHECK, SHARD + b"checked", 0)
-        self.send((PREPARE, TRANSACTION, HOME, TRANSACTION_HOLD_MS_MAX, False, steps))
+        steps = kv.set_command(SHARD + b"locked", b"\xa3new"), kv.check_command(SHARD + b"checked", version=0)
+        self.send(prepare_command(TRANSACTION, steps, coordinator=HOME, hold_ms=TRANSACTION_HOLD_MS_MAX))
         self.session = self.send((OPEN_SESSION,))
         self.known: tuple[Any, ...] = version, *numbers, *retained, held, default, b"replay", b"yearly", in_backup
         self.known += (None,) * 9, (5, *(None,) * 8), TRANSACTION
@@ -155,7 +156,7 @@ class Target:
         if spec.is_internal:
             now_ms = self.replica.log.now_ms
             self.plane.serving.replica_manager.propose(self.replica, None, (0, 0, 0), command, now_ms)
-            return self.send((kv.DELETE, b"{tasks/0}none", None))  # its commit follows that of the command
+            return self.send(kv.delete_command(b"{tasks/0}none"))  # its commit follows that of the command
         if way == "alone":
             return self.send(command)
         reply = self.send(command, self.session, NUMBER)
@@ -402,7 +403,7 @@ def test_followers_a_new_replica_and_a_new_leader_have_the_state(spec: Spec, way
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", IN_SESSIONS, ids=name_of)
 def test_a_number_of_another_command_gets_that_reply_and_has_no_effect(spec: Spec) -> None:
-    for first in ((queue_commands.CREATE_GROUP, SHARD, b"new"), (kv.DELETE_PREFIX, b"none", 0, 0)):
+    for first in ((queue_commands.CREATE_GROUP, SHARD, b"new"), delete_prefix_command(b"none")):
         target = Replicated()
         reply = target.send(first, target.session, NUMBER)
         for_each_example(spec, functools.partial(target.check_retry, reply=reply))
@@ -417,7 +418,7 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
         entries, size_bytes = growth(target.engine.keys, target.engine.queues, command)
         has_headroom = ceiling_percent(target.engine.keys, command, is_worker=False) > 100
         excess_bytes = before.size_bytes // 10 if has_headroom else 0
-        if spec.has_steps and adds_nothing(target.engine.keys, target.engine.queues, 0, command[-1]):
+        if spec.has_steps and adds_nothing(target.engine.keys, target.engine.queues, 0, steps_of(command)):
             excess_bytes = size_bytes  # only until the transaction ends
         if spec.name.startswith(("nack", "revoke", "release", "pass on")):
             # These cannot be refused. They keep the name of the consumer, and the error text unless the node is full.
@@ -448,7 +449,11 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
 
     for_each_example(spec, check)
     if spec.code == COMMIT:
-        check((COMMIT, TRANSACTION, 2**62, (HOME,), ((kv.SET, SHARD + b"own", b"\xa3new", 0, 0, None),)))
+        check(
+            commit_command(
+                TRANSACTION, (kv.set_command(SHARD + b"own", b"\xa3new"),), deadline_ms=2**62, participants=(HOME,)
+            )
+        )
 
 
 @pytest.mark.slow
@@ -457,8 +462,8 @@ def test_a_write_that_meets_the_largest_values_leaves_a_state_that_loads(spec: S
     def check(command: Command) -> None:
         engine = Engine(Footprint())
         for seq, key in enumerate(KEYS[:3], 1):
-            engine.apply(seq, (1, 0, 0, 0, 0, (kv.SET, key, largest, 0, 0, None)))
-        engine.apply(len(KEYS) - 1, (1, 0, 0, 0, 0, (lists.PUSH, _ITEMS, (largest,), 0, True, False)))
+            engine.apply(seq, (1, 0, 0, 0, 0, kv.set_command(key, largest)))
+        engine.apply(len(KEYS) - 1, (1, 0, 0, 0, 0, lists.push_command(_ITEMS, (largest,), is_right=True)))
         before = usage_of(engine).size_bytes
         _, size_bytes = growth(engine.keys, engine.queues, command)
         result = engine.apply(len(KEYS), (1, 0, 0, 0, 0, command))
@@ -481,7 +486,7 @@ def test_keys_expire_without_a_read(spec: Spec, inherits: bool) -> None:
     def check(command: Command) -> None:
         target = Replicated()
         for key in KEYS:  # a write may pass on the time of another key
-            target.send((kv.SET_TTL, key, 1_050 if inherits else 600_000, None))
+            target.send(kv.set_ttl_command(key, ttl_ms=1_050 if inherits else 600_000))
         target.send(command)
         target.planes.run(1.3)
         now_ms = target.planes.instant().unix_ms
@@ -635,12 +640,14 @@ def _forgets_expiry(keys: kv.Keys, seq: int, now_ms: int, command: Command) -> b
 
 
 def _leaves_members(keys: kv.Keys, seq: int, now_ms: int, command: Command) -> None:
-    keys.put(command[1], keys.live(command[1], now_ms), seq.to_bytes(kv.VERSION_BYTES, "big") + command[2])
+    _, key, value, *_ = command
+    keys.put(key, keys.live(key, now_ms), seq.to_bytes(kv.VERSION_BYTES, "big") + value)
 
 
 def _keeps_version(keys: kv.Keys, seq: int, now_ms: int, command: Command) -> None:
-    if old := keys.live(command[1], now_ms):
-        keys.put(command[1], old, old[: kv.VERSION_BYTES] + command[2])
+    _, key, value, *_ = command
+    if old := keys.live(key, now_ms):
+        keys.put(key, old, old[: kv.VERSION_BYTES] + value)
 
 
 @pytest.mark.parametrize(

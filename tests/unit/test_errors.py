@@ -1,4 +1,4 @@
-"""Errors cross the borders of processes."""
+"""Errors cross the borders of processes, and a caller can replace their advice."""
 
 import copy
 import pickle
@@ -10,6 +10,7 @@ import pytest
 from gimmal import errors
 from gimmal.client.core.retry import QueueDeleted
 from gimmal.client.numbers import NotANumber
+from gimmal.client.transactions.commit import not_applied
 from gimmal.errors import GimmalError, OperationTimeout
 from gimmal.wire.codec import UnsupportedVersion
 
@@ -26,6 +27,12 @@ def test_an_error_keeps_its_type_text_and_attributes(clone: Callable[[Any], Any]
     for error in ERRORS:
         other = clone(error)
         assert (type(other), str(other), vars(other)) == (type(error), str(error), vars(error))
+
+
+def test_a_transaction_replaces_the_advice_of_a_timeout_whatever_its_words() -> None:
+    error = errors.with_advice(OperationTimeout("prepare: no reply", maybe_applied=True), "Read first")
+    assert str(error) == "prepare: no reply. Read first"
+    assert str(not_applied(error)) == "prepare: no reply; the transaction was not applied: retry"
 
 
 def test_an_error_of_several_keys_is_among_its_own_failures() -> None:

@@ -233,7 +233,7 @@ def status_of(core: DataPlane, now: Instant = START) -> dict[str, Any]:
 
 
 def set_(key: bytes, value: bytes = ONE, ttl_ms: int = 0) -> Command:
-    return (kv.SET, key, value, ttl_ms, 0, None)
+    return kv.set_command(key, value, ttl_ms=ttl_ms)
 
 
 def get(key: bytes) -> Command:
@@ -241,7 +241,7 @@ def get(key: bytes) -> Command:
 
 
 def incr(key: bytes) -> Command:
-    return (kv.INCR, key, 1, 0, 0)
+    return kv.incr_command(key, 1)
 
 
 def operation_with(command: Command, partition: int | None = None, epoch: int = 0) -> dict[str, Any]:

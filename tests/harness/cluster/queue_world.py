@@ -19,12 +19,13 @@ from gimmal.client.queues.consume import Consume, ConsumeRequest
 from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.client.values import Values
 from gimmal.errors import FeatureNotEnabled
-from gimmal.store.queues import commands as wire
-from gimmal.types import Operation
+from gimmal.store.queues import commands as queue_commands
+from gimmal.types import Command, Operation
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import FetchTable, KeepAlive, Message, Request
 from tests.harness.cluster.fake_network import FakeClient
 from tests.harness.cluster.replicated_network import Trio
+from tests.harness.counts import Counts
 
 VALUES = Values()
 
@@ -142,10 +143,10 @@ class Handle:
         return self.begin(settle.settle_message(self.shards, code, message, *details))
 
     def ack(self, message: Any) -> RunningFlow:
-        return self.settle(wire.ACK, message)
+        return self.settle(queue_commands.ACK, message)
 
     def nack(self, message: Any, requeue: bool = True, delay_ms: int | None = None, reason: bytes = b"") -> RunningFlow:
-        return self.settle(wire.NACK, message, (requeue, delay_ms), reason)
+        return self.settle(queue_commands.NACK, message, (requeue, delay_ms), reason)
 
     def ack_many(self, messages: Any) -> RunningFlow:
         return self.begin(settle.ack_many(self.shards, messages))
@@ -165,9 +166,9 @@ class Handle:
         self.client.world.run(0.1)
         return running.result()
 
-    def counts(self, group: str = "default") -> tuple[int, int, int, int]:
+    def counts(self, group: str = "default") -> Counts:
         found = self.now(self.stats(group))
-        return found["pending"], found["in_progress"], found["completed"], found["dead_letter"]
+        return Counts(found["pending"], found["in_progress"], found["completed"], found["dead_letter"])
 
 
 class QueueClient(FakeClient):
@@ -220,9 +221,13 @@ class QueueClient(FakeClient):
                 found += [(address, op) for op in message.operations if _is_one_of(op[5][0], codes)]
         return found
 
+    def sent_commands(self, *codes: int) -> list[Command]:
+        """Return the commands of `sent_operations`."""
+        return [command for _, (*_, command) in self.sent_operations(*codes)]
+
     def names(self) -> list[str]:
         """Return the names of the queue commands sent, in order."""
-        return [COMMANDS[operation[5][0]].name for _, operation in self.sent_operations()]
+        return [COMMANDS[code].name for code, *_ in self.sent_commands()]
 
     def requests_sent(self) -> int:
         """Return the number of requests sent."""
@@ -285,4 +290,4 @@ class Interrupt(BaseException):
 
 def _is_one_of(code: int, codes: tuple[int, ...]) -> bool:
     """Return whether a code is one of these; without any, whether it is that of a queue command."""
-    return code in codes if codes else COMMANDS[code].part is wire.PART
+    return code in codes if codes else COMMANDS[code].part is queue_commands.PART

@@ -12,7 +12,7 @@ from typing import Any
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.store.queues import Settings
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire.messages import KeepAlive
 from tests.harness.cluster.data_planes import CLUSTER, DataPlanes, home
 
@@ -29,7 +29,7 @@ class ReplicatedQueue:
         self.leader = self.planes.planes.keys().__iter__().__next__()
         self.requests = 0
         self.clients: dict[int, bytes] = {}  # by number of the consume request
-        self.call(q.DECLARE, tuple(settings.get(field) for field in Settings._fields))
+        self.call(queue_commands.DECLARE, tuple(settings.get(field) for field in Settings._fields))
         (replica,) = (
             replica
             for replica in self.planes[self.leader].serving.replica_manager.replicas.values()
@@ -44,7 +44,9 @@ class ReplicatedQueue:
         self, *payloads: bytes, delay_ms: int = 0, group_key: bytes = b"", expires_ms: int = 0, priority: int = 0
     ) -> tuple[int, ...]:
         numbers: tuple[int, ...] = self.call(
-            q.PRODUCE, (delay_ms, expires_ms, priority), tuple((payload, group_key, b"") for payload in payloads)
+            queue_commands.PRODUCE,
+            (delay_ms, expires_ms, priority),
+            tuple((payload, group_key, b"") for payload in payloads),
         )
         return numbers
 
@@ -61,7 +63,7 @@ class ReplicatedQueue:
         """Send CONSUME and return its number, the argument of `got`."""
         self.requests += not request
         wanted = (most, wait_ms, 0, credit)
-        command = (q.CONSUME, SHARD, b"default", (client, consumer), request or self.requests, wanted)
+        command = (queue_commands.CONSUME, SHARD, b"default", (client, consumer), request or self.requests, wanted)
         number = self.planes.send(self.leader, command, milliseconds_left=wait_ms + 5_000)[0]
         self.clients[number] = client
         self.planes.settle()
@@ -84,7 +86,7 @@ class ReplicatedQueue:
 
     def stats(self) -> dict[str, int]:
         names = ("pending", "in_progress", "completed", "dead_letter", "delayed", "redelivered", "expired", "oldest_ms")
-        return dict(zip(names, self.call(q.QUEUE_STATS, b"default"), strict=True))
+        return dict(zip(names, self.call(queue_commands.QUEUE_STATS, b"default"), strict=True))
 
     def wait(self, seconds: float, *present: bytes) -> None:
         """Advance the time while some clients send keepalives."""
@@ -112,7 +114,7 @@ class ReplicatedQueue:
 
     def begin_transfer(self, name: str) -> None:
         """Start a transfer: the leader stops accepting writes. The meta group has not decided yet."""
-        partition, row = home((q.CONSUME, SHARD)), self.planes.table.partitions[0]
+        partition, row = home((queue_commands.CONSUME, SHARD)), self.planes.table.partitions[0]
         transfer = LeadershipTransfer(partition, row.epoch, row.version, name)
         self.planes[self.leader].transfer_leaderships([transfer], self.planes.instant())
         self.planes.settle()

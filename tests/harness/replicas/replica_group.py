@@ -53,7 +53,7 @@ class Decision:
 
 
 def set_(key: str, value: object = 1) -> Command:
-    return (kv.SET, key.encode(), pack_value(value), 0, 0, None)
+    return kv.set_command(key.encode(), pack_value(value))
 
 
 def get(key: str) -> Command:
@@ -247,7 +247,7 @@ class ReplicaGroup:
     def fill(self, name: str, count: int = 1, partition: int = 0) -> None:
         """Append `count` small entries without tickets."""
         for number in range(count):
-            self.propose(name, None, (kv.INCR, b"%d" % number, 1, 0, 0), partition)
+            self.propose(name, None, kv.incr_command(b"%d" % number, 1), partition)
 
     def _collect(self, name: str) -> None:
         found = self.replica_manager[name].take_committed()

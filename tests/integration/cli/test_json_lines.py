@@ -95,7 +95,7 @@ def test_export_reports_unreadable_values_and_continues(
     with gimmal_cluster.connect() as client:
         client.set_many({f"{gimmal_prefix}{number}": number for number in range(20)})
         for name, data in odd.items():  # as a client in another language may write them
-            client._run(client._commands.one((kv.SET, (gimmal_prefix + name).encode(), data, 0, 0, None)), None)
+            client._run(client._commands.one(kv.set_command((gimmal_prefix + name).encode(), data)), None)
     status, lines, errors = gimmal("export", gimmal_prefix)
     assert (status, len(lines.splitlines()), len(errors.splitlines())) == (1, 20, 3)
     assert all(repr(gimmal_prefix + name) in errors for name in odd)

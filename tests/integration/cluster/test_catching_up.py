@@ -60,7 +60,7 @@ def ask_directly(cluster: LocalCluster, name: str, command: Command) -> object:
 def test_a_leader_that_is_cut_off_refuses_and_its_clients_go_on_with_the_majority(cluster: LocalCluster) -> None:
     leader = cluster.leader_of("k")
     others = [name for name in cluster.names if name != leader]
-    write: Command = (kv.SET, b"k", pack_value("late"), 0, 0, None)
+    write: Command = kv.set_command(b"k", pack_value("late"))
     with cluster.connect() as client, gimmal.connect(cluster.addresses[others[0]]) as other:
         client.set("k", "before")
         other.get("k")

@@ -17,7 +17,7 @@ import pytest
 
 import gimmal
 from gimmal.errors import GimmalError
-from gimmal.store.queues import commands as wire
+from gimmal.store.queues import commands as queue_commands
 from gimmal.testing import ConsistencyViolation, LocalCluster
 from tests.integration.faults.cluster_control import ClusterControl
 from tests.integration.faults.nemesis import ClusterFailure, Nemesis
@@ -178,7 +178,7 @@ def check_queues(db: gimmal.Client, queue: gimmal.Queue) -> list[str]:
 
 def settings_of_shards(queue: gimmal.Queue) -> list[tuple[int, ...]]:
     """Return the stored settings of each shard."""
-    shards, command = queue._shards, (wire.DESCRIBE,)
+    shards, command = queue._shards, (queue_commands.DESCRIBE,)
     replies: list[Any] = queue._client.run(shards.call([(shard, command) for shard in range(SETTINGS["shards"])]), None)
     return [tuple(settings) for settings, _ in replies]
 

@@ -13,6 +13,7 @@ import pytest
 import gimmal
 from gimmal.errors import ClientClosed
 from gimmal.testing import LocalCluster
+from tests.harness.counts import Counts, counts
 from tests.integration.waiting import wait_until
 
 LONG_S = 60.0  # the longest timeout: for calls that are to succeed on a machine however slow
@@ -29,22 +30,17 @@ def name(gimmal_prefix: str) -> str:
     return f"{gimmal_prefix}tasks"
 
 
-def counts(queue: gimmal.Queue) -> tuple[int, int, int, int]:
-    found = queue.stats()
-    return found["pending"] + found["delayed"], found["in_progress"], found["completed"], found["dead_letter"]
-
-
 def test_a_consumer_handles_what_comes(db: gimmal.Client, name: str) -> None:
     queue = db.queue(name, shards=2)
     seen: list[Any] = []
     consumer = queue.start_consumer("me", seen.append, concurrency=3)
     queue.produce_many(range(100))
-    wait_until(lambda: counts(queue) == (0, 0, 100, 0), "the counts are right")
+    wait_until(lambda: counts(queue) == Counts(completed=100), "the counts are right")
     assert sorted(seen) == list(range(100))
     assert consumer.stop(10.0)
     queue.produce("late")
     time.sleep(0.2)
-    assert counts(queue) == (1, 0, 100, 0)
+    assert counts(queue) == Counts(pending=1, completed=100)
 
 
 def test_a_consumer_of_a_new_group_gets_messages_produced_after_its_start(
@@ -88,7 +84,7 @@ def test_what_a_handler_raises_is_the_error_of_its_message(
 
     consumer = queue.start_consumer("me", handle, pass_message=True)
     queue.produce_many(["ada", "exit", "interrupt"])
-    wait_until(lambda: counts(queue) == (0, 0, 0, 3), "the counts are right")
+    wait_until(lambda: counts(queue) == Counts(dead_letter=3), "the counts are right")
     assert consumer.stop(10.0)
     errors = {letter.payload: letter.error for letter in queue.dead_letters()}
     assert errors == {
@@ -110,7 +106,7 @@ def test_the_lease_is_renewed_while_a_handler_works(db: gimmal.Client, name: str
 
     consumer = queue.start_consumer("me", handle, pass_message=True)
     queue.produce("slow")
-    wait_until(lambda: counts(queue) == (0, 0, 1, 0), "the counts are right")
+    wait_until(lambda: counts(queue) == Counts(completed=1), "the counts are right")
     assert consumer.stop(10.0)
     assert attempts == [1]
 
@@ -169,7 +165,7 @@ def test_what_a_handler_has_settled_itself_stays_so(db: gimmal.Client, name: str
     queue.produce_many(["later", "never", "done"])
     wait_until(lambda: counts(queue)[2] == 1, "the last one is done")
     assert consumer.stop(10.0)
-    assert counts(queue) == (1, 0, 1, 1)
+    assert counts(queue) == Counts(pending=1, completed=1, dead_letter=1)
 
 
 def test_stop_lets_the_handler_finish_and_takes_nothing_new(db: gimmal.Client, name: str) -> None:
@@ -190,7 +186,7 @@ def test_stop_lets_the_handler_finish_and_takes_nothing_new(db: gimmal.Client, n
     may_end.set()
     assert consumer.join(10.0)
     assert seen == ["a"]
-    assert counts(queue) == (1, 0, 1, 0)
+    assert counts(queue) == Counts(pending=1, completed=1)
     assert "stopped" in repr(consumer)
 
 
@@ -207,7 +203,7 @@ def test_a_handler_may_stop_its_own_consumer(db: gimmal.Client, name: str) -> No
     ready.set()
     queue.produce("a")
     assert consumers[0].join(20.0)
-    assert counts(queue) == (0, 0, 1, 0)
+    assert counts(queue) == Counts(completed=1)
 
 
 def test_an_idle_consumer_stops_at_once_and_leaves_nobody_waiting(db: gimmal.Client, name: str) -> None:
@@ -220,7 +216,7 @@ def test_an_idle_consumer_stops_at_once_and_leaves_nobody_waiting(db: gimmal.Cli
         assert time.monotonic() - started_at < 2.0
         queue.produce("a")
         time.sleep(0.1)
-        assert counts(queue) == (1, 0, 0, 0)
+        assert counts(queue) == Counts(pending=1)
 
 
 def test_closing_a_client_finishes_the_messages_of_its_consumers(
@@ -241,7 +237,7 @@ def test_closing_a_client_finishes_the_messages_of_its_consumers(
         assert begun.wait(10.0)
     assert seen == ["a"]
     assert consumer.join(1.0)
-    assert counts(queue) == (0, 0, 1, 0)
+    assert counts(queue) == Counts(completed=1)
     assert queue.stats()["redelivered"] == 0
 
 
@@ -333,7 +329,7 @@ def test_a_message_is_not_acknowledged_for_work_that_nobody_did(
     queue.produce("a")
 
     def has_died() -> bool:
-        return counts(queue) == (0, 0, 0, 1)
+        return counts(queue) == Counts(dead_letter=1)
 
     async def in_vain(payload: Any) -> None:
         raise AssertionError(f"{payload} was handled")
@@ -403,7 +399,7 @@ def test_closing_an_async_client_stops_its_consumers(
             await queue.consume()
 
     asyncio.run(check())
-    assert counts(db.queue(name)) == (0, 0, 1, 0)
+    assert counts(db.queue(name)) == Counts(completed=1)
 
 
 def test_closing_an_async_client_cancels_handlers_that_take_too_long(
@@ -453,7 +449,7 @@ def test_a_loop_that_ends_with_a_consumer_running_gives_its_message_back(
             await asyncio.sleep(0.2)
 
     asyncio.run(check())
-    wait_until(lambda: counts(db.queue(name)) == (1, 0, 0, 0), "the counts are right")
+    wait_until(lambda: counts(db.queue(name)) == Counts(pending=1), "the counts are right")
 
 
 def test_a_loop_that_ends_waits_for_handlers_in_threads_and_acknowledges_their_messages(
@@ -474,8 +470,8 @@ def test_a_loop_that_ends_waits_for_handlers_in_threads_and_acknowledges_their_m
             for task in asyncio.all_tasks() - {asyncio.current_task()}:  # as `asyncio.run` does
                 task.cancel()
             await asyncio.sleep(1.5)  # three leases
-            assert counts(db.queue(name)) == (0, 1, 0, 0)
+            assert counts(db.queue(name)) == Counts(in_progress=1)
             may_end.set()
 
     asyncio.run(check())
-    assert counts(db.queue(name)) == (0, 0, 1, 0)
+    assert counts(db.queue(name)) == Counts(completed=1)

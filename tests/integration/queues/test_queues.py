@@ -15,6 +15,7 @@ import pytest
 import gimmal
 from gimmal.errors import ClientClosed, GroupNotFound, InvalidArgument, QueueNotFound, QueueSettingsMismatch, StaleLease
 from gimmal.testing import LocalCluster
+from tests.harness.counts import Counts, counts
 from tests.integration.waiting import wait_until
 
 LONG_S = 60.0  # the longest timeout: for calls that are to succeed on a machine however slow
@@ -29,11 +30,6 @@ def db(gimmal_cluster: LocalCluster) -> Iterator[gimmal.Client]:
 @pytest.fixture
 def name(gimmal_prefix: str) -> str:
     return f"{gimmal_prefix}tasks"
-
-
-def counts(queue: gimmal.Queue) -> tuple[int, int, int, int]:
-    found = queue.stats()
-    return found["pending"] + found["delayed"], found["in_progress"], found["completed"], found["dead_letter"]
 
 
 # -- by hand ----------------------------------------------------------------------------------------------------
@@ -67,7 +63,7 @@ def test_everything_that_can_be_said_of_a_message(db: gimmal.Client, name: str, 
     with pytest.raises(StaleLease):
         queue.ack(two)
     queue.ack_many([*again, five])
-    assert counts(queue) == (0, 0, 5, 0)
+    assert counts(queue) == Counts(completed=5)
     assert queue.purge() == 0
     assert queue.create_group("other")
     assert queue.groups() == ["default", "other"]
@@ -105,7 +101,7 @@ def test_a_consume_waits_until_another_client_produces(
     waiting.join()
     assert found[0].payload == "a"
     queue.ack(found[0])
-    wait_until(lambda: counts(queue) == (0, 0, 1, 0), "the counts are right")
+    wait_until(lambda: counts(queue) == Counts(completed=1), "the counts are right")
 
 
 def test_a_consume_that_times_out_is_none(db: gimmal.Client, name: str) -> None:
@@ -134,7 +130,7 @@ def test_an_interrupted_consume_gives_back_what_it_was_given(db: gimmal.Client, 
     finally:
         signal.signal(signal.SIGALRM, before)
     queue.produce_many(range(6))
-    wait_until(lambda: counts(queue) == (6, 0, 0, 0), "the counts are right")
+    wait_until(lambda: counts(queue) == Counts(pending=6), "the counts are right")
 
 
 @pytest.mark.slow
@@ -154,7 +150,7 @@ def test_many_threads_share_a_queue_and_each_message_is_handled_once(db: gimmal.
     for thread in threads:
         thread.join()
     assert sorted(seen) == sorted(ids)
-    assert counts(queue) == (0, 0, 400, 0)
+    assert counts(queue) == Counts(completed=400)
 
 
 def test_a_child_process_consumes_as_a_client_of_its_own(db: gimmal.Client, name: str) -> None:
@@ -179,7 +175,7 @@ def test_a_child_process_consumes_as_a_client_of_its_own(db: gimmal.Client, name
             os._exit(status)
     assert os.waitpid(pid, 0)[1] == 0
     queue.ack(mine.id)
-    assert counts(queue) == (0, 0, 2, 0)
+    assert counts(queue) == Counts(completed=2)
 
 
 def test_a_cancelled_task_gives_back_what_it_was_given(gimmal_cluster: LocalCluster, name: str) -> None:
@@ -256,7 +252,7 @@ def test_a_client_that_closes_while_it_waits_leaves_nobody_waiting(
     asyncio.run(close_at_once())
     queue.produce_many(range(8))
     time.sleep(0.2)
-    assert counts(queue) == (8, 0, 0, 0)
+    assert counts(queue) == Counts(pending=8)
 
 
 def test_the_leader_of_a_queue_is_the_node_at_which_its_consumers_wait(
@@ -348,4 +344,4 @@ def test_messages_stay_with_a_client_that_works_on_them_while_their_leader_dies(
         with cluster.connect(timeout=30.0) as other:
             assert other.queue("tasks").stats()["in_progress"] == 1
         queue.ack(message)
-        assert counts(queue) == (0, 0, 1, 0)
+        assert counts(queue) == Counts(completed=1)

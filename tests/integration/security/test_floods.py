@@ -68,7 +68,7 @@ def test_replies_of_write_sessions(cluster: LocalCluster) -> None:
 
         ask(0, (queue_commands.DECLARE, QUEUE, (None,) * len(Settings._fields)))
         ask(0, (queue_commands.DELETE_GROUP, QUEUE, b"default"))  # so the messages take no memory
-        produce = queue_commands.PRODUCE, QUEUE, (0, 0, 0), ((b"\1", b"", b""),) * limits.PRODUCE_MAX
+        produce = queue_commands.produce_command(QUEUE, ((b"\1", b"", b""),) * limits.PRODUCE_MAX)
         for _ in range(600):
             reply = ask(0, (OPEN_SESSION,))
             flow_token = reply.flow_token
@@ -89,9 +89,7 @@ def test_requests_that_arrive_faster_than_a_node_processes_them(cluster: LocalCl
     """1 GB of writes that are refused: their partition does not exist."""
     enemy = Enemy(cluster)
     value = os.urandom(1 * MB)
-    request = encode(
-        Request(b"", 0, 0, 0, 0, LONG_MS, ((1, PARTITIONS - 1, 0, 0, 0, (kv.SET, b"key", value, 0, 0, None)),))
-    )
+    request = encode(Request(b"", 0, 0, 0, 0, LONG_MS, ((1, PARTITIONS - 1, 0, 0, 0, kv.set_command(b"key", value)),)))
     for _ in range(1_000):
         enemy.send(request)
     enemy.finish()

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Final, Protocol
 from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.queues.feed import ACK, HOLD_S, Feed, Wanted
 from gimmal.client.queues.settle import Settlement, Settlements
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
     from tests.sim.cluster.world import World
 
-_NACK: Final[Settlement] = (q.NACK, (True, None), b"test error")
+_NACK: Final[Settlement] = (queue_commands.NACK, (True, None), b"test error")
 _HANDLER_S: Final = (0.0005, 0.0005, 0.0005, 0.0005, 0.005, 4 * HOLD_S)
 _RETRY_AFTER_S: Final = 0.3
 _NACK_RATE: Final = 0.1

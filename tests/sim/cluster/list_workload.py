@@ -175,8 +175,9 @@ class ListWorkload:
 
     def _noted(self, command: Command | None, event: str) -> Command | None:
         if command is not None and command[0] == lists.PUT_BACK:
-            self._world.counts[event] += len(command[2])
-            self._history.put_back(self._decode(_WAITING, item) for item in command[2])
+            _, _, items, _, _ = command
+            self._world.counts[event] += len(items)
+            self._history.put_back(self._decode(_WAITING, item) for item in items)
         return command
 
     # -- actions ----------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from gimmal.client.queues.feed import Wanted
 from gimmal.client.queues.settle import Settlement
 from gimmal.errors import GimmalError, OperationTimeout
 from gimmal.hashing import SLOTS, key_slot
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.declaring import CHOOSE, Chooser
 from gimmal.store.queues.schedules import SCHEDULE
 from gimmal.testing import ConsistencyViolation
@@ -157,7 +157,7 @@ class QueueWorkload:
             elif rng.random() < _CLIENT_LOSS_RATE:
                 self._lose_client(machine)
             elif rng.random() < _REDRIVE_RATE:
-                self._start(machine, (q.REDRIVE, JOBS, GROUP, rng.randint(1, 9)), self._on_redriven)
+                self._start(machine, (queue_commands.REDRIVE, JOBS, GROUP, rng.randint(1, 9)), self._on_redriven)
             elif rng.random() < 0.4:
                 self._produce(machine, shard)
             elif rng.random() < _FEED_RATE and not self._has_feed:
@@ -205,7 +205,7 @@ class QueueWorkload:
         is_new_client = self._can_choose and self._rng.random() < 0.5
         self._start(
             machine,
-            (CHOOSE, shard, given, True, tuple(Chooser())) if is_new_client else (q.DECLARE, shard, given),
+            (CHOOSE, shard, given, True, tuple(Chooser())) if is_new_client else (queue_commands.DECLARE, shard, given),
             on_ready,
         )
 
@@ -240,7 +240,7 @@ class QueueWorkload:
                 else:
                     ledger.refuse(element)
 
-        self._start(machine, (q.PRODUCE, shard, (delay_ms, 0, 0), messages), on_produced)
+        self._start(machine, queue_commands.produce_command(shard, messages, delay_ms=delay_ms), on_produced)
 
     # -- schedule ---------------------------------------------------------------------------------------------------
 
@@ -255,7 +255,11 @@ class QueueWorkload:
             return
         if machine.core.table is not None:
             command = SCHEDULE, TICKS, b"tick", (_TICK_MS, b"", b""), (b"tick", b"", 0, 0)
-            self._start(machine, (q.DECLARE, TICKS, given_of()), lambda *_: self._start(machine, command, on_scheduled))
+            self._start(
+                machine,
+                (queue_commands.DECLARE, TICKS, given_of()),
+                lambda *_: self._start(machine, command, on_scheduled),
+            )
         self._world.plan_in(2 * _TIMEOUT_S, self._schedule_ticks)
 
     def _check_ticks(self, rows: Any, error: GimmalError | None) -> None:
@@ -293,7 +297,7 @@ class QueueWorkload:
         def on_consumed(rows: Any, error: GimmalError | None) -> None:
             self._consuming[machine.name] -= 1
             if error is not None:
-                self._start(machine, (q.CANCEL, shard, GROUP, client, request), lambda result, error: None)
+                self._start(machine, (queue_commands.CANCEL, shard, GROUP, client, request), lambda result, error: None)
             for number, token, attempts, retries, _, _, payload in rows or ():
                 self._counts["queue_delivered"] += 1
                 self._ledgers[shard].delivered(payload, str(number), token, client.decode())
@@ -302,7 +306,7 @@ class QueueWorkload:
                     self._deliveries[shard].on_delivery(delivery, self._world.now)
             then(rows or ())
 
-        self._start(machine, (q.CONSUME, shard, GROUP, consumer, request, wanted), on_consumed)
+        self._start(machine, (queue_commands.CONSUME, shard, GROUP, consumer, request, wanted), on_consumed)
 
     @property
     def _has_feed(self) -> bool:
@@ -334,7 +338,7 @@ class QueueWorkload:
 
         def on_settled(outcomes: Any, error: GimmalError | None) -> None:
             if error is None:
-                is_done = outcomes[0] == q.Outcome.DONE
+                is_done = outcomes[0] == queue_commands.Outcome.DONE
                 self._counts["queue_settled" if is_done else "queue_stale"] += 1
                 if is_done and settlement in (ACK, LATE, EXTEND):
                     ledger.acknowledged(element, delivery[1])
@@ -344,15 +348,22 @@ class QueueWorkload:
         if settlement in (NACK, RELEASE):
             self._deliveries[shard].on_release(delivery[1], is_failure=settlement == NACK)
         if settlement == NACK:
-            command: Command = (q.NACK, shard, GROUP, *held, (self._rng.random() < 0.8, None), b"test error")
+            command: Command = (
+                queue_commands.NACK,
+                shard,
+                GROUP,
+                *held,
+                (self._rng.random() < 0.8, None),
+                b"test error",
+            )
         elif settlement == RELEASE:
-            command = (q.RELEASE, shard, GROUP, *held)
+            command = (queue_commands.RELEASE, shard, GROUP, *held)
         elif settlement == EXTEND:
-            self._start(machine, (q.EXTEND, shard, GROUP, *held, _EXTENDED_MS), lambda result, error: None)
+            self._start(machine, (queue_commands.EXTEND, shard, GROUP, *held, _EXTENDED_MS), lambda result, error: None)
             self._world.plan_in(_EXTENDED_ACK_S, lambda: self._settle(machine, shard, delivery, element, ACK))
             return
         else:
-            command = (q.ACK, shard, GROUP, *held)
+            command = (queue_commands.ACK, shard, GROUP, *held)
         self._start(machine, command, on_settled)
 
     def _on_redriven(self, result: Any, error: GimmalError | None) -> None:
@@ -382,7 +393,7 @@ class QueueWorkload:
             return []
         for shard in self._ledgers:
             if shard not in self._may_lose and (machine.name, shard) in self._declared:
-                self._start(machine, (q.QUEUE_STATS, shard, GROUP), partial(self._on_counts, shard))
+                self._start(machine, (queue_commands.QUEUE_STATS, shard, GROUP), partial(self._on_counts, shard))
         return [
             f"{shard.decode()} has {self._remaining.get(shard)} messages left, {self._pending} calls pending"
             for shard in self._ledgers
@@ -396,10 +407,12 @@ class QueueWorkload:
         """Request the dead letters, and check the ledger when they arrive. Check the fired messages too."""
         if self._is_ticking and TICKS not in self._may_lose:
             machine, wanted = self._clients.machines[0], (limits.CONSUME_MAX, 0, 0, 0)
-            self._start(machine, (q.CONSUME, TICKS, GROUP, (self._id(machine), b""), 1, wanted), self._check_ticks)
+            self._start(
+                machine, (queue_commands.CONSUME, TICKS, GROUP, (self._id(machine), b""), 1, wanted), self._check_ticks
+            )
         for shard in self._ledgers:
             if shard not in self._may_lose:
-                command = q.DEAD_LETTERS, shard, GROUP, 0, limits.DELIVERIES_MAX
+                command = queue_commands.DEAD_LETTERS, shard, GROUP, 0, limits.DELIVERIES_MAX
                 self._start(self._clients.machines[0], command, partial(self._check_ledger, shard))
 
     def _check_ledger(self, shard: bytes, letters: Any, error: GimmalError | None) -> None:
@@ -446,16 +459,18 @@ class _FeedClient:
         ledger, deliveries = workload._ledgers[self._shard], tuple(receipt[3:5] for receipt in receipts)
 
         def on_settled(outcomes: Any, error: GimmalError | None) -> None:
-            for index, (number, token) in enumerate(deliveries if code == q.ACK else ()):
-                if error is None and outcomes[index] == q.Outcome.DONE:
+            for index, (number, token) in enumerate(deliveries if code == queue_commands.ACK else ()):
+                if error is None and outcomes[index] == queue_commands.Outcome.DONE:
                     ledger.acknowledged(self._elements[number], token)
                 elif isinstance(error, OperationTimeout) and error.maybe_applied:
                     ledger.leave_ack_open(self._elements[number])
-            workload._counts["queue_returned"] += len(deliveries) * (error is None and code == q.RELEASE_UNSTARTED)
+            workload._counts["queue_returned"] += len(deliveries) * (
+                error is None and code == queue_commands.RELEASE_UNSTARTED
+            )
             then(error is None)
 
-        for _, token in deliveries if code != q.ACK else ():
-            workload._deliveries[self._shard].on_release(token, is_failure=code == q.NACK)
+        for _, token in deliveries if code != queue_commands.ACK else ():
+            workload._deliveries[self._shard].on_release(token, is_failure=code == queue_commands.NACK)
         workload._start(self._machine, (code, self._shard, GROUP, self._id, deliveries, *details), on_settled)
 
 

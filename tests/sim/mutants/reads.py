@@ -38,16 +38,18 @@ _of_read_snapshot: Final = partial(of_test, fixtures={"db": _filled})
 
 def _with_any_version(original: Any) -> Any:
     def read(self: ReadSnapshots, keys: Any, command: Any, now_s: float) -> object:
-        current = int.from_bytes(keys.records[command[1]][:8])
-        return original(self, keys, (*command[:4], current, command[5]), now_s)
+        code, key, kind, member_range, _version, offset = command
+        current = int.from_bytes(keys.records[key][:8])
+        return original(self, keys, (code, key, kind, member_range, current, offset), now_s)
 
     return read
 
 
 def _with_the_first_total(original: Any) -> Any:
     def read(self: ReadSnapshots, keys: Any, command: Any, now_s: float) -> object:
+        *_, offset = command
         page = original(self, keys, command, now_s)
-        return (page[0], read_snapshots.SIZE + 1, *page[2:]) if page and command[5] else page
+        return (page[0], read_snapshots.SIZE + 1, *page[2:]) if page and offset else page
 
     return read
 

@@ -115,7 +115,8 @@ def _forgetting_at_once(original: Any) -> Any:
     def on_command(coordinator: Coordinator, partition: int, command: Command) -> None:
         original(coordinator, partition, command)
         if command[0] == FINISH:
-            coordinator.send(command[2], (FORGET, command[1], (partition,)))
+            _, transaction, coordinator_partition = command
+            coordinator.send(coordinator_partition, (FORGET, transaction, (partition,)))
 
     return on_command
 
@@ -123,7 +124,8 @@ def _forgetting_at_once(original: Any) -> Any:
 def _aborting_from_the_state(original: Any) -> Any:
     def on_command(coordinator: Coordinator, partition: int, command: Command) -> None:
         if command[0] == RESOLVE and command[1] not in coordinator._served[partition].engine.transactions.decisions:
-            coordinator.send(command[2], (ABORT, command[1]))
+            _, transaction, participant, _deadline_ms = command
+            coordinator.send(participant, (ABORT, transaction))
         else:
             original(coordinator, partition, command)
 

@@ -53,10 +53,10 @@ class Ops:
         self.by_origin[partition, session, number] = op
         kind = rng.randrange(3)
         if kind == 0:
-            return op, (kv.INCR, SHARED, 1, 0, 0)
+            return op, kv.incr_command(SHARED, 1)
         if kind == 1:
-            return op, (kv.INCR, b"op%d" % op, 1, 0, 0)
-        return op, (kv.SET, b"s%d" % (op % 3), pack_value(op), 0, 0, None)
+            return op, kv.incr_command(b"op%d" % op, 1)
+        return op, kv.set_command(b"s%d" % (op % 3), pack_value(op))
 
 
 class Client:

@@ -8,7 +8,7 @@ from typing import Final
 
 from gimmal.cluster.meta import commands
 from gimmal.cluster.table import ALIVE
-from gimmal.store.keys import INCR
+from gimmal.store.keys import incr_command
 from tests.sim.replication.clients import SHARED
 from tests.sim.replication.node import Node
 from tests.sim.replication.world import META, AlterRequest, Packet, World
@@ -38,7 +38,7 @@ def recover(world: World) -> None:
         leader = world.nodes[str(world.meta.row(partition).leader)]
         replica = leader.replica_manager.replicas[partition]
         leader.replica_manager.propose(
-            replica, None, (0, 0, 0), (INCR, SHARED, 0, 0, 0), leader.at(world.now_s).unix_ms
+            replica, None, (0, 0, 0), incr_command(SHARED, 0), leader.at(world.now_s).unix_ms
         )
         world.turn(leader)
     _run_until_recovered(world)

@@ -55,12 +55,14 @@ def check_returning(names: list[str], text: str) -> None:
 def _removed(old: PartitionRow, partition: int, command: tuple[Any, ...]) -> list[Incarnation]:
     """Return the members of the ISR that a command removes by itself."""
     if command[0] == commands.ALTER_ISR:
+        *_, changes = command
         requested = [
-            Incarnation(*member) for number, *_, in_sync in command[4] if number == partition for member in in_sync
+            Incarnation(*member) for number, *_, in_sync in changes if number == partition for member in in_sync
         ]
         return [member for member in old.in_sync if member not in requested]
     if command[0] in (commands.FENCE, commands.REGISTER):
-        names = command[1::2] if command[0] == commands.FENCE else command[1][:1]
+        code, *arguments = command
+        names = arguments[::2] if code == commands.FENCE else arguments[0][:1]
         return [member for member in old.in_sync if member.name in names]
     return []
 

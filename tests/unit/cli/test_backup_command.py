@@ -20,7 +20,7 @@ from gimmal.node.storage.salvage import Doubt, Salvage, Survey, choose_replicas
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.store import keys as kv
 from gimmal.store.engine import backup_chunks
-from gimmal.store.transactions.commands import COMMIT, PREPARE
+from gimmal.store.transactions.commands import commit_command, prepare_command
 from gimmal.wire.codec import pack_integer
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode
 
@@ -41,7 +41,7 @@ def directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node = StoredNode()
     for name, keys in (("old", KEYS[:10]), ("n1", KEYS[10:])):
         for key in keys:
-            assert node.ask((kv.SET, key, pack_integer(1), 0, 0, None)) is True
+            assert node.ask(kv.set_command(key, pack_integer(1))) is True
         save(node, tmp_path / name)
 
 
@@ -115,7 +115,7 @@ def test_directories_that_may_be_of_different_moments_give_no_success(
 
 def test_a_log_that_was_cut_after_an_orderly_end_gives_no_success(capsys: pytest.CaptureFixture[str]) -> None:
     node = StoredNode()
-    node.ask((kv.SET, b"key", pack_integer(1), 0, 0, None))
+    node.ask(kv.set_command(b"key", pack_integer(1)))
     node.stop()
     node.segments.cut_at(1, node.segments.size_bytes() - 40)
     save(node, Path("cut"))
@@ -129,8 +129,14 @@ def stop_during_transactions(monkeypatch: pytest.MonkeyPatch) -> tuple[int, list
     node, partitions = StoredNode(), {key: partition_of(key_slot(key), PARTITIONS) for key in KEYS}
     coordinator, others = partitions[KEYS[0]], [key for key in KEYS if partitions[key] != partitions[KEYS[0]]][:2]
     for transaction, key in zip((b"c" * 16, b"o" * 16), others, strict=True):
-        _, deadline_ms, _ = node.ask((PREPARE, transaction, coordinator, 8_000, False, ((kv.INCR, key, 1, 0, 0),)))
-    node.ask((COMMIT, b"c" * 16, deadline_ms, (partitions[others[0]],), ((kv.INCR, KEYS[0], 1, 0, 0),)))
+        _, deadline_ms, _ = node.ask(
+            prepare_command(transaction, (kv.incr_command(key, 1),), coordinator=coordinator, hold_ms=8_000)
+        )
+    node.ask(
+        commit_command(
+            b"c" * 16, (kv.incr_command(KEYS[0], 1),), deadline_ms=deadline_ms, participants=(partitions[others[0]],)
+        )
+    )
     save(node, Path("prepared"))
     return coordinator, others
 

@@ -14,7 +14,7 @@ from gimmal.client.values import Values
 from gimmal.errors import InvalidArgument, TooLarge
 from gimmal.hashing import key_slot
 from gimmal.store import keys as kv
-from gimmal.wire import commands as wire
+from gimmal.wire import commands as command_table
 from gimmal.wire.limits import OPERATIONS_MAX, SET_MANY_BYTES_MAX, VALUE_BYTES_MAX
 
 PARTITIONS = 1_024
@@ -103,10 +103,11 @@ def test_a_hash_tag_determines_the_partition() -> None:
 )
 def test_a_ttl_is_rounded_up_to_milliseconds(ttl: float, ms: int) -> None:
     assert ttl_to_ms(ttl) == ms
-    assert COMMANDS.set("k", 1, ttl).parts[0][1][3] == ms
-    assert COMMANDS.expire("k", ttl).parts[0][1][2] == ms
-    assert COMMANDS.set_many({"{t}a": 1, "{t}b": 2}, ttl).parts[0][1][2] == ms
-    assert COMMANDS.set_many({"a": 1}, ttl).parts[0][1][3] == ms
+    assert COMMANDS.set("k", 1, ttl).parts[0][1] == kv.set_command(b"k", b"\x01", ttl_ms=ms)
+    assert COMMANDS.expire("k", ttl).parts[0][1] == kv.set_ttl_command(b"k", ttl_ms=ms)
+    _, _pairs, ttl_ms = COMMANDS.set_many({"{t}a": 1, "{t}b": 2}, ttl).parts[0][1]
+    assert ttl_ms == ms
+    assert COMMANDS.set_many({"a": 1}, ttl).parts[0][1] == kv.set_command(b"a", b"\x01", ttl_ms=ms)
 
 
 @pytest.mark.parametrize("ttl", [0, 0.0, -1, -0.5, math.nan, math.inf, -math.inf, 3_153_600_001, 10**400])
@@ -159,7 +160,7 @@ def test_an_amount_beyond_64_bits_is_an_invalid_argument() -> None:
     for method, number in (("incr", 2**63), ("incr", -(2**63) - 1), ("decr", -(2**63)), ("decr", 2**63)):
         with pytest.raises(InvalidArgument, match="amount must be within signed 64 bits"):
             getattr(COMMANDS, method)("k", number)
-    assert COMMANDS.decr("k", 2**63 - 1).parts[0][1][2] == 1 - 2**63
+    assert COMMANDS.decr("k", 2**63 - 1).parts[0][1] == kv.incr_command(b"k", 1 - 2**63)
 
 
 @pytest.mark.parametrize("number", [1.0, "1", None, True, b"1"])
@@ -221,16 +222,16 @@ def test_many_keys_are_grouped_by_partition() -> None:
     call = COMMANDS.get_many(keys, "any")
     assert len(call.parts) == len({partition(key.encode()) for key in keys})
     for number, command in call.parts:
-        assert {partition(key) for key in wire.keys_of(command)} == {number}
-    assert sorted(key.decode() for _, command in call.parts for key in wire.keys_of(command)) == sorted(keys)
-    assert all(wire.is_request(command) for _, command in call.parts)
+        assert {partition(key) for key in command_table.keys_of(command)} == {number}
+    assert sorted(key.decode() for _, command in call.parts for key in command_table.keys_of(command)) == sorted(keys)
+    assert all(command_table.is_request(command) for _, command in call.parts)
 
 
 def test_the_same_key_twice_is_one_key() -> None:
     for call in (COMMANDS.get_many(["a", "a", b"a"], "any"), COMMANDS.delete_many(["a", b"a"])):
-        assert [wire.keys_of(command) for _, command in call.parts] == [(b"a",)]
+        assert [command_table.keys_of(command) for _, command in call.parts] == [(b"a",)]
     (command,) = [command for _, command in COMMANDS.set_many({"a": 1, b"a": 2}, None).parts]
-    assert command[1:3] == (b"a", b"\x02")
+    assert command == kv.set_command(b"a", b"\x02")
 
 
 @pytest.mark.parametrize("names", [["a", b"a"], [b"a", "a", b"a", "a"]])

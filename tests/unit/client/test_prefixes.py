@@ -13,6 +13,7 @@ from gimmal.hashing import key_slot, prefix_slot
 from gimmal.store import keys as kv
 from gimmal.wire import limits
 from tests.harness.cluster.fake_network import FakeClient, World
+from tests.harness.commands import count_command
 
 T = TypeVar("T")
 
@@ -104,7 +105,7 @@ def test_a_partition_that_two_nodes_return_counts_once(client: FakeClient) -> No
     assert [partition for partition, _ in asked.parts] == [0, 1]
     pages = [((0,), ((1, -1, 0, 7), (2, 5, 0, 3))), ((), ((1, -1, 0, 7), (2, 5, 0, 3)))]
     assert sweep.take(pages) == [(1, 7), (2, 3)]
-    assert sweep.next_call().parts[0] == (2, (kv.COUNT, b"", 5, 0))
+    assert sweep.next_call().parts[0] == (2, count_command(b"", position=5))
 
 
 def test_a_prefix_with_a_tag_is_read_in_one_partition(client: FakeClient) -> None:

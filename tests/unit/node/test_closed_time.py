@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.schedules import LIST_SCHEDULES, SCHEDULE
 from gimmal.types import Instant
 from gimmal.wire.queue_settings import given_of
@@ -42,7 +42,7 @@ def test_closed_time_counts_after_the_clock_was_a_year_ahead_once() -> None:
     store = Store()
     store.reopen(1, 365 * DAY_MS)
     store.ask(set_(b"kept", ttl_ms=DAY_MS))
-    store.ask((q.DECLARE, SHARD, given_of()))
+    store.ask((queue_commands.DECLARE, SHARD, given_of()))
     store.ask((SCHEDULE, SHARD, b"nightly", (0, b"0 3 * * *", b""), (b"report", b"", 0, 0)))
     store.wait(0.1)
     store.reopen(1, 0)

@@ -26,7 +26,7 @@ from gimmal.hashing import key_slot, partition_of
 from gimmal.node.leader.closed_store import ClosedStore
 from gimmal.store import collection
 from gimmal.store import keys as kv
-from gimmal.store.transactions.commands import COMMIT, PREPARE
+from gimmal.store.transactions.commands import commit_command, prepare_command
 from gimmal.wire import codec
 from gimmal.wire.commands import CODES, COMMANDS
 from gimmal.wire.messages import AdminReply, AdminRequest, Refusal, Request
@@ -34,7 +34,7 @@ from tests.harness.cluster.meta_states import Meta
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode
 from tests.unit.node.control.test_new_addresses import Network
 
-INCR = (kv.INCR, b"k", 1, 0, 0)
+INCR = kv.incr_command(b"k", 1)
 HOME = partition_of(key_slot(b"k"), PARTITIONS)
 TRANSACTION = bytes(16)
 UNKNOWN = CODES - 1
@@ -231,15 +231,17 @@ def test_a_transaction_is_refused_for_one_of_its_steps(
     node: StoredNode, what_is_new: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(COMMANDS[kv.INCR], what_is_new, 2)
-    steps, other = ((kv.DELETE, b"k", None), INCR), (HOME + 1) % PARTITIONS
-    assert node.ask((PREPARE, TRANSACTION, other, 1_000, False, steps)) is Refusal.NOT_ENABLED
-    assert node.ask((COMMIT, TRANSACTION, 0, (), steps)) is Refusal.NOT_ENABLED
+    steps, other = (kv.delete_command(b"k"), INCR), (HOME + 1) % PARTITIONS
+    assert node.ask(prepare_command(TRANSACTION, steps, coordinator=other, hold_ms=1_000)) is Refusal.NOT_ENABLED
+    assert node.ask(commit_command(TRANSACTION, steps)) is Refusal.NOT_ENABLED
     # With participants the refusal is a vote, so that the client can release their locks at once.
-    assert node.ask((COMMIT, TRANSACTION, 2**50, (other,), steps))[0] == Refusal.NOT_ENABLED
+    assert (
+        node.ask(commit_command(TRANSACTION, steps, deadline_ms=2**50, participants=(other,)))[0] == Refusal.NOT_ENABLED
+    )
     assert node.ask((kv.GET, b"k")) is None
     assert node.ask(INCR) == (1 if what_is_new == "step_level" else Refusal.NOT_ENABLED)
     enable(node)
-    assert node.ask((COMMIT, TRANSACTION, 0, (), steps))[0] == 0
+    assert node.ask(commit_command(TRANSACTION, steps))[0] == 0
     assert node.ask(INCR) == 2
 
 
@@ -254,7 +256,7 @@ def test_a_leader_cannot_propose_a_new_command_before_the_step(
 def test_a_local_store_enables_a_level_at_its_first_use(node: StoredNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(COMMANDS[kv.INCR], "level", 2)
     node.core.data.serving.leadership.closed_store = ClosedStore(lambda client: False)
-    node.ask((kv.DELETE, b"k", None))
+    node.ask(kv.delete_command(b"k"))
     node.wait(1)
     with release(1):
         read_journal(node.journal.read())  # the earlier release can still open the store
@@ -275,8 +277,8 @@ def request_of(*commands: tuple[Any, ...]) -> Request:
     "command",
     [
         (UNKNOWN, b"k"),
-        (COMMIT, TRANSACTION, 0, (), (INCR, (UNKNOWN, b"k"))),
-        (COMMIT, TRANSACTION, 0, (), ((kv.SET_MANY,),)),
+        commit_command(TRANSACTION, (INCR, (UNKNOWN, b"k"))),
+        commit_command(TRANSACTION, ((kv.SET_MANY,),)),
     ],
     ids=["command", "step", "known command as a step"],
 )

@@ -15,9 +15,10 @@ from gimmal.types import Incarnation
 from gimmal.wire.codec import pack_integer
 from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode
+from tests.harness.commands import consume_command
 from tests.sim.cluster.disk import Disk, SegmentDisk
 
-SET = kv.SET, b"config", pack_integer(1), 0, kv.VERSION, None
+SET = kv.set_command(b"config", pack_integer(1), flags=kv.VERSION)
 QUEUE = b"{tasks/0}"
 
 
@@ -25,8 +26,8 @@ def numbers_of(node: StoredNode) -> list[int]:
     """Return the version of a write, and the number and the token of a message."""
     version = node.ask(SET)
     node.ask((queue_commands.DECLARE, QUEUE, given_of()))
-    node.ask((queue_commands.PRODUCE, QUEUE, (0, 0, 0), ((b"task", b"", b""),)))
-    consume = queue_commands.CONSUME, QUEUE, b"default", (bytes(range(16)), b"Ada"), 1, (1, 0, 0, 0)
+    node.ask(queue_commands.produce_command(QUEUE, ((b"task", b"", b""),)))
+    consume = consume_command(QUEUE, b"default", (bytes(range(16)), b"Ada"), request=1, count=1)
     ((number, token, *_),) = node.ask(consume)
     return [version, number, token]
 

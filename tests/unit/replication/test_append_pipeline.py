@@ -21,7 +21,7 @@ from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import NOOP
-from gimmal.store.transactions.commands import COMMIT
+from gimmal.store.transactions.commands import commit_command
 from gimmal.types import Incarnation
 from gimmal.wire.peer_messages import BLANK, Append, AppendAck
 
@@ -47,7 +47,7 @@ class Line:
     def write(self, value_bytes: int = 1, partition: int = 0, times: int = 1) -> None:
         replica = self.replicas[partition]
         for _ in range(times):
-            replica.propose(None, (0, 0, 0), (kv.SET, b"k", bytes(value_bytes), 0, 0, None), 0)
+            replica.propose(None, (0, 0, 0), kv.set_command(b"k", bytes(value_bytes)), 0)
         self.stream.enqueue(replica, self.progress(partition))
 
     def send(self, now: float = 0.0) -> list[Append]:
@@ -76,7 +76,7 @@ def spans(appends: list[Append]) -> list[tuple[int, int]]:
 
 def test_a_follower_that_needs_seconds_for_a_large_transaction_gets_it_once() -> None:
     line = begun()
-    line.replicas[0].propose(None, (0, 0, 0), (COMMIT, bytes(16), 0, (), ((kv.DELETE, b"k", None),) * 25_000), 0)
+    line.replicas[0].propose(None, (0, 0, 0), commit_command(bytes(16), (kv.delete_command(b"k"),) * 25_000), 0)
     line.write(times=0)
     (append,) = line.send()
     line.stream.tick(3.0)

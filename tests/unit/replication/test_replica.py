@@ -61,7 +61,7 @@ def follower_of(epochs: str = "", commit: int = 0, epoch: int = 5) -> Replica:
 
 
 def entry_of(epoch: int, key: bytes = b"k") -> Entry:
-    return (epoch, 1_000, 0, 0, 0, (kv.SET, key, ONE, 0, 0, None))
+    return (epoch, 1_000, 0, 0, 0, kv.set_command(key, ONE))
 
 
 def epochs_of(replica: Replica) -> str:
@@ -69,7 +69,7 @@ def epochs_of(replica: Replica) -> str:
 
 
 def set_(key: bytes, value: bytes = ONE, ttl_ms: int = 0) -> tuple[Any, ...]:
-    return (kv.SET, key, value, ttl_ms, 0, None)
+    return kv.set_command(key, value, ttl_ms=ttl_ms)
 
 
 # -- leader, with a single replica
@@ -77,9 +77,9 @@ def set_(key: bytes, value: bytes = ONE, ttl_ms: int = 0) -> tuple[Any, ...]:
 
 def test_a_committed_proposal_has_its_ticket_and_result() -> None:
     replica = alone()
-    ticket, incr = object(), (kv.INCR, b"k", 5, 0, 0)
+    ticket, incr = object(), kv.incr_command(b"k", 5)
     assert commit(replica, incr, 1_000, ticket) == [(replica, ticket, incr, 5)]
-    ((_, no_ticket, _, result),) = commit(replica, (kv.INCR, b"k", 2**63 - 1, 0, 0), 1_000)
+    ((_, no_ticket, _, result),) = commit(replica, kv.incr_command(b"k", 2**63 - 1), 1_000)
     assert no_ticket is None
     assert isinstance(result, Refused)
     assert (replica.partition, replica.epoch) == (3, 7)
@@ -91,7 +91,7 @@ def test_every_entry_has_its_own_index_even_if_its_command_is_refused() -> None:
     for value in (ONE, pack_value("text"), ONE):
         commit(replica, set_(b"k", value), 1_000)
         versions.append(version_of(replica.read((kv.GET, b"k"), 1_000)))
-        commit(replica, (kv.INCR, b"k", 2**63 - 1, 0, 0), 1_000)
+        commit(replica, kv.incr_command(b"k", 2**63 - 1), 1_000)
     assert versions == [2, 4, 6]
     assert (replica.commit, replica.log.last) == (7, 7)
 
@@ -309,7 +309,7 @@ def test_a_snapshot_replaces_the_state_of_a_replica() -> None:
 def test_a_replica_is_emptied_when_its_partition_is_reset(leader: Incarnation) -> None:
     """All in-sync replicas are lost, and this replica was not in sync."""
     replica = alone()
-    commit(replica, (kv.SET, b"k", ONE, 0, 0, None), 1_000)
+    commit(replica, kv.set_command(b"k", ONE), 1_000)
     lost = view(9, 9, leader)._replace(reset_epoch=9)
     see(replica, lost)
     assert replica.engine.keys.records == {}
@@ -322,7 +322,7 @@ def test_a_replica_is_emptied_when_its_partition_is_reset(leader: Incarnation) -
 
 def test_an_unclean_leader_keeps_its_data() -> None:
     replica = alone()
-    commit(replica, (kv.SET, b"k", ONE, 0, 0, None), 1_000)
+    commit(replica, kv.set_command(b"k", ONE), 1_000)
     see(replica, view(9, 9)._replace(reset_epoch=9, survivor="n1"))
     assert list(replica.engine.keys.records) == [b"k"]
     see(replica, view(10, 10, N2)._replace(reset_epoch=9, survivor="n2"))
@@ -332,7 +332,7 @@ def test_an_unclean_leader_keeps_its_data() -> None:
 def test_an_unclean_leader_reuses_no_message_number() -> None:
     replica = alone()
     commit(replica, (queue_commands.DECLARE, b"q", (None,) * 9), 1_000)
-    produce = queue_commands.PRODUCE, b"q", (0, 0, 0), ((b"x", b"", b""),)
+    produce = queue_commands.produce_command(b"q", ((b"x", b"", b""),))
     ((*_, before),) = commit(replica, produce, 1_000)
     see(replica, view(9, 9, N1, (N1,), (N1,))._replace(reset_epoch=9, survivor="n1"))
     replica.advance()
@@ -346,14 +346,14 @@ def test_an_unclean_leader_reuses_no_number_of_a_loaded_backup() -> None:
     commit(replica, (queue_commands.DECLARE, b"q", (None,) * 9), 1_000)
     see(replica, view(9, 9, N1, (N1,), (N1,))._replace(reset_epoch=9, survivor="n1"))
     replica.advance()
-    produce = queue_commands.PRODUCE, b"q", (0, 0, 0), ((b"x", b"", b""),)
+    produce = queue_commands.produce_command(b"q", ((b"x", b"", b""),))
     ((*_, (number,)),) = commit(replica, produce, 1_000)
     assert number > 2**50 + 9 * 2**40 - 10
 
 
 def test_other_replicas_keep_their_data_until_they_have_that_of_an_unclean_leader() -> None:
     replica = alone()
-    commit(replica, (kv.SET, b"k", ONE, 0, 0, None), 1_000)
+    commit(replica, kv.set_command(b"k", ONE), 1_000)
     unclean = view(9, 9, N2)._replace(reset_epoch=9, survivor="n2")
     see(replica, unclean)
     assert list(replica.engine.keys.records) == [b"k"], "the unclean leader may fail before it has sent its data"

@@ -54,7 +54,7 @@ def test_a_snapshot_of_many_chunks_survives_message_loss() -> None:
     group = ReplicaGroup("n1", "n2", "n3", log_bytes=0)
     group.run(1)
     for number in range(40):
-        group.propose("n1", None, (kv.SET, b"k%d" % number, b"\xc4\x02" + bytes(60_000), 0, 0, None))
+        group.propose("n1", None, kv.set_command(b"k%d" % number, b"\xc4\x02" + bytes(60_000)))
     group.run(1)
     group.restart("n3")
     group.apply_table()
@@ -67,7 +67,7 @@ def test_a_late_alignment_append_does_not_restart_a_snapshot() -> None:
     group = ReplicaGroup("n1", "n2", "n3", log_bytes=0)
     group.run(1)
     for number in range(40):
-        group.propose("n1", None, (kv.SET, b"k%d" % number, b"\xc4\x02" + bytes(60_000), 0, 0, None))
+        group.propose("n1", None, kv.set_command(b"k%d" % number, b"\xc4\x02" + bytes(60_000)))
     group.run(1)
     group.restart("n3")
     group.apply_table()
@@ -93,7 +93,7 @@ def test_a_late_chunk_of_an_installed_snapshot_does_not_discard_the_next_snapsho
     assert group.keys("n3") == ["a", "b"]
     group.drop("n3->n1")
     for number in range(40):
-        group.propose("n1", None, (kv.SET, b"k%d" % number, b"\xc4\x02" + bytes(60_000), 0, 0, None))
+        group.propose("n1", None, kv.set_command(b"k%d" % number, b"\xc4\x02" + bytes(60_000)))
     group.flush()
     group.deliver("n1->n2")
     group.deliver("n2->n1")

@@ -10,7 +10,7 @@ from gimmal.types import Incarnation, Instant
 from tests.harness.replicas.replica_group import ReplicaGroup, state_of
 
 N1, N2, N2_AGAIN = Incarnation("n1", 1), Incarnation("n2", 1), Incarnation("n2", 9)
-COMMAND = (kv.INCR, b"k", 1, 0, 0)
+COMMAND = kv.incr_command(b"k", 1)
 
 
 def exchange(one: ReplicaManager, other: ReplicaManager, now: float) -> None:

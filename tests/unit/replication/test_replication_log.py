@@ -9,7 +9,7 @@ from gimmal.wire.commands import size_of
 
 
 def entry_of(epoch: int, now_ms: int = 0, value: bytes = b"\x01") -> Entry:
-    return (epoch, now_ms, 0, 0, 0, (kv.SET, b"k", value, 0, 0, None))
+    return (epoch, now_ms, 0, 0, 0, kv.set_command(b"k", value))
 
 
 def log_of(epochs: str, base: int = 0) -> Log:

@@ -27,7 +27,7 @@ TAG = (3, 5, 40, 4, 1_000)
 def engine_of(count: int, value_bytes: int = 100_000) -> Engine:
     engine = Engine(Footprint())
     for seq in range(1, count + 1):
-        command = (kv.SET, b"k%d" % seq, pack_value(bytes(value_bytes)), 0, 0, None)
+        command = kv.set_command(b"k%d" % seq, pack_value(bytes(value_bytes)))
         engine.apply(seq, (4, 1_000, 0, 0, 0, command))
     return engine
 
@@ -101,7 +101,7 @@ def test_later_writes_are_not_in_a_snapshot() -> None:
     before = engine.digest()
     sending = outgoing(engine)
     chunks = [sending.next_chunk(0.0)]
-    engine.apply(21, (4, 1_000, 0, 0, 0, (kv.DELETE, b"k20", None)))
+    engine.apply(21, (4, 1_000, 0, 0, 0, kv.delete_command(b"k20")))
     chunks += sent(sending)
     incoming = IncomingSnapshot(chunks[0])
     assert [incoming.take(chunk) for chunk in chunks] == [*[False] * (len(chunks) - 1), True]

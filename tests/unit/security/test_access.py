@@ -14,13 +14,14 @@ from gimmal.store.channels import PUBLISH
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.peek import PEEK
 from gimmal.store.sessions import OPEN_SESSION
-from gimmal.store.transactions.commands import PREPARE
+from gimmal.store.transactions.commands import prepare_command
 from gimmal.store.transactions.steps import ORDER
 from gimmal.types import Command
 from gimmal.wire import permissions, topics
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.permissions import FOR_NAMES
 from tests.examples import command_of
+from tests.harness.commands import scan_command, set_many_command
 
 SHARD = b"{emails/3}"
 CLIENT = bytes(16)
@@ -90,14 +91,14 @@ def test_administration_needs_the_permission_to_it(code: int) -> None:
 def test_one_name_without_the_permission_refuses_a_command() -> None:
     web = granting('read = ["page:*"]\nwrite = ["page:*"]')
     assert not web.may((kv.GET_MANY, (b"page:7", b"user:7")))
-    assert not web.may((kv.SET_MANY, (b"page:7", b"x", b"user:7", b"page:7"), 0))
+    assert not web.may(set_many_command((b"page:7", b"x", b"user:7", b"page:7")))
     assert not web.may((kv.DELETE_MANY, (b"user:7", b"page:7")))
 
 
 def test_a_prefix_lies_within_a_granted_one() -> None:
     web = granting('read = ["page:*", "exact"]')
     for prefix, is_allowed in ((b"page:", True), (b"page:7", True), (b"page", False), (b"", False), (b"exact", False)):
-        assert web.may((kv.SCAN, prefix, 0, 0)) is is_allowed
+        assert web.may(scan_command(prefix)) is is_allowed
 
 
 def test_only_permissions_for_all_queues_allow_to_list_them() -> None:
@@ -231,7 +232,7 @@ def test_the_order_of_messages_locks_only_keys_that_the_client_may_write() -> No
     client = granting('produce = ["emails"]\nread = ["*"]\nwrite = ["page:*"]')
 
     def may_lock(*keys: bytes, shard: bytes = SHARD) -> bool:
-        return client.may((PREPARE, bytes(16), 0, 2_000, False, ((ORDER, shard, keys),)))
+        return client.may(prepare_command(bytes(16), ((ORDER, shard, keys),), coordinator=0, hold_ms=2_000))
 
     assert may_lock(b"page:7", b"page:8")
     assert not may_lock(b"page:7", b"account:7")

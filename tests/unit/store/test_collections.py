@@ -286,7 +286,7 @@ def test_the_calls_on_keys_meet_a_collection(db: Direct) -> None:
 
 
 def test_a_value_that_looks_like_a_marker_is_a_value(db: Direct) -> None:
-    db.execute((kv.SET, b"k", collection.marker(collection.HASH), 0, 0, None))
+    db.execute(kv.set_command(b"k", collection.marker(collection.HASH)))
     assert outcome_of(db.hset, "k", "a", 1) is WrongType
     assert from_reader(snapshot.chunks(db.engine.freeze(), 200)).digest() == db.engine.digest()
 
@@ -379,7 +379,7 @@ def test_invalid_arguments_are_not_sent(db: Direct, call: Callable[[Direct], obj
 
 def test_a_node_refuses_values_that_do_not_fit_the_kind() -> None:
     for kind, value in ((collection.HASH, b""), (collection.SET, b"x"), (collection.SORTED_SET, b"\xff" * 8)):
-        assert not is_request((members.PUT_MEMBERS, b"k", kind, (b"a", value), 0, 0, None))
+        assert not is_request(members.put_members_command(b"k", kind, (b"a", value)))
         assert not is_request((members.INCR_MEMBER, b"k", kind, b"a", value, 0, 0))
 
 

@@ -15,6 +15,7 @@ from gimmal.wire import limits
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.leaderships import leadership_of
+from tests.harness.commands import count_command, scan_command, set_many_command
 
 NX, XX, KEEP_TTL = kv.NX, kv.XX, kv.KEEP_TTL
 ONE, TEXT = pack_value(1), pack_value("text")
@@ -43,7 +44,7 @@ class Partition:
     def set(
         self, key: bytes, value: bytes = ONE, *, ttl: int = 0, flags: int = 0, if_version: int | None = None
     ) -> Any:
-        return self.write(kv.SET, key, value, ttl, flags, if_version)
+        return self.write(*kv.set_command(key, value, ttl_ms=ttl, flags=flags, if_version=if_version))
 
 
 @pytest.fixture
@@ -64,15 +65,15 @@ def test_commands_on_a_missing_key(partition: Partition) -> None:
     assert partition.read(kv.GET_MANY, (b"k", b"l")) == (None, None)
     assert partition.read(kv.EXISTS, b"k") is False
     assert partition.read(kv.TTL, b"k") == -2
-    assert partition.read(kv.SCAN, b"", 0, 0) == (-1, 0, ())
-    assert partition.read(kv.COUNT, b"", 0, 0) == (-1, 0, 0)
+    assert partition.read(*scan_command(b"")) == (-1, 0, ())
+    assert partition.read(*count_command(b"")) == (-1, 0, 0)
     assert partition.write(kv.PERSIST, b"k") is False
-    for code in (kv.DELETE, kv.EXPIRE, kv.EVICT):
+    for code in kv.delete_command(kv.EXPIRE, if_version=kv.EVICT):
         assert partition.write(code, b"k", 1) is False
     for if_version in (None, 0, 1):
-        assert partition.write(kv.DELETE, b"k", if_version) is False
-        assert partition.write(kv.SET_TTL, b"k", 1, if_version) is False
-    assert partition.write(kv.INCR, b"k", 1, 0, XX) is None
+        assert partition.write(*kv.delete_command(b"k", if_version=if_version)) is False
+        assert partition.write(*kv.set_ttl_command(b"k", ttl_ms=1, if_version=if_version)) is False
+    assert partition.write(*kv.incr_command(b"k", 1, flags=XX)) is None
     assert partition.write(kv.DELETE_MANY, (b"k", b"k")) == 0
     assert partition.footprint == Footprint()
 
@@ -109,30 +110,30 @@ def test_set_may_return_the_version(partition: Partition) -> None:
 def test_a_delete_and_an_expiry_may_need_a_version(partition: Partition) -> None:
     version = partition.set(b"k", flags=kv.VERSION)
     for wrong in (0, version - 1, version + 1):
-        assert partition.write(kv.SET_TTL, b"k", 5, wrong) is False
-        assert partition.write(kv.DELETE, b"k", wrong) is False
+        assert partition.write(*kv.set_ttl_command(b"k", ttl_ms=5, if_version=wrong)) is False
+        assert partition.write(*kv.delete_command(b"k", if_version=wrong)) is False
     assert partition.read(kv.TTL, b"k") == -1
-    assert partition.write(kv.SET_TTL, b"k", 5, version) is True
+    assert partition.write(*kv.set_ttl_command(b"k", ttl_ms=5, if_version=version)) is True
     assert partition.read(kv.TTL, b"k") == 5
-    assert partition.write(kv.DELETE, b"k", version) is True, "the expiry is not part of the value"
+    assert partition.write(*kv.delete_command(b"k", if_version=version)) is True, "the expiry is not part of the value"
 
 
 def test_a_new_counter_may_expire(partition: Partition) -> None:
-    assert partition.write(kv.INCR, b"k", 1, 100, 0) == 1
+    assert partition.write(*kv.incr_command(b"k", 1, ttl_ms=100)) == 1
     partition.now_ms += 60
-    assert partition.write(kv.INCR, b"k", 1, 100, 0) == 2
+    assert partition.write(*kv.incr_command(b"k", 1, ttl_ms=100)) == 2
     assert partition.read(kv.TTL, b"k") == 40
-    assert partition.write(kv.INCR, b"k", 1, 0, XX) == 3
+    assert partition.write(*kv.incr_command(b"k", 1, flags=XX)) == 3
     partition.now_ms += 40
-    assert partition.write(kv.INCR, b"k", 1, 0, XX) is None
-    assert partition.write(kv.INCR, b"k", 1, 0, 0) == 1
+    assert partition.write(*kv.incr_command(b"k", 1, flags=XX)) is None
+    assert partition.write(*kv.incr_command(b"k", 1)) == 1
     assert partition.read(kv.TTL, b"k") == -1
 
 
 def test_a_version_is_not_used_again_after_a_delete(partition: Partition) -> None:
     partition.set(b"k")
     before = version_of(partition.read(kv.GET, b"k"))
-    partition.write(kv.DELETE, b"k", None)
+    partition.write(*kv.delete_command(b"k"))
     partition.set(b"k")
     assert version_of(partition.read(kv.GET, b"k")) > before
     assert partition.write(kv.EVICT, b"k", before) is False
@@ -153,8 +154,8 @@ def test_set_ttl_and_persist(partition: Partition) -> None:
     partition.set(b"k")
     version = version_of(partition.read(kv.GET, b"k"))
     assert partition.write(kv.PERSIST, b"k") is False, "it has no expiry already"
-    assert partition.write(kv.SET_TTL, b"k", 50, None) is True
-    assert partition.write(kv.SET_TTL, b"k", 80, None) is True
+    assert partition.write(*kv.set_ttl_command(b"k", ttl_ms=50)) is True
+    assert partition.write(*kv.set_ttl_command(b"k", ttl_ms=80)) is True
     assert partition.read(kv.TTL, b"k") == 80
     assert partition.write(kv.PERSIST, b"k") is True
     assert partition.read(kv.TTL, b"k") == -1
@@ -164,17 +165,17 @@ def test_set_ttl_and_persist(partition: Partition) -> None:
 @pytest.mark.parametrize(
     ("command", "result"),
     [
-        ((kv.SET, b"k", TEXT, 0, NX, None), True),
-        ((kv.SET, b"k", TEXT, 0, XX, None), False),
-        ((kv.SET, b"k", TEXT, 0, 0, 1), False),
-        ((kv.SET, b"k", TEXT, 0, 0, 0), True),
-        ((kv.SET, b"k", TEXT, 0, KEEP_TTL, None), True),
-        ((kv.SET_MANY, (b"k", TEXT), 0), 1),
-        ((kv.DELETE, b"k", None), False),
+        (kv.set_command(b"k", TEXT, flags=NX), True),
+        (kv.set_command(b"k", TEXT, flags=XX), False),
+        (kv.set_command(b"k", TEXT, if_version=1), False),
+        (kv.set_command(b"k", TEXT, if_version=0), True),
+        (kv.set_command(b"k", TEXT, flags=KEEP_TTL), True),
+        (set_many_command((b"k", TEXT)), 1),
+        (kv.delete_command(b"k"), False),
         ((kv.DELETE_MANY, (b"k",)), 0),
-        ((kv.SET_TTL, b"k", 50, None), False),
+        (kv.set_ttl_command(b"k", ttl_ms=50), False),
         ((kv.PERSIST, b"k"), False),
-        ((kv.INCR, b"k", 7, 0, 0), 7),
+        (kv.incr_command(b"k", 7), 7),
     ],
 )
 def test_a_write_treats_a_key_as_absent_from_its_last_millisecond_on(command: Any, result: object) -> None:
@@ -188,7 +189,7 @@ def test_a_write_treats_a_key_as_absent_from_its_last_millisecond_on(command: An
 def test_a_key_is_readable_until_its_last_millisecond(partition: Partition) -> None:
     partition.set(b"k", ONE, ttl=100)
     partition.now_ms += 99
-    assert partition.write(kv.INCR, b"k", 1, 0, 0) == 2
+    assert partition.write(*kv.incr_command(b"k", 1)) == 2
     assert partition.write(kv.EXPIRE, b"k", 2) is False
     partition.now_ms += 1
     assert partition.write(kv.EXPIRE, b"k", 1) is False, "another version"
@@ -211,7 +212,7 @@ def test_a_key_is_readable_until_its_last_millisecond(partition: Partition) -> N
 def test_incr(partition: Partition, start: int | None, amount: int, result: int) -> None:
     if start is not None:
         partition.set(b"k", pack_value(start))
-    assert partition.write(kv.INCR, b"k", amount, 0, 0) == result
+    assert partition.write(*kv.incr_command(b"k", amount)) == result
     assert partition.read(kv.GET, b"k")[VERSION_BYTES:] == pack_value(result)
 
 
@@ -238,7 +239,7 @@ def test_incr_refuses_and_changes_nothing(value: bytes, amount: int, refusal: Re
         dict(partition.keys.expires_at_ms),
         partition.footprint.size_bytes,
     )
-    result = partition.write(kv.INCR, b"k", amount, 0, 0)
+    result = partition.write(*kv.incr_command(b"k", amount))
     assert isinstance(result, Refused)
     assert result.refusal is refusal
     assert result.text
@@ -248,12 +249,12 @@ def test_incr_refuses_and_changes_nothing(value: bytes, amount: int, refusal: Re
 
 def test_incr_keeps_the_ttl(partition: Partition) -> None:
     partition.set(b"k", ONE, ttl=100)
-    partition.write(kv.INCR, b"k", 1, 0, 0)
+    partition.write(*kv.incr_command(b"k", 1))
     assert partition.read(kv.TTL, b"k") == 100
 
 
 def test_many(partition: Partition) -> None:
-    assert partition.write(kv.SET_MANY, (b"a", ONE, b"b", TEXT, b"a", TEXT), 30) == 3
+    assert partition.write(*set_many_command((b"a", ONE, b"b", TEXT, b"a", TEXT), ttl_ms=30)) == 3
     records = partition.read(kv.GET_MANY, (b"b", b"nope", b"a"))
     assert [record and record[VERSION_BYTES:] for record in records] == [TEXT, None, TEXT]
     assert partition.read(kv.TTL, b"b") == 30
@@ -268,7 +269,7 @@ def scan_all(partition: Partition, prefix: bytes = b"") -> list[bytes]:
     found: list[bytes] = []
     position, removals = 0, partition.keys.removals
     while position >= 0:
-        position, removals, page = partition.read(kv.SCAN, prefix, position, removals)
+        position, removals, page = partition.read(*scan_command(prefix, position=position, removals=removals))
         found += page
     return found
 
@@ -296,11 +297,11 @@ def test_a_scan_is_complete_when_earlier_keys_are_deleted(monkeypatch: pytest.Mo
     partition = Partition()
     for name in b"abcdef":
         partition.set(bytes([name]))
-    position, removals, first = partition.read(kv.SCAN, b"", 0, 0)
+    position, removals, first = partition.read(*scan_command(b""))
     partition.write(kv.DELETE_MANY, (b"a", b"b"))
     partition.set(b"a")
     assert first == (b"a", b"b")
-    _, _, second = partition.read(kv.SCAN, b"", position, removals)
+    _, _, second = partition.read(*scan_command(b"", position=position, removals=removals))
     assert second == (b"c", b"d")
 
 
@@ -311,8 +312,8 @@ def test_a_scan_accepts_any_cursor_and_count(position: int, removals: int) -> No
     partition = Partition()
     for name in b"abc":
         partition.set(bytes([name]))
-    partition.write(kv.DELETE, b"b", None)
-    following, removed, found = partition.read(kv.SCAN, b"", position, removals)
+    partition.write(*kv.delete_command(b"b"))
+    following, removed, found = partition.read(*scan_command(b"", position=position, removals=removals))
     assert (following, removed) == (-1, 1)
     assert set(found) <= {b"a", b"c"}
 
@@ -322,13 +323,13 @@ def test_a_count_equals_the_number_of_scanned_keys(monkeypatch: pytest.MonkeyPat
     for number in range(10):
         partition.set(b"%d" % number, ttl=10 if number == 1 else 0)
         partition.set(b"k%d" % number)
-    assert partition.read(kv.COUNT, b"", 0, 0) == (-1, 0, 20)
-    assert partition.read(kv.COUNT, b"k", 0, 0) == (-1, 0, 10)
+    assert partition.read(*count_command(b"")) == (-1, 0, 20)
+    assert partition.read(*count_command(b"k")) == (-1, 0, 10)
     partition.now_ms += 10
-    assert partition.read(kv.COUNT, b"", 0, 0) == (-1, 0, 19)
+    assert partition.read(*count_command(b"")) == (-1, 0, 19)
     monkeypatch.setattr(limits, "COUNT_EXAMINED_MAX", 7)
-    assert partition.read(kv.COUNT, b"k", 0, 0) == (7, 0, 3)
-    assert partition.read(kv.COUNT, b"k", 14, 0) == (-1, 0, 3)
+    assert partition.read(*count_command(b"k")) == (7, 0, 3)
+    assert partition.read(*count_command(b"k", position=14)) == (-1, 0, 3)
 
 
 def test_a_scan_continues_after_its_keys_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -338,7 +339,7 @@ def test_a_scan_continues_after_its_keys_are_deleted(monkeypatch: pytest.MonkeyP
         partition.set(b"%c%d" % (name, partition.seq))
     position = removals = deleted = 0
     while position >= 0:
-        position, removals, found = partition.read(kv.SCAN, b"X", position, removals)
+        position, removals, found = partition.read(*scan_command(b"X", position=position, removals=removals))
         position, removals, count = partition.write(kv.DELETE_FOUND, found, position, removals)
         deleted += count
     assert deleted == 4
@@ -352,7 +353,7 @@ def test_a_scan_continues_after_its_keys_are_deleted(monkeypatch: pytest.MonkeyP
 def test_all_engines_of_a_node_share_a_footprint() -> None:
     footprint = Footprint()
     for each_engine in (Engine(footprint), Engine(footprint)):
-        each_engine.apply(1, (1, 0, 0, 0, 0, (kv.SET, b"k", ONE, 5, 0, None)))
+        each_engine.apply(1, (1, 0, 0, 0, 0, kv.set_command(b"k", ONE, ttl_ms=5)))
     each = record_bytes(b"k", b"\0" * 8 + ONE) + EXPIRY_OVERHEAD_BYTES
     assert (footprint.entries, footprint.size_bytes) == (2, 2 * each)
     assert each == 1 + 8 + 1 + RECORD_OVERHEAD_BYTES + EXPIRY_OVERHEAD_BYTES
@@ -391,7 +392,7 @@ def test_the_footprint_of_expiry_times_is_close_to_the_allocated_memory() -> Non
     try:
         before, _ = tracemalloc.get_traced_memory()
         for number, name in enumerate(names):
-            command = (kv.SET_TTL, name, 100_000 + number, None)
+            command = kv.set_ttl_command(name, ttl_ms=100_000 + number)
             partition.write(*command)
             expiry.on_committed(0, command, True)
         after, _ = tracemalloc.get_traced_memory()

@@ -12,7 +12,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.sessions import ReplyCache
 from gimmal.store.sorted_map import SortedMap
 from gimmal.store.transactions.bulk import REMOVE_RANGE_AT_ONCE, RENAME, TRIM_AT_ONCE
-from gimmal.store.transactions.commands import COMMIT
+from gimmal.store.transactions.commands import commit_command
 from gimmal.store.transactions.state import LOCKED
 from gimmal.store.transactions.steps import REPORT
 from gimmal.types import Command
@@ -27,8 +27,8 @@ def filled(count: int) -> Partition:
     """Return a partition with a sorted set `z` and a list `l`."""
     partition, names = Partition(), tuple(b"%03d" % number for number in range(count))
     pairs = tuple(part for name in names for part in (name, pack_score(int(name))))
-    partition.apply(members.PUT_MEMBERS, b"z", SORTED_SET, pairs, 9_000, 0, None)
-    partition.apply(lists.PUSH, b"l", names, 9_000, True, False)
+    partition.apply(*members.put_members_command(b"z", SORTED_SET, pairs, ttl_ms=9_000))
+    partition.apply(*lists.push_command(b"l", names, ttl_ms=9_000, is_right=True))
     return partition
 
 
@@ -91,7 +91,7 @@ def test_the_search_for_an_item_does_not_walk_over_other_items() -> None:
 
 def test_a_rename_needs_both_keys_and_moves_their_memory() -> None:
     partition, rename = filled(5), (RENAME, b"z", b"k")
-    assert keys_of((COMMIT, ID, 0, (), (rename,))) == (b"z", b"k"), "the leader checks the partition of each"
+    assert keys_of(commit_command(ID, (rename,))) == (b"z", b"k"), "the leader checks the partition of each"
     partition.commit(rename)
     assert set(partition.engine.keys.expires_at_ms) == {b"k", b"l"}
     partition.apply(kv.DELETE_MANY, (b"k", b"l"))
@@ -102,7 +102,7 @@ def test_a_rename_needs_both_keys_and_moves_their_memory() -> None:
 
 def test_the_values_that_renames_copy_count_for_the_size(monkeypatch: pytest.MonkeyPatch) -> None:
     partition, there_and_back = Partition(), [(RENAME, b"a", b"b"), (RENAME, b"b", b"a")]
-    partition.apply(kv.SET, b"a", bytes(100_000), 0, 0, None)
+    partition.apply(*kv.set_command(b"a", bytes(100_000)))
     monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", 100_000)
     assert (partition.commit(*there_and_back)[0], partition.commit(*there_and_back * 9)[0]) == (0, Refusal.TOO_LARGE)
 
@@ -117,12 +117,12 @@ def test_the_results_in_a_write_session_fit_into_a_message() -> None:
 
 
 def test_a_transaction_that_an_earlier_release_has_logged_stays_valid() -> None:
-    assert is_entry((COMMIT, ID, 0, (), ((kv.SET, b"k", bytes(7_700_000), 0, 0, None),) * 2 + (INCR,) * 998))
+    assert is_entry(commit_command(ID, (kv.set_command(b"k", bytes(7_700_000)),) * 2 + (INCR,) * 998))
 
 
 def test_no_write_of_large_members_exceeds_a_message() -> None:
     large = bytes(limits.REPLY_BYTES_MAX // 2)
-    assert not is_request((members.PUT_MEMBERS, b"k", HASH, (large, large), 0, 0, None))
+    assert not is_request(members.put_members_command(b"k", HASH, (large, large)))
     assert not is_request((members.REMOVE_MEMBERS, b"k", HASH, (large, large, b"x")))
     assert not is_request((members.REMOVE_RANGE, b"k", HASH, (large, large + b"x", 0, None, False)))
 

@@ -17,7 +17,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.members import LOAD_COLLECTION
 from gimmal.store.memory.growth import growth
 from gimmal.store.sessions import OPEN_SESSION
-from gimmal.store.transactions.commands import COMMIT, ID_BYTES
+from gimmal.store.transactions.commands import ID_BYTES, commit_command
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Refusal
@@ -144,7 +144,7 @@ def test_positions_stay_short_in_a_list_whose_items_are_replaced_at_random() -> 
 @pytest.mark.usefixtures("small")
 def test_a_transaction_removes_all_items_of_its_steps_or_is_refused(db: Direct) -> None:
     def refusal_of(*steps: Any) -> int:
-        refusal: int = db.execute((COMMIT, bytes(ID_BYTES), 0, (), steps))[0]
+        refusal: int = db.execute(commit_command(bytes(ID_BYTES), steps))[0]
         return refusal
 
     for _ in range(3):

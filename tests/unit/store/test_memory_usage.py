@@ -8,8 +8,8 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.memory.usage import MemoryUsage
 from gimmal.types import Command
 
-REPLACE: Command = (kv.SET, b"old", b"w", 0, 0, None)
-ADD: Command = (kv.SET, b"new", b"w", 0, 0, None)
+REPLACE: Command = kv.set_command(b"old", b"w")
+ADD: Command = kv.set_command(b"new", b"w")
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def test_a_write_that_adds_nothing_is_counted_once_and_not_kept(engine: Engine) 
 
 
 def test_a_write_that_may_free_memory_counts_until_it_is_applied(engine: Engine) -> None:
-    usage = expecting(engine, REPLACE, (kv.DELETE, b"old", None))
+    usage = expecting(engine, REPLACE, kv.delete_command(b"old"))
     usage.settle(0, 2, 3)
     assert usage.freeing == 1
     usage.settle(0, 3, 3)
@@ -51,7 +51,7 @@ def test_the_entries_that_replace_truncated_ones_are_counted(engine: Engine) -> 
 
 def test_the_sums_follow_a_footprint_that_changes_in_place(engine: Engine) -> None:
     usage = expecting(engine)
-    for seq, command in enumerate((ADD, (kv.DELETE, b"old", None)), 2):
+    for seq, command in enumerate((ADD, kv.delete_command(b"old")), 2):
         engine.apply(seq, (1, 0, 0, 0, 0, command))
         usage.count(0, "n1", engine.keys.footprint)
         assert usage.total == usage.by_leader["n1"] == engine.keys.footprint

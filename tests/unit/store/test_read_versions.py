@@ -16,7 +16,7 @@ from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
 from tests.unit.store.test_transactions import Partition
 
-ADD = members.PUT_MEMBERS, b"k", SET, (b"member", b""), 0, 0, None
+ADD = members.put_members_command(b"k", SET, (b"member", b""))
 REMOVE = members.REMOVE_MEMBERS, b"k", SET, (b"member",)
 
 
@@ -37,16 +37,16 @@ class Tracked(Partition):
         return not refusal
 
     def set(self, key: bytes = b"k", ttl_ms: int = 0) -> None:
-        self.apply(kv.SET, key, b"\x01", ttl_ms, 0, None)
+        self.apply(*kv.set_command(key, b"\x01", ttl_ms=ttl_ms))
 
     def remove_others(self, count: int) -> None:
         for _ in range(count):
             self.set(b"other")
-            self.apply(kv.DELETE, b"other", None)
+            self.apply(*kv.delete_command(b"other"))
 
 
 @pytest.mark.parametrize(
-    "removal", [REMOVE, (kv.DELETE, b"k", None), (kv.EVICT, b"k", 0), (kv.DELETE_FOUND, (b"k",), -1, 0)]
+    "removal", [REMOVE, kv.delete_command(b"k"), (kv.EVICT, b"k", 0), (kv.DELETE_FOUND, (b"k",), -1, 0)]
 )
 def test_a_key_that_is_created_and_removed_fails_a_check(removal: Command) -> None:
     partition = Tracked()
@@ -56,7 +56,7 @@ def test_a_key_that_is_created_and_removed_fails_a_check(removal: Command) -> No
     partition.apply(*removal)
     assert partition.apply(TRACK_CHANGES) is False
     assert (partition.passes(check), partition.prepare(check)[0]) == (False, Refusal.CONFLICT)
-    assert partition.passes((kv.CHECK, b"k", 0)), "the check of a version ignores read versions"
+    assert partition.passes(kv.check_command(b"k", version=0)), "the check of a version ignores read versions"
     assert partition.passes(partition.check_of())
 
 
@@ -65,11 +65,11 @@ def test_a_time_to_live_that_is_set_and_removed_fails_a_check_and_keeps_the_vers
     partition.set()
     first = partition.check_of()
     assert (partition.apply(kv.PERSIST, b"k"), partition.passes(first)) == (False, True)
-    partition.apply(kv.SET_TTL, b"k", 500, None)
+    partition.apply(*kv.set_ttl_command(b"k", ttl_ms=500))
     second = partition.check_of()
     partition.apply(kv.PERSIST, b"k")
     assert (partition.passes(first), partition.passes(second)) == (False, False)
-    assert partition.passes((kv.CHECK, b"k", first[2]))
+    assert partition.passes(kv.check_command(b"k", version=first[2]))
 
 
 def test_a_key_that_has_expired_and_is_still_stored_fails_a_check() -> None:
@@ -86,8 +86,10 @@ def test_a_key_that_is_restored_with_its_version_fails_a_check(is_collection: bo
     partition = Tracked()
     partition.apply(*ADD) if is_collection else partition.set()
     check, record = partition.check_of(), partition.engine.keys.records[b"k"]
-    partition.apply(kv.DELETE, b"k", None)
-    partition.apply(*(members.LOAD_COLLECTION, *ADD[1:5], check[2]) if is_collection else (kv.LOAD, (b"k", record, 0)))
+    partition.apply(*kv.delete_command(b"k"))
+    _, key, kind, pairs, *_ = ADD
+    load_collection = members.LOAD_COLLECTION, key, kind, pairs, 0, kv.version_of(record)
+    partition.apply(*load_collection if is_collection else (kv.LOAD, (key, record, 0)))
     assert (partition.engine.keys.records[b"k"], partition.passes(check)) == (record, False)
 
 
@@ -133,7 +135,7 @@ def test_a_snapshot_has_the_changes_and_a_backup_does_not() -> None:
     partition = Tracked()
     partition.set(b"existing")
     checks = [partition.check_of(key) for key in (b"k", b"existing", b"missing")]
-    for command in (ADD, REMOVE, (kv.SET_TTL, b"existing", 500, None)):
+    for command in (ADD, REMOVE, kv.set_ttl_command(b"existing", ttl_ms=500)):
         partition.apply(*command)
     before = partition.engine
     partition.reload(snapshot.chunks(before.freeze(), 64))

@@ -16,7 +16,7 @@ from gimmal.wire import limits
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal
 
-INCR = (kv.INCR, b"k", 1, 0, 0)
+INCR = kv.incr_command(b"k", 1)
 TEXT = pack_value("text")
 
 
@@ -86,7 +86,7 @@ def test_a_command_without_a_session_is_applied_each_time(partition: Partition) 
 
 def test_a_reply_keeps_its_type(partition: Partition) -> None:
     session = partition.open()
-    write = (kv.SET, b"k", TEXT, 0, kv.NX, None)
+    write = kv.set_command(b"k", TEXT, flags=kv.NX)
     assert partition.apply(*write, session=session, number=1) is True
     assert partition.apply(*write, session=session, number=2) is False
     assert partition.apply(*write, session=session, number=1) is True
@@ -94,10 +94,10 @@ def test_a_reply_keeps_its_type(partition: Partition) -> None:
 
 def test_a_refused_command_has_a_reply_like_any_other(partition: Partition) -> None:
     session = partition.open()
-    partition.apply(kv.SET, b"k", TEXT, 0, 0, None)
+    partition.apply(*kv.set_command(b"k", TEXT))
     refused = partition.incr(session, 1)
     assert refusal_of(refused) is Refusal.NOT_AN_INTEGER
-    partition.apply(kv.DELETE, b"k", None)
+    partition.apply(*kv.delete_command(b"k"))
     assert partition.incr(session, 1) == refused
     assert partition.incr(session, 2) == 1
 
@@ -207,7 +207,7 @@ def test_a_list_of_numbers_counts_with_its_length(monkeypatch: pytest.MonkeyPatc
     partition = Partition()
     session = partition.open()
     partition.apply(queue_commands.DECLARE, b"q", (None,) * 9)
-    produce = (queue_commands.PRODUCE, b"q", (0, 0, 0), ((b"p", b"", b""),) * 10)
+    produce = queue_commands.produce_command(b"q", ((b"p", b"", b""),) * 10)
     for number in (1, 2):
         assert len(partition.apply(*produce, session=session, number=number, low_watermark=1)) == 10
     assert refusal_of(partition.apply(*produce, session=session, number=3, low_watermark=1)) is Refusal.OVERLOADED
@@ -217,7 +217,7 @@ def test_a_list_of_numbers_counts_with_its_length(monkeypatch: pytest.MonkeyPatc
 def test_the_bytes_of_replies_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     partition = Partition()
     session = partition.open()
-    partition.apply(kv.SET, b"k", TEXT, 0, 0, None)
+    partition.apply(*kv.set_command(b"k", TEXT))
     length = len(partition.incr(session, 1).text)
     monkeypatch.setattr(limits, "SESSION_REPLY_BYTES_MAX", 3 * length)
     for number in (2, 3):
@@ -225,7 +225,7 @@ def test_the_bytes_of_replies_are_limited(monkeypatch: pytest.MonkeyPatch) -> No
     assert refusal_of(partition.incr(session, 4, low_watermark=1)) is Refusal.OVERLOADED
     assert refusal_of(partition.incr(session, 4, low_watermark=2)) is Refusal.NOT_AN_INTEGER
     assert refusal_of(partition.incr(session, 5, low_watermark=2)) is Refusal.OVERLOADED
-    partition.apply(kv.DELETE, b"k", None)
+    partition.apply(*kv.delete_command(b"k"))
     for number in range(6, 100):
         assert partition.incr(session, number, low_watermark=number) == number - 5
 

@@ -82,7 +82,7 @@ class SessionsAgainstModel(RuleBasedStateMachine):
         self.network: list[tuple[Client, int, LowWatermark]] = []
         self.seq = 0
         self.now_ms = 1_000
-        self.apply((kv.SET, b"text", TEXT, 0, 0, None))
+        self.apply(kv.set_command(b"text", TEXT))
 
     def teardown(self) -> None:
         self.patch.undo()
@@ -177,7 +177,7 @@ class SessionsAgainstModel(RuleBasedStateMachine):
         client = self.clients[which % len(self.clients)]
         for is_refused in are_refused:
             number = len(client.commands) + 1
-            client.commands[number] = (kv.INCR, b"text" if is_refused else client.key, 1, 0, 0)
+            client.commands[number] = kv.incr_command(b"text" if is_refused else client.key, 1)
             client.ruled_out_by[number] = client.given_up.copy()
             self.network.append((client, number, client.low_watermark()))
 

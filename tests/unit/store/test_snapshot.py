@@ -21,6 +21,7 @@ from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, pack_value, unpack_tree
 from gimmal.wire.messages import Refusal
+from tests.harness.commands import scan_command
 from tests.snapshots import engine_of
 from tests.unit.store.test_sessions import Partition, refusal_of
 
@@ -33,14 +34,14 @@ def lived_in() -> Partition:
     """Return a partition with data of all kinds."""
     partition = Partition()
     for key, ttl_ms in ((b"a", 0), (b"b", 50), (b"c", 0), (b"d", 70)):
-        partition.apply(kv.SET, key, TEXT, ttl_ms, 0, None)
-    partition.apply(kv.DELETE, b"a", None)
-    partition.apply(kv.SET, b"a", ONE, 0, 0, None)
+        partition.apply(*kv.set_command(key, TEXT, ttl_ms=ttl_ms))
+    partition.apply(*kv.delete_command(b"a"))
+    partition.apply(*kv.set_command(b"a", ONE))
     session = partition.open()
     partition.open()
-    partition.apply(kv.INCR, b"c", 1, 0, 0, session=session, number=1, low_watermark=1)
-    partition.apply(kv.INCR, b"a", 5, 0, 0, session=session, number=2, low_watermark=1)
-    partition.apply(kv.DELETE, b"d", None, session=session, number=4, low_watermark=1)
+    partition.apply(*kv.incr_command(b"c", 1), session=session, number=1, low_watermark=1)
+    partition.apply(*kv.incr_command(b"a", 5), session=session, number=2, low_watermark=1)
+    partition.apply(*kv.delete_command(b"d"), session=session, number=4, low_watermark=1)
     return partition
 
 
@@ -59,11 +60,11 @@ def test_a_restored_partition_behaves_like_the_original(bytes_max: int) -> None:
     assert restored.engine.keys.expires_at_ms == original.engine.keys.expires_at_ms
     assert restored.engine.digest() == original.engine.digest()
     for partition in (original, restored):
-        assert partition.engine.read(1_000, (kv.SCAN, b"", 2, 1)) == (-1, 2, (b"c", b"a"))
-        assert partition.apply(kv.INCR, b"a", 5, 0, 0, session=7, number=2) == 6
-        assert refusal_of(partition.apply(kv.INCR, b"c", 1, 0, 0, session=7, number=1)) is Refusal.NOT_AN_INTEGER
-        assert partition.apply(kv.DELETE, b"d", None, session=7, number=4) is True
-        assert partition.apply(kv.INCR, b"a", 5, 0, 0, session=7, number=3, low_watermark=3) == 11
+        assert partition.engine.read(1_000, scan_command(b"", position=2, removals=1)) == (-1, 2, (b"c", b"a"))
+        assert partition.apply(*kv.incr_command(b"a", 5), session=7, number=2) == 6
+        assert refusal_of(partition.apply(*kv.incr_command(b"c", 1), session=7, number=1)) is Refusal.NOT_AN_INTEGER
+        assert partition.apply(*kv.delete_command(b"d"), session=7, number=4) is True
+        assert partition.apply(*kv.incr_command(b"a", 5), session=7, number=3, low_watermark=3) == 11
         partition.now_ms += 50
         assert partition.apply(kv.PERSIST, b"b") is False
     assert restored.engine.digest() == original.engine.digest()
@@ -92,10 +93,10 @@ def test_an_abandoned_snapshot_is_freed_at_once(make: Callable[[], object]) -> N
 def test_a_snapshot_does_not_change_with_the_partition() -> None:
     partition = lived_in()
     before, queue_snapshot = trees_of(partition.engine), partition.engine.freeze()
-    partition.apply(kv.SET, b"a", TEXT, 10, 0, None)
-    partition.apply(kv.DELETE, b"b", None)
-    partition.apply(kv.SET, b"new", TEXT, 10, 0, None)
-    partition.apply(kv.INCR, b"c", 1, 0, 0, session=7, number=9, low_watermark=9)
+    partition.apply(*kv.set_command(b"a", TEXT, ttl_ms=10))
+    partition.apply(*kv.delete_command(b"b"))
+    partition.apply(*kv.set_command(b"new", TEXT, ttl_ms=10))
+    partition.apply(*kv.incr_command(b"c", 1), session=7, number=9, low_watermark=9)
     partition.apply(CLOSE_SESSION, 8, 0)
     partition.open()
     assert list(snapshot.chunks(queue_snapshot, 1_000)) == before
@@ -105,7 +106,7 @@ def test_a_snapshot_does_not_change_with_the_partition() -> None:
 def test_a_restored_full_reply_cache_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     partition = Partition()
     session = partition.open()
-    partition.apply(kv.SET, b"k", TEXT, 0, 0, None)
+    partition.apply(*kv.set_command(b"k", TEXT))
     refused = [partition.incr(session, number) for number in (1, 2)]
     monkeypatch.setattr(limits, "SESSION_REPLY_BYTES_MAX", sum(len(each.text) for each in refused))
     partition.engine = engine_of(Footprint(), trees_of(partition.engine))
@@ -122,7 +123,7 @@ def test_lists_of_numbers_in_replies_count_towards_the_chunk_size() -> None:
     partition.apply(queue_commands.DECLARE, b"far", (None,) * 9)
     for _ in range(3):
         session = partition.open()
-        produce = (queue_commands.PRODUCE, b"far", (0, 0, 0), ((b"p", b"", b""),) * 500)
+        produce = queue_commands.produce_command(b"far", ((b"p", b"", b""),) * 500)
         numbers = partition.apply(*produce, session=session, number=1, low_watermark=1)
         assert partition.apply(*produce, session=session, number=1, low_watermark=1) == numbers
     restored = engine_of(Footprint(), trees_of(partition.engine))
@@ -136,10 +137,10 @@ def test_lists_of_numbers_in_replies_count_towards_the_chunk_size() -> None:
 def test_chunks_have_about_the_requested_size(bytes_max: int) -> None:
     partition = Partition()
     for number in range(200):
-        partition.apply(kv.SET, b"%0*d" % (1 + number % 50, number), bytes(1 + number % 99), number % 2, 0, None)
+        partition.apply(*kv.set_command(b"%0*d" % (1 + number % 50, number), bytes(1 + number % 99), ttl_ms=number % 2))
     session = partition.open()
     for number in range(1, 100):
-        partition.apply(kv.INCR, b"0", 2**62, 0, 0, session=session, number=number, low_watermark=1)
+        partition.apply(*kv.incr_command(b"0", 2**62), session=session, number=number, low_watermark=1)
     trees = trees_of(partition.engine, bytes_max)
     sizes = [len(pack_tree(tree)) for tree in trees]
     assert all(size <= bytes_max or len(items) == 1 for size, (_, items) in zip(sizes, trees, strict=True))
@@ -151,7 +152,7 @@ def test_chunks_have_about_the_requested_size(bytes_max: int) -> None:
 
 def test_a_large_record_has_its_own_chunk() -> None:
     partition = lived_in()
-    partition.apply(kv.SET, b"large", bytes(5_000), 0, 0, None)
+    partition.apply(*kv.set_command(b"large", bytes(5_000)))
     assert [len(items) for _, items in trees_of(partition.engine, 400)] == [4, 1, 2]
 
 
@@ -159,7 +160,7 @@ def test_discarding_a_partition_frees_all_its_memory() -> None:
     footprint = Footprint()
     kept, dropped = Partition(), lived_in()
     kept.engine = Engine(footprint)
-    kept.apply(kv.SET, b"k", TEXT, 5, 0, None)
+    kept.apply(*kv.set_command(b"k", TEXT, ttl_ms=5))
     alone = Footprint(footprint.entries, footprint.size_bytes)
     dropped.engine = engine_of(footprint, trees_of(dropped.engine))
     assert footprint.entries == alone.entries + 3
@@ -171,11 +172,11 @@ def test_discarding_a_partition_frees_all_its_memory() -> None:
 
 
 CHANGES: dict[str, tuple[Any, ...]] = {
-    "a value": (kv.SET, b"c", ONE, 0, 0, None),
-    "a version": (kv.SET, b"c", TEXT, 0, 0, None),
-    "an expiry": (kv.SET_TTL, b"c", 1, None),
+    "a value": kv.set_command(b"c", ONE),
+    "a version": kv.set_command(b"c", TEXT),
+    "an expiry": kv.set_ttl_command(b"c", ttl_ms=1),
     "no expiry": (kv.PERSIST, b"b"),
-    "a key less": (kv.DELETE, b"c", None),
+    "a key less": kv.delete_command(b"c"),
     "a session": (OPEN_SESSION, 99),
     "a session less": (CLOSE_SESSION, 8, 0),
 }
@@ -210,7 +211,7 @@ def test_the_digest_depends_on_order_and_removals() -> None:
     engines = [Engine(Footprint()) for _ in range(3)]
     for engine, order in zip(engines, ((b"a", b"b"), (b"b", b"a"), (b"a", b"b")), strict=True):
         for key in order:
-            engine.apply(5, (1, 1_000, 0, 0, 0, (kv.SET, key, ONE, 0, 0, None)))
+            engine.apply(5, (1, 1_000, 0, 0, 0, kv.set_command(key, ONE)))
     assert engines[0].digest() != engines[1].digest()
     assert engines[0].digest() == engines[2].digest()
     engines[2].keys.removals += 1

@@ -11,11 +11,12 @@ from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import NOOP
-from gimmal.store.queues import commands as queue
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Entry
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
+from tests.harness.commands import scan_command, set_many_command
 from tests.snapshots import engine_of
 
 KEYS = st.sampled_from([b"a", b"b", b"c", b"aa", b"\x00", b"\xff" * 30])
@@ -45,7 +46,7 @@ COMMANDS = st.one_of(
     st.just((NOOP,)),
     st.tuples(st.just(CLOSE_SESSION), st.integers(1, 12), st.integers(0, 9)),
 )
-REFUSED = st.just((kv.INCR, b"text", 1, 0, 0))
+REFUSED = st.just(kv.incr_command(b"text", 1))
 ENTRIES = st.builds(
     lambda step_ms, session, number, low_watermark, command: (1, step_ms, session, number, low_watermark, command),
     st.sampled_from([0, 0, 1, 10]),
@@ -60,7 +61,7 @@ WHO = (b"c" * 16, b"Ada")
 DELIVERIES = st.lists(st.tuples(st.integers(3, 14), st.integers(4, 20)), min_size=1, max_size=4).map(tuple)
 QUEUE_COMMANDS = st.one_of(
     st.tuples(
-        st.just(queue.PRODUCE),
+        st.just(queue_commands.PRODUCE),
         st.just(b"q"),
         st.sampled_from([(0, 0, 0), (0, 0, 0), (5, 0, 0), (0, 7, 0), (0, 0, 3), (2, 9, 9)]),
         st.lists(
@@ -68,16 +69,16 @@ QUEUE_COMMANDS = st.one_of(
         ).map(tuple),
     ),
     st.tuples(
-        st.just(queue.GRANT),
+        st.just(queue_commands.GRANT),
         st.just(b"q"),
         st.sampled_from([b"default", b"g"]),
         st.just(WHO),
         st.integers(1, 9),
         st.tuples(st.integers(1, 4), st.just(0)),
     ),
-    st.tuples(st.just(queue.ACK), st.just(b"q"), st.just(b"default"), st.just(WHO[0]), DELIVERIES),
+    st.tuples(st.just(queue_commands.ACK), st.just(b"q"), st.just(b"default"), st.just(WHO[0]), DELIVERIES),
     st.tuples(
-        st.just(queue.NACK),
+        st.just(queue_commands.NACK),
         st.just(b"q"),
         st.just(b"default"),
         st.just(WHO[0]),
@@ -85,14 +86,18 @@ QUEUE_COMMANDS = st.one_of(
         st.sampled_from([(True, 0), (True, 5), (False, None)]),
         st.just(b"no"),
     ),
-    st.just((queue.CONSUMER_LOST, b"q", WHO[0], False)),
-    st.just((queue.REDRIVE, b"q", b"default", 1)),
-    st.just((queue.PURGE, b"q", b"default", 1)),
+    st.just((queue_commands.CONSUMER_LOST, b"q", WHO[0], False)),
+    st.just((queue_commands.REDRIVE, b"q", b"default", 1)),
+    st.just((queue_commands.PURGE, b"q", b"default", 1)),
 )
 QUEUE_LOGS = st.lists(QUEUE_COMMANDS, min_size=1, max_size=30).map(
     lambda written: [
         (1, 1, 0, 0, 0, command)
-        for command in [(queue.DECLARE, b"q", (None,) * 9), (queue.CREATE_GROUP, b"q", b"g"), *written]
+        for command in [
+            (queue_commands.DECLARE, b"q", (None,) * 9),
+            (queue_commands.CREATE_GROUP, b"q", b"g"),
+            *written,
+        ]
     ]
 )
 
@@ -100,7 +105,7 @@ QUEUE_LOGS = st.lists(QUEUE_COMMANDS, min_size=1, max_size=30).map(
 def stamped(log: list[Entry]) -> list[Entry]:
     """The log with times that only rise; the first entries open two sessions and write a text."""
     openings: list[Entry] = [(1, 0, 0, 0, 0, (OPEN_SESSION, session)) for session in (1, 2)]
-    text: Entry = (1, 0, 0, 0, 0, (kv.SET, b"text", b"\xa4text", 0, 0, None))
+    text: Entry = (1, 0, 0, 0, 0, kv.set_command(b"text", b"\xa4text"))
     entries: list[Entry] = []
     now_ms = 1_000
     for epoch, step_ms, session, number, low_watermark, command in (*openings, text, *log):
@@ -143,7 +148,7 @@ def test_two_replicas_stay_equal_though_one_is_restored(log: list[Entry], points
         assert type(again) is type(result)
         assert copied.digest() == engine.digest()
         for position in (0, 1, 2, 5):
-            scan = (kv.SCAN, b"", position, max(0, engine.keys.removals - position))
+            scan = scan_command(b"", position=position, removals=max(0, engine.keys.removals - position))
             assert copied.read(entry[1], scan) == engine.read(entry[1], scan)
     assert copied.keys.expires_at_ms == engine.keys.expires_at_ms
     engine.deleted.free()
@@ -217,7 +222,7 @@ def test_damaged_chunks_are_refused_or_are_another_state(log: list[Entry], bytes
     except (ValueError, TypeError):
         assert footprint == Footprint()
     else:
-        restored.apply(1_000, (1, 1_000, 1, 5, 1, (kv.SET_MANY, (b"a", b"\x01", b"b", b"\x01"), 0)))
+        restored.apply(1_000, (1, 1_000, 1, 5, 1, set_many_command((b"a", b"\x01", b"b", b"\x01"))))
         copy = copy_of(restored, bytes_max, footprint)
         assert copy.digest() == restored.digest()
         for each in (restored, copy):
@@ -232,16 +237,16 @@ def consume_all(engine: Engine) -> None:
     for shard, state in engine.queues.shards.items():
         for group in state.groups:
             for command in (
-                (queue.CONSUMER_LOST, shard, WHO[0], True),
-                (queue.REDRIVE, shard, group, 100),
-                *((queue.GRANT, shard, group, WHO, 100 + number, (100, 0)) for number in range(40)),
+                (queue_commands.CONSUMER_LOST, shard, WHO[0], True),
+                (queue_commands.REDRIVE, shard, group, 100),
+                *((queue_commands.GRANT, shard, group, WHO, 100 + number, (100, 0)) for number in range(40)),
             ):
                 seq += 1
                 result = engine.apply(seq, (1, limits.INTEGER_MAX, 0, 0, 0, command))
-                if command[0] == queue.GRANT and result:
-                    ack = (queue.ACK, shard, group, WHO[0], result)
+                if command[0] == queue_commands.GRANT and result:
+                    ack = (queue_commands.ACK, shard, group, WHO[0], result)
                     assert set(engine.apply(seq + 100, (1, limits.INTEGER_MAX, 0, 0, 0, ack))) == {0}
-            engine.read(limits.INTEGER_MAX, (queue.QUEUE_STATS, shard, group))
+            engine.read(limits.INTEGER_MAX, (queue_commands.QUEUE_STATS, shard, group))
 
 
 @given(QUEUE_LOGS, st.sampled_from([1, 100, 10_000]), st.data())

@@ -14,6 +14,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands
 from gimmal.store.queues import snapshot as queue_snapshot
 from gimmal.store.snapshot import SnapshotReader, chunks
+from tests.harness.commands import nack_command
 
 COUNT = 1_000
 
@@ -57,14 +58,14 @@ def test_each_step_runs_fewer_lines_than_there_are_messages(kind: str, monkeypat
 def test_later_entries_do_not_change_a_digest_that_has_begun(kind: str) -> None:
     partition = filled(kind, 6)
     expected, digest = partition.engine.digest(), Digest(partition.engine)
-    partition.apply(commands.PRODUCE, QUEUE, (0, 0, 0), ((b"new", b"0", b""),))
+    partition.apply(*commands.produce_command(QUEUE, ((b"new", b"0", b""),)))
     group = partition.engine.queues.shards[QUEUE].groups[GROUP]
     for number in group.delayed.take(10**6, 1) if group.delayed else ():
         group.ready.add(number, 0)
     partition.apply(commands.GRANT, QUEUE, GROUP, (CLIENT, b"other"), 99, (3, 0))
     held = [(number, delivery.token) for number, delivery in group.in_flight.items()]
     partition.apply(commands.EXTEND, QUEUE, GROUP, CLIENT, tuple(held[:1]), 5_000)
-    partition.apply(commands.NACK, QUEUE, GROUP, CLIENT, tuple(held[1:2]), (True, 0), b"no")
+    partition.apply(*nack_command(QUEUE, GROUP, CLIENT, tuple(held[1:2]), delay_ms=0, reason=b"no"))
     partition.apply(commands.ACK, QUEUE, GROUP, CLIENT, tuple(held[:1]))
     for number in list(group.in_flight):
         group.cancel_grant(number)

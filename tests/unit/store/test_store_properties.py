@@ -20,6 +20,7 @@ from gimmal.store.keys import Refused
 from gimmal.wire import commands, limits
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal
+from tests.harness.commands import count_command, scan_command, set_many_command
 
 PAGE = 3  # keys of a scan's page here: a few keys make many pages
 INT64 = (-(2**63), 2**63 - 1)
@@ -138,7 +139,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
     @initialize(keys=st.sets(KEYS, min_size=4))
     def fill(self, keys: set[bytes]) -> None:
         for key in sorted(keys):
-            assert self.apply(kv.SET, key, b"\x01", 0, 0, None) is True
+            assert self.apply(*kv.set_command(key, b"\x01")) is True
             self.write(key, (b"\x01", 1), None)
 
     @rule(ms=SPANS_MS)
@@ -156,7 +157,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
         old = self.living(key)
         version = 0 if old is None else old.version
         if_version = None if stale is None else max(0, version + stale)
-        result = self.apply(kv.SET, key, value[0], ttl_ms, flags, if_version)
+        result = self.apply(*kv.set_command(key, value[0], ttl_ms=ttl_ms, flags=flags, if_version=if_version))
         may = not (
             (flags & kv.NX and old is not None)
             or (flags & kv.XX and old is None)
@@ -170,7 +171,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
     @rule(pairs=st.lists(st.tuples(KEYS, VALUES), min_size=1, max_size=5), ttl_ms=TTLS_MS)
     def set_many(self, pairs: list[tuple[bytes, tuple[bytes, int | None]]], ttl_ms: int) -> None:
         flat = tuple(part for key, (value, _) in pairs for part in (key, value))
-        assert self.apply(kv.SET_MANY, flat, ttl_ms) == len(pairs)
+        assert self.apply(*set_many_command(flat, ttl_ms=ttl_ms)) == len(pairs)
         for key, value in pairs:
             self.living(key)
             self.write(key, value, self.now_ms + ttl_ms if ttl_ms else None)
@@ -185,7 +186,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
     @rule(key=KEYS, stale=st.none() | STALENESS)
     def delete(self, key: bytes, stale: int | None) -> None:
         if_version, expected = self.condition(key, stale)
-        assert self.apply(kv.DELETE, key, if_version) is expected
+        assert self.apply(*kv.delete_command(key, if_version=if_version)) is expected
         if expected:
             self.forget(key)
 
@@ -201,7 +202,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
         living = {key for key in self.model if key.startswith(prefix) and not self.is_dead(self.model[key])}
         position = removals = deleted = 0
         while position >= 0:
-            found = self.engine.read(self.now_ms, (kv.SCAN, prefix, position, removals))
+            found = self.engine.read(self.now_ms, scan_command(prefix, position=position, removals=removals))
             position, removals, count = self.apply(kv.DELETE_FOUND, found[2], *found[:2])
             deleted += count
         assert deleted == len(living)
@@ -211,7 +212,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
     @rule(key=KEYS, ttl_ms=SPANS_MS, stale=st.none() | STALENESS)
     def expire_in(self, key: bytes, ttl_ms: int, stale: int | None) -> None:
         if_version, expected = self.condition(key, stale)
-        assert self.apply(kv.SET_TTL, key, ttl_ms, if_version) is expected
+        assert self.apply(*kv.set_ttl_command(key, ttl_ms=ttl_ms, if_version=if_version)) is expected
         if expected:
             self.model[key].dies_at_ms = self.now_ms + ttl_ms
 
@@ -225,7 +226,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
     @rule(key=KEYS, amount=NUMBERS, ttl_ms=TTLS_MS, flags=st.sampled_from([0, 0, kv.XX]))
     def incr(self, key: bytes, amount: int, ttl_ms: int, flags: int) -> None:
         old = self.living(key)
-        result = self.apply(kv.INCR, key, amount, ttl_ms, flags)
+        result = self.apply(*kv.incr_command(key, amount, ttl_ms=ttl_ms, flags=flags))
         if old is None and flags:
             assert result is None
             return
@@ -282,10 +283,10 @@ class StoreAgainstModel(RuleBasedStateMachine):
     @rule(which=st.integers(0, 2))
     def next_page(self, which: int) -> None:
         scan = self.scans[which % len(self.scans)]
-        page = self.engine.read(self.now_ms, (kv.SCAN, scan.prefix, scan.position, scan.removals))
+        page = self.engine.read(self.now_ms, scan_command(scan.prefix, position=scan.position, removals=scan.removals))
         if not scan.position:
             living = sum(not self.is_dead(item) for item in self.model.values())
-            assert self.engine.read(self.now_ms, (kv.COUNT, b"", 0, 0))[2] == living
+            assert self.engine.read(self.now_ms, count_command(b""))[2] == living
         scan.position, scan.removals, found = page
         assert len(found) <= PAGE
         for key in found:

@@ -11,10 +11,17 @@ from gimmal.store.collection import SET
 from gimmal.store.engine import Engine, backup_chunks
 from gimmal.store.footprint import Footprint
 from gimmal.store.memory.growth import growth
-from gimmal.store.queues import commands as queues
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.sessions import OPEN_SESSION
-from gimmal.store.transactions.commands import ABORT, COMMIT, FINISH, FORGET, PREPARE, RESOLVE
+from gimmal.store.transactions.commands import (
+    ABORT,
+    FINISH,
+    FORGET,
+    RESOLVE,
+    commit_command,
+    prepare_command,
+)
 from gimmal.store.transactions.state import LOCKED
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -22,12 +29,13 @@ from gimmal.wire.codec import integer_of, pack_integer
 from gimmal.wire.commands import is_entry, is_request
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import given_of
+from tests.harness.commands import set_many_command
 
 ID, OTHER, CLIENT = b"i" * 16, b"o" * 16, b"c" * 16
 SHARD = b"{tasks/0}"
 COORDINATOR, HOLD_MS = 3, 2_000
-INCR = kv.INCR, b"k", 1, 0, 0
-PRODUCE = queues.PRODUCE, SHARD, (0, 0, 0), ((b"payload", b"", b""),)
+INCR = kv.incr_command(b"k", 1)
+PRODUCE = queue_commands.produce_command(SHARD, ((b"payload", b"", b""),))
 
 
 class Partition:
@@ -42,10 +50,10 @@ class Partition:
         return self.engine.apply(self.seq, (1, self.now_ms, session, number, 0, command))
 
     def prepare(self, *steps: Command, transaction: bytes = ID) -> Any:
-        return self.apply(PREPARE, transaction, COORDINATOR, HOLD_MS, False, steps)
+        return self.apply(*prepare_command(transaction, steps, coordinator=COORDINATOR, hold_ms=HOLD_MS))
 
     def commit(self, *steps: Command, deadline_ms: int = 0, participants: tuple[int, ...] = ()) -> Any:
-        return self.apply(COMMIT, ID, deadline_ms, participants, steps)
+        return self.apply(*commit_command(ID, steps, deadline_ms=deadline_ms, participants=participants))
 
     def count(self) -> int | None:
         record = self.engine.keys.records.get(b"k")
@@ -74,7 +82,7 @@ def test_at_each_time_either_commit_or_resolve_decides(late_ms: int) -> None:
 
 
 def test_a_decision_stays_until_all_participants_have_finished(partition: Partition) -> None:
-    partition.commit((kv.CHECK, b"k", 0), deadline_ms=2_000, participants=(1, 2))
+    partition.commit(kv.check_command(b"k", version=0), deadline_ms=2_000, participants=(1, 2))
     partition.now_ms = 9_000
     assert [partition.apply(FORGET, ID, (1,)) for _ in range(2)] == [False, False]
     assert partition.apply(RESOLVE, ID, 2, 2_000) is False
@@ -86,21 +94,26 @@ def test_a_decision_stays_until_all_participants_have_finished(partition: Partit
     "command",
     [
         INCR,
-        (kv.SET_MANY, (b"free", b"1", b"k", b"1"), 0),
+        set_many_command((b"free", b"1", b"k", b"1")),
         (kv.DELETE_FOUND, (b"k",), -1, 0),
         (kv.EVICT, b"k", 1),
         (kv.EXPIRE, b"k", 1),
-        (members.PUT_MEMBERS, b"k", SET, (b"m", b""), 0, 0, None),
-        (queues.PRODUCE, SHARD, (0, 0, 0), ((b"later", b"lane", b""),)),
-        (queues.DELETE_IDLE, SHARD, 2),
-        (PREPARE, OTHER, COORDINATOR, HOLD_MS, True, (INCR,)),
-        (COMMIT, OTHER, 0, (), ((kv.CHECK, b"k", 1),)),
+        members.put_members_command(b"k", SET, (b"m", b"")),
+        queue_commands.produce_command(SHARD, ((b"later", b"lane", b""),)),
+        (queue_commands.DELETE_IDLE, SHARD, 2),
+        prepare_command(OTHER, (INCR,), coordinator=COORDINATOR, hold_ms=HOLD_MS, may_wait=True),
+        commit_command(OTHER, (kv.check_command(b"k", version=1),)),
     ],
 )
 def test_apply_refuses_what_a_prepared_transaction_depends_on(partition: Partition, command: Command) -> None:
-    partition.apply(kv.SET, b"k", pack_integer(5), 100, 0, None)
-    partition.apply(queues.DECLARE, SHARD, given_of())
-    assert partition.prepare((kv.CHECK, b"k", 1), (*PRODUCE[:3], ((b"first", b"lane", b""),)))[0] == 0
+    partition.apply(*kv.set_command(b"k", pack_integer(5), ttl_ms=100))
+    partition.apply(queue_commands.DECLARE, SHARD, given_of())
+    assert (
+        partition.prepare(
+            kv.check_command(b"k", version=1), queue_commands.produce_command(SHARD, ((b"first", b"lane", b""),))
+        )[0]
+        == 0
+    )
     partition.now_ms += 200
     before = partition.engine.digest()
     assert partition.apply(*command) == LOCKED
@@ -117,7 +130,7 @@ def test_a_session_keeps_the_reply_of_a_write_and_not_its_refusal_by_a_lock(part
 
 
 def test_finish_writes_keys_at_the_time_of_its_prepare_and_once(partition: Partition) -> None:
-    partition.apply(kv.SET, b"k", pack_integer(5), 100, 0, None)
+    partition.apply(*kv.set_command(b"k", pack_integer(5), ttl_ms=100))
     partition.prepare(INCR, (kv.PERSIST, b"k"))
     partition.now_ms += 5_000
     assert [partition.apply(FINISH, ID, COORDINATOR), partition.apply(FINISH, ID, COORDINATOR)] == [True, False]
@@ -125,28 +138,28 @@ def test_finish_writes_keys_at_the_time_of_its_prepare_and_once(partition: Parti
 
 
 def test_finish_ignores_max_length_and_a_deleted_queue_drops_its_message(partition: Partition) -> None:
-    partition.apply(queues.DECLARE, SHARD, given_of(max_length=1))
+    partition.apply(queue_commands.DECLARE, SHARD, given_of(max_length=1))
     assert partition.prepare(PRODUCE, PRODUCE)[:2] == (Refusal.QUEUE_FULL, 1)
     partition.prepare(PRODUCE)
     partition.prepare(PRODUCE, INCR, transaction=OTHER)
     partition.apply(*PRODUCE)
     partition.apply(FINISH, ID, COORDINATOR)
     assert len(partition.engine.queues.shards[SHARD].messages) == 2
-    partition.apply(queues.DELETE_QUEUE, SHARD)
+    partition.apply(queue_commands.DELETE_QUEUE, SHARD)
     assert (partition.apply(FINISH, OTHER, COORDINATOR), partition.count()) == (True, 1)
 
 
 def test_checks_see_the_state_before_all_steps_and_writes_see_earlier_ones(partition: Partition) -> None:
-    assert partition.commit(INCR, (kv.CHECK, b"k", 0), INCR)[0] == 0
-    assert partition.commit(INCR, (kv.CHECK, b"k", 0))[:2] == (Refusal.CONFLICT, 1)
-    assert partition.commit((kv.SET, b"k", b"\xa1x", 0, 0, None), INCR)[:2] == (Refusal.NOT_AN_INTEGER, 1)
+    assert partition.commit(INCR, kv.check_command(b"k", version=0), INCR)[0] == 0
+    assert partition.commit(INCR, kv.check_command(b"k", version=0))[:2] == (Refusal.CONFLICT, 1)
+    assert partition.commit(kv.set_command(b"k", b"\xa1x"), INCR)[:2] == (Refusal.NOT_AN_INTEGER, 1)
     assert partition.count() == 2
 
 
 def test_a_failed_dry_run_leaves_a_collection_as_it_was(partition: Partition) -> None:
-    partition.apply(members.PUT_MEMBERS, b"k", SET, (b"a", b""), 0, 0, None)
+    partition.apply(*members.put_members_command(b"k", SET, (b"a", b"")))
     before = partition.engine.digest()
-    added, removed = (members.PUT_MEMBERS, b"k", SET, (b"b", b""), 0, 0, None), (kv.DELETE, b"k", None)
+    added, removed = members.put_members_command(b"k", SET, (b"b", b"")), kv.delete_command(b"k")
     assert partition.commit(added, INCR)[1] == 1
     assert partition.commit(removed, added, INCR)[1] == 2
     partition.engine.deleted.free()
@@ -155,31 +168,33 @@ def test_a_failed_dry_run_leaves_a_collection_as_it_was(partition: Partition) ->
 
 
 def test_an_ack_needs_the_present_delivery_and_belongs_to_the_commit(partition: Partition) -> None:
-    partition.apply(queues.DECLARE, SHARD, given_of())
+    partition.apply(queue_commands.DECLARE, SHARD, given_of())
     partition.apply(*PRODUCE)
-    ((number, token),) = partition.apply(queues.GRANT, SHARD, b"default", (CLIENT, b""), 1, (1, 0))
+    ((number, token),) = partition.apply(queue_commands.GRANT, SHARD, b"default", (CLIENT, b""), 1, (1, 0))
 
     def ack(client: bytes = CLIENT, token: int = token) -> Command:
-        return queues.ACK, SHARD, b"default", client, ((number, token),)
+        return queue_commands.ACK, SHARD, b"default", client, ((number, token),)
 
-    assert not is_request((PREPARE, ID, COORDINATOR, HOLD_MS, False, (ack(),)))
+    assert not is_request(prepare_command(ID, (ack(),), coordinator=COORDINATOR, hold_ms=HOLD_MS))
     votes = [partition.commit(INCR, step)[0] for step in (ack(client=OTHER), ack(token=token - 1), ack(), ack())]
     assert votes == [Refusal.STALE_DELIVERY, Refusal.STALE_DELIVERY, 0, Refusal.STALE_DELIVERY]
     assert partition.count() == 1
 
 
 def test_the_work_for_consumer_groups_is_limited(partition: Partition) -> None:
-    partition.apply(queues.DECLARE, SHARD, given_of())
+    partition.apply(queue_commands.DECLARE, SHARD, given_of())
     for group in range(20):
-        partition.apply(queues.CREATE_GROUP, SHARD, b"%d" % group)
+        partition.apply(queue_commands.CREATE_GROUP, SHARD, b"%d" % group)
     fitting = limits.GROUP_WORK_MAX // 20
     assert partition.commit(*[PRODUCE] * (fitting + 1))[:2] == (Refusal.TOO_LARGE, fitting)
 
 
 def test_the_estimate_of_a_prepare_covers_it_and_its_finish(partition: Partition) -> None:
-    steps = (kv.SET, b"k", bytes(1_000), 0, 0, None), (kv.SET_TTL, b"k", 5, None), (kv.INCR, b"l", 1, 0, 0)
+    steps = kv.set_command(b"k", bytes(1_000)), kv.set_ttl_command(b"k", ttl_ms=5), kv.incr_command(b"l", 1)
     engine = partition.engine
-    entries, size_bytes = growth(engine.keys, engine.queues, (PREPARE, ID, COORDINATOR, HOLD_MS, False, steps))
+    entries, size_bytes = growth(
+        engine.keys, engine.queues, prepare_command(ID, steps, coordinator=COORDINATOR, hold_ms=HOLD_MS)
+    )
     partition.prepare(*steps)
     assert 1_000 < engine.keys.footprint.pinned_bytes <= size_bytes
     partition.apply(FINISH, ID, COORDINATOR)
@@ -189,7 +204,7 @@ def test_the_estimate_of_a_prepare_covers_it_and_its_finish(partition: Partition
 
 def test_a_snapshot_has_locks_and_decisions_and_a_backup_has_neither(partition: Partition) -> None:
     empty = partition.engine.digest()
-    partition.commit((kv.CHECK, b"k", 0), deadline_ms=2_000, participants=(1,))
+    partition.commit(kv.check_command(b"k", version=0), deadline_ms=2_000, participants=(1,))
     decided = partition.engine.digest()
     partition.prepare(INCR, transaction=OTHER)
     before = partition.engine
@@ -205,39 +220,39 @@ def test_a_snapshot_has_locks_and_decisions_and_a_backup_has_neither(partition: 
 
 def test_steps_are_limited_by_their_size() -> None:
     def accepts(*steps: Command) -> bool:
-        return is_request((COMMIT, ID, 0, (), steps))
+        return is_request(commit_command(ID, steps))
 
     many = members.REMOVE_MEMBERS, b"k", SET, (b"m",) * 1_000
-    long_key = kv.DELETE, bytes(limits.KEY_BYTES_MAX), None
-    largest = kv.SET, b"k", bytes(limits.VALUE_BYTES_MAX), 0, 0, None
+    long_key = kv.delete_command(bytes(limits.KEY_BYTES_MAX))
+    largest = kv.set_command(b"k", bytes(limits.VALUE_BYTES_MAX))
     assert (accepts(*[many] * 25), accepts(*[many] * 100)) == (True, False)
     assert not accepts(*[long_key] * (limits.MESSAGE_BYTES_MAX // limits.KEY_BYTES_MAX))
     assert (accepts(largest), accepts(largest, largest)) == (True, False)
-    assert not accepts((COMMIT, ID, 0, (), (INCR,)))
+    assert not accepts(commit_command(ID, (INCR,)))
 
 
 def test_a_dry_run_looks_at_each_dedup_id_once(partition: Partition, monkeypatch: pytest.MonkeyPatch) -> None:
-    steps = [(*PRODUCE[:3], ((b"payload", b"", b"%d" % number),)) for number in range(100)]
-    partition.apply(queues.DECLARE, SHARD, given_of(max_length=100))
+    steps = [queue_commands.produce_command(SHARD, ((b"payload", b"", b"%d" % number),)) for number in range(100)]
+    partition.apply(queue_commands.DECLARE, SHARD, given_of(max_length=100))
     assert partition.commit(*steps)[0] == 0
-    refusal = Mock(wraps=queues.produce_refusal)
-    monkeypatch.setattr(queues, "produce_refusal", refusal)
+    refusal = Mock(wraps=queue_commands.produce_refusal)
+    monkeypatch.setattr(queue_commands, "produce_refusal", refusal)
     assert partition.prepare(*steps)[0] == 0
     assert [len(call.args[2]) for call in refusal.call_args_list] == [100]
 
 
 def test_a_prepare_reserves_the_memory_of_its_messages_in_all_groups(partition: Partition) -> None:
-    partition.apply(queues.DECLARE, SHARD, given_of())
+    partition.apply(queue_commands.DECLARE, SHARD, given_of())
     for group in range(20):
-        partition.apply(queues.CREATE_GROUP, SHARD, b"%d" % group)
+        partition.apply(queue_commands.CREATE_GROUP, SHARD, b"%d" % group)
     footprint = partition.engine.keys.footprint
     empty_bytes = footprint.pinned_bytes
     partition.prepare(*[PRODUCE] * 10)
-    partition.apply(queues.DELETE_GROUP, SHARD, b"0")
-    partition.apply(queues.CREATE_GROUP, SHARD, b"a")
-    partition.apply(queues.CREATE_GROUP, SHARD, b"b")
+    partition.apply(queue_commands.DELETE_GROUP, SHARD, b"0")
+    partition.apply(queue_commands.CREATE_GROUP, SHARD, b"a")
+    partition.apply(queue_commands.CREATE_GROUP, SHARD, b"b")
     partition.apply(ABORT, ID)
-    partition.apply(queues.DELETE_GROUP, SHARD, b"b")
+    partition.apply(queue_commands.DELETE_GROUP, SHARD, b"b")
     partition.engine.deleted.free()
     assert footprint.pinned_bytes == empty_bytes
     partition.prepare(*[PRODUCE] * 10)
@@ -246,9 +261,9 @@ def test_a_prepare_reserves_the_memory_of_its_messages_in_all_groups(partition: 
     assert empty_bytes < footprint.pinned_bytes <= prepared_bytes
 
 
-@pytest.mark.parametrize("create", [(queues.CREATE_GROUP,), (CREATE_GROUP_SINCE, 0)], ids=["new", "since"])
+@pytest.mark.parametrize("create", [(queue_commands.CREATE_GROUP,), (CREATE_GROUP_SINCE, 0)], ids=["new", "since"])
 def test_new_groups_cannot_multiply_prepared_messages(partition: Partition, create: tuple[int, ...]) -> None:
-    partition.apply(queues.DECLARE, SHARD, given_of(retention=1_000))
+    partition.apply(queue_commands.DECLARE, SHARD, given_of(retention=1_000))
     partition.prepare(*[PRODUCE] * 1_000)
     results = [partition.apply(create[0], SHARD, b"%d" % group, *create[1:]) for group in range(20)]
     assert results == [True] * 15 + [LOCKED] * 5

@@ -15,7 +15,7 @@ from gimmal.store import keys as kv
 from gimmal.store.channels import PUBLISH
 from gimmal.store.engine import READ_CHUNK, READ_STATE
 from gimmal.store.numbers import SKIP_NUMBERS
-from gimmal.store.queues import commands as queue
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_QUEUE
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command
@@ -102,11 +102,13 @@ BATCHES = st.integers(1, limits.DELIVERIES_MAX)
 DELIVERIES = st.lists(st.tuples(POSITIVE, POSITIVE), min_size=1, max_size=4).map(tuple)
 CLIENTS = st.binary(min_size=16, max_size=16)
 SHAPES |= {
-    queue.QUEUE_STATS: st.tuples(st.just(queue.QUEUE_STATS), KEYS, KEYS),
-    queue.DEAD_LETTERS: st.tuples(st.just(queue.DEAD_LETTERS), KEYS, KEYS, st.integers(0, limits.INTEGER_MAX), BATCHES),
-    queue.DESCRIBE: st.tuples(st.just(queue.DESCRIBE), KEYS),
-    queue.CONSUME: st.tuples(
-        st.just(queue.CONSUME),
+    queue_commands.QUEUE_STATS: st.tuples(st.just(queue_commands.QUEUE_STATS), KEYS, KEYS),
+    queue_commands.DEAD_LETTERS: st.tuples(
+        st.just(queue_commands.DEAD_LETTERS), KEYS, KEYS, st.integers(0, limits.INTEGER_MAX), BATCHES
+    ),
+    queue_commands.DESCRIBE: st.tuples(st.just(queue_commands.DESCRIBE), KEYS),
+    queue_commands.CONSUME: st.tuples(
+        st.just(queue_commands.CONSUME),
         KEYS,
         KEYS,
         st.tuples(CLIENTS, st.binary(max_size=9)),
@@ -118,18 +120,20 @@ SHAPES |= {
             st.integers(0, limits.CONSUME_MAX),
         ),
     ),
-    queue.CANCEL: st.tuples(st.just(queue.CANCEL), KEYS, KEYS, CLIENTS, POSITIVE),
-    queue.DECLARE: st.tuples(
-        st.just(queue.DECLARE), st.just(b"{q/0}"), st.tuples(*[st.none() | st.integers(1, limits.SHARDS_MAX)] * 9)
+    queue_commands.CANCEL: st.tuples(st.just(queue_commands.CANCEL), KEYS, KEYS, CLIENTS, POSITIVE),
+    queue_commands.DECLARE: st.tuples(
+        st.just(queue_commands.DECLARE),
+        st.just(b"{q/0}"),
+        st.tuples(*[st.none() | st.integers(1, limits.SHARDS_MAX)] * 9),
     ),
-    queue.LIST_QUEUES: st.tuples(st.just(queue.LIST_QUEUES), KEYS),
-    queue.UPDATE: st.tuples(
-        st.just(queue.UPDATE), KEYS, st.tuples(*[st.none() | st.integers(1, limits.SHARDS_MAX)] * 9)
+    queue_commands.LIST_QUEUES: st.tuples(st.just(queue_commands.LIST_QUEUES), KEYS),
+    queue_commands.UPDATE: st.tuples(
+        st.just(queue_commands.UPDATE), KEYS, st.tuples(*[st.none() | st.integers(1, limits.SHARDS_MAX)] * 9)
     ),
-    queue.DELETE_QUEUE: st.tuples(st.just(queue.DELETE_QUEUE), KEYS),
-    queue.PURGE: st.tuples(st.just(queue.PURGE), KEYS, KEYS),
-    queue.PRODUCE: st.tuples(
-        st.just(queue.PRODUCE),
+    queue_commands.DELETE_QUEUE: st.tuples(st.just(queue_commands.DELETE_QUEUE), KEYS),
+    queue_commands.PURGE: st.tuples(st.just(queue_commands.PURGE), KEYS, KEYS),
+    queue_commands.PRODUCE: st.tuples(
+        st.just(queue_commands.PRODUCE),
         KEYS,
         st.tuples(TTLS, TTLS, st.integers(0, limits.PRIORITY_MAX)),
         st.lists(st.tuples(VALUES, st.binary(max_size=9), st.binary(max_size=9)), min_size=1, max_size=4).map(tuple),
@@ -149,10 +153,10 @@ SHAPES |= {
         st.lists(st.sampled_from(LOADED), min_size=1, max_size=4).map(tuple),
     ),
     LOAD_DEDUP_IDS: st.tuples(st.just(LOAD_DEDUP_IDS), KEYS, st.tuples(KEYS, POSITIVE, NATURALS)),
-    queue.CANCEL_MESSAGE: st.tuples(st.just(queue.CANCEL_MESSAGE), KEYS, POSITIVE),
-    queue.ACK: st.tuples(st.just(queue.ACK), KEYS, KEYS, CLIENTS, DELIVERIES),
-    queue.NACK: st.tuples(
-        st.just(queue.NACK),
+    queue_commands.CANCEL_MESSAGE: st.tuples(st.just(queue_commands.CANCEL_MESSAGE), KEYS, POSITIVE),
+    queue_commands.ACK: st.tuples(st.just(queue_commands.ACK), KEYS, KEYS, CLIENTS, DELIVERIES),
+    queue_commands.NACK: st.tuples(
+        st.just(queue_commands.NACK),
         KEYS,
         KEYS,
         CLIENTS,
@@ -160,16 +164,28 @@ SHAPES |= {
         st.tuples(st.booleans(), st.none() | TTLS),
         st.binary(max_size=20),
     ),
-    queue.REVOKE: st.tuples(st.just(queue.REVOKE), KEYS, KEYS, CLIENTS, DELIVERIES, st.just((True, None)), KEYS),
-    queue.PASS_ON: st.tuples(st.just(queue.PASS_ON), KEYS, KEYS, CLIENTS, DELIVERIES, TTLS, KEYS),
-    queue.RELEASE_UNSTARTED: st.tuples(st.just(queue.RELEASE_UNSTARTED), KEYS, KEYS, CLIENTS, DELIVERIES),
-    queue.RELEASE_LATER: st.tuples(st.just(queue.RELEASE_LATER), KEYS, KEYS, CLIENTS, DELIVERIES, TTLS),
-    queue.RELEASE: st.tuples(st.just(queue.RELEASE), KEYS, KEYS, CLIENTS, DELIVERIES),
-    queue.EXTEND: st.tuples(
-        st.just(queue.EXTEND), KEYS, KEYS, CLIENTS, DELIVERIES, st.integers(1, limits.LEASE_MS_MAX)
+    queue_commands.REVOKE: st.tuples(
+        st.just(queue_commands.REVOKE), KEYS, KEYS, CLIENTS, DELIVERIES, st.just((True, None)), KEYS
     ),
-    **{code: st.tuples(st.just(code), KEYS, KEYS, BATCHES) for code in (queue.REDRIVE, queue.PURGE_DEAD_LETTERS)},
-    **{code: st.tuples(st.just(code), KEYS, KEYS) for code in (queue.CREATE_GROUP, queue.DELETE_GROUP)},
+    queue_commands.PASS_ON: st.tuples(st.just(queue_commands.PASS_ON), KEYS, KEYS, CLIENTS, DELIVERIES, TTLS, KEYS),
+    queue_commands.RELEASE_UNSTARTED: st.tuples(
+        st.just(queue_commands.RELEASE_UNSTARTED), KEYS, KEYS, CLIENTS, DELIVERIES
+    ),
+    queue_commands.RELEASE_LATER: st.tuples(
+        st.just(queue_commands.RELEASE_LATER), KEYS, KEYS, CLIENTS, DELIVERIES, TTLS
+    ),
+    queue_commands.RELEASE: st.tuples(st.just(queue_commands.RELEASE), KEYS, KEYS, CLIENTS, DELIVERIES),
+    queue_commands.EXTEND: st.tuples(
+        st.just(queue_commands.EXTEND), KEYS, KEYS, CLIENTS, DELIVERIES, st.integers(1, limits.LEASE_MS_MAX)
+    ),
+    **{
+        code: st.tuples(st.just(code), KEYS, KEYS, BATCHES)
+        for code in (queue_commands.REDRIVE, queue_commands.PURGE_DEAD_LETTERS)
+    },
+    **{
+        code: st.tuples(st.just(code), KEYS, KEYS)
+        for code in (queue_commands.CREATE_GROUP, queue_commands.DELETE_GROUP)
+    },
 }
 
 COMMANDS = st.one_of(*SHAPES.values())
@@ -289,13 +305,13 @@ def check_command(command: Command) -> None:
         assert -(2**63) <= arguments[1] < 2**63
     elif code in (kv.SCAN, kv.COUNT, kv.DELETE_PREFIX):
         assert all(type(number) is int and number >= 0 for number in arguments[1:])
-    elif code in (queue.ACK, queue.NACK, queue.RELEASE, queue.EXTEND):
+    elif code in (queue_commands.ACK, queue_commands.NACK, queue_commands.RELEASE, queue_commands.EXTEND):
         assert all(0 < part < 2**63 for delivery in arguments[3] for part in delivery)
     elif code == PUBLISH:
         assert all(0 < len(payload) <= limits.VALUE_BYTES_MAX for payload in arguments[1])
-    elif code == queue.PRODUCE:
+    elif code == queue_commands.PRODUCE:
         assert all(payload for payload, _, _ in arguments[2])
-    elif code == queue.CONSUME:
+    elif code == queue_commands.CONSUME:
         assert len(arguments[2][0]) == 16
         assert all(type(number) is int and number >= 0 for number in arguments[4])
 

@@ -128,7 +128,7 @@ def test_a_command_with_one_spoiled_place_is_refused(spec: commands.Spec) -> Non
         code, *arguments = command = command_of(spec, Random(seed))
         assert commands.is_request(command) is not spec.is_internal
         assert not spec.accepts((*command, 0))
-        assert not arguments or not spec.accepts(command[:-1])
+        assert not arguments or not spec.accepts((code, *arguments[:-1]))
         for index, shape in enumerate(spec.shapes):
             for other in spoiled(shape, arguments[index]):
                 changed = (code, *arguments[:index], other, *arguments[index + 1 :])

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.store.queues import commands as codes
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_QUEUE
 from gimmal.store.queues.message import CAUSES
 from gimmal.types import Command
@@ -30,9 +30,18 @@ def test_names_have_a_maximum_length(code: int) -> None:
         assert not is_well_formed(with_changed(code, 2, b"g" * (limits.QUEUE_NAME_BYTES_MAX + 1)))
 
 
-@pytest.mark.parametrize("code", [codes.ACK, codes.NACK, codes.RELEASE, codes.EXTEND, codes.LEASE_EXPIRED])
+@pytest.mark.parametrize(
+    "code",
+    [
+        queue_commands.ACK,
+        queue_commands.NACK,
+        queue_commands.RELEASE,
+        queue_commands.EXTEND,
+        queue_commands.LEASE_EXPIRED,
+    ],
+)
 def test_the_number_of_deliveries_in_a_command_is_limited(code: int) -> None:
-    place = 3 if code == codes.LEASE_EXPIRED else 4
+    place = 3 if code == queue_commands.LEASE_EXPIRED else 4
     assert is_well_formed(with_changed(code, place, ((MAX, MAX),) * limits.DELIVERIES_MAX))
     for deliveries in (
         ((5, 7),) * (limits.DELIVERIES_MAX + 1),
@@ -51,7 +60,8 @@ def test_the_number_of_deliveries_in_a_command_is_limited(code: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "place"), [(codes.DEAD_LETTERS, 4), (codes.REDRIVE, 3), (codes.PURGE_DEAD_LETTERS, 3)]
+    ("code", "place"),
+    [(queue_commands.DEAD_LETTERS, 4), (queue_commands.REDRIVE, 3), (queue_commands.PURGE_DEAD_LETTERS, 3)],
 )
 def test_a_limit_is_between_one_and_the_maximum_of_a_command(code: int, place: int) -> None:
     assert is_well_formed(with_changed(code, place, limits.DELIVERIES_MAX))
@@ -59,7 +69,7 @@ def test_a_limit_is_between_one_and_the_maximum_of_a_command(code: int, place: i
     assert not is_well_formed(with_changed(code, place, limits.DELIVERIES_MAX + 1))
 
 
-@pytest.mark.parametrize("code", [codes.CONSUME, codes.GRANT])
+@pytest.mark.parametrize("code", [queue_commands.CONSUME, queue_commands.GRANT])
 def test_the_arguments_of_a_consume_are_limited(code: int) -> None:
     assert is_well_formed(with_changed(code, 3, (CLIENT, b"")))
     assert is_well_formed(with_changed(code, 3, (CLIENT, b"n" * limits.QUEUE_NAME_BYTES_MAX)))
@@ -77,10 +87,10 @@ def test_the_arguments_of_a_consume_are_limited(code: int) -> None:
         assert not is_well_formed(with_changed(code, 4, request))
     *_, wanted = BY_CODE[code]
     most: tuple[int, ...] = (limits.CONSUME_MAX, limits.LEASE_MS_MAX)
-    if code == codes.CONSUME:
+    if code == queue_commands.CONSUME:
         most = (limits.CONSUME_MAX, limits.WAIT_MS_MAX, limits.LEASE_MS_MAX, limits.CONSUME_MAX)
     assert is_well_formed(with_changed(code, 5, most))
-    for place, least in enumerate((int(code == codes.GRANT), *(0 for _ in most[1:]))):
+    for place, least in enumerate((int(code == queue_commands.GRANT), *(0 for _ in most[1:]))):
         for bad in (least - 1, most[place] + 1, None, True, 1.0):
             assert not is_well_formed(with_changed(code, 5, (*wanted[:place], bad, *wanted[place + 1 :])))
     assert not is_well_formed(with_changed(code, 5, bytes(wanted[:1] + (0,) * (len(wanted) - 1)))), "numbers, not bytes"
@@ -98,22 +108,22 @@ def test_queue_settings_are_limited() -> None:
         (0, limits.RETRIES_MAX),
         (1, MAX),
     )
-    assert is_well_formed((codes.DECLARE, Q, (None,) * 9))
+    assert is_well_formed((queue_commands.DECLARE, Q, (None,) * 9))
     for place, (least, most) in enumerate(bounds):
         for value, is_good in ((least, True), (most, True), (least - 1, False), (most + 1, False), (True, False)):
             settings = (*(None,) * place, value, *(None,) * (8 - place))
-            assert is_well_formed((codes.DECLARE, Q, settings)) is is_good, (place, value)
-    assert not is_well_formed((codes.DECLARE, Q, (None,) * 5))
-    assert not is_well_formed((codes.DECLARE, Q, [None] * 9))
+            assert is_well_formed((queue_commands.DECLARE, Q, settings)) is is_good, (place, value)
+    assert not is_well_formed((queue_commands.DECLARE, Q, (None,) * 5))
+    assert not is_well_formed((queue_commands.DECLARE, Q, [None] * 9))
 
 
 def test_produced_messages_are_limited() -> None:
     longest = b"k" * limits.KEY_BYTES_MAX
     longest_ms = limits.TTL_MS_MAX
-    assert is_well_formed(with_changed(codes.PRODUCE, 2, (longest_ms, longest_ms, limits.PRIORITY_MAX)))
+    assert is_well_formed(with_changed(queue_commands.PRODUCE, 2, (longest_ms, longest_ms, limits.PRIORITY_MAX)))
     for options in ((longest_ms + 1, 0, 0), (0, longest_ms + 1, 0), (0, 0, 10), (0, 0), [0, 0, 0], 0):
-        assert not is_well_formed(with_changed(codes.PRODUCE, 2, options)), options
-    assert is_well_formed(with_changed(codes.PRODUCE, 3, ((b"p", longest, longest),) * limits.PRODUCE_MAX))
+        assert not is_well_formed(with_changed(queue_commands.PRODUCE, 2, options)), options
+    assert is_well_formed(with_changed(queue_commands.PRODUCE, 3, ((b"p", longest, longest),) * limits.PRODUCE_MAX))
     for messages in (
         ((b"p", b"", b""),) * (limits.PRODUCE_MAX + 1),
         ((b"", b"", b""),),
@@ -129,7 +139,7 @@ def test_produced_messages_are_limited() -> None:
         (b"abc",),
         [(b"p", b"", b"")],
     ):
-        assert not is_well_formed(with_changed(codes.PRODUCE, 3, messages))
+        assert not is_well_formed(with_changed(queue_commands.PRODUCE, 3, messages))
 
 
 def changed_message(place: int, value: Any) -> Command:
@@ -205,26 +215,26 @@ def test_loaded_queues_and_dedup_ids_are_limited() -> None:
 
 def test_the_arguments_of_a_nack_are_limited() -> None:
     for how in ((True, 0), (False, None), (True, limits.TTL_MS_MAX)):
-        assert is_well_formed(with_changed(codes.NACK, 5, how))
+        assert is_well_formed(with_changed(queue_commands.NACK, 5, how))
     over = limits.TTL_MS_MAX + 1
     bad: tuple[Any, ...] = ((1, None), (None, None), (True, -1), (True, over), (True, True), (True,), b"\x01\x00")
     for how in bad:
-        assert not is_well_formed(with_changed(codes.NACK, 5, how)), how
-    assert is_well_formed(with_changed(codes.NACK, 6, bytes(limits.REASON_BYTES_MAX)))
-    assert not is_well_formed(with_changed(codes.NACK, 6, bytes(limits.REASON_BYTES_MAX + 1)))
+        assert not is_well_formed(with_changed(queue_commands.NACK, 5, how)), how
+    assert is_well_formed(with_changed(queue_commands.NACK, 6, bytes(limits.REASON_BYTES_MAX)))
+    assert not is_well_formed(with_changed(queue_commands.NACK, 6, bytes(limits.REASON_BYTES_MAX + 1)))
 
 
 def test_a_lease_extension_must_be_positive() -> None:
-    assert is_well_formed(with_changed(codes.EXTEND, 5, limits.LEASE_MS_MAX))
-    assert not is_well_formed(with_changed(codes.EXTEND, 5, limits.LEASE_MS_MAX + 1))
-    assert not is_well_formed(with_changed(codes.EXTEND, 5, 0))
+    assert is_well_formed(with_changed(queue_commands.EXTEND, 5, limits.LEASE_MS_MAX))
+    assert not is_well_formed(with_changed(queue_commands.EXTEND, 5, limits.LEASE_MS_MAX + 1))
+    assert not is_well_formed(with_changed(queue_commands.EXTEND, 5, 0))
 
 
 def test_the_payloads_of_a_command_count_in_the_size_of_the_log() -> None:
-    plain = commands.size_of(BY_CODE[codes.CREATE_GROUP])
-    large = codes.PRODUCE, Q, (0, 0, 0), ((bytes(1_000), b"k", b"id"),)
-    assert commands.size_of(large) == plain + 1_003 + codes.MESSAGE_BYTES
-    assert commands.size_of(BY_CODE[codes.PRODUCE]) - plain == 7 + 1 + 3 + 2 + 2 * codes.MESSAGE_BYTES
-    for code in (codes.ACK, codes.RELEASE, codes.EXTEND, codes.LEASE_EXPIRED):
-        assert commands.size_of(BY_CODE[code]) == plain + codes.MESSAGE_BYTES
-    assert commands.size_of(BY_CODE[codes.NACK]) == plain + codes.MESSAGE_BYTES + len(b"no")
+    plain = commands.size_of(BY_CODE[queue_commands.CREATE_GROUP])
+    large = queue_commands.PRODUCE, Q, (0, 0, 0), ((bytes(1_000), b"k", b"id"),)
+    assert commands.size_of(large) == plain + 1_003 + queue_commands.MESSAGE_BYTES
+    assert commands.size_of(BY_CODE[queue_commands.PRODUCE]) - plain == 7 + 1 + 3 + 2 + 2 * queue_commands.MESSAGE_BYTES
+    for code in (queue_commands.ACK, queue_commands.RELEASE, queue_commands.EXTEND, queue_commands.LEASE_EXPIRED):
+        assert commands.size_of(BY_CODE[code]) == plain + queue_commands.MESSAGE_BYTES
+    assert commands.size_of(BY_CODE[queue_commands.NACK]) == plain + queue_commands.MESSAGE_BYTES + len(b"no")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cluster.meta.commands import ALTER_ISR, REGISTER, Outcome
 from gimmal.cluster.table import Table
-from gimmal.wire import peer_messages as wire
+from gimmal.wire import peer_messages
 from gimmal.wire.peer_messages import Genesis, MetaReply, MetaRequest
 from tests.sim.cluster.checks.lease_checks import LeaseChecks
 from tests.sim.cluster.checks.raft_checks import RaftChecks
@@ -25,9 +25,30 @@ if TYPE_CHECKING:
 
 _NOT_ABOUT_REPLICAS: Final[frozenset[type]] = frozenset(
     [
-        *(wire.Ping, wire.PingRequest, wire.Ack, wire.Nack, wire.Gossip, wire.ViewDigest, wire.View),
-        *(wire.VoteRequest, wire.Vote, wire.AppendEntries, wire.AppendReply, wire.Heartbeat, wire.HeartbeatReply),
-        *(wire.FetchRows, wire.Hello, wire.ClusterInfo, wire.SizeReport, wire.LatencyReport),
+        *(
+            peer_messages.Ping,
+            peer_messages.PingRequest,
+            peer_messages.Ack,
+            peer_messages.Nack,
+            peer_messages.Gossip,
+            peer_messages.ViewDigest,
+            peer_messages.View,
+        ),
+        *(
+            peer_messages.VoteRequest,
+            peer_messages.Vote,
+            peer_messages.AppendEntries,
+            peer_messages.AppendReply,
+            peer_messages.Heartbeat,
+            peer_messages.HeartbeatReply,
+        ),
+        *(
+            peer_messages.FetchRows,
+            peer_messages.Hello,
+            peer_messages.ClusterInfo,
+            peer_messages.SizeReport,
+            peer_messages.LatencyReport,
+        ),
     ]
 )
 """Messages that never change a replica. A turn with only these, and no new table, needs no check of replicas."""

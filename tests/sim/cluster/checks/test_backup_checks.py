@@ -9,7 +9,7 @@ from gimmal.client.commands import Commands
 from gimmal.client.values import Values
 from gimmal.store.engine import Engine, backup_chunks
 from gimmal.store.footprint import Footprint
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.types import Command
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Wire
@@ -69,10 +69,10 @@ def test_a_mix_of_two_states_is_detected() -> None:
         partition.check([head, old_a, new_b])
 
 
-@pytest.mark.parametrize("write", [set_key("a", 1), (q.PRODUCE, SHARD, (0, 0, 0), ((b"job", b"", b""),))])
+@pytest.mark.parametrize("write", [set_key("a", 1), queue_commands.produce_command(SHARD, ((b"job", b"", b""),))])
 def test_a_missing_write_from_before_the_backup_is_detected(write: Command) -> None:
     partition = Partition()
-    outdated = partition.commit((q.DECLARE, SHARD, given_of()))
+    outdated = partition.commit((queue_commands.DECLARE, SHARD, given_of()))
     partition.commit(write)
     partition.checks.on_start()
     with pytest.raises(Violation, match=ONE_STATE):

@@ -23,9 +23,10 @@ from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
 from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.client.values import Values
 from gimmal.errors import GimmalError, OutOfMemory
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.message import NACKED
 from gimmal.wire.queue_settings import given_of
+from tests.harness.commands import consume_command
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.client import Clients
 from tests.sim.cluster.limits.applications import Application, Applications, padded, unpadded
@@ -111,7 +112,7 @@ class BacklogWorkload:
     # -- the producer -----------------------------------------------------------------------------------------
 
     def _declare(self, shard: bytes) -> Flow[None]:
-        yield queue_call(q.DECLARE, shard, given_of(lease=_LEASE_MS, max_retries=1))
+        yield queue_call(queue_commands.DECLARE, shard, given_of(lease=_LEASE_MS, max_retries=1))
 
     def _fill(self) -> Application:
         numbers = count()
@@ -127,7 +128,9 @@ class BacklogWorkload:
                 yield _PAUSE_S
 
     def _produce(self, shard: bytes, job: str, percent: float) -> Flow[None]:
-        yield queue_call(q.PRODUCE, shard, (0, 0, 0), ((padded(job, self._plan, percent), b"", job.encode()),))
+        yield queue_call(
+            *queue_commands.produce_command(shard, ((padded(job, self._plan, percent), b"", job.encode()),))
+        )
         self._produced.add(job)
 
     def _log_in(self) -> Application:
@@ -142,12 +145,14 @@ class BacklogWorkload:
 
     def _work(self) -> Application:
         yield max(0.0, self._workers_return_at - self._world.now)
-        client, consumer = self._rng.randbytes(q.CLIENT_BYTES), _consumer(self._rng)
+        client, consumer = self._rng.randbytes(queue_commands.CLIENT_BYTES), _consumer(self._rng)
         for request, shard in enumerate(cycle(self._shards), 1):
             if self._is_drained:
                 return
             try:
-                rows = yield queue_call(q.CONSUME, shard, _GROUP, (client, b"worker"), request, (1, 200, 0, 0))
+                rows = yield queue_call(
+                    *consume_command(shard, _GROUP, (client, b"worker"), request=request, count=1, wait_ms=200)
+                )
                 for number, token, attempts, retries, *_, payload in rows:
                     error = yield from with_role(self._handle(unpadded(payload)), is_worker=True)
                     message = Message(str(number), payload, 0.0, attempts, retries)
@@ -176,14 +181,14 @@ class BacklogWorkload:
 
     def _inspect(self, shard: bytes) -> Flow[None]:
         """Count the messages of a queue. Check its dead letters, and redrive them."""
-        ready, in_flight, _, dead, delayed, *_ = yield queue_call(q.QUEUE_STATS, shard, _GROUP)
+        ready, in_flight, _, dead, delayed, *_ = yield queue_call(queue_commands.QUEUE_STATS, shard, _GROUP)
         self._left[shard] = ready + in_flight + dead + delayed
         if dead:
-            letters = yield queue_call(q.DEAD_LETTERS, shard, _GROUP, 0, dead)
+            letters = yield queue_call(queue_commands.DEAD_LETTERS, shard, _GROUP, 0, dead)
             for _, payload, *_, failures in letters:
                 if any(cause == NACKED for _, cause, _, _ in failures) and not self.is_suspended:
                     raise Violation(NO_DEAD_LETTERS, f"{unpadded(payload)} has failed with {failures}")
-            yield queue_call(q.REDRIVE, shard, _GROUP, max(1, len(letters)))
+            yield queue_call(queue_commands.REDRIVE, shard, _GROUP, max(1, len(letters)))
 
     def _check_results(self) -> None:
         if (missing := self._produced - self._handled) and not self.is_suspended:

@@ -4,8 +4,8 @@ import pytest
 
 from gimmal.client.core.calls import Call
 from gimmal.cluster.table import ALIVE
-from gimmal.store.keys import CHECK
-from gimmal.store.transactions.commands import COMMIT
+from gimmal.store.keys import check_command
+from gimmal.store.transactions.commands import commit_command
 from gimmal.wire import commands, limits
 from tests.changes import changed
 from tests.sim.cluster.host import HOME
@@ -24,7 +24,10 @@ def after_large_commits(leader_count: int) -> Cluster:
     # Fewer steps stand for the largest transaction, because that would take seconds of real time.
     with changed(((commands, "_SLOW_STEP_S", lambda step_s: step_s * limits.TRANSACTION_STEPS_MAX / _STEPS),)):
         for key in list(key_by_leader.values())[:leader_count]:
-            call = Call([(partition_of(key), (COMMIT, bytes(16), 0, (), ((CHECK, key.encode(), 0),) * _STEPS))], list)
+            call = Call(
+                [(partition_of(key), commit_command(bytes(16), (check_command(key.encode(), version=0),) * _STEPS))],
+                list,
+            )
             call.waiter = lambda call, now: None
             cluster.clients.start(cluster.clients.machines[0], [call], 5.0)
         world.run(world.now + 0.2)

@@ -29,11 +29,12 @@ from gimmal.client.values import Values
 from gimmal.errors import Conflict, GimmalError, OperationTimeout, OutOfMemory
 from gimmal.store.collection import HASH, SET, SORTED_SET, score_of
 from gimmal.store.engine import Engine
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.testing import ConsistencyViolation, TransactionLedger, TransactionResult
 from gimmal.wire.codec import integer_of
 from gimmal.wire.queue_settings import given_of
+from tests.harness.commands import consume_command
 from tests.sim.cluster.checks.history import DONE, REFUSED, UNKNOWN
 from tests.sim.cluster.checks.liveness import members
 from tests.sim.cluster.client import resume
@@ -337,18 +338,20 @@ class TransactionWorkload:
 
     def _order(self) -> Flow[None]:
         for shard in (_ORDERS, _RECEIPTS):
-            yield queue_call(q.DECLARE, shard, given_of(lease=1_500, backoff=0, max_retries=100))
+            yield queue_call(queue_commands.DECLARE, shard, given_of(lease=1_500, backoff=0, max_retries=100))
         order = self._name("paid:")
-        yield queue_call(q.PRODUCE, _ORDERS, (0, 0, 0), ((order.encode(), b"", b""),))
+        yield queue_call(*queue_commands.produce_command(_ORDERS, ((order.encode(), b"", b""),)))
 
     def _pay(self) -> Flow[None]:
         """Acknowledge an order, transfer money, and produce a receipt. A second try must not pay again."""
-        client = self._rng.randbytes(q.CLIENT_BYTES)
-        rows = yield queue_call(q.CONSUME, _ORDERS, _GROUP, (client, b"payer"), 1, (1, 0, 0, 0))
+        client = self._rng.randbytes(queue_commands.CLIENT_BYTES)
+        rows = yield queue_call(*consume_command(_ORDERS, _GROUP, (client, b"payer"), request=1, count=1))
         for number, token, *_, order in rows * self._rng.choice((1, 2)):
             amounts = {**self._draw_amounts(), order.decode(): 1}
-            receipt = queue_call(q.PRODUCE, _RECEIPTS, (0, 0, 0), ((order, self._rng.choice((b"", b"lane")), b""),))
-            ack = queue_call(q.ACK, _ORDERS, _GROUP, client, ((number, token),))
+            receipt = queue_call(
+                *queue_commands.produce_command(_RECEIPTS, ((order, self._rng.choice((b"", b"lane")), b""),))
+            )
+            ack = queue_call(queue_commands.ACK, _ORDERS, _GROUP, client, ((number, token),))
             yield from self._commit(
                 {**amounts, _ORDERS: 1, _RECEIPTS: 1}, *self._increments(amounts), receipt, ack, order=order
             )
@@ -403,7 +406,7 @@ class TransactionWorkload:
             return int(call.decode([engines[partition].read(0, command)]))
 
         def counts_of(shard: bytes) -> tuple[int, ...]:
-            counts = engines[partition_of(shard.decode())].read(0, (q.QUEUE_STATS, shard, _GROUP))
+            counts = engines[partition_of(shard.decode())].read(0, (queue_commands.QUEUE_STATS, shard, _GROUP))
             return counts if type(counts) is tuple else (0,) * 3
 
         (_, _, acknowledged, *_), (receipts, *_) = counts_of(_ORDERS), counts_of(_RECEIPTS)

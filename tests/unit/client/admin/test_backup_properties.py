@@ -63,7 +63,7 @@ def test_a_loaded_state_is_as_it_was(log: list[Entry], queue_log: list[Entry], b
     assert follower.digest() == loaded.digest()
     assert other_footprint == footprint
 
-    write = kv.SET, b"new", b"\x01", 0, kv.VERSION, None
+    write = kv.set_command(b"new", b"\x01", flags=kv.VERSION)
     number = loaded.apply(len(to_load) + 2, (1, now_ms, 0, 0, 0, write))
     assert number > highest
     assert follower.apply(len(to_load) + 2, (1, now_ms, 0, 0, 0, write)) == number

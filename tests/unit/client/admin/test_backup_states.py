@@ -143,10 +143,10 @@ def test_a_backup_does_not_continue_in_a_new_cluster(after_s: float) -> None:
 def items_of_a_state() -> list[Wire]:
     engine = Engine(Footprint())
     writes: list[Command] = [
-        (kv.SET, b"key", b"\1", 0, 0, None),
-        (lists.PUSH, b"list", (b"\1", b"\2"), 0, True, False),
+        kv.set_command(b"key", b"\1"),
+        lists.push_command(b"list", (b"\1", b"\2"), is_right=True),
         (queue_commands.DECLARE, SHARD, SETTINGS),
-        (queue_commands.PRODUCE, SHARD, (0, 0, 0), ((b"\1", b"", b""),) * 2),
+        queue_commands.produce_command(SHARD, ((b"\1", b"", b""),) * 2),
     ]
     for seq, command in enumerate(writes, 1):
         engine.apply(seq, (1, 0, 0, 0, 0, command))

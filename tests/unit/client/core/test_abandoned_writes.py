@@ -29,7 +29,8 @@ def give_up(client: FakeClient, outcome: Outcome) -> None:
 
 
 def values_sent(client: FakeClient, key: str = KEY) -> list[bytes]:
-    return [operation[5][2] for _, operation in client.operations(kv.SET) if operation[5][1] == key.encode()]
+    commands = [command for _, (*_, command) in client.operations(kv.SET)]
+    return [value for _, its_key, value, *_ in commands if its_key == key.encode()]
 
 
 def fates(trio: Trio, *seconds: float | None) -> None:

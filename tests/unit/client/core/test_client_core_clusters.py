@@ -9,10 +9,10 @@ from gimmal.client.core.calls import GatherCall
 from gimmal.client.core.cluster_check import may_succeed
 from gimmal.cluster.table import FENCED, Table
 from gimmal.errors import NoRoute, OperationTimeout, RemoteProtocolError, Unavailable
-from gimmal.store.queues import commands as wire
 from gimmal.wire.messages import Request
 from tests.harness.cluster.fake_network import CLUSTER, DROP, PARTITIONS, World, only_towards, three_nodes
 from tests.harness.cluster.tables import StaticNode, static_table
+from tests.harness.commands import consume_command
 
 OTHER = CLUSTER[::-1]
 
@@ -65,7 +65,7 @@ def test_a_write_without_a_reply_is_not_retried_in_the_new_cluster() -> None:
 def test_a_waiting_consume_ends_and_its_queue_is_declared_in_the_new_cluster() -> None:
     world = begun_anew()
     client = world.writer()
-    command = wire.CONSUME, b"{q/0}", b"default", (CLUSTER, b"me"), 1, (1, 30_000, 0, 0)
+    command = consume_command(b"{q/0}", b"default", (CLUSTER, b"me"), request=1, count=1, wait_ms=30_000)
     waiting = client.call(lambda commands: GatherCall([(3, command)], 30.0, is_race=True))
     world.fate = only_towards(Request, DROP)
     world.run(0.1)

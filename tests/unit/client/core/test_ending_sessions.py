@@ -7,12 +7,12 @@ import pytest
 from gimmal.client.commands import Commands
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.store import footprint
-from gimmal.store import keys as kv
 from gimmal.store.sessions import SESSION_BYTES
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import Request
 from tests.harness.cluster.fake_network import FakeClient, only_towards
 from tests.harness.cluster.replicated_network import Trio, three_replicas
+from tests.harness.commands import set_many_command
 
 
 def close(client: FakeClient) -> None:
@@ -53,7 +53,7 @@ def test_sessions_that_fill_a_node_do_not_stop_its_workers(monkeypatch: pytest.M
     trio.run(0.2)
     assert not any(delete.result() for delete in deletes)
     serving = trio.cores[trio.leader_address("key")].serving
-    engine, write = serving.served[trio.partition("key")].engine, (kv.SET_MANY, (b"key", b"\1"), 0)
+    engine, write = serving.served[trio.partition("key")].engine, set_many_command((b"key", b"\1"))
     assert serving.components.memory.rejection_of(engine, write) is not None
     assert serving.components.memory.rejection_of(engine, write, is_worker=True) is None
 

@@ -8,6 +8,7 @@ import pytest
 from gimmal.client.queues.consume import consume_any
 from gimmal.errors import InvalidArgument
 from tests.harness.cluster.queue_world import VALUES, Handle, Interrupt, QueueClient, QueueWorld, RunningFlow, payloads
+from tests.harness.counts import Counts
 from tests.slow import slow_after
 
 
@@ -62,7 +63,7 @@ def test_messages_that_a_second_queue_delivers_are_requeued(world: QueueWorld, c
     world.run(1.0)
     (message,) = running.result()
     left = second if message.queue == "a" else first
-    assert left.counts() == (1, 0, 0, 0)
+    assert left.counts() == Counts(pending=1)
     (again,) = left.now(left.consume())
     assert (again.attempts, again.retry_count) == (1, 0)
 
@@ -74,7 +75,7 @@ def test_an_interrupted_consume_requeues_its_messages(world: QueueWorld, client:
     running.interrupt(Interrupt())
     for queue in queues:
         queue.now(queue.produce("x"))
-        assert queue.counts() == (1, 0, 0, 0)
+        assert queue.counts() == Counts(pending=1)
 
 
 @pytest.mark.parametrize("seed", slow_after(2, range(5)))

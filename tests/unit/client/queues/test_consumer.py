@@ -37,7 +37,7 @@ from gimmal.errors import (
     RemoteProtocolError,
     StaleLease,
 )
-from gimmal.store.queues import commands as wire
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire.queue_settings import Settings, given_of
 
 PATIENCE_S = 10.0
@@ -285,16 +285,20 @@ def test_an_error_without_a_text_or_traceback_does_not_stop_a_consumer(run: Any,
 
 def test_a_handler_that_returns_acks_and_one_that_raises_nacks() -> None:
     core = ConsumerCore(queue_shards(), Values(), ConsumerOptions("me", "default", 1, None, pass_message=False))
-    assert core.settlement_for(message(1), None) == (wire.ACK,)
-    assert core.settlement_for(message(1), ValueError("no user")) == (wire.NACK, (True, None), b"ValueError: no user")
+    assert core.settlement_for(message(1), None) == (queue_commands.ACK,)
+    assert core.settlement_for(message(1), ValueError("no user")) == (
+        queue_commands.NACK,
+        (True, None),
+        b"ValueError: no user",
+    )
     assert core.settlement_for(message(1), SystemExit(3))[2] == b"SystemExit: 3"
 
 
 def test_a_conflict_is_no_failure_of_the_message() -> None:
     core = ConsumerCore(queue_shards(), Values(), ConsumerOptions("me", "default", 1, None, pass_message=False))
-    assert core.settlement_for(message(1), Conflict("the key has changed")) == (wire.RELEASE_LATER, 2)
+    assert core.settlement_for(message(1), Conflict("the key has changed")) == (queue_commands.RELEASE_LATER, 2)
     often = replace(message(1), attempts=5_000)
-    assert core.settlement_for(often, Conflict("the key has changed")) == (wire.RELEASE_LATER, 1_000)
+    assert core.settlement_for(often, Conflict("the key has changed")) == (queue_commands.RELEASE_LATER, 1_000)
 
 
 def caused(cause: BaseException | None = None, *, context: BaseException | None = None) -> Exception:
@@ -306,13 +310,13 @@ def caused(cause: BaseException | None = None, *, context: BaseException | None 
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (OutOfMemory("full"), wire.RELEASE_LATER),
-        (OperationTimeout("late", maybe_applied=True), wire.RELEASE_LATER),
-        (caused(caused(context=OutOfDisk("full"))), wire.RELEASE_LATER),
-        (ExceptionGroup("tasks", [NoRoute("down"), caused(OutOfMemory("full"))]), wire.RELEASE_LATER),
-        (ExceptionGroup("tasks", [NoRoute("down"), ValueError()]), wire.NACK),
-        (LockNotAvailable("busy"), wire.NACK),
-        (caused(ValueError()), wire.NACK),
+        (OutOfMemory("full"), queue_commands.RELEASE_LATER),
+        (OperationTimeout("late", maybe_applied=True), queue_commands.RELEASE_LATER),
+        (caused(caused(context=OutOfDisk("full"))), queue_commands.RELEASE_LATER),
+        (ExceptionGroup("tasks", [NoRoute("down"), caused(OutOfMemory("full"))]), queue_commands.RELEASE_LATER),
+        (ExceptionGroup("tasks", [NoRoute("down"), ValueError()]), queue_commands.NACK),
+        (LockNotAvailable("busy"), queue_commands.NACK),
+        (caused(ValueError()), queue_commands.NACK),
     ],
 )
 def test_a_full_or_unavailable_store_is_no_failure_of_the_message(error: Exception, code: int) -> None:
@@ -326,7 +330,10 @@ def test_only_new_messages_slow_a_consumer_down_on_a_full_store(caplog: pytest.L
     full = OutOfMemory("full")
     pauses_s = [core.end_handler(message(number), full, 0.0)[1] for number in range(10)]
     assert 0 < pauses_s[0] < pauses_s[1] < pauses_s[-1] <= 1.0
-    assert core.end_handler(replace(message(1), attempts=50), full, 0.0) == ((wire.RELEASE_LATER, 60_000), 0.0)
+    assert core.end_handler(replace(message(1), attempts=50), full, 0.0) == (
+        (queue_commands.RELEASE_LATER, 60_000),
+        0.0,
+    )
     core.end_handler(message(10), None, 0.0)
     assert core.end_handler(message(11), full, 60.0)[1] == pauses_s[0]
     assert levels(caplog)["WARNING"] == 2

@@ -7,10 +7,11 @@ import pytest
 from gimmal.client.deliveries import Message
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
 from gimmal.client.queues.feed import ACK, HOLD_S, receipt_in
-from gimmal.client.queues.settle import Settlement, settle_one
-from gimmal.store.queues import commands as wire
+from gimmal.client.queues.settle import Settlement, nack_settlement, settle_one
+from gimmal.store.queues import commands as queue_commands
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueWorld, RunningFlow, cut_off
 from tests.harness.cluster.transactions import Steps
+from tests.harness.counts import Counts
 
 STEP_S = 0.001
 
@@ -66,9 +67,9 @@ def test_a_backlog_takes_few_requests_and_acks(shards: int, most: int) -> None:
     queue = queue_with(2_000, shards=shards)
     driver = Driver(queue)
     driver.handle(2_000)
-    assert (sorted(driver.seen), queue.counts()) == (list(range(2_000)), (0, 0, 2_000, 0))
-    assert len(queue.client.sent_operations(wire.CONSUME)) <= most
-    assert len(queue.client.sent_operations(wire.ACK)) <= most
+    assert (sorted(driver.seen), queue.counts()) == (list(range(2_000)), Counts(completed=2_000))
+    assert len(queue.client.sent_operations(queue_commands.CONSUME)) <= most
+    assert len(queue.client.sent_operations(queue_commands.ACK)) <= most
 
 
 def test_one_worker_keeps_the_order_when_it_returns_messages() -> None:
@@ -82,7 +83,7 @@ def test_one_worker_keeps_the_order_when_it_returns_messages() -> None:
 
     driver.handler = handle
     driver.handle(200)
-    assert queue.client.sent_operations(wire.RELEASE_UNSTARTED)
+    assert queue.client.sent_operations(queue_commands.RELEASE_UNSTARTED)
     assert driver.seen == list(range(200))
 
 
@@ -90,8 +91,8 @@ def test_an_ack_leaves_behind_the_next_request() -> None:
     queue = queue_with(5, "key")
     driver = Driver(queue, prefetch=0)
     driver.handle(5)
-    consumes = {operation[0]: where for where, operation in queue.client.sent_operations(wire.CONSUME)}
-    acks = queue.client.sent_operations(wire.ACK)
+    consumes = {operation[0]: where for where, operation in queue.client.sent_operations(queue_commands.CONSUME)}
+    acks = queue.client.sent_operations(queue_commands.ACK)
     assert [consumes[operation[0] - 1] for _, operation in acks] == [where for where, _ in acks]
     assert driver.seen == list(range(5))
 
@@ -100,8 +101,8 @@ def test_a_limited_queue_gives_a_fast_consumer_one_message_at_a_time() -> None:
     queue = queue_with(30, max_in_flight=9)
     driver = Driver(queue)
     driver.handle(30)
-    assert [len(operation[5][4]) for _, operation in queue.client.sent_operations(wire.ACK)] == [1] * 30
-    assert len(queue.client.sent_operations(wire.CONSUME)) == 31
+    assert [len(deliveries) for *_, deliveries in queue.client.sent_commands(queue_commands.ACK)] == [1] * 30
+    assert len(queue.client.sent_operations(queue_commands.CONSUME)) == 31
 
 
 def test_shards_that_reply_together_fill_no_credit_that_they_withhold() -> None:
@@ -127,11 +128,11 @@ def test_each_settlement_is_sent_and_none_for_a_message_that_its_handler_has_set
     def handle(message: Message) -> Settlement:
         if message.payload == 200:
             queue.shards.deliveries.remove([receipt_in(message)])
-        return ACK if message.payload % 2 else (wire.NACK, (False, None), b"error %d" % message.payload)
+        return ACK if message.payload % 2 else nack_settlement(b"error %d" % message.payload, requeue=False)
 
     driver.handler = handle
     driver.handle(300)
-    assert queue.counts() == (0, 1, 150, 149)
+    assert queue.counts() == Counts(in_progress=1, completed=150, dead_letter=149)
 
 
 @pytest.mark.slow
@@ -169,7 +170,7 @@ def test_a_handler_that_runs_on_after_its_ack_loses_no_lease(
         steps.buffer.ack(queue.shards, receipt)
         queue.now(steps.commit())
     else:
-        queue.now(queue.begin(settle_one(queue.shards, wire.ACK, receipt)))
+        queue.now(queue.begin(settle_one(queue.shards, queue_commands.ACK, receipt)))
     due = core.renewals.take_due(1_000.0)
     core.renewals.on_renewed(due, queue.now(queue.begin(core.renew(due))), 1_000.0)
     assert (due, core.renewals.take_due(2_000.0), "lease lost" in caplog.text) == ([receipt], [], False)

@@ -7,6 +7,7 @@ import pytest
 from gimmal.client.queues.consume import consume_any
 from tests.harness.cluster.fake_network import three_nodes
 from tests.harness.cluster.queue_world import VALUES, QueueWorld, payloads
+from tests.harness.counts import Counts
 
 NUMBERS = VALUES.typed(list[int])
 
@@ -24,7 +25,7 @@ def test_a_consume_returns_the_messages_behind_them(shards: int, most: int) -> N
         running = queue.consume(most=most)
         world.run(3.0)
         found += payloads(running.result())
-    assert (found, queue.counts()) == ([[7]], (40, 1, 0, 0))
+    assert (found, queue.counts()) == ([[7]], Counts(pending=40, in_progress=1))
 
 
 def test_an_old_consumer_leaves_all_retries_and_the_order_of_a_group_key_to_a_new_one() -> None:
@@ -47,7 +48,7 @@ def test_a_payload_that_fits_no_consumer_becomes_a_dead_letter_in_the_end(monkey
     queue.now(queue.produce("x"))
     queue.consume(timeout=5.0)
     world.run(5.0)
-    assert queue.counts() == (0, 0, 0, 1)
+    assert queue.counts() == Counts(dead_letter=1)
 
 
 def test_a_consume_returns_although_such_messages_keep_coming(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,7 +87,11 @@ def test_a_consume_of_several_queues_delivers_the_other_message_once(*, is_waiti
     running = running or typed.begin(flow)
     world.run(2.0)
     (message,) = running.result()
-    assert (message.payload, typed.counts(), other.counts()) == ("y", (1, 0, 1, 0), (0, 1, 1, 0))
+    assert (message.payload, typed.counts(), other.counts()) == (
+        "y",
+        Counts(pending=1, completed=1),
+        Counts(in_progress=1, completed=1),
+    )
 
 
 @pytest.mark.parametrize("level", [1, 2])

@@ -11,11 +11,13 @@ from gimmal.client.core.pending import LateReplies
 from gimmal.client.queues import admin
 from gimmal.client.queues.consume import Consume
 from gimmal.errors import ClientClosed, NoRoute, OperationTimeout
-from gimmal.store.queues import commands as wire
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire.codec import unpack_value
 from gimmal.wire.messages import Message, Reply
 from tests.harness.cluster.fake_network import DROP, only_towards
 from tests.harness.cluster.queue_world import VALUES, Interrupt, QueueClient, QueueWorld, fill, payloads
+from tests.harness.commands import consume_command
+from tests.harness.counts import Counts
 
 
 @pytest.fixture
@@ -87,7 +89,7 @@ def test_waiting_consumes_cost_few_calls(world: QueueWorld, client: QueueClient)
     queue = client.queue("q", shards=1)
     trips = [queue.consume(timeout=float("inf")) for _ in range(50)]
     world.run(10 * 60.0)
-    assert len(client.sent_operations(wire.CONSUME)) <= 50 * 11
+    assert len(client.sent_operations(queue_commands.CONSUME)) <= 50 * 11
     assert len(client.table_requests()) <= 10 * 60 / 5
     assert not any(trip.is_done for trip in trips)
 
@@ -123,10 +125,10 @@ def test_a_long_wait_is_split_into_several_requests(world: QueueWorld, client: Q
     queue = client.queue("q", shards=1)
     trip = queue.consume(timeout=195.0)
     world.run(194.0)
-    waits = [op[5][5][1] for _, op in client.sent_operations(wire.CONSUME)]
+    waits = [wait_ms for *_, (_, wait_ms, _, _) in client.sent_commands(queue_commands.CONSUME)]
     assert waits[:-1] == [60_000] * 3
     assert 14_000 < waits[-1] <= 15_000
-    requests = [op[5][4] for _, op in client.sent_operations(wire.CONSUME)]
+    requests = [request for *_, request, _ in client.sent_commands(queue_commands.CONSUME)]
     assert len(set(requests)) == len(requests)
     queue.now(queue.produce("a"))
     assert payloads(trip.result()) == ["a"]
@@ -153,9 +155,9 @@ def test_a_consume_sends_its_own_lease_duration(world: QueueWorld, client: Queue
     queue.now(queue.produce("a"))
     queue.now(queue.consume(lease=2.5))
     world.run(2.0)
-    assert queue.counts() == (0, 1, 0, 0)
+    assert queue.counts() == Counts(in_progress=1)
     world.run(1.0)
-    assert queue.counts() == (1, 0, 0, 0)
+    assert queue.counts() == Counts(pending=1)
 
 
 # -- faults -----------------------------------------------------------------------------------------------------
@@ -170,10 +172,9 @@ def test_a_new_leader_gets_the_request_with_the_remaining_wait(world: QueueWorld
     other = next(row.name for row in world.table.nodes if row.name != leader)
     world.become(world.with_leaders({home: other}))
     world.run(1.0)
-    first, second = [op[5] for _, op in client.sent_operations(wire.CONSUME)]
-    assert second[4] == first[4], "it is the same request"
-    assert first[5][1] == pytest.approx(9_000, abs=50)
-    assert second[5][1] == pytest.approx(6_000, abs=50)
+    consumes = client.sent_commands(queue_commands.CONSUME)
+    assert len({request for *_, request, _ in consumes}) == 1, "it is the same request"
+    assert [wait_ms for *_, (_, wait_ms, _, _) in consumes] == pytest.approx([9_000, 6_000], abs=50)
     queue.now(queue.produce("a"))
     assert payloads(trip.result()) == ["a"]
 
@@ -209,7 +210,7 @@ def test_a_consume_is_sent_again_when_its_connection_breaks(world: QueueWorld, c
     assert produced.result()
     assert payloads(trip.result()) == ["a"]
     assert trip.result()[0].attempts == 1
-    requests = {op[5][4] for _, op in client.sent_operations(wire.CONSUME)}
+    requests = {request for *_, request, _ in client.sent_commands(queue_commands.CONSUME)}
     assert len(requests) == 1
 
 
@@ -255,7 +256,7 @@ def test_an_interrupted_consume_leaves_no_message_in_flight(world: QueueWorld, c
     trip.interrupt(Interrupt())
     queue.now(queue.produce_many(range(6)))
     assert isinstance(trip.error(), Interrupt)
-    assert queue.counts() == (6, 0, 0, 0)
+    assert queue.counts() == Counts(pending=6)
     assert Counter(client.names())["cancel consume"] == 3
     assert client.at.partitions() == frozenset()
 
@@ -267,7 +268,7 @@ def test_an_interrupted_consume_returns_messages_that_are_on_their_way(world: Qu
     client.flush()
     trip.interrupt(Interrupt())
     world.run(0.5)
-    assert queue.counts() == (2, 0, 0, 0)
+    assert queue.counts() == Counts(pending=2)
     (message,) = queue.now(queue.consume())
     assert (message.payload, message.attempts, message.retry_count) == ("a", 1, 0)
 
@@ -285,7 +286,7 @@ def test_a_consume_interrupted_between_two_requests_returns_the_messages_of_the_
     assert not trip.is_done
     trip.interrupt(Interrupt())
     world.run(1.0)
-    assert queue.counts() == (11, 0, 0, 0)
+    assert queue.counts() == Counts(pending=11)
 
 
 def test_closing_the_client_ends_its_consumes(world: QueueWorld, client: QueueClient) -> None:
@@ -309,7 +310,7 @@ def test_closing_the_client_returns_its_messages_and_cancels_new_requests(
     client.finished(client.core.abort("closed"))
     client.is_alive = False
     world.run(0.001)  # the release leaves with the batch after the last delivery
-    assert other.counts() == (9, 0, 0, 0)
+    assert other.counts() == Counts(pending=9)
     assert all(message.retry_count == 0 for message in other.now(other.consume(most=9)))
 
 
@@ -326,7 +327,7 @@ def test_an_unreadable_payload_is_nacked_and_the_other_messages_are_returned(
         trip = queue.consume(most=3)
         world.run(0.1)
         assert isinstance(trip.error(), ZeroDivisionError)
-    assert queue.counts() == (0, 2, 0, 1)
+    assert queue.counts() == Counts(in_progress=2, dead_letter=1)
     plan = admin.dead_letters(queue.shards, b"default", 10, client.values.decode)
     (letter,) = queue.now(queue.begin(plan))
     assert (letter.payload, letter.reason) == (VALUES.encode("bad"), "nack")
@@ -350,18 +351,18 @@ def test_additional_messages_of_a_second_reply_are_returned(world: QueueWorld, c
     world.run(1.5)  # no reply within the timeout: this one is on its way
     other.produce("a")
     world.run(1.2)  # the request has been repeated
-    assert len(client.sent_operations(wire.CONSUME)) == 2
+    assert len(client.sent_operations(queue_commands.CONSUME)) == 2
     assert trip.result() == []
     assert client.names()[-1] == "consume"
     world.run(3.0)
     assert client.names()[-1] == "release"
     world.fate = lambda address, message: 0.001
     world.run(2.0)
-    assert queue.counts() == (1, 0, 0, 0)
+    assert queue.counts() == Counts(pending=1)
 
 
 def consume_call(number: int) -> Call[Any]:
-    call = GatherCall([(3, (wire.CONSUME, b"{q/0}", b"g", (b"c" * 16, b"me"), 1, (10, 0, 0, 0)))])
+    call = GatherCall([(3, consume_command(b"{q/0}", b"g", (b"c" * 16, b"me"), request=1, count=10))])
     call.first, call.deadline = number, 100.0
     return call
 
@@ -380,7 +381,7 @@ def test_a_late_reply_is_returned_except_for_messages_of_the_first_reply() -> No
     assert late_replies.on_reply(7, None) is None
     release = late_replies.on_reply(7, (row(2, 5), row(3, 9)))
     assert release is not None
-    assert release.parts == ((3, (wire.RELEASE, b"{q/0}", b"g", b"c" * 16, ((3, 9),))),)
+    assert release.parts == ((3, (queue_commands.RELEASE, b"{q/0}", b"g", b"c" * 16, ((3, 9),))),)
     for taken in ((), None, UNANSWERED):
         call.results[0] = taken
         release = late_replies.on_reply(7, (row(3, 9),))

@@ -17,12 +17,13 @@ from gimmal.errors import (
     QueueSettingsMismatch,
     StaleLease,
 )
-from gimmal.store.queues import commands as wire
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING
 from gimmal.wire.messages import Reply
 from gimmal.wire.queue_settings import VERSION, given_of
 from tests.harness.cluster.fake_network import DROP, only_towards
 from tests.harness.cluster.queue_world import VALUES, QueueClient, QueueWorld, fill
+from tests.harness.counts import Counts
 
 
 @pytest.fixture
@@ -58,7 +59,7 @@ def test_another_handle_of_the_same_client_does_not_declare_again(client: QueueC
 def test_all_shards_are_declared_at_once_with_the_full_settings(client: QueueClient) -> None:
     queue = client.queue("q", shards=8, lease=2.0)
     queue.declare()
-    declared = [op[5] for _, op in client.sent_operations(CHOOSE, DECLARE_SIBLING)]
+    declared = client.sent_commands(CHOOSE, DECLARE_SIBLING)
     assert declared[0][:3] == (CHOOSE, b"{q/0}", given_of(lease=2_000, shards=8))
     full = (20, 2_000, 500, 300_000, 8, 0, 0, 10)
     assert sorted((key, settings[:VERSION]) for _, key, settings, _ in declared[1:]) == [
@@ -82,7 +83,7 @@ def test_another_shape_of_the_data_is_refused_and_an_omitted_one_is_not(world: Q
 def test_a_queue_name_with_a_hash_tag_is_in_the_partition_of_that_key(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("jobs{user7}")
     queue.now(queue.produce("a"))
-    assert {op[5][1] for _, op in client.sent_operations()} == {b"jobs{user7}/"}
+    assert {shard for _, shard, *_ in client.sent_commands()} == {b"jobs{user7}/"}
     assert {op[1] for _, op in client.sent_operations()} == {world.partition("user7")}
 
 
@@ -131,7 +132,7 @@ def test_a_produce_whose_reply_is_lost_is_applied_once(world: QueueWorld, client
     world.fate = lambda address, message: 0.001
     world.run(3.0)
     assert trip.result()
-    assert len(client.sent_operations(wire.PRODUCE)) >= 3
+    assert len(client.sent_operations(queue_commands.PRODUCE)) >= 3
     assert queue.counts()[0] == 2
 
 
@@ -148,7 +149,7 @@ def test_more_than_1000_messages_take_several_commands(world: QueueWorld, client
     trip = queue.produce_many(range(2_500))
     world.run(1.0)
     ids = trip.result()
-    assert [len(op[5][3]) for _, op in client.sent_operations(wire.PRODUCE)] == [1_000, 1_000, 500]
+    assert [len(messages) for *_, messages in client.sent_commands(queue_commands.PRODUCE)] == [1_000, 1_000, 500]
     assert [int(message_id[2:]) for message_id in ids] == list(range(int(ids[0][2:]), int(ids[0][2:]) + 2_500))
     trip = queue.consume(most=2_500)
     world.run(1.0)
@@ -160,7 +161,7 @@ def test_more_than_4_mebibytes_take_several_commands(world: QueueWorld, client: 
     trip = queue.produce_many([b"x" * 1_500_000] * 5)
     world.run(1.0)
     assert len(trip.result()) == 5
-    assert [len(op[5][3]) for _, op in client.sent_operations(wire.PRODUCE)] == [2, 2, 1]
+    assert [len(messages) for *_, messages in client.sent_commands(queue_commands.PRODUCE)] == [2, 2, 1]
 
 
 def test_an_empty_batch_sends_no_request(client: QueueClient) -> None:
@@ -216,7 +217,7 @@ def test_an_acknowledged_message_is_deleted_and_a_second_ack_is_accepted(client:
     queue.now(queue.ack(first))
     queue.now(queue.ack(first))
     queue.now(queue.ack(second.id))
-    assert queue.counts() == (0, 0, 2, 0)
+    assert queue.counts() == Counts(completed=2)
     assert client.at.partitions() == frozenset()
 
 
@@ -248,7 +249,7 @@ def test_an_id_that_is_in_flight_in_two_groups_requires_the_message(world: Queue
         queue.now(queue.ack(one.id))
     queue.now(queue.ack(other))
     queue.now(queue.ack(one.id))
-    assert queue.counts() == queue.counts("g") == (0, 0, 1, 0)
+    assert queue.counts() == queue.counts("g") == Counts(completed=1)
 
 
 def test_a_message_of_another_queue_is_refused(client: QueueClient) -> None:
@@ -291,7 +292,7 @@ def test_a_nack_counts_and_the_third_makes_a_dead_letter(world: QueueWorld, clie
     (letter,) = queue.now(queue.begin(admin.dead_letters(queue.shards, b"default", 10, VALUES.decode)))
     assert letter.reason == "rejected"
     assert queue.now(queue.begin(admin.purge_dead_letters(queue.shards, b"default"))) == 1
-    assert queue.counts() == (0, 0, 0, 0)
+    assert queue.counts() == Counts()
 
 
 def test_a_client_that_was_paused_between_two_requests_returns_no_message_twice(
@@ -380,13 +381,13 @@ def test_a_group_that_is_missing_in_one_shard_is_created_there_again(world: Queu
     queue.now(queue.begin(admin.create_group(queue.shards, b"g")))
     queue.now(queue.produce_many(range(6)))
     world.lose(b"{q/1}")
-    assert queue.counts("g") == (4, 0, 0, 0)
+    assert queue.counts("g") == Counts(pending=4)
     queue.now(queue.produce_many(range(6)))
-    assert queue.counts("g") == (10, 0, 0, 0)
+    assert queue.counts("g") == Counts(pending=10)
     world.lose(b"{q/0}")
     plain = world.client().queue("q")
     queue.now(queue.produce_many(range(6)))
-    assert plain.counts("g") == (12, 0, 0, 0)
+    assert plain.counts("g") == Counts(pending=12)
 
 
 def test_a_redrive_does_not_exceed_its_limit(world: QueueWorld, client: QueueClient) -> None:
@@ -395,7 +396,7 @@ def test_a_redrive_does_not_exceed_its_limit(world: QueueWorld, client: QueueCli
     for message in queue.now(queue.consume(most=9)):
         queue.now(queue.nack(message, requeue=False))
     assert queue.now(queue.begin(admin.redrive(queue.shards, b"default", 4))) == 4
-    assert queue.counts() == (4, 0, 0, 5)
+    assert queue.counts() == Counts(pending=4, dead_letter=5)
     letters = queue.now(queue.begin(admin.dead_letters(queue.shards, b"default", 2, VALUES.decode)))
     assert len(letters) == 2
 
@@ -424,4 +425,4 @@ def test_a_new_leader_continues_all_operations(world: QueueWorld, client: QueueC
     world.run(5.0)
     assert len({trip.result() for trip in trips}) == 5
     queue.now(queue.ack(held))
-    assert queue.counts() == (14, 0, 1, 0)
+    assert queue.counts() == Counts(pending=14, completed=1)

@@ -9,10 +9,11 @@ import pytest
 from gimmal.client.flows import Flow
 from gimmal.client.queues import admin, settle
 from gimmal.errors import GroupNotFound, InvalidArgument, QueueNotFound, StaleLease
-from gimmal.store.queues import commands as wire
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.declaring import CHOOSE
 from gimmal.wire.queue_settings import VERSION
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueClient, QueueWorld
+from tests.harness.counts import Counts
 
 
 @pytest.fixture
@@ -47,7 +48,7 @@ def test_reading_never_creates_a_queue(world: QueueWorld, client: QueueClient) -
         error = trip.error()
         assert type(error) is QueueNotFound
         assert "queue 'q' does not exist" in str(error)
-    assert client.sent_operations(wire.DECLARE, CHOOSE) == []
+    assert client.sent_operations(queue_commands.DECLARE, CHOOSE) == []
     first = world.client().queue("q", max_retries=10)
     assert first.now(first.produce("a"))
 
@@ -73,7 +74,7 @@ def test_lost_shards_are_declared_again_with_the_same_settings(world: QueueWorld
         world.lose(*lost)
         client.requests.clear()
         assert len(queue.now(queue.produce_many(["b"] * 4))) == 4
-        again = {(op[5][1], op[5][2][:VERSION]) for _, op in client.sent_operations(wire.DECLARE)}
+        again = {(shard, given[:VERSION]) for _, shard, given in client.sent_commands(queue_commands.DECLARE)}
         assert again >= {(shard, (9, 30_000, 500, 300_000, 4, 0, 0, 10)) for shard in lost}
     world.lose(b"{q/0}")
     assert queue.now(queue.consume(most=10))
@@ -110,7 +111,7 @@ def test_the_next_produce_to_a_deleted_queue_creates_a_new_one(
     assert do(world, queue, queue.shards.delete()) is None
     assert type(waiting.error()) is QueueNotFound
     assert type(do(world, queue, queue.shards.delete())) is QueueNotFound
-    stale = do(world, plain, settle.settle_one(plain.shards, wire.ACK, old._receipt))
+    stale = do(world, plain, settle.settle_one(plain.shards, queue_commands.ACK, old._receipt))
     assert isinstance(stale, StaleLease)
     assert "was deleted" in str(stale)
     assert do(world, queue, admin.queues(client.book)) == []
@@ -118,7 +119,7 @@ def test_the_next_produce_to_a_deleted_queue_creates_a_new_one(
     (found,) = do(world, queue, admin.queues(client.book))
     assert (found.settings["max_retries"], found.settings["shards"]) == (20, 1), "like a new queue"
     assert int(message_id.split("-")[1]) > int(old.id.split("-")[1])
-    trip = plain.settle(wire.ACK, old)
+    trip = plain.settle(queue_commands.ACK, old)
     world.run(0.1)
     assert isinstance(trip.error(), StaleLease), "a message id of the old queue is unknown in the new one"
     assert [message.payload for message in plain.now(plain.consume(most=9))] == ["new"]
@@ -192,9 +193,9 @@ def test_an_update_that_reached_only_the_first_shard_is_completed_by_the_next_on
     queue = client.queue("q", shards=3)
     queue.declare()
     given = (7, *(None,) * 8)
-    (settings,) = do(world, queue, queue.shards.call([(0, (wire.UPDATE, given))]))
+    (settings,) = do(world, queue, queue.shards.call([(0, (queue_commands.UPDATE, given))]))
     assert do(world, queue, queue.shards.update(given)) is None
-    stored = do(world, queue, queue.shards.call([(shard, (wire.DESCRIBE,)) for shard in range(3)]))
+    stored = do(world, queue, queue.shards.call([(shard, (queue_commands.DESCRIBE,)) for shard in range(3)]))
     assert [description[0] for description in stored] == [settings] * 3
 
 
@@ -255,7 +256,7 @@ def test_a_purge_drops_waiting_messages_and_keeps_those_in_flight(world: QueueWo
     held = queue.now(queue.consume(most=4))
     queue.now(queue.nack(held[0], requeue=False))
     assert do(world, queue, admin.purge(queue.shards, b"default")) == 7
-    assert queue.counts() == (0, 3, 0, 1)
+    assert queue.counts() == Counts(in_progress=3, dead_letter=1)
     queue.now(queue.nack(held[1], delay_ms=0))
     assert [message.id for message in queue.now(queue.consume(most=9))] == [held[1].id]
     assert do(world, queue, admin.purge_dead_letters(queue.shards, b"default")) == 1

@@ -10,6 +10,7 @@ from gimmal.errors import GroupNotFound, InvalidArgument, QueueNotFound
 from gimmal.store.queues.peek import PEEK
 from gimmal.wire import limits
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueWorld, payloads
+from tests.harness.counts import Counts
 
 
 @pytest.fixture
@@ -35,7 +36,7 @@ def test_the_messages_of_all_shards_are_merged(queue: Handle) -> None:
     assert (delayed.status, delayed.due_at - delayed.created_at) == (MessageStatus.DELAYED, pytest.approx(55))
     (flying,) = peeked(queue, MessageStatus.IN_PROGRESS)
     assert (flying.id, flying.consumer, flying.attempts, flying.due_at) == (held.id, "me", 1, None)
-    assert queue.counts() == (6, 1, 0, 0)
+    assert queue.counts() == Counts(pending=6, in_progress=1)
 
 
 def test_large_payloads_take_several_replies(queue: Handle) -> None:

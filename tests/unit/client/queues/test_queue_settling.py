@@ -10,9 +10,10 @@ import pytest
 from gimmal.client.queues import settle
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
 from gimmal.errors import StaleLease
-from gimmal.store.queues import commands as wire
+from gimmal.store.queues import commands as queue_commands
 from tests.harness.cluster.fake_network import three_nodes
 from tests.harness.cluster.queue_world import VALUES, QueueClient, QueueWorld
+from tests.harness.counts import Counts
 from tests.unit.store.queues.queue_partition import ADA, BOB, DEFAULT, DONE, QUEUE, STALE, QueuePartition
 
 
@@ -36,10 +37,15 @@ def test_only_the_client_that_holds_a_delivery_can_settle_it(*, is_held: bool) -
     if not is_held:
         assert queue.lease_end(1) == 1
     before = queue.engine.digest()
-    for code, *more in ((wire.ACK,), (wire.NACK, *details), (wire.RELEASE,), (wire.EXTEND, 9_000)):
+    for code, *more in (
+        (queue_commands.ACK,),
+        (queue_commands.NACK, *details),
+        (queue_commands.RELEASE,),
+        (queue_commands.EXTEND, 9_000),
+    ):
         assert queue.apply(code, QUEUE, DEFAULT, BOB[0], delivery, *more) == (STALE,)
     assert queue.engine.digest() == before
-    assert queue.apply(wire.ACK, QUEUE, DEFAULT, ADA[0], delivery) == (DONE,)
+    assert queue.apply(queue_commands.ACK, QUEUE, DEFAULT, ADA[0], delivery) == (DONE,)
 
 
 def test_a_message_with_another_consumer_is_stale(world: QueueWorld, client: QueueClient) -> None:
@@ -48,13 +54,18 @@ def test_a_message_with_another_consumer_is_stale(world: QueueWorld, client: Que
     (mine,) = queue.now(queue.consume())
     world.run(1.5)
     (theirs,) = other.now(other.consume())
-    for code, details in ((wire.ACK, ()), (wire.NACK, ((True, None), b"")), (wire.RELEASE, ()), (wire.EXTEND, (500,))):
+    for code, details in (
+        (queue_commands.ACK, ()),
+        (queue_commands.NACK, ((True, None), b"")),
+        (queue_commands.RELEASE, ()),
+        (queue_commands.EXTEND, (500,)),
+    ):
         trip = queue.settle(code, mine, *details)
         world.run(0.1)
         assert isinstance(trip.error(), StaleLease)
         assert mine.id in str(trip.error())
     other.now(other.ack(theirs))
-    assert queue.counts() == (0, 0, 1, 0)
+    assert queue.counts() == Counts(completed=1)
 
 
 def test_a_batch_acknowledgement_returns_the_failed_messages(world: QueueWorld, client: QueueClient) -> None:
@@ -70,7 +81,7 @@ def test_a_batch_acknowledgement_returns_the_failed_messages(world: QueueWorld, 
     assert sorted(error.failed) == sorted(message.id for message in theirs)
     assert sorted([*error.done, *error.failed]) == sorted(message.id for message in mine)
     other.now(other.ack_many(theirs))
-    assert queue.counts() == (0, 0, 8, 0)
+    assert queue.counts() == Counts(completed=8)
     assert queue.now(queue.ack_many([])) is None
 
 
@@ -87,7 +98,7 @@ def test_a_message_is_acknowledged_if_one_of_its_deliveries_is(
     assert sorted(old, key=str) == sorted(new, key=str)
     both = [*new, *old, *new] if is_newest_first else [*old, *new, *old]
     assert queue.now(queue.ack_many(both)) is None
-    assert queue.counts() == (0, 0, 6, 0)
+    assert queue.counts() == Counts(completed=6)
 
 
 def test_an_id_is_listed_once_among_the_settled_or_failed_ones(world: QueueWorld, client: QueueClient) -> None:
@@ -113,7 +124,7 @@ def test_a_message_can_be_settled_by_another_process(world: QueueWorld, client: 
     assert client.at.client.hex() not in repr(theirs)
     other.now(other.nack(theirs[0], requeue=False))
     other.now(other.ack_many([theirs[1], mine[2]]))
-    assert queue.counts() == (0, 0, 2, 1)
+    assert queue.counts() == Counts(completed=2, dead_letter=1)
 
 
 @pytest.mark.slow
@@ -128,8 +139,8 @@ def test_many_acknowledgements_are_sent_in_several_commands(world: QueueWorld, c
     trip = queue.ack_many(messages)
     world.run(1.0)
     assert trip.result() is None
-    assert len(client.sent_operations(wire.ACK)) == 24
-    assert queue.counts() == (0, 0, 24_000, 0)
+    assert len(client.sent_operations(queue_commands.ACK)) == 24
+    assert queue.counts() == Counts(completed=24_000)
 
 
 def test_an_extended_lease_expires_later(world: QueueWorld, client: QueueClient) -> None:
@@ -161,7 +172,7 @@ def test_a_client_remembers_a_message_that_it_keeps_for_long(
     world.run(100.0)
     other.now(other.consume())  # old entries are dropped when new ones are added
     world.run(10.0)
-    assert queue.counts() == (0, 1, 0, 0)
+    assert queue.counts() == Counts(in_progress=1)
     queue.now(queue.ack(message.id))
 
 

@@ -20,6 +20,7 @@ from tests.harness.cluster.queue_world import (
     fill,
     payloads,
 )
+from tests.harness.counts import Counts
 from tests.slow import slow_after
 
 
@@ -58,7 +59,7 @@ def test_the_only_shard_with_messages_is_found_in_a_few_requests(world: QueueWor
         assert message.payload == index
         assert Counter(client.names())["consume"] <= 2
         queue.now(queue.ack(message))
-    assert queue.counts() == (0, 0, 5, 0)
+    assert queue.counts() == Counts(completed=5)
 
 
 @pytest.mark.slow
@@ -89,7 +90,7 @@ def test_a_consume_waits_at_all_shards_of_an_empty_queue(world: QueueWorld, clie
     assert payloads(trip.result()) == ["a"]
     assert Counter(client.names()) == {"cancel consume": 5}
     world.run(8.0)
-    assert queue.counts() == (0, 1, 0, 0)
+    assert queue.counts() == Counts(in_progress=1)
     assert client.core.counters["resent_reads"] == 0
     assert client.table_requests() == []
 
@@ -101,7 +102,7 @@ def test_when_several_shards_grant_messages_only_one_grant_is_kept(world: QueueW
     other.now(other.produce_many(range(12)))
     assert len(trip.result()) == 1
     world.run(1.0)
-    assert queue.counts() == (11, 1, 0, 0)
+    assert queue.counts() == Counts(pending=11, in_progress=1)
     assert client.at.partitions() == {world.home(b"{q/%s}" % trip.result()[0].id.split("-")[0].encode())}
     rest = [message for _ in range(11) for message in queue.now(queue.consume())]
     assert [message.attempts for message in rest] == [1] * 11, "the returned messages have no visible delivery"
@@ -138,7 +139,7 @@ def test_a_wait_that_has_ended_leaves_no_waiting_request(world: QueueWorld, clie
     world.run(3.0)
     assert trip.result() == []
     queue.now(queue.produce_many(range(12)))
-    assert queue.counts() == (12, 0, 0, 0)
+    assert queue.counts() == Counts(pending=12)
 
 
 def test_large_requests_are_divided_among_the_shards_and_topped_up(world: QueueWorld, client: QueueClient) -> None:
@@ -165,7 +166,7 @@ def test_a_consume_never_requests_more_than_it_returns(world: QueueWorld, client
         assert queue.counts()[1] == len(found)
         queue.now(queue.ack_many(found))
         left -= len(found)
-    assert queue.counts() == (0, 0, 300, 0)
+    assert queue.counts() == Counts(completed=300)
 
 
 @pytest.mark.slow

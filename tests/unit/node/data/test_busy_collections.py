@@ -9,7 +9,7 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.store import keys as kv
 from gimmal.store import lists, members
 from gimmal.store.collection import HASH, SET, SORTED_SET, pack_score
-from gimmal.store.transactions.commands import COMMIT, ID_BYTES
+from gimmal.store.transactions.commands import ID_BYTES, commit_command
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_value
@@ -31,7 +31,7 @@ def put(key: str, number: int) -> Command:
     [
         (writes.sadd("k", ["a"], 0.1), writes.sadd("k", ["b"], None)),
         (writes.sadd("k", ["a", "b"], 0.1), writes.remove("k", SET, ["a"])),
-        ((kv.INCR, b"k", 1, 100, 0), incr(b"k")),
+        (kv.incr_command(b"k", 1, ttl_ms=100), incr(b"k")),
     ],
 )
 def test_a_key_expires_although_a_write_was_in_progress_at_its_time(first: Command, second: Command) -> None:
@@ -77,7 +77,7 @@ def with_a_large_sorted_set() -> DataPlanes:
 @pytest.mark.slow
 def test_a_turn_tries_a_limited_number_of_transactions_on_a_large_collection() -> None:
     planes, steps = with_a_large_sorted_set(), (writes.zincrby("k", 1, "0", None),)
-    numbers = planes.send("n1", *[(COMMIT, number.to_bytes(ID_BYTES), 0, (), steps) for number in range(2_000)])
+    numbers = planes.send("n1", *[commit_command(number.to_bytes(ID_BYTES), steps) for number in range(2_000)])
     assert numbers[0] in planes.replies
     assert numbers[-1] not in planes.replies
     planes.run(0.2)
@@ -98,7 +98,7 @@ def test_a_turn_takes_a_limited_number_of_large_writes_and_all_small_ones(kind: 
     def large(number: int) -> Command:
         names = [f"{number}:{one}" for one in range(1_000)]
         if kind == "transaction":
-            return COMMIT, number.to_bytes(ID_BYTES), 0, (), (writes.sadd("k", names, None),)
+            return commit_command(number.to_bytes(ID_BYTES), (writes.sadd("k", names, None),))
         return writes.sadd("k", names, None) if kind == "put" else writes.remove("k", SET, names)
 
     planes = DataPlanes("n1")
@@ -111,17 +111,17 @@ def test_a_turn_takes_a_limited_number_of_large_writes_and_all_small_ones(kind: 
 @pytest.mark.parametrize(
     "command",
     [
-        (lists.PUSH, b"k", (b"1",) * 1_000, 0, True, False),
+        lists.push_command(b"k", (b"1",) * 1_000, is_right=True),
         (lists.POP, b"k", 1_000, True),
         (lists.REMOVE, b"k", b"1", 1_000),
         (lists.TRIM, b"k", 1_000, -1),
-        (COMMIT, bytes(ID_BYTES), 0, (), ((lists.TRIM, b"k", 1_000, -1),)),
+        commit_command(bytes(ID_BYTES), ((lists.TRIM, b"k", 1_000, -1),)),
     ],
 )
 def test_a_turn_takes_a_limited_number_of_large_writes_to_a_list_and_all_small_ones(command: Command) -> None:
     planes = DataPlanes("n1")
     for _ in range(5):
-        planes.call("n1", (lists.PUSH, b"k", (b"1",) * 1_000, 0, True, False))
+        planes.call("n1", lists.push_command(b"k", (b"1",) * 1_000, is_right=True))
     numbers = planes.send("n1", *[command] * 4, (lists.POP, b"k", 1, True))
     assert [number in planes.replies for number in numbers] == [True, True, False, False, True]
     planes.run(0.2)

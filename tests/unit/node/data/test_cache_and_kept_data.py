@@ -16,9 +16,9 @@ from gimmal.store import keys as kv
 from gimmal.store.cache import MARK_AS_CACHE, SET_CACHE, SET_MANY_CACHE
 from gimmal.store.collection import SORTED_SET, STREAM, pack_score
 from gimmal.store.footprint import Footprint
-from gimmal.store.lists import PUSH
-from gimmal.store.members import PUT_MEMBERS
-from gimmal.store.queues.commands import PRODUCE
+from gimmal.store.lists import push_command
+from gimmal.store.members import put_members_command
+from gimmal.store.queues.commands import produce_command
 from gimmal.types import Command
 from gimmal.wire.codec import decode
 from gimmal.wire.component_messages import CacheShare, KeptData
@@ -28,7 +28,7 @@ from tests.unit.node.data.test_memory import ONE, Leader, lru, refuse
 
 LIMIT_BYTES = 100_000
 PAGE = bytes(1_000)
-JOB = PRODUCE, b"q", (0, 0, 0), ((PAGE, b"", b""),)
+JOB = produce_command(b"q", ((PAGE, b"", b""),))
 
 
 def page(key: bytes) -> Command:
@@ -36,13 +36,13 @@ def page(key: bytes) -> Command:
 
 
 def push(key: bytes) -> Command:
-    return PUSH, key, (PAGE,), 0, True, False
+    return push_command(key, (PAGE,), is_right=True)
 
 
 def fill(leader: Leader, command: Command | None = None, *, is_worker: bool = False) -> int:
     """Repeat a write, or set new keys, until that is refused. Return how many were accepted."""
     for number in count():
-        write = command or (kv.SET, b"kept%d" % leader.seq, PAGE, 60_000, 0, None)
+        write = command or kv.set_command(b"kept%d" % leader.seq, PAGE, ttl_ms=60_000)
         if isinstance(leader.write(*write, is_worker=is_worker), str):
             break
         assert number < 1_000
@@ -87,7 +87,7 @@ def test_a_backlog_in_a_collection_leaves_room_for_logins(kind: int) -> None:
 
     def adds(key: bytes, *, is_worker: bool = False) -> bool:
         pairs = tuple(part for one in range(10) for part in ((10 * leader.seq + one).to_bytes(16), pack_score(1.0)))
-        return not isinstance(leader.write(PUT_MEMBERS, key, kind, pairs, 0, 0, None, is_worker=is_worker), str)
+        return not isinstance(leader.write(*put_members_command(key, kind, pairs), is_worker=is_worker), str)
 
     assert not all(adds(b"jobs") for _ in range(1_000))
     assert adds(b"jobs", is_worker=True)
@@ -122,7 +122,7 @@ def test_the_status_divides_the_memory() -> None:
 @pytest.mark.parametrize("size_bytes", [LIMIT_BYTES - 200, 2 * LIMIT_BYTES], ids=["full", "limit was lowered"])
 def test_marking_keys_makes_room_on_a_full_node(size_bytes: int) -> None:
     leader = refuse(size_bytes=LIMIT_BYTES)
-    leader.commit(leader.home(b"a"), (kv.SET, b"a", bytes(size_bytes), 0, 0, None))
+    leader.commit(leader.home(b"a"), kv.set_command(b"a", bytes(size_bytes)))
     assert leader.write(MARK_AS_CACHE, b"a") is leader.set(b"b", PAGE) is True
 
 
@@ -131,7 +131,7 @@ def test_an_eviction_spares_kept_data_that_has_taken_the_name_of_its_victim() ->
     for key in (b"a", b"b"):
         leader.commit(leader.home(key), page(key))
     partition, evict = next(leader.eviction.victims())
-    for command in ((kv.DELETE, b"a", None), push(b"a"), evict):
+    for command in (kv.delete_command(b"a"), push(b"a"), evict):
         leader.commit(partition, command)
     assert b"a" in leader.held()
 
@@ -151,8 +151,8 @@ def test_lru_refuses_locks_beyond_its_limit() -> None:
 
 def writes_to(key: bytes) -> list[Command]:
     return [
-        *(page(key), push(key), (MARK_AS_CACHE, key), (SET_MANY_CACHE, (key, ONE), 0), (kv.INCR, key, 200, 0, 0)),
-        *((kv.SET, key, ONE, 0, kv.KEEP_TTL, None), (kv.SET_TTL, key, 9, None), (kv.DELETE, key, None)),
+        *(page(key), push(key), (MARK_AS_CACHE, key), (SET_MANY_CACHE, (key, ONE), 0), kv.incr_command(key, 200)),
+        *(kv.set_command(key, ONE, flags=kv.KEEP_TTL), kv.set_ttl_command(key, ttl_ms=9), kv.delete_command(key)),
     ]
 
 

@@ -45,6 +45,7 @@ from tests.harness.cluster.data_planes import (
     set_,
     status_of,
 )
+from tests.harness.commands import scan_command, set_many_command
 
 
 @pytest.fixture
@@ -56,21 +57,21 @@ def core() -> DataPlane:
 
 
 def test_operations_are_executed_in_order(core: DataPlane) -> None:
-    assert execute(core, incr(b"k"), get(b"k"), incr(b"k"), (kv.DELETE, b"k", None), get(b"k")) == [
+    assert execute(core, incr(b"k"), get(b"k"), incr(b"k"), kv.delete_command(b"k"), get(b"k")) == [
         *(1, NEW + ONE, 2, True, None)
     ]
 
 
 def test_each_command_has_a_result(core: DataPlane) -> None:
     many = (b"{t}a", b"{t}b")
-    scanned = (kv.SCAN, b"", 0, 0)
+    scanned = scan_command(b"")
     assert execute(
         core,
-        (kv.SET_MANY, (many[0], ONE, many[1], ONE), 0),
+        set_many_command((many[0], ONE, many[1], ONE)),
         (kv.GET_MANY, (*many, b"{t}c")),
         (kv.EXISTS, many[0]),
         (kv.TTL, many[0]),
-        (kv.SET_TTL, many[0], 5_000, None),
+        kv.set_ttl_command(many[0], ttl_ms=5_000),
         (kv.TTL, many[0]),
         (kv.PERSIST, many[0]),
         (kv.DELETE_MANY, many),
@@ -137,8 +138,8 @@ def test_a_partition_of_another_node_is_moved() -> None:
     "command",
     [
         *(get(b"k"), set_(b"k"), incr(b"k"), (kv.GET_MANY, (b"k",)), (kv.DELETE_MANY, (b"k",))),
-        *((kv.SET_MANY, (b"k", ONE), 0), (kv.TTL, b"k"), (kv.SET_TTL, b"k", 5, None)),
-        *((kv.EXISTS, b"k"), (kv.DELETE, b"k", None), (kv.PERSIST, b"k")),
+        *(set_many_command((b"k", ONE)), (kv.TTL, b"k"), kv.set_ttl_command(b"k", ttl_ms=5)),
+        *((kv.EXISTS, b"k"), kv.delete_command(b"k"), (kv.PERSIST, b"k")),
     ],
     ids=lambda command: commands.COMMANDS[command[0]].name,
 )
@@ -152,7 +153,7 @@ def test_one_key_of_many_in_another_partition_makes_all_invalid(core: DataPlane)
     others = [b"x%d" % number for number in range(50)]
     stray = next(key for key in others if home(get(key)) != home(get(b"k")))
     for command in (
-        (kv.SET_MANY, (b"k", ONE, stray, ONE), 0),
+        set_many_command((b"k", ONE, stray, ONE)),
         (kv.GET_MANY, (b"k", stray)),
         (kv.DELETE_MANY, (b"k", stray)),
     ):
@@ -386,7 +387,7 @@ def test_reading_an_expired_key_expires_it_first(core: DataPlane, command: Comma
 
 def test_a_scan_omits_expired_keys(core: DataPlane) -> None:
     execute(core, set_(b"k", ttl_ms=100))
-    scan = operation_with((kv.SCAN, b"", 0, 0), home(get(b"k")))
+    scan = operation_with(scan_command(b""), home(get(b"k")))
     assert execute(core, get(b"k"), now=later(0.099), **scan)[0][1][0][3] == (b"k",)
     assert execute(core, get(b"k"), now=later(0.1), **scan)[0][1] == ()
 
@@ -419,7 +420,7 @@ def test_reads_and_writes_expire_the_same_keys_if_the_clock_goes_back(core: Data
     execute(core, set_(b"{t}k", ttl_ms=100))
     execute(core, set_(b"{t}other"), now=later(1))
     back = Instant(START.seconds + 2, START.unix_ms)
-    seen, created = execute(core, get(b"{t}k"), (kv.SET, b"{t}k", ONE, 0, kv.NX, None), now=back)
+    seen, created = execute(core, get(b"{t}k"), kv.set_command(b"{t}k", ONE, flags=kv.NX), now=back)
     assert (seen is None) is created
 
 
@@ -449,5 +450,5 @@ def test_a_write_refused_for_memory_changes_nothing() -> None:
     ]
     after = status_of(core)
     assert (after["entries"], after["memory_bytes"], after["evicted"]) == (2, before["memory_bytes"], 0)
-    execute(core, (kv.DELETE, b"a", None))
+    execute(core, kv.delete_command(b"a"))
     assert execute(core, set_(b"c")) == [True]

@@ -88,7 +88,7 @@ def test_reads_of_queues_share_the_budget_of_scans(core: DataPlane, monkeypatch:
     monkeypatch.setattr(limits, "SCAN_TURN_MAX", 100)
     core.drain()
     messages = tuple((b"x", b"one by one", b"") for _ in range(31))
-    execute(core, (queue_commands.DECLARE, b"q", (None,) * 9), (queue_commands.PRODUCE, b"q", (0, 0, 0), messages))
+    execute(core, (queue_commands.DECLARE, b"q", (None,) * 9), queue_commands.produce_command(b"q", messages))
     peek = PEEK, b"q", b"default", None, 0, 30
     core.receive(b"peer", request(*[peek] * 9), START)
     ((_, reply),) = core.drain()
@@ -125,7 +125,7 @@ def test_a_large_digest_takes_several_turns_and_is_of_one_entry(
     core: DataPlane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "DIGEST_TURN_MAX", 10)
-    execute(core, *[(kv.SET, b"{a}%d" % number, bytes(70_000), 0, 0, None) for number in range(5)])
+    execute(core, *[kv.set_command(b"{a}%d" % number, bytes(70_000)) for number in range(5)])
     replica = core.serving.replica_manager.replicas[home(get(b"{a}"))]
     expected = replica.partition, replica.epoch, replica.commit, replica.engine.digest()
     replies = list[Digests]()
@@ -186,11 +186,11 @@ def test_a_full_node_returns_the_result_of_an_earlier_write() -> None:
         return reply.results[0] if reply.results else Refusal(reply.refusals[0][1])
 
     assert tried(2, 2, write) is True
-    assert execute(core, (kv.DELETE, b"a", None), other) == [True, True], "another client uses the free memory"
+    assert execute(core, kv.delete_command(b"a"), other) == [True, True], "another client uses the free memory"
     assert tried(2, 2, write) is True, "the write was applied before"
     assert execute(core, (kv.EXISTS, b"a")) == [False], "once"
     assert tried(3, 3, write) == Refusal.OUT_OF_MEMORY, "this write was not applied before"
-    assert tried(4, 4, (kv.DELETE, b"a", None)) is False
+    assert tried(4, 4, kv.delete_command(b"a")) is False
     assert tried(3, 3, write) == Refusal.TOO_OLD
 
 

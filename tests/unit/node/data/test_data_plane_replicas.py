@@ -9,6 +9,7 @@ from gimmal.store.sessions import OPEN_SESSION
 from gimmal.wire import commands, limits
 from gimmal.wire.messages import Refusal, Request
 from tests.harness.cluster.data_planes import CLUSTER, ONE, PARTITIONS, DataPlanes, get, home, incr, set_
+from tests.harness.commands import scan_command
 
 TWO = b"\0" * 7 + b"\2"  # the version that follows the no-op
 
@@ -246,7 +247,7 @@ def test_a_replica_refuses_keys_of_other_partitions(planes: DataPlanes) -> None:
 
 def test_scans_of_followers_have_a_budget(planes: DataPlanes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SCAN_TURN_MAX", 500)
-    scan = (kv.SCAN, b"", 0, 0)
+    scan = scan_command(b"")
     planes.call("n2", scan)  # the next turn has the new limit
     results = planes.call("n2", *[scan] * 100)
     assert 0 < results.count(Refusal.OVERLOADED) < 100

@@ -13,6 +13,7 @@ from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import version_of
 from tests.harness.cluster.leaderships import leadership_of
+from tests.harness.commands import set_many_command
 
 ONE = b"\x01"
 
@@ -32,7 +33,7 @@ class Leader:
         return result
 
     def set(self, key: bytes, ttl: int, partition: int = 0, flags: int = 0) -> None:
-        self.write(partition, kv.SET, key, ONE, ttl, flags, None)
+        self.write(partition, *kv.set_command(key, ONE, ttl_ms=ttl, flags=flags))
 
     def expire(self, now_ms: int, count_max: int = 1_000) -> list[bytes]:
         """Run a tick. Every proposal has to succeed: the leader checks the state first."""
@@ -59,8 +60,8 @@ def test_keys_of_all_partitions_expire_in_the_order_of_their_times() -> None:
 def test_keys_without_a_time_do_not_expire() -> None:
     leader = Leader()
     leader.set(b"k", 0)
-    leader.write(0, kv.INCR, b"n", 1, 0, 0)
-    leader.write(0, kv.SET_MANY, (b"a", ONE), 0)
+    leader.write(0, *kv.incr_command(b"n", 1))
+    leader.write(0, *set_many_command((b"a", ONE)))
     assert leader.expiry.next_ms() == inf
     assert leader.expire(10**15) == []
     assert len(leader.expiry) == 0
@@ -69,9 +70,9 @@ def test_keys_without_a_time_do_not_expire() -> None:
 def test_every_command_that_sets_a_time_is_recorded() -> None:
     leader = Leader()
     leader.set(b"set", 10)
-    leader.write(0, kv.SET_MANY, (b"many1", ONE, b"many2", ONE), 11)
+    leader.write(0, *set_many_command((b"many1", ONE, b"many2", ONE), ttl_ms=11))
     leader.set(b"later", 0)
-    leader.write(0, kv.SET_TTL, b"later", 12, None)
+    leader.write(0, *kv.set_ttl_command(b"later", ttl_ms=12))
     leader.write(0, kv.LOAD, (b"loaded", bytes(8) + ONE, 1_013))
     assert leader.expire(2_000) == [b"set", b"many1", b"many2", b"later", b"loaded"]
 
@@ -80,11 +81,11 @@ def test_an_outdated_time_is_dropped() -> None:
     leader = Leader()
     for key in (b"deleted", b"persisted", b"extended", b"rewritten", b"counted", b"kept", b"stays"):
         leader.set(key, 10)
-    leader.write(0, kv.DELETE, b"deleted", None)
+    leader.write(0, *kv.delete_command(b"deleted"))
     leader.write(0, kv.PERSIST, b"persisted")
-    leader.write(0, kv.SET_TTL, b"extended", 500, None)
+    leader.write(0, *kv.set_ttl_command(b"extended", ttl_ms=500))
     leader.set(b"rewritten", 0)
-    leader.write(0, kv.INCR, b"counted", 1, 0, 0)
+    leader.write(0, *kv.incr_command(b"counted", 1))
     leader.set(b"kept", 0, flags=kv.KEEP_TTL)
     assert sorted(leader.expire(1_100)) == [b"counted", b"kept", b"stays"]
     assert leader.expire(1_499) == []
@@ -103,7 +104,7 @@ def test_writes_that_set_the_same_time_cause_one_proposal() -> None:
 def test_a_shorter_time_applies_at_once() -> None:
     leader = Leader()
     leader.set(b"k", 10_000)
-    leader.write(0, kv.SET_TTL, b"k", 5, None)
+    leader.write(0, *kv.set_ttl_command(b"k", ttl_ms=5))
     assert leader.expire(1_005) == [b"k"]
     assert leader.expire(20_000) == []
 
@@ -112,7 +113,7 @@ def test_a_refused_write_sets_no_time() -> None:
     leader = Leader()
     leader.set(b"k", 10)
     leader.set(b"k", 99_999, flags=kv.NX)
-    leader.write(0, kv.SET_TTL, b"missing", 5, None)
+    leader.write(0, *kv.set_ttl_command(b"missing", ttl_ms=5))
     assert leader.expire(1_010) == [b"k"]
     assert leader.expire(200_000) == []
 
@@ -132,7 +133,7 @@ def test_outdated_times_count_towards_the_limit_of_a_turn() -> None:
     leader = Leader()
     for number in range(10):
         leader.set(b"%d" % number, 10)
-        leader.write(0, kv.DELETE, b"%d" % number, None)
+        leader.write(0, *kv.delete_command(b"%d" % number))
     leader.set(b"k", 20)
     assert leader.expire(2_000, count_max=5) == []
     assert len(leader.expiry) == 6
@@ -188,7 +189,7 @@ def test_a_partition_that_is_led_again_and_again_takes_bounded_memory() -> None:
 def test_a_partition_with_another_leader_is_skipped() -> None:
     engine = Engine(Footprint())
     expiry = Expiry(leadership_of({0: engine.keys}))
-    command = (kv.SET, b"k", ONE, 10, 0, None)
+    command = kv.set_command(b"k", ONE, ttl_ms=10)
     engine.apply(1, (1, 0, 0, 0, 0, command))
     expiry.on_committed(0, command, True)
     del expiry.leadership.keys[0]
@@ -228,9 +229,9 @@ def test_after_a_tick_no_due_key_is_left(steps: list[tuple[str, bytes, int]]) ->
         if what == "set":
             leader.set(key, number, partition)
         elif what == "ttl":
-            leader.write(partition, kv.SET_TTL, key, number, None)
+            leader.write(partition, *kv.set_ttl_command(key, ttl_ms=number))
         elif what == "delete":
-            leader.write(partition, kv.DELETE, key, None)
+            leader.write(partition, *kv.delete_command(key))
         elif what == "persist":
             leader.write(partition, kv.PERSIST, key)
         else:

@@ -59,7 +59,7 @@ def test_a_lost_report_is_repeated_and_a_late_one_expires() -> None:
     cluster.withholds = None
     cluster.run(1.0)
     assert cluster.write(set_(b"a")) is Refusal.OUT_OF_MEMORY
-    cluster.write((kv.DELETE, b"ballast", None))
+    cluster.write(kv.delete_command(b"ballast"))
     cluster.release_twice()
     cluster.run(3.0)
     assert cluster.write(set_(b"a")) is True
@@ -69,7 +69,7 @@ def test_the_end_of_a_report_may_be_lost_or_late() -> None:
     cluster = Cluster()
     cluster.write(BALLAST)
     cluster.withholds = KeptData
-    cluster.write((kv.DELETE, b"ballast", None))
+    cluster.write(kv.delete_command(b"ballast"))
     cluster.run(3.0)
     cluster.withholds = None
     assert cluster.write(BALLAST) is True

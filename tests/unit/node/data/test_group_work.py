@@ -7,7 +7,7 @@ import pytest
 from gimmal.client.queues import admin
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.store.queues import Settings
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.shard import GROUP_BYTES, PER_GROUP_BYTES, message_bytes
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -21,13 +21,13 @@ BATCH = limits.GROUP_WORK_MAX // GROUPS
 
 
 def with_groups(planes: DataPlanes) -> DataPlanes:
-    planes.call("n1", (q.DECLARE, SHARD, (None,) * len(Settings._fields)))
-    planes.call("n1", *[(q.CREATE_GROUP, SHARD, b"%d" % number) for number in range(GROUPS)])
+    planes.call("n1", (queue_commands.DECLARE, SHARD, (None,) * len(Settings._fields)))
+    planes.call("n1", *[(queue_commands.CREATE_GROUP, SHARD, b"%d" % number) for number in range(GROUPS)])
     return planes
 
 
 def produce(count: int, expires_ms: int = 0) -> Command:
-    return q.PRODUCE, SHARD, (0, expires_ms, 0), ((b"\1", b"", b""),) * count
+    return queue_commands.produce_command(SHARD, ((b"\1", b"", b""),) * count, expires_ms=expires_ms)
 
 
 def entries(planes: DataPlanes, name: str) -> int:
@@ -57,9 +57,9 @@ def test_a_message_counts_for_each_group_that_needs_it() -> None:
     planes.call("n1", produce(10))
     assert used() - empty == 10 * message_bytes(b"\1", b"", GROUPS) > 10 * GROUPS * PER_GROUP_BYTES
     full = used()
-    planes.call("n1", (q.CREATE_GROUP, SHARD, b"late"))
+    planes.call("n1", (queue_commands.CREATE_GROUP, SHARD, b"late"))
     assert used() - full == GROUP_BYTES, "a new group has none of the earlier messages"
-    planes.call("n1", (q.DELETE_GROUP, SHARD, b"late"), (q.PURGE, SHARD, b"0"))
+    planes.call("n1", (queue_commands.DELETE_GROUP, SHARD, b"late"), (queue_commands.PURGE, SHARD, b"0"))
     planes.run(0.1)
     assert full - used() == 10 * PER_GROUP_BYTES
 
@@ -78,8 +78,8 @@ def test_a_turn_adds_a_limited_number_of_entries_and_messages_keep_their_order(n
 
 def test_groups_count_before_their_creation_has_committed() -> None:
     planes = DataPlanes("n1", "n2", "n3")
-    planes.call("n1", (q.DECLARE, SHARD, (None,) * len(Settings._fields)))
-    creations = [(q.CREATE_GROUP, SHARD, b"%d" % number) for number in range(GROUPS)]
+    planes.call("n1", (queue_commands.DECLARE, SHARD, (None,) * len(Settings._fields)))
+    creations = [(queue_commands.CREATE_GROUP, SHARD, b"%d" % number) for number in range(GROUPS)]
     *_, number = planes.send("n1", *creations, produce(1_000))
     planes.run(0.05)
     assert len(planes.replies[number]) == BATCH
@@ -103,7 +103,7 @@ def test_a_client_sends_the_messages_again_that_the_leader_left_out() -> None:
     for number in range(20):
         queue.now(queue.begin(admin.create_group(queue.shards, b"%d" % number)))
     ids = queue.now(queue.produce_many(range(1_000)))
-    assert [len(operation[5][-1]) for _, operation in client.sent_operations(q.PRODUCE)] == [1_000, 200]
+    assert [len(messages) for *_, messages in client.sent_commands(queue_commands.PRODUCE)] == [1_000, 200]
     messages = queue.now(queue.consume(most=1_000, group="7"))
     assert payloads(messages) == list(range(1_000))
     assert [message.id for message in messages] == ids

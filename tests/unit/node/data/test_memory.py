@@ -23,6 +23,7 @@ from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, dedup_bytes, mes
 from gimmal.wire import commands
 from gimmal.wire.codec import pack_integer
 from tests.harness.cluster.leaderships import leadership_of
+from tests.harness.commands import scan_command, set_many_command
 
 ONE = b"\x01"
 EACH = record_bytes(b"k", b"\0" * 8 + ONE)  # a key of one byte with a value of one byte
@@ -70,12 +71,12 @@ class Leader:
         return result
 
     def set(self, key: bytes, value: bytes = ONE, ttl: int = 0) -> Any:
-        return self.write(kv.SET, key, value, ttl, 0, None)
+        return self.write(*kv.set_command(key, value, ttl_ms=ttl))
 
     def produce(self, queue: bytes, *payloads: bytes, dedup_id: bytes = b"") -> Any:
         self.commit(self.home(queue), (queue_commands.DECLARE, queue, (None,) * 9))
         messages = tuple((payload, b"", dedup_id) for payload in payloads)
-        return self.write(queue_commands.PRODUCE, queue, (0, 0, 0), messages)
+        return self.write(*queue_commands.produce_command(queue, messages))
 
     def get(self, *keys: bytes) -> None:
         for key in keys:
@@ -105,13 +106,13 @@ def test_refuse_counts_entries() -> None:
     before = leader.state()
     refused = leader.set(b"c")
     assert "2 of 2 keys" in refused
-    assert isinstance(leader.write(kv.INCR, b"c", 1, 0, 0), str)
-    assert isinstance(leader.write(kv.SET_MANY, (b"a", ONE, b"d", ONE), 0), str)
+    assert isinstance(leader.write(*kv.incr_command(b"c", 1)), str)
+    assert isinstance(leader.write(*set_many_command((b"a", ONE, b"d", ONE))), str)
     assert leader.state() == before
     assert leader.set(b"a", b"\x02") is True, "an existing key needs no new entry"
-    assert leader.write(kv.INCR, b"b", 1, 0, 0) == 2
-    assert leader.write(kv.SET_TTL, b"a", 50, None) is True
-    assert leader.write(kv.DELETE, b"a", None) is True
+    assert leader.write(*kv.incr_command(b"b", 1)) == 2
+    assert leader.write(*kv.set_ttl_command(b"a", ttl_ms=50)) is True
+    assert leader.write(*kv.delete_command(b"a")) is True
     assert leader.set(b"c") is True
 
 
@@ -123,25 +124,25 @@ def test_refuse_counts_bytes_to_the_last() -> None:
     assert leader.set(b"a", b"\xa3abc") is True
     assert leader.footprint.size_bytes == 2 * EACH + 3
     assert isinstance(leader.set(b"b", b"\xa1a"), str)
-    assert isinstance(leader.write(kv.SET_TTL, b"a", 5, None), str)
+    assert isinstance(leader.write(*kv.set_ttl_command(b"a", ttl_ms=5)), str)
     assert isinstance(leader.set(b"b", ttl=5), str)
     assert leader.set(b"b", b"\x02") is True, "a write that does not grow is never refused"
 
 
 def test_refuse_counts_the_growth_of_a_counter() -> None:
     leader = refuse(size_bytes=EACH)
-    assert leader.write(kv.SET, b"n", pack_integer(100), 0, 0, None) is True
-    assert leader.write(kv.INCR, b"n", 27, 0, 0) == 127
-    assert isinstance(leader.write(kv.INCR, b"n", 1, 0, 0), str), "128 takes one more byte"
-    assert leader.write(kv.INCR, b"n", -100, 0, 0) == 27
-    assert isinstance(leader.write(kv.INCR, b"n", 2**63 - 1, 0, 0), Refused), "out of range, not out of memory"
+    assert leader.write(*kv.set_command(b"n", pack_integer(100))) is True
+    assert leader.write(*kv.incr_command(b"n", 27)) == 127
+    assert isinstance(leader.write(*kv.incr_command(b"n", 1)), str), "128 takes one more byte"
+    assert leader.write(*kv.incr_command(b"n", -100)) == 27
+    assert isinstance(leader.write(*kv.incr_command(b"n", 2**63 - 1)), Refused), "out of range, not out of memory"
 
 
 def test_set_many_counts_each_key_once() -> None:
     leader = refuse(entries=2)
-    assert leader.write(kv.SET_MANY, (b"a", ONE, b"d", ONE, b"a", ONE), 0) == 3
+    assert leader.write(*set_many_command((b"a", ONE, b"d", ONE, b"a", ONE))) == 3
     leader = refuse(size_bytes=2 * EACH)
-    assert leader.write(kv.SET_MANY, (b"a", ONE, b"d", ONE, b"a", ONE), 0) == 3
+    assert leader.write(*set_many_command((b"a", ONE, b"d", ONE, b"a", ONE))) == 3
 
 
 COMMANDS = st.one_of(
@@ -311,7 +312,7 @@ def test_every_read_is_a_use(code: int) -> None:
     leader.set(b"a")
     leader.set(b"b")
     leader.eviction.on_read(leader.home(b"a"), (code, b"a"))
-    leader.eviction.on_read(0, (kv.SCAN, b"", 0, 0))
+    leader.eviction.on_read(0, scan_command(b""))
     leader.set(b"c")
     assert leader.evicted == [b"b"]
 
@@ -330,7 +331,7 @@ def test_lru_counts_expiry() -> None:
     leader = lru(size_bytes=3 * EACH)
     for key in (b"a", b"b", b"c"):
         leader.set(key)
-    leader.write(kv.SET_TTL, b"c", 10, None)
+    leader.write(*kv.set_ttl_command(b"c", ttl_ms=10))
     assert leader.evicted == [b"a"]
     assert leader.footprint.size_bytes == 2 * EACH + EXPIRY_OVERHEAD_BYTES
 
@@ -374,13 +375,13 @@ def test_a_new_leader_evicts_by_the_last_writes_and_by_its_own_uses(monkeypatch:
 def test_a_deleted_key_leaves_the_order_of_use() -> None:
     leader = lru(entries=5)
     leader.set(b"first")
-    leader.write(kv.DELETE, b"first", None)
+    leader.write(*kv.delete_command(b"first"))
     gc.collect()
     tracemalloc.start()
     try:
         for number in range(2_000):
             leader.set(b"k%d" % number)
-            leader.write(kv.DELETE, b"k%d" % number, None)
+            leader.write(*kv.delete_command(b"k%d" % number))
         assert tracemalloc.get_traced_memory()[0] < 50_000
     finally:
         tracemalloc.stop()
@@ -395,7 +396,7 @@ def test_lru_refuses_a_write_that_would_not_fit_into_an_empty_node(there: bool) 
     before = leader.state()
     refused = leader.set(b"a", b"\xc4\xff" + bytes(1_000))
     assert isinstance(refused, str), "it would be evicted at once, whatever it replaces"
-    assert isinstance(leader.write(kv.SET_MANY, (b"a", bytes(600), b"d", bytes(600)), 0), str)
+    assert isinstance(leader.write(*set_many_command((b"a", bytes(600), b"d", bytes(600)))), str)
     assert leader.state() == before
     assert leader.evicted == []
 
@@ -414,8 +415,8 @@ def test_lru_refuses_a_write_of_more_entries_than_the_limit() -> None:
     leader = lru(entries=2)
     leader.set(b"b")
     many = (b"a", ONE, b"d", ONE, b"g", ONE)
-    assert isinstance(leader.write(kv.SET_MANY, many, 0), str)
-    assert leader.write(kv.SET_MANY, many[:4], 0) == 2
+    assert isinstance(leader.write(*set_many_command(many)), str)
+    assert leader.write(*set_many_command(many[:4])) == 2
     assert leader.held() == [b"a", b"d"]
 
 
@@ -456,16 +457,16 @@ def test_lru_matches_a_simple_model(
         if what == "set":
             used = [key] if leader.set(key, bytes(size)) is True else []
         elif what == "incr":
-            used = [] if isinstance(leader.write(kv.INCR, key, 1, 0, 0), str) else [key]
+            used = [] if isinstance(leader.write(*kv.incr_command(key, 1)), str) else [key]
         elif what == "ttl":
-            leader.write(kv.SET_TTL, key, 9, None)
+            leader.write(*kv.set_ttl_command(key, ttl_ms=9))
         elif what == "get":
             leader.get(key)
         elif what == "get many":
             used += order[:1]
             leader.get(key, b"ghost", *order[:1])
         else:
-            assert leader.write(kv.DELETE, key, None) is bool(used)
+            assert leader.write(*kv.delete_command(key)) is bool(used)
             order = [other for other in order if other != key]
             used = []
         for other in used:
@@ -496,7 +497,7 @@ def test_a_new_queue_or_group_needs_memory_and_an_existing_one_does_not(policy: 
 def test_many_evictions_are_spread_over_turns() -> None:
     leader = lru(entries=10)
     for number in range(2 * STEPS_PER_TURN):
-        leader.commit(0, (kv.SET, b"%d" % number, ONE, 0, 0, None))
+        leader.commit(0, kv.set_command(b"%d" % number, ONE))
     counts: list[int] = []
     while not counts or leader.eviction.next_deadline() < 0:
         counts.append(sum(leader.commit(partition, evict) for partition, evict in leader.eviction.victims()))

@@ -12,7 +12,7 @@ from gimmal.errors import Conflict, Overloaded, WrongType
 from gimmal.node.data import read_snapshots
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.store.collection import SORTED_SET, pack_score
-from gimmal.store.keys import DELETE
+from gimmal.store.keys import delete_command
 from gimmal.store.members import LOAD_COLLECTION, READ_RANGE
 from gimmal.wire import limits
 from tests.harness.cluster.queue_world import QueueWorld, RunningFlow
@@ -109,7 +109,7 @@ def test_a_read_begins_again_if_its_version_returns_with_other_members(db: Direc
     """A restore loads a collection with its old version, in several commands."""
     db.zadd("k", {"last": 99})  # too many for a read snapshot
     pairs = tuple(part for score, name in enumerate(NAMES[5:]) for part in (name.encode(), pack_score(score)))
-    restoring = [(LOAD_COLLECTION, b"k", SORTED_SET, pairs, 0, db.version(b"k")), (DELETE, b"k", None)]
+    restoring = [(LOAD_COLLECTION, b"k", SORTED_SET, pairs, 0, db.version(b"k")), delete_command(b"k")]
 
     def restore() -> None:
         while restoring:

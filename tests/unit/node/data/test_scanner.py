@@ -9,6 +9,7 @@ from gimmal.store import keys as kv
 from gimmal.types import Command, Instant
 from gimmal.wire import limits
 from tests.harness.cluster.data_planes import PARTITIONS, START, execute, get, home, new_core, operation_with, set_
+from tests.harness.commands import count_command, delete_prefix_command, scan_command
 
 
 @pytest.fixture
@@ -27,15 +28,15 @@ def test_a_scan_and_a_count_include_all_later_partitions_of_the_node(core: DataP
     for partition in range(PARTITIONS):
         others = tuple(number for number in range(partition, PARTITIONS) if number != place)
         is_included = partition <= place
-        assert paged(core, (kv.SCAN, b"k", 0, 0), partition) == (others, ((place, -1, 0, (b"k",)),) * is_included)
-        assert paged(core, (kv.COUNT, b"", 0, 0), partition) == (others, ((place, -1, 0, 1),) * is_included)
-    far = (kv.SCAN, b"", limits.INTEGER_MAX, limits.INTEGER_MAX)
+        assert paged(core, scan_command(b"k"), partition) == (others, ((place, -1, 0, (b"k",)),) * is_included)
+        assert paged(core, count_command(b""), partition) == (others, ((place, -1, 0, 1),) * is_included)
+    far = scan_command(b"", position=limits.INTEGER_MAX, removals=limits.INTEGER_MAX)
     assert paged(core, far, place)[0][0] == place
 
 
 def test_without_a_lease_a_scan_is_limited_to_one_partition(core: DataPlane) -> None:
     core.on_lease(START.seconds)
-    assert paged(core, (kv.SCAN, b"", 0, 0), 1) == ((1,), ())
+    assert paged(core, scan_command(b""), 1) == ((1,), ())
 
 
 def test_an_incomplete_page_ends_the_result(core: DataPlane, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -44,7 +45,7 @@ def test_an_incomplete_page_ends_the_result(core: DataPlane, monkeypatch: pytest
     position = removals = partition = 0
     found: list[bytes] = []
     while partition < PARTITIONS:
-        finished, pages = paged(core, (kv.SCAN, b"", position, removals), partition)
+        finished, pages = paged(core, scan_command(b"", position=position, removals=removals), partition)
         assert all(following < 0 for _, following, _, _ in pages[:-1])
         for _, _, _, keys in pages:
             found += keys
@@ -58,7 +59,7 @@ def test_an_incomplete_page_ends_the_result(core: DataPlane, monkeypatch: pytest
 def test_a_leader_finds_the_keys_to_delete(core: DataPlane) -> None:
     execute(core, *(set_(key) for key in (b"{t}a1", b"{t}b1", b"{t}a2")))
     place = home(get(b"{t}"))
-    delete = (kv.DELETE_PREFIX, b"{t}a", 0, 0)
+    delete = delete_prefix_command(b"{t}a")
     assert paged(core, delete, place) == (-1, 0, 2)
     assert paged(core, delete, place) == (-1, 2, 0)
     assert execute(core, (kv.GET_MANY, (b"{t}a1", b"{t}b1", b"{t}a2")))[0][::2] == (None, None)

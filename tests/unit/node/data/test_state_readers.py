@@ -25,7 +25,7 @@ def _small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 def replica_of(keys: int) -> Replica:
     replica = Replica(0, Incarnation("n1", 1), Engine(Footprint()))
     for seq in range(1, keys + 1):
-        replica.engine.apply(seq, (1, 5, 0, 0, 0, (kv.SET, b"%d" % seq, b"\1", 0, 0, None)))
+        replica.engine.apply(seq, (1, 5, 0, 0, 0, kv.set_command(b"%d" % seq, b"\1")))
     replica.commit = keys
     return replica
 
@@ -37,7 +37,7 @@ def read(readers: StateReaders, replica: Replica, index: int, reader: int = 1, n
 def test_a_state_is_read_as_it_was_at_the_first_chunk() -> None:
     readers, replica = StateReaders(leadership_of({})), replica_of(2)
     first = read(readers, replica, 0)
-    replica.engine.apply(3, (1, 5, 0, 0, 0, (kv.DELETE, b"1", None)))
+    replica.engine.apply(3, (1, 5, 0, 0, 0, kv.delete_command(b"1")))
     replica.commit = 3
     assert read(readers, replica, 0) == first, "a request is repeated if its reply was lost"
     second = read(readers, replica, 1)
@@ -65,7 +65,7 @@ def test_a_late_request_for_the_first_chunk_does_not_change_the_state_that_is_re
     state_id, *_ = readers.read(replica, first, 0.0)
     second = READ_CHUNK, 1, state_id, 1
     assert readers.read(replica, second, 0.0)
-    replica.engine.apply(4, (1, 5, 0, 0, 0, (kv.DELETE, b"1", None)))
+    replica.engine.apply(4, (1, 5, 0, 0, 0, kv.delete_command(b"1")))
     replica.commit = 4
     assert readers.read(replica, first, 0.0)
     assert readers.read(replica, second, 0.0) is None
@@ -95,7 +95,7 @@ def test_backups_that_have_ended_do_not_count() -> None:
 
 def test_only_a_leader_that_knows_that_it_leads_sends_its_state() -> None:
     planes = DataPlanes()
-    planes.call("n1", (kv.SET, b"key", b"\1", 0, 0, None))
+    planes.call("n1", kv.set_command(b"key", b"\1"))
     request = READ_STATE, 1, 0
     assert planes.call("n2", request) == [Refusal.MOVED]
     ((number, is_last, _),) = planes.call("n1", request, epoch=1)

@@ -11,7 +11,7 @@ from gimmal.wire.peer_messages import SnapshotAck
 from tests.harness.replicas.replica_group import ReplicaGroup
 
 OPEN = (OPEN_SESSION,)
-INCR = (kv.INCR, b"hits", 1, 0, 0)
+INCR = kv.incr_command(b"hits", 1)
 
 
 def increment_in_session(group: ReplicaGroup, name: str, ticket: str, session: int, number: int = 1) -> None:
@@ -74,7 +74,7 @@ def test_a_lost_version_is_not_used_again() -> None:
     lost = version_of(group.replica("n1").engine.keys.records[b"lost"])
     elect_unclean_and_sync(group)
     group.write("n3", "lost")
-    group.propose("n3", "by version", (kv.SET, b"lost", pack_value(2), 0, 0, lost))
+    group.propose("n3", "by version", kv.set_command(b"lost", pack_value(2), if_version=lost))
     group.settle()
     assert group.results["by version"] is False
 

@@ -13,6 +13,7 @@ from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.data_planes import ONE, DataPlanes, get, incr, set_
 from tests.harness.cluster.leaderships import component_of
+from tests.harness.commands import set_many_command
 
 KEY = b"k"
 _watchers = count(1)
@@ -51,8 +52,8 @@ def test_another_version_is_answered_at_once() -> None:
     [
         set_(KEY),
         incr(KEY),
-        (kv.SET_MANY, (KEY, ONE), 0),
-        (kv.DELETE, KEY, None),
+        set_many_command((KEY, ONE)),
+        kv.delete_command(KEY),
         (kv.DELETE_MANY, (KEY,)),
     ],
 )
@@ -89,7 +90,7 @@ def test_an_expired_key_is_not_returned() -> None:
 def test_a_new_ttl_a_refused_write_and_other_keys_are_no_change() -> None:
     planes = ready()
     (number,) = planes.send("n1", watch(stored(planes), wait_ms=1_000))
-    planes.call("n1", (kv.SET_TTL, KEY, 60_000, None), (kv.SET, KEY, ONE, 0, kv.NX, None), set_(b"{k}2"))
+    planes.call("n1", kv.set_ttl_command(KEY, ttl_ms=60_000), kv.set_command(KEY, ONE, flags=kv.NX), set_(b"{k}2"))
     planes.run(0.9)
     assert number not in planes.replies
     planes.run(0.2)
@@ -100,9 +101,9 @@ def test_without_a_version_it_waits_until_the_key_is_gone() -> None:
     planes = ready()
     stored(planes)
     (number,) = planes.send("n1", watch(None))
-    planes.call("n1", (kv.DELETE, KEY, None), set_(KEY))
+    planes.call("n1", kv.delete_command(KEY), set_(KEY))
     assert number not in planes.replies
-    planes.call("n1", (kv.DELETE, KEY, None))
+    planes.call("n1", kv.delete_command(KEY))
     assert planes.replies[number] is None
 
 

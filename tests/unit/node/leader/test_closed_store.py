@@ -1,7 +1,7 @@
 """The first operations on a local store see what has happened while it was closed."""
 
 from gimmal.node.leader.closed_store import ClosedStore
-from gimmal.store.queues import commands as queues
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.stored_node import StoredNode
@@ -9,7 +9,7 @@ from tests.harness.cluster.stored_node import StoredNode
 
 def test_a_read_that_has_waited_for_a_slow_disk_does_not_see_an_idle_queue() -> None:
     node, shard = StoredNode(), b"{orders/0}"
-    node.ask((queues.DECLARE, shard, given_of(idle_ttl=2_000)))
+    node.ask((queue_commands.DECLARE, shard, given_of(idle_ttl=2_000)))
     node.wait(0.1)
     node.stop()
     node.seconds += 60.0
@@ -19,7 +19,7 @@ def test_a_read_that_has_waited_for_a_slow_disk_does_not_see_an_idle_queue() -> 
     node.is_stalled = True
     while node.core.control.lease_until() <= node.seconds or node.core.data.table is None:
         node.wait(0.1)
-    assert node.ask((queues.QUEUE_STATS, shard, b"default")) == "nothing"
+    assert node.ask((queue_commands.QUEUE_STATS, shard, b"default")) == "nothing"
     node.is_stalled = False
     node.wait(0.1)
     assert node.answers[node.asked] == Refusal.NO_QUEUE

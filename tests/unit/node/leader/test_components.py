@@ -18,7 +18,7 @@ from tests.compiled import ROOT
 from tests.harness.cluster.data_planes import DataPlanes, home, set_
 
 HOME = home(set_(b"k"))
-INCR = kv.INCR, b"k", 1, 0, 0
+INCR = kv.incr_command(b"k", 1)
 ALONE_OR_REPLICATED = pytest.mark.parametrize("names", [("n1",), ("n1", "n2", "n3")], ids=["alone", "replicated"])
 
 
@@ -81,7 +81,7 @@ def recording(planes: DataPlanes) -> Recording:
 
 def counter(planes: DataPlanes) -> int:
     """Return the value of the key, by a write that does not change it."""
-    (value,) = planes.call("n1", (kv.INCR, b"k", 0, 0, 0))
+    (value,) = planes.call("n1", kv.incr_command(b"k", 0))
     return int(value)
 
 

@@ -5,6 +5,7 @@ from gimmal.node.leader.purgatory import _CHECK_EVERY_S, FREE_MEMORY, NEXT_TURN,
 from gimmal.store import keys as kv
 from gimmal.types import Operation
 from gimmal.wire import limits
+from tests.harness.commands import set_many_command
 
 MOST = limits.DELAYED_BYTES_MAX // OPERATION_BYTES_MIN + 1  # short operations of one client
 
@@ -43,7 +44,7 @@ def test_the_size_of_delayed_operations_is_limited() -> None:
     """Values may have any size."""
     purgatory = Purgatory(PeerMemory().delayed)
     value = bytes(limits.VALUE_BYTES_MAX)
-    commands_ = [(kv.SET, b"k", value, 0, 0, None), (kv.SET_MANY, (b"k", value), 0)]
+    commands_ = [kv.set_command(b"k", value), set_many_command((b"k", value))]
     count = 0
     while add(purgatory, count % 2, b"a", (1, 0, 0, 0, 0, commands_[count % 2]), 5.0):
         count += 1

@@ -79,7 +79,7 @@ def test_reads_acks_and_other_partitions_do_not_wait(planes: DataPlanes) -> None
 
 def test_a_removal_waits_only_behind_a_write_of_its_client(planes: DataPlanes) -> None:
     ahead = set_(KEYS[2], pack_value(bytes(100_000)))
-    _, alone, _, behind = planes.send("n1", ahead, (kv.DELETE, KEYS[1], None), *writes(1), (kv.DELETE, KEYS[0], None))
+    _, alone, _, behind = planes.send("n1", ahead, kv.delete_command(KEYS[1]), *writes(1), kv.delete_command(KEYS[0]))
     step(planes, 5)
     assert alone in planes.replies
     assert behind not in planes.replies

@@ -2,13 +2,13 @@
 
 import pytest
 
-from gimmal.store import keys as kv
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.message import DROPPED_TEXT
 from gimmal.store.queues.peek import GET_MESSAGE
 from gimmal.wire import limits
 from tests.harness.cluster.data_planes import ONE
 from tests.harness.cluster.replicated_queue import NOTHING, SHARD, ReplicatedQueue
+from tests.harness.commands import nack_command, set_many_command
 
 LIMIT_BYTES = 60_000
 FAILURES = limits.FAILURES_MAX + 2
@@ -19,7 +19,9 @@ def fail_all(queue: ReplicatedQueue, batch: int, size_bytes: int) -> None:
     while queue.stats()["pending"]:
         text = (b"%d" % queue.requests).ljust(size_bytes)
         client, deliveries = queue.held(queue.consume(most=batch, consumer=b"worker " + text))
-        queue.planes.call("n1", *[(q.NACK, SHARD, b"default", client, (one,), (True, 0), text) for one in deliveries])
+        queue.planes.call(
+            "n1", *[nack_command(SHARD, b"default", client, (one,), delay_ms=0, reason=text) for one in deliveries]
+        )
 
 
 def test_a_full_backlog_that_fails_leaves_room_for_writes() -> None:
@@ -30,9 +32,9 @@ def test_a_full_backlog_that_fails_leaves_room_for_writes() -> None:
     fail_all(queue, count, 200)
     queue.wait(0.1)
     assert 0.85 * LIMIT_BYTES < int(queue.planes["n2"].status()["memory_bytes"]) < LIMIT_BYTES
-    queue.planes.call("n1", (kv.SET_MANY, (b"result", ONE), 0))
+    queue.planes.call("n1", set_many_command((b"result", ONE)))
     assert b"result" in queue.planes.replica("n1", b"result").engine.keys.records
-    letters = queue.call(q.DEAD_LETTERS, b"default", 0, 1_000)
+    letters = queue.call(queue_commands.DEAD_LETTERS, b"default", 0, 1_000)
     assert [(retries, failures[-1][2]) for *_, retries, failures in letters] == [(FAILURES, DROPPED_TEXT)] * count
 
 
@@ -40,11 +42,11 @@ def test_a_node_with_room_stores_all_details() -> None:
     queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES, max_retries=2)
     queue.produce(b"job")
     fail_all(queue, 1_000, 1)
-    ((*_, failures),) = queue.call(q.DEAD_LETTERS, b"default", 0, 1)
+    ((*_, failures),) = queue.call(queue_commands.DEAD_LETTERS, b"default", 0, 1)
     assert [(consumer, text) for consumer, _, text, _ in failures] == [(b"worker 0", b"0"), (b"worker 1", b"1")]
 
 
-@pytest.mark.parametrize(("code", "retry"), [(q.REVOKE, (True, 0)), (q.PASS_ON, 0)])
+@pytest.mark.parametrize(("code", "retry"), [(queue_commands.REVOKE, (True, 0)), (queue_commands.PASS_ON, 0)])
 def test_the_other_commands_with_a_text_drop_it_too(code: int, retry: object) -> None:
     queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES)
     while type(queue.produce(bytes(200))) is tuple:
@@ -62,11 +64,11 @@ def test_a_failing_replay_pauses_on_a_full_node_and_one_that_succeeds_ends(monke
         pass
     count = queue.stats()["pending"]
     while queue.got(request := queue.consume(most=3)) != NOTHING:
-        queue.call(q.NACK, b"default", *queue.held(request), (True, 0), b"")
+        queue.call(queue_commands.NACK, b"default", *queue.held(request), (True, 0), b"")
     assert int(queue.planes["n1"].status()["memory_bytes"]) < LIMIT_BYTES
     assert any("replay paused" in text for _, text in queue.planes["n1"].log_lines())
-    queue.call(q.REDRIVE, b"default", 1_000)
+    queue.call(queue_commands.REDRIVE, b"default", 1_000)
     while queue.got(request) != NOTHING:
-        queue.call(q.ACK, b"default", *queue.held(request))
+        queue.call(queue_commands.ACK, b"default", *queue.held(request))
         request = queue.consume(most=3)
     assert queue.stats()["completed"] == count

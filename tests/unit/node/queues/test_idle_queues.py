@@ -8,7 +8,7 @@ import pytest
 from gimmal.store import footprint
 from gimmal.store.engine import Engine
 from gimmal.store.queues import Settings, loading
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.shard import message_bytes
 from gimmal.store.snapshot import SnapshotReader, chunks
 from gimmal.wire import limits
@@ -26,7 +26,7 @@ def settings(**given: int) -> tuple[int | None, ...]:
 
 
 def is_there(queue: ReplicatedQueue) -> bool:
-    return bool(queue.call(q.DESCRIBE) != Refusal.NO_QUEUE)
+    return bool(queue.call(queue_commands.DESCRIBE) != Refusal.NO_QUEUE)
 
 
 def test_an_idle_queue_is_deleted_with_its_messages(queue: ReplicatedQueue) -> None:
@@ -48,7 +48,7 @@ def test_dedup_ids_are_freed_in_an_idle_queue_and_that_is_no_use(
 
     monkeypatch.setattr(limits, "DEDUP_MS", 7_000)
     enable(1 if event == "upgrade" else 2)
-    queue.call(q.PRODUCE, (0, 0, 0), ((b"one", b"", b"id"),))
+    queue.call(queue_commands.PRODUCE, (0, 0, 0), ((b"one", b"", b"id"),))
     if event == "failover":
         queue.elect("n2")
     queue.wait(6.0)
@@ -68,7 +68,7 @@ def test_a_queue_is_in_use_while_a_consumer_waits_or_has_messages(queue: Replica
     assert queue.got(waiting) == [b"one"]
     queue.wait(25.0, ANNA)
     assert is_there(queue)
-    queue.call(q.ACK, b"default", ANNA, queue.deliveries(waiting))
+    queue.call(queue_commands.ACK, b"default", ANNA, queue.deliveries(waiting))
     queue.wait(9.0, ANNA)
     assert is_there(queue)
     queue.wait(3.0, ANNA)
@@ -115,7 +115,7 @@ def test_a_new_leader_knows_of_a_use_that_was_not_logged() -> None:
 def test_a_message_counts_as_a_use_also_if_its_leader_fails_at_once() -> None:
     queue = ReplicatedQueue(idle_ttl_ms=800_000)
     skip(queue, 700)
-    queue.planes.send("n1", (q.PRODUCE, SHARD, (0, 0, 0), ((b"one", b"", b""),)))
+    queue.planes.send("n1", queue_commands.produce_command(SHARD, ((b"one", b"", b""),)))
     queue.planes.deliver()
     queue.planes.in_flight.clear()
     queue.fail_over()
@@ -136,7 +136,7 @@ def test_clients_get_a_minute_to_return_after_an_outage() -> None:
 @pytest.mark.parametrize("fails_over", [False, True])
 def test_a_restore_has_an_hour_to_fill_a_queue(queue: ReplicatedQueue, fails_over: bool) -> None:
     code, _, *arguments = loading.queue_command(SHARD, queue.planes.replica("n1", SHARD).engine.queues.shards[SHARD])
-    queue.call(q.DELETE_QUEUE)
+    queue.call(queue_commands.DELETE_QUEUE)
     assert queue.call(code, *arguments) is True
     if fails_over:
         queue.fail_over()
@@ -158,28 +158,28 @@ def test_a_snapshot_has_the_last_use_and_a_digest_does_not(queue: ReplicatedQueu
 
 
 def test_an_idle_ttl_can_be_changed(queue: ReplicatedQueue) -> None:
-    assert queue.call(q.UPDATE, settings(idle_ttl_ms=0))[6] == 0
+    assert queue.call(queue_commands.UPDATE, settings(idle_ttl_ms=0))[6] == 0
     queue.wait(30.0)
     assert is_there(queue)
-    assert queue.call(q.UPDATE, settings(idle_ttl_ms=2_000))[6] == 2_000
+    assert queue.call(queue_commands.UPDATE, settings(idle_ttl_ms=2_000))[6] == 2_000
     queue.wait(4.0)
     assert not is_there(queue)
 
 
 def test_a_queue_with_an_idle_ttl_has_one_shard(queue: ReplicatedQueue) -> None:
-    assert queue.call(q.DECLARE, settings(shards=2)) == Refusal.SETTINGS_MISMATCH
+    assert queue.call(queue_commands.DECLARE, settings(shards=2)) == Refusal.SETTINGS_MISMATCH
     queue.wait(12.0)
-    assert queue.call(q.DECLARE, settings(shards=2, idle_ttl_ms=1_000)) == Refusal.INVALID
+    assert queue.call(queue_commands.DECLARE, settings(shards=2, idle_ttl_ms=1_000)) == Refusal.INVALID
 
 
-@pytest.mark.parametrize("code", [q.DELETE_QUEUE, q.DELETE_GROUP, q.PURGE])
+@pytest.mark.parametrize("code", [queue_commands.DELETE_QUEUE, queue_commands.DELETE_GROUP, queue_commands.PURGE])
 def test_deleted_messages_are_freed_over_several_turns(code: int) -> None:
     queue = ReplicatedQueue("n1")
     for _ in range(7 * footprint.FREED_PER_TURN // 100):
         queue.produce(*[b"x"] * 100)
     manager = queue.planes["n1"].serving.replica_manager
     full = manager.footprint.size_bytes
-    queue.planes.send("n1", (code, SHARD) if code == q.DELETE_QUEUE else (code, SHARD, b"default"))
+    queue.planes.send("n1", (code, SHARD) if code == queue_commands.DELETE_QUEUE else (code, SHARD, b"default"))
     sizes = [full, manager.footprint.size_bytes]
     while manager.freeing:
         queue.planes.end_turn("n1")

@@ -3,7 +3,7 @@
 import pytest
 
 from gimmal.node.leader.closed_store import ClosedStore
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire.messages import Disconnect, KeepAlive
 from tests.harness.cluster.data_planes import CLUSTER
 from tests.harness.cluster.replicated_queue import ANNA, BEN, SHARD, ReplicatedQueue
@@ -94,7 +94,7 @@ def test_a_client_that_has_lost_only_a_follower_gets_the_full_time(how: str) -> 
     disconnect(queue, "n2")
     queue.wait(11.0 if how == "long ago" else 4.0)
     if how == "the leader writes on":
-        queue.call(q.CREATE_GROUP, b"default")
+        queue.call(queue_commands.CREATE_GROUP, b"default")
     if how == "the leader tells":
         queue.transfer_leadership("n2")
     else:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire import limits
 from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.replicated_queue import ANNA, BEN, ReplicatedQueue
@@ -28,7 +28,7 @@ def drain(queue: ReplicatedQueue) -> list[int]:
     counts = []
     while queue.got(request := queue.consume(BEN, 500, wait_ms=0)):
         counts.append(len(queue.got(request)))
-        queue.call(q.ACK, b"default", *queue.held(request))
+        queue.call(queue_commands.ACK, b"default", *queue.held(request))
     return counts
 
 
@@ -64,7 +64,7 @@ def test_messages_are_together_again_when_the_poison_message_is_settled() -> Non
 def test_a_lower_limit_makes_poison_messages_at_once() -> None:
     queue = queue_with(3)
     take_and_vanish(queue)
-    queue.call(q.UPDATE, given_of(max_lost_consumers=2))
+    queue.call(queue_commands.UPDATE, given_of(max_lost_consumers=2))
     assert drain(queue) == [1, 1, 1]
 
 
@@ -80,5 +80,5 @@ def test_a_new_leader_knows_the_poison_messages(losses: int, counts: list[int]) 
 def test_the_messages_of_a_deleted_queue_are_forgotten() -> None:
     queue = queue_with(3)
     take_and_vanish(queue)
-    queue.call(q.DELETE_QUEUE)
+    queue.call(queue_commands.DELETE_QUEUE)
     assert not queue.planes[queue.leader].serving.components.queue_dispatcher._poison._heaps

@@ -6,11 +6,12 @@ import pytest
 
 from gimmal.client.queues import admin
 from gimmal.node.leader import timers
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueClient, QueueWorld
 from tests.harness.cluster.replicated_queue import ANNA, BEN, ReplicatedQueue
+from tests.harness.counts import Counts
 from tests.unit.store.queues.queue_partition import ADA, BOB, QueuePartition
 
 
@@ -46,7 +47,7 @@ def test_dead_letters_are_returned_after_the_last_one_was_removed(
     queue = with_dead_letters(client, 30)
     monkeypatch.setattr(admin, "LETTERS_MAX", 4)
     trip = queue.begin(admin.dead_letters(queue.shards, b"default", 100, VALUES.decode))
-    while len(client.sent_operations(q.DEAD_LETTERS)) < 4:
+    while len(client.sent_operations(queue_commands.DEAD_LETTERS)) < 4:
         client.world.run(0.0005)
     queue.now(queue.begin(admin.redrive(queue.shards, b"default", 12)))
     assert 18 <= len(queue.now(trip)) <= 30
@@ -60,10 +61,10 @@ def test_a_redrive_of_many_messages_runs_in_steps_and_returns_their_total(
     monkeypatch.setattr(admin, "LETTERS_MAX", 4)
     monkeypatch.setattr(limits, "DELIVERIES_MAX", 4)
     assert queue.now(queue.begin(admin.redrive(queue.shards, b"default", limit))) == expected
-    assert max(operation[5][3] for _, operation in client.sent_operations(q.REDRIVE)) == 4
-    assert queue.counts() == (expected, 0, 0, 30 - expected)
+    assert max(limit for *_, limit in client.sent_commands(queue_commands.REDRIVE)) == 4
+    assert queue.counts() == Counts(pending=expected, dead_letter=30 - expected)
     assert queue.now(queue.begin(admin.purge_dead_letters(queue.shards, b"default"))) == 30 - expected
-    assert queue.counts() == (expected, 0, 0, 0)
+    assert queue.counts() == Counts(pending=expected)
 
 
 @pytest.mark.parametrize("limit", [1, 4, 29])
@@ -88,7 +89,7 @@ def test_messages_of_a_lost_client_are_requeued_in_steps(
     queue.consume(BEN, wait_ms=0)
     queue.wait(7.0, BEN)
     assert (queue.stats()["pending"], queue.stats()["in_progress"]) == (10, 0)
-    assert queue.planes[queue.leader].counters[COMMANDS[q.CONSUMER_LOST].name] == 4
+    assert queue.planes[queue.leader].counters[COMMANDS[queue_commands.CONSUMER_LOST].name] == 4
 
 
 def test_many_leases_expire_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,8 +111,8 @@ def test_settled_and_delivered_messages_leave_the_timers_at_once(monkeypatch: py
     for _ in range(50):
         number = queue.consume()
         queue.produce(b"x")
-        queue.call(q.EXTEND, b"default", *queue.held(number), limits.LEASE_MS_MAX)
-        queue.call(q.ACK, b"default", *queue.held(number))
+        queue.call(queue_commands.EXTEND, b"default", *queue.held(number), limits.LEASE_MS_MAX)
+        queue.call(queue_commands.ACK, b"default", *queue.held(number))
     assert len(desk._leases) <= 16
     assert len(desk._waiting._ends) <= 16
 

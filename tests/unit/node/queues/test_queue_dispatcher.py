@@ -4,12 +4,13 @@ import pytest
 
 from gimmal.node.queues import wait_queue as rules
 from gimmal.store.keys import WATCH
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Disconnect, KeepAlive, Refusal
 from tests.harness.cluster.data_planes import CLUSTER
 from tests.harness.cluster.replicated_queue import ANNA, BEN, NOTHING, SHARD, ReplicatedQueue
+from tests.harness.commands import consume_command
 
 
 @pytest.fixture
@@ -49,10 +50,10 @@ def test_a_consume_without_a_wait_gets_its_reply_at_once(queue: ReplicatedQueue)
 def test_waiting_consumers_are_served_in_order_and_no_others_are_woken(names: tuple[str, ...]) -> None:
     queue = ReplicatedQueue(*names)
     first, second, third = queue.consume(), queue.consume(BEN), queue.consume()
-    grants = queue.planes[queue.leader].counters[COMMANDS[q.GRANT].name]
+    grants = queue.planes[queue.leader].counters[COMMANDS[queue_commands.GRANT].name]
     queue.produce(b"one", b"two")
     assert [queue.got(number) for number in (first, second, third)] == [[b"one"], [b"two"], NOTHING]
-    assert queue.planes[queue.leader].counters[COMMANDS[q.GRANT].name] == grants + 2
+    assert queue.planes[queue.leader].counters[COMMANDS[queue_commands.GRANT].name] == grants + 2
 
 
 def test_messages_are_divided_among_waiting_consumers(queue: ReplicatedQueue) -> None:
@@ -74,7 +75,7 @@ def test_a_repeated_consume_gets_the_same_messages_and_waits_once(queue: Replica
 
 def test_a_cancelled_consume_gets_no_message(queue: ReplicatedQueue) -> None:
     waiting = queue.consume(request=7)
-    assert queue.call(q.CANCEL, b"default", ANNA, 7) == 0
+    assert queue.call(queue_commands.CANCEL, b"default", ANNA, 7) == 0
     queue.produce(b"one")
     assert queue.got(waiting) == NOTHING
     assert queue.stats()["pending"] == 1
@@ -83,7 +84,7 @@ def test_a_cancelled_consume_gets_no_message(queue: ReplicatedQueue) -> None:
 def test_messages_granted_to_a_cancelled_consume_are_requeued_without_a_failure(queue: ReplicatedQueue) -> None:
     queue.produce(b"one")
     queue.consume(request=7)
-    assert queue.call(q.CANCEL, b"default", ANNA, 7) == 1
+    assert queue.call(queue_commands.CANCEL, b"default", ANNA, 7) == 1
     row = queue.rows(queue.consume(BEN))[0]
     assert (row[2], row[3]) == (1, 0)  # the first visible attempt, and no retry
 
@@ -93,7 +94,7 @@ def test_a_consume_that_arrives_after_its_cancellation_gets_nothing(
 ) -> None:
     monkeypatch.setattr(rules, "CANCELLED_MAX", 2)
     for request in (7, 8, 9):
-        queue.call(q.CANCEL, b"default", ANNA, request)
+        queue.call(queue_commands.CANCEL, b"default", ANNA, request)
     queue.produce(b"one")
     assert queue.got(queue.consume(request=9)) == []
     assert queue.got(queue.consume(request=8)) == []
@@ -113,19 +114,19 @@ def test_a_cancellation_at_an_isolated_leader_leaves_no_entry_in_its_log(
     planes.now += 5.0
     last = planes.replica("n1", SHARD).log.last
     for request, expected in ((6, 0), (7, Refusal.OVERLOADED)):
-        assert queue.call(q.CANCEL, b"default", ANNA, request) == expected
+        assert queue.call(queue_commands.CANCEL, b"default", ANNA, request) == expected
     assert planes.replica("n1", SHARD).log.last == last
     planes.cuts.clear()
     planes["n1"].on_lease(planes.now + 5.0)
-    assert queue.call(q.CANCEL, b"default", ANNA, 7) == 1
+    assert queue.call(queue_commands.CANCEL, b"default", ANNA, 7) == 1
 
 
 def test_a_consume_fails_if_its_group_was_deleted_before_its_first_message(queue: ReplicatedQueue) -> None:
     queue.produce(b"one")
-    queue.call(q.CREATE_GROUP, b"default")
-    queue.planes.send("n1", (q.DELETE_GROUP, SHARD, b"default"))
+    queue.call(queue_commands.CREATE_GROUP, b"default")
+    queue.planes.send("n1", (queue_commands.DELETE_GROUP, SHARD, b"default"))
     assert queue.got(queue.consume()) == Refusal.GROUP_DELETED
-    queue.call(q.CREATE_GROUP, b"default")
+    queue.call(queue_commands.CREATE_GROUP, b"default")
     waiting = queue.consume()
     queue.produce(b"two")
     assert queue.got(waiting) == [b"two"]
@@ -173,15 +174,15 @@ def test_an_expired_lease_counts_as_a_failure(queue: ReplicatedQueue) -> None:
     queue.wait(1.0, ANNA)
     again = queue.consume(BEN)
     assert [(row[2], row[3]) for row in queue.rows(again)] == [(2, 1)]
-    assert queue.call(q.ACK, b"default", *queue.held(given)) == (q.Outcome.STALE,)
-    assert queue.call(q.ACK, b"default", *queue.held(again)) == (q.Outcome.DONE,)
+    assert queue.call(queue_commands.ACK, b"default", *queue.held(given)) == (queue_commands.Outcome.STALE,)
+    assert queue.call(queue_commands.ACK, b"default", *queue.held(again)) == (queue_commands.Outcome.DONE,)
 
 
 def test_an_extended_lease_expires_later(queue: ReplicatedQueue) -> None:
     queue.produce(b"one")
     given = queue.consume()
     queue.wait(25.0, ANNA)
-    assert queue.call(q.EXTEND, b"default", *queue.held(given), 60_000) == (q.Outcome.DONE,)
+    assert queue.call(queue_commands.EXTEND, b"default", *queue.held(given), 60_000) == (queue_commands.Outcome.DONE,)
     queue.wait(50.0, ANNA)
     assert queue.stats()["in_progress"] == 1
     queue.wait(11.0, ANNA)
@@ -194,13 +195,13 @@ def test_a_lease_that_was_extended_in_time_stays_valid_if_the_extension_commits_
     queue.wait(29.5, ANNA)
     planes = queue.planes
     planes.cuts |= {"n3"}
-    (extended,) = planes.send(queue.leader, (q.EXTEND, SHARD, b"default", *queue.held(given), 60_000))
+    (extended,) = planes.send(queue.leader, (queue_commands.EXTEND, SHARD, b"default", *queue.held(given), 60_000))
     queue.wait(1.0, ANNA)
     assert queue.got(extended) == NOTHING
     planes.cuts.clear()
     planes.adopt()
     queue.wait(3.0, ANNA)
-    assert queue.rows(extended) == (q.Outcome.DONE,)
+    assert queue.rows(extended) == (queue_commands.Outcome.DONE,)
     assert queue.stats()["in_progress"] == 1
 
 
@@ -210,11 +211,11 @@ def test_a_lease_can_be_extended_just_before_it_expires(queue: ReplicatedQueue) 
     given = queue.consume()
     queue.wait(29.9, ANNA)
     planes = queue.planes
-    (extending,) = planes.send("n1", (q.EXTEND, SHARD, b"default", *queue.held(given), 10_000))
+    (extending,) = planes.send("n1", (queue_commands.EXTEND, SHARD, b"default", *queue.held(given), 10_000))
     planes.now += 0.2
     planes["n1"].tick(planes.instant())
     planes.settle()
-    assert planes.replies[extending] == (q.Outcome.DONE,)
+    assert planes.replies[extending] == (queue_commands.Outcome.DONE,)
     queue.wait(9.0, ANNA)
     assert queue.stats()["in_progress"] == 1
     queue.wait(1.5, ANNA)
@@ -237,7 +238,7 @@ def test_a_node_that_leads_again_restarts_all_leases(queue: ReplicatedQueue) -> 
 def test_a_lease_can_be_shortened(queue: ReplicatedQueue) -> None:
     queue.produce(b"one")
     given = queue.consume()
-    queue.call(q.EXTEND, b"default", *queue.held(given), 1_000)
+    queue.call(queue_commands.EXTEND, b"default", *queue.held(given), 1_000)
     queue.wait(1.5, ANNA)
     assert queue.stats()["in_progress"] == 0
 
@@ -283,7 +284,7 @@ def test_a_failed_message_wakes_a_waiting_consumer_after_its_backoff(queue: Repl
     queue.produce(b"one")
     given = queue.consume()
     waiting = queue.consume()
-    queue.call(q.NACK, b"default", *queue.held(given), (True, None), b"no")
+    queue.call(queue_commands.NACK, b"default", *queue.held(given), (True, None), b"no")
     assert queue.got(waiting) == NOTHING
     queue.wait(1.0, ANNA)
     assert queue.got(waiting) == [b"one"]
@@ -293,7 +294,7 @@ def test_a_message_that_is_released_for_later_lets_others_pass(queue: Replicated
     queue.produce(b"one")
     queue.produce(b"two")
     given = queue.consume()
-    queue.call(q.RELEASE_LATER, b"default", *queue.held(given), 1_000)
+    queue.call(queue_commands.RELEASE_LATER, b"default", *queue.held(given), 1_000)
     assert queue.got(queue.consume()) == [b"two"]
     waiting = queue.consume()
     assert queue.got(waiting) == NOTHING
@@ -307,7 +308,7 @@ def test_consumers_keep_their_deliveries_in_a_failover(queue: ReplicatedQueue) -
     queue.fail_over()
     queue.wait(20.0, ANNA)
     assert queue.stats()["in_progress"] == 1
-    assert queue.call(q.ACK, b"default", *queue.held(given)) == (q.Outcome.DONE,)
+    assert queue.call(queue_commands.ACK, b"default", *queue.held(given)) == (queue_commands.Outcome.DONE,)
     assert queue.stats() == {**queue.stats(), "completed": 1, "redelivered": 0}
 
 
@@ -350,11 +351,11 @@ def test_a_new_leader_returns_the_messages_that_its_predecessor_granted(
 
 
 def test_waiting_consumes_are_refused_when_their_group_is_deleted(queue: ReplicatedQueue) -> None:
-    queue.call(q.CREATE_GROUP, b"audit")
+    queue.call(queue_commands.CREATE_GROUP, b"audit")
     waiting = [queue.consume(wait_ms=60_000), queue.consume(BEN, wait_ms=60_000)]
-    queue.call(q.DELETE_GROUP, b"audit")
+    queue.call(queue_commands.DELETE_GROUP, b"audit")
     assert [queue.got(number) for number in waiting] == [NOTHING, NOTHING]
-    queue.call(q.DELETE_GROUP, b"default")
+    queue.call(queue_commands.DELETE_GROUP, b"default")
     assert [queue.got(number) for number in waiting] == [Refusal.GROUP_DELETED] * 2
 
 
@@ -375,9 +376,9 @@ def test_consumers_keep_waiting_while_too_few_replicas_are_in_sync(queue: Replic
 
 
 def test_an_error_names_the_missing_queue_or_group(queue: ReplicatedQueue) -> None:
-    other = (q.CONSUME, SHARD, b"nobody", (ANNA, b"w"), 1, (1, 0, 0, 0))
+    other = consume_command(SHARD, b"nobody", (ANNA, b"w"), request=1, count=1)
     assert queue.planes.call("n1", other) == [Refusal.NO_GROUP]
-    assert queue.planes.call("n1", (q.QUEUE_STATS, b"{nowhere/0}", b"default")) == [Refusal.NO_QUEUE]
+    assert queue.planes.call("n1", (queue_commands.QUEUE_STATS, b"{nowhere/0}", b"default")) == [Refusal.NO_QUEUE]
 
 
 def test_messages_of_a_group_key_are_handled_one_at_a_time(queue: ReplicatedQueue) -> None:
@@ -387,7 +388,7 @@ def test_messages_of_a_group_key_are_handled_one_at_a_time(queue: ReplicatedQueu
     others = queue.consume(BEN, most=5)
     waiting = queue.consume(BEN)
     assert [queue.got(first), queue.got(others), queue.got(waiting)] == [[b"a1"], [b"b1"], NOTHING]
-    queue.call(q.ACK, b"default", *queue.held(first))
+    queue.call(queue_commands.ACK, b"default", *queue.held(first))
     assert queue.got(waiting) == [b"a2"]
 
 
@@ -410,7 +411,7 @@ def test_a_client_is_lost_although_its_queue_was_lost_before(queue: ReplicatedQu
     planes.adopt()
     planes.settle()
     queue.wait(7.0)
-    assert queue.call(q.QUEUE_STATS, b"default") == Refusal.NO_QUEUE
+    assert queue.call(queue_commands.QUEUE_STATS, b"default") == Refusal.NO_QUEUE
 
 
 def test_a_client_that_was_only_silent_gets_an_empty_reply_to_its_waiting_consume(queue: ReplicatedQueue) -> None:
@@ -437,9 +438,9 @@ def test_a_consume_at_a_leader_that_is_not_ready_waits_for_its_full_time(queue: 
     planes.change(leader="n2")
     planes.adopt()
     queue.leader = "n2"
-    command = q.CONSUME, SHARD, b"default", (ANNA, b"worker"), 1, (1, 60_000, 0, 0)
+    command = consume_command(SHARD, b"default", (ANNA, b"worker"), request=1, count=1, wait_ms=60_000)
     (waiting,) = planes.send("n2", command, milliseconds_left=65_000)
-    planes.send("n2", (q.QUEUE_STATS, SHARD, b"default"), milliseconds_left=1_000)
+    planes.send("n2", (queue_commands.QUEUE_STATS, SHARD, b"default"), milliseconds_left=1_000)
     queue.wait(3.0, ANNA)
     queue.produce(b"one")
     assert queue.got(waiting) == [b"one"]
@@ -500,11 +501,14 @@ def test_the_watches_of_a_client_leave_room_for_its_consumers() -> None:
 
 def test_a_consume_that_need_not_wait_is_served_although_too_many_others_do() -> None:
     queue = ReplicatedQueue("n1")
-    queue.call(q.CREATE_GROUP, b"default")
+    queue.call(queue_commands.CREATE_GROUP, b"default")
     queue.produce(b"one")
-    queue.call(q.CREATE_GROUP, b"empty")
+    queue.call(queue_commands.CREATE_GROUP, b"empty")
     requests = range(100, limits.CONSUMES_BYTES_MAX // 1_024 + 110)
-    others = [(q.CONSUME, SHARD, b"empty", (BEN, b"worker"), request, (1, 5_000, 0, 0)) for request in requests]
+    others = [
+        consume_command(SHARD, b"empty", (BEN, b"worker"), request=request, count=1, wait_ms=5_000)
+        for request in requests
+    ]
     assert queue.planes.call("n1", *others)[-1] == Refusal.OVERLOADED
     assert queue.got(queue.consume()) == [b"one"]
     assert queue.got(queue.consume(wait_ms=0)) == []
@@ -516,10 +520,13 @@ def test_a_consume_that_need_not_wait_is_served_although_too_many_others_do() ->
 def test_a_grant_does_not_answer_a_consume_that_was_refused_meanwhile(is_repeated: bool, is_empty: bool) -> None:
     """A node that is registered again serves its partitions in the same epoch, with the GRANTs that are in progress."""
     queue = ReplicatedQueue(lease_ms=3_000)
-    planes, consume = queue.planes, (q.CONSUME, SHARD, b"default", (ANNA, b"worker"), 9, (1, 9_000, 0, 0))
+    planes, consume = (
+        queue.planes,
+        consume_command(SHARD, b"default", (ANNA, b"worker"), request=9, count=1, wait_ms=9_000),
+    )
     (number,) = queue.produce(b"one")
     if is_empty:
-        planes.send("n1", (q.CANCEL_MESSAGE, SHARD, number))
+        planes.send("n1", (queue_commands.CANCEL_MESSAGE, SHARD, number))
     (refused,) = planes.send("n1", consume)
     planes["n1"].adopt(planes.table, 0, planes.instant())
     planes.adopt("n1")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.replicated_queue import ANNA, BEN, NOTHING, SHARD, ReplicatedQueue
 
@@ -21,27 +21,27 @@ def proposed_by(queue: ReplicatedQueue, code: int, *arguments: object) -> int:
 def test_a_grant_follows_a_produce_that_has_not_committed() -> None:
     queue = ReplicatedQueue()
     first, second = queue.consume(), queue.consume(BEN)
-    assert proposed_by(queue, q.PRODUCE, (0, 0, 0), ((b"one", b"", b""),)) == 2
+    assert proposed_by(queue, queue_commands.PRODUCE, (0, 0, 0), ((b"one", b"", b""),)) == 2
     assert [queue.got(first), queue.got(second)] == [[b"one"], NOTHING]
-    assert proposed_by(queue, q.PRODUCE, (1_000, 0, 0), ((b"delayed", b"", b""),)) == 1
+    assert proposed_by(queue, queue_commands.PRODUCE, (1_000, 0, 0), ((b"delayed", b"", b""),)) == 1
 
 
 def test_a_grant_follows_an_ack_only_if_a_message_waits_for_its_group_key() -> None:
     queue = ReplicatedQueue()
     queue.produce(b"one", b"two", group_key=b"key")
     first, second = queue.consume(), queue.consume()
-    assert proposed_by(queue, q.ACK, b"default", *queue.held(first)) == 2
+    assert proposed_by(queue, queue_commands.ACK, b"default", *queue.held(first)) == 2
     assert queue.got(second) == [b"two"]
     queue.consume()
-    assert proposed_by(queue, q.ACK, b"default", *queue.held(second)) == 1
+    assert proposed_by(queue, queue_commands.ACK, b"default", *queue.held(second)) == 1
 
 
 def test_a_request_keeps_its_place_if_its_early_grant_finds_nothing() -> None:
     queue, duplicate = ReplicatedQueue(), ((b"one", b"", b"id"),)
-    queue.call(q.PRODUCE, (0, 0, 0), duplicate)
+    queue.call(queue_commands.PRODUCE, (0, 0, 0), duplicate)
     queue.consume()
     first, second = queue.consume(), queue.consume(BEN)
-    assert proposed_by(queue, q.PRODUCE, (0, 0, 0), duplicate) == 2
+    assert proposed_by(queue, queue_commands.PRODUCE, (0, 0, 0), duplicate) == 2
     assert queue.got(first) is NOTHING
     queue.produce(b"two")
     assert [queue.got(first), queue.got(second)] == [[b"two"], NOTHING]
@@ -72,6 +72,6 @@ def test_some_settings_allow_no_credit(setting: dict[str, int]) -> None:
 def test_a_waiting_request_loses_its_credit_when_a_limit_is_set(setting: dict[str, int]) -> None:
     queue = ReplicatedQueue()
     only_credit, request = queue.consume(BEN, most=0, credit=3), queue.consume(most=1, credit=3)
-    queue.call(q.UPDATE, given_of(**setting))
+    queue.call(queue_commands.UPDATE, given_of(**setting))
     queue.produce(*[b"message"] * 9)
     assert [queue.got(only_credit), queue.got(request)] == [[], [b"message"]]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire.component_messages import ConsumersLastSeen
 from gimmal.wire.messages import KeepAlive, Refusal
 from tests.harness.cluster.data_planes import CLUSTER, home
@@ -30,7 +30,7 @@ def test_a_leadership_transfer_includes_the_time_since_each_clients_last_keepali
     queue.wait(0.5, BEN)
     assert [(row[2], row[3], row[-1]) for row in queue.rows(waiting)] == [(2, 0, b"one")]
     queue.wait(10.0, BEN)
-    assert queue.call(q.ACK, b"default", *queue.held(given)) == (q.Outcome.DONE,)
+    assert queue.call(queue_commands.ACK, b"default", *queue.held(given)) == (queue_commands.Outcome.DONE,)
 
 
 @pytest.mark.parametrize("sees_each", [True, False], ids=["one by one", "both at once"])
@@ -85,7 +85,9 @@ def test_times_of_last_keepalives_are_accepted_from_the_leader_only(queue: Repli
     queue.consume()
     planes = queue.planes
     row = planes.table.partitions[0]
-    false = ConsumersLastSeen(CLUSTER, 3, 2, 1, "n3", home((q.CONSUME, SHARD)), row.epoch, ((ANNA, 60_000),))
+    false = ConsumersLastSeen(
+        CLUSTER, 3, 2, 1, "n3", home((queue_commands.CONSUME, SHARD)), row.epoch, ((ANNA, 60_000),)
+    )
     planes["n2"].receive_from_node(false, planes.instant())
     queue.elect("n2")
     queue.wait(4.75)

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import RATE_PERIOD_S, given_of
 from tests.harness.cluster.queue_world import QueueWorld
@@ -53,13 +53,13 @@ def test_a_retried_grant_gets_its_messages_and_takes_no_slot() -> None:
     queue = limited(3, rate=per_second(1), max_in_flight=2)
     queue.grant()
     queue.now_ms += 1_000
-    assert queue.apply(q.GRANT, QUEUE, DEFAULT, ADA, queue.request, (1, 0)) == queue.granted
+    assert queue.apply(queue_commands.GRANT, QUEUE, DEFAULT, ADA, queue.request, (1, 0)) == queue.granted
     assert queue.grant() == [2]
 
 
 def test_each_group_has_its_own_limits() -> None:
     queue = QueuePartition(*given_of(rate=per_second(1), max_in_flight=1))
-    queue.apply(q.CREATE_GROUP, QUEUE, b"audit")
+    queue.apply(queue_commands.CREATE_GROUP, QUEUE, b"audit")
     queue.produce(b"a", b"b")
     assert (queue.grant(2), queue.grant(2, group=b"audit")) == ([1], [1])
 
@@ -67,7 +67,7 @@ def test_each_group_has_its_own_limits() -> None:
 def test_a_purge_does_not_reset_the_rate() -> None:
     queue = limited(2, rate=per_second(1))
     queue.grant()
-    queue.apply(q.PURGE, QUEUE, DEFAULT)
+    queue.apply(queue_commands.PURGE, QUEUE, DEFAULT)
     queue.produce(b"new")
     assert queue.grant() == []
 
@@ -76,7 +76,7 @@ def test_a_lower_limit_waits_until_enough_messages_are_settled() -> None:
     queue = limited(9, max_in_flight=3)
     assert queue.grant(9) == [1, 2, 3]
     token = queue.seq
-    queue.apply(q.UPDATE, QUEUE, given_of(max_in_flight=2))
+    queue.apply(queue_commands.UPDATE, QUEUE, given_of(max_in_flight=2))
     for number, expected in ((1, []), (2, [4])):
         queue.ack(number, token=token)
         assert queue.grant(9) == expected
@@ -102,7 +102,7 @@ def test_an_ack_and_an_expired_lease_free_a_place() -> None:
     queue.produce(b"a", b"b", b"c")
     first, second, third = (queue.consume(client, most=3) for client in (ANNA, BEN, ANNA))
     assert [queue.got(number) for number in (first, second, third)] == [[b"a"], NOTHING, NOTHING]
-    queue.call(q.ACK, b"default", *queue.held(first))
+    queue.call(queue_commands.ACK, b"default", *queue.held(first))
     assert [queue.got(second), queue.got(third)] == [[b"b"], NOTHING]
     queue.wait(2.5, ANNA, BEN)
     assert queue.got(third) == [b"c"]
@@ -116,7 +116,7 @@ def test_a_new_leader_continues_the_rate_and_a_higher_rate_applies_at_once() -> 
     waiting = queue.consume()
     queue.wait(2.0, ANNA)
     assert queue.got(waiting) == NOTHING
-    queue.call(q.UPDATE, given_of(rate=per_second(1)))
+    queue.call(queue_commands.UPDATE, given_of(rate=per_second(1)))
     assert queue.got(waiting) == [b"b"]
 
 
@@ -124,23 +124,23 @@ def test_a_paused_queue_does_everything_but_deliver() -> None:
     queue = ReplicatedQueue()
     queue.produce(b"held")
     held = queue.consume()
-    queue.call(q.UPDATE, given_of(paused=1))
+    queue.call(queue_commands.UPDATE, given_of(paused=1))
     queue.produce(b"expires", expires_ms=500)
     queue.produce(b"waits")
     queue.fail_over()
     waiting = queue.consume(BEN)
-    assert queue.call(q.ACK, b"default", *queue.held(held)) == (q.Outcome.DONE,)
+    assert queue.call(queue_commands.ACK, b"default", *queue.held(held)) == (queue_commands.Outcome.DONE,)
     queue.wait(1.0, BEN)
     assert (queue.got(waiting), queue.stats()["expired"]) == (NOTHING, 1)
-    queue.call(q.UPDATE, given_of(paused=0))
+    queue.call(queue_commands.UPDATE, given_of(paused=0))
     assert queue.got(waiting) == [b"waits"]
 
 
 def test_a_queue_with_several_shards_can_be_paused_but_not_limited() -> None:
     queue = ReplicatedQueue(shards=2)
-    assert queue.call(q.UPDATE, given_of(rate=per_second(1))) == Refusal.INVALID
-    assert queue.call(q.UPDATE, given_of(max_in_flight=1)) == Refusal.INVALID
-    assert queue.call(q.UPDATE, given_of(paused=1)) != Refusal.INVALID
+    assert queue.call(queue_commands.UPDATE, given_of(rate=per_second(1))) == Refusal.INVALID
+    assert queue.call(queue_commands.UPDATE, given_of(max_in_flight=1)) == Refusal.INVALID
+    assert queue.call(queue_commands.UPDATE, given_of(paused=1)) != Refusal.INVALID
 
 
 def test_an_ack_in_a_transaction_frees_a_place() -> None:

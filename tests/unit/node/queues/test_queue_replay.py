@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.store.queues import commands as q
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.shard import Shard
 from gimmal.wire import limits
@@ -35,7 +35,7 @@ def test_the_messages_of_an_idle_queue_are_freed_on_all_replicas(fails_over: boo
 def test_a_shorter_retention_applies_to_the_retained_messages() -> None:
     queue = ReplicatedQueue("n1", retention_ms=HOUR_MS, log_only=1)
     queue.produce(b"m")
-    queue.call(q.UPDATE, given_of(retention=500))
+    queue.call(queue_commands.UPDATE, given_of(retention=500))
     queue.wait(1.0)
     assert queue.stats()["expired"] == 1
 
@@ -50,7 +50,7 @@ def test_the_end_of_a_retention_is_no_use_of_the_queue() -> None:
 def test_a_consume_that_does_not_wait_gets_retained_messages() -> None:
     queue = ReplicatedQueue(retention_ms=HOUR_MS)
     queue.produce(b"a", b"b")
-    queue.call(q.DELETE_GROUP, b"default")
+    queue.call(queue_commands.DELETE_GROUP, b"default")
     queue.call(CREATE_GROUP_SINCE, b"default", 0)
     assert queue.got(queue.consume(most=5, wait_ms=0)) == [b"a", b"b"]
 
@@ -60,7 +60,7 @@ def test_a_replay_obeys_the_limits_of_the_queue() -> None:
     queue.produce(b"a", b"b", b"c")
     waiting = queue.consume(most=5)
     assert queue.got(waiting) == NOTHING
-    queue.call(q.UPDATE, given_of(paused=0))
+    queue.call(queue_commands.UPDATE, given_of(paused=0))
     assert queue.got(waiting) == [b"a", b"b"]
 
 

@@ -9,8 +9,8 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.leader import timers
 from gimmal.node.queues.scheduler import Scheduler
 from gimmal.store.queues import Shard
-from gimmal.store.queues import commands as q
-from gimmal.store.queues.schedules import FIRE, LIST_SCHEDULES, SCHEDULE, UNSCHEDULE, Fired
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.schedules import LIST_SCHEDULES, SCHEDULE, UNSCHEDULE, Fired, fire_command
 from gimmal.wire import limits
 from gimmal.wire.commands import is_request
 from gimmal.wire.messages import Refusal
@@ -49,8 +49,8 @@ def ticking(template: Any = TICK, **settings: int) -> ReplicatedQueue:
 def test_a_firing_that_two_leaders_propose_gives_one_message() -> None:
     queue = QueuePartition()
     queue.apply(SCHEDULE, QUEUE, b"s", EACH_SECOND, (b"tick", b"key", 500, 7))
-    assert queue.apply(FIRE, QUEUE, b"s", queue.seq, 0, 2_000, False) == Fired.PLANNED
-    fire, queue.now_ms = (FIRE, QUEUE, b"s", queue.seq, 2_000, 3_000, False), 2_040
+    assert queue.apply(*fire_command(QUEUE, b"s", queue.seq, due_ms=0, next_ms=2_000)) == Fired.PLANNED
+    fire, queue.now_ms = fire_command(QUEUE, b"s", queue.seq, due_ms=2_000, next_ms=3_000), 2_040
     assert [queue.apply(*fire), queue.apply(*fire)] == [Fired.PRODUCED, Fired.STALE]
     (message,) = queue.shard.messages.values()
     assert (message.created_ms, message.expires_ms, message.priority, message.group_key) == (2_000, 2_540, 7, b"key")
@@ -61,7 +61,7 @@ def test_a_time_that_was_planned_by_a_replaced_rule_is_not_used() -> None:
     queue.apply(SCHEDULE, QUEUE, b"s", EACH_SECOND, TICK)
     version = queue.seq
     queue.apply(SCHEDULE, QUEUE, b"s", (60_000, b"", b""), TICK)
-    assert queue.apply(FIRE, QUEUE, b"s", version, 0, 2_000, False) == Fired.STALE
+    assert queue.apply(*fire_command(QUEUE, b"s", version, due_ms=0, next_ms=2_000)) == Fired.STALE
 
 
 def test_schedules_are_limited_and_count_as_memory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -72,8 +72,8 @@ def test_schedules_are_limited_and_count_as_memory(monkeypatch: pytest.MonkeyPat
     assert refusal_of(queue.apply(SCHEDULE, QUEUE, b"c", EACH_SECOND, TICK)) is Refusal.INVALID
     assert 10_000 < queue.used_bytes < 12_000
     assert [queue.apply(UNSCHEDULE, QUEUE, b"a") for _ in range(2)] == [True, False]
-    assert queue.apply(q.DELETE_IDLE, QUEUE, queue.shard.last) is False
-    queue.apply(q.DELETE_QUEUE, QUEUE)
+    assert queue.apply(queue_commands.DELETE_IDLE, QUEUE, queue.shard.last) is False
+    queue.apply(queue_commands.DELETE_QUEUE, QUEUE)
     queue.engine.deleted.free(100)
     assert queue.footprint.size_bytes == 0
 
@@ -127,7 +127,7 @@ def test_a_full_queue_skips_times() -> None:
         "warning",
         "skipped a time of schedule 's' of queue 'tasks': the queue has reached max_length",
     )
-    queue.call(q.UPDATE, given_of(max_length=0))
+    queue.call(queue_commands.UPDATE, given_of(max_length=0))
     queue.wait(1.0)
     assert gaps_s(queue) == [3]
 
@@ -135,7 +135,7 @@ def test_a_full_queue_skips_times() -> None:
 def test_a_full_node_skips_times_and_takes_the_same_definition_again() -> None:
     planes = DataPlanes(memory=MemoryLimits(max_memory_bytes=100_000))
     definitions = [(SCHEDULE, SHARD, b"%d" % name, EACH_SECOND, (bytes(10_000), b"", 0, 0)) for name in range(6)]
-    for command in [(q.DECLARE, SHARD, given_of()), *definitions]:
+    for command in [(queue_commands.DECLARE, SHARD, given_of()), *definitions]:
         planes.call("n1", command)
     planes.run(3.0)
     engine = planes.replica("n1", SHARD).engine
@@ -147,7 +147,7 @@ def test_a_full_node_skips_times_and_takes_the_same_definition_again() -> None:
 
 def test_a_paused_queue_fires_and_retains_the_messages() -> None:
     queue = ticking(paused=1, retention_ms=3_000)
-    queue.call(q.DELETE_GROUP, b"default")
+    queue.call(queue_commands.DELETE_GROUP, b"default")
     queue.wait(6.0)
     assert gaps_s(queue) == [1, 1]
 

@@ -28,7 +28,7 @@ CLUSTER = bytes(16)
 def replica_with(keys: int, value_bytes: int = 1, commit: int = 1) -> StoredReplica:
     engine = Engine(Footprint())
     for number in range(keys):
-        engine.apply(1, (1, 0, 0, 0, 0, (kv.SET, b"%d" % number, bytes(value_bytes), 0, 0, None)))
+        engine.apply(1, (1, 0, 0, 0, 0, kv.set_command(b"%d" % number, bytes(value_bytes))))
     return StoredReplica(engine, commit, 1)
 
 
@@ -54,7 +54,7 @@ def test_a_node_starts_on_a_nearly_full_disk_and_deletes_free_it(
     node.start()
     assert node.ask((kv.EXISTS, b"99")) is True
     assert node.ask(set_large(101)) == Refusal.OUT_OF_DISK
-    assert all(node.ask((kv.DELETE, b"%d" % number, None)) is True for number in range(95))
+    assert all(node.ask(kv.delete_command(b"%d" % number)) is True for number in range(95))
     node.wait(2.0)
     assert node.segments.space()[0] > 100_000
     assert node.ask(set_large(101)) is True

@@ -10,7 +10,7 @@ from gimmal.store import keys as kv
 from gimmal.wire.segments import encode_frame
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode
 
-INCR = kv.INCR, b"count", 1, 0, 0
+INCR = kv.incr_command(b"count", 1)
 
 
 def stopped_node(*, syncs_writes: bool = True) -> StoredNode:

@@ -11,7 +11,7 @@ from gimmal.replication.replica import Replica
 from gimmal.replication.stored_replicas import StoredReplica, StoredReplicas
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import SET
+from gimmal.store.keys import set_command
 from gimmal.store.numbers import NOOP
 from gimmal.types import Incarnation
 
@@ -36,7 +36,7 @@ class Stored:
     def set(self) -> None:
         """Commit a new value, and write it."""
         number = next(self.numbers)
-        entry = (1, 1_000, 0, 0, 0, (SET, b"key%d" % (number % KEYS), b"%d" % number, 0, 0, None))
+        entry = (1, 1_000, 0, 0, 0, set_command(b"key%d" % (number % KEYS), b"%d" % number))
         seq = self.replica.log.append(entry)
         self.replica.engine.apply(seq, entry)
         self.replica.commit = seq
@@ -107,7 +107,7 @@ def test_a_large_replica_that_starts_anew_keeps_the_entries_after_it(monkeypatch
 
 
 def test_a_replacement_that_was_not_completed_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    entry = (1, 1_000, 0, 0, 0, (SET, b"key", b"0", 0, 0, None))
+    entry = (1, 1_000, 0, 0, 0, set_command(b"key", b"0"))
     log, replacement = Stored(monkeypatch), StoredReplica(Engine(Footprint()), 2**40, 5)
     for _ in range(KEYS):
         log.set()

@@ -28,7 +28,7 @@ def replica(*epochs: int, commit: int = 0, base: int = 0, key: bytes = b"key") -
     """Return a replica whose entries have these epochs. Each sets the key to its position."""
     stored = StoredReplica(Engine(Footprint()), base, epochs[0] if base else 0)
     entries = tuple(
-        (epoch, 1_000 + at, 0, 0, 0, (kv.SET, key, pack_integer(at), 0, 0, None)) for at, epoch in enumerate(epochs, 1)
+        (epoch, 1_000 + at, 0, 0, 0, kv.set_command(key, pack_integer(at))) for at, epoch in enumerate(epochs, 1)
     )
     assert stored.append(base, stored.commit_epoch, entries, base + commit)
     return stored
@@ -86,7 +86,7 @@ def test_replicas_with_different_committed_entries_are_reported() -> None:
 def with_no_ops(length: int, *positions: int) -> StoredReplica:
     """Return a replica with committed entries of epoch 1, which a leader has begun at each of these positions."""
     stored = StoredReplica(Engine(Footprint()), 0, 0)
-    write = kv.SET, b"key", pack_integer(0), 0, 0, None
+    write = kv.set_command(b"key", pack_integer(0))
     entries = tuple((1, 1_000 + at, 0, 0, 0, (NOOP,) if at in positions else write) for at in range(1, length + 1))
     assert stored.append(0, 0, entries, length)
     return stored

@@ -98,7 +98,7 @@ def test_a_node_with_a_slow_or_nearly_full_disk_has_no_room_for_replicas() -> No
     node = StoredNode()
     assert node.core.data.replicas_max == PARTITIONS_MAX
     node.disk_s = 1.5
-    node.ask((kv.INCR, b"count", 1, 0, 0))
+    node.ask(kv.incr_command(b"count", 1))
     node.disk_s = 0.0
     assert node.core.data.replicas_max == 0
     node.wait(11.0)
@@ -107,14 +107,14 @@ def test_a_node_with_a_slow_or_nearly_full_disk_has_no_room_for_replicas() -> No
     node.segments.disk_bytes = (node.segments.size_bytes() + live_bytes) * 1_000 // 925  # 5 % more is refused
     node.wait(2.0)
     assert node.core.data.replicas_max == 0
-    assert node.ask((kv.INCR, b"count", 1, 0, 0)) == 2
+    assert node.ask(kv.incr_command(b"count", 1)) == 2
 
 
 def test_the_log_grows_only_by_a_part_of_the_data_while_it_is_rewritten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 6_000_000)
     node, value, sizes = StoredNode(), bytes(200_000), list[int]()
     for number in range(100):
-        node.ask((kv.SET, b"%d" % (number % 10), value, 0, 0, None))
+        node.ask(kv.set_command(b"%d" % (number % 10), value))
         sizes.append(node.segments.size_bytes())
     live_bytes = 10 * len(value)
     assert max(sizes) <= 6_000_000 + 2.5 * live_bytes

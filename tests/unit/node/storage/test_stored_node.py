@@ -22,7 +22,6 @@ from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import NOOP
 from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues import commands as queues
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.snapshot import SnapshotReader
 from gimmal.types import Incarnation
@@ -33,6 +32,7 @@ from gimmal.wire.peer_messages import BLANK, Append
 from gimmal.wire.queue_settings import given_of
 from gimmal.wire.segments import encode_frame
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode, read_log, restore_log
+from tests.harness.commands import consume_command, delete_prefix_command, nack_command
 from tests.sim.cluster.disk import NEVER, Killed, SegmentDisk
 from tests.slow import slow_after
 
@@ -41,19 +41,19 @@ SETTINGS = (2, 1_000, 0, None, None, None, None, None, None)
 
 
 def incr(key: bytes = b"count") -> tuple[object, ...]:
-    return (kv.INCR, key, 1, 0, 0)
+    return kv.incr_command(key, 1)
 
 
 def set_(key: bytes, ttl_ms: int = 0) -> tuple[object, ...]:
-    return (kv.SET, key, pack_integer(1), ttl_ms, 0, None)
+    return kv.set_command(key, pack_integer(1), ttl_ms=ttl_ms)
 
 
 def set_large(number: int) -> tuple[object, ...]:
-    return (kv.SET, b"%d" % number, bytes(1_000), 0, 0, None)
+    return kv.set_command(b"%d" % number, bytes(1_000))
 
 
 def consume(request: int) -> tuple[object, ...]:
-    return (queue_commands.CONSUME, QUEUE, GROUP, (CLIENT, b"Ada"), request, (1, 0, 0, 0))
+    return consume_command(QUEUE, GROUP, (CLIENT, b"Ada"), request=request, count=1)
 
 
 @pytest.mark.slow
@@ -62,7 +62,7 @@ def test_keys_their_times_to_live_and_counters_outlive_the_process() -> None:
     assert node.ask(set_(b"a")) is True
     assert node.ask(set_(b"b", ttl_ms=60_000)) is True
     assert [node.ask(incr()) for _ in range(3)] == [1, 2, 3]
-    assert node.ask((kv.DELETE, b"a", None)) is True
+    assert node.ask(kv.delete_command(b"a")) is True
     before = node.digests()
     for _ in range(3):
         node.kill(loses_power=True)
@@ -78,12 +78,12 @@ def test_keys_their_times_to_live_and_counters_outlive_the_process() -> None:
 def test_queues_keep_attempts_and_dead_letters() -> None:
     node = StoredNode()
     node.ask((queue_commands.DECLARE, QUEUE, SETTINGS))
-    node.ask((queue_commands.PRODUCE, QUEUE, (0, 0, 0), ((b"fails", b"", b""), (b"waits", b"", b""))))
+    node.ask(queue_commands.produce_command(QUEUE, ((b"fails", b"", b""), (b"waits", b"", b""))))
     for attempt in (1, 2):
         ((number, token, *_),) = node.ask(consume(attempt))
         node.kill()
         node.start()
-        assert node.ask((queue_commands.NACK, QUEUE, GROUP, CLIENT, ((number, token),), (True, 0), b"no"))
+        assert node.ask(nack_command(QUEUE, GROUP, CLIENT, ((number, token),), delay_ms=0, reason=b"no"))
     before = node.digests()
     node.kill()
     node.start()
@@ -339,7 +339,7 @@ def test_an_idle_node_shortens_its_log_after_a_purge(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 1_000_000)
     node = StoredNode()
     node.ask((queue_commands.DECLARE, QUEUE, SETTINGS))
-    node.ask((queue_commands.PRODUCE, QUEUE, (0, 0, 0), ((b"secret" * 1_000, b"", b""),) * 50))
+    node.ask(queue_commands.produce_command(QUEUE, ((b"secret" * 1_000, b"", b""),) * 50))
     node.wait(12.0)
     assert node.core.data.status()["disk_rewrites"] == 0
     assert node.ask((queue_commands.PURGE, QUEUE, GROUP)) == 50
@@ -461,10 +461,10 @@ def test_a_full_disk_refuses_new_data_until_there_is_space(monkeypatch: pytest.M
     assert node.ask((kv.EXISTS, b"0")) is True
     assert node.ask((OPEN_SESSION,)) > 0
     for number in range(count):
-        assert node.ask((kv.DELETE, b"%d" % number, None)) is True
+        assert node.ask(kv.delete_command(b"%d" % number)) is True
     node.wait(1.0)
     assert node.ask(set_large(0)) is True
-    assert node.ask((kv.DELETE, b"0", None)) is True
+    assert node.ask(kv.delete_command(b"0")) is True
     node.segments.disk_bytes = node.segments.size_bytes() + 1_500
     node.wait(3.0)  # no write is needed to shorten the log
     assert node.segments.space()[0] > 30_000
@@ -476,20 +476,20 @@ def test_a_full_disk_refuses_new_data_until_there_is_space(monkeypatch: pytest.M
 
 def test_a_disk_without_any_space_refuses_all_that_needs_the_log_at_once() -> None:
     node, shard = StoredNode(), b"{orders/0}"
-    node.ask((queues.DECLARE, shard, given_of()))
-    node.ask((queues.PRODUCE, shard, (0, 0, 0), ((b"job", b"", b""),)))
+    node.ask((queue_commands.DECLARE, shard, given_of()))
+    node.ask(queue_commands.produce_command(shard, ((b"job", b"", b""),)))
     node.ask(set_large(0))
-    node.ask((kv.SET, b"expired", b"\x01", 1_400, 0, None))
-    consume = queues.CONSUME, shard, b"default", (bytes(16), b"me"), 1, (1, 0, 0, 0)
+    node.ask(kv.set_command(b"expired", b"\x01", ttl_ms=1_400))
+    consume = consume_command(shard, b"default", (bytes(16), b"me"), request=1, count=1)
     node.segments.disk_bytes = node.segments.size_bytes()
     node.wait(1.5)
-    for command in ((OPEN_SESSION,), (kv.DELETE, b"0", None), consume, (kv.GET, b"expired")):
+    for command in ((OPEN_SESSION,), kv.delete_command(b"0"), consume, (kv.GET, b"expired")):
         assert node.ask(command, epoch=node.core.data.serving.served[0].epoch) == Refusal.OUT_OF_DISK
     assert "delete data" not in str(node.core.data.status()["disk_refusal"])
     assert node.ask((kv.EXISTS, b"0")) is True
     node.segments.disk_bytes += 100_000
     node.wait(2.0)
-    assert node.ask((kv.DELETE, b"0", None)) is True
+    assert node.ask(kv.delete_command(b"0")) is True
     assert len(node.ask(consume)) == 1
 
 
@@ -549,7 +549,7 @@ def test_a_deleted_prefix_as_the_last_write_of_a_session_outlives_two_restarts()
     node.ask(set_(b"other"))
     home = partition_of(key_slot(b"other"), PARTITIONS)
     session = node.ask((OPEN_SESSION,), partition=home)
-    delete = (kv.DELETE_PREFIX, b"page:", 0, 0)
+    delete = delete_prefix_command(b"page:")
     assert node.ask(delete, session, number=100, partition=home) == (-1, 0, 0)
     for _ in range(2):  # the first start writes a snapshot, and the second one reads it
         node.kill()

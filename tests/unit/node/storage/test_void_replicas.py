@@ -21,7 +21,7 @@ KEYS = {b"key%d" % number for number in range(20)}
 def node_with_keys() -> StoredNode:
     node = StoredNode()
     for key in sorted(KEYS):
-        assert node.ask((kv.SET, key, pack_integer(1), 0, 0, None)) is True
+        assert node.ask(kv.set_command(key, pack_integer(1))) is True
     return node
 
 

@@ -11,9 +11,9 @@ from gimmal.client.queues import admin
 from gimmal.client.transactions.commit import plan_of
 from gimmal.errors import OperationTimeout, TooLarge
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
-from gimmal.store.keys import CHECK, INCR
-from gimmal.store.queues.commands import PRODUCE
-from gimmal.store.transactions.commands import COMMIT, FINISH, ID_BYTES
+from gimmal.store.keys import INCR, check_command
+from gimmal.store.queues.commands import produce_command
+from gimmal.store.transactions.commands import COMMIT, FINISH, ID_BYTES, commit_command
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.commands import step_bytes
@@ -134,7 +134,9 @@ def test_a_commit_with_the_number_of_another_write_ends_no_node(world: QueueWorl
     world.run(0.1)
     address, request = next(one for one in client.requests if has(INCR)(one[1]))
     assert isinstance(request, Request)
-    commit = COMMIT, bytes(ID_BYTES), 2**62, (0,), ((CHECK, key.encode(), 0),)
+    commit = commit_command(
+        bytes(ID_BYTES), (check_command(key.encode(), version=0),), deadline_ms=2**62, participants=(0,)
+    )
     forged = replace(request, operations=((*request.operations[0][:-1], commit),))
     world.send(address, client, encode(forged), is_to_node=True)
     world.run(0.1)
@@ -194,7 +196,7 @@ def test_an_undecided_transaction_delays_no_messages_without_its_keys(world: Que
 
 def test_the_keys_that_order_messages_count_for_the_size_of_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a node would refuse the request as malformed."""
-    steps = [(0, (PRODUCE, b"{q/0}", (0, 0, 0), ((b"message", b"", b""),))), (1, (CHECK, bytes(1_000), 0))]
+    steps = [(0, produce_command(b"{q/0}", ((b"message", b"", b""),))), (1, check_command(bytes(1_000), version=0))]
     monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", sum(step_bytes(step) for _, step in steps))
     with pytest.raises(TooLarge):
         plan_of(steps)

@@ -15,8 +15,8 @@ from gimmal.node.data import memory
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.store import keys as kv
-from gimmal.store.queues import commands as queues
-from gimmal.store.transactions.commands import ACK_MARK, COMMIT, ID_BYTES, PREPARE
+from gimmal.store.queues import commands as queue_commands
+from gimmal.store.transactions.commands import ACK_MARK, COMMIT, ID_BYTES, commit_command, prepare_command
 from gimmal.types import Command
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.component_messages import TransactionCommands
@@ -27,6 +27,8 @@ from tests.harness.cluster.queue_world import QueueWorld, RunningFlow
 from tests.harness.cluster.replicated_network import three_replicas
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode
 from tests.harness.cluster.transactions import Steps, has, is_settled, keys_in, led_apart
+from tests.harness.commands import consume_command
+from tests.harness.counts import Counts
 
 LIMIT_BYTES = 120_000
 MESSAGES = 24
@@ -78,7 +80,7 @@ def test_workers_empty_their_queue_although_the_memory_is_full(at_once: int) -> 
     full = FullCluster()
     for first in range(0, MESSAGES, at_once):
         assert full.finish(*map(full.pay, range(first, first + at_once))) == [None] * at_once
-    assert (full.orders.counts(), full.receipts.counts()) == ((0, 0, MESSAGES, 0), (MESSAGES, 0, 0, 0))
+    assert (full.orders.counts(), full.receipts.counts()) == (Counts(completed=MESSAGES), Counts(pending=MESSAGES))
     assert [full.world.value(key) for key in full.counters] == [1] * MESSAGES
     assert full.used_bytes() < LIMIT_BYTES
 
@@ -135,8 +137,8 @@ def test_the_mark_of_an_ack_gives_no_unbounded_room_for_locks(monkeypatch: pytes
     (tag,) = keys_in(full.world, 0)
     for number in range(3):
         added, *checked = [f"{{{tag}}}{number}.{index}".encode().ljust(1_000 if index else 0) for index in range(11)]
-        steps = *[(kv.CHECK, key, 0) for key in checked], (kv.INCR, added, 1, 0, 0)
-        full.send(0, PREPARE, ACK_MARK.ljust(ID_BYTES, b"%d" % number), 7, 8_000, False, steps)
+        steps = *[kv.check_command(key, version=0) for key in checked], kv.incr_command(added, 1)
+        full.send(0, *prepare_command(ACK_MARK.ljust(ID_BYTES, b"%d" % number), steps, coordinator=7, hold_ms=8_000))
     assert len(full.world.cores[full.world.leader_address(tag)].serving.served[0].engine.transactions.prepared) == 1
 
 
@@ -150,7 +152,13 @@ def test_decisions_that_add_nothing_are_bounded(monkeypatch: pytest.MonkeyPatch)
     world.peer_fate = lambda address, frame: DROP if type(decode(frame)) is TransactionCommands else PEER_DELAY_S
     for number in range(2):
         full.send(
-            coordinator, COMMIT, bytes([number]) * ID_BYTES, 2**62, (participant,), ((kv.CHECK, key.encode(), 0),)
+            coordinator,
+            *commit_command(
+                bytes([number]) * ID_BYTES,
+                (kv.check_command(key.encode(), version=0),),
+                deadline_ms=2**62,
+                participants=(participant,),
+            ),
         )
     assert len(world.cores[world.leader_address(key)].serving.served[coordinator].engine.transactions.decisions) == 1
 
@@ -224,20 +232,22 @@ def commit_on(node: StoredNode, *steps: Command) -> None:
 def test_a_new_worker_empties_its_queue_although_the_disk_is_full() -> None:
     node, shard, group, client = StoredNode(), b"{orders/0}", b"default", bytes(16)
     keys = [b"order:%d" % number for number in range(8)]
-    declaring = (queues.DECLARE, shard, given_of()), (queues.CREATE_GROUP, shard, group)
-    producing = queues.PRODUCE, shard, (0, 0, 0), tuple([(key, b"", b"") for key in keys])
-    for command in (*declaring, producing, *[(kv.SET, key, b"\x01", 0, 0, None) for key in keys]):
+    declaring = (queue_commands.DECLARE, shard, given_of()), (queue_commands.CREATE_GROUP, shard, group)
+    producing = queue_commands.produce_command(shard, tuple([(key, b"", b"") for key in keys]))
+    for command in (*declaring, producing, *[kv.set_command(key, b"\x01") for key in keys]):
         node.ask(command)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(WriteAheadLog, "space", lambda _: (10, 1_000))
         node.wait(1.1)
         assert [type(node.ask(command)) for command in declaring] == [tuple, bool]
-        assert node.ask((queues.CREATE_GROUP, shard, b"new")) == Refusal.OUT_OF_DISK
+        assert node.ask((queue_commands.CREATE_GROUP, shard, b"new")) == Refusal.OUT_OF_DISK
         for key in keys:
             with pytest.raises(OutOfDisk):
-                commit_on(node, *[(kv.CHECK, other, 0) for other in (b"a", b"b", b"c")], (kv.INCR, key, 1, 0, 0))
-        for number, token, *_, key in node.ask((queues.CONSUME, shard, group, (client, b"me"), 1, (8, 0, 0, 0))):
-            commit_on(node, (kv.DELETE, key, None), (queues.ACK, shard, group, client, ((number, token),)))
+                commit_on(
+                    node, *[kv.check_command(other, version=0) for other in (b"a", b"b", b"c")], kv.incr_command(key, 1)
+                )
+        for number, token, *_, key in node.ask(consume_command(shard, group, (client, b"me"), request=1, count=8)):
+            commit_on(node, kv.delete_command(key), (queue_commands.ACK, shard, group, client, ((number, token),)))
         node.wait(0.2)
-    assert node.ask((queues.QUEUE_STATS, shard, group))[:4] == (0, 0, len(keys), 0)
+    assert node.ask((queue_commands.QUEUE_STATS, shard, group))[:4] == (0, 0, len(keys), 0)
     assert node.core.data.serving.replica_manager.footprint.entries == 0

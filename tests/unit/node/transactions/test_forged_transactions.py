@@ -8,8 +8,8 @@ from gimmal.client.core.calls import GatherCall
 from gimmal.store import keys as kv
 from gimmal.store import members
 from gimmal.store.collection import SET
-from gimmal.store.queues.commands import PRODUCE, shard_key
-from gimmal.store.transactions.commands import ABORT, COMMIT, ID_BYTES, PREPARE
+from gimmal.store.queues.commands import produce_command, shard_key
+from gimmal.store.transactions.commands import ABORT, ID_BYTES, commit_command, prepare_command
 from gimmal.types import Command
 from gimmal.wire import limits
 from tests.harness.cluster.queue_world import QueueWorld
@@ -23,19 +23,25 @@ def forged(rng: Random, key: bytes) -> Command:
     """Return a command with one of few ids, so that it meets the locks and the decisions of earlier ones."""
     transaction = bytes([rng.randrange(3)]) * ID_BYTES
     choices: list[Command] = [
-        (kv.CHECK, key, rng.randrange(2)),
-        (kv.SET, key, b"\xa1x", rng.choice((0, 1, 50)), 0, None),
-        (kv.INCR, key, 1, 0, 0),
-        (kv.DELETE, key, None),
-        (members.PUT_MEMBERS, key, SET, (b"m", b""), 0, 0, None),
+        kv.check_command(key, version=rng.randrange(2)),
+        kv.set_command(key, b"\xa1x", ttl_ms=rng.choice((0, 1, 50))),
+        kv.incr_command(key, 1),
+        kv.delete_command(key),
+        members.put_members_command(key, SET, (b"m", b"")),
         (members.REMOVE_MEMBERS, key, SET, (b"m",)),
-        (PRODUCE, shard_key(b"{%b}" % key, 0), (0, 0, 0), ((b"\x01", rng.choice((b"", b"lane")), b""),)),
+        produce_command(shard_key(b"{%b}" % key, 0), ((b"\x01", rng.choice((b"", b"lane")), b""),)),
     ]
     steps = tuple(rng.choices(choices, k=rng.randint(1, 3)))
     participants = tuple(rng.choices(_PARTITIONS, k=rng.randrange(4)))
     commands: list[Command] = [
-        (PREPARE, transaction, rng.choice(_PARTITIONS), rng.choice((1, 300)), rng.random() < 0.5, steps),
-        (COMMIT, transaction, rng.choice((0, limits.INTEGER_MAX)), participants, steps),
+        prepare_command(
+            transaction,
+            steps,
+            coordinator=rng.choice(_PARTITIONS),
+            hold_ms=rng.choice((1, 300)),
+            may_wait=rng.random() < 0.5,
+        ),
+        commit_command(transaction, steps, deadline_ms=rng.choice((0, limits.INTEGER_MAX)), participants=participants),
         (ABORT, transaction),
     ]
     return rng.choices(commands, (3, 3, 1))[0]

@@ -14,7 +14,7 @@ from gimmal.errors import FeatureNotEnabled, OperationTimeout, PermissionDenied
 from gimmal.node.data.group_work import GroupWork
 from gimmal.store import keys as kv
 from gimmal.store.transactions.advisory_locks import RESERVE
-from gimmal.store.transactions.commands import ABORT, COMMIT, PREPARE
+from gimmal.store.transactions.commands import ABORT, COMMIT, PREPARE, prepare_command
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
 from tests.changes import changed
@@ -43,7 +43,7 @@ def lock_for(client: QueueClient, key: str, seconds: float) -> None:
         client.call(lambda _: GatherCall([(partition, command)]))
         client.flush()
 
-    send(PREPARE, HOLDER, 7, 8_000, False, ((kv.CHECK, key.encode(), 0),))
+    send(*prepare_command(HOLDER, (kv.check_command(key.encode(), version=0),), coordinator=7, hold_ms=8_000))
     world.run(0.02)
     world.post(seconds, partial(send, ABORT, HOLDER))
 

@@ -13,7 +13,7 @@ from gimmal.node.data.group_work import GroupWork
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.transactions.lock_waits import LockWaits
 from gimmal.store import keys as kv
-from gimmal.store.transactions.commands import ABORT, COMMIT, PREPARE
+from gimmal.store.transactions.commands import ABORT, COMMIT, PREPARE, commit_command, prepare_command
 from gimmal.types import Incarnation
 from gimmal.wire import limits
 from gimmal.wire.codec import decode
@@ -23,6 +23,8 @@ from tests.changes import changed
 from tests.harness.cluster.queue_world import Interrupt, QueueClient, QueueWorld, RunningFlow, payloads
 from tests.harness.cluster.replicated_network import three_replicas
 from tests.harness.cluster.transactions import Steps, delaying, engines, has, is_settled, keys_in
+from tests.harness.commands import delete_prefix_command
+from tests.harness.counts import Counts
 
 
 @pytest.fixture
@@ -77,7 +79,7 @@ def test_keys_and_messages_are_in_place_when_the_commit_returns(world: QueueWorl
         world.run(0.0005)
     assert (running.result(), values(world, *keys)) == (None, [1, 1, 1, 1])
     assert payloads(receipts.now(waiting)) == ["paid"]
-    assert tasks.counts() == (0, 0, 1, 0)
+    assert tasks.counts() == Counts(completed=1)
     assert not client.at.unsettled([message._receipt])
     assert is_settled(world)
 
@@ -86,7 +88,7 @@ def test_one_partition_needs_one_entry(world: QueueWorld, client: QueueClient) -
     running = Steps(client).incr("{a}1", "{a}2").commit()
     world.run(0.1)
     running.result()
-    assert [operation[5][0] for _, operation in client.sent_operations(PREPARE, COMMIT)] == [COMMIT]
+    assert [code for code, *_ in client.sent_commands(PREPARE, COMMIT)] == [COMMIT]
     assert values(world, "{a}1", "{a}2") == [1, 1]
 
 
@@ -111,7 +113,7 @@ def test_an_error_in_the_last_step_applies_none(
     with pytest.raises(error, match=f"{text}.* in a transaction: .*nothing was applied"):
         running.result()
     assert values(world, *keys) == [0, 0, 0]
-    assert client.queue("receipts").counts() == (0, 0, 0, 0)
+    assert client.queue("receipts").counts() == Counts()
     assert is_settled(world)
 
 
@@ -165,7 +167,7 @@ def test_a_deleted_queue_is_declared_again(world: QueueWorld, client: QueueClien
     tasks.declare()
     world.lose(b"{tasks/0}")
     tasks.now(Steps(client).incr(*keys_in(world, 0, 7)).produce("tasks", 1).commit())
-    assert (tasks.counts(), values(world, *keys_in(world, 0, 7))) == ((1, 0, 0, 0), [1, 1])
+    assert (tasks.counts(), values(world, *keys_in(world, 0, 7))) == (Counts(pending=1), [1, 1])
 
 
 def test_the_keys_of_a_lost_client_are_unchanged_and_free_within_3_s(world: QueueWorld, client: QueueClient) -> None:
@@ -197,8 +199,8 @@ def test_a_commit_after_the_deadline_fails_and_a_later_attempt_has_more_time(
     running = Steps(client).incr(*keys).commit(timeout=30.0)
     world.run(10.0)
     assert (running.result(), values(world, *keys)) == (None, [1, 1])
-    prepares = [operation[5] for _, operation in client.sent_operations(PREPARE)]
-    assert [command[3] for command in prepares] == [2_000, 2_000, 4_000]
+    prepares = client.sent_commands(PREPARE)
+    assert [hold_ms for _, _, _, hold_ms, _, _ in prepares] == [2_000, 2_000, 4_000]
     assert len({command[1] for command in prepares}) == 3
 
 
@@ -413,7 +415,7 @@ def test_delete_prefix_waits_for_a_lock(world: QueueWorld, client: QueueClient) 
     world.fate = delaying(COMMIT, 0.3)
     Steps(client).incr(low, high).commit()
     world.run(0.1)
-    deleted = client.call(lambda _: Call([(0, (kv.DELETE_PREFIX, b"k", 0, 0))], list))
+    deleted = client.call(lambda _: Call([(0, delete_prefix_command(b"k"))], list))
     world.run(0.4)
     assert (deleted.result()[0][2], world.value(low)) == (1, 0)
 
@@ -472,13 +474,16 @@ def test_transactions_wait_for_the_work_of_consumer_groups(
     add = GroupWork.add
     monkeypatch.setattr(GroupWork, "add", lambda self, replica, work: (works.append(work), add(self, replica, work)))  # type: ignore[func-returns-value]
     tasks.now(Steps(client).produce("tasks", 1).produce("tasks", 2).commit())
-    assert (works, tasks.counts("b")) == ([4], (2, 0, 0, 0))
+    assert (works, tasks.counts("b")) == ([4], Counts(pending=2))
 
 
 def test_a_leader_refuses_a_partition_that_does_not_exist(world: QueueWorld, client: QueueClient) -> None:
     (key,) = keys_in(world, 0)
-    steps = ((kv.INCR, key.encode(), 1, 0, 0),)
-    commands = (PREPARE, bytes(16), 8, 2_000, False, steps), (COMMIT, bytes(16), 2**62, (1, 8), steps)
+    steps = (kv.incr_command(key.encode(), 1),)
+    commands = (
+        prepare_command(bytes(16), steps, coordinator=8, hold_ms=2_000),
+        commit_command(bytes(16), steps, deadline_ms=2**62, participants=(1, 8)),
+    )
     outcome = client.call(lambda _: GatherCall([(0, command) for command in commands]))
     world.run(0.1)
     assert [type(error) for error in outcome.result()] == [InvalidArgument] * 2
@@ -503,6 +508,6 @@ def test_the_search_of_delete_prefix_for_locks_counts_as_a_scan(world: QueueWorl
     low, high = keys_in(world, 0, 7)
     abandon_after_prepare(world, Steps(client).incr(*[f"{{{low}}}{number}" for number in range(500)], high))
     count = limits.SCAN_TURN_MAX // 500 + 20
-    client.call(lambda _: GatherCall([(0, (kv.DELETE_PREFIX, b"other", 0, 0))] * count))
+    client.call(lambda _: GatherCall([(0, delete_prefix_command(b"other"))] * count))
     world.run(0.1)
     assert client.core.counters["overloaded"]

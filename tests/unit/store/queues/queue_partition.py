@@ -6,7 +6,7 @@ from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
-from gimmal.store.queues import commands as codes
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.finished import FINISHED_BYTES
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.message import Delivery
@@ -17,7 +17,7 @@ from gimmal.wire.messages import Refusal
 
 QUEUE, DEFAULT = b"{tasks/0}", b"default"
 ADA, BOB = (b"a" * 16, b"Ada"), (b"b" * 16, b"Bob")
-DONE, STALE = int(codes.Outcome.DONE), int(codes.Outcome.STALE)
+DONE, STALE = int(queue_commands.Outcome.DONE), int(queue_commands.Outcome.STALE)
 
 
 class QueuePartition:
@@ -35,7 +35,7 @@ class QueuePartition:
         self.base = 1
         self.granted: tuple[tuple[int, int], ...] = ()
         self.holders: dict[int | None, bytes] = {}  # clients by delivery token
-        assert not isinstance(self.apply(codes.DECLARE, QUEUE, (*given, *(None,) * (9 - len(given)))), Refused)
+        assert not isinstance(self.apply(queue_commands.DECLARE, QUEUE, (*given, *(None,) * (9 - len(given)))), Refused)
         self.group.is_claimed = True
 
     @property
@@ -74,12 +74,14 @@ class QueuePartition:
         priority: int = 0,
     ) -> Any:
         messages = tuple((payload, key, dedup_id) for payload in payloads)
-        result = self.apply(codes.PRODUCE, QUEUE, (delay, expires, priority), messages)
+        result = self.apply(
+            *queue_commands.produce_command(QUEUE, messages, delay_ms=delay, expires_ms=expires, priority=priority)
+        )
         return result if isinstance(result, Refused) else [number - self.base for number in result]
 
     def grant(self, most: int = 1, who: tuple[bytes, bytes] = ADA, group: bytes = DEFAULT) -> list[int]:
         self.request += 1
-        self.granted = self.apply(codes.GRANT, QUEUE, group, who, self.request, (most, 0))
+        self.granted = self.apply(queue_commands.GRANT, QUEUE, group, who, self.request, (most, 0))
         self.holders[self.seq] = who[0]
         return [number - self.base for number, _ in self.granted]
 
@@ -91,39 +93,39 @@ class QueuePartition:
         return self.holders.get(self.seq if token is None else token, ADA[0]), self.deliveries(numbers, token)
 
     def ack(self, *numbers: int, token: int | None = None, group: bytes = DEFAULT) -> list[int]:
-        return list(self.apply(codes.ACK, QUEUE, group, *self.held(numbers, token)))
+        return list(self.apply(queue_commands.ACK, QUEUE, group, *self.held(numbers, token)))
 
     def nack(
         self, *numbers: int, token: int | None = None, requeue: bool = True, delay: int | None = None
     ) -> list[int]:
         how = requeue, delay
-        return list(self.apply(codes.NACK, QUEUE, DEFAULT, *self.held(numbers, token), how, b"no"))
+        return list(self.apply(queue_commands.NACK, QUEUE, DEFAULT, *self.held(numbers, token), how, b"no"))
 
     def cancel(self, number: int) -> bool:
-        is_cancelled: bool = self.apply(codes.CANCEL_MESSAGE, QUEUE, number + self.base)
+        is_cancelled: bool = self.apply(queue_commands.CANCEL_MESSAGE, QUEUE, number + self.base)
         return is_cancelled
 
     def expire(self, group: bytes = DEFAULT) -> int:
-        count: int = self.apply(codes.MESSAGES_EXPIRED, QUEUE, group)
+        count: int = self.apply(queue_commands.MESSAGES_EXPIRED, QUEUE, group)
         return count
 
     def release(self, *numbers: int, token: int | None = None) -> list[int]:
-        return list(self.apply(codes.RELEASE, QUEUE, DEFAULT, *self.held(numbers, token)))
+        return list(self.apply(queue_commands.RELEASE, QUEUE, DEFAULT, *self.held(numbers, token)))
 
     def lease_end(self, *numbers: int, token: int | None = None) -> int:
-        ended: int = self.apply(codes.LEASE_EXPIRED, QUEUE, DEFAULT, self.deliveries(numbers, token))
+        ended: int = self.apply(queue_commands.LEASE_EXPIRED, QUEUE, DEFAULT, self.deliveries(numbers, token))
         return ended
 
     def vanish(self, who: tuple[bytes, bytes], *, is_counted: bool) -> int:
-        ended: int = self.apply(codes.CONSUMER_LOST, QUEUE, who[0], is_counted)
+        ended: int = self.apply(queue_commands.CONSUMER_LOST, QUEUE, who[0], is_counted)
         return ended
 
     def redrive(self, limit: int = 100) -> int:
-        count: int = self.apply(codes.REDRIVE, QUEUE, DEFAULT, limit)
+        count: int = self.apply(queue_commands.REDRIVE, QUEUE, DEFAULT, limit)
         return count
 
     def purge(self, limit: int = 100) -> int:
-        count: int = self.apply(codes.PURGE_DEAD_LETTERS, QUEUE, DEFAULT, limit)
+        count: int = self.apply(queue_commands.PURGE_DEAD_LETTERS, QUEUE, DEFAULT, limit)
         return count
 
     def read(self, code: int, group: bytes = DEFAULT, *arguments: Any) -> Any:
@@ -134,10 +136,10 @@ class QueuePartition:
             *("pending", "in_progress", "completed", "dead_letter", "delayed", "redelivered", "expired"),
             "oldest_age",
         )
-        return dict(zip(names, self.read(codes.QUEUE_STATS, group), strict=True))
+        return dict(zip(names, self.read(queue_commands.QUEUE_STATS, group), strict=True))
 
     def letters(self) -> Any:
-        return self.read(codes.DEAD_LETTERS, DEFAULT, 0, 100)
+        return self.read(queue_commands.DEAD_LETTERS, DEFAULT, 0, 100)
 
     def trees(self, bytes_max: int = 1_000) -> list[Any]:
         return [unpack_tree(pack_tree(tree)) for tree in snapshot.chunks(self.engine.freeze(), bytes_max)]

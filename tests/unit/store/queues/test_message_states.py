@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from gimmal.store.footprint import Footprint
-from gimmal.store.queues import commands as codes
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.declaring import CHOOSE, Chooser
 from gimmal.store.queues.finished import BLOCK_BYTES, BLOCK_LENGTH, BLOCKS_MAX, COMPLETED, Endings
 from gimmal.store.queues.peek import GET_MESSAGE
@@ -68,15 +68,15 @@ def test_a_late_ack_counts_only_for_a_message_that_still_waits(queue: QueueParti
 
 
 def test_a_message_that_is_merely_absent_is_unknown(queue: QueuePartition) -> None:
-    queue.apply(codes.UPDATE, QUEUE, given_of(retention=60_000))
+    queue.apply(queue_commands.UPDATE, QUEUE, given_of(retention=60_000))
     queue.produce(b"completed", b"purged dead letter", b"purged")
     queue.grant()
     queue.ack(1)
     queue.grant()
     queue.nack(2, requeue=False)
-    queue.apply(codes.PURGE_DEAD_LETTERS, QUEUE, DEFAULT, 1)
-    queue.apply(codes.PURGE, QUEUE, DEFAULT)
-    queue.apply(codes.CREATE_GROUP, QUEUE, b"later")
+    queue.apply(queue_commands.PURGE_DEAD_LETTERS, QUEUE, DEFAULT, 1)
+    queue.apply(queue_commands.PURGE, QUEUE, DEFAULT)
+    queue.apply(queue_commands.CREATE_GROUP, QUEUE, b"later")
     queue.apply(CREATE_GROUP_SINCE, QUEUE, b"replay", 0)
     assert [get(queue, number) for number in (1, 2, 3, 4)] == [("completed", 1, None), *[UNKNOWN] * 3]
     assert (get(queue, 1, b"later"), get(queue, 1, b"replay")) == (UNKNOWN, ("waiting", 0, None))

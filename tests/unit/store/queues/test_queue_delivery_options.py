@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.store.queues import commands as codes
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire import limits
 from tests.unit.store.queues.queue_partition import BOB, DEFAULT, DONE, QUEUE, QueuePartition
 
@@ -45,7 +45,7 @@ def test_a_message_group_continues_when_its_first_message_is_cancelled(queue: Qu
 
 
 def test_a_message_is_cancelled_in_all_groups_or_in_none(queue: QueuePartition) -> None:
-    queue.apply(codes.CREATE_GROUP, QUEUE, b"audit")
+    queue.apply(queue_commands.CREATE_GROUP, QUEUE, b"audit")
     queue.produce(b"a", b"b", b"c")
     assert queue.grant(2, group=b"audit") == [1, 2]
     assert not queue.cancel(1)
@@ -120,7 +120,7 @@ def test_a_message_that_was_redriven_does_not_expire(queue: QueuePartition) -> N
 
 
 def test_a_message_expires_in_each_group_separately(queue: QueuePartition) -> None:
-    queue.apply(codes.CREATE_GROUP, QUEUE, b"audit")
+    queue.apply(queue_commands.CREATE_GROUP, QUEUE, b"audit")
     queue.produce(b"a", expires=10)
     queue.grant(group=b"audit")
     queue.now_ms += 10
@@ -175,4 +175,4 @@ def test_the_oldest_age_includes_messages_of_lower_priority(queue: QueuePartitio
         queue.produce(b"a", priority=priority)
         queue.now_ms += 10
     assert queue.stats()["oldest_age"] == 30
-    assert queue.read(codes.QUEUE_STATS, DEFAULT)[0] == 3
+    assert queue.read(queue_commands.QUEUE_STATS, DEFAULT)[0] == 3

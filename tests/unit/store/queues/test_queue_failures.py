@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.store.queues import commands as codes
+from gimmal.store.queues import commands as queue_commands
 from tests.unit.store.queues.queue_partition import ADA, BOB, DEFAULT, DONE, QUEUE, STALE, QueuePartition
 
 
@@ -86,7 +86,7 @@ def test_a_trickle_of_urgent_messages_does_not_hold_up_one_that_has_to_be_alone(
 
 
 def test_a_grant_together_delivers_no_message_alone() -> None:
-    assert len(with_lost_consumer().apply(codes.GRANT_TOGETHER, QUEUE, DEFAULT, ADA, 99, (9, 0))) == 5
+    assert len(with_lost_consumer().apply(queue_commands.GRANT_TOGETHER, QUEUE, DEFAULT, ADA, 99, (9, 0))) == 5
 
 
 def test_a_release_for_later_is_an_attempt_but_no_failure() -> None:
@@ -94,7 +94,7 @@ def test_a_release_for_later_is_an_attempt_but_no_failure() -> None:
     queue.produce(b"a")
     for _ in range(10):
         assert queue.grant() == [1]
-        assert queue.apply(codes.RELEASE_LATER, QUEUE, DEFAULT, *queue.held((1,), None), 0) == (DONE,)
+        assert queue.apply(queue_commands.RELEASE_LATER, QUEUE, DEFAULT, *queue.held((1,), None), 0) == (DONE,)
     assert (queue.stats()["dead_letter"], queue.stats()["redelivered"]) == (0, 9)
 
 
@@ -103,7 +103,10 @@ def test_the_release_of_an_unstarted_message_counts_as_no_attempt() -> None:
     queue.produce(b"a")
     queue.grant()
     held = queue.held((1,), None)
-    assert [queue.apply(codes.RELEASE_UNSTARTED, QUEUE, DEFAULT, *held) for _ in range(2)] == [(DONE,), (STALE,)]
+    assert [queue.apply(queue_commands.RELEASE_UNSTARTED, QUEUE, DEFAULT, *held) for _ in range(2)] == [
+        (DONE,),
+        (STALE,),
+    ]
     queue.grant()
     queue.nack(1, requeue=False)
     ((_, _, _, attempts, _, _),) = queue.letters()

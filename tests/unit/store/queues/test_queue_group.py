@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.store.queues import commands as codes
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues import group as group_module
 from gimmal.store.queues.group import backoff_ms
 from gimmal.wire import limits
@@ -196,15 +196,15 @@ def test_a_cancelled_consume_requeues_its_messages(queue: QueuePartition) -> Non
     queue.produce(b"a", b"b", b"c")
     queue.grant(1)
     queue.grant(2)
-    assert queue.apply(codes.CANCEL_GRANT, QUEUE, DEFAULT, ADA[0], queue.request) == 2
-    assert queue.apply(codes.CANCEL_GRANT, QUEUE, DEFAULT, ADA[0], queue.request) == 0
+    assert queue.apply(queue_commands.CANCEL_GRANT, QUEUE, DEFAULT, ADA[0], queue.request) == 2
+    assert queue.apply(queue_commands.CANCEL_GRANT, QUEUE, DEFAULT, ADA[0], queue.request) == 0
     assert queue.grant(5) == [2, 3]
 
 
 def test_a_message_of_a_cancelled_grant_has_no_delivery(queue: QueuePartition) -> None:
     def give_to_nobody() -> None:
         queue.grant()
-        queue.apply(codes.CANCEL_GRANT, QUEUE, DEFAULT, ADA[0], queue.request)
+        queue.apply(queue_commands.CANCEL_GRANT, QUEUE, DEFAULT, ADA[0], queue.request)
 
     queue.produce(b"a")
     give_to_nobody()
@@ -219,7 +219,7 @@ def test_a_cancelled_grant_cannot_settle_a_later_delivery(queue: QueuePartition)
     queue.produce(b"a")
     queue.grant()
     unseen = queue.seq
-    queue.apply(codes.CANCEL_GRANT, QUEUE, DEFAULT, ADA[0], queue.request)
+    queue.apply(queue_commands.CANCEL_GRANT, QUEUE, DEFAULT, ADA[0], queue.request)
     queue.grant()
     assert queue.ack(1) == [DONE]
     assert queue.ack(1, token=unseen) == [STALE]
@@ -293,7 +293,7 @@ def test_only_messages_in_flight_can_fail_be_released_or_extended(queue: QueuePa
     assert queue.release(1, 1) == [DONE, STALE]
     for again in (queue.nack(1, token=token), queue.release(1, token=token)):
         assert again == [STALE]
-    assert queue.apply(codes.EXTEND, QUEUE, DEFAULT, ADA[0], ((2, token),), 9) == (STALE,)
+    assert queue.apply(queue_commands.EXTEND, QUEUE, DEFAULT, ADA[0], ((2, token),), 9) == (STALE,)
     assert queue.lease_end(1, token=token) == 0
 
 
@@ -301,7 +301,7 @@ def test_an_extended_lease_is_part_of_the_state(queue: QueuePartition) -> None:
     queue.produce(b"a")
     queue.grant()
     before = queue.engine.digest()
-    assert queue.apply(codes.EXTEND, QUEUE, DEFAULT, ADA[0], ((2, queue.seq),), 9_000) == (DONE,)
+    assert queue.apply(queue_commands.EXTEND, QUEUE, DEFAULT, ADA[0], ((2, queue.seq),), 9_000) == (DONE,)
     assert queue.group.in_flight[2].lease_ms == 9_000
     assert queue.engine.digest() != before
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.store.queues import commands as codes
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Refusal
@@ -27,10 +27,10 @@ def queue() -> QueuePartition:
 def test_a_new_queue_has_the_given_settings_and_defaults(queue: QueuePartition) -> None:
     given = (5, None, None, None, 2, None, None, None, None)
     settings = Settings(max_retries=5, shards=2, version=2).to_wire()
-    assert queue.apply(codes.DECLARE, OTHER, given) == settings
-    assert queue.apply(codes.DECLARE, OTHER, NONE) == settings, "none given: the stored ones apply"
-    assert queue.apply(codes.DECLARE, OTHER, settings) == settings
-    assert queue.engine.read(0, (codes.DESCRIBE, OTHER)) == (settings, (DEFAULT,))
+    assert queue.apply(queue_commands.DECLARE, OTHER, given) == settings
+    assert queue.apply(queue_commands.DECLARE, OTHER, NONE) == settings, "none given: the stored ones apply"
+    assert queue.apply(queue_commands.DECLARE, OTHER, settings) == settings
+    assert queue.engine.read(0, (queue_commands.DESCRIBE, OTHER)) == (settings, (DEFAULT,))
 
 
 @pytest.mark.parametrize("place", [place for place in range(len(TABLE)) if place != VERSION])
@@ -38,7 +38,7 @@ def test_a_setting_that_differs_from_the_stored_one_is_a_mismatch(queue: QueuePa
     setting = TABLE[place]
     given = [setting.high if row is setting else None for row in TABLE]
     before = queue.engine.digest()
-    result = queue.apply(codes.DECLARE, QUEUE, tuple(given))
+    result = queue.apply(queue_commands.DECLARE, QUEUE, tuple(given))
     assert refusal_of(result) is Refusal.SETTINGS_MISMATCH
     assert result.text == f"{setting.name} is {setting.shown(Settings()[place])}, not {setting.shown(setting.high)}"
     assert queue.engine.digest() == before
@@ -47,22 +47,22 @@ def test_a_setting_that_differs_from_the_stored_one_is_a_mismatch(queue: QueuePa
 def test_message_numbers_begin_at_the_entry_that_declared_the_shard() -> None:
     queue = QueuePartition()
     queue.seq = 500
-    queue.apply(codes.DECLARE, OTHER, NONE)
-    assert queue.apply(codes.PRODUCE, OTHER, (0, 0, 0), ((b"p", b"", b""),)) == (502,)
+    queue.apply(queue_commands.DECLARE, OTHER, NONE)
+    assert queue.apply(*queue_commands.produce_command(OTHER, ((b"p", b"", b""),))) == (502,)
 
 
 # -- no queue, no group ---------------------------------------------------------
 
 WITH_A_GROUP: dict[str, tuple[Any, ...]] = {
-    "ack": (codes.ACK, ADA[0], DELIVERIES),
-    "nack": (codes.NACK, ADA[0], DELIVERIES, (True, None), b""),
-    "release": (codes.RELEASE, ADA[0], DELIVERIES),
-    "extend": (codes.EXTEND, ADA[0], DELIVERIES, 9),
-    "redrive": (codes.REDRIVE, 1),
-    "purge": (codes.PURGE_DEAD_LETTERS, 1),
-    "purge waiting": (codes.PURGE,),
-    "stats": (codes.QUEUE_STATS,),
-    "dead letters": (codes.DEAD_LETTERS, 0, 1),
+    "ack": (queue_commands.ACK, ADA[0], DELIVERIES),
+    "nack": (queue_commands.NACK, ADA[0], DELIVERIES, (True, None), b""),
+    "release": (queue_commands.RELEASE, ADA[0], DELIVERIES),
+    "extend": (queue_commands.EXTEND, ADA[0], DELIVERIES, 9),
+    "redrive": (queue_commands.REDRIVE, 1),
+    "purge": (queue_commands.PURGE_DEAD_LETTERS, 1),
+    "purge waiting": (queue_commands.PURGE,),
+    "stats": (queue_commands.QUEUE_STATS,),
+    "dead letters": (queue_commands.DEAD_LETTERS, 0, 1),
 }
 
 
@@ -82,22 +82,26 @@ def test_client_commands_without_a_queue_or_group_are_refused(queue: QueuePartit
 
 @pytest.mark.parametrize(
     ("code", "arguments"),
-    [(codes.PRODUCE, ((0, 0, 0), ((b"p", b"", b""),))), (codes.CREATE_GROUP, (b"g",)), (codes.DELETE_GROUP, (b"g",))],
+    [
+        (queue_commands.PRODUCE, ((0, 0, 0), ((b"p", b"", b""),))),
+        (queue_commands.CREATE_GROUP, (b"g",)),
+        (queue_commands.DELETE_GROUP, (b"g",)),
+    ],
 )
 def test_produce_and_group_commands_without_a_queue_are_refused(
     queue: QueuePartition, code: int, arguments: tuple[Any, ...]
 ) -> None:
     assert refusal_of(queue.apply(code, OTHER, *arguments)) is Refusal.NO_QUEUE
-    assert refusal_of(queue.engine.read(0, (codes.DESCRIBE, OTHER))) is Refusal.NO_QUEUE
+    assert refusal_of(queue.engine.read(0, (queue_commands.DESCRIBE, OTHER))) is Refusal.NO_QUEUE
 
 
 @pytest.mark.parametrize(("shard", "group"), [(OTHER, DEFAULT), (QUEUE, OTHER)])
 def test_proposals_of_the_leader_without_a_queue_do_nothing(queue: QueuePartition, shard: bytes, group: bytes) -> None:
     before = queue.engine.digest()
-    assert queue.apply(codes.GRANT, shard, group, ADA, 1, (1, 0)) == ()
-    assert queue.apply(codes.LEASE_EXPIRED, shard, group, DELIVERIES) == 0
-    assert queue.apply(codes.CANCEL_GRANT, shard, group, ADA[0], 1) == 0
-    assert queue.apply(codes.CONSUMER_LOST, shard, ADA[0], True) == 0
+    assert queue.apply(queue_commands.GRANT, shard, group, ADA, 1, (1, 0)) == ()
+    assert queue.apply(queue_commands.LEASE_EXPIRED, shard, group, DELIVERIES) == 0
+    assert queue.apply(queue_commands.CANCEL_GRANT, shard, group, ADA[0], 1) == 0
+    assert queue.apply(queue_commands.CONSUMER_LOST, shard, ADA[0], True) == 0
     assert queue.engine.digest() == before
 
 
@@ -119,7 +123,7 @@ def test_an_expired_lease_returns_the_number_of_requeued_deliveries(queue: Queue
 
 
 def test_a_lost_client_is_removed_from_all_groups_of_a_shard(queue: QueuePartition) -> None:
-    queue.apply(codes.CREATE_GROUP, QUEUE, b"audit")
+    queue.apply(queue_commands.CREATE_GROUP, QUEUE, b"audit")
     queue.produce(b"a")
     queue.grant()
     queue.grant(group=b"audit")
@@ -131,28 +135,28 @@ def test_a_lost_client_is_removed_from_all_groups_of_a_shard(queue: QueuePartiti
 
 
 def test_groups_are_listed_in_the_order_of_their_creation(queue: QueuePartition) -> None:
-    assert queue.apply(codes.CREATE_GROUP, QUEUE, b"b") is True
-    assert queue.apply(codes.CREATE_GROUP, QUEUE, b"a") is True
-    assert queue.apply(codes.CREATE_GROUP, QUEUE, b"a") is False
-    assert queue.apply(codes.DELETE_GROUP, QUEUE, b"b") is True
-    assert queue.apply(codes.DELETE_GROUP, QUEUE, b"b") is False
-    assert queue.engine.read(0, (codes.DESCRIBE, QUEUE))[1] == (DEFAULT, b"a")
+    assert queue.apply(queue_commands.CREATE_GROUP, QUEUE, b"b") is True
+    assert queue.apply(queue_commands.CREATE_GROUP, QUEUE, b"a") is True
+    assert queue.apply(queue_commands.CREATE_GROUP, QUEUE, b"a") is False
+    assert queue.apply(queue_commands.DELETE_GROUP, QUEUE, b"b") is True
+    assert queue.apply(queue_commands.DELETE_GROUP, QUEUE, b"b") is False
+    assert queue.engine.read(0, (queue_commands.DESCRIBE, QUEUE))[1] == (DEFAULT, b"a")
 
 
 def test_the_number_of_groups_is_limited(queue: QueuePartition, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "GROUPS_MAX", 2)
-    assert queue.apply(codes.CREATE_GROUP, QUEUE, b"a") is True
-    assert refusal_of(queue.apply(codes.CREATE_GROUP, QUEUE, b"b")) is Refusal.INVALID
-    assert queue.apply(codes.CREATE_GROUP, QUEUE, b"a") is False
+    assert queue.apply(queue_commands.CREATE_GROUP, QUEUE, b"a") is True
+    assert refusal_of(queue.apply(queue_commands.CREATE_GROUP, QUEUE, b"b")) is Refusal.INVALID
+    assert queue.apply(queue_commands.CREATE_GROUP, QUEUE, b"a") is False
 
 
 def test_the_list_of_dead_letters_is_limited_by_bytes(queue: QueuePartition, monkeypatch: pytest.MonkeyPatch) -> None:
     queue.produce(*[bytes(10)] * 5)
     queue.grant(5)
     queue.nack(1, 2, 3, 4, 5, requeue=False)
-    assert len(queue.read(codes.DEAD_LETTERS, DEFAULT, 0, 3)) == 3
+    assert len(queue.read(queue_commands.DEAD_LETTERS, DEFAULT, 0, 3)) == 3
     monkeypatch.setattr(limits, "GRANT_BYTES_MAX", 20)
-    assert len(queue.read(codes.DEAD_LETTERS, DEFAULT, 0, 5)) == 2
+    assert len(queue.read(queue_commands.DEAD_LETTERS, DEFAULT, 0, 5)) == 2
 
 
 def test_a_read_changes_nothing(queue: QueuePartition) -> None:

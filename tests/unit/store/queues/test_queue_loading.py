@@ -10,7 +10,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.store.memory.growth import growth
 from gimmal.store.numbers import SKIP_NUMBERS
-from gimmal.store.queues import commands as codes
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues import loading
 from gimmal.store.queues.loading import LOAD_MESSAGES, LOAD_QUEUE
 from gimmal.store.sessions import OPEN_SESSION
@@ -92,7 +92,7 @@ def test_deliveries_of_before_cannot_be_settled() -> None:
     delivery = before.held((1,), None)
     after = loaded(before)
     after.grant()
-    assert list(after.apply(codes.ACK, QUEUE, DEFAULT, *delivery)) == [STALE]
+    assert list(after.apply(queue_commands.ACK, QUEUE, DEFAULT, *delivery)) == [STALE]
     assert after.ack(1, token=after.granted[0][1]) == [DONE]
 
 
@@ -134,7 +134,7 @@ def test_the_estimated_growth_is_an_upper_bound() -> None:
 def test_loaded_numbers_are_not_above_those_of_the_partition() -> None:
     """A later write would use them again."""
     queue = QueuePartition()
-    queue.apply(kv.SET, b"key", b"\1", 0, 0, None)
+    queue.apply(*kv.set_command(b"key", b"\1"))
     high = (queue.seq + 5).to_bytes(8, "big") + b"\1"
     assert refusal_of(queue.apply(kv.LOAD, (b"new", high, 0))) == Refusal.INVALID
     settings = tuple(queue.shard.settings)

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gimmal.store.footprint import Footprint
-from gimmal.store.queues import commands as codes
 from gimmal.store.queues.finished import BLOCK_LENGTH, COMPLETED, Endings, FinishedMessages
 from gimmal.wire import limits
+from tests.harness.commands import nack_command
 from tests.unit.store.queues.queue_partition import ADA, DEFAULT, QUEUE, QueuePartition
 
 
@@ -39,7 +39,7 @@ def test_failed_messages_take_what_they_count(text_bytes: int, max_retries: int)
         queue.now_ms += 3_600_000
         assert len(queue.grant(count)) == count
         for delivery in queue.granted:
-            queue.apply(codes.NACK, QUEUE, DEFAULT, ADA[0], (delivery,), (True, None), bytes([failure]) * text_bytes)
+            queue.apply(*nack_command(QUEUE, DEFAULT, ADA[0], (delivery,), reason=bytes([failure]) * text_bytes))
     queue.granted = ()
     assert 0.7 < (allocated_bytes() - before) / queue.footprint.size_bytes < 1.3
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.store.queues import commands as codes
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.peek import DELAYED, IN_FLIGHT, PEEK, PENDING
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.wire.queue_settings import given_of
@@ -45,7 +45,7 @@ def test_each_state_has_as_many_messages_as_its_count(seed: int) -> None:
             getattr(queue, rng.choice(["ack", "nack", "release"]))(numbers[0])
         queue.cancel(rng.randrange(1, 200))
         if rng.random() < 0.01:
-            queue.apply(codes.PURGE, QUEUE, DEFAULT)
+            queue.apply(queue_commands.PURGE, QUEUE, DEFAULT)
         counts, lists = queue.stats(), [peeked(queue, state) for state in (PENDING, DELAYED, IN_FLIGHT)]
         assert [len(set(one)) for one in lists] == [counts[name] for name in ("pending", "delayed", "in_progress")]
         assert peeked(queue) == [number for one in lists for number in one]
@@ -53,7 +53,7 @@ def test_each_state_has_as_many_messages_as_its_count(seed: int) -> None:
 
 def test_a_group_has_the_retained_messages_that_it_has_yet_to_replay() -> None:
     queue = QueuePartition()
-    queue.apply(codes.UPDATE, QUEUE, given_of(retention=60_000))
+    queue.apply(queue_commands.UPDATE, QUEUE, given_of(retention=60_000))
     queue.produce(b"a", b"b", b"c")
     queue.apply(CREATE_GROUP_SINCE, QUEUE, b"audit", 0)
     assert peeked(queue, PENDING, group=b"audit") == [1, 2, 3]
@@ -67,7 +67,7 @@ def lines_run_by_peeks(count: int) -> int:
     queue, lines, tracer = QueuePartition(), 0, sys.gettrace()
     for first in range(0, count, 500):
         messages = tuple((b"x", b"%d" % key, b"") for key in range(first, first + 500))
-        queue.apply(codes.PRODUCE, QUEUE, (60_000, 0, 0), messages)
+        queue.apply(*queue_commands.produce_command(QUEUE, messages, delay_ms=60_000))
         queue.produce(*[b"x"] * 500)
         queue.grant(250)
     queue.produce(b"x", b"x", key=b"last")

@@ -8,7 +8,7 @@ import pytest
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import SKIP_NUMBERS
-from gimmal.store.queues import commands as codes
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues import snapshot
 from gimmal.store.queues.loading import LOAD_CURSOR, content_commands, queue_command
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE, READ_RETAINED, TRIM
@@ -102,7 +102,7 @@ def test_a_work_queue_loses_no_message_before_its_first_consume() -> None:
 @pytest.mark.parametrize("copy", ["none", "snapshot", "backup"])
 def test_a_work_queue_keeps_its_jobs_if_another_group_comes_before_its_first_consume(copy: str) -> None:
     queue = work_queue()
-    queue.apply(codes.CREATE_GROUP, QUEUE, AUDIT)
+    queue.apply(queue_commands.CREATE_GROUP, QUEUE, AUDIT)
     if copy == "snapshot":
         queue.engine = engine_of(Footprint(), queue.trees())
     elif copy == "backup":
@@ -117,8 +117,8 @@ def test_a_work_queue_keeps_its_jobs_if_another_group_comes_before_its_first_con
 def test_a_retention_that_is_added_later_gives_an_unused_group_no_messages_beside_others(*, is_restored: bool) -> None:
     queue = QueuePartition()
     queue.group.is_claimed = False
-    queue.apply(codes.UPDATE_SHORT, QUEUE, given_of(retention=500)[:14])
-    queue.apply(codes.CREATE_GROUP, QUEUE, AUDIT)
+    queue.apply(queue_commands.UPDATE_SHORT, QUEUE, given_of(retention=500)[:14])
+    queue.apply(queue_commands.CREATE_GROUP, QUEUE, AUDIT)
     if is_restored:
         queue, commands = restoring(queue)
         for command in commands:
@@ -148,7 +148,7 @@ def test_a_snapshot_and_a_backup_keep_the_kind_of_a_queue(log_only: int) -> None
 def test_a_work_queue_that_becomes_a_log_keeps_the_messages_that_it_has() -> None:
     queue = work_queue()
     fill(queue, 3)
-    queue.apply(codes.UPDATE, QUEUE, given_of(log_only=1))
+    queue.apply(queue_commands.UPDATE, QUEUE, given_of(log_only=1))
     fill(queue, 5)
     assert engine_of(Footprint(), queue.trees()).digest() == queue.engine.digest()
     assert drain(queue) == [1, 2, 3, 7, 8]
@@ -156,20 +156,20 @@ def test_a_work_queue_that_becomes_a_log_keeps_the_messages_that_it_has() -> Non
 
 @pytest.mark.parametrize("given", [given_of(log_only=0), given_of(retention=0)])
 def test_a_log_ends_only_together_with_its_retention(given: Given) -> None:
-    assert refusal_of(retaining().apply(codes.UPDATE, QUEUE, given)) is Refusal.INVALID
+    assert refusal_of(retaining().apply(queue_commands.UPDATE, QUEUE, given)) is Refusal.INVALID
 
 
 def test_a_declaration_in_a_log_of_the_first_release_keeps_its_effect() -> None:
     queue = QueuePartition()
-    queue.apply(codes.DELETE_QUEUE, QUEUE)
-    queue.apply(codes.DECLARE_AS_LOG, QUEUE, given_of(retention=500, retention_length=2)[:14])
+    queue.apply(queue_commands.DELETE_QUEUE, QUEUE)
+    queue.apply(queue_commands.DECLARE_AS_LOG, QUEUE, given_of(retention=500, retention_length=2)[:14])
     fill(queue, 5)
     assert (queue.stats()["pending"], queue.stats()["expired"]) == (2, 3)
 
 
 def test_a_group_that_is_in_use_loses_no_message_to_retention() -> None:
     queue = retaining(retention_length=2)
-    queue.apply(codes.CREATE_GROUP, QUEUE, DEFAULT)
+    queue.apply(queue_commands.CREATE_GROUP, QUEUE, DEFAULT)
     fill(queue, 5)
     assert (read(queue), drain(queue), queue.stats()["expired"]) == ([4, 5], [1, 2, 3, 4, 5], 0)
 
@@ -188,7 +188,7 @@ def test_a_group_whose_backlog_was_dropped_has_caught_up() -> None:
 def test_one_command_drops_a_batch() -> None:
     queue = retaining()
     fill(queue, 4_500)
-    queue.apply(codes.UPDATE, QUEUE, given_of(retention_length=1))
+    queue.apply(queue_commands.UPDATE, QUEUE, given_of(retention_length=1))
     assert [queue.apply(TRIM, QUEUE) for _ in range(3)] == [2_000, 499, 0]
 
 
@@ -237,10 +237,10 @@ def test_replayed_messages_keep_their_delivery_options() -> None:
 
 def test_purge_and_cancel_do_not_change_retained_messages() -> None:
     queue = retaining()
-    queue.apply(codes.CREATE_GROUP, QUEUE, AUDIT)
+    queue.apply(queue_commands.CREATE_GROUP, QUEUE, AUDIT)
     fill(queue, 3)
     assert queue.cancel(1)
-    assert [queue.apply(codes.PURGE, QUEUE, group) for group in (AUDIT, DEFAULT)] == [2, 3]
+    assert [queue.apply(queue_commands.PURGE, QUEUE, group) for group in (AUDIT, DEFAULT)] == [2, 3]
     assert (read(queue), queue.stats()["pending"]) == ([1, 2, 3], 0)
     queue.produce(b"m")
     assert queue.used_bytes == 4 * (SHARED_BYTES + 1) + PER_GROUP_BYTES, "the default group is still unused"
@@ -250,11 +250,11 @@ def test_purge_and_cancel_do_not_change_retained_messages() -> None:
 def test_retention_is_turned_off_and_on() -> None:
     queue = retaining()
     fill(queue, 3)
-    queue.apply(codes.UPDATE, QUEUE, given_of(retention=0, log_only=0))
+    queue.apply(queue_commands.UPDATE, QUEUE, given_of(retention=0, log_only=0))
     digest = queue.engine.digest()
     assert (queue.used_bytes, queue.stats()["expired"], queue.engine.digest()) == (0, 3, digest)
     queue.produce(b"not retained")
-    queue.apply(codes.UPDATE, QUEUE, given_of(retention=HOUR_MS))
+    queue.apply(queue_commands.UPDATE, QUEUE, given_of(retention=HOUR_MS))
     queue.produce(b"retained")
     assert (read(queue), drain(queue)) == ([5], [4, 5])
 
@@ -263,7 +263,7 @@ def test_a_queue_without_retention_refuses_what_needs_it() -> None:
     queue = QueuePartition()
     assert refusal_of(queue.apply(CREATE_GROUP_SINCE, QUEUE, AUDIT, 0)) is Refusal.INVALID
     assert refusal_of(queue.engine.read(0, (READ_RETAINED, QUEUE, 0, 1))) is Refusal.INVALID
-    assert refusal_of(queue.apply(codes.UPDATE, QUEUE, given_of(retention_length=5))) is Refusal.INVALID
+    assert refusal_of(queue.apply(queue_commands.UPDATE, QUEUE, given_of(retention_length=5))) is Refusal.INVALID
     assert queue.apply(LOAD_CURSOR, QUEUE, DEFAULT, queue.base + 1) is False
     assert list(queue.shard.groups) == [DEFAULT]
 
@@ -301,7 +301,7 @@ def test_a_message_keeps_its_delay_if_its_group_catches_up_during_a_restore() ->
 
 def test_a_group_with_messages_gets_no_cursor() -> None:
     queue = retaining()
-    queue.apply(codes.CREATE_GROUP, QUEUE, DEFAULT)
+    queue.apply(queue_commands.CREATE_GROUP, QUEUE, DEFAULT)
     queue.produce(b"m")
     assert queue.apply(LOAD_CURSOR, QUEUE, DEFAULT, queue.base + 1) is False, "it would get the message twice"
 
@@ -318,7 +318,7 @@ def test_a_group_with_messages_gets_no_cursor() -> None:
 )
 def test_a_malformed_snapshot_is_refused(kind: int, wrong: tuple[int, ...] | None) -> None:
     queue = retaining()
-    queue.apply(codes.CREATE_GROUP, QUEUE, AUDIT)
+    queue.apply(queue_commands.CREATE_GROUP, QUEUE, AUDIT)
     fill(queue, 3)
     ((position, items),) = queue.trees(10**6)
     if wrong is None:  # the group with ready messages gets the cursor of the other one
@@ -339,7 +339,7 @@ def test_each_message_is_delivered_once_or_counted_as_expired(seed: int) -> None
         queue.now_ms += rng.randrange(300)
         if step < 3:
             if name == DEFAULT:
-                queue.apply(codes.CREATE_GROUP, QUEUE, name)
+                queue.apply(queue_commands.CREATE_GROUP, QUEUE, name)
             numbers = queue.produce(*[b"m"] * rng.choice((1, 700)), key=rng.choice((b"", b"", b"%d" % seed)))
             for earlier in expected.values():
                 earlier.extend(numbers)
@@ -352,7 +352,7 @@ def test_each_message_is_delivered_once_or_counted_as_expired(seed: int) -> None
             expected[name], received[name] = [], []
             while page := read(queue, max(expected[name], default=0)):
                 expected[name] += page
-        elif step == 6 and name != DEFAULT and queue.apply(codes.DELETE_GROUP, QUEUE, name):
+        elif step == 6 and name != DEFAULT and queue.apply(queue_commands.DELETE_GROUP, QUEUE, name):
             del expected[name]
         elif step == 7:
             queue.apply(TRIM, QUEUE)
@@ -372,5 +372,5 @@ def test_each_message_is_delivered_once_or_counted_as_expired(seed: int) -> None
         found = received[name] + drain(queue, name)
         assert len(set(found)) == len(found) == len(numbers) - queue.stats(name)["expired"]
         assert set(found) <= set(numbers)
-    queue.apply(codes.UPDATE, QUEUE, given_of(retention=0, retention_length=0, log_only=0))
+    queue.apply(queue_commands.UPDATE, QUEUE, given_of(retention=0, retention_length=0, log_only=0))
     assert queue.used_bytes == 0

@@ -6,11 +6,12 @@ import tracemalloc
 import pytest
 
 from gimmal.store.footprint import Footprint
-from gimmal.store.queues import commands as codes
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.shard import dedup_bytes, message_bytes
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import Settings
+from tests.harness.commands import nack_command
 from tests.slow import slow_after
 from tests.unit.store.queues.queue_partition import ADA, DEFAULT, DONE, QUEUE, QueuePartition, refusal_of
 
@@ -21,7 +22,7 @@ def queue() -> QueuePartition:
 
 
 def create_group(queue: QueuePartition, name: bytes = b"audit") -> None:
-    assert queue.apply(codes.CREATE_GROUP, QUEUE, name) is True
+    assert queue.apply(queue_commands.CREATE_GROUP, QUEUE, name) is True
 
 
 # -- groups ---------------------------------------------------------
@@ -94,11 +95,11 @@ def test_a_dead_letter_of_two_groups_stays_until_both_have_purged_it(queue: Queu
     queue.produce(b"a")
     for group in (DEFAULT, b"audit"):
         queue.grant(group=group)
-        queue.apply(codes.NACK, QUEUE, group, *queue.held((1,), None), (False, None), b"no")
+        queue.apply(queue_commands.NACK, QUEUE, group, *queue.held((1,), None), (False, None), b"no")
     assert queue.purge() == 1
-    (letter,) = queue.read(codes.DEAD_LETTERS, b"audit", 0, 100)
+    (letter,) = queue.read(queue_commands.DEAD_LETTERS, b"audit", 0, 100)
     assert letter[1] == b"a"
-    assert queue.apply(codes.PURGE_DEAD_LETTERS, QUEUE, b"audit", 100) == 1
+    assert queue.apply(queue_commands.PURGE_DEAD_LETTERS, QUEUE, b"audit", 100) == 1
     assert queue.used_bytes == 0
 
 
@@ -112,17 +113,17 @@ def test_deleting_a_group_settles_all_its_messages(queue: QueuePartition) -> Non
     queue.nack(3, token=token, requeue=False)
     queue.release(1, 4, token=token)
     queue.ack(4, token=token)
-    queue.apply(codes.DELETE_GROUP, QUEUE, b"audit")
+    queue.apply(queue_commands.DELETE_GROUP, QUEUE, b"audit")
     queue.engine.deleted.free()
     assert sorted(queue.shard.messages) == [2, 3, 4, 6, 7, 8]
-    assert queue.apply(codes.DELETE_GROUP, QUEUE, DEFAULT) is True
+    assert queue.apply(queue_commands.DELETE_GROUP, QUEUE, DEFAULT) is True
     queue.engine.deleted.free()
     assert queue.shard.messages == {}
     assert queue.used_bytes == 0
 
 
 def test_a_message_produced_without_a_group_is_dropped(queue: QueuePartition) -> None:
-    queue.apply(codes.DELETE_GROUP, QUEUE, DEFAULT)
+    queue.apply(queue_commands.DELETE_GROUP, QUEUE, DEFAULT)
     assert queue.produce(b"a") == [1]
     create_group(queue, DEFAULT)
     assert queue.grant() == []
@@ -197,7 +198,7 @@ def test_a_message_that_is_settled_in_every_group_makes_room() -> None:
     queue.ack(1, 2)
     assert refusal_of(queue.produce(b"c")) is Refusal.QUEUE_FULL
     queue.grant(2, group=b"audit")
-    queue.apply(codes.NACK, QUEUE, b"audit", ADA[0], ((2, queue.seq),), (False, None), b"")
+    queue.apply(*nack_command(QUEUE, b"audit", ADA[0], ((2, queue.seq),), requeue=False, reason=b""))
     assert queue.produce(b"c") == [3], "a dead letter is settled"
     assert refusal_of(queue.produce(b"d")) is Refusal.QUEUE_FULL
 
@@ -257,7 +258,7 @@ def test_an_empty_queue_takes_1_500_bytes() -> None:
     tracemalloc.start()
     try:
         for number in range(count):
-            queue.apply(codes.DECLARE, b"{replies:%d/0}" % number, (None,) * len(Settings._fields))
+            queue.apply(queue_commands.DECLARE, b"{replies:%d/0}" % number, (None,) * len(Settings._fields))
         size_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -7,7 +7,7 @@ import pytest
 from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.queues import commands as codes
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues import snapshot as queue_snapshot
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
@@ -22,7 +22,7 @@ WHO = (*ADA, 1)
 def lived_in() -> QueuePartition:
     """Return a queue with messages: ready, requeued, delayed, in message groups, in flight, dead, settled late."""
     queue = QueuePartition()
-    queue.apply(codes.CREATE_GROUP, QUEUE, b"audit")
+    queue.apply(queue_commands.CREATE_GROUP, QUEUE, b"audit")
     queue.base = 1
     queue.produce(b"dead", b"late", b"back", b"failed", b"held", b"finished")
     queue.produce(b"first", b"behind", b"last", key=b"k")
@@ -99,7 +99,7 @@ def test_a_snapshot_does_not_change_with_the_queue() -> None:
     queue.vanish(BOB, is_counted=True)
     queue.produce(b"new", key=b"k")
     queue.redrive()
-    queue.apply(codes.DELETE_GROUP, QUEUE, b"audit")
+    queue.apply(queue_commands.DELETE_GROUP, QUEUE, b"audit")
     assert list(snapshot.chunks(frozen_state, 1_000)) == before
     assert queue.trees() != before
 

@@ -19,7 +19,7 @@ from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.store.queues import Settings
-from gimmal.store.queues import commands as codes
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.finished import FINISHED_BYTES
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
@@ -111,18 +111,20 @@ class QueuesAgainstModel(RuleBasedStateMachine):
         self.now_ms += 1_000
         for group in list(shard.groups):
             for client in (b"1" * 16, b"2" * 16):
-                self.apply(codes.CONSUMER_LOST, name, client, False)
+                self.apply(queue_commands.CONSUMER_LOST, name, client, False)
             for number in shard.groups[group].having(HELD):
                 shard.release(group, number)
             shard.expire(group, self.now_ms)
             found: set[int] = set()
-            while granted := self.apply(codes.GRANT, name, group, (b"3" * 16, b""), self.next_request(), (9, 0)):
+            while granted := self.apply(
+                queue_commands.GRANT, name, group, (b"3" * 16, b""), self.next_request(), (9, 0)
+            ):
                 found.update(number for number, _ in granted)
-                assert set(self.apply(codes.ACK, name, group, b"3" * 16, granted)) == {0}
+                assert set(self.apply(queue_commands.ACK, name, group, b"3" * 16, granted)) == {0}
             places = shard.groups[group].places
             assert found == {number for number, place in places.items() if place.state in ("waiting", HELD)}
-            assert self.apply(codes.PURGE_DEAD_LETTERS, name, group, 1_000) == len(shard.groups[group].dead)
-            assert self.engine.read(self.now_ms, (codes.QUEUE_STATS, name, group))[0] == 0
+            assert self.apply(queue_commands.PURGE_DEAD_LETTERS, name, group, 1_000) == len(shard.groups[group].dead)
+            assert self.engine.read(self.now_ms, (queue_commands.QUEUE_STATS, name, group))[0] == 0
         assert self.engine.queues.shards[name].messages == {}
         self.engine.queues.shards[name].forget_old(self.now_ms)
 
@@ -167,23 +169,23 @@ class QueuesAgainstModel(RuleBasedStateMachine):
 
     @rule(name=SHARDS, given=SETTINGS)
     def declare(self, name: bytes, given: Any) -> None:
-        result = self.apply(codes.DECLARE, name, (*given, None))
+        result = self.apply(queue_commands.DECLARE, name, (*given, None))
         if name not in self.model:
             self.model[name] = queue_model.Shard(given, max(self.seq, self.deleted_last))
             assert result == Settings(*given)._replace(version=self.seq).to_wire()
         elif isinstance(result, Refused):
             assert result.refusal is Refusal.SETTINGS_MISMATCH
-        assert len(self.apply(codes.DECLARE, name, (None,) * 9)) == len(Settings().to_wire())
+        assert len(self.apply(queue_commands.DECLARE, name, (None,) * 9)) == len(Settings().to_wire())
 
     @rule(name=SHARDS, given=SETTINGS, from_first_shard=st.booleans())
     def update(self, name: bytes, given: Any, from_first_shard: bool) -> None:
         """Shard 0 takes what is given, and any other what came from shard 0, if that is newer."""
         if from_first_shard:
-            result = self.apply(codes.DECLARE, name, (*given, self.seq + 1))
+            result = self.apply(queue_commands.DECLARE, name, (*given, self.seq + 1))
             if name not in self.model:
                 self.model[name] = queue_model.Shard(given, max(self.seq, self.deleted_last))
         else:
-            result = self.apply(codes.UPDATE, name, (*given, None))
+            result = self.apply(queue_commands.UPDATE, name, (*given, None))
             if name not in self.model:
                 assert result.refusal is Refusal.NO_QUEUE
                 return
@@ -196,7 +198,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: self.seq % 7 == 0)
     @rule(name=SHARDS)
     def delete_queue(self, name: bytes) -> None:
-        assert self.apply(codes.DELETE_QUEUE, name) is (name in self.model)
+        assert self.apply(queue_commands.DELETE_QUEUE, name) is (name in self.model)
         if name in self.model:
             self.deleted_last = max(self.deleted_last, self.model.pop(name).last)
             for known in (self.handed, self.extended):
@@ -219,7 +221,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
     def cancel(self, name: bytes, back: int) -> None:
         shard = self.model.get(name)
         number = max(1, shard.last - back) if shard is not None else 1
-        result = self.apply(codes.CANCEL_MESSAGE, name, number)
+        result = self.apply(queue_commands.CANCEL_MESSAGE, name, number)
         if shard is None:
             assert result.refusal is Refusal.NO_QUEUE
         else:
@@ -227,13 +229,13 @@ class QueuesAgainstModel(RuleBasedStateMachine):
 
     @rule(name=SHARDS, group=GROUPS)
     def expire(self, name: bytes, group: bytes) -> None:
-        result, shard = self.apply_to(codes.MESSAGES_EXPIRED, name, group)
+        result, shard = self.apply_to(queue_commands.MESSAGES_EXPIRED, name, group)
         if shard is not None:
             assert result == shard.expire(group, self.now_ms)
 
     @rule(name=SHARDS, messages=MESSAGES, options=DELIVERY_OPTIONS)
     def produce(self, name: bytes, messages: list[tuple[bytes, bytes, bytes]], options: tuple[int, int, int]) -> None:
-        result = self.apply(codes.PRODUCE, name, options, tuple(messages))
+        result = self.apply(queue_commands.PRODUCE, name, options, tuple(messages))
         if name not in self.model:
             assert result.refusal is Refusal.NO_QUEUE
             return
@@ -246,7 +248,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
     @rule(name=SHARDS, group=GROUPS, client=CLIENTS, consumer=CONSUMERS, most=st.integers(1, 5), again=st.booleans())
     def grant(self, name: bytes, group: bytes, client: bytes, consumer: bytes, most: int, again: bool) -> None:
         request = self.request if again and self.request else self.next_request()
-        result, shard = self.apply_to(codes.GRANT, name, group, (client, consumer), request, (most, 0))
+        result, shard = self.apply_to(queue_commands.GRANT, name, group, (client, consumer), request, (most, 0))
         if shard is None:
             return
         held = set(shard.groups[group].having(HELD))
@@ -267,7 +269,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
     @rule(name=SHARDS, group=GROUPS, picks=PICKS, is_stranger=IS_STRANGER)
     def ack(self, name: bytes, group: bytes, picks: list[int], is_stranger: bool) -> None:
         client, deliveries = self.deliveries(name, group, picks, is_stranger)
-        result, shard = self.apply_to(codes.ACK, name, group, client, deliveries)
+        result, shard = self.apply_to(queue_commands.ACK, name, group, client, deliveries)
         if shard is not None and self.handed[name, group]:
             assert list(result) == shard.ack(group, client, deliveries, self.now_ms)
             self.acked |= {
@@ -284,7 +286,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
     )
     def nack(self, name: bytes, group: bytes, picks: list[int], how: Any, reason: bytes, is_stranger: bool) -> None:
         client, deliveries = self.deliveries(name, group, picks, is_stranger)
-        result, shard = self.apply_to(codes.NACK, name, group, client, deliveries, how, reason)
+        result, shard = self.apply_to(queue_commands.NACK, name, group, client, deliveries, how, reason)
         if shard is not None and self.handed[name, group]:
             requeue, delay_ms = how
             for number in self.ended(shard, group, client, deliveries, result):
@@ -304,9 +306,9 @@ class QueuesAgainstModel(RuleBasedStateMachine):
     ) -> None:
         client, deliveries = self.deliveries(name, group, picks[:1], is_stranger)
         if lease_ms is not None:
-            result, shard = self.apply_to(codes.EXTEND, name, group, client, deliveries, lease_ms)
+            result, shard = self.apply_to(queue_commands.EXTEND, name, group, client, deliveries, lease_ms)
         else:
-            result, shard = self.apply_to(codes.RELEASE, name, group, client, deliveries)
+            result, shard = self.apply_to(queue_commands.RELEASE, name, group, client, deliveries)
         if shard is not None and self.handed[name, group]:
             for number in self.ended(shard, group, client, deliveries, result):
                 if lease_ms is None:
@@ -319,7 +321,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
     def lease_end(self, name: bytes, group: bytes, picks: list[int]) -> None:
         known = [*self.extended[name, group][:1], *self.handed[name, group]]
         leases = tuple(known[pick % len(known)] for pick in picks) if known else ((10**6, 1),)
-        result, shard = self.apply_to(codes.LEASE_EXPIRED, name, group, leases)
+        result, shard = self.apply_to(queue_commands.LEASE_EXPIRED, name, group, leases)
         if shard is not None and self.handed[name, group]:
             numbers = shard.leased(group, leases)
             assert result == len(numbers)
@@ -328,7 +330,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
 
     @rule(name=SHARDS, client=CLIENTS, is_counted=st.booleans())
     def vanish(self, name: bytes, client: bytes, is_counted: bool) -> None:
-        result = self.apply(codes.CONSUMER_LOST, name, client, is_counted)
+        result = self.apply(queue_commands.CONSUMER_LOST, name, client, is_counted)
         shard, ended = self.model.get(name), 0
         for group, there in shard.groups.items() if shard is not None else ():
             held = [number for number in there.having(HELD) if there.places[number].who[0] == client]
@@ -345,7 +347,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
     @rule(name=SHARDS, group=GROUPS, client=CLIENTS, back=st.integers(0, 3))
     def give_back(self, name: bytes, group: bytes, client: bytes, back: int) -> None:
         request = max(1, self.request - back)
-        result, shard = self.apply_to(codes.CANCEL_GRANT, name, group, client, request)
+        result, shard = self.apply_to(queue_commands.CANCEL_GRANT, name, group, client, request)
         if shard is not None:
             numbers = shard.got(shard.groups[group], client, request)
             assert result == len(numbers)
@@ -354,20 +356,22 @@ class QueuesAgainstModel(RuleBasedStateMachine):
 
     @rule(name=SHARDS, group=GROUPS, limit=st.integers(1, 3), is_purge=st.sampled_from([True, False, False]))
     def redrive_or_purge(self, name: bytes, group: bytes, limit: int, is_purge: bool) -> None:
-        result, shard = self.apply_to(codes.PURGE_DEAD_LETTERS if is_purge else codes.REDRIVE, name, group, limit)
+        result, shard = self.apply_to(
+            queue_commands.PURGE_DEAD_LETTERS if is_purge else queue_commands.REDRIVE, name, group, limit
+        )
         if shard is not None:
             assert result == (shard.purge_dead_letters(group, limit) if is_purge else shard.redrive(group, limit))
 
     @precondition(lambda self: self.seq % 3 == 0)
     @rule(name=SHARDS, group=GROUPS)
     def purge(self, name: bytes, group: bytes) -> None:
-        result, shard = self.apply_to(codes.PURGE, name, group)
+        result, shard = self.apply_to(queue_commands.PURGE, name, group)
         if shard is not None:
             assert result == shard.purge(group)
 
     @rule(name=SHARDS, group=GROUPS)
     def create_group(self, name: bytes, group: bytes) -> None:
-        result = self.apply(codes.CREATE_GROUP, name, group)
+        result = self.apply(queue_commands.CREATE_GROUP, name, group)
         shard = self.model.get(name)
         if shard is None:
             assert result.refusal is Refusal.NO_QUEUE
@@ -380,7 +384,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
     @precondition(lambda self: self.seq % 4 == 0)
     @rule(name=SHARDS, group=GROUPS)
     def delete_group(self, name: bytes, group: bytes) -> None:
-        result = self.apply(codes.DELETE_GROUP, name, group)
+        result = self.apply(queue_commands.DELETE_GROUP, name, group)
         shard = self.model.get(name)
         if shard is None:
             assert result.refusal is Refusal.NO_QUEUE
@@ -410,12 +414,14 @@ class QueuesAgainstModel(RuleBasedStateMachine):
     @invariant()
     def what_can_be_read_is_the_models(self) -> None:
         for name, shard in self.model.items():
-            assert self.engine.read(self.now_ms, (codes.DESCRIBE, name))[1] == tuple(shard.groups)
+            assert self.engine.read(self.now_ms, (queue_commands.DESCRIBE, name))[1] == tuple(shard.groups)
             for group in shard.groups:
-                assert self.engine.read(self.now_ms, (codes.QUEUE_STATS, name, group)) == shard.stats(
+                assert self.engine.read(self.now_ms, (queue_commands.QUEUE_STATS, name, group)) == shard.stats(
                     group, self.now_ms
                 )
-                assert self.engine.read(self.now_ms, (codes.DEAD_LETTERS, name, group, 0, 99)) == shard.letters(group)
+                assert self.engine.read(
+                    self.now_ms, (queue_commands.DEAD_LETTERS, name, group, 0, 99)
+                ) == shard.letters(group)
 
     @invariant()
     def the_leader_sees_what_a_grant_could_take(self) -> None:
