@@ -1,7 +1,7 @@
-"""Decides from the status of nodes whether a cluster is available, and whether a node may be stopped.
+"""Decides from the status of nodes whether a cluster is available, a node is ready, and it may be stopped.
 
-`health`, `status`, `doctor`, `recover`, `/readyz`, the metrics and the live page all use these rules. The cluster table
-is no evidence: without a majority it does not change, so it still shows all nodes alive and all replicas in sync.
+`health`, `status`, `doctor`, `recover`, the probes, the metrics and the live page all use these rules. The cluster
+table is no evidence: without a majority it does not change, so it still shows all nodes alive and all replicas in sync.
 
 The texts name no nodes, because probes need no password.
 """
@@ -9,7 +9,7 @@ The texts name no nodes, because probes need no password.
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from gimmal.errors import with_recovery_advice
+from gimmal.errors import SEE_DISASTER_RECOVERY, SEE_STATUS
 
 DOWN: Final = "down"
 """The state that operators see for a node that the meta group has fenced."""
@@ -18,10 +18,11 @@ SLOW: Final = "slow"
 """That of a node which serves, but is kept out of the in-sync sets because it delays writes."""
 
 
-def outage(statuses: Iterable[Mapping[str, int | str]]) -> str:
+def outage(statuses: Iterable[Mapping[str, int | str]], advice: str = SEE_DISASTER_RECOVERY) -> str:
     """Return why none of these nodes has a lease; empty if one has, or if none belongs to a cluster.
 
-    A lease proves that a majority of the voters has replied within the last second.
+    A lease proves that a majority of the voters has replied within the last second. `advice` is the last sentence
+    if the meta group has no leader.
     """
     members = [status for status in statuses if "voters" in status and status["cluster"]]
     if not members or any(status["has_lease"] for status in members):
@@ -34,10 +35,8 @@ def outage(statuses: Iterable[Mapping[str, int | str]]) -> str:
     reachable, voters = int(best["voters_reachable"]), int(best["voters"])
     counts = f"{reachable} of {voters} voters reachable" if voters else "no voter reachable"
     if reachable > voters // 2:
-        return with_recovery_advice(
-            f"no leader of the meta group: {counts}. Retry; if this lasts, read the logs of the voters"
-        )
-    return with_recovery_advice(f"no majority: {counts}. Start the other voters, or repair the network")
+        return f"no leader of the meta group: {counts}. Retry; if this lasts, read the logs of the voters. {advice}"
+    return f"no majority: {counts}. Start the other voters, or repair the network. {advice}"
 
 
 def is_serving(status: Mapping[str, int | str]) -> bool:
@@ -53,20 +52,30 @@ def shown_state(status: Mapping[str, int | str]) -> str:
 
 def risk_of_stopping(status: Mapping[str, int | str]) -> str:
     """Return why a serving node must not be stopped now, as the end of a sentence; empty if it may."""
-    lacking, held = status["partitions_under_replicated"], status["partitions_held"]
-    if lacking:
-        return f", {lacking} of its {held} partitions lack an in-sync replica"
+    if lacking := status["partitions_under_replicated"]:
+        return f", {lacking} of its partitions lack an in-sync replica"
     voters = status["voters_lacking"]
     return f", but the meta group's log is missing on {voters} of its voters" if voters else ""
 
 
 def why_not_ready(status: Mapping[str, int | str]) -> str:
-    """Return why `/readyz` fails on a node; empty if it succeeds.
+    """Return why `/readyz` fails on a node; empty if it serves and its own replicas are in sync.
 
-    The peers of a slow node stay ready, because it keeps following and takes the place of one that stops.
+    The replicas of other nodes must not count, because Kubernetes assumes that it may stop a pod that is not ready.
     """
     if not is_serving(status):
-        return outage([status]) or str(status["state"])
+        return outage([status], SEE_STATUS) or str(status["state"])  # this node may be the only one that is cut off
+    behind = status["replicas_out_of_sync"]
+    return f"serving, {behind} of its replicas are not in sync" if behind else ""
+
+
+def why_not_in_sync(status: Mapping[str, int | str]) -> str:
+    """Return why `/syncz` fails on a node; empty if it is ready, and a rolling restart may continue.
+
+    The peers of a slow node pass, because it keeps following and takes the place of one that stops.
+    """
+    if problem := why_not_ready(status):
+        return problem
     is_excused = status["lacks_only_slow_nodes"] and not status["voters_lacking"]
     risk = "" if is_excused else risk_of_stopping(status)
     return f"serving{risk}" if risk else ""

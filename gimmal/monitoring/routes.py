@@ -20,7 +20,7 @@ from gimmal.monitoring.cluster_view import ClusterView
 from gimmal.monitoring.http_server import Handler, HttpError, Request, Response, listen, serve
 from gimmal.monitoring.policy import Policy
 from gimmal.monitoring.queue_view import QueueView
-from gimmal.monitoring.readiness import why_not_ready
+from gimmal.monitoring.readiness import why_not_in_sync, why_not_ready
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
@@ -28,7 +28,7 @@ from gimmal.node.net.authenticator import AccessControl
 
 logger = logging.getLogger("gimmal.node")
 
-_PROBES: Final = ("/healthz", "/readyz")
+_PROBES: Final = ("/healthz", "/readyz", "/syncz")
 _REUSE_FACTOR: Final = 10
 _REUSE_S_MAX: Final = 2.0
 
@@ -60,7 +60,8 @@ class Routes:
         self._queues = QueueView(config.advertise_client or config.client, key)
         self._handlers: dict[tuple[str, str], Handler] = {
             ("GET", "/healthz"): _constant(Response(b"alive\n")),
-            ("GET", "/readyz"): self._readiness,
+            ("GET", "/readyz"): partial(self._probe, why_not_ready),
+            ("GET", "/syncz"): partial(self._probe, why_not_in_sync),
             ("GET", "/metrics"): _Shared(self._metrics),
             ("GET", "/"): _file("index.html", "text/html"),
             ("GET", "/page.css"): _file("page.css", "text/css"),
@@ -78,12 +79,12 @@ class Routes:
             self._policy.check_viewer(request)
         handler = self._handlers.get(("GET" if request.method == "HEAD" else request.method, request.path))
         if handler is None:
-            raise HttpError(HTTPStatus.NOT_FOUND, "unknown path or method: GET /, /metrics, /healthz or /readyz")
+            raise HttpError(HTTPStatus.NOT_FOUND, "unknown path or method: GET /, /metrics, /healthz, /readyz, /syncz")
         return await handler(request)
 
-    async def _readiness(self, request: Request) -> Response:
+    async def _probe(self, check: Callable[[dict[str, int | str]], str], request: Request) -> Response:
         """Reply without the `why` of the status: it names other nodes, and probes need no password."""
-        if problem := why_not_ready(self._core.status(read_clocks())):
+        if problem := check(self._core.status(read_clocks())):
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, problem)
         return Response(b"serving\n")
 

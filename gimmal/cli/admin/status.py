@@ -182,7 +182,7 @@ def health(
         node_status = ask_status(address, check_timeout(timeout))
     except NoRoute as error:
         raise NoRoute(f"{error} ({explain(address, find_key(None))})") from None
-    problem, risk = outage([node_status]), risk_of_stopping(node_status) if in_sync else ""
+    problem, risk = outage([node_status]), risk_of_stopping(node_status) if in_sync and is_serving(node_status) else ""
     is_healthy = live or (is_serving(node_status) and not risk)
     if as_json:
         print_json({"healthy": is_healthy, "outage": problem, "address": address, **node_status})

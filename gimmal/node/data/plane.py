@@ -169,7 +169,7 @@ class DataPlane:
         self.serving.replica_manager.on_slow_nodes(slow, wants_probes=wants_probes)
         if Incarnation(self.name, self.incarnation) in slow:
             self.serving.transfer_all(avoided=slow)
-            self._is_returning = self._has_replicas_out_of_sync()
+            self._is_returning = self._count_out_of_sync() > 0
 
     @property
     def is_catching_up(self) -> bool:
@@ -558,12 +558,13 @@ class DataPlane:
 
     def _is_still_returning(self) -> bool:
         node = self.table.node(self.name) if self.table is not None else None
-        return node is None or node.status != ALIVE or (self._is_returning and self._has_replicas_out_of_sync())
+        return node is None or node.status != ALIVE or (self._is_returning and self._count_out_of_sync() > 0)
 
-    def _has_replicas_out_of_sync(self) -> bool:
+    def _count_out_of_sync(self) -> int:
+        """Return how many replicas of this node have yet to catch up with a leader."""
         rows = self.table.partitions if self.table is not None else ()
         me = Incarnation(self.name, self.incarnation)
-        return any(row.leader is not None and self.name in row.replicas and me not in row.in_sync for row in rows)
+        return sum(row.leader is not None and self.name in row.replicas and me not in row.in_sync for row in rows)
 
     def _count_filling(self) -> int:
         """Return how many replicas are being added to this node and are not in sync yet."""
@@ -579,6 +580,7 @@ class DataPlane:
             "partitions_led": len(self.serving.served),
             "partitions_held": len(replica_manager.replicas) - len(replica_manager.unassigned),
             "partitions_under_replicated": self._under_replicated_count(),
+            "replicas_out_of_sync": self._count_out_of_sync(),
             "replicas_filling": self._filling_count,
             "entries": footprint.entries,
             "memory_bytes": footprint.size_bytes,

@@ -29,7 +29,7 @@ def test_a_slow_node_is_named_and_no_write_is_lost_if_another_one_is_killed() ->
 
         def readiness() -> list[int]:
             write()
-            return [fetch(url, "/readyz")[0] for url in cluster.urls.values()]
+            return [fetch(url, path)[0] for path in ("/readyz", "/syncz") for url in cluster.urls.values()]
 
         cluster.slow_disk("n3", 0.2)
         wait_until(is_excluded, "n3 has left the in-sync sets")
@@ -39,7 +39,7 @@ def test_a_slow_node_is_named_and_no_write_is_lost_if_another_one_is_killed() ->
         write()
         *_, shown = json.loads(fetch(cluster.urls["n3"], "/api/cluster")[1])["nodes"]
         assert shown["state"] == "slow"
-        wait_until(lambda: readiness() == [200, 200, 503], "only n3 is not ready")
+        wait_until(lambda: readiness() == [200, 200, 503] * 2, "only n3 is not ready")
 
         write()
         cluster.kill("n1")

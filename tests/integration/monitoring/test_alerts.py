@@ -147,7 +147,7 @@ def test_alerts_are_silent_in_a_rolling_restart_and_fire_without_a_majority(tmp_
             wait_until(lambda: bool(query(url, "up == 0")), "Prometheus has missed the node")
             cluster.start(name)
             cluster.wait_healthy()
-            wait_until(lambda: all(fetch(one, "/readyz")[0] == 200 for one in cluster.urls.values()), "all are ready")
+            wait_until(lambda: all(fetch(one, "/syncz")[0] == 200 for one in cluster.urls.values()), "all are ready")
             wait_until(lambda: not query(url, "up == 0"), "Prometheus has found the node")
         wait_for_scrapes()
         assert query(url, 'count_over_time(ALERTS{alertstate="firing"}[1h])') == []

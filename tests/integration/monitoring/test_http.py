@@ -167,6 +167,7 @@ def test_a_node_with_a_key_needs_the_password() -> None:
         url, viewer = cluster.urls["n1"], login(HTTP_PASSWORD)
         add_dead_letter(db.queue("jobs"), "secret")
         wait_until(lambda: fetch(url, "/readyz") == (200, "serving\n"), "the node is ready")
+        wait_until(lambda: fetch(url, "/syncz")[0] == 200, "no probe needs the password")
         for path in ("/", "/metrics", "/api/cluster", "/api/queues"):
             assert [fetch(url, path, headers)[0] for headers in ({}, login("wrong"), viewer)] == [401, 401, 200]
         for path in ("/api/dead-letters", "/api/messages"):
@@ -190,10 +191,12 @@ def test_lag_and_probes_show_a_slow_and_a_failed_follower() -> None:
         cluster.heal()
         wait_for_metric(url, "replication_lag_entries", 0)
         wait_for_metric(url, "ready", 1)
+        wait_until(lambda: fetch(url, "/syncz")[0] == 200, "a node may be stopped")
         cluster.kill("n3")
         wait_for_metric(url, "nodes_alive", 2)
-        wait_until(lambda: "lack an in-sync replica" in fetch(url, "/readyz")[1], "the node must not be stopped")
-        assert [fetch(url, path)[0] for path in ("/readyz", "/healthz")] == [503, 200]
+        wait_until(lambda: "lack an in-sync replica" in fetch(url, "/syncz")[1], "the node must not be stopped")
+        wait_until(lambda: fetch(url, "/readyz")[0] == 200, "a node that serves is ready")
+        assert [fetch(url, path)[0] for path in ("/syncz", "/healthz")] == [503, 200]
         wait_until(lambda: fetch(url, "/api/queues")[0] == 200, "the node has a client of its own")
         cluster.stop("n1")
         assert cluster.logs("n1").endswith("node n1 stopped\n")

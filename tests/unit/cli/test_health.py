@@ -1,4 +1,4 @@
-"""`gimmal health`, with and without `--in-sync`."""
+"""`gimmal health`, with and without `--in-sync`, and the rules of the probes."""
 
 import json
 from typing import Any
@@ -7,9 +7,11 @@ import pytest
 
 from gimmal.cli import main
 from gimmal.client.admin import requests
+from gimmal.errors import SEE_DISASTER_RECOVERY
+from gimmal.monitoring.readiness import why_not_in_sync, why_not_ready
 from tests.harness.cluster.data_planes import DataPlanes
 
-FACTS = {
+FACTS: dict[str, int | str] = {
     "name": "n1",
     "state": "serving",
     "why": "",
@@ -20,7 +22,7 @@ FACTS = {
     "voters_lacking": 0,
     "voters_reachable": 2,
     "table_version": 7,
-    "partitions_held": 8,
+    "lacks_only_slow_nodes": 0,
     "partitions_under_replicated": 0,
 }
 
@@ -60,9 +62,11 @@ def test_with_in_sync_the_node_may_be_stopped(
 ) -> None:
     assert health(monkeypatch, "--in-sync") == 0
     assert health(monkeypatch, "--in-sync", partitions_under_replicated=3) == 1
-    assert capsys.readouterr().out.endswith("serving, 3 of its 8 partitions lack an in-sync replica\n")
+    assert capsys.readouterr().out.endswith("serving, 3 of its partitions lack an in-sync replica\n")
     assert health(monkeypatch, "--in-sync", "--json", partitions_under_replicated=3) == 1
     assert json.loads(capsys.readouterr().out)["healthy"] is False
+    assert health(monkeypatch, "--in-sync", state="joining", partitions_under_replicated=3) == 1
+    assert capsys.readouterr().out.endswith(": joining\n"), "it has no partitions yet"
 
 
 def test_a_missing_replica_affects_a_partition_on_any_node() -> None:
@@ -75,3 +79,18 @@ def test_a_missing_replica_affects_a_partition_on_any_node() -> None:
     planes.change(in_sync=planes.in_sync("n1", "n2"))
     planes.adopt()
     assert lacking() == [4, 4, 4], "n1 and n2 have all data, but none of the three may be stopped"
+
+
+def test_only_the_node_that_is_behind_is_not_ready() -> None:
+    planes = DataPlanes()
+    planes.change(in_sync=planes.in_sync("n1", "n2"))
+    planes.adopt()
+    statuses = [FACTS | planes[name].status() for name in ("n1", "n2", "n3")]
+    assert list(map(why_not_ready, statuses)) == ["", "", "serving, 4 of its replicas are not in sync"]
+    assert all(map(why_not_in_sync, statuses))
+
+
+def test_the_probe_of_one_node_does_not_advise_to_stop_all() -> None:
+    problem = why_not_ready(FACTS | {"has_lease": 0, "has_meta_leader": 0, "voters_reachable": 1})
+    assert problem.startswith("no majority")
+    assert SEE_DISASTER_RECOVERY not in problem

@@ -6,7 +6,7 @@ from math import inf
 import pytest
 
 from gimmal.cluster.table import PartitionRow
-from gimmal.monitoring.readiness import why_not_ready
+from gimmal.monitoring.readiness import why_not_in_sync
 from gimmal.version import FIRST_LEVEL
 from gimmal.wire.peer_messages import LatencyReport, SlowNodes
 from tests.sim.cluster.checks.history import DONE
@@ -58,8 +58,8 @@ class Cluster(Simulation):
             self.world.run(self.world.now + 0.01)
         return status
 
-    def ready(self) -> set[str]:
-        return {host.name for host in self.world.hosts if host.core and not why_not_ready(self.status(host))}
+    def in_sync(self) -> set[str]:
+        return {host.name for host in self.world.hosts if host.core and not why_not_in_sync(self.status(host))}
 
     def exclude_victim(self) -> None:
         self.victim.sync_delay_s = 0.1
@@ -72,7 +72,7 @@ def test_writes_are_fast_again_and_the_node_returns_when_it_is_well() -> None:
     cluster.slow_nodes.check_latency(cluster.meta_leader, DISK)
     assert cluster.in_sync_count(cluster.meta_leader) == 0
     assert cluster.status(cluster.meta_leader)["meta_role"] == "voter"
-    assert cluster.ready() == {cluster.victim.name, cluster.other.name}
+    assert cluster.in_sync() == {cluster.victim.name, cluster.other.name}
     cluster.world.run(cluster.world.now + 18.0)
     assert cluster.in_sync_count(cluster.meta_leader) == PARTITIONS
     assert cluster.led_by(cluster.meta_leader)
@@ -95,11 +95,11 @@ def test_the_slow_node_takes_the_place_of_a_killed_one() -> None:
     assert {operation.outcome for operation in operations} == {DONE}
     assert cluster.slow_nodes.wait_s(), "the new leader of the meta group knows that the node is slow"
     assert not cluster.led_by(cluster.victim)
-    assert not cluster.ready()
+    assert not cluster.in_sync()
 
     cluster.world.start(cluster.meta_leader)
     cluster.slow_nodes.write(4.0)
-    assert cluster.ready() == {cluster.meta_leader.name, cluster.other.name}, "a rolling restart can continue"
+    assert cluster.in_sync() == {cluster.meta_leader.name, cluster.other.name}, "a rolling restart can continue"
 
 
 def test_a_flapping_node_stays_out_until_it_is_forgiven() -> None:

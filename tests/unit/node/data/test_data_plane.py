@@ -336,7 +336,7 @@ def test_the_status_has_all_facts(core: DataPlane) -> None:
         **dict.fromkeys(("moved", "reads_confirmed", "protocol_errors", "expired", "evicted"), 0),
         **dict.fromkeys(("partitions_under_replicated", "uncommitted_bytes", "snapshots_sent", "snapshots_taken"), 0),
         **dict.fromkeys(("replicas_filling", "replicas_to_send", "bytes_to_send", "snapshot_bytes_sent"), 0),
-        **dict.fromkeys(("writes_slowed", "catch_ups_restarted"), 0),
+        **dict.fromkeys(("writes_slowed", "catch_ups_restarted", "replicas_out_of_sync"), 0),
         "replicas_max": limits.PARTITIONS_MAX,
         "restore_percent": 105,
         "policy": "refuse",
