@@ -12,7 +12,7 @@ from gimmal.client.admin.redis_layouts import Layout
 from gimmal.client.options import parse_seeds
 from gimmal.errors import ConfigError
 from gimmal.gateway.databases import DATABASES
-from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up
+from gimmal.system.endpoints import NO_ADDRESS, Endpoint, bindable, look_up
 
 _PASSWORD_BYTES: Final = range(16, 513)
 
@@ -57,7 +57,7 @@ class Settings:
     def endpoint(self) -> Endpoint:
         """Return the endpoint to listen on. Raises ConfigError if other machines could use it without a password."""
         try:
-            endpoint = look_up(self.listen)[0]
+            endpoint = look_up(bindable(self.listen))[0]
         except NO_ADDRESS as error:
             raise ConfigError(f"cannot listen on {self.listen}: {error}") from None
         if not (ip_address(endpoint.address[0]).is_loopback or self.password or self.is_insecure):

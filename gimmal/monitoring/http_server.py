@@ -17,6 +17,7 @@ from http import HTTPStatus
 from typing import Final, NamedTuple, TypeAlias
 
 from gimmal.errors import ConfigError
+from gimmal.system.endpoints import listen_on
 
 logger = logging.getLogger("gimmal.node")
 
@@ -66,10 +67,8 @@ Handler: TypeAlias = Callable[[Request], Awaitable[Response]]
 
 def listen(address: str) -> socket.socket:
     """Return a socket that listens on a `host:port`; raise ConfigError if that is not possible."""
-    host, _, port = address.rpartition(":")
-    family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
     try:
-        listener = socket.create_server((host.strip("[]*"), int(port)), family=family)
+        listener = listen_on(address)
     except OSError as reason:
         raise ConfigError(f"cannot listen on {address}: {reason.strerror}. Set 'http' to another address") from None
     listener.settimeout(0)

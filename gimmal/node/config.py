@@ -18,8 +18,9 @@ import os
 import re
 import tomllib
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
@@ -91,6 +92,8 @@ def _parse_listen(value: Any) -> tuple[str, int | None]:
 
 
 def _parse_advertise(value: Any) -> tuple[str, int | None]:
+    with suppress(ValueError):  # Kubernetes gives the address of a pod without brackets
+        value = f"[{IPv6Address(str(value))}]"
     host, port = _parse_listen(value)
     if host in _WILDCARDS:
         raise ValueError("other machines cannot connect to a wildcard address; use the name or address of this one")
@@ -262,7 +265,7 @@ _SHORT_FORMS: Final = {
     ),
     "advertise": Setting(
         Parser("HOST[:PORT]", _parse_advertise),
-        "Address of the node for others, if it listens on 0.0.0.0 or behind NAT.",
+        "Address of the node for others, if it listens on 0.0.0.0, [::] or behind NAT.",
         "--listen",
     ),
 }

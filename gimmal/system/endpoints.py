@@ -49,6 +49,26 @@ def look_up(address: str) -> list[Endpoint]:
     return _endpoints(address, 0)
 
 
+def bindable(address: str) -> str:
+    """Return the `host:port` to bind for a listen address. `[::]` and `*` mean IPv4, and IPv6 if the kernel has it."""
+    host, _, port = address.rpartition(":")
+    if host not in ("[::]", "*"):
+        return address
+    return f"[::]:{port}" if socket.has_dualstack_ipv6() else f"0.0.0.0:{port}"
+
+
+def listen_on(address: str) -> socket.socket:
+    """Return a TCP socket that listens on a `host:port`; for a name, on its IPv4 address. Raises OSError."""
+    host, _, port = address.rpartition(":")
+    endpoint = numeric(bindable(address)) or Endpoint(socket.AF_INET, (host, int(port)))
+    return socket.create_server(endpoint.address, family=endpoint.family, dualstack_ipv6=endpoint.address[0] == "::")
+
+
+def unmapped(host: str) -> str:
+    """Return a numeric host as its peer knows it. An IPv6 socket reports 10.0.0.5 as ::ffff:10.0.0.5."""
+    return host.removeprefix("::ffff:") if "." in host else host
+
+
 def lookup_pause_s(age_s: float) -> float:
     """Return the pause between lookups that check whether a connection of this age still matches its name.
 

@@ -12,6 +12,7 @@ from gimmal.gateway.connection import Connection
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.databases import DATABASES, Pattern, database_number
 from gimmal.gateway.resp import OK, Reply, ReplyError, Unsupported
+from gimmal.system.endpoints import unmapped
 
 NOT_AUTHENTICATED: Final = "NOAUTH Authentication required."
 
@@ -148,7 +149,7 @@ async def client_list(context: CommandContext) -> Reply:
 def _described(connection: Connection) -> bytes:
     host, port, *_ = connection.writer.get_extra_info("peername") or ("", 0)
     name, database = connection.name or b"", connection.database_number
-    return b"id=%d addr=%b:%d name=%b db=%d\n" % (connection.number, host.encode(), port, name, database)
+    return b"id=%d addr=%b:%d name=%b db=%d\n" % (connection.number, unmapped(host).encode(), port, name, database)
 
 
 async def get_name(context: CommandContext) -> Reply:

@@ -10,13 +10,15 @@ from gimmal.gateway.context import CommandContext
 from gimmal.gateway.resp import Reply
 from gimmal.gateway.settings import host_and_port
 from gimmal.hashing.slots import SLOTS, key_slot
+from gimmal.system.endpoints import unmapped
 
 
 async def slots(context: CommandContext) -> Reply:
     """Return ranges of slots, each with the gateway beside its leader, or with this one if there is none."""
     partitions = (await context.connection.db.cluster()).partitions
     gateways = {node: host_and_port(address) for node, address in context.connection.settings.gateway_by_node.items()}
-    own = context.connection.writer.get_extra_info("sockname")[:2]
+    own_host, own_port, *_ = context.connection.writer.get_extra_info("sockname")
+    own = unmapped(own_host), own_port
     ranges: list[Reply] = []
     start = 0
     for (host, port), adjacent in groupby(gateways.get(partition.leader or "", own) for partition in partitions):

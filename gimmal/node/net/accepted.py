@@ -14,9 +14,9 @@ from contextlib import suppress
 from typing import Final
 
 from gimmal.system.calls import Traffic, cookie_of, read_traffic
+from gimmal.system.endpoints import unmapped
 
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
-_IPV4_IN_IPV6: Final = "::ffff:"
 _IPV6_NETWORK_BYTES: Final = 8
 
 
@@ -77,7 +77,7 @@ class AcceptedConnection:
         if not isinstance(own, tuple) or own[1] != port:  # another socket of the process has its descriptor now
             raise ConnectionError("the connection was closed")
         self.network = network_of(peer[0])
-        self.host: str = peer[0].removeprefix(_IPV4_IN_IPV6)
+        self.host: str = unmapped(peer[0])
 
     def traffic(self) -> Traffic | None:
         """Return the counters; None if the connection has ended."""
@@ -119,9 +119,7 @@ def network_of(host: str) -> Hashable:
 
     The hosts of an IPv6 network can choose any address in it.
     """
-    host = host.partition("%")[0]
+    host = unmapped(host.partition("%")[0])
     if ":" not in host:
         return host
-    if host.startswith(_IPV4_IN_IPV6) and "." in host:
-        return host.removeprefix(_IPV4_IN_IPV6)
     return socket.inet_pton(socket.AF_INET6, host)[:_IPV6_NETWORK_BYTES]

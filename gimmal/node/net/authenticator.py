@@ -22,6 +22,7 @@ from gimmal.security.access import CLUSTER_CLIENT, Access, Principal
 from gimmal.security.curve import NODES, SUBSCRIBERS
 from gimmal.security.key_files import parse_cluster_key, read_text
 from gimmal.security.key_pairs import ClientKey, ClusterKey, encode, shown
+from gimmal.system.endpoints import unmapped
 
 logger = logging.getLogger("gimmal.node")
 
@@ -152,7 +153,6 @@ def _check_exposure(config: NodeConfig) -> None:
 
 _ENDPOINT: Final = "inproc://zeromq.zap.01"
 _VERSION: Final = b"1.0"
-_IPV4: Final = "::ffff:"
 _CURVE: Final = b"CURVE"
 _NOBLOCK: Final = int(zmq.NOBLOCK)
 _REQUESTS_PER_TURN: Final = 64
@@ -191,7 +191,7 @@ class Authenticator(ReceivingSocket):
         if version == _VERSION and self._admits(key, domain):
             return [_VERSION, number, b"200", b"", key.encode(), b""]
         self.refused += 1
-        refusal = address.decode("utf-8", "replace").removeprefix(_IPV4), shown(key), domain.decode()
+        refusal = unmapped(address.decode("utf-8", "replace")), shown(key), domain.decode()
         if self._log_limit.allows(refusal, time.monotonic()):
             logger.warning("connection refused: %s, public key %s, domain %s (%d in all)", *refusal, self.refused)
         return [_VERSION, number, b"400", b"unknown key", b"", b""]

@@ -18,7 +18,7 @@ from gimmal.node.net.sockets import (
     SubscriberSocket,
 )
 from gimmal.security.curve import CLIENTS, NODES, SUBSCRIBERS, listening_options
-from gimmal.system.endpoints import NO_ADDRESS, look_up, numeric
+from gimmal.system.endpoints import NO_ADDRESS, bindable, look_up, numeric
 from gimmal.wire import limits
 
 logger = logging.getLogger("gimmal.node")
@@ -37,8 +37,8 @@ class Listeners(NamedTuple):
 
 
 def _resolved(address: str) -> str:
-    """Return an address with a numeric host: libzmq binds no host name. It does bind `*` and names of interfaces."""
-    if address.startswith("*:") or numeric(address) is not None:
+    """Return an address with a numeric host: libzmq binds no host name. It does bind names of interfaces."""
+    if numeric(address) is not None:
         return address
     try:
         endpoints = look_up(address)
@@ -63,7 +63,7 @@ def open_listeners(context: _Context, config: NodeConfig, access: AccessControl 
     def listen(setting: str, bind: Callable[[_Context, str], _Socket]) -> _Socket:
         address = getattr(config, setting)
         try:
-            return bind(context, _resolved(address))
+            return bind(context, _resolved(bindable(address)))
         except zmq.ZMQError as error:
             context.destroy(linger=0)
             raise ConfigError(

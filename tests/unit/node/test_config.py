@@ -160,7 +160,7 @@ def test_other_variables_with_the_prefix_are_errors(name: str) -> None:
 
 BAD: dict[str, list[Any]] = {
     "listen": ["", "7700", 7700, ":7700", "h:", "h:0", "h:65534", "::1", "h:1,h:2", "a b", "tcp://h", "h\n", True],
-    "advertise": ["", "0.0.0.0", "*:7700", "[::]", "h:65534", ["h"]],
+    "advertise": ["", "0.0.0.0", "*:7700", "[::]", "::", "0::0", "fd00:5:", 5, "h:65534", ["h"]],
     "name": ["", "a b", "-a", "a" * 64, "ä", "a\n", "a/b", 5, True],
     "client": ["", "localhost", ":7700", "h:", "h:0", "h:65536", "h:-1", "h:+1", "h:1.5", "h:x", "h:\uff17", "h: 1"],
     "peer": ["tcp://127.0.0.1:7701", "a b:1", " :1", "h\n:1", 7701, None.__class__, ["h:1"], "h:" + "9" * 5_000],
@@ -323,6 +323,7 @@ def addresses_of(config: NodeConfig) -> str:
     [
         ({"listen": "h"}, "h:7700 h:7701 h:7702 as h:7700 h:7701 h:7702"),
         ({"listen": "[::1]:10"}, "[::1]:10 [::1]:11 [::1]:12 as [::1]:10 [::1]:11 [::1]:12"),
+        ({"listen": "[::]:1", "advertise": "fd::5"}, "[::]:1 [::]:2 [::]:3 as [fd::5]:1 [fd::5]:2 [fd::5]:3"),
         ({"listen": "*:10", "advertise": "a"}, "*:10 *:11 *:12 as a:10 a:11 a:12"),
         ({"listen": "*:10", "advertise": "a:20"}, "*:10 *:11 *:12 as a:20 a:21 a:22"),
         ({"listen": "*:10", "advertise": "a", "peer": "p:5"}, "*:10 p:5 *:12 as a:10 a:5 a:12"),
