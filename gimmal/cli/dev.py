@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from gimmal.cli.app import DEFAULT_ADDRESS, Json, app, counted, print_json, print_problem, print_table, print_text
-from gimmal.cli.redis import LOG_FORMAT, CacheDatabases, OnePartition, ShareKeys, Spread
+from gimmal.cli.redis import CacheDatabases, OnePartition, ShareKeys, Spread
 from gimmal.errors import ConfigError
 from gimmal.node.config import CLUSTER_KEY, load_config, parse_host, variables_by_setting
 from gimmal.system.endpoints import look_up
@@ -153,9 +153,9 @@ def _serve_redis(
 ) -> None:
     """Be the gateway, and restart nodes meanwhile, until a signal stops the gateway."""
     import asyncio  # noqa: PLC0415 - see gimmal.cli
-    import logging  # noqa: PLC0415
 
     from gimmal.gateway.server import run_gateway  # noqa: PLC0415
+    from gimmal.system.systemd import log_to_stderr  # noqa: PLC0415
 
     async def serve() -> None:
         gateway = asyncio.create_task(run_gateway(cluster.connect_async(), settings, on_ready))
@@ -163,7 +163,7 @@ def _serve_redis(
             await asyncio.to_thread(restarter.look)
         await gateway
 
-    logging.basicConfig(format=LOG_FORMAT)
+    log_to_stderr()
     asyncio.run(serve())
 
 

@@ -5,6 +5,7 @@ environment and the file, and checks them.
 """
 
 import inspect
+import os
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -48,7 +49,7 @@ def node(
     as_json: Json = False,
     **flags: Any,
 ) -> None:
-    """Run a node until SIGTERM, SIGHUP or Ctrl-C.
+    """Run a node until SIGTERM or Ctrl-C.
 
     Without options, the node is a cluster of one. To form a cluster of three, start each node with its address as
     --listen, --expect 3, --join with the hosts of all three, a --data-dir, and a --cluster-key-file. Later nodes need
@@ -61,6 +62,6 @@ def node(
 
     # The context has the flags as they were typed. In `flags`, typer has turned an empty path into ".".
     settings = load_config({name: context.params[name] for name in flags}, file=config)
-    name = launch(settings, testing_faults)
+    name = launch(settings, testing_faults, notify_socket=os.environ.get("NOTIFY_SOCKET", ""))
     if as_json:
         print_json({"node": name, "stopped": True})

@@ -3,7 +3,7 @@
 import os
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -31,7 +31,6 @@ CacheDatabases = Annotated[
     list[int] | None,
     typer.Option(metavar="DATABASE", help="Let full nodes evict the keys of this Redis database. Repeat for each."),
 ]
-LOG_FORMAT: Final = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 
 
 @app.command()
@@ -79,11 +78,11 @@ def redis(
     encrypted.
     """
     import asyncio  # noqa: PLC0415 - see gimmal.cli
-    import logging  # noqa: PLC0415
 
     from gimmal.client.options import NO_KEY  # noqa: PLC0415
     from gimmal.gateway.server import run_gateway  # noqa: PLC0415
     from gimmal.gateway.settings import Settings  # noqa: PLC0415
+    from gimmal.system.systemd import log_to_stderr  # noqa: PLC0415
 
     if commands:
         _print_commands(as_json=as_json)
@@ -101,7 +100,7 @@ def redis(
         shares_keys=share_keys,
         cache_databases=cache or (),
     )
-    logging.basicConfig(format=LOG_FORMAT)
+    log_to_stderr()
     db = gimmal.connect_async(seeds, timeout=timeout, key_file=key or NO_KEY)
     asyncio.run(run_gateway(db, settings, partial(_print_address, as_json=as_json)))
 

@@ -9,7 +9,7 @@ Every error names the setting, its source and the accepted values. The combinati
 that no other node can reach, or that can neither bootstrap nor join a cluster, does not start.
 
 Every run of the `gimmal` command imports this module to build the flags, so it imports no other part of a node. The
-core of a node uses `NodeConfig` too, so only `load_config` may do I/O.
+core of a node uses `NodeConfig` too, so only `load_config` and `read_settings` may do I/O.
 """
 
 # ruff: noqa: FBT003, RUF009 - `setting` returns a field with an immutable default
@@ -482,6 +482,13 @@ def load_config(
     Raises:
         ConfigError: a source cannot be read, or has an unknown setting or an invalid value.
     """
+    settings = read_settings(flags, environment, file)
+    config = NodeConfig(**settings)
+    return config if "name" in settings else replace(config, name=_default_name(config), has_default_name=True)
+
+
+def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file: Path | None) -> dict[str, Any]:
+    """Return the fields of `NodeConfig` that the sources set. This checks each value, but not their combination."""
     given: dict[str, _Given] = {}
     file = file or (Path(environment["GIMMAL_CONFIG"]) if environment.get("GIMMAL_CONFIG") else None)
     if file is not None:
@@ -503,8 +510,7 @@ def load_config(
         if file is not None and precedence == 1 and isinstance(settings[name], Path):
             settings[name] = file.parent / settings[name]
     _expand_short_forms(settings, given)
-    config = NodeConfig(**settings)
-    return config if "name" in settings else replace(config, name=_default_name(config), has_default_name=True)
+    return settings
 
 
 def variables_by_setting(environment: Mapping[str, str]) -> dict[str, str]:

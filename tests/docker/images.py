@@ -39,12 +39,12 @@ def build_images(*, compiled: bool) -> Images:
         raise NoImagesError(found.stderr.strip().splitlines()[-1])
     base = found.stdout.strip()
     node, arguments = (NODE, []) if compiled else (SOURCE_NODE, ["--build-arg", "COMPILED="])
-    _build(base, node, "compose/Dockerfile", *arguments, ".")
-    _build(base, TOOLS, "tests/docker/tools/Dockerfile", "tests/docker/tools")
+    build_image(base, node, "compose/Dockerfile", *arguments, ".")
+    build_image(base, TOOLS, "tests/docker/tools/Dockerfile", "tests/docker/tools")
     return Images(base, node, TOOLS, compiled)
 
 
-def _build(base: str, tag: str, dockerfile: str, *more: str) -> None:
+def build_image(base: str, tag: str, dockerfile: str, *more: str) -> None:
     command = ["docker", "build", "--file", dockerfile, "--build-arg", f"BASE_IMAGE={base}", "--tag", tag, *more]
     done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     assert done.returncode == 0, f"{' '.join(command)}\n{done.stdout[-4_000:]}"

@@ -7,6 +7,7 @@
 
 import re
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
@@ -32,6 +33,7 @@ from gimmal.cli.app import (
 from gimmal.cli.help_text import CONNECTION
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute
 from gimmal.monitoring.readiness import is_serving, outage, risk_of_stopping, shown_state
+from gimmal.node.config import read_settings
 from gimmal.security.escaping import escaped
 
 if TYPE_CHECKING:
@@ -132,6 +134,7 @@ def _reports(seeds: tuple[str, ...], timeout: float, interval: float) -> "Iterat
 
 @app.command()
 def health(
+    context: typer.Context,
     *,
     node: Annotated[
         str,
@@ -143,6 +146,15 @@ def health(
             rich_help_panel=CONNECTION,
         ),
     ] = DEFAULT_ADDRESS,
+    config: Annotated[
+        Path | None,
+        typer.Option(
+            envvar="GIMMAL_CONFIG",
+            metavar="FILE",
+            help="The node's TOML file, for its address and its key file.",
+            rich_help_panel=CONNECTION,
+        ),
+    ] = None,
     in_sync: Annotated[
         bool,
         typer.Option(
@@ -177,11 +189,15 @@ def health(
 
     if live and in_sync:
         raise InvalidArgument("choose either --live or --in-sync")
+    settings = read_settings({}, {}, config)  # no `NodeConfig`, because the node may have flags too
+    if (source := context.get_parameter_source("node")) is not None and source.name == "DEFAULT":
+        node = settings.get("client", node)
+    key = find_key(None) or find_key(settings.get("cluster_key_file"))
     (address, *_) = parse_seeds(re.sub(r"^(\*|0\.0\.0\.0|\[::\])(?=:|$)", "127.0.0.1", node))  # a node's wildcard
     try:
-        node_status = ask_status(address, check_timeout(timeout))
+        node_status = ask_status(address, check_timeout(timeout), key)
     except NoRoute as error:
-        raise NoRoute(f"{error} ({explain(address, find_key(None))})") from None
+        raise NoRoute(f"{error} ({explain(address, key)})") from None
     problem, risk = outage([node_status]), risk_of_stopping(node_status) if in_sync and is_serving(node_status) else ""
     is_healthy = live or (is_serving(node_status) and not risk)
     if as_json:

@@ -43,7 +43,7 @@ def test_the_commands_of_the_page_form_a_cluster(tmp_path: Path) -> None:
         pytest.skip("needs ip and unshare: apt-get install iproute2 util-linux")
     if subprocess.run(["sh", "-c", '"$@"', "sh", *NAMESPACES, "sh", "-c", NETWORK], check=False).returncode:
         pytest.skip("this machine does not permit a network in a user namespace")
-    keys, first, second, _, *uses = blocks("bash")
+    keys, first, second, _, *uses, _ = blocks("bash")
     (service,) = re.findall(r"^ExecStart=/opt/gimmal/bin/(.*)", UNIT.read_text(encoding="utf-8"), re.MULTILINE)
     third, settings = (re.sub(r"/(etc|var/lib)/gimmal", str(tmp_path / "7"), one) for one in (service, *blocks("toml")))
     with Reader("", tmp_path, prefix=NAMESPACES) as reader:

@@ -195,6 +195,25 @@ def test_sighup_stops_a_node_in_an_orderly_way_unless_it_is_ignored(tmp_path: Pa
             signal.signal(signal.SIGHUP, before)
 
 
+@pytest.mark.slow
+def test_a_service_of_systemd_reports_its_start_and_survives_sighup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (journal := tmp_path / "node.log").touch()
+    monkeypatch.setenv("JOURNAL_STREAM", f"{journal.stat().st_dev}:{journal.stat().st_ino}")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind("")  # Linux chooses an abstract address
+        systemd.settimeout(PATIENCE_S)
+        monkeypatch.setenv("NOTIFY_SOCKET", f"@{systemd.getsockname()[1:].decode()}")
+        with node(tmp_path, "--partitions=4") as one:
+            wait_until(lambda: systemd.recv(4096) == b"STATUS=serving, in sync\nREADY=1", "the start is complete")
+            one.process.send_signal(signal.SIGHUP)
+            wait_until(lambda: "\n<4>gimmal.node: SIGHUP ignored" in one.log(), "the journal has a warning")
+            one.process.terminate()
+            assert one.end() == 0
+            assert "\n<6>gimmal.node: node node1 stopping: SIGTERM" in one.log()
+
+
 # --- one cluster, never two
 
 

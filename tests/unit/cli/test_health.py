@@ -1,6 +1,7 @@
 """`gimmal health`, with and without `--in-sync`, and the rules of the probes."""
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -28,7 +29,7 @@ FACTS: dict[str, int | str] = {
 
 
 def health(monkeypatch: pytest.MonkeyPatch, *flags: str, **facts: Any) -> int:
-    monkeypatch.setattr(requests, "ask_status", lambda address, timeout: {**FACTS, **facts})
+    monkeypatch.setattr(requests, "ask_status", lambda *_: {**FACTS, **facts})
     return main(["health", *flags])
 
 
@@ -94,3 +95,22 @@ def test_the_probe_of_one_node_does_not_advise_to_stop_all() -> None:
     problem = why_not_ready(FACTS | {"has_lease": 0, "has_meta_leader": 0, "voters_reachable": 1})
     assert problem.startswith("no majority")
     assert SEE_DISASTER_RECOVERY not in problem
+
+
+def test_the_file_of_the_node_has_the_address_and_the_key(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    asked = []
+
+    def ask_status(address: str, timeout: float, key: Any) -> dict[str, int | str]:
+        asked.append((address, key.name))
+        return FACTS
+
+    monkeypatch.setattr(requests, "ask_status", ask_status)
+    monkeypatch.chdir(tmp_path)
+    assert main(["auth", "new", "cluster"]) == main(["auth", "new", "ops", "--admin"]) == 0
+    # Only with the flags --advertise and --data-dir would a node accept this file.
+    Path("node.toml").write_text('listen = "[::]:7710"\nfsync = "interval"\ncluster_key_file = "cluster.key"\n')
+    assert main(["health", "--config=node.toml"]) == 0
+    monkeypatch.setenv("GIMMAL_KEY_FILE", "ops.key")
+    assert main(["health", "--config=node.toml", "--node=127.0.0.1:7700"]) == 0
+    assert main(["health", "--config=missing.toml"]) == 2
+    assert asked == [("127.0.0.1:7710", "cluster"), ("127.0.0.1:7700", "ops")]

@@ -40,7 +40,7 @@ class Nodes:
         host = address.partition(":")[0]
         return self.moved.get(host, host)
 
-    def status(self, address: str, timeout: float = 0.0) -> NodeStatus:
+    def status(self, address: str, timeout: float = 0.0, key: object = None) -> NodeStatus:
         return self.stage.processes[self.name_at(address)].core.status(self.stage.instant())
 
     def statuses(self, addresses: Sequence[str], timeout: float) -> dict[str, NodeStatus]:
