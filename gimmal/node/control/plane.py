@@ -27,7 +27,7 @@ from gimmal.cluster.meta.voters import voters_wanted
 from gimmal.cluster.raft import FollowerLostEntries, JournalFault, Save, SecondLeader
 from gimmal.cluster.table import FENCED, Table
 from gimmal.cluster.table_sync import TableSync
-from gimmal.errors import SEE_DISASTER_RECOVERY, RemoteProtocolError
+from gimmal.errors import SEE_DISASTER_RECOVERY, SEE_STATUS, RemoteProtocolError
 from gimmal.node.config import NodeConfig
 from gimmal.node.control.latency import LatencyReporter
 from gimmal.node.control.lifecycle import (
@@ -603,7 +603,7 @@ class ControlPlane:
                 "warning",
                 f"no leader of the meta group for {waited_s:.0f} s: an election needs a majority of {voters}. Start "
                 "them, or repair the network. If addresses have changed, give all nodes a --join with the new ones. "
-                + SEE_DISASTER_RECOVERY,
+                + SEE_STATUS,
             )
 
     def _described(self, voter: str, now: float) -> str:

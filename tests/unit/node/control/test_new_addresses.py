@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from gimmal.errors import SEE_DISASTER_RECOVERY
+from gimmal.errors import SEE_STATUS
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.peer_messages import PeerMessage
 from tests.harness.cluster.single_node import Node
@@ -136,7 +136,7 @@ def test_a_node_logs_once_a_minute_which_voters_it_waits_for() -> None:
     network.run(70)
     first, _ = (line for line in network.nodes["a"].log if line.startswith("no leader"))
     assert "a majority of a (this node), b (no reply from b:7701), c (no reply from c:7701)" in first
-    assert first.endswith(SEE_DISASTER_RECOVERY)
+    assert first.endswith(SEE_STATUS), "only this node may be cut off"
 
 
 def test_a_replaced_voter_names_the_voters_of_the_latest_log() -> None:
