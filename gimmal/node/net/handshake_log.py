@@ -56,5 +56,5 @@ class HandshakeLog:
             return
         if reason:
             logger.warning("connection refused: %s, %s, domain %s", host, reason, self._domain)
-        else:  # a program without a key that disconnects first, or a probe of the port
-            logger.info("connection closed before authentication: %s, domain %s", host, self._domain)
+        else:  # usually harmless: legitimate clients probe the port, to choose among the addresses of a name
+            logger.debug("connection closed before authentication: %s, domain %s", host, self._domain)

@@ -38,7 +38,10 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def cluster() -> Iterator[LocalCluster]:
     """One node with keys. After the test it still runs, has the same data, and is the only member."""
-    with LocalCluster(nodes=1, partitions=PARTITIONS, auth=True) as one, one.connect(timeout=LONG_S) as db:
+    with (
+        LocalCluster(nodes=1, partitions=PARTITIONS, auth=True, log_level="debug") as one,
+        one.connect(timeout=LONG_S) as db,
+    ):
         db.set("key", "value")
         before = one.pids, ask_digests(one.seeds, LONG_S, one._key)
         yield one

@@ -32,3 +32,11 @@ def test_many_addresses_do_not_fill_the_log(caplog: pytest.LogCaptureFixture) ->
 def test_the_address_of_a_later_connection_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     refuse(HandshakeLog("nodes"), "10.0.0.9", 0.0, is_late=True)
     assert caplog.messages == ["connection refused: unknown address, no credentials, domain nodes"]
+
+
+def test_a_probe_of_the_port_is_logged_only_for_debugging(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("DEBUG", "gimmal.node")
+    log = HandshakeLog("clients")
+    log.on_failure(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, 0)
+    log.on_closed(7, 0.0)
+    assert [record.levelname for record in caplog.records] == ["DEBUG"]
