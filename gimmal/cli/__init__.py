@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
+from gimmal.errors import how_to_install
+
 if TYPE_CHECKING:
     import typer
 
@@ -17,7 +19,7 @@ if TYPE_CHECKING:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command line (default: that of this process) and return its exit status."""
     if not all(map(find_spec, ("typer", "rich"))):
-        sys.stderr.write("cannot run the gimmal command: its packages are not installed. pip install 'gimmal[cli]'\n")
+        sys.stderr.write(f"cannot run the gimmal command: its packages are not installed. {how_to_install('cli')}\n")
         return 2
     from gimmal.cli import app  # noqa: PLC0415
 

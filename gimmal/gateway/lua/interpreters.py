@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, Self, TypeAlias
 
-from gimmal.errors import ConfigError, RemoteProtocolError
+from gimmal.errors import ConfigError, RemoteProtocolError, how_to_install
 from gimmal.gateway.lua.shebang import split_shebang
 from gimmal.gateway.resp import (
     REPLY_BYTES_MAX,
@@ -65,7 +65,7 @@ def find_lupa() -> Path:
     """Return the directory in which lupa is installed, without importing it. Raises ConfigError if there is none."""
     lupa = importlib.util.find_spec("lupa")
     if lupa is None or lupa.origin is None:
-        raise ConfigError("the Redis gateway needs the package lupa for scripts: pip install 'gimmal[redis]'")
+        raise ConfigError(f"the Redis gateway needs the package lupa for scripts. {how_to_install('cli,redis')}")
     return Path(lupa.origin).parents[1]
 
 

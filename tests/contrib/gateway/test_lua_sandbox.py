@@ -410,7 +410,7 @@ def test_only_the_flag_makes_a_script_read_only() -> None:
 
 def test_the_error_without_lupa_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
-    with pytest.raises(ConfigError, match=r"pip install 'gimmal\[redis\]'"):
+    with pytest.raises(ConfigError, match=r"install '\.\[cli,redis\]'"):
         Interpreters()
 
 

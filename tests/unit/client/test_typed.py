@@ -177,5 +177,5 @@ def test_without_pydantic_the_error_names_the_extra(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setitem(sys.modules, "pydantic", None)
     for use in (lambda: PLAIN.typed(New), lambda: PLAIN.encode(New())):
-        with pytest.raises(ImportError, match=r"gimmal\[pydantic\]"):
+        with pytest.raises(ImportError, match=r"install '\.\[pydantic\]'"):
             use()
