@@ -13,7 +13,7 @@ from gimmal.gateway.context import CommandContext
 from gimmal.gateway.handlers.keys import replacing
 from gimmal.gateway.handlers.members import drawn, putting, remove_range, removing
 from gimmal.gateway.outcomes import Blocked, Outcome, Writes
-from gimmal.gateway.resp import NoArray, Reply, ReplyError
+from gimmal.gateway.resp import NoArray, Reply, ReplyError, Unsupported
 from gimmal.store.collection import SCORE_BYTES, SORTED_SET, pack_score, score_of
 from gimmal.wire import limits
 
@@ -101,11 +101,11 @@ def _by_score(low: bytes, high: bytes) -> MemberRange:
 
 
 async def _by_name(context: CommandContext, key: bytes, low: bytes, high: bytes) -> MemberRange:
-    """Return the range between two names. As in Redis, this assumes that all members have the same score."""
+    """Return the range between two names. Redis defines it only if all members have the same score."""
     if not all(argument in (b"-", b"+") or argument.startswith((b"(", b"[")) for argument in (low, high)):
         raise ReplyError("ERR min or max not valid string range item")
     context.isolate()
-    packed = b"".join([pack_score(number) for _, number in await scored(context, key, MemberRange(stop=1))])
+    packed = b"" if {low, high} <= {b"-", b"+"} else await _only_score(context, key)
 
     def bound(argument: bytes, *, is_above: bool) -> bytes:
         return {b"-": b"", b"+": b"\xff" * SCORE_BYTES}.get(
@@ -113,6 +113,16 @@ async def _by_name(context: CommandContext, key: bytes, low: bytes, high: bytes)
         )
 
     return MemberRange(bound(low, is_above=low.startswith(b"(")), bound(high, is_above=high.startswith(b"[")))
+
+
+async def _only_score(context: CommandContext, key: bytes) -> bytes:
+    """Return the packed score that all members have; no bytes for a missing key. Raises ReplyError if they differ."""
+    ends = await scored(context, key, MemberRange(stop=1)) + await scored(
+        context, key, MemberRange(stop=1, is_reverse=True)
+    )
+    if len(scores := {pack_score(number) for _, number in ends}) > 1:
+        raise Unsupported("ERR cannot select a range of names: the scores differ; give all members the same score")
+    return b"".join(scores)
 
 
 async def scored(context: CommandContext, key: bytes, member_range: MemberRange) -> Scored:

@@ -111,6 +111,7 @@ def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
         ("SADD a x; EXPIRE a 500 NX; EXPIRE a 200 GT; SCARD a; SET a 1 EXAT 1; TYPE a", ":1|:1|:0|:1|+OK|+none"),
         ("SADD a x; HSET b x 1; SET c 1; SCAN 0 TYPE HASH COUNT 99; TYPE a", ":1|:1|+OK|*2|$1|0|*1|$1|b|+set"),
         ("ZADD a 1 x 2 y; ZCOUNT a (1 2; ZRANGE a - + BYLEX", ":2|:1|*2|$1|x|$1|y"),
+        ("ZADD a 1 y 2 x; ZLEXCOUNT a [x [y; ZREMRANGEBYLEX a [y +; ZCARD a", ":2|-ERR ...differ...|-ERR ...|:2"),
         ("SADD a x; SRANDMEMBER a -2; SRANDMEMBER a; SPOP a; SPOP a", ":1|*2|$1|x|$1|x|$1|x|$1|x|$-1"),
         ("ZADD a 1 x; ZRANDMEMBER a; ZRANDMEMBER a -9999999999", ":1|$1|x|-ERR cannot send..."),
         ("SET a 1; COPY a a DB 2; COPY a a DB 2; SELECT 2; GET a", "+OK|:1|:0|+OK|$1|1"),
