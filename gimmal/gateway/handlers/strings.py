@@ -47,11 +47,10 @@ async def mget(context: CommandContext, key: bytes, *more: bytes) -> Reply:
     keys, size = list(dict.fromkeys((key, *more))), limits.OPERATIONS_MAX
     pages = [keys[start : start + size] for start in range(0, len(keys), size)]
     found: dict[Any, Any] = {}
+    size_bytes = 0
     while pages:
-        if sum([len(value) for value in found.values() if isinstance(value, bytes | str)]) > REPLY_BYTES_MAX:
-            raise too_large()
         call = context.commands.get_many(page := pages.pop(), "linearizable")
-        if pages or len(call.parts) > 1:
+        if not context.read_count and (pages or len(call.parts) > 1):
             context.isolate_reads(keys)
         try:
             found |= await context.read(call)
@@ -63,6 +62,9 @@ async def mget(context: CommandContext, key: bytes, *more: bytes) -> Reply:
             if other := next((one for one in error.failed.values() if not isinstance(one, WrongType)), None):
                 raise other from None
             found.update(error.done)
+        size_bytes += sum([len(value) for value in map(found.get, page) if isinstance(value, bytes | str)])
+        if size_bytes > REPLY_BYTES_MAX:
+            raise too_large()
     string_by_key = {name: string_of(value) for name, value in found.items() if has_string_form(value)}
     return [string_by_key.get(name) for name in (key, *more)]
 

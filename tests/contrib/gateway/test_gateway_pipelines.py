@@ -164,3 +164,15 @@ def test_pipelined_commands_are_applied_although_their_client_has_left(cluster: 
 
     in_process(cluster, use)
     assert client.get("n") == b"6"
+
+
+def test_mget_does_not_measure_all_its_keys_for_each_page(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def use(connection: Connection) -> None:
+        assert await replies_to(connection, "mget " + " ".join(map(str, range(100)))) == ["*100", *["$-1"] * 100]
+
+    monkeypatch.setattr("gimmal.gateway.handlers.strings.limits", Mock(OPERATIONS_MAX=10))
+    monkeypatch.setattr("gimmal.gateway.context.step_bytes", measuring := Mock(return_value=1))
+    in_process(cluster, use)
+    assert measuring.call_count < 200
