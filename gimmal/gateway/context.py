@@ -25,7 +25,7 @@ from gimmal.client.transactions.commit import (
     commit_with_results,
 )
 from gimmal.client.transactions.view import View
-from gimmal.gateway.arguments import at_least
+from gimmal.gateway.arguments import at_least, batches
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.databases import Database, is_shared, number_of
 from gimmal.gateway.lua import ScriptAborted
@@ -34,15 +34,16 @@ from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, REQUEST_BYTES_MAX, NoAr
 from gimmal.security.escaping import escaped
 from gimmal.store.cache import as_cache
 from gimmal.store.channels import PUBLISH
-from gimmal.store.keys import check_command
+from gimmal.store.collection import LIST
+from gimmal.store.keys import DELETE, SET_TTL, check_command
 from gimmal.store.lists import PUSH, TRIM
-from gimmal.store.members import PUT_MEMBERS
+from gimmal.store.members import KIND, PUT_MEMBERS, REMOVE_MEMBERS
 from gimmal.store.transactions.bulk import TRIM_AT_ONCE
 from gimmal.store.transactions.steps import REPORT
 from gimmal.types import Command
 from gimmal.version import FIRST_LEVEL
 from gimmal.wire import limits
-from gimmal.wire.commands import fit_level_1, size_of, step_bytes
+from gimmal.wire.commands import fit_level_1, keys_of, size_of, step_bytes
 
 _T = TypeVar("_T")
 
@@ -66,7 +67,7 @@ _OF_ONE_COMMAND: Final = (
 _JOB_BYTES_MAX: Final = 16 * 1024
 """Redis has no command that ends a job. So after a pop, a connection is a worker until it has written this much."""
 
-_ADDING: Final = PUT_MEMBERS, PUSH
+_CREATING_NO_KEY: Final = DELETE, SET_TTL, REMOVE_MEMBERS, TRIM
 _WRITE_BYTES_MIN: Final = 256
 _PART_WRITES_MAX: Final = 1_000
 
@@ -91,7 +92,7 @@ class CommandContext:
         self.databases: dict[int, Database] = {}  # those used so far; the layout of each is fixed for the attempt
         self.written: list[Command] = []
         self.may_assume_success = False  # of writes whose reply a script ignores; see `defer_ignored`
-        self.has_assumed_success = False
+        self._assumed_kinds: dict[bytes, int | None] = {}  # of the keys of these writes
         self._watched = watched
         self._view: View | None = None
         self.read_count = 0
@@ -210,8 +211,8 @@ class CommandContext:
         """
         if not isinstance(outcome, Writes):
             return False
-        if self.may_assume_success and outcome.commands and all(code in _ADDING for code, *_ in outcome.commands):
-            self.has_assumed_success = True
+        if self.may_assume_success and all(map(_added_kind, outcome.commands)):
+            self._assumed_kinds |= {key: _added_kind(one) for one in outcome.commands for key in keys_of(one)}
         elif not all(map(self._isolated().is_accepted, outcome.commands)):
             return False
         self.defer(outcome)
@@ -258,6 +259,19 @@ class CommandContext:
         if self._view is not None and (not is_one_read or self._watched or self.written):
             await self.connection.run(self._view.buffer.check_reads())
 
+    async def check_assumptions(self) -> None:
+        """Raise Conflict if `defer_ignored` may have hidden an error from an attempt that does not commit."""
+        assumed = self._assumed_kinds
+        creating = [(code, *arguments) for code, *arguments in self.written if code not in _CREATING_NO_KEY]
+        kinds = [(key, _added_kind(command)) for command in creating for key in keys_of(command) if key in assumed]
+        for keys in batches(list(assumed)):
+            stored: list[int | None] = await self.connection.run(
+                Call([self.commands.part((KIND, key)) for key in keys], list)
+            )
+            kinds += [(key, kind) for key, kind in zip(keys, stored, strict=True) if kind is not None]
+        if any(kind != assumed[key] for key, kind in kinds):
+            raise errors.Conflict("a script may have missed an error that would have ended it")
+
     async def commit(self, advisory_lock: AdvisoryLock) -> None:
         """Apply the writes, and then send the messages.
 
@@ -286,7 +300,7 @@ class CommandContext:
             steps = [(partition, self._as_sent(step)) for partition, step in self._view.buffer.key_steps]
             db = self.connection.db
             with await db._large_commits.slot(self._view.buffer.spread_step_count, db._timeout) as left_s:
-                if self.has_assumed_success:
+                if self._assumed_kinds:
                     await db._run_flow(_commit_unless_refused(steps, advisory_lock), left_s)
                 else:
                     self._results = await db._run_flow(commit_with_results(steps, random_id, advisory_lock), left_s)
@@ -325,6 +339,15 @@ class CommandContext:
             if is_lost:
                 return 0
             return error_reply(error, may_retry=self.is_plain)  # the rest of a block is applied
+
+
+def _added_kind(command: Command) -> int | None:
+    """Return the kind of collection to which a write adds members or items; None for any other write."""
+    code, _key, *arguments = command
+    if code == PUT_MEMBERS:
+        kind, *_ = arguments
+        return int(kind)
+    return LIST if code == PUSH else None
 
 
 def _commit_unless_refused(steps: list[PlacedStep], advisory_lock: AdvisoryLock) -> Flow[None]:

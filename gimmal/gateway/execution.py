@@ -111,10 +111,9 @@ async def _attempt(
                 await asyncio.sleep(0)  # commands such as PING never wait
         await context.commit(advisory_lock)
     except OVER_LIMIT as error:
-        if context.has_assumed_success:
-            raise errors.Conflict("a script may have missed an error that would have ended it") from None
         # Reads that do not fit together may have misled a script. But one that never ends must not run again and again.
         if is_first:
+            await context.check_assumptions()
             await context.check_reads()
         raise (
             error if isinstance(error, ScriptAborted) else Unsupported(f"ERR nothing was applied, because {error}")

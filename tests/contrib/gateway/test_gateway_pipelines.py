@@ -176,3 +176,16 @@ def test_mget_does_not_measure_all_its_keys_for_each_page(
     monkeypatch.setattr("gimmal.gateway.context.step_bytes", measuring := Mock(return_value=1))
     in_process(cluster, use)
     assert measuring.call_count < 200
+
+
+def test_a_script_that_exceeds_a_limit_does_not_run_again_with_its_keys_locked(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = "redis.call('rpush','a',1);redis.call('expire','a',9);string.rep('x',2^27)"
+
+    async def use(connection: Connection) -> None:
+        _, reply = await replies_to(connection, "rpush a 0", f"eval {script} 0")
+        assert "none of its writes" in reply
+
+    monkeypatch.setattr(AdvisoryLock, "take", Mock(side_effect=AssertionError))
+    in_process(cluster, use)

@@ -256,10 +256,11 @@ def test_a_write_whose_reply_a_script_ignores_is_seen_and_can_fail(client: Any) 
 
 
 @pytest.mark.parametrize("rest", ["redis.call('set', 'after', 1)", "return string.rep('x', 2 ^ 27)"])
-def test_a_script_ends_at_a_refused_addition_whose_reply_it_ignores(client: Any, rest: str) -> None:
+@pytest.mark.parametrize("key", ["text", "before"])
+def test_a_script_ends_at_a_refused_addition_whose_reply_it_ignores(client: Any, key: str, rest: str) -> None:
     client.set("text", "a")
     with pytest.raises(redis.ResponseError, match="WRONGTYPE"):
-        client.eval(f"redis.call('rpush', 'before', 1) redis.call('sadd', 'text', 1)\n{rest}", 0)
+        client.eval(f"redis.call('rpush', 'before', 1) redis.call('sadd', '{key}', 1)\n{rest}", 0)
     assert (client.llen("before"), client.get("after")) == (1, None)
 
 
