@@ -30,6 +30,15 @@ local replies = {}
 for index, words in ipairs(cjson.decode(ARGV[2])) do replies[index] = {redis.pcall(unpack(words))} end
 return replies
 """
+# This ignores all replies but the last, and ends at the first error. On one line with `unpack`, a reply would count as used.
+IGNORING_SCRIPT = """
+local commands = cjson.decode(ARGV[1])
+for index = 1, #commands - 1 do
+    redis.call(
+        unpack(commands[index]))
+end
+return {{redis.pcall(unpack(commands[#commands]))}}
+"""
 READS = {
     b"string": "get {}",
     b"hash": "hgetall {}",
@@ -131,6 +140,10 @@ class Server:
     def in_script_with_resp3(self, commands: list[list[str]]) -> list[Any]:
         return self.in_script(commands, 3)
 
+    def in_script_that_ignores_replies(self, commands: list[list[str]]) -> list[Any]:
+        (reply,) = self.send(["eval", IGNORING_SCRIPT, "0", json.dumps(commands)])
+        return ([reply] if reply.marker == b"-" else _of_script(commands[-1:], reply)) * len(commands)
+
     def in_script_in_multi(self, commands: list[list[str]]) -> list[Any]:
         """Send the first command before the script, so that the script starts with a write that is not settled."""
         first, *others = commands
@@ -167,6 +180,7 @@ def _of_script(commands: list[list[str]], reply: Reply) -> list[Any]:
 WAYS: list[Callable[[Server, list[list[str]]], list[Any]]] = [
     *[Server.alone, Server.in_pipeline, Server.in_multi] * 3,
     *(Server.in_script, Server.in_script, Server.in_script_with_resp3, Server.in_script_in_multi),
+    *[Server.in_script_that_ignores_replies] * 2,
 ]
 
 
