@@ -29,6 +29,7 @@ from gimmal.gateway.arguments import at_least, batches
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.databases import Database, is_shared, number_of
 from gimmal.gateway.lua import ScriptAborted
+from gimmal.gateway.misses import MAY_MISS
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_reply
 from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, REQUEST_BYTES_MAX, NoArray, Reply, ReplyError, Unsupported
 from gimmal.security.escaping import escaped
@@ -308,9 +309,16 @@ class CommandContext:
             await self._write_in_parts()
         else:
             try:
-                self._results = [await self.connection.run(self.commands.one(self._as_sent(self.written[0])))]
+                self._results = [await self._write_directly(*self.written)]
             except _OF_ONE_COMMAND as error:
                 self._results = [error]
+
+    async def _write_directly(self, command: Command) -> Any:
+        code, *_ = sent = self._as_sent(command)
+        misses = self.connection.shared.misses
+        return await self.connection.run(
+            misses.write(self.commands, sent) if code in MAY_MISS else self.commands.one(sent)
+        )
 
     def _as_sent(self, command: Command) -> Command:
         """Return what the cluster gets for a command of a handler. Its variant for cache has the same result."""

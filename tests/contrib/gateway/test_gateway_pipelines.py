@@ -16,8 +16,10 @@ from gimmal.gateway.connection import Connection, EndOfInput, Shared
 from gimmal.gateway.dispatch import Dispatcher
 from gimmal.gateway.execution import execute_uncontended
 from gimmal.gateway.lua import Interpreters
+from gimmal.gateway.misses import Misses
 from gimmal.gateway.resp import ReplyError, whole_requests
 from gimmal.gateway.settings import Settings
+from gimmal.store.keys import DELETE
 from gimmal.testing import LocalCluster
 from gimmal.wire.messages import Request
 from tests.contrib.gateway.talking import assert_replies, raw, requests
@@ -199,3 +201,33 @@ def test_a_script_that_exceeds_a_limit_does_not_run_again_with_its_keys_locked(
 
     monkeypatch.setattr(AdvisoryLock, "take", Mock(side_effect=AssertionError))
     in_process(cluster, use)
+
+
+@pytest.mark.parametrize("write", ["del a", "expire a 900", "srem a x m"])
+def test_a_write_that_keeps_missing_is_not_logged_and_still_sees_other_clients(
+    cluster: LocalCluster, write: str
+) -> None:
+    async def use(connection: Connection) -> None:
+        db = connection.db
+
+        async def log_position() -> int:
+            await db.set("{a}", 1)
+            _, version = await db.get_versioned("{a}") or (None, 0)
+            return version
+
+        before = await log_position()
+        assert [await replies_to(connection, write) for _ in range(20)] == [[":0"]] * 20
+        assert await log_position() - before < 10
+        await db.sadd("a", "m")
+        assert await replies_to(connection, write) == [":1"]
+        assert await db.ttl("a") != -1
+
+    in_process(cluster, use)
+
+
+def test_a_write_that_has_missed_needs_no_permission_to_read() -> None:
+    deletion: Any = DELETE, b"a", None
+    misses, commands = Misses(), Mock(one=lambda command: command)
+    list(misses.write(commands, deletion))
+    next(flow := misses.write(commands, deletion))
+    assert [flow.throw(errors.PermissionDenied("no")), *misses.write(commands, deletion)] == [deletion] * 2
