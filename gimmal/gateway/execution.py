@@ -170,8 +170,8 @@ async def while_connected(context: CommandContext, wait: Awaitable[_T]) -> _T:
             await _check_layouts(context)
     finally:
         closing.cancel()
-        waiting.cancel()
-        await asyncio.wait([waiting])  # a pop pushes back what it has taken
+        if waiting.cancel():
+            await asyncio.wait([waiting])  # a pop pushes back what it has taken
         connection.is_blocked = False
     if waiting.cancelled():
         connection.has_quit = True  # its later requests may depend on an item

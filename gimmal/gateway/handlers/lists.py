@@ -77,18 +77,20 @@ def _dropping(key: bytes, count: int, *, is_right: bool) -> Command:
 async def _take(context: CommandContext, keys: Sequence[bytes], attempt: pops.Attempt, wait_s: float) -> Any:
     """Run a plain pop or move. Return (key, elements) of the first list with items, or None."""
     names = pops.names_of(keys)
-    if not wait_s:
-        found = await context.connection.run(pops.from_first(context.commands, names, attempt))
-    else:
-        database = await context.database()
-        if (database.name_of(keys[0]) or b"").startswith(_QUEUE_OF_RQ):
-            until_s = time.monotonic() + wait_s
-            if not await while_connected(context, _await_room_for_result(context, keys, until_s)):
-                return None
-            wait_s = until_s - time.monotonic()
-        found = await while_connected(
-            context, context.connection.run(pops.when_ready(context.commands, names, attempt, wait_s))
+
+    async def when_ready() -> Any:
+        until_s = time.monotonic() + wait_s
+        is_of_rq = ((await context.database()).name_of(keys[0]) or b"").startswith(_QUEUE_OF_RQ)
+        if is_of_rq and not await _await_room_for_result(context, keys, until_s):
+            return None
+        return await context.connection.run(
+            pops.when_ready(context.commands, names, attempt, until_s - time.monotonic())
         )
+
+    if wait_s:
+        found = await while_connected(context, when_ready())
+    else:
+        found = await context.connection.run(pops.from_first(context.commands, names, attempt))
     if found:
         context.on_pop()
     return found

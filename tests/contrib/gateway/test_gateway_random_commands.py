@@ -30,7 +30,8 @@ local replies = {}
 for index, words in ipairs(cjson.decode(ARGV[2])) do replies[index] = {redis.pcall(unpack(words))} end
 return replies
 """
-# This ignores all replies but the last, and ends at the first error. On one line with `unpack`, a reply would count as used.
+# This ignores all replies but the last, and ends at the first error.
+# On one line with `unpack`, a reply would count as used.
 IGNORING_SCRIPT = """
 local commands = cjson.decode(ARGV[1])
 for index = 1, #commands - 1 do
