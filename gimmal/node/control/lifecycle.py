@@ -143,7 +143,7 @@ class NodeLifecycle:
         self._table: Table | None = meta.group.table
         self._known_peers: tuple[str, ...] = ()
         self._refusal, self._refused_since = "", math.inf
-        self._cluster_heard_at = now
+        self.cluster_heard_at = now  # the control plane sets it for each message of a registered node
         # A node that has stopped as a second cluster must not serve again until the next invitation arrives.
         self._listens_until = now + INVITED_WITHIN_S if self._is_alone() and not config.join else -math.inf
         self._registers_at = math.inf
@@ -247,10 +247,6 @@ class NodeLifecycle:
             self._register(now)
         else:
             self._start_bootstrap(now)
-
-    def on_heard_cluster(self, now: float) -> None:
-        """Note that a registered node of this cluster has sent a message."""
-        self._cluster_heard_at = now
 
     def on_claimed(self, message: PeerMessage, now: float) -> None:
         """Note a message of a member of a cluster, while this node has none. Raises `SecondCluster`."""
@@ -441,7 +437,7 @@ class NodeLifecycle:
         """Become a member of a cluster, and register there."""
         self.cluster = cluster
         self._bootstrapper = None
-        self._cluster_heard_at = now
+        self.cluster_heard_at = now
         self.join_responder = JoinResponder(cluster, self._meta.origin)
         self._register(now)
 
@@ -459,7 +455,7 @@ class NodeLifecycle:
 
     def _abandon_unreachable_cluster(self, now: float) -> list[Event]:
         """Leave a cluster that never registered this node and has not replied for `_ABANDON_AFTER_S`."""
-        if not (self.cluster and self._meta.is_blank and now - self._cluster_heard_at > _ABANDON_AFTER_S):
+        if not (self.cluster and self._meta.is_blank and now - self.cluster_heard_at > _ABANDON_AFTER_S):
             return []
         name = self.cluster.hex()
         self._event_log.log("warning", f"cluster {name} does not reply: looking for another cluster")

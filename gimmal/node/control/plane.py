@@ -384,7 +384,7 @@ class ControlPlane:
     def _on_header(self, message: PeerMessage, now: float) -> None:
         """Process the header of a message from this cluster: the sender is registered, and has a table."""
         if message.source:
-            self.lifecycle.on_heard_cluster(now)
+            self.lifecycle.cluster_heard_at = now
         if message.table_version > self.table_sync.version:
             self.has_work = True
             source, is_urgent = self.addresses.of_sender(message), type(message) in _FROM_LEADERS

@@ -151,4 +151,6 @@ class RangeReads(Component):
         return self._kept.timers.next_at
 
     def tick(self) -> None:
-        self._kept.drop_one_idle(self.leadership.now.seconds)
+        now_s = self.leadership.now.seconds
+        if self._kept.timers.next_at <= now_s:
+            self._kept.drop_one_idle(now_s)

@@ -398,7 +398,7 @@ class Broadcaster:
     def tick(self, now_s: float, *, is_leased: bool) -> None:
         """Run the timers. While the node has a lease, also confirm new receivers and announce new leaderships."""
         self.now_s = now_s
-        if is_leased:
+        if is_leased and (self._newly_led or self._unconfirmed or self._last_sent):
             self._announce_leaders()
         while self._due and self._due[0][0] <= now_s:
             due_s, _, stream = heapq.heappop(self._due)

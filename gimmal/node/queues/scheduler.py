@@ -10,6 +10,7 @@ They are dates, so they come early or late when the date of the cluster is corre
 looks for an earlier time that has not fired, and plans that one.
 """
 
+import math
 from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -93,6 +94,8 @@ class Scheduler(Component):
             self.leadership.event_log.log_limited("warning", f"skipped {key!r}", text, self.leadership.now.seconds)
 
     def next_deadline(self) -> float:
+        if not self._timers:
+            return math.inf
         return self.leadership.deadline_at(self._timers.next_at - self.leadership.calendar.offset_ms)
 
     def tick(self) -> None:
@@ -102,9 +105,8 @@ class Scheduler(Component):
             self._calendar = leadership.calendar
             for partition in self._led:
                 self.on_led(partition)
-        date_ms = leadership.date_ms
-        if self._timers.next_at <= date_ms:
-            for planned, _ in islice(self._timers.take_due(date_ms), _TIMERS_PER_TURN):
+        if self._timers and self._timers.next_at <= leadership.date_ms:
+            for planned, _ in islice(self._timers.take_due(leadership.date_ms), _TIMERS_PER_TURN):
                 self._fire(planned)
 
     def _fire(self, planned: _Planned) -> None:

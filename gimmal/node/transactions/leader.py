@@ -115,7 +115,8 @@ class TransactionLeader(Component):
             self._watch_expiry(partition, step)
 
     def next_deadline(self) -> float:
-        return min(self._coordinator.check_at_s, self.lock_waits.check_at_s, self.lock_waits.advisory_locks.check_at_s)
+        locks_at_s = min(self.lock_waits.check_at_s, self.lock_waits.advisory_locks.check_at_s)
+        return min(self._coordinator.check_at_s, locks_at_s)
 
     def tick(self) -> None:
         if self._coordinator.check_at_s <= self.leadership.now.seconds:
