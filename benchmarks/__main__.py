@@ -2,7 +2,7 @@
 
 import sys
 
-from benchmarks import production, security, storage, structures
+from benchmarks import local_store, production, security, storage, structures
 from benchmarks.channels import rows as channels
 from benchmarks.gateway import rows as gateway
 from benchmarks.harness.command import main
@@ -13,4 +13,4 @@ from benchmarks.workers import runners as jobs
 
 if __name__ == "__main__":
     default = [jobs.SUITE, workers.SUITE, keys.SUITE, queues.SUITE, structures.SUITE, channels.SUITE, production.SUITE]
-    sys.exit(main(default, further=[storage.SUITE, security.SUITE, gateway.SUITE]))
+    sys.exit(main([*default, local_store.SUITE], further=[storage.SUITE, security.SUITE, gateway.SUITE]))

@@ -21,7 +21,17 @@ from benchmarks.servers import NotInstalledError, find_program
 from gimmal.wire import codec
 
 RESULTS = Path(__file__).parent.parent / "results"
-LIBRARIES = ("pyzmq", "msgpack", "redis", "hiredis", "valkey-glide", "valkey-glide-sync", "nats-py", "aio-pika")
+LIBRARIES = (
+    "pyzmq",
+    "msgpack",
+    "redis",
+    "hiredis",
+    "valkey-glide",
+    "valkey-glide-sync",
+    "nats-py",
+    "aio-pika",
+    "diskcache",
+)
 
 
 def facts() -> dict[str, str]:
