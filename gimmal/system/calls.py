@@ -1,4 +1,4 @@
-"""The portability layer: Linux system calls, each with a fallback for macOS. No other module depends on the system.
+"""The portability layer: Linux system calls, each with a fallback for macOS. No other package depends on the system.
 
 An alternative may be slower or less exact, but it keeps the guarantee for which the call exists.
 `docs/reference/systems.md` has the differences.

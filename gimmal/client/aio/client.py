@@ -144,6 +144,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
         if self._store is not None:
             network_client.deliveries.client = self._store.client_id(network_client.deliveries.client)
             network_client.keepalive.on_close = self._store.record_close
+            network_client.local_reads = self._store.reads
         self._commands_of_cluster = Commands(partitions, self._values)
         self._queue_cache.attach(network_client.deliveries, network_client.core)
         self._network_client = network_client

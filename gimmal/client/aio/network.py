@@ -18,6 +18,7 @@ from gimmal.client.core.calls import Call
 from gimmal.client.core.cluster_check import ClusterCheck
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Deadline, Flow, StartStep
+from gimmal.client.local.reads import LocalReads
 from gimmal.client.net.diagnosis import FirstTable
 from gimmal.client.net.keepalive import Keepalive
 from gimmal.client.net.transport import Transport
@@ -53,6 +54,7 @@ class AsyncNetworkClient:
         self._table_arrived: asyncio.Future[None] = self._loop.create_future()
         self._why_closed: str | None = None
         self.keepalive = Keepalive(key)
+        self.local_reads: LocalReads | None = None  # of a local store
         self._on_close: list[Callable[[], None]] = []
         self.deliveries: Deliveries
 
@@ -99,6 +101,9 @@ class AsyncNetworkClient:
         if _running_loop() is not self._loop or os.getpid() != self._pid:  # as `check_loop`, without a call
             raise ClientClosed(_ELSEWHERE)
         if not call.open_count:
+            return call.outcome()
+        if self.local_reads is not None and self.local_reads.answer(call, self.core.table):
+            await asyncio.sleep(0)  # else a task that polls a key would never let the others run
             return call.outcome()
         future: asyncio.Future[T] = self._loop.create_future()
         call.waiter = future

@@ -38,6 +38,7 @@ from gimmal.client.flows import (
     FlowCancelled,
     StartStep,
 )
+from gimmal.client.local.reads import LocalReads
 from gimmal.client.net.diagnosis import FirstTable
 from gimmal.client.net.keepalive import Keepalive
 from gimmal.client.net.sockets import check_descriptors
@@ -154,6 +155,7 @@ class NetworkClient:
         self._why_closed: str | None = None
         self._background = BackgroundCalls(self)
         self.keepalive = Keepalive(key)
+        self.local_reads: LocalReads | None = None  # of a local store
         try:
             self._find_table(seeds, timeout)
         except BaseException:
@@ -217,6 +219,8 @@ class NetworkClient:
     def run(self, call: Call[T], timeout: float) -> T:
         """Run a call and return its result."""
         if not call.open_count:
+            return call.outcome()
+        if self.local_reads is not None and self._why_closed is None and self.local_reads.answer(call, self.core.table):
             return call.outcome()
         if self._is_in_a_step or self._poller.waiting_thread == threading.get_ident():
             raise LocalProtocolError(

@@ -15,6 +15,7 @@ from gimmal.node.data.sessions import SessionKeeper
 from gimmal.node.data.watches import Watches
 from gimmal.node.leader.component import Component
 from gimmal.node.leader.leadership import Leadership
+from gimmal.node.leader.shared_reads import SharedReads
 from gimmal.node.leader.throttle import Throttle
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.node.pubsub.publisher import Publisher
@@ -69,6 +70,8 @@ class Components:
         self.add(StateReaders(leadership))
         self.digest_responder = self.add(DigestResponder(leadership))
         self.publisher = self.add(Publisher(leadership, broadcaster))
+        records = leadership.shared_records
+        self.shared_reads = None if records is None else self.add(SharedReads(leadership, records))
         self._check_that_complete()
 
     def add(self, component: _C) -> _C:

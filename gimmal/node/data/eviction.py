@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from math import inf
 from typing import Any, Final
 
+from gimmal.hashing import key_slot
 from gimmal.node.data.memory import MemoryLimiter
 from gimmal.node.data.use_order import UseOrder
 from gimmal.node.leader import background
@@ -101,6 +102,15 @@ class Eviction(Component):
         """Mark the keys of a read as used."""
         self._order.on_used(partition, _keys_of(command))
 
+    def _count_shared_reads(self) -> None:
+        """Mark the keys as used that the users of a local store have read from shared memory since the last call."""
+        records = self.leadership.shared_records
+        if records is not None:
+            for key in records.take_hits():
+                partition = key_slot(key) // self.leadership.slots_per_partition
+                if partition in self._led:
+                    self._order.on_used(partition, (key,))
+
     def on_led(self, partition: int) -> None:
         """Add the cache of a partition that this node leads from now on, in the order of its last writes."""
         if self._memory.is_limited and (self.tracks_use or self._led[partition].cache):
@@ -115,6 +125,7 @@ class Eviction(Component):
         """Update the order of use after a committed write."""
         if self.tracks_use or self._led[partition].cache:
             self.tracks_use = True
+            self._count_shared_reads()
             self._order.on_used(partition, _keys_of(command))
 
     # -- eviction -------------------------------------------------------------------------------------------------
@@ -137,6 +148,7 @@ class Eviction(Component):
 
     def _evict(self) -> None:
         if self.tracks_use:
+            self._count_shared_reads()
             for partition, command in self.victims():
                 self.leadership.propose(partition, command)
 

@@ -34,6 +34,7 @@ from gimmal.replication.snapshot_transfer import COPY_RATE
 from gimmal.store import keys as kv
 from gimmal.store.cache import EVICT_CACHE
 from gimmal.store.memory.usage import MemoryUsage
+from gimmal.system.shared_records import RecordWriter
 from gimmal.types import Incarnation, Instant
 from gimmal.version import PROGRAM_VERSION
 from gimmal.wire import commands, limits, topics
@@ -72,7 +73,7 @@ class DataPlane:
     """The replicas of a node and its clients. It has no clock and no sockets: time is an argument.
 
     `disk` is the stream to the disk; None if the node does not store its replicas. Set it before the first table,
-    and likewise `closed_store` in the node of a local store.
+    and likewise `closed_store` and `shared_records` in the node of a local store.
     """
 
     def __init__(
@@ -93,6 +94,7 @@ class DataPlane:
         self.broadcaster = Broadcaster(topics.first_series(name))
         self.disk: DiskStream | None = None
         self.closed_store = ClosedStore()
+        self.shared_records: RecordWriter | None = None
         self.has_work = True
         self._wakes_at_s = -math.inf  # as of the end of the last turn with work
         self._ticks_at_s = -math.inf
@@ -126,6 +128,7 @@ class DataPlane:
         replica_manager.max_memory_bytes = self._memory_limits.max_memory_bytes
         leadership = Leadership(replica_manager, self._replies, self.counters)
         leadership.closed_store = self.closed_store
+        leadership.shared_records = self.shared_records
         components = Components(leadership, self._memory_limits, self.broadcaster, self._rng)
         return OperationHandler(leadership, components, self.clock)
 
@@ -162,6 +165,8 @@ class DataPlane:
         """Set the end of the node's lease, by `Instant.seconds`."""
         self.has_work = True  # subscribers may wait for the lease
         self.serving.leadership.lease_until_s = until_s
+        if self.serving.components.shared_reads is not None:
+            self.serving.components.shared_reads.update_lease()
 
     def on_slow_nodes(self, slow: tuple[Incarnation, ...], now: Instant, *, wants_probes: bool) -> None:
         """Process which nodes the meta group finds slow: see `ReplicaManager.on_slow_nodes`."""

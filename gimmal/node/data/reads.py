@@ -49,6 +49,7 @@ class Reads:
         self._lock_waits: Final = components.transactions.lock_waits
         self._eviction: Final = components.eviction
         self._scanner: Final = components.scanner
+        self._shared_reads: Final = components.shared_reads
 
     def runs(self, spec: Spec) -> Runs:
         """Return when a command may run that is not logged."""
@@ -139,6 +140,8 @@ class Reads:
             return True
         if self._eviction.tracks_use:
             self._eviction.on_read(replica.partition, command)
+        if self._shared_reads is not None:
+            self._shared_reads.on_read(replica, command)
         self._reply(replica, caller, number, command)
         return False
 

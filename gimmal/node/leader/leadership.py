@@ -24,6 +24,7 @@ from gimmal.replication.replica import Committed, Replica
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.store.keys import Keys, Refused
 from gimmal.store.queues import Queues
+from gimmal.system.shared_records import RecordWriter
 from gimmal.timing.calendar import Calendar
 from gimmal.types import Command, Incarnation, Instant, Operation
 from gimmal.version import FIRST_LEVEL
@@ -67,6 +68,7 @@ class Leadership:
         self.busy_s = 0.0  # how long a slow replica may need for the large transactions that this turn has proposed
         self.slots_per_partition = SLOTS
         self.closed_store = ClosedStore()
+        self.shared_records: RecordWriter | None = None  # of a local store
 
         # These three have the same partitions, because only `add` and `remove` change them. A partition keeps its
         # epoch and its engine for as long as it is served.

@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+import gimmal
 from gimmal.client.local.directory import StoreDirectory
 from tests.integration.waiting import state_of, wait_until
 
@@ -36,3 +37,8 @@ def serving_node(directory: Path, other_than: int = 0) -> int:
 def port_of(directory: Path) -> int:
     """Return the client port in the settings."""
     return int(re.findall(r'listen = ".*:(\d+)"', (directory / "gimmal.toml").read_text())[0])
+
+
+def operations_sent(db: gimmal.Client | gimmal.AsyncClient) -> int:
+    """Return how many operations a client has sent to nodes, without retries."""
+    return db._current_network_client().core._next_number - 1

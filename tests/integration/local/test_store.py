@@ -18,7 +18,7 @@ import pytest
 import gimmal
 from gimmal.client.options import NO_KEY
 from gimmal.system.ports import free_run
-from tests.integration.local.stores import node_processes, port_of, serving_node
+from tests.integration.local.stores import node_processes, operations_sent, port_of, serving_node
 from tests.integration.shell import Shell
 from tests.integration.waiting import wait_until
 
@@ -225,18 +225,32 @@ def test_a_cancelled_open_and_a_dropped_client_release_the_store(directory: Path
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_two_nodes_join_and_serve_all_data_after_the_last_close(
+def test_two_nodes_join_without_a_stale_read_and_serve_all_data_after_the_last_close(
     directory: Path, processes: ExitStack, capsys: pytest.CaptureFixture[str]
 ) -> None:
     values, key = {f"key{number}": number for number in range(1_000)}, directory / "cluster.key"
     seeds = [f"127.0.0.1:{free_run(3)}" for _ in range(2)]
-    with gimmal.open(directory, timeout=LONG_S) as db:
+    with gimmal.open(directory, timeout=LONG_S) as db, gimmal.open(directory, timeout=LONG_S) as reader:
+
+        def has_grown() -> bool:
+            values.update({name: values[name] + 1 for name in watched})
+            db.set_many({name: values[name] for name in watched})
+            assert [reader.get(name) for name in watched * 2] == [values[name] for name in watched * 2]
+            return "each node may fail" in Shell(capsys)(*doctor)[1]
+
         db.set_many(values)
+        watched = list(reader.get_many(values))[::50]  # all keys are in shared memory now
         for name, seed in zip(("n2", "n3"), seeds, strict=True):
             flags = f"--name={name}", f"--listen={seed}", f"--join=127.0.0.1:{port_of(directory) + 1}"
             start(processes, "-m", "gimmal", "node", *flags, f"--cluster-key-file={key}", "--log-level=error")
         doctor = "doctor", "--seeds", url_of(directory), "--timeout=30"
-        wait_until(lambda: "each node may fail" in Shell(capsys)(*doctor)[1], "the cluster has grown", 200)
+        wait_until(has_grown, "the cluster has grown", 200)
+        values.update({name: -value for name, value in values.items()})
+        db.set_many(values)
+        sent = operations_sent(reader)
+        assert [reader.get(name) for name in watched * 2] == [values[name] for name in watched * 2]
+        assert operations_sent(reader) - sent == 2 * len(watched), "the node of a cluster shares no records"
+        assert reader.get_many(values) == values
     assert node_processes(directory) == []
     with gimmal.connect(seeds, key_file=key, timeout=LONG_S) as db:
         assert db.get_many(values) == values

@@ -1,0 +1,47 @@
+"""Answers the reads of a user of a local store from the records that its node shares, without a request."""
+
+from time import clock_gettime
+from typing import Any
+
+from gimmal.client.core.calls import Call
+from gimmal.cluster.table import Table
+from gimmal.store.keys import GET, GET_MANY
+from gimmal.system.calls import CLOCK_WITH_SLEEP
+from gimmal.system.shared_records import RecordReader
+
+
+class LocalReads:
+    """The shared records of the present node, if it has any. Another thread replaces `records` after a restart."""
+
+    def __init__(self) -> None:
+        self.records: RecordReader | None = None
+
+    def answer(self, call: Call[Any], table: Table | None) -> bool:
+        """Complete a call if the shared records have all its results, and return whether they do.
+
+        `table` is that of the client. Subclasses of `Call` always go to the node, because the core does more for them.
+        """
+        records = self.records
+        if records is None or table is None or call.is_write or type(call) is not Call or not call.parts:
+            return False
+        now_s = clock_gettime(CLOCK_WITH_SLEEP)
+        if not records.is_usable(table.cluster, now_s):
+            return False
+        results: list[Any] = []
+        for _, command in call.parts:
+            if command[0] == GET:
+                _code, key = command
+                record = records.find(key, now_s)
+                if record is None:
+                    return False
+                results.append(record or None)
+            elif command[0] == GET_MANY:
+                _code, keys = command
+                found = records.find_all(keys, now_s)
+                if found is None:
+                    return False
+                results.append(tuple([one or None for one in found]))
+            else:
+                return False
+        call.results, call.open_count = results, 0
+        return True

@@ -1,0 +1,122 @@
+"""The table of shared records gives the present record of a key or none, whatever happens to its memory."""
+
+import math
+import mmap
+import os
+from collections.abc import Callable, Iterator
+from random import Random
+from typing import Any
+
+import pytest
+
+from gimmal.client.local.sharing import find_records, memory_names, offering_records
+from gimmal.system import shared_memory
+from gimmal.system.shared_records import (
+    ENTRIES_AT,
+    HITS_BYTES,
+    RECORD_BYTES_MAX,
+    TABLE_BYTES,
+    RecordReader,
+    RecordWriter,
+)
+
+needs_memfd = pytest.mark.skipif(not shared_memory.CAN_SHARE_MEMORY, reason="this system shares no memory")
+
+
+class Memory(mmap.mmap):
+    """Before each copy of an entry, it runs the next of `interruptions`, as a writer in another process might."""
+
+    interruptions: Iterator[Callable[[], object]] = iter(())
+
+    def __getitem__(self, place: Any) -> Any:
+        next(self.interruptions, lambda: None)()
+        return super().__getitem__(place)
+
+
+def new_table() -> tuple[Memory, RecordWriter, RecordReader]:
+    memory, hits = Memory(-1, TABLE_BYTES), mmap.mmap(-1, HITS_BYTES)
+    return memory, RecordWriter(memory, hits), RecordReader(memory, hits)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_reader_finds_the_present_record_or_none(is_damaged: bool) -> None:
+    (memory, writer, reader), rng, present = new_table(), Random(1), dict[bytes, bytes]()
+    keys = [b"plumless", b"buckeroo", *(b"%d" % number for number in range(20))]  # the first two have one hash
+    for number in range(1_000):  # they fill the memory twice
+        key = rng.choice(keys)
+        if rng.random() < 0.2:
+            writer.drop(key)
+            present.pop(key, None)
+        else:
+            present[key] = (b"%d" % number).ljust(rng.choice([0, 10, 100, 1_000, RECORD_BYTES_MAX]))
+            writer.add(key, present[key], math.inf)
+            assert reader.find(key, 0.0) == present[key]
+        if is_damaged:
+            at = rng.randrange(rng.choice([ENTRIES_AT, TABLE_BYTES - 4_096]))
+            memory[at : at + 4_096] = rng.choice([rng.randbytes(4_096), bytes(4_096), b"\xff" * 4_096])
+        for key in rng.sample(keys, 3):
+            assert reader.find(key, 0.0) in (None, present.get(key))
+        assert set(writer.take_hits()) <= set(keys)
+
+
+def test_an_entry_that_is_overwritten_during_its_read_is_not_used() -> None:
+    memory, writer, reader = new_table()
+    writer.add(b"key", b"short", math.inf)
+
+    def overwrite() -> None:
+        writer.clear()
+        writer.add(b"key", b"a longer record", math.inf)
+
+    memory.interruptions = iter([overwrite])
+    assert reader.find(b"key", 0.0) is None
+
+
+def test_several_keys_are_of_one_moment() -> None:
+    memory, writer, reader = new_table()
+    keys = b"first", b"unchanged", b"last"
+    for key in keys:
+        writer.add(key, b"old", math.inf)
+
+    def write() -> None:
+        writer.add(b"first", b"new", math.inf)
+        writer.add(b"last", b"new", math.inf)
+
+    memory.interruptions = iter([lambda: None, write])
+    assert reader.find_all(keys, 0.0) is None
+    assert reader.find_all(keys, 0.0) == [b"new", b"old", b"new"]
+
+
+@needs_memfd
+def test_a_table_serves_one_store_and_cluster_while_its_node_runs_and_has_a_lease() -> None:
+    with offering_records("leased") as writer:
+        with pytest.raises(FileNotFoundError):
+            find_records("another store", os.getpid())
+        reader = find_records("leased", os.getpid())
+        assert writer is not None
+        assert reader is not None
+        writer.set_lease(b"cluster", 2.0)
+        assert reader.is_usable(b"cluster", 1.0)
+        assert not reader.is_usable(b"cluster", 2.0)
+        assert not reader.is_usable(b"another cluster", 1.0)
+    assert not reader.is_usable(b"cluster", 1.0)
+
+
+@needs_memfd
+def test_nobody_can_cut_the_memory_or_write_to_the_table() -> None:
+    with offering_records("sealed"):
+        table, hits = memory_names("sealed")
+        for name in (table, hits):
+            with pytest.raises(PermissionError):
+                os.truncate(shared_memory.path_of(os.getpid(), name), 0)
+        with pytest.raises(PermissionError):
+            shared_memory.attach(os.getpid(), table, TABLE_BYTES, writes=True)
+
+
+@needs_memfd
+def test_a_node_that_gets_no_memory_shares_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError("no space left")
+
+    monkeypatch.setattr(os, "posix_fallocate", refuse)
+    with offering_records("full") as writer:
+        assert writer is None
