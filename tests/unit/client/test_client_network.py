@@ -96,6 +96,7 @@ class SilentNetworkClient(NetworkClient):
         self._transport = self.core = nodes
         self._lock = threading.RLock()
         self._reader = None
+        self.local_reads = None
         self._unread = set()
         self._last_thread = 0
         self._waits_until = -NEVER
