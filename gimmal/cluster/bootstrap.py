@@ -290,6 +290,10 @@ class Bootstrapper:
         self._now = now
         self._outbox: list[tuple[str, PeerMessage]] = []
 
+    def expect_no_invitation(self) -> None:
+        """Bootstrap without the wait for an invitation."""
+        self._hello_at = self._now
+
     def status_reason(self) -> str:
         """Return what this node waits for, as a text for operators."""
         conflicts = [text for text, detected_at in self._conflicts.values() if self._now - detected_at < _RECENT_S]

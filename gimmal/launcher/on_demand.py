@@ -6,6 +6,7 @@ It uses all files relative to its working directory. So it never writes into ano
 its own, after that was moved or deleted, or a symbolic link was changed.
 """
 
+import gc
 import os
 import signal
 import sys
@@ -15,6 +16,7 @@ from typing import Final
 
 from gimmal.client.local.directory import NodeLock, NodeRecord, StoreDirectory
 from gimmal.errors import GimmalError
+from gimmal.launcher.first_cluster import FirstCluster
 
 _FAILED: Final = 1
 
@@ -30,9 +32,11 @@ def main(path: str) -> int:
         if lock.try_acquire():
             lock.write(NodeRecord(os.getpid()))
             threading.Thread(target=_end_without_users, args=(lock,), name="gimmal-users", daemon=True).start()
+            gc.disable()  # as the node will anyway; collections during its imports would only delay `open`
             from gimmal.launcher import services, store_config  # noqa: PLC0415
 
-            services.launch(store_config.prepare(directory), lock=lock)
+            first_cluster = FirstCluster(directory)
+            services.launch(store_config.prepare(directory), lock=lock, first_cluster=first_cluster)
     except (GimmalError, OSError) as error:
         sys.stderr.write(f"{type(error).__name__}: {error}\n")
         return _FAILED

@@ -11,6 +11,7 @@ It runs on the leader of the meta group.
 - **Leases**: a node that leads partitions may serve reads under a lease (`gimmal.cluster.lease`). It is fenced only
   `LEASE_S + MARGIN_S` after its last accepted heartbeat, and as long after this leader's election, because an earlier
   leader may have granted a lease just before. A node that leads no partition is fenced without this delay.
+  So is the earlier process of a lone node, by `gimmal.node.control.meta_member`.
 
 A wrong decision costs availability, never data. Reasons: `docs/explanation/consensus.md`.
 """

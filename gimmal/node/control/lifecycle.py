@@ -146,6 +146,7 @@ class NodeLifecycle:
         self.cluster_heard_at = now  # the control plane sets it for each message of a registered node
         # A node that has stopped as a second cluster must not serve again until the next invitation arrives.
         self._listens_until = now + INVITED_WITHIN_S if self._is_alone() and not config.join else -math.inf
+        self._may_be_invited = True
         self._registers_at = math.inf
         self._outbox: list[tuple[str, PeerMessage]] = []
         if meta.cluster:
@@ -232,6 +233,10 @@ class NodeLifecycle:
         )
 
     # -- in ---------------------------------------------------------------------------------------------------------
+
+    def expect_no_invitation(self) -> None:
+        """Skip the wait for an invitation, because no other cluster has this node. Call it before `on_restored`."""
+        self._may_be_invited, self._listens_until = False, -math.inf
 
     def on_restored(self, replicas: Mapping[int, StoredReplica], now: float, *, is_damaged: bool) -> None:
         """Register with the replicas that were restored. `is_damaged`: synced data of them is missing."""
@@ -432,6 +437,8 @@ class NodeLifecycle:
         self.cluster, self.join_responder, self._known_peers, self._refusal = b"", None, (), ""
         self.meta_client.forget_requests()
         self._bootstrapper = Bootstrapper(self.me, config.join, config.bootstrap_expect, self._rng, now)
+        if not self._may_be_invited:
+            self._bootstrapper.expect_no_invitation()
 
     def _enter(self, cluster: bytes, now: float) -> None:
         """Become a member of a cluster, and register there."""

@@ -326,6 +326,8 @@ class MetaMember:
             result = commands.answer_without_entry(self.group.state, command) if is_up_to_date else None
             if command[0] == commands.FENCE:
                 result = self._on_own_fencing(Incarnation(message.sender, message.source), now)
+            elif command[0] == commands.REGISTER and (predecessor := self._lone_predecessor(command)) is not None:
+                result = self.group.request(None, (commands.FENCE, predecessor.name, predecessor.incarnation), now)
             elif command[0] == commands.REGISTER:
                 self._on_restarted(command)
                 may_be_shut_out = is_up_to_date and message.has_replicas
@@ -334,6 +336,23 @@ class MetaMember:
             result = result or self.group.request(ticket, command, now)
         if result is not None:
             self._reply(ticket, result, leader)
+
+    def _lone_predecessor(self, command: tuple[Any, ...]) -> NodeRow | None:
+        """Return the earlier process of this node, if it may be fenced at once to let this one register.
+
+        That needs a cluster without other nodes or voters. The earlier process has then granted its own leases, from
+        the journal that this one has locked, so it has exited. If this one has a copy of the journal instead, no node
+        connects the two, and a wait would end no lease either.
+        """
+        row = self.group.state.nodes.get(self._name)
+        if row is None or row.status != ALIVE or row.voter != self.voter or row.uuid == self.uuid:
+            return None
+        _, registration, *_ = command
+        is_own = commands.read_registration(registration).uuid == self.uuid
+        return row if is_own and self.is_current_leader and self._is_alone() else None
+
+    def _is_alone(self) -> bool:
+        return len(self.group.state.nodes) == 1 and self.group.raft.configuration.voters == (self.voter,)
 
     def _on_restarted(self, command: tuple[Any, ...]) -> None:
         """Fence the earlier process of a node sooner if the command to register a later one has its replicas."""

@@ -78,6 +78,7 @@ def test_a_store_keeps_its_data_without_a_process_and_can_be_moved(
             return await db.incr("visits")
 
     assert asyncio.run(count()) == 3
+    assert f"member of cluster {(directory / 'cluster.id').read_text()}\n" in (directory / "node.log").read_text()
     assert node_processes(directory) == []
 
 

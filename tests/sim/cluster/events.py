@@ -104,6 +104,7 @@ _EVENTS_BY_FEATURE: Final = {
         *("damaged_journals_refused", "logs_flipped", "logs_cut", "logs_older", "logs_deleted"),
     ),
     kinds.LONE_FIRST: ("first_nodes_emptied", "second_clusters_stopped"),
+    kinds.LONE_RESTARTS: ("lone_restarts_within_lease",),
     kinds.DISKS_LOST: (f"disasters_{kinds.DISKS_LOST}", "disaster_recoveries"),
     kinds.JOURNALS_DAMAGED: (f"disasters_{kinds.JOURNALS_DAMAGED}",),
     kinds.OLD_VOTER: (f"disasters_{kinds.OLD_VOTER}", "losses_reported"),
@@ -114,6 +115,7 @@ _CLOCK_FAULTS: Final = kinds.WRONG_CLOCK, kinds.STEPPED_CLOCKS, kinds.STOPPED_CL
 _LIMITS: Final = kinds.EVICTION, kinds.BACKLOG, kinds.FULL_DISKS
 RARE_FAULTS: Final = (
     *(kinds.CRASH_IN_WRITE, kinds.DAMAGE, kinds.OUTAGE, kinds.SLOW_NODE, kinds.NEW_ADDRESS, kinds.LONE_FIRST),
+    kinds.LONE_RESTARTS,
     *kinds.DISASTERS,
     *_CLOCK_FAULTS,
     *_LIMITS,

@@ -32,7 +32,7 @@ CRASH, CRASH_IN_WRITE, CLOCKS = "crash", "crash_in_write", "clocks"
 DRAIN, LOSE, FACTOR = "drain", "lose", "factor"
 ISOLATE_LEADER, IMPOSTOR, FOREIGNER, LATE_JOINER = "isolate_leader", "impostor", "foreigner", "late_joiner"
 PARTIAL, NEW_ADDRESS, DAMAGE, LONE_FIRST = "partial_partition", "new_address", "damage", "lone_first"
-BROKEN_LINKS: Final = "broken_links"
+BROKEN_LINKS, LONE_RESTARTS = "broken_links", "lone_restarts"
 FULL_NODES, FULL_DISKS, EVICTION, BACKLOG = "full_nodes", "full_disks", "eviction", "backlog"
 WRONG_CLOCK, STEPPED_CLOCKS, STOPPED_CLOCK = "wrong_clock", "stepped_clocks", "stopped_clock"
 ONLY_SENDS, OUTAGE, SLOW_NODE = "only_sends", "outage", "slow_node"
@@ -93,6 +93,10 @@ _ROOMY: Final = MemoryLimits(max_memory_bytes=1 << 30)
 DISASTERS: Final = (DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER)
 """Faults that the meta group does not survive. A schedule has one at most, and ends with disaster recovery."""
 
+JOINS_LONE_NODE_S: Final = 3.0, 5.0
+"""With `LONE_RESTARTS`, the other nodes start between these times, unless they are late anyway."""
+
+_LONE_RESTARTS_SHARE: Final = 0.5  # of the schedules with `LONE_FIRST`
 _DISASTER_SHARE: Final = 0.15
 _TRANSACTIONS_SHARE: Final = 0.75
 
@@ -208,6 +212,8 @@ def draw_plan(seed: int) -> Plan:
     if rng.random() < _DISASTER_SHARE:
         drawn.append(rng.choice(DISASTERS))
     drawn += [kind for kind, share in _OUTAGE_SHARES.items() if Random(f"{kind} {seed}").random() < share]
+    if LONE_FIRST in drawn and Random(f"{LONE_RESTARTS} {seed}").random() < _LONE_RESTARTS_SHARE:
+        drawn.append(LONE_RESTARTS)
     plan = with_rare_faults(draw_common_plan(seed), drawn, rng)
     clock_rng = Random(f"with clock faults {seed}")
     plan = with_clock_faults(plan, [kind for kind, share in _CLOCK_SHARES.items() if clock_rng.random() < share])
@@ -312,13 +318,19 @@ def draw_common_plan(seed: int) -> Plan:
 def with_rare_faults(plan: Plan, drawn: list[str], rng: Random) -> Plan:
     """Add faults of files, addresses and single links to a plan, and the machines that they need."""
     has_disaster = any(kind in DISASTERS for kind in drawn)
-    if has_disaster or ((DAMAGE in drawn or NEW_ADDRESS in drawn) and rng.random() < 0.75):
+    if has_disaster or LONE_RESTARTS in drawn or ((DAMAGE in drawn or NEW_ADDRESS in drawn) and rng.random() < 0.75):
         machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in plan.machines)
         plan = replace(plan, machines=machines)
-    if LONE_FIRST in drawn:
+    if LONE_FIRST in drawn or LONE_RESTARTS in drawn:
         first = min(plan.machines, key=lambda machine: machine.starts_at)
         machines = tuple(replace(one, expect=int(one is first), has_seeds=one is not first) for one in plan.machines)
         plan = replace(plan, machines=machines, seeds=tuple(address_of(machine.name) for machine in machines))
+    if LONE_RESTARTS in drawn:
+        machines = tuple(
+            replace(one, starts_at=0.0 if one.expect else max(one.starts_at, rng.uniform(*JOINS_LONE_NODE_S)))
+            for one in plan.machines
+        )
+        plan = replace(plan, machines=machines)
     weights = {kind: rng.choice((0.3, 1.0)) for kind in drawn if kind in RECURRING_RARELY}
     return replace(plan, kinds=(*plan.kinds, *drawn), weights=plan.weights | weights)
 

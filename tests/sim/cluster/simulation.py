@@ -33,6 +33,7 @@ from tests.sim.cluster.queue_workload import QueueWorkload
 from tests.sim.cluster.recovery.broken_links import check_broken_links
 from tests.sim.cluster.recovery.damage import Damage
 from tests.sim.cluster.recovery.disasters import Disasters
+from tests.sim.cluster.recovery.lone_restarts import plan_lone_restarts
 from tests.sim.cluster.recovery.outages import check_outage
 from tests.sim.cluster.recovery.second_clusters import SecondClusters
 from tests.sim.cluster.routine.backups import SUCCEEDS, Backups
@@ -220,6 +221,7 @@ class Simulation:
         self.operator.begin()
         self.damage.begin()
         self.second_clusters.begin()
+        plan_lone_restarts(self.world, self.plan, self.budget, self.faults)
         self.disasters.begin()
         self.clock_faults.begin()
         self.slow_nodes.begin()

@@ -6,6 +6,7 @@ from random import Random
 from typing import Any, Final
 
 from gimmal.node.control.lifecycle import NodeLifecycle
+from gimmal.node.control.meta_member import MetaMember
 from gimmal.node.control.voter_search import VoterSearch
 from gimmal.node.storage import salvage
 from gimmal.replication import replica_manager
@@ -17,7 +18,7 @@ from tests.sim.cluster.plan import Machine, Plan, with_rare_faults
 from tests.sim.mutants.directed import with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
 from tests.sim.violation import RECOVERY
-from tests.unit.node.control import test_new_addresses, test_second_cluster
+from tests.unit.node.control import test_lone_restart, test_new_addresses, test_second_cluster
 from tests.unit.node.storage import test_salvage
 from tests.unit.replication import test_broken_links, test_divergence
 
@@ -82,6 +83,11 @@ RECOVERY_RULES: Final = (
         test=test_second_cluster.test_a_second_cluster_stops_at_a_late_invitation_and_does_not_serve_after_a_restart,
         detected_by=("one cluster, never two",),
         workload=_only(kinds.LONE_FIRST),
+    ),
+    Mutant(
+        "earlier process fenced at once beside other nodes",
+        ((MetaMember, "_is_alone", always(True)),),
+        test=test_lone_restart.test_the_only_voter_of_two_nodes_waits_for_its_earlier_lease,
     ),
     Mutant(
         "cut-off leader keeps its partitions",
