@@ -47,7 +47,7 @@ _OPTIONS: Final = {
     zmq.SNDHWM: _FRAMES_KEPT,
     zmq.RCVHWM: 0,  # replies are bounded by the keepalives; a full queue would stop the heartbeats
     zmq.MAXMSGSIZE: limits.PLAIN_FRAME_BYTES_MAX + limits.ENCRYPTION_BYTES,
-    zmq.HEARTBEAT_IVL: 250,  # the first one tells the node its timeout
+    zmq.HEARTBEAT_IVL: 500,  # each costs the node CPU time; with fewer, a shorter pause would close the connection
     zmq.HEARTBEAT_TIMEOUT: 3_000,
     zmq.HEARTBEAT_TTL: 3_000,  # after this time without a heartbeat, the node closes the connection
 }

@@ -227,7 +227,8 @@ class DataPlane:
         if isinstance(message, Request) and not is_for_other_cluster:
             self._on_request(peer, message, now)
             return
-        self.has_work = True
+        if is_for_other_cluster or not isinstance(message, KeepAlive):  # a keepalive only postpones deadlines
+            self.has_work = True
         receiver = self._receivers.get(type(message))
         if is_for_other_cluster:
             self._on_wrong_cluster(peer, message)
