@@ -20,8 +20,9 @@ import time
 from array import array
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 IS_LINUX: Final[bool] = sys.platform == "linux"
 
@@ -104,6 +105,7 @@ def bypass_cache(descriptor: int) -> None:
 # -- processes ----------------------------------------------------------------------------------------------------
 
 _PR_SET_THP_DISABLE: Final = 41
+_TIMER_ABSTIME: Final = 1
 _OPEN_MAX: Final = 10_240
 _POLL_S: Final = 0.01
 
@@ -116,7 +118,24 @@ def avoid_huge_pages() -> None:
     if IS_LINUX:
         import ctypes  # noqa: PLC0415 - clients do not need it
 
-        ctypes.CDLL(None).prctl(_PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+        _libc().prctl(_PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+
+
+def wait_for_cpu_time(cpu_s: float) -> None:
+    """Sleep until `time.process_time` has reached a value, by the work of other threads.
+
+    It may return earlier: after a signal, and at once on a system without such timers.
+    """
+    if IS_LINUX and time.process_time() < cpu_s:
+        until = struct.pack("ll", *divmod(int(cpu_s * 1e9), 10**9))  # struct timespec
+        _libc().clock_nanosleep(time.CLOCK_PROCESS_CPUTIME_ID, _TIMER_ABSTIME, until, None)
+
+
+@cache
+def _libc() -> Any:
+    import ctypes  # noqa: PLC0415 - clients do not need it
+
+    return ctypes.CDLL(None)
 
 
 def raise_descriptor_limit(count: int) -> None:

@@ -56,6 +56,8 @@ if TYPE_CHECKING:
 
 _FRAME: Final = Int(0, limits.INDEX_MAX)
 _RESIGNS_EVERY_S: Final = 60.0  # at most, because a slow leader is elected again if the others cannot reach each other
+_LONE_DELAY_S: Final = 0.4
+"""The autopilot of a lone node has nobody to watch, so its checks run this much later. That saves CPU time at rest."""
 
 
 class ProcessStarts(NamedTuple):
@@ -377,6 +379,8 @@ class MetaMember:
         if self._campaigns:
             return -math.inf
         due_at, watches_at = self.group.raft.next_deadline(), self.autopilot.next_deadline()
+        if self._is_alone():
+            watches_at += _LONE_DELAY_S
         return watches_at if watches_at < due_at and self.group.table is not None else due_at
 
     def tick(self, incarnation: int, suspicions: Suspicions, now: float) -> list[Event]:

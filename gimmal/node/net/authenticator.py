@@ -39,6 +39,7 @@ class AccessControl:
     def __init__(self, key: ClusterKey, file: Path | None = None, key_file: Path | None = None) -> None:
         self.key = key
         self._key_file = key_file
+        self._key_text: str | None = None  # a content of the key file that is known to give `key`
         self._file = file
         self._text = ""
         self._problem = ""
@@ -72,15 +73,17 @@ class AccessControl:
     def _reload_key(self) -> None:
         if self._key_file is None:
             return
-        key = parse_cluster_key(read_text(self._key_file, "cluster key file"), str(self._key_file))
+        text = read_text(self._key_file, "cluster key file")
+        key = self.key if text == self._key_text else parse_cluster_key(text, str(self._key_file))
         if key == self.key:
+            self._key_text = text
             return
         if not key.may_follow(self.key):
             raise ConfigError(
                 f"{self._key_file} skips a step of `gimmal auth rotate`, so other nodes would refuse this one. Take "
                 "each step on all nodes, or restart all of them with the new file"
             )
-        self.key = key
+        self.key, self._key_text = key, text
         self._adopt(self._text)
         logger.info("cluster key file changed: %s", key.fingerprints)
 

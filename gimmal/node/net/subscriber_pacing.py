@@ -42,6 +42,7 @@ class SubscriberPacing:
         self._paused: set[_Subscriber] = set()
         self._arrivals = Arrivals()
         self._is_closed = False
+        self._is_needed = threading.Event()  # many nodes never have a subscriber
         self._thread = threading.Thread(target=self._run, name="gimmal-subscriber-pacing", daemon=True)
         self._thread.start()
 
@@ -49,14 +50,17 @@ class SubscriberPacing:
         """Watch a connection."""
         self._subscribers[accepted.descriptor] = _Subscriber(accepted)
         self._arrivals.add(accepted.descriptor)
+        self._is_needed.set()
 
     def close(self) -> None:
         """Stop the thread."""
         self._is_closed = True
+        self._is_needed.set()
         self._thread.join()
         self._arrivals.close()
 
     def _run(self) -> None:
+        self._is_needed.wait()
         while not self._is_closed:
             arrivals = self._arrivals.wait(_CHECK_S)
             # Data that libzmq has read before this thread runs is not reported.

@@ -2,12 +2,15 @@
 
 import itertools
 import threading
+import time
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
 
 from gimmal.node.net import memory_watch
 from gimmal.node.net.memory_watch import FLOOD_BYTES, GROWTH_BYTES, MemoryWatch
+from gimmal.system.calls import IS_LINUX
 
 CHECK_S = 0.105
 """The CPU time of a check. The pause after it lasts for 32 readings of the memory."""
@@ -20,7 +23,8 @@ def test_only_a_flood_ends_a_pause(monkeypatch: pytest.MonkeyPatch, growth_bytes
     readings, cpu_times_s = [0], itertools.count(step=CHECK_S)
     checks: list[int] = []
     is_done = threading.Event()
-    monkeypatch.setattr(memory_watch, "time", SimpleNamespace(sleep=lambda _: None, thread_time=cpu_times_s.__next__))
+    clocks = SimpleNamespace(sleep=lambda _: None, thread_time=cpu_times_s.__next__, process_time=float)
+    monkeypatch.setattr(memory_watch, "time", clocks)
 
     def resident_bytes() -> int:
         readings[0] += 1
@@ -35,3 +39,18 @@ def test_only_a_flood_ends_a_pause(monkeypatch: pytest.MonkeyPatch, growth_bytes
     assert is_done.wait(60)
     watch.close()
     assert checks[: len(checked_at)] == checked_at
+
+
+@pytest.mark.skipif(not IS_LINUX, reason="other systems have no timers for CPU time")
+def test_the_watch_reads_the_memory_only_while_the_process_works() -> None:
+    cpu_times_s: list[float] = []
+
+    def resident_bytes() -> int:
+        cpu_times_s.append(time.process_time())
+        return 0
+
+    with closing(MemoryWatch(resident_bytes, lambda: None)):
+        threading.Event().wait(0.1)
+        while len(cpu_times_s) < 3:
+            pass
+    assert max(later - earlier for earlier, later in itertools.pairwise(cpu_times_s[:3])) > 0.002
