@@ -120,10 +120,24 @@ class Reader:
 
     def _run_command(self, command: Command) -> None:
         if command.text.startswith(_REPEATED):
-            wait_until(lambda: self._complaint_about(command) is None, f"{command.text!r} is as on line {command.line}")
+            self.repeat(command)
             return
         complaint = self._complaint_about(command)
         assert complaint is None, complaint
+
+    def repeat(self, command: Command) -> None:
+        """Run a command until its output is as on the page. If it never is, fail with the last difference."""
+        complaints: list[str | None] = []
+
+        def is_as_on_the_page() -> bool:
+            complaints.append(self._complaint_about(command))
+            return complaints[-1] is None
+
+        try:
+            wait_until(is_as_on_the_page, f"{command.text!r} is as on line {command.line}")
+        except AssertionError as error:
+            error.add_note(f"the last difference: {complaints[-1:]}")
+            raise
 
     def _complaint_about(self, command: Command) -> str | None:
         return doc_pages.complaint_about_output(command, *self.run(command.text))

@@ -13,7 +13,6 @@ import pytest
 
 from tests import doc_pages
 from tests.doc_reader import Reader
-from tests.integration.waiting import wait_until
 
 PAGE = (doc_pages.ROOT / "docs" / "how-to" / "deployment.md").read_text(encoding="utf-8")
 UNIT = doc_pages.ROOT / "compose" / "systemd" / "gimmal.service"
@@ -57,7 +56,7 @@ def test_the_commands_of_the_page_form_a_cluster(tmp_path: Path) -> None:
             (tmp_path / number / "gimmal.toml").write_text(settings, encoding="utf-8")
             reader.run(f"(cd {number} && exec ip netns exec m{number} {command.strip()}) &")
         look, write = (doc_pages.Command(0, *pair) for pair in zip(uses, blocks("text"), strict=True))
-        wait_until(lambda: doc_pages.complaint_about_output(look, *reader.run(look.text)) is None, "three nodes serve")
+        reader.repeat(look)
         assert doc_pages.complaint_about_output(write, *reader.run(write.text)) is None
 
 
