@@ -1,4 +1,4 @@
-"""Saves the replication of plain writes that find nothing to change.
+"""Lets the gateway answer Redis removals that keep finding nothing with a read, instead of a replicated write.
 
 For each job, huey and RQ remove a member or a key that hardly ever exists. Such a *miss* still takes an entry in the
 log, and a sync on each replica. So after a miss, the next such write to the key first reads. If there is nothing to

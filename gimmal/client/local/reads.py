@@ -1,4 +1,4 @@
-"""Answers the reads of a user of a local store from the records that its node shares, without a request."""
+"""The fast read path of a local store: the client reads keys from shared memory, without a request to the node."""
 
 from time import clock_gettime
 from typing import Any

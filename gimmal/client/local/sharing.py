@@ -1,4 +1,4 @@
-"""How the node of a local store offers its shared records, and how the users find them. No file is written for this."""
+"""Lets the clients of a local store find and map its node's shared memory. No file is written for this."""
 
 import logging
 from collections.abc import Iterator
