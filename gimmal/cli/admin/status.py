@@ -132,29 +132,33 @@ def _reports(seeds: tuple[str, ...], timeout: float, interval: float) -> "Iterat
         time.sleep(interval)
 
 
+_NodeAddress = Annotated[
+    str,
+    typer.Option(
+        envvar=["GIMMAL_CLIENT", "GIMMAL_LISTEN"],
+        metavar="HOST[:PORT]",
+        help="The node's client address.",
+        callback=resolve_seeds,
+        rich_help_panel=CONNECTION,
+    ),
+]
+_ConfigFile = Annotated[
+    Path | None,
+    typer.Option(
+        envvar="GIMMAL_CONFIG",
+        metavar="FILE",
+        help="The node's TOML file, for its address and its key file.",
+        rich_help_panel=CONNECTION,
+    ),
+]
+
+
 @app.command()
 def health(
     context: typer.Context,
     *,
-    node: Annotated[
-        str,
-        typer.Option(
-            envvar=["GIMMAL_CLIENT", "GIMMAL_LISTEN"],
-            metavar="HOST[:PORT]",
-            help="The node's client address.",
-            callback=resolve_seeds,
-            rich_help_panel=CONNECTION,
-        ),
-    ] = DEFAULT_ADDRESS,
-    config: Annotated[
-        Path | None,
-        typer.Option(
-            envvar="GIMMAL_CONFIG",
-            metavar="FILE",
-            help="The node's TOML file, for its address and its key file.",
-            rich_help_panel=CONNECTION,
-        ),
-    ] = None,
+    node: _NodeAddress = DEFAULT_ADDRESS,
+    config: _ConfigFile = None,
     in_sync: Annotated[
         bool,
         typer.Option(
