@@ -163,7 +163,7 @@ class Stage:
         return self.ask(name, int(partition), "read", (GET, KEYS[int(partition)]))
 
     def write(self, name: str, partition: str) -> Iterator[str]:
-        return self.ask(name, int(partition), "write", set_command(KEYS[int(partition)], b"\1", if_version=b""))
+        return self.ask(name, int(partition), "write", set_command(KEYS[int(partition)], b"\1"))
 
     def ask(self, name: str, partition: int, what: str, command: tuple[Any, ...]) -> Iterator[str]:
         host = self.host(name)

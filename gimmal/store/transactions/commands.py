@@ -53,9 +53,8 @@ def named_partitions(command: Command) -> tuple[int, ...]:
     if command[0] == PREPARE:
         _, _, coordinator, _, _, _ = command
         return (coordinator,)
-    participants: tuple[int, ...]
     _, _, _, participants, _ = command
-    return participants
+    return tuple(participants)
 
 
 # -- from clients -------------------------------------------------------------------------------------------------

@@ -68,7 +68,7 @@ def test_commands_on_a_missing_key(partition: Partition) -> None:
     assert partition.read(*scan_command(b"")) == (-1, 0, ())
     assert partition.read(*count_command(b"")) == (-1, 0, 0)
     assert partition.write(kv.PERSIST, b"k") is False
-    for code in kv.delete_command(kv.EXPIRE, if_version=kv.EVICT):
+    for code in (kv.DELETE, kv.EXPIRE, kv.EVICT):
         assert partition.write(code, b"k", 1) is False
     for if_version in (None, 0, 1):
         assert partition.write(*kv.delete_command(b"k", if_version=if_version)) is False

@@ -37,11 +37,11 @@ def test_a_bootstrap_command_is_well_formed() -> None:
     assert is_bootstrap(BOOTSTRAP)
     members = [registration(name) for name in "abc"]
     assert all(is_bootstrap(bootstrap_command(CLUSTER, members, 8, replicas)) for replicas in (1, 2, 3, 9))
-    said = {
-        (replicas, word): bootstrap_command(CLUSTER, members, 8, replicas, word)[3]
-        for replicas in (1, 2)
-        for word in WORDS
-    }
+    said = {}
+    for replicas in (1, 2):
+        for word in WORDS:
+            _, _, _, on_total_loss, _, _ = bootstrap_command(CLUSTER, members, 8, replicas, word)
+            said[replicas, word] = on_total_loss
     assert said == {(1, ""): "single", (2, ""): "single"} | {(c, w): w for c in (1, 2) for w in ("refuse", "empty")}
     assert not is_well_formed(BOOTSTRAP), "and no later command"
 
