@@ -33,15 +33,20 @@ def build_images(*, compiled: bool) -> Images:
         NoImagesError: this machine cannot build images.
         AssertionError: a build failed.
     """
-    script = [sys.executable, str(ROOT / "compose/base_image.py")]
-    found = subprocess.run(script, capture_output=True, text=True, check=False)
-    if found.returncode:
-        raise NoImagesError(found.stderr.strip().splitlines()[-1])
-    base = found.stdout.strip()
+    base = find_base_image()
     node, arguments = (NODE, []) if compiled else (SOURCE_NODE, ["--build-arg", "COMPILED="])
     build_image(base, node, "compose/Dockerfile", *arguments, ".")
     build_image(base, TOOLS, "tests/docker/tools/Dockerfile", "tests/docker/tools")
     return Images(base, node, TOOLS, compiled)
+
+
+def find_base_image() -> str:
+    """Return the name of an image with Python. Raises NoImagesError."""
+    script = [sys.executable, str(ROOT / "compose/base_image.py")]
+    found = subprocess.run(script, capture_output=True, text=True, check=False)
+    if found.returncode:
+        raise NoImagesError(found.stderr.strip().splitlines()[-1])
+    return found.stdout.strip()
 
 
 def build_image(base: str, tag: str, dockerfile: str, *more: str) -> None:

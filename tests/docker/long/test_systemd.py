@@ -1,5 +1,6 @@
 """The unit under a real systemd. Three containers are the machines of `docs/how-to/deployment.md`."""
 
+import re
 import subprocess
 import uuid
 from collections.abc import Iterator
@@ -8,7 +9,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.docker.images import BUILD_S, ROOT, Images, build_image
+from tests.docker.images import BUILD_S, ROOT, NoImagesError, build_image, find_base_image
 from tests.integration.cluster.test_three_machines import blocks
 from tests.integration.waiting import wait_until
 
@@ -16,11 +17,13 @@ pytestmark = pytest.mark.timeout(BUILD_S + 600)
 
 IMAGE = "gimmal-tests-systemd"
 FOR_SYSTEMD = ("--cap-add=SYS_ADMIN", "--cgroupns=private", "--security-opt=apparmor=unconfined", "--tmpfs=/run")
+# Docker mounts the container's own cgroup read-only, but systemd has to write to it.
+BOOT = "umount -R /sys/fs/cgroup && mount -t cgroup2 none /sys/fs/cgroup && container=docker exec /lib/systemd/systemd"
 SETTINGS = "/etc/gimmal/gimmal.toml"
 IN_SYNC = f"gimmal health --in-sync --timeout 30 --config {SETTINGS}"
 WRITER = """
 import select, sys, gimmal
-with gimmal.connect("m5,m6,m7", key_file="ops.key") as db:
+with gimmal.connect("m5,m6,m7", key_file="/opt/ops.key") as db:
     count = db.incr("count")
     print("writing", flush=True)
     while not select.select([sys.stdin], [], [], 0.05)[0]:
@@ -40,36 +43,35 @@ class Machine(NamedTuple):
     container: str
 
     def run(self, script: str) -> str:
-        return docker("exec", self.container, "sh", "-ec", script)
+        return docker("exec", self.container, "sh", "-ec", f"cd /opt; PATH=$PATH:/opt/gimmal/bin; {script}")
 
     def wait_for(self, command: str) -> None:
-        wait_until(lambda: self.run(f"{command} >/dev/null || echo failed") == "", command)
+        wait_until(lambda: self.run(f"{command} >/dev/null || echo failed") == "", command, patience_s=180)
 
 
 @pytest.fixture(scope="module")
-def installed(images: Images) -> Iterator[list[Machine]]:
-    """The machines, set up one after the other. They share their working directory, which has the credentials."""
-    build_image(images.node, IMAGE, "tests/docker/systemd/Dockerfile", "tests/docker/systemd")
+def installed() -> Iterator[list[Machine]]:
+    """The machines, set up one after the other. They share /opt, which has the package and the credentials."""
+    try:
+        build_image(find_base_image(), IMAGE, "tests/docker/systemd/Dockerfile", "tests/docker/systemd")
+    except NoImagesError as reason:
+        pytest.skip(str(reason))
     (credentials, _, _, installation, *_), (settings,) = blocks("bash"), blocks("toml")
+    package, service = re.split("(?=sudo useradd)", installation)
     name, machines = f"gimmal-tests-{uuid.uuid4().hex[:8]}", list[Machine]()
-    shared = (
-        f"--network={name}",
-        f"--volume={name}:/srv",
-        f"--volume={ROOT}/compose:/srv/compose:ro",
-        "--workdir=/srv",
-    )
+    options = (*FOR_SYSTEMD, f"--network={name}", f"--volume={name}:/opt", f"--volume={ROOT}:/source:ro")
     with ExitStack() as stack:
         for kind in ("network", "volume"):
             stack.callback(docker, kind, "rm", docker(kind, "create", name))
         for host in ("m5", "m6", "m7"):
-            machine = Machine(docker("run", "--detach", f"--network-alias={host}", *shared, *FOR_SYSTEMD, IMAGE))
+            machine = Machine(docker("run", "--detach", f"--network-alias={host}", *options, IMAGE, "sh", "-c", BOOT))
             stack.callback(docker, "rm", "--force", machine.container)
             machine.wait_for("systemctl is-active multi-user.target")
             if not machines:
-                machine.run(credentials)
+                machine.run(f"ln -s /source/compose; (cd /source; {package}); {credentials}")
             own = settings.replace("10.0.0.7", host, 1).replace("10.0.0.", "m")
             machine.run(f"cat >gimmal.toml <<'END'\n{own}\nEND")
-            machine.run(installation[installation.index("sudo useradd") :])  # the image has the package
+            machine.run(service)
             machines.append(machine)
         yield machines
 
@@ -82,7 +84,7 @@ def machines(installed: list[Machine]) -> list[Machine]:
 
 
 def test_a_loop_of_restarts_fails_no_write(machines: list[Machine]) -> None:
-    command = ["docker", "exec", "--interactive", machines[0].container, "python", "-c", WRITER]
+    command = ["docker", "exec", "--interactive", machines[0].container, "/opt/gimmal/bin/python", "-c", WRITER]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as writer:
         assert writer.stdout is not None
         assert writer.stdout.readline() == "writing\n"
