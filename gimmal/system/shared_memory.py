@@ -24,6 +24,7 @@ CAN_SHARE_MEMORY: Final[bool] = (
 _F_SEAL_FUTURE_WRITE: Final = 0x10  # since Linux 5.1
 _PTHREAD_PROCESS_SHARED: Final = 1
 _PTHREAD_MUTEX_ROBUST: Final = 1
+_SYS_GET_ROBUST_LIST: Final = 274
 
 # A mapping closes its descriptor when it is freed. A daemon closes all that it has inherited, and their numbers then
 # belong to other files. So a child process never frees the mappings of its parent.
@@ -107,6 +108,10 @@ def owning(memory: mmap.mmap) -> Iterator[None]:
     call("pthread_mutex_init", mutex, attributes)
     call("pthread_mutex_lock", mutex)
     try:
+        # glibc does not notice if an emulator or a sandbox has refused its list of the mutexes that a thread holds.
+        head, head_bytes = ctypes.c_void_p(), ctypes.c_size_t()
+        if libc.syscall(_SYS_GET_ROBUST_LIST, 0, ctypes.byref(head), ctypes.byref(head_bytes)) or not head.value:
+            raise OSError(errno.ENOSYS, "this system does not release the mutexes of a process that is killed")
         yield
     finally:
         libc.pthread_mutex_unlock(mutex)

@@ -1,9 +1,11 @@
 """The table of shared records gives the present record of a key or none, whatever happens to its memory."""
 
+import ctypes
 import math
 import mmap
 import os
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from random import Random
 from typing import Any
 
@@ -120,3 +122,16 @@ def test_a_node_that_gets_no_memory_shares_nothing(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(os, "posix_fallocate", refuse)
     with offering_records("full") as writer:
         assert writer is None
+
+
+@needs_memfd
+def test_a_node_shares_nothing_if_the_kernel_would_not_report_its_death() -> None:
+    def shares() -> bool:
+        with offering_records("emulated") as writer:
+            return writer is not None
+
+    set_robust_list, head_bytes = 273, 24
+    with ThreadPoolExecutor(1) as thread:
+        assert thread.submit(shares).result()
+        assert thread.submit(ctypes.CDLL(None).syscall, set_robust_list, None, head_bytes).result() == 0
+        assert not thread.submit(shares).result()
