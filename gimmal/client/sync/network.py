@@ -23,6 +23,7 @@ import weakref
 from collections.abc import Iterable, Mapping
 from functools import partial
 from queue import SimpleQueue
+from types import BuiltinFunctionType
 from typing import Any, Final, TypeVar
 
 from gimmal.client.cluster_info import Cluster, cluster_info
@@ -221,6 +222,8 @@ class NetworkClient:
         if not call.open_count:
             return call.outcome()
         if self.local_reads is not None and self._why_closed is None and self.local_reads.answer(call, self.core.table):
+            if type(time.sleep) is not BuiltinFunctionType:  # gevent has replaced it
+                time.sleep(0)  # else a greenlet that polls a key would never let the others run
             return call.outcome()
         if self._is_in_a_step or self._poller.waiting_thread == threading.get_ident():
             raise LocalProtocolError(

@@ -6,10 +6,12 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -61,6 +63,9 @@ def test_both_clients_repeat_reads_without_a_request(db: gimmal.Client, tmp_path
             db.get("list")
 
     wait_until_local(db, read)
+    with patch("time.sleep", wraps=time.sleep) as sleep:  # gevent replaces it too, and runs other greenlets in it
+        wait_until_local(db, read)
+    sleep.assert_any_call(0)
     other = gimmal.open_async(tmp_path, timeout=LONG_S)
 
     @other.cached(ttl=600, name="cube")
