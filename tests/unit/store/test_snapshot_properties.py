@@ -88,7 +88,7 @@ QUEUE_COMMANDS = st.one_of(
     ),
     st.just((queue_commands.CONSUMER_LOST, b"q", WHO[0], False)),
     st.just((queue_commands.REDRIVE, b"q", b"default", 1)),
-    st.just((queue_commands.PURGE, b"q", b"default", 1)),
+    st.just((queue_commands.PURGE, b"q", b"default")),
 )
 QUEUE_LOGS = st.lists(QUEUE_COMMANDS, min_size=1, max_size=30).map(
     lambda written: [
