@@ -110,17 +110,19 @@ def test_the_records_of_a_killed_node_end_with_it_whatever_its_lease_and_files(
 
 
 WRITER = """
-import itertools, mmap, sys, gimmal
+import itertools, mmap, sys, time, gimmal
 _, directory, progress, role = sys.argv
 with gimmal.open(directory, timeout=60) as db, open(progress, "r+b") as file:
     done = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
     for number in itertools.count(1):
         if role == "transactions":
+            began_at = time.monotonic()
             db.transact(lambda tx: (tx.set("a", number), tx.set("b", number)))
             done[0] = number
+            time.sleep(min(0.2, time.monotonic() - began_at))  # or the reader would nearly always wait for a lock
         else:
             db.set_many({"{pair}a": number, "{pair}b": number})
-            db.set("large", [number, bytes([number % 256]) * 50_000], ttl=600)
+            db.set("large", [number, bytes([number % 256]) * 10_000], ttl=600)
             done[1] = number
 """
 
@@ -164,8 +166,8 @@ def test_no_read_is_stale_beside_writers_kills_and_damage(
         committed, written = done
         seen = [committed, db.get("a", 0), db.get("b", 0), db.get("a", 0)]
         assert seen == sorted(seen), "a transaction was seen late, or only in part"
-        number, filling = db.get("large", [0, bytes(50_000)])
-        assert filling.count(number % 256) == len(filling) == 50_000
+        number, filling = db.get("large", [0, bytes(10_000)])
+        assert filling == bytes([number % 256]) * 10_000
         pair = db.get_many(["{pair}a", "{pair}b"])
         assert written <= number <= pair.get("{pair}a", 0) == pair.get("{pair}b", 0)
         return 5
@@ -181,7 +183,7 @@ def test_no_read_is_stale_beside_writers_kills_and_damage(
                     assert first.poll() is second.poll() is None
             pid, writes_min = serving_node(tmp_path, other_than=pid), min(done) + 20
             while reads - operations_sent(db) < reads_min * node // nodes or min(done) < writes_min:
-                reads += sum(read_all() for _ in range(200))
+                reads += sum(read_all() for _ in range(500))
                 damage(tmp_path, pid, rng)
                 assert first.poll() is second.poll() is None
     print(f"{reads:,} reads, {operations_sent(db):,} of them by the node, beside {done[0]:,} transactions: none stale")
