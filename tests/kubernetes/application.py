@@ -70,9 +70,9 @@ class Application:
                 self._events["failed_publishes"].append(repr(error))
             await asyncio.sleep(PAUSE_S)
 
-    def _on_message(self, message: gimmal.ChannelMessage) -> None:
-        self._heard.append(message.payload)
-        self._events["messages"].append(message.payload)
+    def _on_message(self, number: int) -> None:
+        self._heard.append(number)
+        self._events["messages"].append(number)
         self._has_heard.set()
 
     def _on_gap(self, gap: gimmal.Gap) -> None:
