@@ -153,6 +153,7 @@ def test_scale_to_five_and_back(namespace: Namespace) -> None:
     namespace.run(grow)
     for command in (f"{UPGRADE} --set nodes=3", f"helm rollback gimmal {with_three}"):
         assert "gimmal-4 would be removed, but is not drained" in namespace.run(command, status=1)
+    namespace.run(f"helm rollback gimmal {with_three + 1}")  # Helm has left the refused rollback pending
 
     def has_spread() -> bool:
         status = namespace.read(STATUS)

@@ -23,6 +23,17 @@ spec:
       containers:
         - name: preflight
           {{- include "gimmal.container" $ | nindent 10 }}
+          command:
+            - sh
+            - -c
+            - |
+              gimmal "$@" && exit
+              echo 'Nothing was changed. To force the {{ $action }}, repeat it with --no-hooks.'
+              {{- if eq $action "rollback" }}
+              echo 'Helm leaves this rollback pending, which blocks upgrades. To end it, roll back to the deployed revision.'
+              {{- end }}
+              exit 1
+            - sh
           args:
             - preflight
             - --wait=10
@@ -35,7 +46,7 @@ spec:
             {{- end }}
           env: {{- include "gimmal.operatorEnv" $ | nindent 12 }}
           resources:
-            requests: {cpu: 50m}
+            requests: {cpu: 100m}
             limits: {memory: 256Mi}
           volumeMounts:
             - {name: credentials, mountPath: /etc/gimmal, readOnly: true}
