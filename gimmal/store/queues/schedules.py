@@ -199,7 +199,7 @@ def _produce(shard: Shard, schedule: Schedule, now_ms: int, due_ms: int, date_ms
 
 def _fire_growth(queues: Queues, command: Command) -> tuple[int, int]:
     schedule = _named_by(queues, command)
-    _, key, _, _, due_ms, _, is_node_full = command
+    _, key, _, _, due_ms, *_, is_node_full = command  # the earlier form of FIRE has no next date
     if schedule is None or not (due_ms and schedule.next_ms) or is_node_full:
         return 0, 0
     payload, group_key, _, _ = schedule.template
