@@ -12,6 +12,7 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Awaitable
+from contextlib import closing, suppress
 from typing import Any
 
 import gimmal
@@ -118,14 +119,15 @@ class Application:
         return [repr(error) for error in results if error is not None]
 
     async def ask_gateway(self, *commands: str) -> list[str]:
-        """Send commands over one connection, and return their replies of one line each."""
-        reader, writer = await asyncio.open_connection("gimmal-redis", 6379)
+        """Send commands over one connection, and return their replies of one line each; fewer if it fails."""
         replies = []
-        for command in commands:
-            words = command.split()
-            writer.write("".join([f"*{len(words)}\r\n", *(f"${len(word)}\r\n{word}\r\n" for word in words)]).encode())
-            replies.append((await reader.readline()).decode().strip())
-        writer.close()
+        with suppress(OSError):
+            reader, writer = await asyncio.open_connection("gimmal-redis", 6379)
+            with closing(writer):
+                for words in map(str.split, commands):
+                    parts = f"*{len(words)}\r\n", *(f"${len(word)}\r\n{word}\r\n" for word in words)
+                    writer.write("".join(parts).encode())
+                    replies.append((await reader.readline()).decode().strip())
         return replies
 
 

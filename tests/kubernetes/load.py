@@ -48,6 +48,7 @@ class Load:
         self.keys: dict[str, str] = {}
         self.jobs: dict[str, int] = {}
         self.events: defaultdict[str, list[Any]] = defaultdict(list)
+        self.gateway_password = ""  # once a step has enabled the gateway, each check uses it too
         self._namespace = namespace
         self._pods: list[ApplicationPod] = []
 
@@ -81,6 +82,9 @@ class Load:
         self._take_events(self._pods[-1])
         assert self.call("differing", self.keys) == []
         wait_until(lambda: not self.call("differing", self.jobs), "each job has counted once")
+        if self.gateway_password:
+            commands = f"AUTH {self.gateway_password}", "SET greeting hello"
+            wait_until(lambda: self.call("ask_gateway", *commands) == ["+OK", "+OK"], "the gateway writes")
 
     def accept_outage(self) -> None:
         """Excuse the writes that have failed so far, in a step that takes the majority away."""

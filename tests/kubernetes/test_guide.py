@@ -51,9 +51,12 @@ def test_install(namespace: Namespace, report: Callable[[str], None]) -> None:
 def test_redis_gateway(namespace: Namespace, load: Load) -> None:
     (enable,) = GUIDE["Serve Redis clients"]
     namespace.run(enable)
-    password = base64.b64decode(namespace.read("kubectl get secret gimmal-redis --output json")["data"]["password"])
-    refusal, *replies = load.call("ask_gateway", "INCR hits", f"AUTH {password.decode()}", "INCR hits")
-    assert (refusal.split()[0], replies) == ("-NOAUTH", ["+OK", ":1"])
+    load.gateway_password = namespace.run(
+        "kubectl get secret gimmal-redis --output 'go-template={{.data.password | base64decode}}'"
+    )
+    load.check()
+    (refusal,) = load.call("ask_gateway", "SET greeting hello")
+    assert refusal.startswith("-NOAUTH")
 
 
 def test_laptop(namespace: Namespace, load: Load) -> None:
