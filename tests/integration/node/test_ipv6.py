@@ -54,4 +54,4 @@ def test_one_address_serves_ipv4_and_ipv6(tmp_path: Path, monkeypatch: pytest.Mo
         assert {accepts("::1", port) for port in ports} == {has_ipv6}
         with redis.Redis("127.0.0.1", gateway, password=password, socket_timeout=PATIENCE_S) as client:
             assert client.set("greeting", "hello")
-            assert "b'127.0.0.1'" in str(client.execute_command("CLUSTER", "SLOTS"))  # type: ignore[no-untyped-call]
+            assert "b'127.0.0.1'" in str(client.execute_command("CLUSTER", "SLOTS"))

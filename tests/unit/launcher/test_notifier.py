@@ -8,7 +8,7 @@ from tests.unit.cli.test_health import FACTS
 from tests.unit.cli.test_outage import Nodes
 
 NAMES = ("n1", "n2", "n3")
-IN_SYNC = FACTS | {"replicas_out_of_sync": 0, "slow": ""}
+IN_SYNC: dict[str, int | str] = {**FACTS, "replicas_out_of_sync": 0, "slow": ""}
 
 
 def start(nodes: Nodes, name: str) -> float:
