@@ -82,6 +82,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             (selected if stage_of(item.nodeid, is_slow=is_slow) is stage else others).append(item)
         config.hook.pytest_deselected(items=others)
         items[:] = selected
+        if stage.in_background:  # a timeout also counts the time without CPU
+            for item in items:
+                item.add_marker(pytest.mark.timeout(3600), append=False)
     skip_replacements(items)
 
 

@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 
+from tests import tiers
 from tests.tiers import GROUP_BY_PATH, ON_REQUEST, ROOT, STAGES_BY_TARGET, roots_of, stage_of
 
 FILES = sorted(
@@ -39,3 +40,15 @@ def test_each_path_of_a_group_exists() -> None:
         file, _, function = path.partition("[")[0].partition("::")
         assert (ROOT / file).exists()
         assert not function or f"def {function}(" in (ROOT / file).read_text(encoding="utf-8"), path
+
+
+@pytest.mark.parametrize("failing", [None, *STAGES_BY_TARGET["test-all"]])
+def test_a_tier_shows_all_stages_and_fails_if_any_does(
+    failing: tiers.Stage | None, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    def command_of(stage: tiers.Stage, _: object) -> list[str]:
+        return ["sh", "-c", f"echo output of {stage.name}; exit {int(stage is failing)}"]
+
+    monkeypatch.setattr(tiers, "command_of", command_of)
+    assert tiers.run("test-all", []) == (failing is None)
+    assert re.findall("output of (.*)", capfd.readouterr().out) == [one.name for one in STAGES_BY_TARGET["test-all"]]

@@ -2,15 +2,19 @@
 
 There are two tiers. `make test` is for each commit, and `make test-all` has everything else. A tier runs in stages, one
 pytest command after the other, because tests that compute would take the CPU from nodes that have to reply in time.
+Only the long simulations run beside the other stages, on the CPU time that those leave unused while they wait.
 The path of a test decides its stage, and the mark `slow` moves it from the first tier to the second.
 """
 
 import argparse
+import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -25,6 +29,8 @@ class Stage(NamedTuple):
     name: str
     workers: int = 0
     distribution: str = "worksteal"
+    # Such a stage starts with its tier, and can be without CPU for minutes. So its tests must use simulated time.
+    in_background: bool = False
 
 
 RULES: Final = Stage("rules")
@@ -34,12 +40,13 @@ SLOW: Final = Stage("slow", 2)
 PROCESSES: Final = Stage("processes", 4)  # more workers than cores, because these tests often wait
 ALONE: Final = Stage("alone")
 BUILDS: Final = Stage("builds", 2, "loadfile")  # each file builds once, in a fixture
+SIMULATIONS: Final = Stage("simulations", 2, in_background=True)
 ON_REQUEST: Final = Stage("on-request")
 
 STAGES_BY_TARGET: Final = {
     "check": (RULES,),
     "test": (PURE, ONE_NODE),
-    "test-all": (SLOW, PROCESSES, ALONE, BUILDS),
+    "test-all": (SLOW, PROCESSES, ALONE, BUILDS, SIMULATIONS),
 }
 
 
@@ -54,7 +61,8 @@ class Group(NamedTuple):
 GROUPS: Final = (
     Group(RULES, RULES, ("test_tidy.py", "test_architecture.py", "test_unasync.py", "test_tiers.py")),
     # The simulators come first, because one of their tests takes minutes, and at the end it would leave a core idle.
-    Group(PURE, SLOW, ("sim", "unit", "transcripts", "fuzz", "test_compiled.py")),
+    Group(PURE, SIMULATIONS, ("sim", "unit/cluster", "unit/replication", "unit/node/transactions", "unit/client/core")),
+    Group(PURE, SLOW, ("unit", "transcripts", "fuzz", "test_compiled.py")),
     Group(SLOW, SLOW, ("test_type_checkers.py",)),
     # These pass on a machine of any speed. They compare no durations, and use single nodes, which have no failover.
     # The only exception is the first, which kills one node of three, and gives the failover half a minute.
@@ -149,23 +157,66 @@ def roots_of(stage: Stage) -> list[str]:
     return [file for file in files if not any(file.startswith(f"{other}/") for other in files)]
 
 
+def command_of(stage: Stage, options: Sequence[str]) -> list[str]:
+    """Return the pytest command of a stage."""
+    selection = *roots_of(stage), f"--stage={stage.name}"
+    workers = f"--numprocesses={stage.workers}", f"--dist={stage.distribution}"
+    reports = "-rfEs", "--durations=20", "--durations-min=1"
+    return [sys.executable, "-m", "pytest", *selection, *workers, *reports, *options]
+
+
+@contextmanager
+def in_background(command: Sequence[str]) -> Iterator[Callable[[], int]]:
+    """Start a command at the lowest priority. Yield a function that waits, prints its output and returns its status."""
+    with (
+        tempfile.TemporaryFile("w+") as output,
+        subprocess.Popen(command, cwd=ROOT, stdout=output, stderr=output, start_new_session=True) as process,
+    ):
+
+        def finish() -> int:
+            process.wait()
+            output.seek(0)
+            print(output.read(), end="", flush=True)
+            return process.returncode
+
+        # Ctrl-C does not reach another session by itself.
+        earlier_handler = signal.signal(signal.SIGINT, lambda *_: process.send_signal(signal.SIGINT))
+        try:
+            _lower_priority(process.pid)
+            yield finish
+        finally:
+            process.send_signal(signal.SIGINT)  # does nothing if it has ended
+            signal.signal(signal.SIGINT, earlier_handler)
+
+
+def _lower_priority(pid: int) -> None:
+    with suppress(OSError):
+        os.setpriority(os.PRIO_PROCESS, pid, 19)
+        if sys.platform == "linux":
+            os.sched_setscheduler(pid, os.SCHED_IDLE, os.sched_param(0))
+            # Linux can divide the CPU among sessions first, whatever the priorities of their processes: see sched(7).
+            Path(f"/proc/{pid}/autogroup").write_text("19")
+
+
 def run(target: str, options: Sequence[str]) -> bool:
-    """Run the stages of a target, also after a test has failed, and print their times. Return whether they passed."""
+    """Run the stages of a target, also after a test has failed. Return whether they passed.
+
+    The summary gives the time by which each stage has lengthened the run.
+    """
     statuses, summary = [], []
-    for stage in STAGES_BY_TARGET[target]:
-        print(f"\nmake {target}, stage {stage.name}", flush=True)
-        selection = *roots_of(stage), f"--stage={stage.name}"
-        workers = f"--numprocesses={stage.workers}", f"--dist={stage.distribution}"
-        reports = "-rfEs", "--durations=20", "--durations-min=1"
-        command = sys.executable, "-m", "pytest", *selection, *workers, *reports, *options
-        started_s = time.monotonic()
-        status = subprocess.run(command, cwd=ROOT, check=False).returncode
-        if status == pytest.ExitCode.NO_TESTS_COLLECTED:  # `-k` can leave a stage empty
-            continue
-        statuses.append(status)
-        summary.append(f"{time.monotonic() - started_s:6.0f} s  {stage.name}{'  FAILED' if status else ''}")
-        if status not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
-            break
+    commands = {stage: command_of(stage, options) for stage in STAGES_BY_TARGET[target]}
+    with ExitStack() as stack:
+        finish = {one: stack.enter_context(in_background(commands[one])) for one in commands if one.in_background}
+        for stage, command in commands.items():
+            print(f"\nmake {target}, stage {stage.name}", flush=True)
+            started_s = time.monotonic()
+            status = finish[stage]() if stage.in_background else subprocess.call(command, cwd=ROOT)
+            if status == pytest.ExitCode.NO_TESTS_COLLECTED:  # `-k` can leave a stage empty
+                continue
+            statuses.append(status)
+            summary.append(f"{time.monotonic() - started_s:6.0f} s  {stage.name}{'  FAILED' if status else ''}")
+            if status not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
+                break
     print("", *summary or ["No test was selected."], sep="\n")
     return set(statuses) == {pytest.ExitCode.OK}
 
