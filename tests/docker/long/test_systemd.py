@@ -70,7 +70,7 @@ def installed() -> Iterator[list[Machine]]:
             if not machines:
                 machine.run(f"ln -s /source/compose; (cd /source; {package}); {credentials}")
             own = settings.replace("10.0.0.7", host, 1).replace("10.0.0.", "m")
-            machine.run(f"cat >gimmal.toml <<'END'\n{own}\npartitions = 16\nEND")
+            machine.run(f"cat >gimmal.toml <<'END'\n{own}\nEND")
             machine.run(service)
             machines.append(machine)
         yield machines
