@@ -313,14 +313,19 @@ class ListeningSocket(BoundSocket):
 
 
 class ClientSocket(ListeningSocket):
-    """The socket for clients. `dropped` counts messages that could not be sent."""
+    """The socket for clients. `dropped` counts messages that could not be sent.
+
+    `must_check` is set while frames may wait without a signal. `send` sets it, so that no sender can forget that.
+    """
 
     def __init__(self, context: _Context, address: str, keys: Options = _NO_KEYS) -> None:
         super().__init__(context, address, keys)
         self.dropped = 0
+        self.must_check = False
 
     def send(self, peer: bytes, frame: bytes | zmq.Frame) -> bool:
         """Send a frame; drop it, count it and return False if the client has disconnected or its queue is full."""
+        self.must_check = True
         try:
             send_frame(self._socket, peer, _NOBLOCK_SNDMORE)
             send_frame(self._socket, frame, _NOBLOCK)

@@ -13,13 +13,18 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
+from gimmal.node.net.authenticator import AccessControl
+from gimmal.node.net.sockets import ClientSocket
 from gimmal.node.run import serve
 from gimmal.node.server import Server
 from gimmal.node.storage.files import LogFiles
 from gimmal.node.storage.wal import WriteAheadLog
+from gimmal.security import key_pairs
+from gimmal.security.curve import connecting_options
 from gimmal.system.ports import free_places
 from gimmal.wire import limits
-from gimmal.wire.messages import Message, Status
+from gimmal.wire.codec import encode
+from gimmal.wire.messages import FetchLogEnds, Message, Status
 from gimmal.wire.peer_messages import BLANK, PeerMessage, View
 from tests.harness.cluster.single_node import config_of
 
@@ -110,6 +115,45 @@ def test_the_core_is_told_of_an_end_that_was_found_between_the_events_of_the_loo
 
     asyncio.run(run())
     assert ended == peers
+
+
+@pytest.mark.parametrize("reply", ["result", "no permission", "wrong address"])
+def test_a_message_whose_signal_a_reply_has_cleared_is_read(
+    reply: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request, send, replies = encode(FetchLogEnds(b"", 0, 0, 0)), ClientSocket.send, list[bytes]()
+
+    def send_after_next_request(socket: ClientSocket, peer: bytes, frame: bytes) -> bool:
+        client.send(request)
+        while not socket.has_more():
+            pass  # this always clears the signal, which a send does only at times
+        replies.append(frame)
+        return send(socket, peer, frame)
+
+    monkeypatch.setattr(ClientSocket, "send", send_after_next_request)
+    monkeypatch.setattr(Server, "_find_missed_signals", lambda _: None)
+    cluster, web = key_pairs.ClusterKey((key_pairs.KeyPair.create(),)), key_pairs.KeyPair.create()
+    (tmp_path / "access.toml").write_text(f'clients.web.keys = ["{key_pairs.encode(web.public)}"]')
+    key = key_pairs.ClientKey("web", web, cluster.publics) if reply == "no permission" else cluster.as_client()
+    (place,) = free_places(1)
+    config = NodeConfig(client=place.client, peer=place.peer, pubsub=place.pubsub)
+    core = NodeCore(config_of("a"), b"", random.Random(1), read_clocks(), uuid=bytes(16))
+    server = Server(core, config, None, access=AccessControl(cluster, tmp_path / "access.toml"))
+
+    async def run() -> None:
+        running = asyncio.ensure_future(serve(server))
+        async with asyncio.timeout(20.0):
+            while len(replies) < 10:
+                await asyncio.sleep(0.01)
+        server.stop()
+        await running
+
+    with zmq.Context() as context, context.socket(zmq.DEALER) as client:
+        for option, value in (connecting_options(key) | {zmq.LINGER: 0}).items():
+            client.setsockopt(option, value)
+        client.connect(f"tcp://{place.peer if reply == 'wrong address' else place.client}")
+        client.send(request)
+        asyncio.run(run())
 
 
 def test_a_node_answers_and_stops_while_it_reads_its_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
