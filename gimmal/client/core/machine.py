@@ -242,7 +242,7 @@ class ClientCore:
         A session with a write in progress stays, because that write may still wait on its leader. Nodes close the
         sessions that remain after ten minutes.
         """
-        if self.table is None or self.table.level < COMMANDS[END_SESSION].level:
+        if not self._pending_operations.can_end_sessions:
             return False
         operations_by_link: dict[Link, list[Operation]] = {}
         for partition, session in self._write_sessions.by_partition.items():
