@@ -16,6 +16,9 @@ Operation: TypeAlias = tuple[int, int, int, int, LowWatermark, Command]
 - `session`: the write session (`gimmal.store.sessions`); 0 for none.
 - `low_watermark`: the lowest number of the session without a reply; 0 without a session. If the client has given up
   operations above it, a tuple of the low watermark and their numbers: from then on, the partition does not apply them.
+
+A PUBLISH has no session. In these two fields, it has the id of its publisher, and the epoch of the attempt that it
+repeats, or 0: `gimmal.node.pubsub.recent`.
 """
 
 Origin: TypeAlias = tuple[int, int, LowWatermark]

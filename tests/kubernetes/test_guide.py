@@ -178,6 +178,7 @@ def test_rotated_secret(namespace: Namespace, load: Load) -> None:
     namespace.run(switch)
     namespace.run(restart)
     load.restart()
+    assert load.events["failed_publishes"] == []
     assert "AuthenticationFailed" in namespace.run(old_secret, status=1)
     assert namespace.containers() == before
 

@@ -24,6 +24,7 @@ from gimmal.client.core.table_refresh import RefreshWaiters, TableRefresh
 from gimmal.cluster.table import NodeRow, Table
 from gimmal.compilation import mypyc_attr
 from gimmal.errors import ClientClosed, FeatureNotEnabled, GimmalError, RemoteProtocolError
+from gimmal.store.channels import PUBLISH, REPEATED_PUBLISH_LEVEL
 from gimmal.store.sessions import END_SESSION
 from gimmal.types import Operation
 from gimmal.version import FIRST_LEVEL, not_enabled
@@ -165,7 +166,8 @@ class ClientCore:
             link, epoch = (
                 (self._routes.any_link(partition, number), 0) if call.may_read_any_replica else routes[partition]
             )
-            link.queue.append((number, partition, epoch, 0, 0, command))
+            publisher = self._pending_operations.publisher_id() if command[0] == PUBLISH else 0
+            link.queue.append((number, partition, epoch, publisher, 0, command))
             if deadline > link.deadline:
                 link.deadline = deadline
             number += 1
@@ -405,6 +407,8 @@ class ClientCore:
         """Send the operations in flight again without waiting for their timeout: no reply can arrive."""
         link = self._routes.links.get(address)
         if link is not None:
+            if self.table is not None and self.table.level >= REPEATED_PUBLISH_LEVEL:
+                self._pending_operations.repeat_publishes(link)
             self._pending_operations.on_disconnected(link, now, is_certain=True)
             self._check_at = min(self._check_at, now)
 

@@ -72,11 +72,14 @@ class Attempts:
         "_index",
         "_refused",
         "attempts",
+        "has_lost_leader",
         "is_uncertain",
         "late_from",
         "overloads",
         "pauses",
+        "repeats_epoch",
         "resends",
+        "sent_epoch",
         "sent_to",
         "why",
     )
@@ -89,6 +92,9 @@ class Attempts:
         self.pauses = 0  # doublings of the pause after any refusal
         self.resends = 0  # doublings of the wait for a reply
         self.sent_to: NodeRow | None = None  # the node that has a message to publish, if the table has changed since
+        self.sent_epoch = 0  # the epoch in which that node has led
+        self.has_lost_leader = False  # whether that node has failed
+        self.repeats_epoch = 0  # the epoch of an attempt to publish whose connection was lost
         self.why: GimmalError | None = None  # the last refusal
         self._refused = 0
         self._flow_token = self._index = 0  # of the last refusal: the token of its Reply, and its place there

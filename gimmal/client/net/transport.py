@@ -121,6 +121,7 @@ class Transport:
                 self._links = None
                 with suppress(NoRoute):  # it is opened below, or later
                     self._sockets.replace(address)
+                self.core.on_connection_replaced(address, time.monotonic())
         if links is self._links:
             return
         is_complete = True

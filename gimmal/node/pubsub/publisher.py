@@ -14,11 +14,13 @@ from gimmal.node.leader.component import Component, Runs
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.purgatory import NEXT_TURN
 from gimmal.node.pubsub.broadcaster import Broadcaster
+from gimmal.node.pubsub.recent import RecentPublishes
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.replication.replica import Replica
 from gimmal.store.channels import PUBLISH
 from gimmal.types import Incarnation, Operation
 from gimmal.wire.component_messages import ChannelsLastSent
+from gimmal.wire.messages import Refusal
 from gimmal.wire.peer_messages import PeerMessage
 
 SUBSCRIBED_WITHIN_S: Final = 3.0
@@ -26,6 +28,7 @@ SUBSCRIBED_WITHIN_S: Final = 3.0
 they fetch it from a node that lags, and one to connect."""
 
 _TOO_MANY: Final = "too many messages wait to be compared with patterns; retry"
+_UNKNOWN: Final = "the connection was lost, and this leader cannot tell whether the first attempt has arrived"
 
 
 class Publisher(Component):
@@ -36,6 +39,7 @@ class Publisher(Component):
         self.executes = {PUBLISH: Runs.AS_LEADER}
         self.receives = [ChannelsLastSent]
         self._broadcaster = broadcaster
+        self._recent = RecentPublishes()
         self._purgatory = leadership.purgatory
         self._assigned_at: dict[int, dict[Incarnation, float]] = {}  # by partition, also if this node only follows
 
@@ -102,9 +106,21 @@ class Publisher(Component):
                 leadership.refuse_not_enough(replica, caller, number)
 
     def _broadcast(self, caller: Caller, operation: Operation) -> None:
-        number, partition, _, _, _, command = operation
+        """Publish, unless another attempt of this operation has done so, or may have."""
+        number, partition, _, publisher, first_epoch, command = operation
         _, channel, payloads = command
-        self.leadership.replies.add(caller.peer, number, self._broadcaster.publish(partition, channel, payloads))
+        leadership, recent = self.leadership, self._recent
+        receivers = recent.result(publisher, number)
+        if receivers is None:
+            now_s, is_repeated = leadership.now.seconds, first_epoch != 0
+            had_other_leader = is_repeated and first_epoch != leadership.served[partition].epoch
+            if had_other_leader or not recent.admit(publisher, number, now_s, is_repeated=is_repeated):
+                leadership.refuse.at_limit(caller, number, Refusal.TOO_OLD, _UNKNOWN)
+                return
+            receivers = self._broadcaster.publish(partition, channel, payloads)
+            if publisher:
+                recent.add(publisher, number, receivers, now_s)
+        leadership.replies.add(caller.peer, number, receivers)
 
     # -- time -----------------------------------------------------------------------------------------------------
 

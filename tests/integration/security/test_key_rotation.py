@@ -109,6 +109,24 @@ def test_clients_continue_while_the_key_is_replaced(
     report(f"\n{CLIENTS} clients, {count:,} increments, the longest took {max(map(max, counters.times_s)):.2f} s")
 
 
+def test_no_publish_fails_while_the_key_is_replaced(directories: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def publish() -> None:
+        while not is_over.is_set():
+            db.publish("news", "hello")
+
+    with LocalCluster(1, auth=True, partitions=16) as cluster, ThreadPoolExecutor(8) as pool:
+        operator, is_over = Operator(cluster, directories, Shell(capsys)), threading.Event()
+        with cluster.connect(key_file=operator.rotate("add").as_client(), timeout=CALL_S) as db:
+            publishing = [pool.submit(publish) for _ in range(8)]
+            try:
+                operator.rotate("use")
+                db.get("key")  # the node logs the change just before it ends the connection
+            finally:
+                is_over.set()
+            for done in publishing:
+                done.result()
+
+
 def test_the_old_key_opens_nothing_after_it_was_dropped(directories: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with LocalCluster(1, auth=True, partitions=16) as cluster:
         operator = Operator(cluster, directories, Shell(capsys))

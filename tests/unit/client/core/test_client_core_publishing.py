@@ -1,11 +1,15 @@
-"""Messages are published at most once: a publish is retried only after a refusal."""
+"""Messages are published at most once: a publish is retried only after a refusal, or on a new connection."""
+
+from dataclasses import replace
 
 import pytest
 
 from gimmal.client.commands import Commands
 from gimmal.errors import OperationTimeout
+from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.store.channels import PUBLISH
-from gimmal.wire.messages import Refusal, Reply
+from gimmal.store.sessions import OPEN_SESSION
+from gimmal.wire.messages import Message, Refusal, Reply, Request
 from tests.harness.cluster.fake_network import CLUSTER, DROP, FakeClient, Outcome, only_towards
 from tests.harness.cluster.replicated_network import Trio
 
@@ -35,7 +39,7 @@ def test_a_publish_needs_no_session_and_returns_the_number_of_subscribers(trio: 
     outcome = publish(client)
     trio.run(0.5)
     assert outcome.result() == 0
-    assert [operation[3:5] for _, operation in client.operations(PUBLISH)] == [(0, 0)]
+    assert (attempts(client), client.operations(OPEN_SESSION)) == (1, [])
 
 
 def test_a_refused_publish_goes_to_the_new_leader(trio: Trio) -> None:
@@ -99,3 +103,61 @@ def test_a_refusal_by_a_replaced_leader_is_valid(trio: Trio) -> None:
     trio.run(1.0)
     assert outcome.result() == 0
     assert attempts(client) > 1, "the client had to find the new leader first"
+
+
+# -- a connection that is replaced, as after a change of the cluster's secret
+
+
+@pytest.fixture
+def published(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """What all nodes have published. The result of each publish is its position, from 1 up."""
+    found: list[object] = []
+
+    def record(*arguments: object) -> int:
+        found.append(arguments)
+        return len(found)
+
+    monkeypatch.setattr(Broadcaster, "publish", record)
+    return found
+
+
+def interrupted(trio: Trio, lost: type[Message], level: int = 2) -> tuple[FakeClient, Outcome]:
+    trio.become(replace(trio.table, level=level, version=trio.table.version + 1))
+    client = trio.connect()
+    trio.fate = only_towards(lost, DROP)
+    outcome = publish(client)
+    trio.run(0.1)
+    trio.fate = lambda address, message: 0.001
+    return client, outcome
+
+
+def reconnect(trio: Trio, client: FakeClient) -> None:
+    for address in client.core.links:
+        client.core.on_connection_replaced(address, trio.now)
+    trio.run(6.0)
+
+
+@pytest.mark.parametrize("lost", [Request, Reply])
+def test_a_publish_continues_on_a_new_connection(trio: Trio, published: list[object], lost: type[Message]) -> None:
+    client, first = interrupted(trio, lost)
+    client.core.on_unready(trio.leader_address(CHANNEL))
+    second = publish(client)
+    reconnect(trio, client)
+    assert (first.result(), second.result(), len(published)) == (1, 2, 2)
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+def test_another_leader_does_not_publish_it_again(trio: Trio, published: list[object], is_known: bool) -> None:
+    client, outcome = interrupted(trio, Reply)
+    trio.become(trio.with_leaders(other_leader(trio)))
+    trio.run(1.0 if is_known else 0.0)
+    reconnect(trio, client)
+    with pytest.raises(OperationTimeout, match="may have reached its subscribers"):
+        outcome.result()
+    assert len(published) == 1
+
+
+def test_a_node_of_the_first_level_gets_no_repetition(trio: Trio) -> None:
+    client, _ = interrupted(trio, Reply, level=1)
+    reconnect(trio, client)
+    assert attempts(client) == 1
