@@ -113,7 +113,7 @@ def test_eviction(namespace: Namespace) -> None:
 
 
 def test_bad_setting_and_rollback(namespace: Namespace) -> None:
-    investigate, roll_back = GUIDE["Roll back"]
+    investigate, roll_back, _ = GUIDE["Roll back"]
     good, before = revision(namespace), namespace.containers()
     namespace.run(f"{UPGRADE} --set settings.log_levle=debug")
     namespace.wait_for_output("kubectl logs gimmal-2", "unknown setting 'log_levle'")
@@ -152,11 +152,12 @@ def test_empty_pod(namespace: Namespace, load: Load, report: Callable[[str], Non
 
 def test_scale_to_five_and_back(namespace: Namespace) -> None:
     grow, shrink = GUIDE["Scale"]
+    _, _, withdraw_rollback = GUIDE["Roll back"]
     with_three, before = revision(namespace), namespace.containers()
     namespace.run(grow)
     for command in (f"{UPGRADE} --set nodes=3", f"helm rollback gimmal {with_three}"):
         assert "gimmal-4 would be removed, but is not drained" in namespace.run(command, status=1)
-    namespace.run(f"helm rollback gimmal {with_three + 1}")  # Helm has left the refused rollback pending
+    namespace.run(withdraw_rollback)
 
     def has_spread() -> bool:
         status = namespace.read(STATUS)

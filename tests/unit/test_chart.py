@@ -157,6 +157,56 @@ def test_the_command_of_a_pod_exists(name: str) -> None:
     assert complaint_about(Command(0, command, None)) is None
 
 
+@pytest.mark.parametrize("action", ["upgrade", "rollback"])
+def test_a_failed_check_stops_helm(tmp_path: Path, action: str) -> None:
+    resources, name = rendered("nodes=5"), f"Job/store-pre-{action}"
+    assert resources[name]["metadata"]["annotations"]["helm.sh/hook"] == f"pre-{action}"
+    container = container_of(resources, name)
+    (tmp_path / "gimmal").touch(0o700)
+    for status in (0, 1):
+        (tmp_path / "gimmal").write_text(f'#!/bin/sh\necho "$@"\nexit {status}\n', encoding="utf-8")
+        command, variables = container["command"] + container["args"], {"PATH": f"{tmp_path}:{os.defpath}"}
+        done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+        assert done.returncode == status
+    assert re.findall(r"--keep=(\S+)", done.stdout) == [f"store-{number}" for number in range(5)]
+    withdraw = GUIDE["Roll back"][-1].strip().replace("gimmal", "store")
+    assert ("--only-removals" in done.stdout) == (f"{withdraw} --namespace db" in done.stdout) == (action == "rollback")
+
+
+def test_no_volume_is_deleted_and_one_node_is_evicted_at_a_time() -> None:
+    resources = rendered(EVERYTHING)
+    assert resources["PodDisruptionBudget/store"]["spec"]["maxUnavailable"] == 1
+    for resource in resources.values():
+        assert resource["kind"] != "PersistentVolumeClaim", "Helm would delete it with the release"
+        assert "persistentVolumeClaimRetentionPolicy" not in resource.get("spec", {})
+    (claim,) = resources["StatefulSet/store"]["spec"]["volumeClaimTemplates"]
+    mounts = {mount["name"]: mount["mountPath"] for mount in container_of(resources)["volumeMounts"]}
+    assert str(settings_of(resources).data_dir).startswith(f"{mounts[claim['metadata']['name']]}/")
+
+
+def test_no_pod_has_privileges() -> None:
+    resources = rendered(EVERYTHING)
+    for name, pod in pods_of(resources).items():
+        assert (pod["spec"]["automountServiceAccountToken"], pod["spec"]["securityContext"]["runAsNonRoot"]) == (0, 1)
+        assert container_of(resources, name)["securityContext"] == {
+            "allowPrivilegeEscalation": False,
+            "readOnlyRootFilesystem": True,
+            "capabilities": {"drop": ["ALL"]},
+        }
+    assert "store-nodes" not in str(resources["Deployment/store-redis"])
+
+
+def test_only_the_ports_for_clients_are_open_to_all() -> None:
+    policy = rendered()["NetworkPolicy/store"]["spec"]
+    assert policy["podSelector"] == rendered()["StatefulSet/store"]["spec"]["selector"]
+    assert {port["port"]: rule.get("from") for rule in policy["ingress"] for port in rule["ports"]} == {
+        7700: None,
+        7701: [{"podSelector": policy["podSelector"]}],
+        7702: None,
+        7703: [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}],
+    }
+
+
 def test_the_alerts_reach_prometheus_unchanged() -> None:
     alerts = yaml.safe_load((CHART / "alerts.yaml").read_text(encoding="utf-8"))
     assert rendered(EVERYTHING)["PrometheusRule/store"]["spec"] == alerts

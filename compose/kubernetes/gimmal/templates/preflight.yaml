@@ -30,7 +30,8 @@ spec:
               gimmal "$@" && exit
               echo 'Nothing was changed. To force the {{ $action }}, repeat it with --no-hooks.'
               {{- if eq $action "rollback" }}
-              echo 'Helm leaves this rollback pending, which blocks upgrades. To end it, roll back to the deployed revision.'
+              echo 'Otherwise withdraw it, because Helm keeps it pending and would refuse all upgrades:'
+              echo 'kubectl delete secret --selector owner=helm,name={{ $.Release.Name }},status=pending-rollback --namespace {{ $.Release.Namespace }}'
               {{- end }}
               exit 1
             - sh
