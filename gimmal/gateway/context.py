@@ -98,6 +98,7 @@ class CommandContext:
         self._view: View | None = None
         self.read_count = 0
         self._is_divided = False
+        self.has_popped = False
         self._may_remove_job = False
         self._results: list[Any] = []  # of `written`, after the commit
         self._publications: list[Publication] = []
@@ -153,7 +154,7 @@ class CommandContext:
 
     def on_pop(self) -> None:
         """Let this attempt and the next writes use the headroom of a full node: the client may have taken a job."""
-        self._may_remove_job = True
+        self.has_popped = self._may_remove_job = True
         self.connection.job_bytes_left = _JOB_BYTES_MAX
 
     def _isolated(self) -> View:

@@ -6,7 +6,7 @@ any other conflict the next attempt first reserves its keys, and other writers t
 
 import asyncio
 import time
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from itertools import count
 from typing import Any, Final, TypeVar
 
@@ -123,7 +123,9 @@ async def _attempt(
         raise (
             error if isinstance(error, ScriptAborted) else Unsupported(f"ERR nothing was applied, because {error}")
         ) from None
-    await _check_layouts(context)
+    has_item = context.is_plain and context.has_popped  # which is lost if the reply is withheld, or comes too late
+    if not (has_item or context.connection.has_quit):
+        await _check_layouts(context)
     return [reply() for reply in replies]
 
 
@@ -148,32 +150,53 @@ async def _check_layouts(context: CommandContext) -> None:
 async def _wait(context: CommandContext, blocked: Blocked) -> Reply:
     """Repeat the attempt of a blocked command after each change of its keys. The first changes are their states now."""
     connection = context.connection
+
+    async def attempt(its_context: CommandContext) -> Outcome:
+        outcome = await blocked.attempt(its_context)
+        if its_context.has_popped and connection.input_ended.is_set():
+            raise _abandon(connection)
+        return outcome
+
     watch = KeyWatch(context.commands, dict.fromkeys(blocked.keys), blocked.wait_s)
-    reply = await execute_plain(connection, blocked.attempt)
+    reply = await execute_plain(connection, attempt)
     while reply is None:
         if not await while_connected(context, connection.run(watch.next_changes())):
             return NoArray()
-        reply = await execute_plain(connection, blocked.attempt)
+        await _check_layouts(context)
+        reply = await execute_plain(connection, attempt)
         if isinstance(reply, ReplyError) and str(reply) == WRONG_TYPE:
             reply = None  # as in Redis, a key that gets another type during the wait does not end it
     return reply
 
 
-async def while_connected(context: CommandContext, wait: Awaitable[_T]) -> _T:
+async def while_connected(context: CommandContext, wait: Coroutine[Any, Any, _T]) -> _T:
     """Return the result of a wait. If the connection ends first, cancel it and raise ReplyError."""
     connection = context.connection
-    waiting, closing = asyncio.ensure_future(wait), asyncio.ensure_future(connection.input_ended.wait())
+    waiting, closing = asyncio.create_task(wait), asyncio.create_task(connection.input_ended.wait())
+    # A check can take as long as a failover. If the client leaves meanwhile, its pop must still end at once.
+    checking = asyncio.create_task(_keep_checking_layouts(context))
     connection.is_blocked = True
     try:
-        while not (waiting.done() or closing.done()):
-            await asyncio.wait([waiting, closing], timeout=LEASE_S, return_when=asyncio.FIRST_COMPLETED)
-            await _check_layouts(context)
+        if not connection.input_ended.is_set():  # else the wait never begins
+            await asyncio.wait([waiting, closing], return_when=asyncio.FIRST_COMPLETED)
     finally:
         closing.cancel()
+        checking.cancel()
         if waiting.cancel():
             await asyncio.wait([waiting])  # a pop pushes back what it has taken
         connection.is_blocked = False
     if waiting.cancelled():
-        connection.has_quit = True  # its later requests may depend on an item
-        raise ReplyError("ERR the client has closed the connection during the wait")
+        raise _abandon(connection)
     return waiting.result()
+
+
+async def _keep_checking_layouts(context: CommandContext) -> None:
+    while True:
+        await asyncio.sleep(LEASE_S)
+        await _check_layouts(context)
+
+
+def _abandon(connection: Connection) -> ReplyError:
+    """Return the reply to a blocked client that has left, and drop its later requests, which may depend on an item."""
+    connection.has_quit = True
+    return ReplyError("ERR the client has closed the connection during the wait")

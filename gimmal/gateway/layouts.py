@@ -3,7 +3,8 @@
 The first gateway that uses a database stores its layout in the key `Database.layout_key`, which no Redis client can
 name, and no node evicts. A gateway uses what it has read for `LEASE_S`, and checks that again after each command. To
 change a layout, a gateway stores `changing`, waits until all leases have ended, and only then makes sure that the
-database is empty. So no write that was acknowledged is left in the other layout.
+database is empty. So no write that was acknowledged is left in the other layout. Only a plain pop or move that has
+found an item skips the check, because withholding its reply would lose that item.
 
 A database can have keys but no stored layout, for example after a Python client has deleted that. A gateway then
 recognises the layout by most keys. A few may be in the other layout: those of writes that arrived after a change, and

@@ -178,6 +178,38 @@ def test_pipelined_commands_are_applied_although_their_client_has_left(cluster: 
     assert client.get("n") == b"6"
 
 
+@pytest.mark.parametrize("pop", ["blpop {a}list 0", "blmove {a}list {a}taken left left 0", "bzpopmin {a}zset 0"])
+def test_a_blocking_pop_does_not_begin_for_a_client_that_has_left(cluster: LocalCluster, pop: str) -> None:
+    async def use(connection: Connection) -> None:
+        await replies_to(connection, "rpush {a}list x", "zadd {a}zset 1 x")
+        connection.input_ended.set()
+        await replies_to(connection, pop)
+        assert await replies_to(connection, "rpush {a}list y", "zcard {a}zset") == [":2", ":1"]
+
+    in_process(cluster, use)
+
+
+@pytest.mark.parametrize("pop", ["blpop a 0", "blmove a b left left 0"])
+@pytest.mark.parametrize("leaves", [False, True])
+def test_a_blocked_pop_ends_while_the_layout_cannot_be_read(
+    cluster: LocalCluster, pop: str, monkeypatch: pytest.MonkeyPatch, *, leaves: bool
+) -> None:
+    async def use(connection: Connection) -> None:
+        async def stall(_context: object) -> None:
+            if leaves:
+                connection.input_ended.set()
+            else:
+                await connection.db.rpush("a", "item")
+            await asyncio.Event().wait()
+
+        monkeypatch.setattr("gimmal.gateway.execution._check_layouts", stall)
+        *_, reply = await asyncio.wait_for(replies_to(connection, pop), 30)
+        assert ("has closed" if leaves else "item") in reply
+
+    monkeypatch.setattr("gimmal.gateway.execution.LEASE_S", 0.01)
+    in_process(cluster, use)
+
+
 def test_mget_does_not_measure_all_its_keys_for_each_page(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
