@@ -31,9 +31,6 @@ _T = TypeVar("_T")
 _REPEATS_FOR_S: Final = 60.0
 """A client of Redis expects no conflict, so this is long: enough for a slow script to get the longest advisory lock."""
 
-_TURN_S: Final = 0.002
-"""How long a block runs before it lets other connections continue."""
-
 
 async def execute_plain(connection: Connection, request: Request) -> Reply:
     """Return the reply to a command outside MULTI.
@@ -102,7 +99,7 @@ async def _until_committed(
 async def _attempt(
     context: CommandContext, requests: Sequence[Request], advisory_lock: AdvisoryLock, *, is_first: bool
 ) -> list[Any]:
-    replies, size_bytes, yields_at = [], 0, time.monotonic() + _TURN_S
+    replies, size_bytes = [], 0
     context.may_assume_success = is_first and len(requests) == 1  # other commands need the results of the commit
     try:
         for request in requests:
@@ -111,9 +108,7 @@ async def _attempt(
             if len(requests) > 1:
                 if (size_bytes := size_bytes + _size_of(outcome)) > REPLY_BYTES_MAX:
                     raise too_large()
-                if time.monotonic() > yields_at:  # commands such as PING never wait
-                    await asyncio.sleep(0)
-                    yields_at = time.monotonic() + _TURN_S
+                await asyncio.sleep(0)  # commands such as PING never wait
         await context.commit(advisory_lock)
     except OVER_LIMIT as error:
         # Reads that do not fit together may have misled a script. But one that never ends must not run again and again.

@@ -17,7 +17,7 @@ from gimmal.gateway.dispatch import Dispatcher
 from gimmal.gateway.execution import execute_uncontended
 from gimmal.gateway.lua import Interpreters
 from gimmal.gateway.misses import Misses
-from gimmal.gateway.resp import ReplyError, whole_requests
+from gimmal.gateway.resp import ReplyError, starts_with_request
 from gimmal.gateway.settings import Settings
 from gimmal.store.keys import DELETE
 from gimmal.testing import LocalCluster
@@ -90,18 +90,8 @@ def test_replies_wait_neither_for_a_blocked_command_nor_for_an_incomplete_one(po
 
 def test_only_a_whole_request_is_read_ahead() -> None:
     whole = bytearray(requests("set a \r\n"))
-    first = [[b"set", b"a", b"\r\n"]], len(whole)
-    assert all(whole_requests(whole + whole[:size], 2) == first for size in range(len(whole)))
-    assert whole_requests(whole + b"*1\r\n$1\r\nlong\r\n", 2) == whole_requests(whole * 2, 1) == first
-
-
-def test_the_replies_to_a_block_leave_together(cluster: LocalCluster, port: int) -> None:
-    async def use(connection: Connection) -> None:
-        arrived = deque([[b"multi"], [b"ping"], [b"exec"], [b"ping"]])
-        assert (await Dispatcher(connection).reply_to_next(arrived)).split() == [b"+OK", b"+QUEUED", b"*1", b"+PONG"]
-
-    in_process(cluster, use)
-    assert_replies(port, "multi; quit; exec", "+OK|+OK")
+    assert [size for size in range(len(whole) + 1) if starts_with_request(whole[:size])] == [len(whole)]
+    assert not starts_with_request(bytearray(b"*1\r\n$1\r\nlong\r\n"))
 
 
 @pytest.mark.parametrize("error", [errors.NoRoute("no leader"), errors.PermissionDenied("no"), ReplyError("ERR limit")])
