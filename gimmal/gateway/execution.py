@@ -28,6 +28,9 @@ from gimmal.gateway.resp import REPLY_BYTES_MAX, NoArray, Reply, ReplyError, Uns
 
 _T = TypeVar("_T")
 
+REQUESTS_PER_TURN: Final = 16
+"""After so many, a connection lets the others continue."""
+
 _REPEATS_FOR_S: Final = 60.0
 """A client of Redis expects no conflict, so this is long: enough for a slow script to get the longest advisory lock."""
 
@@ -108,7 +111,8 @@ async def _attempt(
             if len(requests) > 1:
                 if (size_bytes := size_bytes + _size_of(outcome)) > REPLY_BYTES_MAX:
                     raise too_large()
-                await asyncio.sleep(0)  # commands such as PING never wait
+                if len(replies) % REQUESTS_PER_TURN == 0:
+                    await asyncio.sleep(0)  # commands such as PING never wait
         await context.commit(advisory_lock)
     except OVER_LIMIT as error:
         # Reads that do not fit together may have misled a script. But one that never ends must not run again and again.

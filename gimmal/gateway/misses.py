@@ -52,6 +52,5 @@ def _would_miss(commands: Commands, command: Command) -> Flow[bool]:
         return not (yield commands.one((EXISTS, key)))
     kind, members = arguments
     values = yield commands.one((GET_MEMBERS, key, kind, members))
-    return all(value is None for value in values) and len(values) == len(
-        members
-    )  # a large value may end the page early
+    is_complete = len(values) == len(members)  # a large value may end the page early
+    return is_complete and all(value is None for value in values)
