@@ -154,7 +154,7 @@ def test_a_package_works_through_a_kill_or_is_told_why_not(
     assert run.process.returncode == (1 if use.name in _ERROR_BY_USE else 0), run.output()[-5_000:]
     if use.name in _ERROR_BY_USE:
         assert re.search(f"ResponseError: .*{_ERROR_BY_USE[use.name]}", run.output()), run.output()
-    for line in re.findall(r"\d+ of \d+ messages arrived", run.output()):
+    for line in re.findall(r"\d+ of \d+ messages arrived|\d+ jobs were swept", run.output()):
         report(f"{use.name}: {line}")
 
 

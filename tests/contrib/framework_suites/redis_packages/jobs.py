@@ -286,6 +286,11 @@ async def saq(url):
         await queue.enqueue("job", number=number, payload=PAYLOAD, scheduled=int(time.time()), retries=2, retry_delay=1)
     _in_task(Worker(queue, [("job", process)]).start())
     jobs = [await queue.enqueue("job", number=number, payload=PAYLOAD) async for number in _async_later_jobs()]
+    try:
+        await asyncio.to_thread(wait_for_records, JOBS)
+    except AssertionError:  # a job whose BLMOVE has timed out needs the sweeper, and now no other job is starting
+        await queue.redis.delete(queue.namespace("sweep"))
+        print(len(await queue.sweep(lock=3_600)), "jobs were swept")
     await asyncio.to_thread(assert_each_ran_once, JOBS)
     for each in jobs:
         while each.status != Status.COMPLETE:
