@@ -4,7 +4,8 @@
 that is safe. But the same script may start a whole cluster, whose first node would wait for the others forever. So the
 start also ends when the node has done its part, and has waited `PATIENCE_S` for other nodes.
 
-A node that loads or catches up extends the timeout of its start. One that its cluster does not admit runs into it.
+A node that loads or catches up extends the timeout of its start. One that its cluster does not admit runs into it. So
+does one whose peers run, but refuse its key or do not reply to it: they are not missing, its settings are wrong.
 """
 
 import asyncio
@@ -41,7 +42,7 @@ class Startup:
         problem = why_not_in_sync(status)
         self._waits_since_s = min(self._waits_since_s, now_s) if _has_done_its_part(status) else math.inf
         self.is_complete |= not problem or now_s >= self._waits_since_s + PATIENCE_S
-        text = str(status["why"] or problem or "serving, in sync")
+        text = str(_link_problem(status) or status["why"] or problem or "serving, in sync")
         lines = [f"STATUS={' '.join(text.split())}"]
         if self.is_complete:
             lines.append("READY=1")
@@ -54,7 +55,12 @@ def _has_done_its_part(status: Mapping[str, int | str]) -> bool:
     """Return whether a node can get no further by itself: other nodes are missing, or it is kept out as slow."""
     if is_serving(status):
         return not why_not_ready(status) or bool(status["slow"])
-    return status["state"] != "loading" and not status["has_meta_leader"]
+    return status["state"] != "loading" and not status["has_meta_leader"] and not _link_problem(status)
+
+
+def _link_problem(status: Mapping[str, int | str]) -> str:
+    """Return what cuts a node off. While it serves, the fault is that of the other side."""
+    return "" if is_serving(status) or status["state"] == "loading" else str(status.get("link_problem", ""))
 
 
 async def report_to_systemd(address: str, core: NodeCore) -> None:

@@ -149,6 +149,7 @@ The last one is also reported for a node that ends meanwhile. So a single refusa
 """
 
 _LOGGED_REFUSALS: Final = 5
+_WRONG_KEY: Final = "%s refuses connections of this node: give both the same cluster key file, or none"
 _WATCHED_EVENTS: Final = sum(_KEY_REFUSED) + int(
     zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
 )
@@ -312,6 +313,19 @@ class PeerLinks:
         if self._sweeper is not None:
             self._sweeper.cancel()
 
+    def refusal(self) -> str:
+        """Return why a process that runs does not accept this node's connections; empty if there is none."""
+        for peer in self._peer_by_address.values():
+            if peer.refusals >= _LOGGED_REFUSALS:
+                return _WRONG_KEY % peer.address
+            if peer.has_answered:
+                return f"{peer.address} is not the peer address of a node of this protocol version"
+        return ""
+
+    def count_connected(self) -> int:
+        """Return the number of links whose handshake has succeeded."""
+        return sum(peer.is_connected for peer in self._peer_by_address.values())
+
     # -- links ------------------------------------------------------------------------------------------------
 
     def _new_peer(self, address: str) -> Peer:
@@ -412,8 +426,7 @@ class PeerLinks:
             elif event in _KEY_REFUSED:
                 peer.refusals += 1
                 if peer.refusals == _LOGGED_REFUSALS:
-                    text = "%s refuses connections of this node: give both the same cluster key file, or none"
-                    logger.warning(text, peer.address)
+                    logger.warning(_WRONG_KEY, peer.address)
             else:
                 broken = peer.link.endpoint if peer.link is not None and peer.is_connected else None
                 self._begin_outage(peer)
@@ -464,6 +477,7 @@ class PeerLinks:
             logger.debug("connection to %s broken: the address does not answer", peer.address)
             self._on_unreachable(peer.address)
         elif result is ProbeResult.REFUSED:
+            peer.refusals = 0  # the process that had another key has ended
             peer.probes_at_s = asyncio.get_running_loop().time() + _REFUSAL_EVERY_S
             logger.debug("connection to %s refused", peer.address)
             self._on_refused(peer.address)

@@ -214,6 +214,17 @@ def test_a_service_of_systemd_reports_its_start_and_survives_sighup(
             assert "\n<6>gimmal.node: node node1 stopping: SIGTERM" in one.log()
 
 
+@pytest.mark.slow
+def test_a_node_tells_a_wrong_address_from_missing_nodes(tmp_path: Path) -> None:
+    peer, nowhere = free_addresses(2)
+    flags = "--expect=3", f"--join={peer.replace('127.0.0.1', 'localhost')}"
+    with node(tmp_path, "--name=n1", f"--peer={peer}", *flags) as first:
+        wait_until(lambda: bool(first.status().get("node_connections")), "the node has connected to itself")
+        wait_until(lambda: first.status().get("link_problem") == "", "it only waits for the others")
+        with node(tmp_path, "--name=n2", f"--advertise-peer={nowhere}", *flags) as second:
+            wait_until(lambda: nowhere in str(second.status().get("link_problem")), "it names its address")
+
+
 # --- one cluster, never two
 
 

@@ -167,6 +167,7 @@ def test_a_node_without_the_key_of_the_cluster_logs_why_it_cannot_join(cluster: 
     log = tmp_path / "stranger.log"
     stranger = cluster._group.start_node([*addresses, "--name=stranger", f"--join={cluster.peers['n1']}"], log)
     wait_until(lambda: "refuses connections of this node: give both the same cluster key" in log.read_text(), "the log")
+    assert "the same cluster key" in str(ask_status(place.client, 30.0)["link_problem"])
     stranger.kill()
     stranger.wait()
 

@@ -44,7 +44,8 @@ def test_a_loop_starts_and_restarts_a_cluster() -> None:
         ({"replicas_out_of_sync": 1}, ["EXTEND_TIMEOUT_USEC"]),
         ({"state": "joining", "why": "refused\nREADY=1"}, []),
         ({"replicas_out_of_sync": 1, "slow": "its disk"}, ["READY"]),
-        ({"partitions_under_replicated": 1}, ["READY"]),
+        ({"state": "joining", "has_meta_leader": 0, "link_problem": "another key"}, []),
+        ({"partitions_under_replicated": 1, "link_problem": "another key"}, ["READY"]),
         ({"state": "joining", "has_meta_leader": 0}, ["READY"]),
     ],
 )
