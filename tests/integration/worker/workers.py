@@ -30,7 +30,7 @@ class Worker:
         self.process.kill()
         self.process.wait()
         print(self.log[-20_000:])
-        pids = set(map(int, re.findall(r" \[(\d+)\] ", self.log)))
+        pids = set(map(int, re.findall(r"[A-Z] \[(\d+)\] ", self.log)))
         wait_until(lambda: not any(map(state_of, pids)), "all processes have exited")
 
     @property
