@@ -10,12 +10,14 @@ from gimmal.testing import LocalCluster
 PATIENCE_S = 30.0
 
 
-def wait_until(condition: Callable[[], bool], what: str, patience_s: float = PATIENCE_S) -> None:
+def wait_until(
+    condition: Callable[[], object], what: str, patience_s: float = PATIENCE_S, *, every_s: float = 0.02
+) -> None:
     """Return as soon as the condition holds; fail when it has not in time."""
     give_up_at_s = time.monotonic() + patience_s
     while not condition():
         assert time.monotonic() < give_up_at_s, f"waited {patience_s:g} s in vain until {what}"
-        time.sleep(0.02)
+        time.sleep(every_s)
 
 
 def watches_waiting(cluster: LocalCluster) -> int:

@@ -14,38 +14,23 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from pathlib import Path
-from typing import Any
 
 import pytest
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
 from gimmal.errors import Conflict, OperationTimeout, QueueNotFound, StaleLease, Unavailable
 from gimmal.testing import LocalCluster
 from tests.integration.faults.churn import Churn
 from tests.integration.faults.curves import Curve, table_of
-from tests.integration.waiting import PATIENCE_S
+from tests.integration.faults.gauges import MIB, count_of, leftovers, resident_mib, size_of, status_of
 
 ROUND_S = 2.5
 RESTART_EVERY_MAX_S = 180.0
 DOWN_FOR_ROUNDS = 2
 FILLS_FROM_MINUTES = 10  # filling the records of redeliveries takes longer than a short run, in which they hardly grow
 FAILED_PART_MAX = 0.05
-_MIB = 1024 * 1024
 _REPORT_EVERY_ROUNDS = 24
 _LOW_QUANTILE = 0.25  # of latencies: other programs delay some calls, but a slower node delays all
-_ZERO_WITHOUT_DATA = (
-    "entries",
-    "memory_bytes",
-    "transactions_prepared",
-    "consumes_waiting",
-    "watches_waiting",
-    "subscriptions",
-    "consume_bytes",
-    "backlog_bytes",
-    "uncommitted_bytes",
-)
 
 
 @pytest.mark.slow
@@ -142,7 +127,7 @@ class Soak:
             self._reference_client.get("key")
 
     def _largest_directory_mib(self) -> float:
-        return max(size_of(self._cluster._data_dir(name)) for name in self._cluster.names) / _MIB
+        return max(size_of(self._cluster._data_dir(name)) for name in self._cluster.names) / MIB
 
     def grown(self) -> list[str]:
         """Return the names of the curves that have grown."""
@@ -155,34 +140,3 @@ class Soak:
         events = f"{self.rounds:,} rounds, {self.restarts} restarts, {rewrites} rewrites of the log of {self._kept}"
         curves = [curve for curve, _ in (*self._resources, *self._latencies)]
         return f"{events}; failed activities: {dict(self.failures) or 'none'}\n{table_of(curves)}"
-
-
-def status_of(cluster: LocalCluster, name: str) -> dict[str, Any]:
-    return dict(ask_status(cluster.addresses[name], PATIENCE_S, cluster._key))
-
-
-def leftovers(cluster: LocalCluster) -> dict[str, Any]:
-    """Wait until the nodes count nothing any more, and return what they still count after that time."""
-    give_up_at_s = time.monotonic() + 2 * PATIENCE_S
-    while True:
-        statuses = [status_of(cluster, name) for name in cluster.names]
-        left = {f"{one['name']}.{name}": one[name] for one in statuses for name in _ZERO_WITHOUT_DATA if one[name]}
-        if not left or time.monotonic() > give_up_at_s:
-            return left
-        time.sleep(1)
-
-
-def resident_mib(pid: int) -> float:
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / _MIB
-
-
-def count_of(pid: int, folder: str) -> int:
-    return len(list(Path(f"/proc/{pid}/{folder}").iterdir()))
-
-
-def size_of(directory: Path) -> int:
-    size_bytes = 0
-    for file in directory.rglob("*"):
-        with contextlib.suppress(FileNotFoundError):  # the node has just deleted it
-            size_bytes += file.stat().st_size
-    return size_bytes

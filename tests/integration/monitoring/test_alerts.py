@@ -2,36 +2,22 @@
 
 import json
 import re
-import shutil
 import subprocess
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
-from urllib.parse import urlencode
 
 import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
-from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
-from tests.doc_pages import ROOT
 from tests.integration.monitoring.http_client import fetch
+from tests.integration.monitoring.prometheus import RULES_FILE, program, prometheus, query
 from tests.integration.waiting import wait_until
 
-RULES_FILE = ROOT / "compose" / "kubernetes" / "gimmal" / "alerts.yaml"
 RULES = [rule for group in yaml.safe_load(RULES_FILE.read_text(encoding="utf-8"))["groups"] for rule in group["rules"]]
 SCRAPE_INTERVAL_BY_JOB = {"gimmal": "15s", "gimmal-often": "1s"}
 """The longest documented interval delays an alert most. The short one sees each step of a restart."""
-
-
-def program(name: str) -> str:
-    found = shutil.which(name)
-    if found is None:
-        pytest.skip(f"{name} is not installed: apt-get install prometheus")
-    return found
 
 
 def test_each_metric_and_label_value_of_the_rules_exists() -> None:
@@ -103,39 +89,13 @@ def check_alerts(series: dict[str, str], expected: set[str], after: str, tmp_pat
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@contextmanager
-def prometheus(cluster: LocalCluster, directory: Path) -> Iterator[str]:
-    """Run a Prometheus that scrapes the nodes, and yield its URL."""
-    targets = [{"targets": [url.removeprefix("http://") for url in cluster.urls.values()]}]
-    jobs = [
-        {"job_name": job, "scrape_interval": interval, "static_configs": targets}
-        for job, interval in SCRAPE_INTERVAL_BY_JOB.items()
-    ]
-    (directory / "prometheus.yml").write_text(json.dumps({"rule_files": [str(RULES_FILE)], "scrape_configs": jobs}))
-    address = f"127.0.0.1:{free_ports(1)[0]}"
-    flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address={address}"]
-    with subprocess.Popen([program("prometheus"), *flags], cwd=directory) as process:
-        try:
-            yield f"http://{address}"
-        finally:
-            process.kill()
-
-
-def query(url: str, expression: str) -> list[dict[str, Any]]:
-    """Return the labels of each series of the result; none while Prometheus starts."""
-    try:
-        status, text = fetch(url, f"/api/v1/query?{urlencode({'query': expression})}")
-    except ConnectionError:
-        return []
-    if status == 503:
-        return []
-    return [series["metric"] for series in json.loads(text)["data"]["result"]]
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_alerts_are_silent_in_a_rolling_restart_and_fire_without_a_majority(tmp_path: Path) -> None:
-    with LocalCluster(3, partitions=16, http=True, data_dir=True) as cluster, prometheus(cluster, tmp_path) as url:
+    with (
+        LocalCluster(3, partitions=16, http=True, data_dir=True) as cluster,
+        prometheus(cluster, tmp_path, SCRAPE_INTERVAL_BY_JOB) as url,
+    ):
 
         def wait_for_scrapes() -> None:
             ready = f"gimmal_ready == 1 and timestamp(gimmal_ready) > {time.time()}"
