@@ -122,7 +122,7 @@ simulate.mutants = $(BIN)/python -m tests.sim.mutants
 sim: $(VENV)/.dev $(PACKAGE) ## simulate faults (PART=cluster|replication|leases|mutants; SEEDS=1000 or MINUTES=8, FIRST=1; SEED=7 replays one)
 	@$(simulate.$(call part,cluster replication leases mutants)) $(ARGS)
 
-faults: $(VENV)/.dev $(PACKAGE) ## inject faults into real nodes under load (PART=processes|soak|docker|kubernetes; MINUTES=10, TRIES=30; SEED=7 repeats a plan)
+faults: $(VENV)/.dev $(PACKAGE) ## inject faults into real nodes under load (PART=processes|soak|week|docker|kubernetes; MINUTES=10, TRIES=30; SEED=7 repeats a plan)
 ifeq ($(PART),docker)
 	@$(RUN) -m pytest tests/docker --tries $(or $(TRIES),10) --minutes $(or $(MINUTES),5) \
 	    $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
@@ -131,8 +131,10 @@ else ifeq ($(PART),kubernetes)
 	@$(RUN) -m pytest tests/kubernetes --kube-context='$(CONTEXT)' --kube-image='$(IMAGE)' --exitfirst -rfEs -v $(ARGS)
 else ifeq ($(PART),soak)
 	@$(RUN) -m pytest tests/integration/faults/test_soak.py --minutes $(or $(MINUTES),10) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
+else ifeq ($(PART),week)
+	@$(RUN) -m pytest tests/integration/faults/week/test_week.py --minutes $(or $(MINUTES),15) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
 else
-	@: $(call part,processes soak docker kubernetes)
+	@: $(call part,processes soak week docker kubernetes)
 	@$(RUN) -m pytest tests/integration/faults --minutes $(or $(MINUTES),10) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
 	@# ARGS may select only tests of the first command; pytest then exits with 5.
 	@$(if $(SEED),,$(RUN) -m pytest tests/integration/cluster/test_meta_group.py tests/integration/cluster/test_rebalancing.py \

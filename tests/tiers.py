@@ -111,6 +111,7 @@ GROUPS: Final = (
             "docker/long",
             "kubernetes",
             "integration/faults/test_soak.py",
+            "integration/faults/week/test_week.py",
             "integration/worker/test_deployment.py",
             "integration/worker/test_worker.py::test_a_job_that_holds_the_gil_ends_with_its_process",
             "integration/worker/test_worker.py::test_the_schedule_of_the_code_that_stays_wins",

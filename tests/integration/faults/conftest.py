@@ -18,6 +18,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.name in _RANDOM_TESTS:
             item.add_marker(pytest.mark.timeout(240 + 1.5 * seconds))
+        elif item.name == "test_an_application_gets_through_a_bad_week":  # its events wait for alerts and backlogs
+            item.add_marker(pytest.mark.timeout(1200 + 2 * seconds))
 
 
 @pytest.fixture

@@ -1,0 +1,151 @@
+"""The promises of the week. Each check compares the journal with the store or the events, and yields violations."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from itertools import pairwise
+from typing import NamedTuple
+
+from tests.integration.faults.week.journal import FULL, OK, UNAVAILABLE, UNKNOWN, Entry, select
+from tests.integration.faults.week.plan import WORKERS_AWAY, Event
+
+STEADY_CALLS = ("browse", "login", "order", "mail", "restock", "announce")
+CALLS = (*STEADY_CALLS, "crawl")
+FAILED_PART_MAX = 0.05
+PAUSE_MAX_S = 45.0  # more than the lease of a lock or a message
+RESIDENT_MAX_MIB = 256  # what docs/how-to/memory.md tells to give a small node
+_ALERT_LINGERS_S = 45.0
+_LOOKS_BACK_S = {"GimmalWritesRefused": 300.0}
+
+
+class Contents(NamedTuple):
+    """What a cluster holds: how often each job has taken effect, the intact sessions, and the jobs of RQ."""
+
+    applied: dict[str, int]
+    sessions: set[str]
+    mails: set[str]
+
+
+def violations_of_week(journal: list[Entry], events: list[Event], contents: Contents) -> list[str]:
+    return [
+        *jobs_take_effect_once(journal, contents),
+        *sessions_stay(journal, contents),
+        *_listed("accepted jobs of RQ have not run", unsent_mails(journal)),
+        *the_lock_has_one_holder(journal),
+        *news_arrive_or_leave_a_gap(journal),
+        *calls_fail_only_for_a_reason(journal, events),
+        *nothing_stands_still(journal, events),
+        *alerts_match_events(journal, events),
+        *nodes_fit_their_machines(journal),
+    ]
+
+
+def violations_of_backup(before: list[Entry], restored: Contents) -> list[str]:
+    """`before` is the journal at the start of the backup."""
+    return [
+        *jobs_take_effect_once(before, restored),
+        *sessions_stay(before, restored),
+        *_listed("waiting jobs of RQ are missing", unsent_mails(before) - restored.mails),
+    ]
+
+
+def unsent_mails(journal: list[Entry]) -> set[str]:
+    return _names(journal, "mail", OK) - _names(journal, "mailed", OK)
+
+
+def jobs_take_effect_once(journal: list[Entry], contents: Contents) -> Iterator[str]:
+    applied = contents.applied
+    accepted = _names(journal, "order", OK) | _names(journal, "schedule", OK)
+    refused = _names(journal, "order", FULL) | _names(journal, "order", UNAVAILABLE)
+    yield from _listed("accepted jobs have had no effect", accepted - applied.keys())
+    yield from _listed("refused jobs have had an effect", refused & applied.keys())
+    yield from _listed("jobs have had their effect more than once", (name for name in applied if applied[name] > 1))
+
+
+def sessions_stay(journal: list[Entry], contents: Contents) -> Iterator[str]:
+    yield from _listed("sessions are lost or damaged", _names(journal, "login", OK) - contents.sessions)
+
+
+def the_lock_has_one_holder(journal: list[Entry]) -> Iterator[str]:
+    """A holder notes its token when it begins and when it ends. So with two at a time, the tokens do not rise."""
+    changes = [(one, then) for one, then in pairwise(select(journal, "holds lock")) if one.name != then.name]
+    yield from _listed(
+        "holders have shared the lock", (then.name for one, then in changes if then.detail <= one.detail)
+    )
+
+
+def news_arrive_or_leave_a_gap(journal: list[Entry]) -> Iterator[str]:
+    published, heard = select(journal, "announce", OK), select(journal, "heard")
+    missed: list[str] = []
+    disordered: list[str] = []
+    for publisher in {one.process for one in published}:
+        names = [one.name for one in published if one.process == publisher]
+        expected, is_after_gap = 0, False
+        for one in heard:
+            if one.detail == "gap":
+                is_after_gap = True
+            elif one.name in names[:expected]:
+                disordered.append(one.name)
+            elif one.name in names:
+                missed += [] if is_after_gap else names[expected : names.index(one.name)]
+                expected, is_after_gap = names.index(one.name) + 1, False
+        missed += [] if is_after_gap else names[expected:]
+    yield from _listed("messages were missed without a gap", missed)
+    yield from _listed("messages came twice or out of order", disordered)
+
+
+def calls_fail_only_for_a_reason(journal: list[Entry], events: list[Event]) -> Iterator[str]:
+    """A backlog may refuse jobs, but no login or lock. A failover may outlast the timeout of a few calls."""
+    for call in CALLS:
+        outcomes = Counter(one.detail for one in select(journal, call))
+        if outcomes[UNAVAILABLE] + outcomes[UNKNOWN] > FAILED_PART_MAX * outcomes.total():
+            yield f"too many calls of {call} have failed: {dict(outcomes)}"
+        yield from _listed(f"unexpected errors of {call}", outcomes.keys() - {OK, FULL, UNAVAILABLE, UNKNOWN})
+        backlogs = _backlogs_that_stop(call, events)
+        refused = [one.name for one in select(journal, call, FULL) if not any(_is_in(one, each) for each in backlogs)]
+        yield from _listed("calls were refused although there should be room", refused)
+
+
+def nothing_stands_still(journal: list[Entry], events: list[Event]) -> Iterator[str]:
+    """Without this check, a shop that does nothing would pass most of the others."""
+    first_s, last_s = min(event.start_s for event in events), max(event.end_s for event in events)
+    for kind in (*STEADY_CALLS, "schedule", "heard"):
+        backlogs = _backlogs_that_stop(kind, events)
+        for from_s, to_s in pairwise(sorted([first_s, *(one.at_s for one in select(journal, kind, OK)), last_s])):
+            excused_s = sum(max(0.0, min(to_s, each.end_s) - max(from_s, each.start_s)) for each in backlogs)
+            if to_s - from_s - excused_s > PAUSE_MAX_S:
+                yield f"{kind} stood still for {to_s - from_s:.0f} s, from {from_s:.0f} in the journal"
+
+
+def alerts_match_events(journal: list[Entry], events: list[Event]) -> Iterator[str]:
+    """Each event that needs a person fires its alerts, for the right node. Nothing else wakes anybody."""
+    unexplained = set(select(journal, "alert"))
+    for event in events:
+        for name in event.kind.alerts:
+            firing = [one for one in select(journal, "alert", event.node) if one.name == name]
+            if not any(_is_in(one, event) for one in firing):
+                yield f"{name} has not fired when {event}"
+            lingers_s = _ALERT_LINGERS_S + _LOOKS_BACK_S.get(name, 0.0)
+            unexplained -= {one for one in firing if _is_in(one, event, lingers_s)}
+    yield from _listed("alerts have fired without a cause", {f"{one.name} {one.detail}" for one in unexplained})
+
+
+def nodes_fit_their_machines(journal: list[Entry]) -> Iterator[str]:
+    too_large = {one.name for one in select(journal, "resident MiB") if one.detail > RESIDENT_MAX_MIB}
+    yield from _listed(f"nodes have taken more than {RESIDENT_MAX_MIB} MiB", too_large)
+
+
+def _backlogs_that_stop(kind: str, events: list[Event]) -> list[Event]:
+    return [event for event in events if event.kind == WORKERS_AWAY and kind in ("order", "mail", "schedule")]
+
+
+def _is_in(entry: Entry, event: Event, extra_s: float = 0.0) -> bool:
+    return event.start_s <= entry.at_s <= event.end_s + extra_s
+
+
+def _names(journal: list[Entry], kind: str, outcome: str) -> set[str]:
+    return {one.name for one in select(journal, kind, outcome)}
+
+
+def _listed(violation: str, names: Iterable[str]) -> Iterator[str]:
+    if found := sorted(names):
+        yield f"{len(found)} {violation}, such as {', '.join(found[:5])}"

@@ -1,0 +1,141 @@
+"""What goes wrong during the week, and what the operator does about it.
+
+Each event waits for the proof that it has happened, and fails without it. The operator repairs nothing before its
+alert has fired.
+"""
+
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+from gimmal.monitoring.readiness import why_not_ready
+from tests.integration.faults.gauges import status_of
+from tests.integration.faults.week import plan
+from tests.integration.faults.week.application import BANK_DECLINES, BANK_IS_DOWN, CRAWLER, SALE
+from tests.integration.faults.week.checks import violations_of_backup
+from tests.integration.faults.week.journal import FULL
+from tests.integration.faults.week.plan import Event, Kind
+from tests.integration.faults.week.production import Production, Site, wait_for
+
+BANK_OUTAGE_S = 45.0
+SLOW_SYNC_S = 0.1
+SUPERVISOR_DELAY_S = 10.0
+USUAL_BACKLOG_MAX = 100
+
+
+def fill_the_cache(production: Production, _event: Event) -> None:
+    """A crawler asks for new pages until one from its start is evicted. All earlier sessions are older than that."""
+    production.db.set("{first-page}", "", cache=True)
+    with production.during(CRAWLER):
+        wait_for(lambda: not production.db.count("{first-page}"), "the page is evicted")  # a read would keep it
+
+
+def send_the_workers_away(production: Production, event: Event) -> None:
+    try:
+        production.stop_workers()
+        with production.during(SALE):
+            production.wait_for_next("order", FULL)
+        production.wait_for_alerts(event.kind.alerts, event.node)
+    finally:
+        production.start_workers()
+    wait_for(lambda: production.backlog() < USUAL_BACKLOG_MAX, "the workers have caught up")
+
+
+def fail_the_bank(production: Production, event: Event) -> None:
+    """Retries get over the outage. But then the bank declines good orders, and dead letters need a person."""
+    with production.during(BANK_IS_DOWN):
+        time.sleep(BANK_OUTAGE_S)
+        production.wait_for_next("bank", "down", count=10)
+    try:
+        with production.during(BANK_DECLINES):
+            production.wait_for_next("bank", "declined", count=3)
+        production.wait_for_alerts(event.kind.alerts, event.node)
+    finally:
+        production.run("queue", "redrive", "charge")
+
+
+def deploy(production: Production, _event: Event) -> None:
+    production.deploy()
+    production.wait_for_next("charged", production.version)
+
+
+def slow_down_a_disk(production: Production, event: Event) -> None:
+    node, cluster = str(event.node), production.cluster
+    cluster.slow_disk(node, SLOW_SYNC_S)
+    try:
+        production.wait_for_alerts(event.kind.alerts, node)
+    finally:
+        cluster.heal()
+    wait_for(lambda: not status_of(cluster, node)["slow"], f"{node} counts as well again")
+    _wait_for_replicas(production, node)
+
+
+def restart_all_nodes(production: Production, _event: Event) -> None:
+    for node in production.cluster.names:
+        wait_for(production.is_in_sync, f"{node} may be stopped")
+        production.cluster.stop(node)
+        production.cluster.start(node)
+        _wait_for_replicas(production, node)
+
+
+def add_a_node(production: Production, _event: Event) -> None:
+    node = production.add_node()
+    wait_for(lambda: status_of(production.cluster, node)["partitions_led"], f"{node} leads partitions")
+    _wait_for_replicas(production, node)
+
+
+def kill_a_node(production: Production, event: Event) -> None:
+    """A supervisor starts the node again. If the event has an alert, only the operator does."""
+    node = str(event.node)
+    production.cluster.kill(node)
+    try:
+        wait_for(
+            lambda: all(row.leader not in (node, None) for row in production.db.cluster().partitions),
+            f"other nodes lead the partitions of {node}",
+        )
+        time.sleep(SUPERVISOR_DELAY_S)
+        production.wait_for_alerts(event.kind.alerts, node)
+    finally:
+        production.cluster.start(node)
+    _wait_for_replicas(production, node)
+
+
+def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
+    """A worker at the other site finishes the restored jobs, so each earlier order takes effect once there too."""
+    directory = Path(tempfile.mkdtemp(prefix="elsewhere-", dir=production.directory))
+    file = directory / "backup.gimmal"
+    before = production.journal.read()
+    production.run("backup", "--consistent", str(file))
+    with ExitStack() as stack:
+        elsewhere = Site(stack, directory, nodes=1)
+        elsewhere.run("restore", str(file))
+        elsewhere.db.queue("charge").redrive()
+        with elsewhere.worker(production.version):
+            wait_for(lambda: not elsewhere.backlog(), "the restored jobs have run")
+        violations = violations_of_backup(before, elsewhere.contents())
+    assert not violations, "; ".join(violations)
+    file.unlink()
+
+
+def _wait_for_replicas(production: Production, node: str) -> None:
+    def has_caught_up() -> bool:
+        status = status_of(production.cluster, node)
+        return bool(not why_not_ready(status) and status["partitions_held"])
+
+    wait_for(has_caught_up, f"{node} has replicas, and all are in sync")
+
+
+ACTION_BY_KIND: dict[Kind, Callable[[Production, Event], None]] = {
+    plan.CACHE_FILLS: fill_the_cache,
+    plan.WORKERS_AWAY: send_the_workers_away,
+    plan.BANK_FAILS: fail_the_bank,
+    plan.DEPLOYMENT: deploy,
+    plan.SLOW_DISK: slow_down_a_disk,
+    plan.RESTARTS: restart_all_nodes,
+    plan.JOIN: add_a_node,
+    plan.CRASH: kill_a_node,
+    plan.LONG_CRASH: kill_a_node,
+    plan.BACKUP: restore_a_backup_elsewhere,
+}

@@ -1,0 +1,250 @@
+"""All that runs during the week: the cluster, the gateway, Prometheus, and the processes of the shop."""
+
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import gimmal
+from gimmal.monitoring.readiness import risk_of_stopping, why_not_ready
+from gimmal.testing import LocalCluster
+from tests.contrib.gateway.gateway_process import gateway
+from tests.doc_pages import ROOT
+from tests.integration.faults.gauges import MIB, resident_mib, status_of
+from tests.integration.faults.week import application
+from tests.integration.faults.week.application import PERMISSIONS, payload_of
+from tests.integration.faults.week.checks import Contents
+from tests.integration.faults.week.journal import Journal, select
+from tests.integration.monitoring.prometheus import prometheus, query, write_targets
+from tests.integration.waiting import PATIENCE_S, wait_until
+from tests.integration.worker.workers import Worker
+
+MAX_MEMORY_BYTES = 16 * MIB
+LONG_PATIENCE_S = 420.0
+"""Enough for an alert that waits five minutes, and for a job with the longest backoff."""
+_REDIS_PASSWORD = "the-password-of-the-shop"
+_JOBS_OF_RQ = "redis-db:0:{redis-db:0}rq:job:"
+
+
+def wait_for(condition: Callable[[], object], what: str) -> None:
+    """Wait like an operator: for minutes, and through the faults of other events."""
+
+    def holds() -> object:
+        with suppress(gimmal.Unavailable, gimmal.OperationTimeout):
+            return condition()
+        return False
+
+    wait_until(holds, what, LONG_PATIENCE_S, every_s=1.0)
+
+
+class Site:
+    """A cluster with credentials for the shop and its operator. It runs until `stack` closes."""
+
+    def __init__(self, stack: ExitStack, directory: Path, nodes: int) -> None:
+        self.directory = directory
+        self.cluster = LocalCluster(nodes, data_dir=True, auth=True, http=True, max_memory=MAX_MEMORY_BYTES)
+        stack.callback(self.cluster.close)
+        stack.callback(self._keep_logs)
+        self.db = stack.enter_context(self.cluster.connect(timeout=PATIENCE_S))
+        self.shop_url = self.url_for("shop", **PERMISSIONS)
+        self._operator_url = self.url_for("operator", admin=True)
+
+    def _keep_logs(self) -> None:
+        for name in self.cluster.names:
+            (self.directory / f"{name}.log").write_text(self.cluster.logs(name))
+
+    def url_for(self, client: str, **permissions: Any) -> str:
+        return f"gimmal://{self.cluster.seeds}?key_file={self.cluster.new_key_file(client, **permissions)}"
+
+    def run(self, *words: str) -> None:
+        """Run a command of `gimmal` as the operator. It has to succeed."""
+        command = [sys.executable, "-m", "gimmal", *words, f"--seeds={self._operator_url}"]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=LONG_PATIENCE_S, check=False)
+        assert done.returncode == 0, f"gimmal {' '.join(words)}: {done.stdout}{done.stderr}"
+
+    @contextmanager
+    def worker(self, version: int) -> Iterator[None]:
+        with Worker(self.directory, self.shop_url, application.__name__, VERSION=str(version)) as worker:
+            worker.wait_for("process ready")
+            yield
+            assert worker.stop() == 0, "gimmal worker has failed"
+            assert worker.log.count("process ready") == 1, "gimmal worker had to replace its process"
+
+    def backlog(self) -> int:
+        groups = [queue.groups["default"] for queue in self.db.queues()]
+        return sum(group[count] for group in groups for count in ("pending", "delayed", "in_progress"))
+
+    def is_in_sync(self) -> bool:
+        """Return whether `gimmal health --in-sync` would allow to stop any node."""
+        statuses = [status_of(self.cluster, name) for name in self.cluster.pids]
+        return not any(why_not_ready(status) or risk_of_stopping(status) for status in statuses)
+
+    def contents(self) -> Contents:
+        def below(prefix: str) -> dict[str, Any]:
+            return {key.removeprefix(prefix): value for key, value in self.db.get_many(self.db.scan(prefix)).items()}
+
+        return Contents(
+            applied=below("applied:"),
+            sessions={name for name, value in below("session:").items() if value == payload_of(name)},
+            mails={key.removeprefix(_JOBS_OF_RQ) for key in self.db.scan(_JOBS_OF_RQ)},
+        )
+
+
+class Production(Site):
+    """The site that has the bad week. Events use it from several threads."""
+
+    def __init__(self, stack: ExitStack, directory: Path) -> None:
+        super().__init__(stack, directory, nodes=3)
+        self.journal = Journal(directory)
+        self.version = 1
+        self._monitoring = directory / "prometheus"
+        self._monitoring.mkdir()
+        self._prometheus_url = stack.enter_context(prometheus(self.cluster, self._monitoring, {"gimmal": "15s"}))
+        self._services = stack.enter_context(ExitStack())
+        self._redis_url = self._start_gateway()
+        self._subscribe()
+        self._changing_workers = threading.Lock()
+        self._has_workers = False
+        self._workers = self._services.enter_context(ExitStack())
+        self._webs = [self._services.enter_context(ExitStack()) for _ in range(2)]
+        self.start_workers()
+        self._replace_webs()
+        wait_for(lambda: len(query(self._prometheus_url, "up == 1")) == 3, "Prometheus scrapes all nodes")
+
+    # -- the shop ---------------------------------------------------------------------------------------------------
+
+    def deploy(self) -> None:
+        """Roll out the next version. The web goes first, so that old workers meet new jobs."""
+        self.version += 1
+        self._replace_webs()
+        with self._changing_workers:
+            if self._has_workers:
+                self._replace_workers()
+
+    def start_workers(self) -> None:
+        with self._changing_workers:
+            self._has_workers = True
+            self._replace_workers()
+
+    def stop_workers(self) -> None:
+        with self._changing_workers:
+            self._has_workers = False
+            self._workers.close()
+
+    def stop_webs(self) -> None:
+        for web in self._webs:
+            web.close()
+
+    def stop_shop(self) -> None:
+        self._services.close()
+
+    def _replace_workers(self) -> None:
+        with self._workers.pop_all():  # the old ones stop when the new ones run
+            self._workers.enter_context(self._worker_of_rq())
+            self._workers.enter_context(self.worker(self.version))
+
+    def _replace_webs(self) -> None:
+        for web in self._webs:
+            with web.pop_all():
+                web.enter_context(self._web())
+
+    @contextmanager
+    def _web(self) -> Iterator[None]:
+        with self._process("web", f"{application.__package__}.web") as process:
+            wait_for(lambda: select(self.journal.read(), "web started", process.pid), "the web process has started")
+            yield
+
+    @contextmanager
+    def _worker_of_rq(self) -> Iterator[None]:
+        # As its configuration, the application is imported once, and not again for each job.
+        with self._process("rq", "rq.cli", "worker", f"--config={application.__name__}") as process:
+            yield
+            assert process.poll() is None, "the worker of RQ has exited by itself: see rq.log"
+            process.terminate()
+
+    @contextmanager
+    def _process(self, name: str, *arguments: str) -> Iterator["subprocess.Popen[bytes]"]:
+        """Run a module of Python. After the block, close its input, and wait for it to exit without an error."""
+        environment = os.environ | {
+            "PYTHONPATH": os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(ROOT)))),
+            "GIMMAL_URL": self.shop_url,
+            "RQ_REDIS_URL": self._redis_url,
+            "VERSION": str(self.version),
+        }
+        command = [sys.executable, "-m", *arguments]
+        with (
+            (self.directory / f"{name}.log").open("ab") as log,
+            subprocess.Popen(
+                command, cwd=self.directory, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log
+            ) as process,
+        ):
+            try:
+                yield process
+                process.communicate(timeout=2 * PATIENCE_S)
+                assert process.returncode == 0, f"a process has exited with {process.returncode}: see {name}.log"
+            finally:
+                process.kill()
+
+    def _start_gateway(self) -> str:
+        keys, channels = ["redis-db:0:*"], ["rq:*"]
+        url = self.url_for("gateway", read=keys, write=keys, publish=channels, subscribe=channels)
+        password = self.directory / "redis.password"
+        password.touch(mode=0o600)
+        password.write_text(_REDIS_PASSWORD)
+        port = self._services.enter_context(gateway(url, f"--password-file={password}", is_patient=False))
+        return f"redis://:{_REDIS_PASSWORD}@127.0.0.1:{port}"
+
+    def _subscribe(self) -> None:
+        """Listen to the shop's channel with one subscription for the whole week."""
+
+        def hear(message: tuple[str, bytes]) -> None:
+            name, body = message
+            assert body == payload_of(name)
+            self.journal.add("heard", name)
+
+        db = self._services.enter_context(gimmal.connect(self.shop_url))
+        db.subscribe("news", hear, on_gap=lambda _: self.journal.add("heard", "", "gap"))
+
+    # -- the world around it ----------------------------------------------------------------------------------------
+
+    @contextmanager
+    def during(self, condition: Path) -> Iterator[None]:
+        """Let a condition of `application`, such as SALE, hold for a block."""
+        (self.directory / condition).touch()
+        try:
+            yield
+        finally:
+            (self.directory / condition).unlink()
+
+    def add_node(self) -> str:
+        name = self.cluster.add_node()
+        write_targets(self.cluster, self._monitoring)
+        return name
+
+    def observe(self) -> None:
+        """Note the alerts that fire, and the memory of each node's process."""
+        for labels in query(self._prometheus_url, 'ALERTS{alertstate="firing"}'):
+            self.journal.add("alert", labels["alertname"], labels.get("instance", ""))
+        for name, pid in self.cluster.pids.items():
+            with suppress(FileNotFoundError, ProcessLookupError):  # an event has just stopped it
+                self.journal.add("resident MiB", name, resident_mib(pid))
+
+    def wait_for_next(self, kind: str, detail: Any, count: int = 1) -> None:
+        """Wait until the journal has so many new entries."""
+        now_s = time.monotonic()
+        wait_for(
+            lambda: len(select(self.journal.read(), kind, detail, since_s=now_s)) >= count,
+            f"the journal has {kind}: {detail}",
+        )
+
+    def wait_for_alerts(self, alerts: tuple[str, ...], node: str | None) -> None:
+        now_s = time.monotonic()
+        wait_for(
+            lambda: {one.name for one in select(self.journal.read(), "alert", node, since_s=now_s)} >= set(alerts),
+            f"Prometheus fires {' and '.join(alerts)}",
+        )

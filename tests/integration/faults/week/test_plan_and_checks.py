@@ -1,0 +1,95 @@
+"""The plan of a bad week has all events, and each of its checks can fail."""
+
+from itertools import combinations
+
+import pytest
+
+from tests.integration.faults.week.checks import STEADY_CALLS, Contents, violations_of_backup, violations_of_week
+from tests.integration.faults.week.journal import FULL, OK, UNAVAILABLE, UNKNOWN, Entry
+from tests.integration.faults.week.plan import (
+    CRASH,
+    KINDS,
+    LONG_CRASH,
+    RESTARTS,
+    SHORTEST_WEEK_S,
+    SLOW_DISK,
+    WEEK_S,
+    WORKERS_AWAY,
+    Event,
+    draw_plan,
+)
+
+EVENTS = [Event(0, 20, WORKERS_AWAY), Event(10, 100, SLOW_DISK, "n2")]
+NAMES = [str(second) for second in range(100)]
+CONTENTS = Contents(applied=dict.fromkeys(NAMES, 1), sessions=set(NAMES), mails=set())
+JOURNAL = [
+    *(Entry(kind, name, OK, int(name)) for name in NAMES for kind in (*STEADY_CALLS, "schedule", "heard", "mailed")),
+    Entry("order", "refused", FULL, 15),
+    Entry("order", "timed out", UNKNOWN, 30),
+    Entry("holds lock", "first", 1),
+    Entry("holds lock", "first", 1),
+    Entry("alert", "GimmalMemoryNearlyFull", "n1", 15),
+    Entry("alert", "GimmalWritesRefused", "n1", 15),
+    Entry("alert", "GimmalSlowNode", "n2", 90),
+]
+
+
+@pytest.mark.parametrize("duration_s", [SHORTEST_WEEK_S, 600, WEEK_S])
+def test_a_plan_has_all_events_and_takes_one_node_away_at_a_time(duration_s: float) -> None:
+    for seed in range(5):
+        plan = draw_plan(seed, duration_s)
+        assert set(KINDS) - {event.kind for event in plan} == ({LONG_CRASH} if duration_s < 600 else set())
+        assert all(event.end_s <= duration_s and any(map(event.overlaps, plan)) for event in plan)
+        absences = [event for event in plan if event.kind in (RESTARTS, CRASH, LONG_CRASH)]
+        assert all(first.end_s <= second.start_s for first, second in combinations(absences, 2))
+
+
+def test_the_seed_decides_the_order() -> None:
+    first, again, other = (list(map(str, draw_plan(seed, WEEK_S))) for seed in (1, 1, 2))
+    assert first == again != other
+
+
+def test_a_good_week_has_no_violation() -> None:
+    assert violations_of_week(JOURNAL, EVENTS, CONTENTS) == []
+    assert violations_of_week([*JOURNAL, Entry("announce", "new"), Entry("heard", "", "gap")], EVENTS, CONTENTS) == []
+
+
+@pytest.mark.parametrize(
+    ("added", "expected"),
+    [
+        ([Entry("order", "new")], "no effect"),
+        ([Entry("schedule", "new")], "no effect"),
+        ([Entry("order", "7", UNAVAILABLE)], "refused jobs have had an effect"),
+        ([Entry("mail", "new")], "RQ have not run"),
+        ([Entry("login", "new")], "sessions are lost"),
+        ([Entry("holds lock", "second", 2), Entry("holds lock", "first", 1)], "shared the lock"),
+        ([Entry("announce", "new")], "without a gap"),
+        ([Entry("announce", "new"), Entry("announce", "next"), Entry("heard", "next")], "without a gap"),
+        ([Entry("heard", "7")], "twice"),
+        ([Entry("login", "new", FULL, 15)], "should be room"),
+        ([Entry("order", "new", FULL, 50)], "should be room"),
+        ([Entry("restock", "new", "StaleLease()")], "unexpected errors"),
+        ([Entry("login", "new", UNKNOWN)] * 10, "too many"),
+        ([Entry("alert", "GimmalNoMajority", "", 15)], "without a cause"),
+        ([Entry("alert", "GimmalSlowNode", "n1", 90)], "without a cause"),
+        ([Entry("alert", "GimmalMemoryNearlyFull", "n1", 90)], "without a cause"),
+        ([Entry("resident MiB", "n1", 300)], "more than 256 MiB"),
+    ],
+)
+def test_a_bad_entry_is_a_violation(added: list[Entry], expected: str) -> None:
+    (violation,) = violations_of_week(JOURNAL + added, EVENTS, CONTENTS)
+    assert expected in violation
+
+
+@pytest.mark.parametrize(("kind", "expected"), [("alert", "has not fired"), ("schedule", "stood still")])
+def test_silence_is_a_violation(kind: str, expected: str) -> None:
+    (violation,) = violations_of_week([one for one in JOURNAL if one.kind != kind or one.at_s < 30], EVENTS, CONTENTS)
+    assert expected in violation
+
+
+def test_all_violations_of_a_backup_are_reported() -> None:
+    restored = Contents(applied=CONTENTS.applied | {"7": 2}, sessions=set(), mails=set())
+    twice, sessions, mails = violations_of_backup([*JOURNAL, Entry("mail", "new")], restored)
+    assert "more than once" in twice
+    assert "100 sessions" in sessions
+    assert "RQ are missing" in mails

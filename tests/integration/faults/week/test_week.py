@@ -1,0 +1,124 @@
+"""One application uses all parts of gimmal, while everything that goes wrong in a bad week happens in 15 minutes.
+
+The other fault tests take one part at a time. This one looks for faults where the parts meet. `application.py` and
+`web.py` are a shop, which `production.py` runs. `plan.py` draws the week, `events.py` makes it happen, and `checks.py`
+judges it by what the processes have noted in `journal.py`.
+
+`make faults PART=week` runs only this test.
+"""
+
+import math
+import threading
+import time
+import traceback
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from tests.integration.faults.gauges import leftovers
+from tests.integration.faults.week.checks import CALLS, unsent_mails, violations_of_week
+from tests.integration.faults.week.events import ACTION_BY_KIND
+from tests.integration.faults.week.journal import select
+from tests.integration.faults.week.plan import SHORTEST_WEEK_S, WEEK_S, Event, draw_plan
+from tests.integration.faults.week.production import LONG_PATIENCE_S, Production, wait_for
+from tests.integration.waiting import PATIENCE_S
+
+
+@pytest.mark.slow
+def test_an_application_gets_through_a_bad_week(
+    minutes: float, seed: int, report: Callable[[str], None], tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    weeks = math.ceil(60 * minutes / WEEK_S)  # a longer week would only be a calmer one
+    duration_s = max(SHORTEST_WEEK_S, 60 * minutes / weeks)
+    for own_seed in range(seed, seed + weeks):
+        directory = tmp_path_factory.mktemp("week")
+        report(f"\na bad week; to repeat it: make faults PART=week SEED={own_seed} MINUTES={duration_s / 60:g}")
+        with ExitStack() as stack:
+            week = Week(Production(stack, directory), report)
+            week.run(draw_plan(own_seed, duration_s), duration_s)
+            week.check()
+            report(week.summary())
+        if week.violations:
+            pytest.fail("\n".join([*week.violations, f"The journal and the logs are in {directory}"]), pytrace=False)
+
+
+class Week:
+    """Runs each event in a thread, and collects all violations, because another run takes long."""
+
+    def __init__(self, production: Production, report: Callable[[str], None]) -> None:
+        self._production = production
+        self._report = report
+        self._reporting = threading.Lock()
+        self._started_s = time.monotonic()
+        self._happened: list[Event] = []
+        self.violations: list[str] = []
+
+    def run(self, plan: list[Event], duration_s: float) -> None:
+        threads: dict[Event, threading.Thread] = {}
+        for event in plan:
+            after = [thread for earlier, thread in threads.items() if event.excludes(earlier)]
+            threads[event] = threading.Thread(target=self._carry_out, args=(event, after), daemon=True)
+            threads[event].start()
+        while time.monotonic() < self._started_s + duration_s or len(self._happened) < len(plan):
+            self._production.observe()
+            time.sleep(2)
+
+    def _carry_out(self, event: Event, after: list[threading.Thread]) -> None:
+        time.sleep(event.start_s)
+        for thread in after:
+            thread.join()
+        start_s = time.monotonic()
+        self._say(f"begins: {event}")
+        with self._checking(str(event)):
+            ACTION_BY_KIND[event.kind](self._production, event)
+        self._say(f"  over: {event}")
+        self._happened.append(event._replace(start_s=start_s, end_s=time.monotonic()))
+
+    def check(self) -> None:
+        production, cluster, db = self._production, self._production.cluster, self._production.db
+        with self._checking("the last jobs"):
+            production.stop_webs()
+            wait_for(lambda: not production.backlog() and not unsent_mails(production.journal.read()), "all have run")
+        with self._checking("stopping the shop"):
+            production.stop_shop()
+        with self._checking("reading the data"):
+            self.violations += violations_of_week(production.journal.read(), self._happened, production.contents())
+        with self._checking("the replicas"):
+            cluster.wait_healthy()
+            cluster.wait_balanced(LONG_PATIENCE_S)
+            replicas = cluster.compare_replicas(PATIENCE_S)
+            assert replicas.is_good, replicas
+        with self._checking("deleting all data"):
+            for queue in db.queues():
+                db.queue(queue.name).delete()
+            db.delete_prefix("")
+            assert not leftovers(cluster), "nodes still count something"
+        self.violations += [
+            f"{node} has logged a traceback" for node in cluster.names if "Traceback" in cluster.logs(node)
+        ]
+
+    def summary(self) -> str:
+        journal, events = self._production.journal.read(), self._happened
+        lines = [f"{len(events)} events, of which {sum(any(map(one.overlaps, events)) for one in events)} overlapped"]
+        for kind in (*CALLS, "schedule", "heard", "bank"):
+            counts = Counter(one.detail for one in select(journal, kind))
+            lines.append(f"{kind}: {', '.join(f'{count:,} {detail}' for detail, count in counts.most_common())}")
+        lines.append(f"alerts: {', '.join(sorted({one.name for one in select(journal, 'alert')}))}")
+        lines.append(f"largest node: {max(one.detail for one in select(journal, 'resident MiB')):.0f} MiB")
+        return "\n".join(lines)
+
+    @contextmanager
+    def _checking(self, what: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - it fails the test at the end
+            traceback.print_exc()
+            self.violations.append(f"{what}: {error!r}")
+            self._say(f"FAILED: {what}: {error!r}")
+
+    def _say(self, text: str) -> None:
+        self._production.journal.add("week", text)
+        with self._reporting:
+            self._report(f"{time.strftime('%X')} {time.monotonic() - self._started_s:5.0f} s  {text}")
