@@ -209,10 +209,11 @@ def call_at_exit(handler: Callable[[], None]) -> None:
 
 def _watch_end_of_process() -> None:
     """Call `_end_all` also at the end of a process of `multiprocessing`, which does not run `atexit`."""
-    util = sys.modules.get("multiprocessing.util")
-    if util is not None and os.getpid() not in _watched_processes:
+    # Such a process has imported the module. In any other, a thread may be in the middle of that import.
+    finalize = getattr(sys.modules.get("multiprocessing.util"), "Finalize", None)
+    if finalize is not None and os.getpid() not in _watched_processes:
         _watched_processes.add(os.getpid())
-        util.Finalize(None, _end_all, exitpriority=0)
+        finalize(None, _end_all, exitpriority=0)
 
 
 @atexit.register

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
 from pathlib import PurePosixPath
+from types import ModuleType
 from typing import Annotated, Any, Generic, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -18,6 +19,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from typing_extensions import TypedDict
 
+from gimmal.client.typed import is_object
 from gimmal.client.values import Values
 from gimmal.errors import TypeMismatch
 
@@ -179,3 +181,10 @@ def test_without_pydantic_the_error_names_the_extra(monkeypatch: pytest.MonkeyPa
     for use in (lambda: PLAIN.typed(New), lambda: PLAIN.encode(New())):
         with pytest.raises(ImportError, match=r"install '\.\[pydantic\]'"):
             use()
+
+
+def test_objects_are_recognised_while_another_thread_imports_pydantic(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("pydantic", "pydantic.main"):
+        monkeypatch.setitem(sys.modules, name, ModuleType(name))  # as at the start of its import
+    assert not is_object(b"page")
+    assert is_object(Email("ada"))

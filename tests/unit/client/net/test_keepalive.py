@@ -2,6 +2,7 @@
 
 import errno
 import gc
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -13,7 +14,7 @@ import pytest
 import zmq
 
 from gimmal.client.deliveries import Deliveries, Receipt
-from gimmal.client.net.keepalive import EVERY_S, Keepalive
+from gimmal.client.net.keepalive import EVERY_S, Keepalive, _watch_end_of_process
 from gimmal.cluster.table import SHARED_INCARNATION
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import FROM_CLIENTS, ErrorCode, ErrorReply, KeepAlive
@@ -210,3 +211,11 @@ def test_keepalives_leave_the_wrong_node(incarnation: int, monkeypatch: pytest.M
             assert time.monotonic() < give_up_at
             if incarnation != SHARED_INCARNATION:  # else the wrong node has the same one
                 wrong.send_multipart([peer, encode(ErrorReply(CLUSTER, 99, 0, 1, int(ErrorCode.UNEXPECTED), ""))])
+
+
+def test_a_client_starts_while_another_thread_imports_multiprocessing(monkeypatch: pytest.MonkeyPatch) -> None:
+    watched: set[int] = set()
+    monkeypatch.setattr("gimmal.client.net.keepalive._watched_processes", watched)
+    monkeypatch.setitem(sys.modules, "multiprocessing.util", SimpleNamespace())  # as at the start of its import
+    _watch_end_of_process()
+    assert not watched
