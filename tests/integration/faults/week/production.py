@@ -25,8 +25,8 @@ from tests.integration.waiting import PATIENCE_S, wait_until
 from tests.integration.worker.workers import Worker
 
 MAX_MEMORY_BYTES = 16 * MIB
-LONG_PATIENCE_S = 420.0
-"""Enough for an alert that waits five minutes, and for a job with the longest backoff."""
+LONG_PATIENCE_S = 480.0
+"""The alert for a slow disk may have to wait until a killed node is back: two nodes cannot tell who is slow."""
 _REDIS_PASSWORD = "the-password-of-the-shop"
 _JOBS_OF_RQ = "redis-db:0:{redis-db:0}rq:job:"
 
