@@ -1,4 +1,4 @@
-"""Lets the node of a local store start without the wait for an invitation, if no other cluster can send one.
+"""Speeds up `gimmal.open`: its node creates a cluster at once, if no existing cluster can invite it to join.
 
 A lone node waits because it may have lost its data, and may be a member of a cluster that still runs. Only a cluster
 with the key of the store can reach it. So the store notes the cluster that was created together with that key, outside

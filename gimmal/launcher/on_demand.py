@@ -1,6 +1,7 @@
-"""The node of a local store: `python -m gimmal.launcher.on_demand DIRECTORY`. It ends when the store has no user.
+"""The node that `gimmal.open` starts in the background for a directory. It exits after its last client process.
 
-Several users may start one at the same time. So it takes its lock before it imports a node, and the others end early.
+Its command is `python -m gimmal.launcher.on_demand DIRECTORY`. Several clients may start one at the same time. So it
+takes its lock before it imports a node, and the others end early.
 
 It uses all files relative to its working directory. So it never writes into another store that has taken the path of
 its own, after that was moved or deleted, or a symbolic link was changed.

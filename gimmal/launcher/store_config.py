@@ -1,4 +1,4 @@
-"""Writes and reads the configuration of a local store. The caller holds `node.lock`."""
+"""Writes and reads the node's configuration in a directory of `gimmal.open`. The caller holds `node.lock`."""
 
 import re
 from contextlib import suppress

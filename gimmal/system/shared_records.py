@@ -1,4 +1,4 @@
-"""A hash table of records in shared memory. The node of a local store writes it, and the users read it without locks.
+"""A hash table in shared memory, the read cache of `gimmal.open`: the node writes, and clients read without locks.
 
     header    the mutex that the node holds while it lives, its lease, a count of additions, and its cluster
     slots     in buckets of four; each has the hash of a key, and the position, size and checksum of its entry
@@ -9,7 +9,7 @@ and then compares it with the checksum that its slot has *now*. So it notices on
 
 A second memory has a byte for each slot, which readers set at a hit. It only affects the order of eviction.
 
-Times are those of `Instant.seconds`. Change `FORMAT` with the layout: users and their node may be of other releases.
+Times are those of `Instant.seconds`. Change `FORMAT` with the layout: clients and node may be of different releases.
 """
 
 import struct

@@ -1,4 +1,4 @@
-"""Risk analysis for `gimmal doctor` and others: which replicas are missing, and what losing each node would cost."""
+"""The diagnosis of `gimmal status` and `doctor`: a cluster's problems, advice, and the cost of losing each node."""
 
 from collections import Counter
 from dataclasses import asdict, dataclass

@@ -1,4 +1,4 @@
-"""The fast read path of a local store: the client reads keys from shared memory, without a request to the node."""
+"""The fast read path of `gimmal.open`: the client reads keys from shared memory, without a request to the node."""
 
 from time import clock_gettime
 from typing import Any

@@ -1,4 +1,4 @@
-"""Lets the clients of a local store find and map its node's shared memory. No file is written for this."""
+"""Lets the clients of `gimmal.open` find and map the shared memory of their node. No file is written for this."""
 
 import logging
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Finds and declares the shards of a queue, and sends commands to them.
+"""The client's access to the shards of a queue: finds, declares, updates and deletes them, and sends them commands.
 
 Shard 0 has the settings of the queue, with the number of shards. It is declared first, and then all others at once with
 the same settings. All handles of a client share this information, and declare each set of settings only once. So

@@ -1,9 +1,9 @@
-"""Tells the node of a reopened local store which earlier clients have exited, so that it need not wait for them.
+"""Tells a node that `gimmal.open` has restarted which earlier clients have exited, so that it need not await them.
 
 Decision 0038 has the reasons.
 
 A new leader gives the clients of its predecessor some time to come back. The node of a local store may end before that
-time has passed, again and again. But it knows which clients cannot come back: the users of earlier openings.
+time has passed, again and again. But it knows which clients cannot come back: those from before the store closed.
 """
 
 from collections.abc import Callable

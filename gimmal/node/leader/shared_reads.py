@@ -1,4 +1,4 @@
-"""Copies the records that were read into shared memory, where the users of a local store find them without a request.
+"""The node's side of a read cache in shared memory, from which the clients of `gimmal.open` read without a request.
 
 One rule keeps their reads linearizable: a key is in the table only while this node would answer a GET of it at once,
 and with that record. Decision 0055 has the reasons.
