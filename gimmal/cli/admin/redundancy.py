@@ -216,11 +216,12 @@ def waits_for(report: "ClusterReport") -> str:
     cluster = report.cluster
     if cluster is None or cluster.rebalancing != REBALANCE_ALL:  # `notes` names the setting
         return ""
-    reason = str(_status_of_leader(report).get("moves_wait_for", ""))
+    status = _status_of_leader(report)
+    reason = str(status.get("moves_wait_for", ""))  # a leader of 0.2.0 reports only this, so it gets no advice here
     for node in cluster.nodes:
-        if node.weight and not _is_alive(node) and reason.startswith(f"{node.name} is "):
+        if node.weight and not _is_alive(node) and node.name == status.get("moves_wait_for_node"):
             return f"{reason}; if it will not return, run gimmal forget {node.name}"
-    return f"{reason}; run gimmal recover" if reason.endswith("has no leader") else reason
+    return f"{reason}; run gimmal recover" if status.get("moves_wait_for_leader") else reason
 
 
 def _sharing(receivers: int, cluster: "Cluster") -> int:

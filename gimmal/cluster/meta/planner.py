@@ -34,6 +34,14 @@ Replicas: TypeAlias = tuple[tuple[str, ...], ...]
 """For each partition the names of its nodes, the leader first."""
 
 
+class Obstacle(NamedTuple):
+    """Why replicas do not move: a text for people, and the facts from which `gimmal status` derives its advice."""
+
+    text: str
+    down_node: str = ""
+    lacks_leader: bool = False
+
+
 class _Basis(NamedTuple):
     """The input of a plan, besides the present replicas. `may_return` has lost nodes that keep vacant places."""
 
@@ -56,7 +64,7 @@ class PlacementPlanner:
 
     `replicas` is the result of the last plan; None before it, and when another one is needed.
     `lost` has the names of the nodes whose replicas have to be replaced, and `absent` those of the other fenced nodes.
-    `waits_for` is the reason why no plan begins, or empty. `fenced_since` gives the time since when each node has been
+    `waits_for` is the reason why no plan begins, or None. `fenced_since` gives the time since when each node has been
     fenced, by name.
     """
 
@@ -64,7 +72,7 @@ class PlacementPlanner:
         self.replicas: Replicas | None = None
         self.lost: frozenset[str] = frozenset()
         self.absent: tuple[str, ...] = ()
-        self.waits_for = ""
+        self.waits_for: Obstacle | None = None
         self._parameters = parameters
         self._fenced_since = fenced_since
         self._basis: _Basis | None = None
@@ -104,14 +112,14 @@ class PlacementPlanner:
             return
         if self._steps is None:
             if self.absent:
-                self.waits_for = f"{self.absent[0]} is down, and may return"
+                self.waits_for = Obstacle(f"{self.absent[0]} is down, and may return", down_node=self.absent[0])
                 return
             if now < self._due_at:
-                self.waits_for = "more nodes may join"
+                self.waits_for = Obstacle("more nodes may join")
                 return
             previous = Assignment(tuple(_leader_first(row) for row in table.partitions))
             self._steps = _choosing(members, replication_factor, previous, dict(replicas_max))
-        self.waits_for, self._joining_since = "", inf
+        self.waits_for, self._joining_since = None, inf
         try:
             next(self._steps)
         except StopIteration as stop:

@@ -200,7 +200,7 @@ def test_a_drain_says_what_it_waits_for(
     meta: Meta, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     failed = replace(DRAINING, nodes=(replace(DRAINING.nodes[0], state="fenced"), *DRAINING.nodes[1:]))
-    facts: dict[str, int | str] = {"meta_role": "leader", "moves_wait_for": "n1 is down"}
+    facts: dict[str, int | str] = {"meta_role": "leader", "moves_wait_for": "n1 is down", "moves_wait_for_node": "n1"}
     monkeypatch.setattr(nodes, "fetch_report", lambda addresses, timeout: reported(failed, **facts))
     meta.clusters = [failed, failed, DRAINED]
     reason = "waiting: n1 is down; if it will not return, run gimmal forget n1"
@@ -435,11 +435,18 @@ def test_nodes_that_do_not_reply_count_as_lost(
 # -- problems of a cluster
 
 
-def test_moves_that_have_not_begun_are_shown_with_their_reason() -> None:
-    facts: dict[str, int | str] = {"meta_role": "leader", "moves_wait_for": "n3 is down, and may return"}
+@pytest.mark.parametrize(
+    ("cause", "advice"),
+    [
+        ({"moves_wait_for_node": "n3"}, "; if it will not return, run gimmal forget n3"),
+        ({"moves_wait_for_leader": 1}, "; run gimmal recover"),
+        pytest.param({}, "", id="a leader of 0.2.0"),
+    ],
+)
+def test_moves_that_have_not_begun_are_shown_with_their_reason(cause: dict[str, int | str], advice: str) -> None:
+    facts: dict[str, int | str] = {"meta_role": "leader", "moves_wait_for": "any wording", **cause}
     failed = cluster_of(node("n1"), node("n2"), node("n3", state="fenced"), partitions=[partition("n1", "n2")])
-    text = "no replica moves yet: n3 is down, and may return; if it will not return, run gimmal forget n3"
-    assert text in notes(reported(failed, **facts))
+    assert f"no replica moves yet: any wording{advice}" in notes(reported(failed, **facts))
 
 
 def test_moves_are_shown_with_the_reason_of_a_delay() -> None:

@@ -151,6 +151,7 @@ def test_a_drain_that_needs_a_lost_node_names_it_until_an_operator_gives_it_up()
     cluster.wait(10)
     assert cluster.moving() == 16, "one replica is no majority of two"
     assert cluster.rebalancer.status()["moves_wait_for"] == "b is down"
+    assert cluster.rebalancer.status()["moves_wait_for_node"] == "b"
     cluster.do(commands.SET_WEIGHT, "b", 0, True)
     cluster.wait(10)
     assert (cluster.held(), cluster.moving()) == ({"a": 16}, 0)
@@ -164,6 +165,7 @@ def test_no_plan_begins_while_a_node_may_return() -> None:
     cluster.join("d")
     assert cluster.wait(LOST - 1) == 0
     assert cluster.rebalancer.status()["moves_wait_for"] == "b is down, and may return"
+    assert cluster.rebalancer.status()["moves_wait_for_node"] == "b"
     cluster.wait(10)
     assert cluster.held() == {"a": 16, "c": 16, "d": 16}
     assert cluster.moved == 16
@@ -275,6 +277,8 @@ def test_64_partitions_move_to_one_node_at_a_time() -> None:
         "receivers_planned": 1,
         "moves_under_way": 64,
         "moves_wait_for": "",
+        "moves_wait_for_node": "",
+        "moves_wait_for_leader": 0,
     }
 
 
@@ -391,6 +395,8 @@ def test_a_rebalancer_that_does_not_lead_is_idle() -> None:
         "receivers_planned": 0,
         "moves_under_way": 0,
         "moves_wait_for": "",
+        "moves_wait_for_node": "",
+        "moves_wait_for_leader": 0,
     }
 
 
@@ -409,3 +415,4 @@ def test_an_old_replica_of_a_lost_partition_is_kept() -> None:
     cluster.wait(20)
     assert cluster.held()[old] == 1, "an operator may elect it"
     assert cluster.rebalancer.status()["moves_wait_for"] == f"partition {number} has no leader"
+    assert cluster.rebalancer.status()["moves_wait_for_leader"]
