@@ -5,7 +5,7 @@ from typing import TypeAlias
 
 from gimmal.gateway.arguments import integer, options_of
 from gimmal.gateway.context import CommandContext, Request
-from gimmal.gateway.lua import is_read_only
+from gimmal.gateway.lua import InvalidScript, is_read_only
 from gimmal.gateway.outcomes import Publication, Writes
 from gimmal.gateway.resp import OK, Reply, ReplyError
 
@@ -40,7 +40,7 @@ async def eval_(
         reply = await shared.interpreters.run(text, rest[:count], rest[count:], call)
     finally:
         context.protocol, context.database_number = outside
-    if not (isinstance(reply, ReplyError) and str(reply).startswith("ERR Error compiling")):
+    if not isinstance(reply, InvalidScript):
         shared.scripts.add(text)
     return reply
 

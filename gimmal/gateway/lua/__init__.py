@@ -5,7 +5,7 @@ with the libraries of `cjson.lua` and `binary.lua`. Decision 0043 has the reason
 """
 
 from gimmal.gateway.lua.cache import ScriptCache
-from gimmal.gateway.lua.interpreters import Interpreters, ScriptAborted
+from gimmal.gateway.lua.interpreters import Interpreters, InvalidScript, ScriptAborted
 from gimmal.gateway.lua.shebang import is_read_only
 
-__all__ = ["Interpreters", "ScriptAborted", "ScriptCache", "is_read_only"]
+__all__ = ["Interpreters", "InvalidScript", "ScriptAborted", "ScriptCache", "is_read_only"]

@@ -8,6 +8,7 @@ The first string says what it is:
     code                    the script is not in the cache; the answer is its code
     sha1 DATA, log LEVEL TEXT
     reply ITEM...           the script has ended; an item is a marker of RESP, and a value or a number of elements
+    invalid REASON          the script does not compile
     abort REASON            the script has exceeded a limit, and the worker exits
 """
 
@@ -59,6 +60,10 @@ log: Final = logging.getLogger(__name__)
 
 class ScriptAborted(Unsupported):
     """A script has exceeded a limit, or its worker has died. The caller applies none of its writes."""
+
+
+class InvalidScript(ReplyError):
+    """A script does not compile, so it has not run."""
 
 
 def find_lupa() -> Path:
@@ -245,6 +250,9 @@ class _Worker:
                     reply = _reply(iter(items))
                     self.is_idle = True
                     return reply
+                case [b"invalid", reason]:
+                    self.is_idle = True
+                    return InvalidScript(f"ERR Error compiling script (new function): {_text(reason)}")
                 case [b"abort", reason]:
                     raise _aborted(_text(reason))
                 case _:

@@ -491,7 +491,8 @@ local function serve_one()
   local reply, problem
   if not cache[sha] then cache[sha], problem = compile(ask({ "code" })) end
   if problem then
-    cache[sha], reply = nil, { err = "ERR Error compiling script (new function): " .. problem }
+    cache[sha] = nil
+    return send(message({ "invalid", problem }))
   elseif action == "run" then
     reply = run(cache[sha], sha, keys, arguments, seed)
   end

@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 from gimmal.errors import ConfigError, Conflict
-from gimmal.gateway.lua import Interpreters, ScriptAborted, interpreters, is_read_only
+from gimmal.gateway.lua import Interpreters, InvalidScript, ScriptAborted, interpreters, is_read_only
 from gimmal.gateway.resp import Reply, ReplyError
 from tests.integration.waiting import wait_until
 from tests.slow import slow_after
@@ -81,6 +81,13 @@ def test_bytecode_is_not_loaded(run: Run) -> None:
 
     bytecode = LuaRuntime(encoding=None).eval("string.dump(function() return 1 end)")
     assert str(run(bytecode.decode("latin-1"))).startswith("ERR Error compiling script")
+
+
+def test_only_a_script_that_does_not_compile_is_invalid(run: Run, lua: Interpreters) -> None:
+    assert type(run("return redis.error_reply('ERR Error compiling a template')")) is ReplyError
+    workers = pids(lua)
+    assert type(run("return +")) is InvalidScript
+    assert (run("return 1"), pids(lua)) == (1, workers)
 
 
 def test_a_script_leaves_nothing_to_the_next(run: Run, lua: Interpreters) -> None:
@@ -365,7 +372,7 @@ def test_a_worker_has_nothing_of_the_gateway_and_is_replaced_if_it_dies(run: Run
 def test_a_spinning_worker_ends_with_a_killed_gateway() -> None:
     program = f"""if True:
         import asyncio
-        from {__name__} import Interpreters, pids, spinning
+        from {__name__} import Interpreters, InvalidScript, pids, spinning
         async def main():
             task = await spinning(lua := Interpreters(seconds_max=100))
             print(*pids(lua), flush=True)
