@@ -11,10 +11,11 @@ from gimmal.client.arguments import name_bytes, name_text
 from gimmal.client.commands import Key
 from gimmal.client.flows import Flow
 from gimmal.client.numbers import Duration, seconds
+from gimmal.client.queues.commands import schedule_command
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueShards
 from gimmal.errors import GimmalError, InvalidArgument, QueueNotFound, TooLarge
-from gimmal.store.queues.schedules import LIST_SCHEDULES, SCHEDULE, UNSCHEDULE
+from gimmal.store.queues.schedules import LIST_SCHEDULES, UNSCHEDULE
 from gimmal.timing.recurrence import Recurrence
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -53,7 +54,9 @@ def definition_of(name: Key, recurrence: Recurrence, options: DeliveryOptions, m
             f"headers and payload of a schedule take {len(payload)} bytes; "
             f"the limit is {limits.SCHEDULE_PAYLOAD_BYTES_MAX}"
         )
-    return SCHEDULE, schedule_name(name), tuple(recurrence), (payload, group_key, expires_ms, priority)
+    return schedule_command(
+        schedule_name(name), recurrence, payload=payload, group_key=group_key, expires_ms=expires_ms, priority=priority
+    )
 
 
 def schedule_name(name: Key) -> bytes:

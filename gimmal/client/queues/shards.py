@@ -21,11 +21,11 @@ from gimmal.client.arguments import DEFAULT_GROUP, QueueName, name_text
 from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow, with_role
+from gimmal.client.queues.commands import choose_command, create_group_command, declare_sibling_command
 from gimmal.errors import FeatureNotEnabled, GimmalError, GroupNotFound, QueueNotFound, QueueSettingsMismatch
 from gimmal.started import STARTED_AT
 from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING, LAYOUT, Chooser, Verdict
-from gimmal.store.queues.replay import CREATE_GROUP_SINCE
+from gimmal.store.queues.declaring import CHOOSE, LAYOUT, Chooser, Verdict
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
@@ -367,7 +367,7 @@ class QueueShards:
         if missing := [shard for shard in range(info.count) if shard not in info.shards]:
             command: Command = level_1_code, tuple(info.settings)
             if not info.is_of_level_1:
-                command = DECLARE_SIBLING, tuple(info.settings), (yield from self._groups_in_use())
+                command = declare_sibling_command(info.settings, groups=(yield from self._groups_in_use()))
             yield from self.call([(shard, command) for shard in missing])
             info.shards.update(missing)
         return info
@@ -401,8 +401,8 @@ class QueueShards:
 
     def _choose(self, given: Given, *, will_produce: bool, is_complete: bool = False) -> Flow[QueueInfo]:
         """Send CHOOSE, and log each difference."""
-        chooser = tuple(self._cache.chooser(is_complete=is_complete))
-        settings, is_provisional, differences = yield from self.call_first((CHOOSE, given, will_produce, chooser))
+        command = choose_command(given, will_produce=will_produce, chooser=self._cache.chooser(is_complete=is_complete))
+        settings, is_provisional, differences = yield from self.call_first(command)
         for place, stored, verdict in differences:
             row, value = TABLE[place], given[place]
             facts = self.name, row.name, row.shown(stored), row.shown(DEFAULTS[place] if value is None else value)
@@ -460,9 +460,7 @@ class QueueShards:
 
     def create_group(self, group: bytes, since_ms: int | None = None) -> Flow[tuple[QueueInfo, bool]]:
         """Create a consumer group in all shards; return whether one of them did not have it."""
-        command: Command = (
-            (queue_commands.CREATE_GROUP, group) if since_ms is None else (CREATE_GROUP_SINCE, group, since_ms)
-        )
+        command = create_group_command(group, since_ms=since_ms)
         is_new = False
         for _ in range(ATTEMPTS_MAX):
             info = yield from (
@@ -505,9 +503,7 @@ class QueueShards:
         if missing:
             yield from self.call([(shard, (queue_commands.DECLARE, tuple(newest.settings))) for shard in missing])
             groups = dict.fromkeys(group for description in found for group in description.groups)
-            yield from self.call(
-                [(shard, (queue_commands.CREATE_GROUP, group)) for shard in missing for group in groups]
-            )
+            yield from self.call([(shard, create_group_command(group)) for shard in missing for group in groups])
 
     # -- sending --------------------------------------------------------------------------------------------------
 

@@ -7,8 +7,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from gimmal.client.core.calls import Call, GatherCall
 from gimmal.client.deliveries import ProducedMessage, Receipt
 from gimmal.client.flows import Flow
+from gimmal.client.queues.commands import messages_command
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, shard_of
-from gimmal.client.queues.settle import revoked
+from gimmal.client.queues.settle import revoked, settle_command
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
 from gimmal.client.transactions.advisory_locks import AdvisoryLock
 from gimmal.client.transactions.commit import PlacedStep, check_size, commit, not_applied
@@ -25,7 +26,7 @@ from gimmal.errors import (
     Unavailable,
 )
 from gimmal.store.keys import CHECK
-from gimmal.store.queues.commands import ACK, PRODUCE
+from gimmal.store.queues.commands import ACK
 from gimmal.store.queues.peek import FIND_MESSAGES
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.types import Command
@@ -111,7 +112,8 @@ class TransactionBuffer:
     def produce(self, shards: QueueShards, options: DeliveryOptions, message: EncodedMessage) -> ProducedMessage:
         """Add a message for a queue. The commit finds its id only if the caller still has the result."""
         payload, group_key, dedup_id = message
-        self._charge((PRODUCE, b"", options, ((payload, group_key, dedup_id or bytes(ID_BYTES)),)))
+        longest = payload, group_key, dedup_id or bytes(ID_BYTES)
+        self._charge(_with_empty_key(messages_command((longest,), options=options)))
         result = ProducedMessage()
         self._messages.append(_Message(shards, options, message, weakref.ref(result)))
         return result
@@ -125,7 +127,7 @@ class TransactionBuffer:
                 "acknowledges must be from one shard of one queue"
             )
         if receipt not in self._acks:
-            self._charge((ACK, b"", *_ack_arguments(receipt)))
+            self._charge(_with_empty_key(settle_command((ACK,), [receipt])))
             self._acks[receipt] = shards
 
     def leave_room(self, step: Command) -> None:
@@ -142,7 +144,7 @@ class TransactionBuffer:
         if not (self._writes or self._messages or self._acks):
             yield from self.check_reads()
             return
-        acks = [shards.part(one.shard, (ACK, *_ack_arguments(one))) for one, shards in self._acks.items()]
+        acks = [shards.part(one.shard, settle_command((ACK,), [one])) for one, shards in self._acks.items()]
         for attempts_left in reversed(range(ATTEMPTS_MAX)):
             infos = yield from self._declare()
             for error in revoked(ACK, self._acks).values():
@@ -195,7 +197,7 @@ class TransactionBuffer:
                 dedup_id = dedup_id or new_id()
                 place = shards.partition(shard), shards.queue_name.key(shard)
                 lookups.setdefault(place, []).append(_Lookup(result, shard, dedup_id))
-            steps.append(shards.part(shard, (PRODUCE, options, ((payload, group_key, dedup_id),))))
+            steps.append(shards.part(shard, messages_command(((payload, group_key, dedup_id),), options=options)))
         return steps, lookups
 
 
@@ -219,5 +221,7 @@ def _find_ids(lookups: _Lookups) -> Flow[None]:
                 result._outcome = GimmalError("its queue does not remember it any more")
 
 
-def _ack_arguments(receipt: Receipt) -> tuple[object, ...]:
-    return receipt.group, receipt.client, ((receipt.number, receipt.token),)
+def _with_empty_key(command: Command) -> Command:
+    """Return a queue command in the shape that can be measured, before the commit has chosen its shard."""
+    code, *arguments = command
+    return code, b"", *arguments

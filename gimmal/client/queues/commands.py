@@ -1,0 +1,74 @@
+"""Builds the client's queue commands that have several arguments, so that no caller depends on their order.
+
+The commands lack the key of their shard, which `QueueShards.part` adds. Their rows in `gimmal.store.queues` say what
+the arguments mean. Those that settle deliveries are in `gimmal.client.queues.settle`.
+"""
+
+from gimmal.store.queues.commands import (
+    CANCEL,
+    CONSUME,
+    CREATE_GROUP,
+    DEAD_LETTERS,
+    PRODUCE,
+    PURGE_DEAD_LETTERS,
+    REDRIVE,
+)
+from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING, Chooser
+from gimmal.store.queues.peek import GET_MESSAGE, PEEK
+from gimmal.store.queues.replay import CREATE_GROUP_SINCE, READ_RETAINED
+from gimmal.store.queues.schedules import SCHEDULE
+from gimmal.timing.recurrence import Recurrence
+from gimmal.types import Command
+from gimmal.wire.queue_settings import Given, Settings
+
+
+def choose_command(given: Given, *, will_produce: bool, chooser: Chooser) -> Command:
+    return CHOOSE, given, will_produce, tuple(chooser)
+
+
+def declare_sibling_command(settings: Settings, *, groups: tuple[bytes, ...]) -> Command:
+    return DECLARE_SIBLING, tuple(settings), groups
+
+
+def create_group_command(group: bytes, *, since_ms: int | None = None) -> Command:
+    return (CREATE_GROUP, group) if since_ms is None else (CREATE_GROUP_SINCE, group, since_ms)
+
+
+def messages_command(messages: tuple[tuple[bytes, bytes, bytes], ...], *, options: tuple[int, int, int]) -> Command:
+    return PRODUCE, options, messages
+
+
+def schedule_command(
+    name: bytes, recurrence: Recurrence, *, payload: bytes, group_key: bytes, expires_ms: int, priority: int
+) -> Command:
+    return SCHEDULE, name, tuple(recurrence), (payload, group_key, expires_ms, priority)
+
+
+def consume_command(
+    group: bytes, *, client: bytes, consumer: bytes, request: int, count: int, wait_ms: int, lease_ms: int, credit: int
+) -> Command:
+    return CONSUME, group, (client, consumer), request, (count, wait_ms, lease_ms, credit)
+
+
+def cancel_consume_command(group: bytes, *, client: bytes, request: int) -> Command:
+    return CANCEL, group, client, request
+
+
+def peek_command(group: bytes, *, state: int | None, skip: int, limit: int) -> Command:
+    return PEEK, group, state, skip, limit
+
+
+def get_message_command(group: bytes, *, number: int) -> Command:
+    return GET_MESSAGE, group, number
+
+
+def read_retained_command(*, after: int, limit: int) -> Command:
+    return READ_RETAINED, after, limit
+
+
+def dead_letters_command(group: bytes, *, after: int, limit: int) -> Command:
+    return DEAD_LETTERS, group, after, limit
+
+
+def end_dead_letters_command(group: bytes, *, requeue: bool, limit: int) -> Command:
+    return REDRIVE if requeue else PURGE_DEAD_LETTERS, group, limit
