@@ -49,7 +49,7 @@ def test_a_package_runs_the_first_example(kind: str, packages: dict[str, Path], 
     run(sys.executable, "-m", "pip", "--python", python, "install", "--no-compile", packages[kind])
 
     blocks = blocks_of((ROOT / "README.md").read_text(encoding="utf-8"))
-    example = next(block.text for block in blocks if block.tag == "python")
+    example = next(block.text for block in blocks if block.tag == "python" and not block.file)
     printed = re.findall(r"print\(.*\)  # (.*)", example)
     assert printed
     assert run(python, "-W", "error", "-c", example, directory=tmp_path).splitlines() == printed
