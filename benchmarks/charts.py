@@ -1,4 +1,4 @@
-"""Copies the reports of `make bench` into docs/explanation/performance.md, and draws its charts from its tables."""
+"""Copies the reports of `make bench` into docs/explanation/benchmarks.md, and derives its charts and its summary."""
 
 import argparse
 import hashlib
@@ -13,12 +13,43 @@ from benchmarks.pages import BLUE, DOCS, GREEN, GREY, RED, drawing, replace_sect
 
 Table: TypeAlias = list[dict[str, str]]
 
-PAGE = DOCS / "explanation" / "performance.md"
+PAGE = DOCS / "explanation" / "benchmarks.md"
+SUMMARY_PAGE = PAGE.with_name("performance.md")
 SECTIONS = ("Workers", "Keys", "Queues", "Channels", "Storage", "Failover")
 
 _FIGURE = re.compile(r"([\d,.]+) ?(/s|us|ms|s)")
 _SECONDS = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
 _STYLES = ((RED, "o"), (BLUE, "s"), ("#c98a1b", "D"), (GREY, "^"), (GREEN, "v"))
+
+_SUMMARY = {
+    "`gimmal worker` with a backlog": ("Jobs", "worker with a backlog", "dramatiq"),
+    "a queue consumer": ("Workers", "start_consumer", "jetstream"),
+    "a queue consumer, on disk": ("Workers", "start_consumer, on disk", "jetstream"),
+    "a Celery worker with a backlog": ("Workers", "Celery worker with a backlog", "redis-single"),
+    "Celery with one sender and results": ("Workers", "Celery, one sender, with results", "redis-single"),
+    "enqueue one message at a time": ("Queues", "produce, serial", "jetstream"),
+    "reads from 200 asyncio tasks": ("Keys", "asyncio GET, 200 tasks", "glide"),
+    "writes from 200 asyncio tasks": ("Keys", "asyncio SET, 200 tasks", "glide"),
+    "one read at a time": ("Keys", "serial GET", "redis-single"),
+    "one replicated write at a time": ("Keys", "serial SET, WAIT", "redis"),
+    "90 % reads from 24 processes": ("As in production", "90 % GET, 10 % SET, 24 processes: default", "redis"),
+    "writes in batches of 100 keys": ("Keys", "set_many of 100", "redis-single"),
+    "a transaction on three partitions": (
+        "Transactions, hashes and sorted sets",
+        "transaction on three partitions",
+        "redis-single",
+    ),
+    "publishing from 200 asyncio tasks": ("Channels", "publish, 200 tasks", "redis-single"),
+}
+"""The section, the row and the other system for each line of the summary."""
+
+_SYSTEMS = {
+    "dramatiq": "dramatiq on Redis",
+    "glide": "Redis Cluster with valkey-glide",
+    "jetstream": "NATS JetStream",
+    "redis": "Redis Cluster",
+    "redis-single": "one Redis server",
+}
 
 
 def image_of(section: str) -> Path:
@@ -54,6 +85,18 @@ def ratios_of(row: dict[str, str]) -> dict[str, float]:
     times = {name: time for name, cell in row.items() if (time := seconds_of(cell)) and not name.endswith("-floor")}
     own = times.pop("gimmal", None)
     return {name: time / own for name, time in times.items()} if own else {}
+
+
+def summary() -> str:
+    """Return the table of the rows that matter most."""
+    lines = []
+    for workload, (section, title, system) in _SUMMARY.items():
+        (row,) = (row for row in table_of(section) if row["row"] == title)
+        ratio = ratios_of(row)[system]
+        verdict = f"{ratio:.1f} times as fast" if ratio >= 1 else f"**{1 / ratio:.1f} times slower**"
+        own, other = (row[name].replace(" us", " \N{MICRO SIGN}s") for name in ("gimmal", system))
+        lines.append((workload, own, f"{_SYSTEMS[system]}: {other}", verdict))
+    return markdown_table(("workload", "gimmal", "compared with", "gimmal is"), lines)
 
 
 def draw_ratios(panel: Any, table: Table) -> None:
@@ -105,11 +148,12 @@ def copy_report(report: Path) -> None:
 
 
 def main() -> None:
-    """Copy the reports of the command line, and write all charts."""
+    """Copy the reports of the command line, and write the summary and all charts."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.charts", description=__doc__)
     parser.add_argument("reports", nargs="*", type=Path, metavar="REPORT", help="a .md file in benchmarks/results")
     for report in parser.parse_args().reports:
         copy_report(report)
+    replace_section(SUMMARY_PAGE, "summary", summary())
     for section in SECTIONS:
         table = table_of(section)
         is_failover = section == "Failover"

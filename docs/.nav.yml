@@ -46,6 +46,7 @@ nav:
       - explanation/guarantees.md
       - explanation/comparison.md
       - explanation/performance.md
+      - explanation/benchmarks.md
       - explanation/placement.md
       - explanation/replication.md
       - explanation/failures.md

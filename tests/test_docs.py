@@ -114,6 +114,7 @@ def test_the_charts_show_the_present_tables() -> None:
     for section in charts.SECTIONS:
         image = charts.image_of(section).read_text(encoding="utf-8")
         assert charts.stamp_of(charts.table_of(section)) in image, "run: python -m benchmarks.charts"
+    assert charts.summary() in charts.SUMMARY_PAGE.read_text(encoding="utf-8"), "run: python -m benchmarks.charts"
 
 
 def test_what_a_source_distribution_includes_is_there() -> None:
