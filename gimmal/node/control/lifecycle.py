@@ -130,7 +130,7 @@ class NodeLifecycle:
         self.incarnation = 0  # 0 while the node is not registered
         self.loaded_percent: int | None = 0 if config.stores_replicas else None
         self.me = registration_of(config, meta.uuid, meta.voter)
-        self.meta_client = MetaClient(self._contact_addresses, rng, now)
+        self.meta_client = MetaClient(self.contact_addresses, rng, now)
         self.voter_search = VoterSearch(meta, self.me.peer, config.join, now)
         self.join_responder: JoinResponder | None = None  # None exactly while `cluster` is empty
         self._config = config
@@ -552,7 +552,7 @@ class NodeLifecycle:
         self._event_log.log("info", f"node {self.me.name} was registered as incarnation {incarnation}")
         return [Registered(incarnation)]
 
-    def _contact_addresses(self) -> Sequence[str]:
+    def contact_addresses(self) -> Sequence[str]:
         """Return the peer addresses to ask for the leader of the meta group, voters first."""
         if self._meta.is_leader:
             return (self.me.peer,)  # so a single voter always reaches itself

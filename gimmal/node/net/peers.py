@@ -322,9 +322,9 @@ class PeerLinks:
                 return f"{peer.address} is not the peer address of a node of this protocol version"
         return ""
 
-    def count_connected(self) -> int:
-        """Return the number of links whose handshake has succeeded."""
-        return sum(peer.is_connected for peer in self._peer_by_address.values())
+    def count_connected(self, addresses: set[str]) -> int:
+        """Return the number of links to these addresses whose handshake has succeeded."""
+        return sum(peer.is_connected for peer in self._peer_by_address.values() if peer.address in addresses)
 
     # -- links ------------------------------------------------------------------------------------------------
 

@@ -225,6 +225,21 @@ def test_a_node_tells_a_wrong_address_from_missing_nodes(tmp_path: Path) -> None
             wait_until(lambda: nowhere in str(second.status().get("link_problem")), "it names its address")
 
 
+@pytest.mark.slow
+def test_a_voter_expects_no_reply_from_a_node_that_it_only_answers(tmp_path: Path) -> None:
+    peers = free_addresses(3)
+    common = "--expect=3", "--partitions=4", f"--join={','.join(peers)}"
+    flags = [
+        (f"--name=n{at}", f"--peer={peer}", f"--data-dir={tmp_path / str(at)}", *common)
+        for at, peer in enumerate(peers)
+    ]
+    with node(tmp_path, *flags[0]) as voter, node(tmp_path, *flags[1]), node(tmp_path, *flags[2]):
+        voter.wait_until_serving()
+    with node(tmp_path, *flags[0]) as voter, node(tmp_path, "--name=other", *common) as other:
+        wait_until(lambda: "node other joins cluster" in other.log(), "the voter has answered")
+        assert voter.status()["link_problem"] == ""
+
+
 # --- one cluster, never two
 
 
