@@ -6,6 +6,7 @@ they run. The later release is a copy of this code with a new write: `tests.inte
 
 import json
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import pytest
+import redis
 
 import gimmal
 from gimmal import Client, cli, version
@@ -24,11 +26,13 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.client.admin.restore import restore_backup
 from gimmal.errors import FeatureNotEnabled, GimmalError
 from gimmal.system import interpreter
+from gimmal.system.ports import free_ports
 from gimmal.testing import CounterLedger, LocalCluster, QueueLedger, SetLedger, TransactionLedger
-from tests.integration import next_release
+from tests.integration import next_release, upgrade_data
 from tests.integration.earlier_code import export_package
 from tests.integration.waiting import PATIENCE_S, wait_until
 
+_PARTITIONS = 16
 _ROUNDS_PER_STEP = 10
 _UPGRADE_FROM = "3e2fcb1a"
 """The tag or the commit of the release before this one, 0.2.0."""
@@ -43,6 +47,14 @@ class Code(NamedTuple):
     def for_new_nodes(self) -> AbstractContextManager[object]:
         """Let `LocalCluster` start nodes with this code. It gives them the package in which `interpreter` is."""
         return patch.object(interpreter, "__file__", str(self.root / "gimmal" / "system" / "interpreter.py"))
+
+    def start(self, *arguments: str | Path, **options: Any) -> subprocess.Popen[bytes]:
+        """Start Python with this code."""
+        environment = os.environ | {"PYTHONPATH": str(self.root)}
+        return subprocess.Popen([sys.executable, "-P", *arguments], env=environment, **options)
+
+    def run(self, *arguments: str | Path) -> None:
+        assert self.start(*arguments).wait() == 0
 
 
 PRESENT = Code(Path(gimmal.__file__).parents[1], gimmal.__version__)
@@ -76,6 +88,10 @@ class Load:
         count = len(self.rounds()) + _ROUNDS_PER_STEP
         wait_until(lambda: len(self.rounds()) >= count, f"the client of {self._code.version} has {count} rounds", 60)
 
+    def pause_or_resume(self) -> None:
+        assert self._process.stdin is not None
+        os.write(self._process.stdin.fileno(), b".")
+
     def finish(self) -> list[dict[str, Any]]:
         """Let the client end after its round, and return all rounds."""
         self._process.communicate(timeout=PATIENCE_S)
@@ -84,16 +100,46 @@ class Load:
 
 @contextmanager
 def load_of(code: Code, seeds: str, output: Path) -> Iterator[Load]:
-    command = [sys.executable, "-P", str(Path(__file__).with_name("upgrade_client.py")), seeds, output.name]
-    environment = os.environ | {"PYTHONPATH": str(code.root)}
+    program = Path(__file__).with_name("upgrade_client.py")
     with (
         output.open("wb") as file,
-        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=file, env=environment) as process,
+        code.start(program, seeds, output.name, stdin=subprocess.PIPE, stdout=file) as process,
     ):
         try:
             yield Load(code, process, output)
         finally:
             process.kill()
+
+
+@contextmanager
+def gateway_of(code: Code, seeds: str) -> Iterator[redis.Redis]:
+    """Yield a client of a new Redis gateway. Only that has streams and numbered databases."""
+    (port,) = free_ports(1)
+    with code.start("-m", "gimmal", "redis", "--listen", f"127.0.0.1:{port}", "--seeds", seeds) as process:
+        try:
+            wait_until(lambda: _is_listening(port), "the gateway listens")
+            with redis.Redis("127.0.0.1", port, db=1, socket_timeout=PATIENCE_S) as client:
+                yield client
+        finally:
+            process.kill()
+
+
+def _is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def write_resting_data(cluster: LocalCluster, code: Code) -> None:
+    code.run(upgrade_data.__file__, cluster.seeds)
+    with gateway_of(code, cluster.seeds) as client:
+        client.xadd("stream", {"field": "value"}, id="7-1")
+
+
+def check_resting_data(cluster: LocalCluster) -> None:
+    with cluster.connect(timeout=PATIENCE_S) as db:
+        upgrade_data.check(db)
+    with gateway_of(PRESENT, cluster.seeds) as client:
+        assert client.xrange("stream") == [(b"7-1", {b"field": b"value"})]
 
 
 def replace(cluster: LocalCluster, name: str, code: Code) -> None:
@@ -119,6 +165,17 @@ def check_nodes(cluster: LocalCluster) -> None:
         assert [line for line in lines if "malformed" in line or "damaged" in line] == []
 
 
+def check_replicas(cluster: LocalCluster) -> None:
+    """Check that the replicas of all partitions are equal, as soon as the writes have ended."""
+
+    def are_equal() -> bool:
+        copies = cluster.compare_replicas()
+        assert not copies.differing
+        return copies.equal == _PARTITIONS
+
+    wait_until(are_equal, "all replicas have the last entries")
+
+
 def check_data(db: Client, rounds: list[dict[str, Any]]) -> None:
     """Check that the cluster has each acknowledged write once."""
     elements, counter, field, transfers = SetLedger(), CounterLedger(), CounterLedger(), TransactionLedger()
@@ -130,6 +187,8 @@ def check_data(db: Client, rounds: list[dict[str, Any]]) -> None:
         transfers.committed(one["element"])
     elements.check(db.get_many(list(db.scan("key:"))).values()).raise_if_wrong()
     elements.check(db.smembers("set")).raise_if_wrong()
+    elements.check(db.zrange("scores", 0, -1)).raise_if_wrong()
+    assert sorted(db.lrange("list", 0, -1)) == sorted(one["element"] for one in rounds)
     counter.check(db.get("counter")).raise_if_wrong()
     field.check(db.hget("hash", "field")).raise_if_wrong()
     counts = db.get_many(list(db.scan("receipt:")))
@@ -159,7 +218,9 @@ class Upgrade:
 
     def __init__(self, stack: ExitStack, old: Code, new: Code, directory: Path) -> None:
         with old.for_new_nodes():
-            self.cluster = stack.enter_context(LocalCluster(3, partitions=16, data_dir=True, network_faults=False))
+            self.cluster = stack.enter_context(
+                LocalCluster(3, partitions=_PARTITIONS, data_dir=True, network_faults=False)
+            )
         self._loads = [
             stack.enter_context(load_of(code, self.cluster.seeds, directory / f"{name} client"))
             for name, code in (("old", old), ("new", new))
@@ -178,46 +239,59 @@ class Upgrade:
         self._versions[name] = code.version
         self.run_load()
 
-    def finish(self) -> int:
-        """End the load, check the data and the nodes, and return the number of rounds."""
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Let the clients rest after their rounds. They stay connected."""
+        for load in self._loads:
+            load.pause_or_resume()
+        yield
+        for load in self._loads:
+            load.pause_or_resume()
+
+    def finish(self) -> str:
+        """End the load, check the data and the nodes, and return a summary."""
         cluster = self.cluster
         rounds = [one for load in self._loads for one in load.finish()]
         cluster.wait_balanced()
         with cluster.connect(timeout=PATIENCE_S) as db:
             check_data(db, rounds)
             check_queue(db, rounds)
-        wait_until(lambda: not cluster.compare_replicas().unsettled, "all replicas have the last entries")
-        copies = cluster.compare_replicas()
-        assert (copies.equal, list(copies.differing)) == (16, [])
+        check_replicas(cluster)
         check_nodes(cluster)
-        return len(rounds)
+        unanswered = sum(one["unanswered"] for one in rounds)
+        return f"{len(rounds)} rounds of all kinds of writes, {unanswered} publishes without a reply, no other error"
 
 
 def check_backups(cluster: LocalCluster, old: Code, file: Path) -> None:
     """Check that each release backs up a cluster with nodes of both, and that the other one accepts the file."""
-
-    def backup(code: Code, *options: str) -> None:
-        command = sys.executable, "-P", "-m", "gimmal", "backup", str(file), *options
-        subprocess.run(command, env=os.environ | {"PYTHONPATH": str(code.root)}, check=True)
-
     for writer, reader in ((PRESENT, old), (old, PRESENT)):
-        backup(writer, "--seeds", cluster.seeds)
-        backup(reader, "--check")
+        writer.run("-m", "gimmal", "backup", file, "--seeds", cluster.seeds)
+        reader.run("-m", "gimmal", "backup", file, "--check")
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, report: Callable[[str], None]) -> None:
     with ExitStack() as stack:
         upgrade = Upgrade(stack, old, PRESENT, tmp_path)
+        with upgrade.paused():
+            write_resting_data(upgrade.cluster, old)
+            upgrade.cluster.wait_balanced()  # a backup of 0.2.0 may be incomplete if leaders change
+            old.run("-m", "gimmal", "backup", tmp_path / "old backup", "--seeds", upgrade.cluster.seeds)
         for name, code in (("n1", PRESENT), ("n2", PRESENT), ("n2", old), ("n2", PRESENT), ("n3", PRESENT)):
             upgrade.install(name, code)
             if name == "n1":
                 check_backups(upgrade.cluster, old, tmp_path / "backup")
+        with upgrade.paused():
+            check_replicas(upgrade.cluster)
         assert cli.main(["features", "--enable", str(version.FEATURE_LEVEL), "--seeds", upgrade.cluster.seeds]) == 0
         upgrade.run_load()
-        rounds = upgrade.finish()
-    report(f"upgrade from {old.version} to {PRESENT.version}: {rounds} rounds of all kinds of writes, no error")
+        summary = upgrade.finish()
+        check_resting_data(upgrade.cluster)
+    with LocalCluster(1, partitions=4) as restored:
+        assert cli.main(["restore", str(tmp_path / "old backup"), "--seeds", restored.seeds]) == 0
+        check_resting_data(restored)
+    report(f"upgrade from {old.version} to {PRESENT.version}: {summary}")
 
 
 @pytest.fixture(scope="module")
@@ -268,11 +342,11 @@ def test_a_new_write_works_only_after_the_upgrade_and_the_step_of_the_operator(
             cluster.start("n3")
         cluster.wait_healthy()
         upgrade.run_load()
-        rounds = upgrade.finish()
+        summary = upgrade.finish()
         assert db.get_many(_KEYS) == dict.fromkeys(_KEYS, 10) | {_KEYS[0]: 20}
         assert db.ttl(_KEYS[0])
         check_backup_needs_its_level(db, tmp_path / "backup")
-    report(f"upgrade to feature level {next_release.LEVEL}: {rounds} rounds of all kinds of writes, no error")
+    report(f"upgrade to feature level {next_release.LEVEL}: {summary}")
 
 
 def check_no_way_back(cluster: LocalCluster, name: str) -> None:

@@ -2,14 +2,15 @@
 
 It prints its version, and then one line of JSON for each round, when all calls of the round have returned. It ends with
 the first error: a rolling upgrade must cause none. It uses only the public API, because earlier releases run it too.
+One byte of input pauses it after its round, and the next one lets it continue.
 """
 
 import itertools
 import json
+import os
 import select
 import sys
 import time
-from contextlib import suppress
 from typing import Any
 
 import gimmal
@@ -24,6 +25,8 @@ def _round(db: gimmal.Client, element: str, number: int) -> dict[str, Any]:
     begun_at = time.monotonic()
     counter = db.incr("counter"), begun_at, time.monotonic()
     assert db.sadd("set", element) == 1, "the write was applied twice"
+    assert db.zincrby("scores", 1, element) == 1, "the write was applied twice"
+    db.rpush("list", element)
     begun_at = time.monotonic()
     field = db.hincrby("hash", "field"), begun_at, time.monotonic()
     amounts = {f"account:{number % _ACCOUNTS}": -number, f"account:{(number + 1) % _ACCOUNTS}": number}
@@ -43,19 +46,24 @@ def _round(db: gimmal.Client, element: str, number: int) -> dict[str, Any]:
     return {"counter": counter, "field": field, "amounts": amounts, "produced": produced, "consumed": consumed}
 
 
-def _echo(db: gimmal.Client, subscription: gimmal.Subscription, channel: str, last: int) -> int:
-    """Publish the numbers after `last` until one arrives, and return it. A change of leader may lose messages."""
-    number = last
+def _echo(db: gimmal.Client, subscription: gimmal.Subscription, channel: str, last: int) -> tuple[int, int]:
+    """Publish the numbers after `last` until one arrives; return it, and how many calls got no reply.
+
+    A change of leader may lose messages. The client never repeats a `publish`, so this is the one call that may fail.
+    """
+    number, unanswered = last, 0
     while True:
         number += 1
-        with suppress(gimmal.OperationTimeout):
+        try:
             db.publish(channel, number)
+        except gimmal.OperationTimeout:
+            unanswered += 1
         while (item := subscription.get(timeout=1.0)) is not None:
             if isinstance(item, gimmal.ChannelMessage):
                 assert item.payload > last, "the message has arrived twice, or out of order"
                 last = item.payload
                 if last == number:
-                    return number
+                    return number, unanswered
 
 
 def main(seeds: str, name: str) -> None:
@@ -63,10 +71,10 @@ def main(seeds: str, name: str) -> None:
     with gimmal.connect(seeds, timeout=_TIMEOUT_S) as db, db.subscribe(name) as subscription:
         published = 0
         for number in itertools.count():
-            published = _echo(db, subscription, name, published)
+            published, unanswered = _echo(db, subscription, name, published)
             element = f"{name}-{number}"
-            print(json.dumps({"element": element, **_round(db, element, number)}), flush=True)
-            if select.select([sys.stdin], [], [], _PAUSE_S)[0]:
+            print(json.dumps({"element": element, "unanswered": unanswered, **_round(db, element, number)}), flush=True)
+            if select.select([sys.stdin], [], [], _PAUSE_S)[0] and not (os.read(0, 1) and os.read(0, 1)):
                 return
 
 
