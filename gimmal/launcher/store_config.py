@@ -1,4 +1,7 @@
-"""Writes and reads the node's configuration in a directory of `gimmal.open`. The caller holds `node.lock`."""
+"""Sets up the node of a local store (`gimmal.open`): creates or loads its settings and cluster key, and picks ports.
+
+The caller holds `node.lock`.
+"""
 
 import re
 from contextlib import suppress

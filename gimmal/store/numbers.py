@@ -1,4 +1,6 @@
-"""Sequence numbers: a partition derives key versions, message ids and fencing tokens from its log position.
+"""A partition's numbering of key versions, message ids and fencing tokens, and its history of leader epochs.
+
+The numbers are derived from the position in the log.
 
 Clients keep these numbers, so they must never decrease. A restore therefore jumps past the highest one in its backup,
 with SKIP_NUMBERS. NOOP, the first entry of each leader epoch, is defined here too.

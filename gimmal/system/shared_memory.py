@@ -1,4 +1,4 @@
-"""Memory that one process creates and others of its account map, and a flag in it that ends with that process.
+"""Shared memory between the processes of one account, with a flag that tells whether its creator is alive.
 
 The memory is a sealed memfd rather than a file. Nobody can delete or truncate it, and it needs no disk. So an access
 never raises SIGBUS. Other processes find it by its name, among the descriptors of its creator.

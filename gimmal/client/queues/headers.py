@@ -1,4 +1,4 @@
-"""Stores the headers of a message in front of its payload. Nodes do not read either.
+"""Encodes and decodes the headers of a queue message, in front of its payload. Nodes do not read either.
 
     0xC1, length u16, headers as a msgpack map, payload
 

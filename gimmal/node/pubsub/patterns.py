@@ -1,4 +1,4 @@
-"""Compares channel names with all patterns of a node at once, by the rules of Redis (`PSUBSCRIBE`).
+"""Glob matching for pub/sub: finds all subscribed patterns that match a channel, by Redis's rules (`PSUBSCRIBE`).
 
 `*` stands for any bytes, `?` for one, `[a-c]` for one of several, `[^a-c]` for any other. A backslash escapes the next
 byte. Every byte string is a pattern.

@@ -1,4 +1,4 @@
-"""Creates a queue, and decides whose settings apply when clients and operators disagree (decision 0048).
+"""A partition's command handlers that create a queue and resolve conflicts over its settings (decision 0048).
 
 These commands need feature level 2.
 
