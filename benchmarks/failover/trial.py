@@ -3,6 +3,7 @@
 A gap is the time between two acknowledged writes of one writer, so it includes the 5 ms between its writes.
 """
 
+import random
 import threading
 import time
 from collections.abc import Sequence
@@ -92,6 +93,7 @@ def run_trial(cluster: Cluster, fault: Fault, index: int, *, hits_meta_leader: b
         running = [pool.submit(writer.write, stop) for writer in writers]
         try:
             wait_until(is_steady, "writes are steady before the fault", 20.0)
+            time.sleep(random.Random(index).random())  # so that faults do not fall into step with the nodes' probes
             failed_at = time.monotonic()
             cluster.inject(fault, victim)
             time.sleep(STEADY_S + 1.0)
