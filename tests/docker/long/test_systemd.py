@@ -46,7 +46,7 @@ class Machine(NamedTuple):
         return docker("exec", self.container, "sh", "-ec", f"cd /opt; PATH=$PATH:/opt/gimmal/bin; {script}")
 
     def wait_for(self, command: str) -> None:
-        wait_until(lambda: self.run(f"{command} >/dev/null || echo failed") == "", command, patience_s=180)
+        wait_until(lambda: self.run(f"({command}) >/dev/null || echo failed") == "", command, patience_s=180)
 
 
 @pytest.fixture(scope="module")
