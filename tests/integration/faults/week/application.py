@@ -5,6 +5,7 @@ VERSION chooses the release: the second one adds a field and a job. The shop cha
 
 import hashlib
 import os
+import signal
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -74,6 +75,16 @@ def send_mail(name: str, body: bytes) -> None:
     """The job of RQ."""
     assert body == payload_of(name)
     journal.add("mailed", name)
+    if stop_request(worker := os.getppid()).exists():
+        os.kill(worker, signal.SIGTERM)
+
+
+def stop_request(worker_pid: int) -> Path:
+    """Return the file that lets a worker of RQ get its SIGTERM during its next job.
+
+    Between two jobs, RQ exits at once, and never runs a job that it is just fetching. It does the same on Redis.
+    """
+    return Path(f"stop-{worker_pid}")
 
 
 def call_bank(order: Order) -> None:

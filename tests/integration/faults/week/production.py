@@ -110,6 +110,7 @@ class Production(Site):
         self._subscribe()
         self._changing_workers = threading.Lock()
         self._has_workers = False
+        self._has_webs = True
         self._workers = self._services.enter_context(ExitStack())
         self._webs = [self._services.enter_context(ExitStack()) for _ in range(2)]
         self.start_workers()
@@ -137,6 +138,7 @@ class Production(Site):
             self._workers.close()
 
     def stop_webs(self) -> None:
+        self._has_webs = False
         for web in self._webs:
             web.close()
 
@@ -165,7 +167,10 @@ class Production(Site):
         with self._process("rq", "rq.cli", "worker", f"--config={application.__name__}") as process:
             yield
             assert process.poll() is None, "the worker of RQ has exited by itself: see rq.log"
-            process.terminate()
+            if self._has_webs:
+                (self.directory / application.stop_request(process.pid)).touch()
+            else:  # no job will come
+                process.terminate()
 
     @contextmanager
     def _process(self, name: str, *arguments: str) -> Iterator["subprocess.Popen[bytes]"]:
