@@ -197,8 +197,8 @@ class MemoryLimiter(Component):
     def replicas_max(self, count: int) -> int:
         """Return how many replicas the node has room for. It has `count` now: others are expected to be as large."""
         used = self.used
-        least = min(count, 1)  # 0 would keep even repairs away, as for a full disk
-        return min(PARTITIONS_MAX, max(least, int(count * _FULL / used))) if used else PARTITIONS_MAX
+        # Never 0, also before the first replica is complete: that would keep even repairs away, as for a full disk.
+        return min(PARTITIONS_MAX, max(1, int(count * _FULL / used))) if used else PARTITIONS_MAX
 
     @property
     def restore_percent(self) -> int:

@@ -36,6 +36,14 @@ def test_a_node_has_room_for_replicas_up_to_90_percent_of_a_limit(limits: Memory
     assert found == [replicas_max, replicas_max], "the limits count all replicas"
 
 
+def test_a_node_whose_first_replicas_are_incomplete_does_not_look_like_a_full_disk() -> None:
+    planes = DataPlanes(memory=MemoryLimits(max_entries=1_000))
+    planes.run(0.1)
+    planes.call("n1", set_(b"key", pack_value(1)))
+    planes.run(0.1)
+    assert planes["n2"].serving.components.memory.replicas_max(count=0) > 0
+
+
 def test_the_leader_of_the_meta_group_knows_the_room_of_all_nodes() -> None:
     leader = Leader()
     for name, replicas_max in (("d", 5), ("c", 7), ("d", 4)):
