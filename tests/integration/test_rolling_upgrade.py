@@ -258,8 +258,7 @@ class Upgrade:
             check_queue(db, rounds)
         check_replicas(cluster)
         check_nodes(cluster)
-        unanswered = sum(one["unanswered"] for one in rounds)
-        return f"{len(rounds)} rounds of all kinds of writes, {unanswered} publishes without a reply, no other error"
+        return f"{len(rounds)} rounds of all kinds of writes, no failed call"
 
 
 def check_backups(cluster: LocalCluster, old: Code, file: Path) -> None:

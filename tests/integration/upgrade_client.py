@@ -46,24 +46,18 @@ def _round(db: gimmal.Client, element: str, number: int) -> dict[str, Any]:
     return {"counter": counter, "field": field, "amounts": amounts, "produced": produced, "consumed": consumed}
 
 
-def _echo(db: gimmal.Client, subscription: gimmal.Subscription, channel: str, last: int) -> tuple[int, int]:
-    """Publish the numbers after `last` until one arrives; return it, and how many calls got no reply.
-
-    A change of leader may lose messages. The client never repeats a `publish`, so this is the one call that may fail.
-    """
-    number, unanswered = last, 0
+def _echo(db: gimmal.Client, subscription: gimmal.Subscription, channel: str, last: int) -> int:
+    """Publish the numbers after `last` until one arrives, and return it. A change of leader may lose messages."""
+    number = last
     while True:
         number += 1
-        try:
-            db.publish(channel, number)
-        except gimmal.OperationTimeout:
-            unanswered += 1
+        db.publish(channel, number)
         while (item := subscription.get(timeout=1.0)) is not None:
             if isinstance(item, gimmal.ChannelMessage):
                 assert item.payload > last, "the message has arrived twice, or out of order"
                 last = item.payload
                 if last == number:
-                    return number, unanswered
+                    return number
 
 
 def main(seeds: str, name: str) -> None:
@@ -71,9 +65,9 @@ def main(seeds: str, name: str) -> None:
     with gimmal.connect(seeds, timeout=_TIMEOUT_S) as db, db.subscribe(name) as subscription:
         published = 0
         for number in itertools.count():
-            published, unanswered = _echo(db, subscription, name, published)
+            published = _echo(db, subscription, name, published)
             element = f"{name}-{number}"
-            print(json.dumps({"element": element, "unanswered": unanswered, **_round(db, element, number)}), flush=True)
+            print(json.dumps({"element": element, **_round(db, element, number)}), flush=True)
             if select.select([sys.stdin], [], [], _PAUSE_S)[0] and not (os.read(0, 1) and os.read(0, 1)):
                 return
 
