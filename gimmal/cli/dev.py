@@ -234,8 +234,9 @@ class _Restarter:
             starts_at[name] = time.monotonic() + after_s
             plan = f"; it starts again in {after_s:g} s" if after_s < math.inf else ""
             self._report(name, None, f"has exited{plan}")
-            if (last := cluster.log_tail(name).rpartition("\n")[2]) and not last[0].isdigit():
-                print_problem(f"{name}: {last}")  # log lines begin with their date, the error of a command does not
+            if (cluster.exit_status(name) or 0) > 0:  # a command that fails prints its error last
+                error = cluster.log_tail(name).rpartition("\n")[2]
+                print_problem(f"{name}: {error}")
         for name in [name for name, at in starts_at.items() if at <= time.monotonic()]:
             del starts_at[name]
             cluster.restart(name)

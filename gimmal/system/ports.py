@@ -30,6 +30,10 @@ class NodeAddresses(NamedTuple):
         """Return the addresses that are set."""
         return {setting: address for setting, address in self._asdict().items() if address}
 
+    def ports(self) -> list[int]:
+        """Return the ports of the addresses that are set."""
+        return [int(address.rpartition(":")[2]) for address in self.by_setting().values()]
+
 
 def free_places(count: int, *, http: bool = False) -> list[NodeAddresses]:
     """Return free addresses for `count` nodes."""

@@ -37,7 +37,7 @@ from gimmal.security.access_text import with_key
 from gimmal.security.key_files import client_key_text, cluster_key_text, write_new
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, check_name
 from gimmal.system.calls import wait_until_stopped
-from gimmal.system.ports import NodeAddresses, free_places
+from gimmal.system.ports import NodeAddresses, can_listen, free_places
 from gimmal.testing.node_checks import NodeChecks, check_left
 from gimmal.testing.places import places_from
 from gimmal.testing.processes import ProcessGroup
@@ -61,19 +61,15 @@ class NodeLogs:
         file = self.file(name)
         return file.read_text(errors="backslashreplace") if file.exists() else ""
 
-    def tail(self, name: str, lines: int = _TAIL_LINES) -> str:
-        """Return the last lines of the log of a node."""
-        return tail_of(self.read(name), lines)
-
     def shown(self, name: str) -> str:
         """Return the end of a log, for error messages."""
-        tail = self.tail(name)
+        tail = tail_of(self.read(name))
         return f"its log ends with:\n{tail}" if tail else "its log is empty"
 
 
-def tail_of(log: str, lines: int = _TAIL_LINES) -> str:
+def tail_of(log: str) -> str:
     """Return the last lines of a text, without the final line break."""
-    return "\n".join(log.splitlines()[-lines:])
+    return "\n".join(log.splitlines()[-_TAIL_LINES:])
 
 
 HTTP_PASSWORD: Final = "gimmal-local-cluster"  # noqa: S105 - for tests on loopback
@@ -394,9 +390,10 @@ class LocalCluster:
         self._leaders_until = 0.0
 
     def _has_met_a_taken_port(self, name: str) -> bool:
-        """Return whether a node has ended for a reason that other ports remove."""
-        has_ended = self._processes[name].poll() is not None
-        return self._listen is None and has_ended and "Address already in use" in self._logs.tail(name, 1)
+        """Return whether a node has ended, and another process has a port that this cluster has chosen for it."""
+        if self._listen is not None or self.exit_status(name) is None:
+            return False
+        return not all(map(can_listen, self._places[name].ports()))
 
     # -- health ---------------------------------------------------------------------------------------------
 
@@ -486,6 +483,14 @@ class LocalCluster:
         """The process ids of the running nodes, including paused ones, by name."""
         running = {name: self._processes[name] for name in self.names if name in self._processes}
         return {name: process.pid for name, process in running.items() if process.poll() is None}
+
+    def exit_status(self, name: str) -> int | None:
+        """Return the exit status of a node that has ended by itself, or minus the number of the signal that ended it.
+
+        The result is None while the node runs, and after `stop` or `kill`.
+        """
+        self._check_name(name)
+        return self._processes[name].poll() if name in self._processes else None
 
     def connect(self, **options: Any) -> Client:
         """Return a client of this cluster. `options` are those of `gimmal.connect`."""

@@ -63,6 +63,21 @@ def test_a_cluster_runs_until_ctrl_c_and_a_killed_node_returns() -> None:
 
 
 @pytest.mark.slow
+def test_a_node_that_cannot_start_again_shows_its_error(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    data = tmp_path / "data"
+    with dev("--json", f"--data-dir={data}", "--nodes=1", "--listen", unused_host(), "--restart-after=0") as process:
+        (node,) = next_event(process)["nodes"]
+        os.kill(node["pid"], signal.SIGSTOP)
+        data.rename(tmp_path / "moved")
+        data.touch()
+        os.kill(node["pid"], signal.SIGKILL)
+        assert [bool(next_event(process)["pid"]) for _ in range(4)] == [False, True, False, True]
+    first_problem = capfd.readouterr().err.splitlines()[0]  # the killed process had no error to show
+    assert first_problem.startswith("n1: ")
+    assert "Not a directory" in first_problem
+
+
+@pytest.mark.slow
 def test_the_data_directory_serves_the_next_run_on_other_ports_and_with_more_nodes(tmp_path: Path) -> None:
     with dev("--json", f"--data-dir={tmp_path}", "--nodes=2", "--listen", unused_host()) as process:
         with gimmal.connect(next_event(process)["seeds"], timeout=PATIENCE_S) as db:
