@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import gimmal
-from gimmal import Client
+from gimmal import Client, cli
 from gimmal.client.admin.backup import Backup, PartitionBackup, back_up
 from gimmal.client.admin.restore import restore_backup
 from gimmal.client.local.directory import StoreDirectory
@@ -83,11 +83,16 @@ def write_and_restart(cluster: LocalCluster, release: Path, tmp_path: Path) -> N
     assert "damaged" not in cluster.logs("n1")
 
 
-@ALL
-def test_a_data_directory_loads_takes_writes_and_survives_two_restarts(release: Path, tmp_path: Path) -> None:
+def data_directory_of(release: Path, tmp_path: Path) -> Path:
     directory = tmp_path / "data" / "n1"
     shutil.copytree(release / "log", directory / "log")
     shutil.copy(release / "journal", directory)
+    return directory
+
+
+@ALL
+def test_a_data_directory_loads_takes_writes_and_survives_two_restarts(release: Path, tmp_path: Path) -> None:
+    directory = data_directory_of(release, tmp_path)
     with LocalCluster(1, partitions=PARTITIONS, data_dir=directory.parent) as cluster:
         write_and_restart(cluster, release, tmp_path)
         with cluster.connect(timeout=PATIENCE_S) as db:
@@ -104,6 +109,23 @@ def test_a_backup_loads_takes_writes_and_survives_two_restarts(release: Path, tm
         with cluster.connect(timeout=PATIENCE_S) as db:
             restore_backup(db, release / "backup", PATIENCE_S)
         write_and_restart(cluster, release, tmp_path)
+
+
+@pytest.mark.slow
+def test_backups_of_an_upgraded_cluster_keep_the_layout_of_database_0(tmp_path: Path) -> None:
+    """No gateway has stored that layout. With the default of a new cluster, Redis clients would find no keys."""
+    directory = data_directory_of(data.DIRECTORY / "0.2.0", tmp_path)
+    online, offline = tmp_path / "online", tmp_path / "offline"
+    with LocalCluster(1, partitions=PARTITIONS, data_dir=directory.parent) as upgraded:
+        assert cli.main(["features", "--enable=2", "--seeds", upgraded.seeds]) == 0
+        assert cli.main(["backup", str(online), "--seeds", upgraded.seeds]) == 0
+        upgraded.stop("n1")
+    assert cli.main(["backup", str(offline), "--from-data-dir", str(directory)]) == 0
+    for file in (online, offline):
+        assert Backup(file.read_bytes()).level == 2
+        with LocalCluster(1, partitions=PARTITIONS) as new, new.connect(timeout=PATIENCE_S) as db:
+            restore_backup(db, file, PATIENCE_S)
+            assert db.get("redis-db:0:") == "shared"
 
 
 @pytest.mark.slow

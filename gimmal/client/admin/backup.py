@@ -6,10 +6,11 @@ from beginning to end, so its destination may be a pipe. The format has big-endi
     header      "GIMMALBK", format u16, cluster id (16 bytes), mark (4 bytes), CRC-32
     frames      as in the log of a node (`gimmal.wire.segments`), numbered from 1
                     a packed chunk of the state of a partition (`gimmal.store.engine`)
-                    at the end, the contents: (started_ms, ended_ms, partitions, is_consistent, offset_ms)
+                    the text "began at level 1", if the cluster did so and has a higher feature level now
+                    at the end, the contents: (started_ms, ended_ms, partitions, is_consistent, offset_ms, level)
 
 The contents have (number, offsets of its frames) for each partition: the highest number that it has used, as a
-version for example. A partition without frames is missing: no data directory had a replica of it. Frames that the
+version for example. A partition without frames is missing: no data directory had a replica of it. Chunks that the
 contents do not name belong to a state that was read again. A file without contents is incomplete.
 
 The states have the time of the cluster. `offset_ms` is how far its date was ahead of that.
@@ -64,6 +65,8 @@ _REFERENCE: Final = struct.Struct(">QQ48x")
 _TIME_MS: Final = Int(0, 2**47)  # a date that every platform can show
 _STATE: Final = Row(Int(0, limits.SKIPPED_NUMBER_MAX), Many(NATURAL, low=0, high=limits.INTEGER_MAX))
 _CONTENTS: Final = Row(_TIME_MS, _TIME_MS, Many(_STATE, high=limits.PARTITIONS_MAX), BOOL, OFFSET_MS, LEVEL)
+_BEGAN_AT_LEVEL_1: Final = pack_tree("began at level 1")
+"""A frame, because with one more field in the contents, 0.2.0 would report a malformed file instead of a newer one."""
 
 
 class Contents(NamedTuple):
@@ -161,6 +164,7 @@ class BackupWriter:
         is_consistent: bool = False,
         offset_ms: int = 0,
         level: int = version.FIRST_LEVEL,
+        began_at_level_1: bool = False,
     ) -> Contents:
         """Write the contents, and return them. Of a number of `partitions`, those without chunks are missing."""
         for partition, check in self._checks.items():
@@ -168,6 +172,8 @@ class BackupWriter:
                 check.finish()
         partitions = partitions or len(self._states)
         states = tuple(tuple(self._states.get(partition, _State(0, ()))) for partition in range(partitions))
+        if began_at_level_1 and level > version.FIRST_LEVEL:
+            self._append_frame(_BEGAN_AT_LEVEL_1)
         self._append_frame(pack_tree((self._started_ms, ended_ms, states, is_consistent, offset_ms, level)))
         times_ms = self._started_ms, ended_ms
         counts = {partition: check.counts for partition, check in self._checks.items()}
@@ -189,7 +195,7 @@ class Backup:
 
     `cluster` is the id of the cluster. The states were read between `started_ms` and `ended_ms`, in Unix milliseconds.
     `is_consistent` is as in `Contents`. A time in the states plus `offset_ms` is a date. `level` is the feature level
-    that the cluster had.
+    that the cluster had. If it `began_at_level_1`, its Redis databases have the default layouts of 0.2.0.
 
     Raises:
         BackupError: the file is no backup, has a later format or feature level, or is incomplete, damaged or malformed.
@@ -206,8 +212,9 @@ class Backup:
             raise BackupError(f"it has {version.unreadable_format(number, _FORMAT, retired=1)}")
         self._data = data
         self._last_read: tuple[int, Wire] = -1, ()  # for `payload_of`: the offset of a frame, and its items
+        before_last, last = self._last_payloads()
         try:
-            contents = unpack_tree(self._last_payload())
+            contents = unpack_tree(last)
             if type(contents) is not tuple or len(contents) < 3:
                 raise BackupError("it is incomplete: its end is missing")
             if not _CONTENTS.accepts(contents):
@@ -218,11 +225,12 @@ class Backup:
             raise BackupError(f"its contents are malformed: {reason}") from None
         if self.level > version.FEATURE_LEVEL:
             raise BackupError(f"it has {version.unsupported_level(self.level)}")
+        self.began_at_level_1 = self.level == version.FIRST_LEVEL or before_last == _BEGAN_AT_LEVEL_1
         self._states = [_State(*state) for state in states]
 
-    def _last_payload(self) -> bytes:
-        """Check all frames, and return the payload of the last one."""
-        position, count, payload = _HEADER_BYTES, 0, pack_tree(())
+    def _last_payloads(self) -> tuple[bytes, bytes]:
+        """Check all frames, and return the payloads of the last two."""
+        position, count, before_last, last = _HEADER_BYTES, 0, b"", pack_tree(())
         while position < len(self._data):
             frame = frame_at(self._data, position, self._mark)
             count += 1
@@ -230,8 +238,8 @@ class Backup:
                 raise BackupError(
                     f"it is incomplete or damaged: no valid frame at byte {position:,} of {len(self._data):,}"
                 )
-            position, payload = frame.end, frame.payload
-        return payload
+            position, before_last, last = frame.end, last, frame.payload
+        return before_last, last
 
     @property
     def highest_number(self) -> int:
@@ -413,8 +421,13 @@ def back_up(
                 client._run_flow(pause.end(), timeout)
         table = _table_of(core)
         _check_cluster(table, writer)
-        offset_ms, level = table.calendar.offset_ms, table.level
-        return writer.finish(now_ms(), is_consistent=is_consistent, offset_ms=offset_ms, level=level)
+        return writer.finish(
+            now_ms(),
+            is_consistent=is_consistent,
+            offset_ms=table.calendar.offset_ms,
+            level=table.level,
+            began_at_level_1=table.first_level == version.FIRST_LEVEL,
+        )
 
 
 def new_writer(write: Callable[[bytes], object], cluster: bytes) -> BackupWriter:

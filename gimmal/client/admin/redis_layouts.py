@@ -31,12 +31,12 @@ _LAYOUT_BY_VALUE: Final = {pack_value(layout.value): layout for layout in Layout
 
 
 class BackupLayouts:
-    """Collects the layouts in the partitions of a backup with a feature level."""
+    """Collects the layouts in the partitions of a backup."""
 
-    def __init__(self, level: int) -> None:
+    def __init__(self, *, began_at_level_1: bool) -> None:
         self._stored: dict[bytes, Layout] = {}
         self._key_counts = Counter[tuple[bytes, Layout]]()
-        self._defaults = {b"redis-db:0:": Layout.SHARED} if level == FIRST_LEVEL else {}
+        self._defaults = {b"redis-db:0:": Layout.SHARED} if began_at_level_1 else {}
 
     def add(self, records: Mapping[bytes, bytes]) -> None:
         """Take note of the keys of a partition."""

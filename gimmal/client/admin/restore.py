@@ -162,7 +162,7 @@ def inspect(backup: Backup, at_ms: int, progress: Progress = SILENT) -> Inspecti
         BackupError: a node would refuse or drop a part of it.
     """
     footprints: defaultdict[int, Footprint] = defaultdict(Footprint)
-    counts, layouts = {}, BackupLayouts(backup.level)
+    counts, layouts = {}, BackupLayouts(began_at_level_1=backup.began_at_level_1)
     at_ms -= backup.offset_ms
     progress.begin("check", BYTES)
     for state in backup.states(progress, with_payloads=False):
