@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 import gimmal
+from gimmal import cli
 from gimmal.testing import LocalCluster
 
 
@@ -23,3 +24,19 @@ def test_clients_without_an_address_read_the_environment(
     monkeypatch.setenv(name, f"gimmal://{gimmal_cluster.seeds}/?timeout=60")
     with gimmal.connect() as db, gimmal.shared() as shared:
         assert [db.incr(name), shared.incr(name), asyncio.run(increment())] == [1, 2, 3]
+
+
+def test_two_variables_must_name_the_same_store(
+    gimmal_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The commands of 0.2.0 read only GIMMAL_SEEDS. A script that sets it must not write to another store now."""
+    write = ["set", "key", "value", "--timeout=60"]
+    monkeypatch.setenv("GIMMAL_URL", f"gimmal://{gimmal_cluster.seeds}/")
+    monkeypatch.setenv("GIMMAL_SEEDS", "127.0.0.1:1")
+    with pytest.raises(gimmal.ConfigError, match="unset one"):
+        gimmal.connect()
+    assert cli.main(write) == 2
+    assert "unset one" in capsys.readouterr().err
+    assert cli.main([*write, "--seeds", gimmal_cluster.seeds]) == 0
+    monkeypatch.setenv("GIMMAL_SEEDS", gimmal_cluster.seeds)
+    assert cli.main(write) == 0
