@@ -13,7 +13,7 @@ from gimmal.client.cluster_info import Cluster
 from gimmal.client.numbers import Duration, seconds
 from gimmal.client.options import KeySource
 from gimmal.client.sync.client import Client, connect
-from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome
+from gimmal.cluster.meta.commands import Outcome, set_weight_command
 from gimmal.cluster.meta.voters import voters_wanted
 from gimmal.cluster.table import ALIVE, Addresses
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute, OperationTimeout
@@ -157,7 +157,9 @@ class NodeChecks:
             InvalidArgument: the cluster refuses it.
         """
         try:
-            reply = send_admin_command(address, (SET_WEIGHT, name, 0, is_failed), _ADMIN_TIMEOUT_S, self._key)
+            reply = send_admin_command(
+                address, set_weight_command(name, 0, accepts_fewer_replicas=is_failed), _ADMIN_TIMEOUT_S, self._key
+            )
         except OperationTimeout as error:
             raise NotYet(name, "was not drained", str(error)) from None
         if reply.outcome == Outcome.UNDECIDED:

@@ -22,7 +22,7 @@ from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.backups import PAUSE
-from gimmal.store.transactions.commands import COMMIT, PREPARE
+from gimmal.store.transactions.commands import commit_command, prepare_command
 from gimmal.types import Command
 from gimmal.wire.codec import encode, pack_integer, pack_tree, unpack_tree
 from gimmal.wire.commands import Spec
@@ -100,9 +100,10 @@ def _add_rare_states(node: StoredNode) -> None:
     """Add what the prepared state lacks, and stop the node."""
     queue, group = _TAGS[_DECIDED], b"default"
     node.ask((SKIP_NUMBERS, 1_000), partition=_DECIDED)
-    node.ask((members.PUT_MEMBERS, queue + b"set", SET, (b"a", b"", b"b", b""), 0, 0, None))
+    node.ask(members.put_members_command(queue + b"set", SET, (b"a", b"", b"b", b"")))
     node.ask((queue_commands.DECLARE, queue, given_of(max_length=9, retention=10**10)))
-    node.ask((queue_commands.PRODUCE, queue, (0, 600_000, 3), ((b"done", b"", b""), (b"urgent", b"", b""))))
+    messages = (b"done", b"", b""), (b"urgent", b"", b"")
+    node.ask(queue_commands.produce_command(queue, messages, expires_ms=600_000, priority=3))
     for request, code in enumerate((queue_commands.RELEASE, queue_commands.ACK), 1):  # a redelivery leaves its token
         consume = queue_commands.CONSUME, queue, group, (CLIENT, b"Ada"), request, (1, 0, 0, 0)
         ((number, token, *_),) = node.ask(consume)
@@ -110,15 +111,15 @@ def _add_rare_states(node: StoredNode) -> None:
     node.ask((queue_commands.UPDATE, queue, given_of(rate=10, max_in_flight=5, idle_ttl=10**10)))
     session = node.ask((OPEN_SESSION,), partition=_DECIDED)
     for key in (queue + b"count", queue + b"set"):  # the session keeps a reply and a refusal
-        node.ask((kv.INCR, key, 1, 0, 0), session)
+        node.ask(kv.incr_command(key, 1), session)
     node.kill()
     _append(node, HOME, [])  # the disk lacks the last commit
     transaction, deadline_ms = b"committed, open.", _NOW_MS + TRANSACTION_HOLD_MS_MAX
-    at_coordinator, elsewhere = (((kv.SET, key, value, 0, 0, None),) for key, value in TRANSFER.items())
-    _append(node, _PREPARED, [(PREPARE, transaction, _DECIDED, TRANSACTION_HOLD_MS_MAX, False, elsewhere)])
-    _append(
-        node, _DECIDED, [(COMMIT, transaction, deadline_ms, (_PREPARED,), at_coordinator), (PAUSE, 1, PAUSE_MS_MAX)]
-    )
+    at_coordinator, elsewhere = ((kv.set_command(key, value),) for key, value in TRANSFER.items())
+    prepare = prepare_command(transaction, elsewhere, coordinator=_DECIDED, hold_ms=TRANSACTION_HOLD_MS_MAX)
+    commit = commit_command(transaction, at_coordinator, deadline_ms=deadline_ms, participants=(_PREPARED,))
+    _append(node, _PREPARED, [prepare])
+    _append(node, _DECIDED, [commit, (PAUSE, 1, PAUSE_MS_MAX)])
 
 
 def _append(

@@ -197,7 +197,7 @@ class Stage:
 
     def weight(self, name: str, weight: str) -> Iterator[str]:
         process = next(iter(self.processes.values()))
-        process.core.control.operate(b"operator", (commands.SET_WEIGHT, name, int(weight), False), self.now)
+        process.core.control.operate(b"operator", commands.set_weight_command(name, int(weight)), self.now)
         yield from self.turn(process)
 
     def status(self) -> Iterator[str]:

@@ -72,14 +72,14 @@ def drain(
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
-    from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome  # noqa: PLC0415
+    from gimmal.cluster.meta.commands import Outcome, set_weight_command  # noqa: PLC0415
 
     report = fetch_report(parse_seeds(seeds), check_timeout(timeout))
     problem = why_not_drained(node, report)
     if problem and not fewer_replicas:
         text = f"cannot drain {node}: {problem}. Add a node, or raise max_memory"
         return print_result(text, is_done=False, as_json=as_json, node=node, drained=False)
-    reply = send_command(seeds, (SET_WEIGHT, node, 0, fewer_replicas), timeout)
+    reply = send_command(seeds, set_weight_command(node, 0, accepts_fewer_replicas=fewer_replicas), timeout)
     if reply.outcome != Outcome.DONE:
         return print_result(reply.text, is_done=False, as_json=as_json, node=node, drained=False)
     _warn_of_lone_voter(node, report.cluster)
@@ -106,7 +106,7 @@ def forget(
 
     Exits with status 1 if the node is still alive, or if the removal is not complete within --wait.
     """
-    from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.meta.commands import Outcome, set_weight_command  # noqa: PLC0415 - see gimmal.cli
     from gimmal.cluster.table import FENCED  # noqa: PLC0415
 
     cluster = fetch_cluster(seeds, timeout)
@@ -116,7 +116,7 @@ def forget(
         text += f"; if it runs, run gimmal drain {node} and stop it"
         text = fetch_outage(seeds, timeout) or text  # without a majority, the cluster declares no node failed
         return print_result(text, is_done=False, as_json=as_json, node=node, removed=False)
-    reply = send_command(seeds, (SET_WEIGHT, node, 0, True), timeout)
+    reply = send_command(seeds, set_weight_command(node, 0, accepts_fewer_replicas=True), timeout)
     if reply.outcome != Outcome.DONE:
         return print_result(reply.text, is_done=False, as_json=as_json, node=node, removed=False)
     _warn_of_lone_voter(node, cluster)
@@ -140,14 +140,14 @@ def weight(
     For example, a node with weight 2 gets twice as many replicas as one with weight 1. This overrides the node's own
     setting, even after a restart. `default` restores that setting, and also undoes `gimmal drain`.
     """
-    from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.meta.commands import Outcome, set_weight_command  # noqa: PLC0415 - see gimmal.cli
     from gimmal.hashing import WEIGHT_MAX  # noqa: PLC0415
 
     if weight != _AS_REGISTERED and not (weight.isascii() and weight.isdigit() and 1 <= int(weight) <= WEIGHT_MAX):
         text = f"WEIGHT must be {_AS_REGISTERED} or 1 to {WEIGHT_MAX}, not {weight!r}"
         raise InvalidArgument(f"{text}: to remove all replicas from a node, run gimmal drain")
     number = -1 if weight == _AS_REGISTERED else int(weight)
-    reply = send_command(seeds, (SET_WEIGHT, node, number, False), timeout)
+    reply = send_command(seeds, set_weight_command(node, number), timeout)
     is_done = reply.outcome == Outcome.DONE
     text = f"{node} has weight {weight}" if is_done else reply.text
     return print_result(text, is_done=is_done, as_json=as_json, node=node, weight=weight, accepted=is_done)

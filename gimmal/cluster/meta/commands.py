@@ -438,6 +438,10 @@ SET_WEIGHT: Final = _define(
 A node with weight 0 loses its replicas."""
 
 
+def set_weight_command(name: str, weight: int, *, accepts_fewer_replicas: bool = False) -> Command:
+    return SET_WEIGHT, name, weight, accepts_fewer_replicas
+
+
 def _remove_node(state: MetaState, index: int, command: Command) -> Result:
     _, name, incarnation = command
     row = state.nodes.get(name)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from gimmal.client.admin.requests import ask_status, send_admin_command
-from gimmal.cluster.meta.commands import SET_WEIGHT, Outcome
+from gimmal.cluster.meta.commands import Outcome, set_weight_command
 from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import wait_until
@@ -61,7 +61,7 @@ def test_a_drained_leader_of_the_meta_group_is_succeeded_under_writes(report: Ca
             wait_until(lambda: writer.counts[-1] > 2, "the client writes")
             before_s, writer.longest_s = writer.longest_s, 0.0
             (leader,) = [name for name, role in roles(cluster).items() if role == "leader"]
-            reply = send_admin_command(cluster.addresses[leader], (SET_WEIGHT, leader, 0, False), 10.0)
+            reply = send_admin_command(cluster.addresses[leader], set_weight_command(leader, 0), 10.0)
             assert reply.outcome == Outcome.DONE, reply.text
             wait_until(
                 lambda: roles(cluster)[leader] == "none" and "leader" in roles(cluster).values(), "another leads"

@@ -182,7 +182,7 @@ def test_nodes_fail_at_each_step_of_a_move(size: Size) -> None:
     ):
         for _ in range(size.moves):
             moved = rng.choice(cluster.names)
-            ask(cluster, commands.SET_WEIGHT, moved, 0, False)
+            ask(cluster, *commands.set_weight_command(moved, 0))
             time.sleep(rng.uniform(0, 1.5))  # somewhere in the move
             victims = rng.sample(cluster.names, rng.choice((1, 1, 2)))
             cluster.kill(*victims)
@@ -190,7 +190,7 @@ def test_nodes_fail_at_each_step_of_a_move(size: Size) -> None:
             for victim in victims:
                 cluster.start(victim)
             cluster.wait_healthy()  # a drained node that failed is removed, and registers again
-            ask(cluster, commands.SET_WEIGHT, moved, -1, False)
+            ask(cluster, *commands.set_weight_command(moved, -1))
             wait_until(lambda: is_whole(client), 90)
             writes.wait_for_progress()
 
@@ -201,7 +201,7 @@ def test_a_node_that_is_needed_is_not_drained(size: Size, report: Report) -> Non
         with pytest.raises(InvalidArgument, match="3 replicas need as many nodes, and 2 would be left"):
             cluster.drain("n3")
         report(f"\n  refused after {1000 * (time.monotonic() - started_s):.0f} ms")
-        ask(cluster, commands.SET_WEIGHT, "n3", 0, True)
+        ask(cluster, *commands.set_weight_command("n3", 0, accepts_fewer_replicas=True))
         wait_until(lambda: is_whole(client, 2))
 
 
@@ -225,7 +225,7 @@ def test_a_full_node_gets_no_more_replicas(size: Size, report: Report) -> None:
 def test_replicas_follow_weights_and_the_replication_factor(size: Size, report: Report) -> None:
     with filled_cluster(size, 3, replicas=1) as (cluster, client), Writes(cluster.connect).running() as writes:
         for name, weight in (("n2", 2), ("n3", 4)):
-            ask(cluster, commands.SET_WEIGHT, name, weight, False)
+            ask(cluster, *commands.set_weight_command(name, weight))
         shares = {name: size.partitions * weight / 7 for name, weight in (("n1", 1), ("n2", 2), ("n3", 4))}
 
         def led() -> dict[str, int]:

@@ -93,12 +93,12 @@ class Operator:
         names = [row.name for row in table.nodes if row.status == ALIVE and row.effective_weight]
         if len(names) <= table.replication_factor:
             return []  # the cluster refuses them
-        return [f"{name} is not drained" for name in names if (commands.SET_WEIGHT, name, 0, False) in self._repeated]
+        return [f"{name} is not drained" for name in names if commands.set_weight_command(name, 0) in self._repeated]
 
     def _set_weight(self, name: str, weight: int) -> None:
         self._weights[name] = weight
         is_done = lambda table: _weight_of(table, name) in (weight, None) or self._weights[name] != weight  # noqa: E731
-        self._order((commands.SET_WEIGHT, name, weight, False), is_done)
+        self._order(commands.set_weight_command(name, weight), is_done)
 
     def _lose(self) -> None:
         """Remove a machine with its disk. The operator may give up its node, so that it is replaced at once."""

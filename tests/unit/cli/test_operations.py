@@ -136,7 +136,7 @@ def test_drain_waits_until_the_node_is_empty_and_a_pipe_gets_no_progress(
 ) -> None:
     meta.clusters = [DRAINING] * 5 + [VOTING] * 5 + [DRAINED]
     assert run(capsys, "drain", "n4") == (0, ["n4 is drained: stop it"], "")
-    assert meta.sent == [(commands.SET_WEIGHT, "n4", 0, False)]
+    assert meta.sent == [commands.set_weight_command("n4", 0)]
 
 
 @pytest.mark.parametrize(("command", "state"), [("drain", "alive"), ("forget", "fenced")])
@@ -153,7 +153,7 @@ def test_a_terminal_gets_the_progress_of_a_move(
 def test_a_refused_drain_shows_the_reason(meta: Meta, capsys: pytest.CaptureFixture[str]) -> None:
     meta.reply = (Outcome.REFUSED, 0, "add a node")
     assert run(capsys, "drain", "n3", "--fewer-replicas") == (1, [], "add a node\n")
-    assert meta.sent == [(commands.SET_WEIGHT, "n3", 0, True)]
+    assert meta.sent == [commands.set_weight_command("n3", 0, accepts_fewer_replicas=True)]
     status, (line,), _ = run(capsys, "drain", "n3", "--json")
     assert (status, json.loads(line)) == (1, {"node": "n3", "drained": False, "message": "add a node"})
 
@@ -169,7 +169,7 @@ def test_cache_needs_no_room_in_a_drain(meta: Meta, capsys: pytest.CaptureFixtur
     meta.status = {"max_memory_bytes": 4 * MIB, "cache_bytes": 2 * MIB}
     meta.reply = (Outcome.REFUSED, 0, "add a node")
     run(capsys, "drain", "n3")
-    assert meta.sent == [(commands.SET_WEIGHT, "n3", 0, False)]
+    assert meta.sent == [commands.set_weight_command("n3", 0)]
 
 
 def test_a_drain_continues_after_its_timeout(meta: Meta, capsys: pytest.CaptureFixture[str]) -> None:
@@ -227,7 +227,7 @@ def test_forget_waits_until_the_node_has_left_the_table(meta: Meta, capsys: pyte
     meta.clusters = [failed, failed, THREE]
     status, (line,), _ = run(capsys, "forget", "n4", "--json")
     assert (status, json.loads(line)) == (0, {"node": "n4", "removed": True, "message": "n4 was removed"})
-    assert meta.sent == [(commands.SET_WEIGHT, "n4", 0, True)]
+    assert meta.sent == [commands.set_weight_command("n4", 0, accepts_fewer_replicas=True)]
 
 
 def test_forget_ends_when_the_node_returns(meta: Meta, capsys: pytest.CaptureFixture[str]) -> None:
@@ -264,7 +264,7 @@ def test_partitions_without_a_leader_are_shown_with_the_nodes_that_have_their_da
 @pytest.mark.parametrize(("word", "number"), [("default", -1), ("3", 3)])
 def test_weight(meta: Meta, capsys: pytest.CaptureFixture[str], word: str, number: int) -> None:
     assert run(capsys, "weight", "n1", word) == (0, [f"n1 has weight {word}"], "")
-    assert meta.sent == [(commands.SET_WEIGHT, "n1", number, False)]
+    assert meta.sent == [commands.set_weight_command("n1", number)]
 
 
 @pytest.mark.parametrize("word", ["0", "1.5", "much", "1000000000"])

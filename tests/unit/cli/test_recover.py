@@ -84,7 +84,7 @@ def test_a_replica_that_was_out_of_sync_is_kept_if_it_has_the_most_writes(
             nodes.meta.register(name, process=2)
             nodes.ends[name] = 0, 0
         else:
-            nodes.meta.do(commands.SET_WEIGHT, name, 0, True)
+            nodes.meta.do(*commands.set_weight_command(name, 0, accepts_fewer_replicas=True))
     status, output, _ = gimmal("recover")
     line, advice = output.splitlines()
     assert (status, nodes.survivors()) == (1, {""})

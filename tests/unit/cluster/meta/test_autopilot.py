@@ -222,7 +222,10 @@ class Group:
 
     def drain(self, *names: str) -> None:
         for name in names:
-            assert self.meta.do(commands.SET_WEIGHT, name, 0, True).outcome == commands.Outcome.DONE
+            assert (
+                self.meta.do(*commands.set_weight_command(name, 0, accepts_fewer_replicas=True)).outcome
+                == commands.Outcome.DONE
+            )
 
     def shown(self) -> str:
         return "+".join(" ".join(members) for members in self.configuration if members)

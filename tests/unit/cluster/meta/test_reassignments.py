@@ -117,9 +117,9 @@ def test_a_partition_that_grows_keeps_its_second_replica_until_another_is_in_syn
 
 def test_only_live_nodes_with_a_weight_get_replicas(meta: Meta) -> None:
     assert not reassign(meta, "abz")
-    meta.do(commands.SET_WEIGHT, "d", 0, False)
+    meta.do(*commands.set_weight_command("d", 0))
     assert not reassign(meta, "abd")
-    meta.do(commands.SET_WEIGHT, "d", -1, False)
+    meta.do(*commands.set_weight_command("d", -1))
     meta.fence("d")
     assert not reassign(meta, "abd")
 
@@ -131,18 +131,18 @@ def test_an_outdated_version_changes_nothing(meta: Meta) -> None:
 
 
 def test_a_drained_node_must_leave_enough_others(meta: Meta) -> None:
-    assert meta.do(commands.SET_WEIGHT, "d", 0, False).outcome == Outcome.DONE
-    refused = meta.do(commands.SET_WEIGHT, "c", 0, False)
+    assert meta.do(*commands.set_weight_command("d", 0)).outcome == Outcome.DONE
+    refused = meta.do(*commands.set_weight_command("c", 0))
     text = "3 replicas need as many nodes, and 2 would be left: add a node, or drain it with --fewer-replicas"
     assert refused == (Outcome.REFUSED, 0, text)
-    assert meta.do(commands.SET_WEIGHT, "c", 0, True).outcome == Outcome.DONE
-    assert meta.do(commands.SET_WEIGHT, "b", 0, True).outcome == Outcome.DONE
-    assert "only node" in meta.do(commands.SET_WEIGHT, "a", 0, True).text
-    assert meta.do(commands.SET_WEIGHT, "z", 1, False).outcome == Outcome.REFUSED
+    assert meta.do(*commands.set_weight_command("c", 0, accepts_fewer_replicas=True)).outcome == Outcome.DONE
+    assert meta.do(*commands.set_weight_command("b", 0, accepts_fewer_replicas=True)).outcome == Outcome.DONE
+    assert "only node" in meta.do(*commands.set_weight_command("a", 0, accepts_fewer_replicas=True)).text
+    assert meta.do(*commands.set_weight_command("z", 1)).outcome == Outcome.REFUSED
 
 
 def test_an_assigned_weight_survives_a_restart_of_the_node(meta: Meta) -> None:
-    meta.do(commands.SET_WEIGHT, "d", 7, False)
+    meta.do(*commands.set_weight_command("d", 7))
     meta.fence("d")
     meta.register("d", process=2)
     row = meta.table.node("d")

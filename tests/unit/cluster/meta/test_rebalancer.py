@@ -110,7 +110,7 @@ def test_replicas_are_in_different_zones_also_while_they_move() -> None:
         cluster.join(name, zone=zones[name])
     wait_in_three_zones()
     assert cluster.held().keys() == zones.keys()
-    cluster.do(commands.SET_WEIGHT, "a", 0, False)
+    cluster.do(*commands.set_weight_command("a", 0))
     wait_in_three_zones()
     assert "a" not in cluster.held()
 
@@ -138,7 +138,7 @@ def test_a_lost_node_that_kept_replicas_is_removed_when_an_operator_gives_it_up(
     cluster = RebalancedCluster("abc", 16)
     cluster.fence("b")
     cluster.wait(LOST + 10)
-    cluster.do(commands.SET_WEIGHT, "b", 0, True)
+    cluster.do(*commands.set_weight_command("b", 0, accepts_fewer_replicas=True))
     cluster.wait(10)
     assert (cluster.held(), cluster.moving()) == ({"a": 16, "c": 16}, 0)
 
@@ -147,12 +147,12 @@ def test_a_drain_that_needs_a_lost_node_names_it_until_an_operator_gives_it_up()
     cluster = RebalancedCluster("abc", 16)
     cluster.fence("b")
     cluster.wait(LOST + 10)
-    cluster.do(commands.SET_WEIGHT, "c", 0, True)
+    cluster.do(*commands.set_weight_command("c", 0, accepts_fewer_replicas=True))
     cluster.wait(10)
     assert cluster.moving() == 16, "one replica is no majority of two"
     assert cluster.rebalancer.status()["moves_wait_for"] == "b is down"
     assert cluster.rebalancer.status()["moves_wait_for_node"] == "b"
-    cluster.do(commands.SET_WEIGHT, "b", 0, True)
+    cluster.do(*commands.set_weight_command("b", 0, accepts_fewer_replicas=True))
     cluster.wait(10)
     assert (cluster.held(), cluster.moving()) == ({"a": 16}, 0)
     assert cluster.rebalancer.status()["moves_wait_for"] == ""
@@ -195,7 +195,7 @@ def test_a_new_replica_that_commits_need_stays_until_others_are_in_sync() -> Non
     assert {*cluster.row(0).adding} == {"d", "e"}
     for name in "bce":
         cluster.fence(name)
-    cluster.do(commands.SET_WEIGHT, "d", 0, True)
+    cluster.do(*commands.set_weight_command("d", 0, accepts_fewer_replicas=True))
     cluster.join("f")
     cluster.skip(LOST)
     cluster.wait(5)
@@ -216,14 +216,14 @@ def test_a_drained_node_loses_its_replicas_at_once_and_its_leaderships_last() ->
     cluster.wait(2)
     cluster.slow = "abcd"
     led = cluster.led()["b"]
-    cluster.do(commands.SET_WEIGHT, "b", 0, False)
+    cluster.do(*commands.set_weight_command("b", 0))
     assert cluster.wait(0.3) == 1
     assert cluster.led()["b"] == led, "its successors have no replica yet"
     cluster.slow = ""
     cluster.wait(2)
     assert cluster.held() == {"a": 16, "c": 16, "d": 16}
     assert "b" not in cluster.led()
-    cluster.do(commands.SET_WEIGHT, "b", -1, False)
+    cluster.do(*commands.set_weight_command("b", -1))
     cluster.wait(10)
     assert cluster.held() == {"a": 12, "b": 12, "c": 12, "d": 12}
 
@@ -239,8 +239,8 @@ def test_another_replication_factor_applies_to_all_partitions() -> None:
 
 def test_leaderships_follow_the_weights() -> None:
     cluster = RebalancedCluster("abc", 64)
-    cluster.do(commands.SET_WEIGHT, "b", 2, False)
-    cluster.do(commands.SET_WEIGHT, "c", 5, False)
+    cluster.do(*commands.set_weight_command("b", 2))
+    cluster.do(*commands.set_weight_command("c", 5))
     cluster.wait(100)
     assert cluster.led() == {"a": 8, "b": 16, "c": 40}
 
@@ -411,7 +411,7 @@ def test_an_old_replica_of_a_lost_partition_is_kept() -> None:
     for name in failing:
         cluster.join(name, process=2)
     assert cluster.row(number).is_lost
-    cluster.do(commands.SET_WEIGHT, old, 0, False)
+    cluster.do(*commands.set_weight_command(old, 0))
     cluster.wait(20)
     assert cluster.held()[old] == 1, "an operator may elect it"
     assert cluster.rebalancer.status()["moves_wait_for"] == f"partition {number} has no leader"

@@ -154,7 +154,7 @@ def test_a_client_predicts_the_moves_of_a_join(replicas_max: dict[str, int]) -> 
 
 def test_a_client_predicts_the_moves_of_a_drain() -> None:
     cluster = settled()
-    cluster.do(commands.SET_WEIGHT, "c", 0, False)
+    cluster.do(*commands.set_weight_command("c", 0))
     predicted = planned(as_seen_by_a_client(cluster))
     cluster.slow = SIX
     cluster.wait(0.3)

@@ -35,9 +35,9 @@ def act(cluster: RebalancedCluster, kind: str, name: str, number: int) -> None:
     elif node is None:
         cluster.register(name)
     elif kind == "drain":
-        cluster.do(commands.SET_WEIGHT, name, 0, True)
+        cluster.do(*commands.set_weight_command(name, 0, accepts_fewer_replicas=True))
     elif kind == "weight":
-        cluster.do(commands.SET_WEIGHT, name, number, False)
+        cluster.do(*commands.set_weight_command(name, number))
     elif kind == "fail" and sum(row.status == ALIVE for row in cluster.table.nodes) > 1:
         cluster.fence(name)
     elif kind == "return" and node.status == FENCED:

@@ -26,7 +26,7 @@ def fenced(name: str = "d", weight: int = -1) -> Meta:
     """A cluster of a, b, c and d, in which only d has no replicas, and one node is fenced since second 0."""
     meta = Meta("abcd", ("abc",))
     if weight >= 0:
-        assert meta.do(commands.SET_WEIGHT, name, weight, True).outcome == Outcome.DONE
+        assert meta.do(*commands.set_weight_command(name, weight, accepts_fewer_replicas=True)).outcome == Outcome.DONE
     meta.fence(name)
     return meta
 

@@ -41,7 +41,7 @@ def test_only_the_partition_that_does_not_fit_waits(is_repair: bool) -> None:
         cluster.fence("d")
         cluster.skip(60)
     else:
-        cluster.do(commands.SET_WEIGHT, "d", 0, True)
+        cluster.do(*commands.set_weight_command("d", 0, accepts_fewer_replicas=True))
     cluster.wait(10)
     assert cluster.held()["a"] == 15
     assert waits_for(cluster).startswith(f"a is too full for partition {moved}, with which it would use 120 %")
