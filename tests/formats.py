@@ -146,7 +146,7 @@ def changed_without_a_version(before: Formats, after: Formats) -> list[str]:
 
 def added_without_a_level(before: Formats, after: Formats) -> list[str]:
     """Return the new lines of a released format, unless a higher feature level keeps them from earlier nodes."""
-    released_level, level = _level_in(before), _level_in(after)
+    released_level, level = level_in(before), level_in(after)
     added = {line for title in before.keys() & after.keys() for line in after[title] if line not in before[title]}
 
     def level_of(line: str) -> int:
@@ -157,7 +157,7 @@ def added_without_a_level(before: Formats, after: Formats) -> list[str]:
     return sorted(line for line in added if not released_level < level_of(line) <= level)
 
 
-def _level_in(formats: Formats) -> int:
+def level_in(formats: Formats) -> int:
     return max((int(title.removeprefix(_LEVEL)) for title in formats if title.startswith(_LEVEL)), default=0)
 
 
@@ -181,7 +181,7 @@ def main() -> None:
     if changed := changed_commands(released(), formats):
         sys.exit("\n".join(["the files of a release contain these commands. Keep them, and add new codes:", *changed]))
     if added := added_without_a_level(released(), formats):
-        level = _level_in(released()) + 1
+        level = level_in(released()) + 1
         advice = f"added since a release. Set FEATURE_LEVEL = {level}, and give each command and step that level:"
         sys.exit("\n".join([advice, *added]))
     PATH.write_text("\n\n".join("\n".join([f"[{title}]", *lines]) for title, lines in formats.items()) + "\n")

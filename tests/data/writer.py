@@ -24,6 +24,7 @@ from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.backups import PAUSE
 from gimmal.store.transactions.commands import commit_command, prepare_command
 from gimmal.types import Command
+from gimmal.version import FEATURE_LEVEL
 from gimmal.wire.codec import encode, pack_integer, pack_tree, unpack_tree
 from gimmal.wire.commands import Spec
 from gimmal.wire.limits import INTEGER_MAX, PAUSE_MS_MAX, TRANSACTION_HOLD_MS_MAX
@@ -143,5 +144,5 @@ def _backup_of(directory: Path, cluster: bytes) -> bytes:
     for partition, (last, engine) in states_of(directory).items():
         for index, chunk in enumerate(backup_chunks(engine, _CHUNK_BYTES, INTEGER_MAX)):
             writer.add(partition, index, highest_number(engine, last), pack_tree(chunk))
-    writer.finish(_NOW_MS)
+    writer.finish(_NOW_MS, level=FEATURE_LEVEL)
     return file.getvalue()

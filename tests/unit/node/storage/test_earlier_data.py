@@ -122,6 +122,7 @@ def check_complete(release: Path, shapes: formats.Formats) -> None:
     assert snapshot_kinds_in(release) == declared(shapes, "log", "snapshot item")
     assert {frame[1] for _, frame in data.recorded_frames(release)} == declared(shapes, "protocol", "message")
     assert {one.command[0] for one in data.recorded_exchanges(release)} == declared(shapes, "protocol", "command")
+    assert Backup((release / "backup").read_bytes()).level == formats.level_in(shapes)
 
 
 @ALL
