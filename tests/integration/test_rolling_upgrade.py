@@ -112,13 +112,13 @@ def load_of(code: Code, seeds: str, output: Path) -> Iterator[Load]:
 
 
 @contextmanager
-def gateway_of(code: Code, seeds: str) -> Iterator[redis.Redis]:
+def gateway_of(code: Code, seeds: str, database: int) -> Iterator[redis.Redis]:
     """Yield a client of a new Redis gateway. Only that has streams and numbered databases."""
     (port,) = free_ports(1)
     with code.start("-m", "gimmal", "redis", "--listen", f"127.0.0.1:{port}", "--seeds", seeds) as process:
         try:
             wait_until(lambda: _is_listening(port), "the gateway listens")
-            with redis.Redis("127.0.0.1", port, db=1, socket_timeout=PATIENCE_S) as client:
+            with redis.Redis("127.0.0.1", port, db=database, socket_timeout=PATIENCE_S) as client:
                 yield client
         finally:
             process.kill()
@@ -131,14 +131,14 @@ def _is_listening(port: int) -> bool:
 
 def write_resting_data(cluster: LocalCluster, code: Code) -> None:
     code.run(upgrade_data.__file__, cluster.seeds)
-    with gateway_of(code, cluster.seeds) as client:
+    with gateway_of(code, cluster.seeds, database=1) as client:
         client.xadd("stream", {"field": "value"}, id="7-1")
 
 
 def check_resting_data(cluster: LocalCluster) -> None:
     with cluster.connect(timeout=PATIENCE_S) as db:
         upgrade_data.check(db)
-    with gateway_of(PRESENT, cluster.seeds) as client:
+    with gateway_of(PRESENT, cluster.seeds, database=1) as client:
         assert client.xrange("stream") == [(b"7-1", {b"field": b"value"})]
 
 
@@ -273,18 +273,23 @@ def check_backups(cluster: LocalCluster, old: Code, file: Path) -> None:
 def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, report: Callable[[str], None]) -> None:
     with ExitStack() as stack:
         upgrade = Upgrade(stack, old, PRESENT, tmp_path)
+        old_gateway = stack.enter_context(gateway_of(old, upgrade.cluster.seeds, database=0))
         with upgrade.paused():
             write_resting_data(upgrade.cluster, old)
             upgrade.cluster.wait_balanced()  # a backup of 0.2.0 may be incomplete if leaders change
             old.run("-m", "gimmal", "backup", tmp_path / "old backup", "--seeds", upgrade.cluster.seeds)
         for name, code in (("n1", PRESENT), ("n2", PRESENT), ("n2", old), ("n2", PRESENT), ("n3", PRESENT)):
             upgrade.install(name, code)
+            old_gateway.rpush("restarted", name)
             if name == "n1":
                 check_backups(upgrade.cluster, old, tmp_path / "backup")
         with upgrade.paused():
             check_replicas(upgrade.cluster)
         assert cli.main(["features", "--enable", str(version.FEATURE_LEVEL), "--seeds", upgrade.cluster.seeds]) == 0
         upgrade.run_load()
+        assert old_gateway.lrange("restarted", 0, -1) == [b"n1", b"n2", b"n2", b"n2", b"n3"]
+        with upgrade.cluster.connect(timeout=PATIENCE_S) as db:
+            wait_until(lambda: any(map(db.is_cache, db.scan("cached:"))), "the new client marks results as cache")
         summary = upgrade.finish()
         check_resting_data(upgrade.cluster)
     with LocalCluster(1, partitions=4) as restored:

@@ -37,6 +37,12 @@ def _round(db: gimmal.Client, element: str, number: int) -> dict[str, Any]:
         tx.incr(f"receipt:{element}")
 
     db.transact(transfer)
+
+    @db.cached(ttl=3_600, name="page")
+    def render(_path: str) -> bytes:
+        return os.urandom(16)
+
+    assert render(element) == render(element), "the result was not cached"
     queue, consumed = db.queue("jobs"), []
     produced = queue.produce(element)
     if number % 4:  # the other messages stay, and a later version delivers them
