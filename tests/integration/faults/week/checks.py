@@ -11,6 +11,7 @@ from tests.integration.faults.week.plan import WORKERS_AWAY, Event
 STEADY_CALLS = ("browse", "login", "order", "mail", "restock", "announce")
 CALLS = (*STEADY_CALLS, "crawl")
 FAILED_PART_MAX = 0.05
+MISSED_PART_MAX = 0.75
 PAUSE_MAX_S = 45.0  # more than the lease of a lock or a message
 RESIDENT_MAX_MIB = 256  # what docs/how-to/memory.md tells to give a small node
 _ALERT_LINGERS_S = 45.0
@@ -30,6 +31,7 @@ def violations_of_week(journal: list[Entry], events: list[Event], contents: Cont
         *jobs_take_effect_once(journal, contents),
         *sessions_stay(journal, contents),
         *_listed("accepted jobs of RQ have not run", unsent_mails(journal)),
+        *the_cache_saves_work(journal),
         *the_lock_has_one_holder(journal),
         *news_arrive_or_leave_a_gap(journal),
         *calls_fail_only_for_a_reason(journal, events),
@@ -63,6 +65,13 @@ def jobs_take_effect_once(journal: list[Entry], contents: Contents) -> Iterator[
 
 def sessions_stay(journal: list[Entry], contents: Contents) -> Iterator[str]:
     yield from _listed("sessions are lost or damaged", _names(journal, "login", OK) - contents.sessions)
+
+
+def the_cache_saves_work(journal: list[Entry]) -> Iterator[str]:
+    """A backlog takes the room of the cache, but only for a part of the week."""
+    calls, misses = len(select(journal, "browse", OK)), len(select(journal, "rendered"))
+    if misses > MISSED_PART_MAX * calls:
+        yield f"the cache has missed {misses} of {calls} popular pages"
 
 
 def the_lock_has_one_holder(journal: list[Entry]) -> Iterator[str]:

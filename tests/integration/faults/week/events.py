@@ -15,9 +15,9 @@ from tests.integration.faults.gauges import status_of
 from tests.integration.faults.week import plan
 from tests.integration.faults.week.application import BANK_DECLINES, BANK_IS_DOWN, CRAWLER, SALE
 from tests.integration.faults.week.checks import violations_of_backup
-from tests.integration.faults.week.journal import FULL
+from tests.integration.faults.week.journal import FULL, select
 from tests.integration.faults.week.plan import Event, Kind
-from tests.integration.faults.week.production import Production, Site, wait_for
+from tests.integration.faults.week.production import NEWSLETTERS, Production, Site, wait_for
 
 BANK_OUTAGE_S = 45.0
 SLOW_SYNC_S = 0.1
@@ -49,6 +49,7 @@ def fail_the_bank(production: Production, event: Event) -> None:
         time.sleep(BANK_OUTAGE_S)
         production.wait_for_next("bank", "down", count=10)
     try:
+        assert not production.db.queue("charge").stats()["dead_letter"], "the outage has used up all retries"
         with production.during(BANK_DECLINES):
             production.wait_for_next("bank", "declined", count=3)
         production.wait_for_alerts(event.kind.alerts, event.node)
@@ -103,7 +104,7 @@ def kill_a_node(production: Production, event: Event) -> None:
 
 
 def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
-    """A worker at the other site finishes the restored jobs, so each earlier order takes effect once there too."""
+    """Workers at the other site finish the restored jobs, so each earlier order takes effect once there too."""
     directory = Path(tempfile.mkdtemp(prefix="elsewhere-", dir=production.directory))
     file = directory / "backup.gimmal"
     before = production.journal.read()
@@ -114,6 +115,8 @@ def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
         elsewhere.db.queue("charge").redrive()
         with elsewhere.worker(production.version):
             wait_for(lambda: not elsewhere.backlog(), "the restored jobs have run")
+        elsewhere.run_jobs_of_rq(NEWSLETTERS)
+        assert select(elsewhere.journal.read(), "mailed"), "RQ has lost a job"
         violations = violations_of_backup(before, elsewhere.contents())
     assert not violations, "; ".join(violations)
     file.unlink()

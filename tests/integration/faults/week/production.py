@@ -10,6 +10,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import redis
+import rq
+
 import gimmal
 from gimmal.monitoring.readiness import risk_of_stopping, why_not_ready
 from gimmal.testing import LocalCluster
@@ -27,7 +30,11 @@ from tests.integration.worker.workers import Worker
 MAX_MEMORY_BYTES = 16 * MIB
 LONG_PATIENCE_S = 480.0
 """The alert for a slow disk may have to wait until a killed node is back: two nodes cannot tell who is slow."""
+NEWSLETTERS = "newsletters"
+"""A queue of RQ that has a worker only where a backup is restored. RQ's usual queue is empty during most backups."""
 _REDIS_PASSWORD = "the-password-of-the-shop"
+# As its configuration, the application is imported once, and not again for each job.
+_WORKER_OF_RQ = "rq.cli", "worker", f"--config={application.__name__}"
 _JOBS_OF_RQ = "redis-db:0:{redis-db:0}rq:job:"
 
 
@@ -43,7 +50,7 @@ def wait_for(condition: Callable[[], object], what: str) -> None:
 
 
 class Site:
-    """A cluster with credentials for the shop and its operator. It runs until `stack` closes."""
+    """A cluster and its gateway, with credentials for the shop and its operator. It runs until `stack` closes."""
 
     def __init__(self, stack: ExitStack, directory: Path, nodes: int) -> None:
         self.directory = directory
@@ -53,6 +60,10 @@ class Site:
         self.db = stack.enter_context(self.cluster.connect(timeout=PATIENCE_S))
         self.shop_url = self.url_for("shop", **PERMISSIONS)
         self._operator_url = self.url_for("operator", admin=True)
+        self.journal = Journal(directory)
+        self.version = 1
+        self._services = stack.enter_context(ExitStack())
+        self._redis_url = self._start_gateway()
 
     def _keep_logs(self) -> None:
         for name in self.cluster.names:
@@ -74,6 +85,43 @@ class Site:
             yield
             assert worker.stop() == 0, "gimmal worker has failed"
             assert worker.log.count("process ready") == 1, "gimmal worker had to replace its process"
+
+    @contextmanager
+    def _process(self, name: str, *arguments: str) -> Iterator["subprocess.Popen[bytes]"]:
+        """Run a module of Python. After the block, close its input, and wait for it to exit without an error."""
+        environment = os.environ | {
+            "PYTHONPATH": os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(ROOT)))),
+            "GIMMAL_URL": self.shop_url,
+            "RQ_REDIS_URL": self._redis_url,
+            "VERSION": str(self.version),
+        }
+        command = [sys.executable, "-m", *arguments]
+        with (
+            (self.directory / f"{name}.log").open("ab") as log,
+            subprocess.Popen(
+                command, cwd=self.directory, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log
+            ) as process,
+        ):
+            try:
+                yield process
+                process.communicate(timeout=2 * PATIENCE_S)
+                assert process.returncode == 0, f"a process has exited with {process.returncode}: see {name}.log"
+            finally:
+                process.kill()
+
+    def _start_gateway(self) -> str:
+        keys, channels = ["redis-db:0:*"], ["rq:*"]
+        url = self.url_for("gateway", read=keys, write=keys, publish=channels, subscribe=channels)
+        password = self.directory / "redis.password"
+        password.touch(mode=0o600)
+        password.write_text(_REDIS_PASSWORD)
+        port = self._services.enter_context(gateway(url, f"--password-file={password}", is_patient=False))
+        return f"redis://:{_REDIS_PASSWORD}@127.0.0.1:{port}"
+
+    def run_jobs_of_rq(self, queue: str) -> None:
+        """Start a worker of RQ, and wait until it has emptied a queue."""
+        with self._process("rq", *_WORKER_OF_RQ, "--burst", queue):
+            pass
 
     def backlog(self) -> int:
         groups = [queue.groups["default"] for queue in self.db.queues()]
@@ -100,13 +148,11 @@ class Production(Site):
 
     def __init__(self, stack: ExitStack, directory: Path) -> None:
         super().__init__(stack, directory, nodes=3)
-        self.journal = Journal(directory)
-        self.version = 1
         self._monitoring = directory / "prometheus"
         self._monitoring.mkdir()
         self._prometheus_url = stack.enter_context(prometheus(self.cluster, self._monitoring, {"gimmal": "15s"}))
-        self._services = stack.enter_context(ExitStack())
-        self._redis_url = self._start_gateway()
+        with redis.Redis.from_url(self._redis_url) as client:
+            rq.Queue(NEWSLETTERS, client).enqueue(application.send_mail, "newsletter", payload_of("newsletter"))
         self._subscribe()
         self._changing_workers = threading.Lock()
         self._has_workers = False
@@ -163,46 +209,13 @@ class Production(Site):
 
     @contextmanager
     def _worker_of_rq(self) -> Iterator[None]:
-        # As its configuration, the application is imported once, and not again for each job.
-        with self._process("rq", "rq.cli", "worker", f"--config={application.__name__}") as process:
+        with self._process("rq", *_WORKER_OF_RQ) as process:
             yield
             assert process.poll() is None, "the worker of RQ has exited by itself: see rq.log"
             if self._has_webs:
                 (self.directory / application.stop_request(process.pid)).touch()
             else:  # no job will come
                 process.terminate()
-
-    @contextmanager
-    def _process(self, name: str, *arguments: str) -> Iterator["subprocess.Popen[bytes]"]:
-        """Run a module of Python. After the block, close its input, and wait for it to exit without an error."""
-        environment = os.environ | {
-            "PYTHONPATH": os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(ROOT)))),
-            "GIMMAL_URL": self.shop_url,
-            "RQ_REDIS_URL": self._redis_url,
-            "VERSION": str(self.version),
-        }
-        command = [sys.executable, "-m", *arguments]
-        with (
-            (self.directory / f"{name}.log").open("ab") as log,
-            subprocess.Popen(
-                command, cwd=self.directory, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log
-            ) as process,
-        ):
-            try:
-                yield process
-                process.communicate(timeout=2 * PATIENCE_S)
-                assert process.returncode == 0, f"a process has exited with {process.returncode}: see {name}.log"
-            finally:
-                process.kill()
-
-    def _start_gateway(self) -> str:
-        keys, channels = ["redis-db:0:*"], ["rq:*"]
-        url = self.url_for("gateway", read=keys, write=keys, publish=channels, subscribe=channels)
-        password = self.directory / "redis.password"
-        password.touch(mode=0o600)
-        password.write_text(_REDIS_PASSWORD)
-        port = self._services.enter_context(gateway(url, f"--password-file={password}", is_patient=False))
-        return f"redis://:{_REDIS_PASSWORD}@127.0.0.1:{port}"
 
     def _subscribe(self) -> None:
         """Listen to the shop's channel with one subscription for the whole week."""

@@ -65,6 +65,7 @@ def test_a_good_week_has_no_violation() -> None:
         ([Entry("holds lock", "second", 2), Entry("holds lock", "first", 1)], "shared the lock"),
         ([Entry("announce", "new")], "without a gap"),
         ([Entry("announce", "new"), Entry("announce", "next"), Entry("heard", "next")], "without a gap"),
+        ([Entry("rendered", "popular")] * 100, "cache has missed"),
         ([Entry("heard", "7")], "twice"),
         ([Entry("login", "new", FULL, 15)], "should be room"),
         ([Entry("order", "new", FULL, 50)], "should be room"),

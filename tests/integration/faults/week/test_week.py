@@ -102,7 +102,7 @@ class Week:
     def summary(self) -> str:
         journal, events = self._production.journal.read(), self._happened
         lines = [f"{len(events)} events, of which {sum(any(map(one.overlaps, events)) for one in events)} overlapped"]
-        for kind in (*CALLS, "schedule", "heard", "bank"):
+        for kind in (*CALLS, "rendered", "schedule", "heard", "bank"):
             counts = Counter(one.detail for one in select(journal, kind))
             lines.append(f"{kind}: {', '.join(f'{count:,} {detail}' for detail, count in counts.most_common())}")
         lines.append(f"alerts: {', '.join(sorted({one.name for one in select(journal, 'alert')}))}")

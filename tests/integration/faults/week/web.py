@@ -28,6 +28,8 @@ stopping = threading.Event()
 
 @db.cached(ttl=3_600, name="page")
 def render(path: str) -> bytes:
+    if path.startswith("popular"):
+        journal.add("rendered", path)
     return payload_of(path)
 
 
