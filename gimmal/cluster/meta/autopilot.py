@@ -88,7 +88,7 @@ class Autopilot:
         self.fencing = Fencing(parameters)
         self._elections = ReturnedElections(parameters)
         self._voters = Voters(parameters, self.fencing.fenced_since)
-        self.rebalancer = Rebalancer(parameters, self.fencing.fenced_since)
+        self.rebalancer = Rebalancer(parameters, self.fencing.fenced_since, self.fencing.heard_at)
 
     def start(self, now: float) -> None:
         """Start after an election. Earlier observations do not count."""

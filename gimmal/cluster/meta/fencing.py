@@ -96,7 +96,7 @@ class Fencing:
         self._fenced_since: dict[str, float] = {}
         self._leaving: dict[str, int] = {}  # incarnations that have asked to be fenced, by name
         self._replaced: dict[str, int] = {}  # incarnations whose replicas a later process has restored, by name
-        self._heard: set[tuple[str, int]] = set()  # incarnations that have sent a heartbeat to this leader
+        self._heard_at: dict[Incarnation, float] = {}  # the last heartbeat to this leader whose sender got replies
         self._is_settling = False  # since the election, until the state of each node is known
         self._in_progress: set[tuple[object, ...]] = set()  # for each node, commands that are not decided yet
         self._elected_at = inf
@@ -108,6 +108,10 @@ class Fencing:
     def fenced_since(self) -> Mapping[str, float]:
         """When this leader first saw each fenced node as fenced, by name. The mapping is live."""
         return self._fenced_since
+
+    def heard_at(self, node: Incarnation) -> float:
+        """Return when this leader has last had a heartbeat of a node; minus infinity if it has had none."""
+        return self._heard_at.get(node, -inf)
 
     def has_ended(self, row: NodeRow) -> bool:
         """Return whether a node has stopped: its address refuses connections, or it has asked to be fenced."""
@@ -121,7 +125,7 @@ class Fencing:
         self._fenced_since.clear()
         self._leaving.clear()
         self._replaced.clear()
-        self._heard.clear()
+        self._heard_at.clear()
         self._in_progress.clear()
         self._is_settling = True
         self._elected_at = self._started_at = self._checked_at = self._check_at = now
@@ -136,7 +140,7 @@ class Fencing:
         """Record a heartbeat of a node that has had no reply for `unanswered_s`."""
         is_answered = unanswered_s <= ANSWERED_WITHIN_S
         if is_answered:
-            self._heard.add((name, incarnation))
+            self._heard_at[Incarnation(name, incarnation)] = now
         known = self._heartbeats_by_name.get(name)
         if known is None or known.incarnation != incarnation:
             if known is not None and known.incarnation > incarnation:
@@ -225,7 +229,7 @@ class Fencing:
             self._fenced_since.pop(row.name, None)
             if self._has_failed(row, heartbeats, suspicions, now) and self._may_be_fenced(row, heartbeats, view, now):
                 failed.append(row)
-            elif (row.name, row.incarnation) not in self._heard:
+            elif (row.name, row.incarnation) not in self._heard_at:
                 is_settled = False
         self._is_settling = self._is_settling and not is_settled
         return self._new_commands([] if self._is_settling else failed, returned)

@@ -5,6 +5,7 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 from gimmal.cluster.meta import commands
+from gimmal.cluster.meta.fencing import Fencing
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.meta.rebalancer import Rebalancer
 from gimmal.cluster.table import ALIVE
@@ -13,6 +14,7 @@ from gimmal.wire.peer_messages import BLANK, SizeReport
 from tests.harness.cluster.meta_states import Meta
 
 PARAMETERS = AutopilotParameters()
+_HEARTBEAT_AGE_S = 0.05
 
 
 class RebalancedCluster(Meta):
@@ -29,6 +31,7 @@ class RebalancedCluster(Meta):
         self.limits = 0, 0  # keys and bytes, of each node
         self.kept: dict[int, int] = {}  # by partition: as many keys as bytes
         self.unreported: Collection[str] = ()  # nodes whose reports are lost
+        self.silent: Collection[str] = ()  # nodes that send no heartbeats
         self.moved = 0
         self.lines: list[str] = []
         self._fenced_since: dict[str, float] = {}
@@ -37,7 +40,8 @@ class RebalancedCluster(Meta):
     def elect(self) -> None:
         """Start the rebalancer anew, as a new leader of the meta group does."""
         self._fenced_since.clear()
-        self.rebalancer = Rebalancer(PARAMETERS, self._fenced_since)
+        self._fencing = Fencing(PARAMETERS)
+        self.rebalancer = Rebalancer(PARAMETERS, self._fenced_since, self._fencing.heard_at)
         self.rebalancer.start(self.now)
 
     def wait(self, seconds: float) -> int:
@@ -57,6 +61,8 @@ class RebalancedCluster(Meta):
 
     def _tick(self) -> bool:
         for node in self.table.nodes:
+            if node.name not in self.silent:
+                self._fencing.on_heartbeat(node.name, node.incarnation, self.now - _HEARTBEAT_AGE_S)
             if node.status == ALIVE:
                 self._fenced_since.pop(node.name, None)
                 self._report(node.name)

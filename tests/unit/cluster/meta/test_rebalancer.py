@@ -237,6 +237,26 @@ def test_another_replication_factor_applies_to_all_partitions() -> None:
         assert set(cluster.held().values()) == {4 * factor}
 
 
+@pytest.mark.parametrize("failed_before", ["the election", "the plan", "the moves"])
+def test_the_last_running_replica_is_not_removed_before_the_others_are_fenced(failed_before: str) -> None:
+    cluster = RebalancedCluster("abc", 16)
+    if failed_before == "the moves":
+        cluster.do(commands.SET_REBALANCING, REBALANCE_NONE)
+        cluster.do(commands.SET_REPLICATION_FACTOR, 2)
+    cluster.wait(2)
+    cluster.silent = "ab"
+    if failed_before == "the election":
+        cluster.elect()
+    cluster.do(commands.SET_REPLICATION_FACTOR, 2)
+    cluster.wait(1.5)
+    cluster.do(commands.SET_REBALANCING, REBALANCE_ALL)
+    cluster.wait(0.5)
+    assert cluster.held()["c"] == 16
+    cluster.silent = ()
+    cluster.wait(5)
+    assert {len(row.assigned) for row in cluster.table.partitions} == {2}
+
+
 def test_leaderships_follow_the_weights() -> None:
     cluster = RebalancedCluster("abc", 64)
     cluster.do(*commands.set_weight_command("b", 2))
