@@ -257,6 +257,30 @@ def test_the_last_running_replica_is_not_removed_before_the_others_are_fenced(fa
     assert {len(row.assigned) for row in cluster.table.partitions} == {2}
 
 
+def test_an_eligible_replica_stays_while_the_leader_is_silent() -> None:
+    cluster = RebalancedCluster("abc", 4)
+    cluster.slow, cluster.silent = "bc", "a"
+    for name in "cb":
+        cluster.fence(name)
+    for name in "cb":
+        cluster.unfence(name)
+    cluster.do(commands.SET_REPLICATION_FACTOR, 1)
+    cluster.wait(1.5)
+    cluster.fence("a")
+    assert cluster.led() == {"b": 4}
+
+
+def test_a_leader_that_is_removed_does_not_hand_over_to_a_silent_node() -> None:
+    cluster = RebalancedCluster("ab", 4, factor=1)
+    cluster.silent = "b"
+    cluster.do(*commands.set_weight_command("a", 0))
+    cluster.wait(1.5)
+    assert (cluster.moving(), cluster.led()) == (2, {"a": 2, "b": 2})
+    cluster.silent = ()
+    cluster.wait(1)
+    assert (cluster.moving(), cluster.led()) == (0, {"b": 4})
+
+
 def test_leaderships_follow_the_weights() -> None:
     cluster = RebalancedCluster("abc", 64)
     cluster.do(*commands.set_weight_command("b", 2))
