@@ -63,7 +63,7 @@ def resolve_seeds(context: typer.Context, seeds: str) -> str:
     from gimmal.client.local.store import LocalStore  # noqa: PLC0415 - see gimmal.cli
     from gimmal.client.options import find_key, options_in, url_from_environment  # noqa: PLC0415
 
-    if seeds and seeds == os.environ.get("GIMMAL_URL"):
+    if getattr(context.get_parameter_source("seeds"), "name", "") == "ENVIRONMENT":
         url_from_environment()  # refuses an environment that also names another store
     store = LocalStore.of(seeds)
     if store is None:

@@ -37,6 +37,6 @@ def test_two_variables_must_name_the_same_store(
         gimmal.connect()
     assert cli.main(write) == 2
     assert "unset one" in capsys.readouterr().err
-    assert cli.main([*write, "--seeds", gimmal_cluster.seeds]) == 0
+    assert cli.main([*write, "--seeds", f"gimmal://{gimmal_cluster.seeds}/"]) == 0
     monkeypatch.setenv("GIMMAL_SEEDS", gimmal_cluster.seeds)
     assert cli.main(write) == 0
