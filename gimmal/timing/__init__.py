@@ -1,1 +1,1 @@
-"""Calculates when something happens next: a retry, or a scheduled message. Nothing here reads a clock."""
+"""Calculates when something happens next: a retry, a timeout, or a scheduled message. Nothing here reads a clock."""
