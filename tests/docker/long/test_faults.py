@@ -29,9 +29,9 @@ def tries(request: pytest.FixtureRequest) -> int:
     return int(request.config.getoption("--tries"))
 
 
-@pytest.fixture(scope="module", params=[False, True], ids=["in memory", "with volumes"])
+@pytest.fixture(params=[False, True], ids=["in memory", "with volumes"])
 def cluster(request: pytest.FixtureRequest, images: Images) -> Iterator[ContainerCluster]:
-    """Nodes without volumes, and nodes with volumes."""
+    """New nodes for each test, because the time for which a slow node is kept out doubles with each of its faults."""
     with ContainerCluster(images.node, images.tools, data_dir=request.param) as three:
         yield three
 
