@@ -239,7 +239,8 @@ class NodeCore:
             control.alter_partitions(request, now.seconds)
         if data.has_work and (level := data.take_wanted_level()):
             control.enable_level(level, now.seconds)
-        if control.tick(now.seconds):
+        disk_wait_s = data.disk.waiting_s(now.seconds) if data.disk is not None else 0.0
+        if control.tick(disk_wait_s, now.seconds):
             self._sync_planes(now)
         transfers = control.take_suggested_transfers() if control.has_work else None
         if transfers:

@@ -28,6 +28,7 @@ class Grace:
     def __init__(self) -> None:
         self._disk_s = 0.0  # 0 if no write has taken `SLOW_S` recently
         self._ends_at_s = inf
+        self._writing_s = 0.0  # 0 unless a slow write is in progress
         self._busy_s = 0.0  # 0 after `_busy_until_s`
         self._busy_until_s = -inf
         self._applied_at_s: dict[str, float] = {}  # by leader: when its transactions alone would be applied
@@ -35,7 +36,7 @@ class Grace:
     @property
     def seconds(self) -> float:
         """What is added to the timeouts."""
-        return max(self._disk_s, self._busy_s)
+        return max(self._disk_s, self._writing_s, self._busy_s)
 
     def on_large_transaction(self, leader: str, busy_s: float, now: float) -> None:
         """Record an announcement. Those of different leaders add up, but each leader has one in progress at a time."""
@@ -50,6 +51,15 @@ class Grace:
         if took_s >= SLOW_S and grace_s >= self._disk_s / 2:  # much shorter writes do not prolong a long grace
             self._disk_s = max(self._disk_s, grace_s)
             self._ends_at_s = now + self._disk_s + LASTS_S
+
+    def on_writing(self, waited_s: float) -> None:
+        """Record for how long the current write has waited, or 0 if there is none.
+
+        It counts before it ends, because the same write may block the event loop of the leader. It stops counting
+        when it would need more than the longest grace: a disk that is full or hangs says nothing about the others.
+        """
+        grace_s = _SYNCS * waited_s
+        self._writing_s = grace_s if waited_s >= SLOW_S and grace_s <= _GRACE_MAX_S else 0.0
 
     def tick(self, now: float) -> None:
         """End the grace `LASTS_S` after the timeouts that the last slow write has extended, or as announced."""

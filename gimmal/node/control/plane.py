@@ -570,13 +570,14 @@ class ControlPlane:
 
     # -- time -------------------------------------------------------------------------------------------------------
 
-    def tick(self, now: float) -> bool:
-        """Run everything that is due; return whether anything was."""
+    def tick(self, disk_wait_s: float, now: float) -> bool:
+        """Run everything that is due; return whether anything was. A write to the log has waited for `disk_wait_s`."""
         if now < self.next_deadline():
             return False
         self.has_work = True
         if -math.inf < self._wakes_at_s <= now:
             self.latency.on_timer(now - self._wakes_at_s)
+        self.meta.grace.on_writing(disk_wait_s)
         self.meta.grace.tick(now)
         self._search_voters(now)
         to_self, self._to_self = self._to_self, []

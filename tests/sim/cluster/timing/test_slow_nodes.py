@@ -123,3 +123,16 @@ def test_nodes_of_an_earlier_release_get_no_new_messages() -> None:
         cluster.world.before_send = lambda host, messages: sent.update(type(message) for _, message in messages)
         cluster.slow_nodes.write(2.5)
     assert sent.isdisjoint({LatencyReport, SlowNodes})
+
+
+def test_voters_whose_first_slow_write_has_not_ended_wait_for_a_leader_that_is_blocked_by_its_own() -> None:
+    cluster = Cluster()
+    leader, term = cluster.meta_leader, cluster.status(cluster.victim)["meta_term"]
+    cluster.victim.sync_delay_s = cluster.other.sync_delay_s = 1.8
+    cluster.workload.probe()
+    cluster.world.run(cluster.world.now + 0.1)
+    leader.stopped_until = cluster.world.now + 1.7  # its disk was the fastest, so its event loop writes
+    cluster.world.run(cluster.world.now + 1.7)
+    cluster.victim.sync_delay_s = cluster.other.sync_delay_s = 0.0
+    cluster.world.run(cluster.world.now + 3.0)
+    assert [cluster.status(host)["meta_term"] for host in cluster.world.hosts] == [term] * 3

@@ -20,6 +20,15 @@ def test_the_grace_follows_slow_writes_up_to_a_limit(took_s: float, grace_s: flo
     assert after_a_sync_of(took_s).seconds == grace_s
 
 
+@pytest.mark.parametrize("later_s", [0.0, 0.1, 60.0], ids=["no write", "a fast write", "a full disk"])
+def test_a_write_in_progress_gives_grace_only_while_it_is_slow(later_s: float) -> None:
+    grace = Grace()
+    grace.on_writing(1.0)
+    assert grace.seconds == after_a_sync_of(1.0).seconds
+    grace.on_writing(later_s)
+    assert grace.seconds == 0.0
+
+
 def test_the_grace_ends_when_writes_are_much_faster() -> None:
     grace = after_a_sync_of(1.0)
     grace.on_written(0.3, LASTS_S)
