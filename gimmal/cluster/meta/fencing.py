@@ -110,14 +110,17 @@ class Fencing:
         return self._fenced_since
 
     def heard_at(self, node: Incarnation) -> float:
-        """Return when this leader has last had a heartbeat of a node; minus infinity if it has had none."""
-        return self._heard_at.get(node, -inf)
+        """Return when this leader has last had a heartbeat of a node; minus infinity if never, or if it has ended."""
+        return -inf if self._has_ended(node.name, node.number) else self._heard_at.get(node, -inf)
 
     def has_ended(self, row: NodeRow) -> bool:
         """Return whether a node has stopped: its address refuses connections, or it has asked to be fenced."""
-        known = self._heartbeats_by_name.get(row.name)
-        is_refused = known is not None and known.incarnation == row.incarnation and known.is_refused
-        return is_refused or self._is_leaving(row.name, row.incarnation)
+        return self._has_ended(row.name, row.incarnation)
+
+    def _has_ended(self, name: str, incarnation: int) -> bool:
+        known = self._heartbeats_by_name.get(name)
+        is_refused = known is not None and known.incarnation == incarnation and known.is_refused
+        return is_refused or self._is_leaving(name, incarnation)
 
     def start(self, now: float) -> None:
         """Start to watch the nodes. Heartbeats before the election do not count."""

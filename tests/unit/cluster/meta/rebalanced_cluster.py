@@ -40,8 +40,8 @@ class RebalancedCluster(Meta):
     def elect(self) -> None:
         """Start the rebalancer anew, as a new leader of the meta group does."""
         self._fenced_since.clear()
-        self._fencing = Fencing(PARAMETERS)
-        self.rebalancer = Rebalancer(PARAMETERS, self._fenced_since, self._fencing.heard_at)
+        self.fencing = Fencing(PARAMETERS)
+        self.rebalancer = Rebalancer(PARAMETERS, self._fenced_since, self.fencing.heard_at)
         self.rebalancer.start(self.now)
 
     def wait(self, seconds: float) -> int:
@@ -62,7 +62,7 @@ class RebalancedCluster(Meta):
     def _tick(self) -> bool:
         for node in self.table.nodes:
             if node.name not in self.silent:
-                self._fencing.on_heartbeat(node.name, node.incarnation, self.now - _HEARTBEAT_AGE_S)
+                self.fencing.on_heartbeat(node.name, node.incarnation, self.now - _HEARTBEAT_AGE_S)
             if node.status == ALIVE:
                 self._fenced_since.pop(node.name, None)
                 self._report(node.name)

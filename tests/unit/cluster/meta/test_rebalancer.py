@@ -257,6 +257,20 @@ def test_the_last_running_replica_is_not_removed_before_the_others_are_fenced(fa
     assert {len(row.assigned) for row in cluster.table.partitions} == {2}
 
 
+@pytest.mark.parametrize("event", ["on_connection_refused", "on_leaving"])
+def test_a_recent_heartbeat_does_not_count_if_the_node_has_ended_since(event: str) -> None:
+    cluster = RebalancedCluster("abc", 16)
+    cluster.do(commands.SET_REBALANCING, REBALANCE_NONE)
+    cluster.do(commands.SET_REPLICATION_FACTOR, 1)
+    cluster.wait(3)
+    ended = cluster.table.nodes[0]
+    getattr(cluster.fencing, event)(ended.name, ended.incarnation, cluster.now)
+    cluster.silent = [ended.name]
+    cluster.do(commands.SET_REBALANCING, REBALANCE_ALL)
+    cluster.wait(0.7)
+    assert {row.assigned for row in cluster.table.partitions if len(row.assigned) == 1} == {("b",), ("c",)}
+
+
 def test_an_eligible_replica_stays_while_the_leader_is_silent() -> None:
     cluster = RebalancedCluster("abc", 4)
     cluster.slow, cluster.silent = "bc", "a"
