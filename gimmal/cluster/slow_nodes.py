@@ -11,6 +11,8 @@ and gets `SlowNodes` in return. The leaders of the partitions act on that, and k
   as slow too, because writes stall each time.
 - **Work is no fault.** A node that catches up, or is late because of its load, is judged by its disk alone.
   Whichever node took over its partitions would be as busy.
+- **A slow leader is no fault of its followers.** A node is also judged by its disk alone if its leaders wait about as
+  long for all their other followers. That matters when it follows only one leader.
 - **It returns** when it has been well for a time, which doubles whenever it is slow again. A restart clears its record.
 
 Nothing here is stored, and safety depends on none of it. Reasons: decision 0051.
@@ -19,7 +21,9 @@ Nothing here is stored, and safety depends on none of it. Reasons: decision 0051
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from heapq import nsmallest
 from math import inf
+from operator import itemgetter
 from statistics import median_high, median_low
 from typing import Final, NamedTuple
 
@@ -78,6 +82,7 @@ class _Node:
     reported_at: float = -inf
     latency_us: int = 0  # in the last round; 0 if it was not measured
     previous_latency_us: int = 0
+    others_wait_us: int = 0  # the shortest wait of its leaders for another follower; 0 if they have none
     was_slow: deque[bool] = field(default_factory=lambda: deque(maxlen=_ROUNDS_KEPT))  # in the last measured rounds
     is_busy: bool = False
     has_slow_peers: bool = False
@@ -181,15 +186,19 @@ class SlowNodeDetector:
     def _measure(self, now: float) -> dict[str, LatencyReport]:
         """Set the latency of each node. Return the last reports of the nodes that have one, by name."""
         waits_us: dict[str, list[int]] = {}
+        others_us: dict[str, list[int]] = {}
         disks_us: dict[str, int] = {}
         for name, node in self._nodes.items():
             if node.report is not None and now - node.reported_at <= _REPORT_LASTS_S:
                 disks_us[name] = node.report.disk_us
+                fastest = nsmallest(2, node.report.waits_us, key=itemgetter(1))
                 for follower, wait_us in node.report.waits_us:
                     waits_us.setdefault(follower, []).append(wait_us)
+                    others_us.setdefault(follower, []).extend(us for other, us in fastest if other != follower)
         reports = {}
         for name, node in self._nodes.items():
             node.previous_latency_us, node.latency_us = node.latency_us, 0
+            node.others_wait_us = min(others_us.get(name, ()), default=0)
             if node.row.status == ALIVE and node.report is not None and node.report.is_writing:
                 # Of two leaders the shorter wait counts, because the other leader may be the slow node.
                 node.latency_us = max(median_low(waits_us.get(name, [0])), disks_us.get(name, 0))
@@ -219,8 +228,10 @@ class SlowNodeDetector:
         # A node that is kept out cannot finish catching up, so that is no excuse for it.
         if report.is_catching_up and not node.is_slow(now):
             is_slow = report.disk_us > RATIO * limit_us  # all its writes may be large
+        elif node.is_busy or node.latency_us <= RATIO * node.others_wait_us:
+            is_slow = report.disk_us > limit_us
         else:
-            is_slow = (report.disk_us if node.is_busy else node.latency_us) > limit_us
+            is_slow = node.latency_us > limit_us
         node.was_slow.append(is_slow)
         if is_slow and sum(node.was_slow) >= _SLOW_ROUNDS:
             disk = f" (its disk {_shown(report.disk_us)})" if report.disk_us else ""

@@ -22,6 +22,7 @@ class Cluster:
         self.names = tuple(f"n{number + 1}" for number in range(size))
         self.rows = {name: NodeRow(name, 1, b"", name, "", 1, ALIVE, name, (), 1) for name in self.names}
         self.reported: dict[str, dict[str, Any]] = {}
+        self.leaders = dict.fromkeys(self.names, self.names)  # by node: those that measure it
         self.out: set[str] = set()
         self.detector, self.known, self.log, self.now = SlowNodeDetector(), KnownSlowNodes(), EventLog(), 0
 
@@ -43,7 +44,8 @@ class Cluster:
 
     def _report(self, name: str, delays_ms: dict[str, int]) -> LatencyReport:
         own_ms = delays_ms.get(name, FAST_MS)
-        waits_us = tuple((other, 1000 * max(own_ms, delays_ms.get(other, 0))) for other in self.names if other != name)
+        followers = [other for other in self.names if other != name and name in self.leaders[other]]
+        waits_us = tuple((other, 1000 * max(own_ms, delays_ms.get(other, 0))) for other in followers)
         report = LatencyReport(b"", 1, 0, 0, name, waits_us, 0, 0, 25_000, 5, is_writing=True, is_catching_up=False)
         return replace(report, **self.reported.get(name, {}))
 
@@ -63,6 +65,13 @@ def test_the_slow_node_is_named_once_although_it_finds_all_others_slow(size: int
     assert level == "warning"
     assert text.startswith("node n2 is slow: it needs 310 ms for a write, the others 2.0 ms")
     assert [cluster.known.status(name, cluster.now)["slow"] for name in ("n1", "n2")] == ["", text]
+
+
+@pytest.mark.parametrize("slow", ["n1", "n2"], ids=["the leader", "the follower"])
+def test_of_a_follower_and_its_only_leader_the_slow_one_is_named(slow: str) -> None:
+    cluster = Cluster(6)
+    cluster.leaders["n2"] = ("n1",)
+    assert cluster.run(8, **{slow: 80}) == [slow]
 
 
 def test_occasional_stalls_and_small_differences_do_not_count() -> None:
