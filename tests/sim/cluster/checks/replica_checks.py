@@ -40,7 +40,7 @@ class PartitionHistory:
 
     number: int
     committed: dict[int, Known] = field(default_factory=dict)
-    committed_max: int = 0
+    committed_max: int = 0  # the highest commit index, even if `committed` lacks that entry
     leader_by_epoch: dict[int, Incarnation] = field(default_factory=dict)
     current_leaders: dict[int, tuple["Host", int]] = field(default_factory=dict)  # epoch -> (leader, its incarnation)
     uncommitted: dict["Host", Sequence[Entry]] = field(default_factory=dict)  # of each replica, at its last check
@@ -134,6 +134,7 @@ class ReplicaChecks:
         known = history.committed.get(base)
         if known is not None and known.entry[0] != base_epoch:
             self._differs(host, history, base, f"of epoch {base_epoch}", known)
+        history.committed_max = max(history.committed_max, state.commit)
         commit_before = before.commit if before is not None and before.log == state.log else 0
         if before is not None and before.log == state.log and base > commit_before:
             # A turn has committed and compacted these. If the last one is of the epoch of the base, it replaced none.
@@ -170,7 +171,6 @@ class ReplicaChecks:
         known = history.committed.get(seq)
         if known is None:
             history.committed[seq] = Known(entry, epoch)
-            history.committed_max = max(history.committed_max, seq)
             self._check_current_leaders(history, seq, entry[0], epoch)
         elif known.entry != entry:
             self._differs(host, history, seq, str(entry), known)

@@ -1,6 +1,7 @@
 """The checker of backups accepts each state from the time of the backup, and no other."""
 
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,7 +17,8 @@ from gimmal.wire.messages import Wire
 from gimmal.wire.queue_settings import given_of
 from tests.sim.cluster.checks.backup_checks import ONE_STATE, READABLE, BackupChecks
 from tests.sim.cluster.checks.fake_node import CLUSTER
-from tests.sim.cluster.checks.replica_checks import Known, PartitionHistory
+from tests.sim.cluster.checks.replica_checks import Known, PartitionHistory, ReplicaChecks
+from tests.sim.cluster.subject import ReplicaState
 from tests.sim.violation import Violation
 
 SHARD = b"{jobs/0}"
@@ -77,6 +79,16 @@ def test_a_missing_write_from_before_the_backup_is_detected(write: Command) -> N
     partition.checks.on_start()
     with pytest.raises(Violation, match=ONE_STATE):
         partition.check(outdated)
+
+
+def test_the_history_ends_with_a_gap_if_one_turn_has_appended_and_compacted_the_last_entry() -> None:
+    state = ReplicaState(0, 1, 1, epoch=1, version=1, is_leading=False, commit=1, last=1, last_epoch=1, log=1)
+    host, checks = Mock(replicas={}), ReplicaChecks(Counter())
+    host.inspector.changed_replicas.return_value = [state]
+    host.inspector.replica_base.return_value = state.last, state.last_epoch
+    host.inspector.replica_entries.return_value = []
+    checks.on_turn(host)
+    assert (checks.history(0).committed, checks.history(0).committed_max) == ({}, 1)
 
 
 def test_an_unreadable_backup_is_detected() -> None:
