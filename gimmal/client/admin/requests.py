@@ -7,7 +7,7 @@ the leader of the meta group.
 
 `compare_replicas` asks all nodes for digests. A digest covers the whole state of a replica at one entry of its log. Two
 replicas can only be compared at the same entry. If clients are writing, they rarely are, so the comparison is repeated
-up to ten times.
+up to ten times. For each partition, the last attempt that could compare it counts.
 """
 
 import threading
@@ -195,6 +195,7 @@ def compare_replicas(
         RemoteProtocolError: the reply is not that of a gimmal node of this version.
     """
     digests_by_node: dict[str, dict[int, tuple[int, bytes]]] = {}
+    compared: dict[int, dict[str, str]] = {}  # by partition: the digest of each node; empty if they are equal
 
     def on_page(count: int) -> None:
         done = count + sum(map(len, digests_by_node.values()))
@@ -205,15 +206,17 @@ def compare_replicas(
         digests_by_node.clear()
         for name, address in address_by_name.items():
             digests_by_node[name] = ask_digests(address, timeout, key, on_page)
-        report = _compare(digests_by_node)
+        report = _compare(digests_by_node, compared)
         if report.is_good or attempt == _TRIES_MAX:
             break
         time.sleep(_TRY_EVERY_S)
     return report
 
 
-def _compare(digests_by_node: Mapping[str, Mapping[int, tuple[int, bytes]]]) -> ReplicasReport:
-    differing: dict[int, dict[str, str]] = {}
+def _compare(
+    digests_by_node: Mapping[str, Mapping[int, tuple[int, bytes]]], compared: dict[int, dict[str, str]]
+) -> ReplicasReport:
+    """Add the results of one attempt to `compared`, and return the report of all attempts so far."""
     unsettled: dict[int, dict[str, int]] = {}
     partitions = sorted({partition for replicas in digests_by_node.values() for partition in replicas})
     for partition in partitions:
@@ -222,7 +225,10 @@ def _compare(digests_by_node: Mapping[str, Mapping[int, tuple[int, bytes]]]) -> 
         for commit, digest in replicas.values():
             digests_by_commit.setdefault(commit, set()).add(digest)
         if any(len(digests) > 1 for digests in digests_by_commit.values()):
-            differing[partition] = {name: digest.hex() for name, (_, digest) in replicas.items()}
-        elif len(digests_by_commit) > 1:
+            compared[partition] = {name: digest.hex() for name, (_, digest) in replicas.items()}
+        elif len(digests_by_commit) == 1:
+            compared[partition] = {}
+        elif partition not in compared:
             unsettled[partition] = {name: commit for name, (commit, _) in replicas.items()}
-    return ReplicasReport(len(partitions) - len(differing) - len(unsettled), differing, unsettled)
+    differing = {partition: digests for partition, digests in sorted(compared.items()) if digests}
+    return ReplicasReport(len(compared) - len(differing), differing, unsettled)

@@ -48,3 +48,19 @@ def test_pages_without_progress_fail_the_request(monkeypatch: pytest.MonkeyPatch
     with_replies(monkeypatch, FIRST, page)
     with pytest.raises(RemoteProtocolError):
         requests.ask_digests("here", 5.0)
+
+
+@pytest.mark.parametrize(("digest", "equal", "differing"), [(b"same", 2, []), (b"other", 1, [0])])
+def test_a_partition_that_is_written_to_keeps_the_result_of_an_earlier_attempt(
+    monkeypatch: pytest.MonkeyPatch, digest: bytes, equal: int, differing: list[int]
+) -> None:
+    same, ahead = (1, b"same"), (2, b"ahead")
+    first_of_b = iter([{0: (1, digest), 1: ahead, 2: ahead}])
+
+    def ask_digests(address: str, *_: object) -> dict[int, tuple[int, bytes]]:
+        return dict.fromkeys(range(3), same) if address == "a" else next(first_of_b, {0: ahead, 1: same, 2: ahead})
+
+    monkeypatch.setattr(requests, "ask_digests", ask_digests)
+    monkeypatch.setattr(requests, "_TRY_EVERY_S", 0.0)
+    report = requests.compare_replicas({"a": "a", "b": "b"}, 5.0)
+    assert (report.equal, list(report.differing), list(report.unsettled)) == (equal, differing, [2])
