@@ -195,7 +195,7 @@ def compare_replicas(
         RemoteProtocolError: the reply is not that of a gimmal node of this version.
     """
     digests_by_node: dict[str, dict[int, tuple[int, bytes]]] = {}
-    compared: dict[int, dict[str, str]] = {}  # by partition: the digest of each node; empty if they are equal
+    compared: dict[int, dict[str, str]] = {}  # by partition: the digest (hex) of each node
 
     def on_page(count: int) -> None:
         done = count + sum(map(len, digests_by_node.values()))
@@ -217,6 +217,7 @@ def _compare(
     digests_by_node: Mapping[str, Mapping[int, tuple[int, bytes]]], compared: dict[int, dict[str, str]]
 ) -> ReplicasReport:
     """Add the results of one attempt to `compared`, and return the report of all attempts so far."""
+    differing: dict[int, dict[str, str]] = {}
     unsettled: dict[int, dict[str, int]] = {}
     partitions = sorted({partition for replicas in digests_by_node.values() for partition in replicas})
     for partition in partitions:
@@ -224,11 +225,11 @@ def _compare(
         digests_by_commit: dict[int, set[bytes]] = {}
         for commit, digest in replicas.values():
             digests_by_commit.setdefault(commit, set()).add(digest)
-        if any(len(digests) > 1 for digests in digests_by_commit.values()):
+        if len(digests_by_commit) == 1 or any(len(digests) > 1 for digests in digests_by_commit.values()):
             compared[partition] = {name: digest.hex() for name, (_, digest) in replicas.items()}
-        elif len(digests_by_commit) == 1:
-            compared[partition] = {}
-        elif partition not in compared:
+        known = compared.get(partition, {})
+        if len({*known.values()}) > 1:
+            differing[partition] = known
+        elif replicas.keys() - known.keys():
             unsettled[partition] = {name: commit for name, (commit, _) in replicas.items()}
-    differing = {partition: digests for partition, digests in sorted(compared.items()) if digests}
-    return ReplicasReport(len(compared) - len(differing), differing, unsettled)
+    return ReplicasReport(len(partitions) - len(differing) - len(unsettled), differing, unsettled)
