@@ -11,8 +11,8 @@ and gets `SlowNodes` in return. The leaders of the partitions act on that, and k
   as slow too, because writes stall each time.
 - **Work is no fault.** A node that catches up, or is late because of its load, is judged by its disk alone.
   Whichever node took over its partitions would be as busy.
-- **A slow leader is no fault of its followers.** A node is also judged by its disk alone if its leaders wait about as
-  long for all their other followers. That matters when it follows only one leader.
+- **A slow leader is no fault of its followers.** A node is also judged by its disk alone unless one of its leaders has
+  a round trip with another node that is `RATIO` times shorter. That matters when it follows only one leader.
 - **It returns** when it has been well for a time, which doubles whenever it is slow again. A restart clears its record.
 
 Nothing here is stored, and safety depends on none of it. Reasons: decision 0051.
@@ -23,7 +23,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from heapq import nsmallest
 from math import inf
-from operator import itemgetter
 from statistics import median_high, median_low
 from typing import Final, NamedTuple
 
@@ -82,7 +81,7 @@ class _Node:
     reported_at: float = -inf
     latency_us: int = 0  # in the last round; 0 if it was not measured
     previous_latency_us: int = 0
-    others_wait_us: int = 0  # the shortest wait of its leaders for another follower; 0 if they have none
+    others_wait_us: int = 0  # the shortest wait between its leaders and other nodes; 0 if there is none
     was_slow: deque[bool] = field(default_factory=lambda: deque(maxlen=_ROUNDS_KEPT))  # in the last measured rounds
     is_busy: bool = False
     has_slow_peers: bool = False
@@ -185,23 +184,21 @@ class SlowNodeDetector:
 
     def _measure(self, now: float) -> dict[str, LatencyReport]:
         """Set the latency of each node. Return the last reports of the nodes that have one, by name."""
-        waits_us: dict[str, list[int]] = {}
-        others_us: dict[str, list[int]] = {}
+        waits_us: dict[str, dict[str, int]] = {}  # by follower, then by leader
         disks_us: dict[str, int] = {}
         for name, node in self._nodes.items():
             if node.report is not None and now - node.reported_at <= _REPORT_LASTS_S:
                 disks_us[name] = node.report.disk_us
-                fastest = nsmallest(2, node.report.waits_us, key=itemgetter(1))
                 for follower, wait_us in node.report.waits_us:
-                    waits_us.setdefault(follower, []).append(wait_us)
-                    others_us.setdefault(follower, []).extend(us for other, us in fastest if other != follower)
-        reports = {}
+                    waits_us.setdefault(follower, {})[name] = wait_us
+        reports, others_us = {}, _waits_of_others(waits_us)
         for name, node in self._nodes.items():
             node.previous_latency_us, node.latency_us = node.latency_us, 0
-            node.others_wait_us = min(others_us.get(name, ()), default=0)
+            node.others_wait_us = others_us.get(name, 0)
             if node.row.status == ALIVE and node.report is not None and node.report.is_writing:
                 # Of two leaders the shorter wait counts, because the other leader may be the slow node.
-                node.latency_us = max(median_low(waits_us.get(name, [0])), disks_us.get(name, 0))
+                wait_us = median_low(waits_us[name].values()) if name in waits_us else 0
+                node.latency_us = max(wait_us, disks_us.get(name, 0))
                 if node.latency_us:
                     reports[name] = node.report
         return reports
@@ -256,6 +253,20 @@ class SlowNodeDetector:
                 figures = f"{count} in {_DROPOUTS_KEPT_S:.0f} s, the others {peers_count}"
                 node.mark_slow(f"it keeps dropping out of the in-sync sets (dropouts: {figures})", now)
                 self._round_at = now  # the leaders have to know before it is back
+
+
+def _waits_of_others(waits_us: Mapping[str, Mapping[str, int]]) -> dict[str, int]:
+    """Return for each follower the shortest wait between one of its leaders and another node, in either direction."""
+    links: dict[str, list[tuple[int, str]]] = {}
+    for follower, by_leader in waits_us.items():
+        for leader, wait_us in by_leader.items():
+            links.setdefault(leader, []).append((wait_us, follower))
+            links.setdefault(follower, []).append((wait_us, leader))
+    fastest = {name: nsmallest(3, found) for name, found in links.items()}  # at most two are with the same node
+    return {
+        follower: min((us for leader in by_leader for us, other in fastest[leader] if other != follower), default=0)
+        for follower, by_leader in waits_us.items()
+    }
 
 
 def _is_busy(report: LatencyReport, latency_us: int, peers_cpu_percent: int) -> bool:

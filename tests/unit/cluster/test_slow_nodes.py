@@ -74,6 +74,15 @@ def test_of_a_follower_and_its_only_leader_the_slow_one_is_named(slow: str) -> N
     assert cluster.run(8, **{slow: 80}) == [slow]
 
 
+@pytest.mark.parametrize(
+    ("followers", "slow"), [(["n2"], ["n1"]), (["n2"], ["n2"]), (["n2", "n3"], ["n1"]), (["n2", "n3"], ["n2", "n3"])]
+)
+def test_if_a_leader_waits_for_all_followers_the_waits_for_it_decide(followers: list[str], slow: list[str]) -> None:
+    cluster = Cluster(7)
+    cluster.leaders = {name: ("n1",) if name in followers else cluster.names[1:] for name in cluster.names}
+    assert cluster.run(8, **dict.fromkeys(slow, 80)) == slow
+
+
 def test_occasional_stalls_and_small_differences_do_not_count() -> None:
     cluster = Cluster()
     for _ in range(5):
