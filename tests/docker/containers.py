@@ -51,12 +51,14 @@ class ContainerCluster:
         data_dir: bool = False,
         small_disk: tuple[str, str] = ("", ""),
         max_memory_mib: int = 0,
+        allocator: str = "default",
     ) -> None:
         self.names: tuple[str, ...] = tuple(f"n{number}" for number in range(1, nodes + 1))
         self._image = image
         self.partitions = partitions
         self._has_data_dirs = data_dir
         self._small_disk = small_disk
+        self._allocator = allocator
         self._max_memory_bytes = max_memory_mib * 2**20
         self._addresses: dict[str, NodeAddresses] = dict(zip(self.names, free_places(nodes), strict=True))
         self._containers: dict[str, DockerContainer] = {}
@@ -114,6 +116,7 @@ class ContainerCluster:
             "GIMMAL_EXPECT": str(len(self.names)),
             "GIMMAL_JOIN": ",".join(self.names),
             "GIMMAL_PARTITIONS": str(self.partitions),
+            "PYTHONMALLOC": self._allocator,
         }
         settings |= {"GIMMAL_MAX_MEMORY": str(self._max_memory_bytes)} if self._max_memory_bytes else {}
         has_disk = self._has_data_dirs or name == self._small_disk[0]

@@ -15,11 +15,8 @@ from tests.docker.containers import ContainerCluster
 from tests.docker.images import BUILD_S, Images
 from tests.integration.waiting import wait_until
 
-SMALL_MIB = 64
+MAX_MEMORY_MIB = 64
 """The interpreter takes about 45 MiB, so twice a smaller limit would not hold both."""
-
-LARGE_MIB = 192
-"""Large enough to see memory return. Python keeps each MiB of its heap that has one live object, about 40 of 64."""
 
 BATCH = 250
 _WAIT_S = 600.0
@@ -45,12 +42,14 @@ def fail_a_batch(client: gimmal.Client, number: int) -> int:
     return len(messages)
 
 
-@pytest.mark.parametrize("limit_mib", [SMALL_MIB, LARGE_MIB])
+@pytest.mark.parametrize("allocator", ["default", "malloc"])
 def test_a_full_backlog_fails_restarts_and_drains_within_the_limit(
-    images: Images, limit_mib: int, report: Callable[[str], None], *, full: bool
+    images: Images, allocator: str, report: Callable[[str], None], *, full: bool
 ) -> None:
     with (
-        ContainerCluster(images.node, images.tools, data_dir=True, max_memory_mib=limit_mib) as cluster,
+        ContainerCluster(
+            images.node, images.tools, data_dir=True, max_memory_mib=MAX_MEMORY_MIB, allocator=allocator
+        ) as cluster,
         cluster.connect(timeout=60.0) as client,
     ):
         empty_mib, ratios = resident_mib(cluster), list[float]()
@@ -90,9 +89,12 @@ def test_a_full_backlog_fails_restarts_and_drains_within_the_limit(
             messages = queue.consume_many(BATCH)
             client.set("last result", bytes(100))
             queue.ack_many(messages)
+        assert max(ratios) <= 1.3
         try:
-            if limit_mib == LARGE_MIB:
-                wait_until(lambda: max(growth_mib().values()) < limit_mib / 2, "the memory has returned", 120.0)
+            wait_until(lambda: max(growth_mib().values()) < MAX_MEMORY_MIB / 2, "the memory has returned", 120.0)
+        except AssertionError:
+            if allocator == "default":
+                pytest.xfail("Python's own allocator keeps each MiB of its heap in which one object is left")
+            raise
         finally:
             report(f"drained, MiB grown: {growth_mib()}")
-        assert max(ratios) <= 1.3
