@@ -49,6 +49,6 @@ def test_a_stopped_node_transfers_its_leaderships_before_it_exits() -> None:
         db.set("key", 1)
         leader = cluster.leader_of("key")
         cluster.stop(leader)
-        assert "stops before all leaderships were transferred" not in cluster.logs(leader)
+        assert "stops before" not in cluster.logs(leader)
         assert cluster.leader_of("key") != leader
         assert db.get("key") == 1
