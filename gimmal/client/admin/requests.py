@@ -7,7 +7,8 @@ the leader of the meta group.
 
 `compare_replicas` asks all nodes for digests. A digest covers the whole state of a replica at one entry of its log. Two
 replicas can only be compared at the same entry. If clients are writing, they rarely are, so the comparison is repeated
-up to ten times. For each partition, the last attempt that could compare it counts.
+up to ten times. For each partition, the last attempt that could compare it counts. A difference stays until
+all of those replicas are equal.
 """
 
 import threading
@@ -225,7 +226,10 @@ def _compare(
         digests_by_commit: dict[int, set[bytes]] = {}
         for commit, digest in replicas.values():
             digests_by_commit.setdefault(commit, set()).add(digest)
-        if len(digests_by_commit) == 1 or any(len(digests) > 1 for digests in digests_by_commit.values()):
+        earlier = compared.get(partition, {})
+        hides_difference = len({*earlier.values()}) > 1 and not replicas.keys() >= earlier.keys()
+        is_comparable = len(digests_by_commit) == 1 and not hides_difference
+        if is_comparable or any(len(digests) > 1 for digests in digests_by_commit.values()):
             compared[partition] = {name: digest.hex() for name, (_, digest) in replicas.items()}
         known = compared.get(partition, {})
         if len({*known.values()}) > 1:

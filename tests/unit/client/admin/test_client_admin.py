@@ -77,3 +77,9 @@ def test_a_partition_that_is_written_to_keeps_the_result_of_an_earlier_attempt(
 
 def test_an_earlier_attempt_says_nothing_about_a_replica_that_appears_later(monkeypatch: pytest.MonkeyPatch) -> None:
     assert list(compare_with(monkeypatch, {1: AHEAD}, {0: AHEAD, 1: SAME}).unsettled) == [0]
+
+
+def test_a_difference_stays_if_one_of_its_replicas_is_missing_later() -> None:
+    compared: dict[int, dict[str, str]] = {}
+    requests._compare({"a": {0: SAME}, "b": {0: (1, b"other")}}, compared)
+    assert list(requests._compare({"a": {0: SAME}, "b": {}}, compared).differing) == [0]
