@@ -185,13 +185,21 @@ def completed(row: PartitionRow) -> PartitionRow:
     return settled(_without(row, row.removing)._replace(replicas=row.target, adding=(), removing=()))
 
 
+def awaits_transfer(row: PartitionRow) -> bool:
+    """Return whether a reassignment waits only for its leader, which loses its replica when it hands over."""
+    return row.leader in row.removing and _is_target_in_sync(row)
+
+
 def _may_complete(row: PartitionRow) -> bool:
+    return row.leader in row.target and _is_target_in_sync(row)  # the end of a reassignment never changes the leader
+
+
+def _is_target_in_sync(row: PartitionRow) -> bool:
     in_sync = [member.name for member in row.in_sync]
     staying = [name for name in in_sync if name in row.target]
     before = [name for name in in_sync if name in row.replicas]
     return (
-        row.leader in row.target  # the end of a reassignment never changes the leader
-        and all(name in in_sync for name in row.adding)  # not all replicas: one that lags does not block it
+        all(name in in_sync for name in row.adding)  # not all replicas: one that lags does not block it
         and len(staying) >= len(row.target) // 2 + 1
         and len(staying) >= min(len(row.target), len(before))
     )

@@ -328,6 +328,8 @@ class MetaMember:
             result = commands.answer_without_entry(self.group.state, command) if is_up_to_date else None
             if command[0] == commands.FENCE:
                 result = self._on_own_fencing(Incarnation(message.sender, message.source), now)
+            elif command[0] == commands.TRANSFER_LEADERSHIP and self.group.table is not None:
+                command = self.autopilot.rebalancer.without_unsafe_transfers(command, self.group.table, now)
             elif command[0] == commands.REGISTER and (predecessor := self._lone_predecessor(command)) is not None:
                 result = self.group.request(None, (commands.FENCE, predecessor.name, predecessor.incarnation), now)
             elif command[0] == commands.REGISTER:

@@ -1,4 +1,4 @@
-"""Subscribers miss no message when a leadership moves on purpose, also to a replica that has only just been added."""
+"""A leadership that moves on purpose loses no message and no replica, also if the successor was only just added."""
 
 from collections.abc import Callable
 
@@ -7,9 +7,12 @@ import pytest
 from gimmal.client.commands import Commands
 from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.client.values import Values
+from gimmal.cluster.meta import rows
 from gimmal.cluster.table import PartitionRow
+from gimmal.node.pubsub.publisher import SUBSCRIBED_WITHIN_S
+from gimmal.node.server import _LEAVES_WITHIN_S
 from gimmal.wire import topics
-from tests.sim.cluster.host import HOME
+from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.node_subject import PARTITIONS, start_node
 from tests.sim.cluster.plan import Machine, Plan, address_of
@@ -56,6 +59,34 @@ class Cluster:
     def drain(self, name: str) -> None:
         self._simulation.operator._set_weight(name, 0)
 
+    def drain_leader_until_it_has_to_transfer(self) -> str:
+        leader = self.row.leader
+        assert leader is not None
+        self.drain(leader)
+        self._run_until(lambda: rows.awaits_transfer(self.row), 20.0)
+        return leader
+
+    def wait(self, seconds: float) -> None:
+        self._world.run(self._world.now + seconds)
+
+    def kill(self, name: str) -> None:
+        self._world.kill(self._host(name))
+
+    def shut_down(self, name: str) -> None:
+        """Send SIGTERM, and check that the node has left before its process would exit."""
+        host = self._host(name)
+        self._world.call_in_turn(host, lambda core, now: core.leave(now))
+        self._run_until(lambda: host.core is not None and host.core.has_left, _LEAVES_WITHIN_S)
+
+    def _host(self, name: str) -> Host:
+        return next(host for host in self._world.hosts if host.name == name)
+
+    def _run_until(self, condition: Callable[[], bool], within_s: float) -> None:
+        give_up_at = self._world.now + within_s
+        while not condition():
+            assert self._world.now < give_up_at, self.row
+            self._world.run(self._world.now + 0.001)
+
     def publish_until(self, condition: Callable[[], bool]) -> None:
         give_up_at = self._world.now + 20.0
         while not condition():
@@ -83,3 +114,15 @@ def test_a_drain_of_all_replicas_causes_no_gap(nodes: int, replicas: int) -> Non
         cluster.drain(name)
     cluster.publish_until(lambda: {*cluster.row.assigned}.isdisjoint(drained))
     cluster.check_that_all_messages_arrive()
+
+
+def test_a_drained_leader_that_shuts_down_keeps_the_last_running_replica() -> None:
+    cluster = Cluster(5, 1)
+    leader = cluster.drain_leader_until_it_has_to_transfer()
+    (successor,) = cluster.row.adding
+    cluster.wait(SUBSCRIBED_WITHIN_S - 0.2)  # until then, the leader delays the transfer for its subscriber
+    cluster.kill(successor)
+    cluster.wait(0.2)
+    assert successor in [member.name for member in cluster.row.in_sync]
+    cluster.shut_down(leader)
+    assert leader in cluster.row.assigned
