@@ -220,7 +220,7 @@ def _compare(
     """Add the results of one attempt to `compared`, and return the report of all attempts so far."""
     differing: dict[int, dict[str, str]] = {}
     unsettled: dict[int, dict[str, int]] = {}
-    partitions = sorted({partition for replicas in digests_by_node.values() for partition in replicas})
+    partitions = sorted({*compared}.union(*digests_by_node.values()))
     for partition in partitions:
         replicas = {name: held[partition] for name, held in digests_by_node.items() if partition in held}
         digests_by_commit: dict[int, set[bytes]] = {}

@@ -79,7 +79,8 @@ def test_an_earlier_attempt_says_nothing_about_a_replica_that_appears_later(monk
     assert list(compare_with(monkeypatch, {1: AHEAD}, {0: AHEAD, 1: SAME}).unsettled) == [0]
 
 
-def test_a_difference_stays_if_one_of_its_replicas_is_missing_later() -> None:
+def test_a_difference_stays_if_its_replicas_are_missing_later() -> None:
     compared: dict[int, dict[str, str]] = {}
     requests._compare({"a": {0: SAME}, "b": {0: (1, b"other")}}, compared)
     assert list(requests._compare({"a": {0: SAME}, "b": {}}, compared).differing) == [0]
+    assert list(requests._compare({"a": {}, "b": {}}, compared).differing) == [0]
