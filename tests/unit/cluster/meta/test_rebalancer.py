@@ -1,6 +1,7 @@
 """The rebalancer: when it moves replicas and leaderships, how many at a time, and which events it waits for."""
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -269,6 +270,26 @@ def test_a_recent_heartbeat_does_not_count_if_the_node_has_ended_since(event: st
     cluster.do(commands.SET_REBALANCING, REBALANCE_ALL)
     cluster.wait(0.7)
     assert {row.assigned for row in cluster.table.partitions if len(row.assigned) == 1} == {("b",), ("c",)}
+
+
+@pytest.mark.parametrize(
+    ("silent_s", "versions_ahead", "is_removed", "proposed"),
+    [(0.1, 0, True, "b"), (5.0, 0, False, "b"), (5.0, 0, True, "a"), (5.0, 1, False, "a")],
+    ids=["successor is heard", "leader keeps its replica", "successor is silent", "row is not known yet"],
+)
+def test_a_leader_gives_up_its_replica_only_for_a_successor_that_runs(
+    silent_s: float, versions_ahead: int, proposed: str, *, is_removed: bool
+) -> None:
+    cluster = RebalancedCluster("ab", 4)
+    cluster.wait(3)
+    row = cluster.table.partitions[0]._replace(leader="a", removing=("a",) if is_removed else ())
+    table = replace(cluster.table, partitions=(row,) * 4)
+
+    def transfer_to(name: str) -> tuple[object, ...]:
+        return commands.TRANSFER_LEADERSHIP, "a", 1, 1, ((0, row.epoch, row.version + versions_ahead, name),)
+
+    checked = cluster.rebalancer.without_unsafe_transfers(transfer_to("b"), table, cluster.now + silent_s)
+    assert checked == transfer_to(proposed)
 
 
 def test_an_eligible_replica_stays_while_the_leader_is_silent() -> None:
