@@ -40,7 +40,7 @@ from tests.sim.cluster.routine.backups import SUCCEEDS, Backups
 from tests.sim.cluster.routine.constants import constants_of
 from tests.sim.cluster.routine.late_writes import LateWrites
 from tests.sim.cluster.routine.rewrites import Rewrites
-from tests.sim.cluster.routine.shutdowns import Shutdowns
+from tests.sim.cluster.routine.shutdowns import EXITS_AFTER_HEALING_S, Shutdowns
 from tests.sim.cluster.timing.clock_faults import ClockFaults
 from tests.sim.cluster.timing.slow_nodes import SlowNodeFaults
 from tests.sim.cluster.timing.time_checks import AGREED, TimeChecks
@@ -192,11 +192,13 @@ class Simulation:
         self.faults.heal()
         self.second_clusters.dissolve()
         self.operator.begin_repairs()
+        # The crash budget can hold back the exit of a node that the recovery needs. That time is not the cluster's.
+        self._eventually("recovery", EXITS_AFTER_HEALING_S + plan.settles_in_s, self.shutdowns.unfinished)
         # Full nodes get no replicas, so the time for the recovery begins when they have room.
         self._eventually(DRAINS, _BACKLOG_DRAINS_IN_S, self.backlog.unfinished, copies=True)
         if kinds.FULL_DISKS in plan.kinds:
             self._eventually("recovery", plan.settles_in_s, lambda: without_room(world), copies=True)
-        self._await_health("recovery", plan.settles_in_s, self.shutdowns.unfinished)
+        self._await_health("recovery", plan.settles_in_s)
         self._eventually(MAKES_ROOM, _ENDS_IN_S, self.cache.above_limits)
         if plan.batches:
             self._await_client()

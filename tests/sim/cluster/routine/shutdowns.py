@@ -20,7 +20,7 @@ from tests.sim.cluster.world import World
 
 _SIGNAL_EVERY_S: Final = 6.0
 _ALL_NODES_SHARE: Final = 0.15
-_WAITS_AFTER_HEALING_S: Final = 30.0
+EXITS_AFTER_HEALING_S: Final = 30.0
 _POLL_EVERY_S: Final = 0.02
 
 
@@ -70,7 +70,7 @@ class Shutdowns:
         if core.has_left:
             exits_at = min(exits_at, world.now + (_REDIRECTS_FOR_S if core.had_to_leave else 0.0))
         # The budget may wait for a recovery that needs this node to return. A real process would have exited long ago.
-        is_overdue = world.now > self._plan.heal_at + _WAITS_AFTER_HEALING_S
+        is_overdue = world.now > self._plan.heal_at + EXITS_AFTER_HEALING_S
         if world.now < max(exits_at, host.stopped_until) or not (is_overdue or self._budget.may_crash(host)):
             world.plan_in(_POLL_EVERY_S, partial(self._poll, host, core, exits_at))
             return
