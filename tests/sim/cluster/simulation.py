@@ -206,7 +206,8 @@ class Simulation:
             self._await_room()
             self._await_drains()
             with self.operator.postponing_loss():
-                check_broken_links(world, self.faults, self.workload, Random(f"links {plan.seed}"))
+                rng = Random(f"links {plan.seed}")
+                check_broken_links(world, self.faults, self.workload, rng, self.slow_nodes.wait_s)
         self._check_join()
         world.run(max(plan.ends_at, world.now))
         with self.operator.postponing_loss():

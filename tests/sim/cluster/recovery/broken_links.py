@@ -4,8 +4,9 @@ No node is fenced then, so the replicas have to manage: each partition that has 
 accepts writes, and the cluster table comes to rest.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import combinations
+from math import ceil
 from random import Random
 from typing import TYPE_CHECKING, Final
 
@@ -34,8 +35,13 @@ See docs/explanation/replication.md.
 """
 
 
-def check_broken_links(world: "World", faults: "Faults", workload: "Workload", rng: Random) -> None:
-    """Break links of a healthy cluster, and check it when it has had time to react."""
+def check_broken_links(
+    world: "World", faults: "Faults", workload: "Workload", rng: Random, slow_wait_s: Callable[[], float]
+) -> None:
+    """Break links of a healthy cluster, and check it when it has had time to react.
+
+    `slow_wait_s` returns how long the nodes that count as slow stay out of the in-sync sets.
+    """
     hosts = [host for host in members(world) if host.raft is None or not host.raft.is_leader]
     if len(hosts) < 2:
         return
@@ -44,8 +50,16 @@ def check_broken_links(world: "World", faults: "Faults", workload: "Workload", r
     world.note(f"links stay broken: {[(one.name, other.name) for one, other in broken]}")
     faults.cut(both_ways(broken), (_SETTLING_PROBES + 3) * _PROBE_S)
     busy = rng.sample(range(PARTITIONS), PARTITIONS // 2)  # in the others, each follower still has all entries
+    wait_s = 0.0
     for _ in range(_SETTLING_PROBES):
         _probe(world, workload, busy)
+        wait_s = max(wait_s, slow_wait_s())
+    if wait_s:
+        # One more dropout can make a node count as slow. The cluster reacts again when it returns, but only once.
+        probes = ceil(wait_s / _PROBE_S) + _SETTLING_PROBES
+        faults.cut(both_ways(broken), (probes + 3) * _PROBE_S)
+        for _ in range(probes):
+            _probe(world, workload, busy)
     version = _table(world).version
     _probe(world, workload, busy)
     names = {frozenset((one.name, other.name)) for one, other in broken}

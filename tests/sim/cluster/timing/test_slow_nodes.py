@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from math import inf
+from random import Random
 
 import pytest
 
@@ -14,6 +15,7 @@ from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.node_subject import PARTITIONS, start_node
 from tests.sim.cluster.plan import Machine, Plan, address_of
+from tests.sim.cluster.recovery.broken_links import check_broken_links
 from tests.sim.cluster.routine.constants import constants_of
 from tests.sim.cluster.simulation import Simulation
 from tests.sim.cluster.timing.slow_nodes import CPU, DISK, LINKS
@@ -82,6 +84,14 @@ def test_writes_are_fast_again_and_the_node_returns_when_it_is_well() -> None:
 def test_a_slow_leader_is_found_although_no_other_leader_has_writes(kind: str) -> None:
     cluster = Cluster()
     cluster.slow_nodes.check_latency(cluster.victim, kind, cluster.led_by(cluster.victim)[:1])
+
+
+def test_the_table_comes_to_rest_after_a_slow_node_has_returned_behind_a_broken_link() -> None:
+    cluster = Cluster()
+    cluster.exclude_victim()
+    cluster.victim.sync_delay_s = 0.0
+    check_broken_links(cluster.world, cluster.faults, cluster.workload, Random(1), cluster.slow_nodes.wait_s)
+    assert cluster.in_sync_count(cluster.victim)
 
 
 def test_the_slow_node_takes_the_place_of_a_killed_one() -> None:
