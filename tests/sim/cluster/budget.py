@@ -83,6 +83,8 @@ class Budget:
 
     def has_forgotten(self, before: Host, after: Host) -> bool:
         """Return whether a voter returns with an older journal, and another voter lacks what it has forgotten."""
+        if after.voters == (after.voter,) != before.voters:
+            return True  # it elects itself, also if it was emptied and has been another voter since this journal
         if before.raft is None or after.voter != before.voter:
             return False
         if before.voter not in (*before.voters, *before.learners, *after.voters):

@@ -1,5 +1,6 @@
 """A cluster that has lost all replicas reports its partitions as lost, and returns no wrong data."""
 
+import copy
 from collections import Counter
 from dataclasses import replace
 
@@ -11,6 +12,7 @@ from tests.sim.cluster.host import HOME
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.node_subject import PARTITIONS, start_node
 from tests.sim.cluster.plan import Machine, Plan
+from tests.sim.cluster.recovery.damage import DirectoryCopy, empty_directory
 from tests.sim.cluster.simulation import Simulation
 from tests.slow import slow_after
 
@@ -139,3 +141,25 @@ def _calm(seed: int) -> Plan:
         heal_at=25.0,
         ends_at=30.0,
     )
+
+
+def test_the_journal_of_a_former_single_voter_is_a_disaster_also_after_its_node_was_emptied() -> None:
+    later = (Machine(name, 5.0, expect=0, is_durable=True, zone="") for name in _NAMES[1:])
+    machines = Machine("n1", 0.0, expect=1, is_durable=True, zone=""), *later
+    simulation = Simulation(
+        Plan(1, (), machines, tuple(map(kinds.address_of, _NAMES)), NetworkConditions()), start_node
+    )
+    world, first = simulation.world, simulation.world.hosts[0]
+    world.run(4.0)
+    of_single_voter = DirectoryCopy.of(first)
+    world.run(10.0)
+    world.kill(first)
+    empty_directory(first, world.rng)
+    simulation.faults.restart(first)
+    world.run(15.0)
+    world.kill(first)
+    before = copy.copy(first)
+    of_single_voter.put_back(first)
+    world.inspect(first)
+    assert first.voter != before.voter
+    assert simulation.budget.has_forgotten(before, first)
