@@ -192,6 +192,7 @@ class Simulation:
         self.faults.heal()
         self.second_clusters.dissolve()
         self.operator.begin_repairs()
+        self.damage.give_up_diverged_writes()
         # The crash budget can hold back the exit of a node that the recovery needs. That time is not the cluster's.
         self._eventually("recovery", EXITS_AFTER_HEALING_S + plan.settles_in_s, self.shutdowns.unfinished)
         # Full nodes get no replicas, so the time for the recovery begins when they have room.

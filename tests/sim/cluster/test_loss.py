@@ -163,3 +163,19 @@ def test_the_journal_of_a_former_single_voter_is_a_disaster_also_after_its_node_
     world.inspect(first)
     assert first.voter != before.voter
     assert simulation.budget.has_forgotten(before, first)
+
+
+@pytest.mark.slow
+def test_single_replicas_continue_with_an_older_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    first = Machine("n1", 0.1, expect=1, is_durable=True, zone="", stores_replicas=True)
+    machines = first, *(replace(first, name=name, expect=0, starts_at=12.0) for name in _NAMES[1:])
+    simulation = Simulation(replace(_calm(1), machines=machines, may_lose=True, heal_at=15.0), start_node)
+    world, damage = simulation.world, simulation.damage
+    monkeypatch.setattr(damage, "_changes", lambda host, older: {"logs_older": lambda: older.put_back_log(host)})
+
+    def copy_and_put_back_later() -> None:
+        older = DirectoryCopy.of(world.hosts[0])
+        world.plan_in(2.0, lambda: damage._strike(world.hosts[0], older))
+
+    world.plan(4.0, copy_and_put_back_later)
+    assert simulation.run()["partitions_lost"]

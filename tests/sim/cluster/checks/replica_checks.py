@@ -97,7 +97,13 @@ class ReplicaChecks:
             self.awaited.add(number)
             return
         self.awaited.discard(number)
-        if not history.is_lost and (new.is_lost or is_reset):
+        if new.is_lost or is_reset:
+            self.record_loss(number)
+
+    def record_loss(self, number: int) -> None:
+        """Record that a partition has lost committed entries, so that its logs are no longer checked."""
+        history = self.history(number)
+        if not history.is_lost:
             history.is_lost = True
             self._counts["partitions_lost"] += 1
             self.on_lost(number)

@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from gimmal.cluster.raft import JournalCorrupt, read_journal
 from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.budget import Budget, complete_names
+from tests.sim.cluster.checks.liveness import members
 from tests.sim.cluster.disk import Disk, SegmentDisk
 from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.recovery.disaster_recovery import stored_keys
 from tests.sim.cluster.segment_log import SegmentLog
 
 if TYPE_CHECKING:
-    from tests.sim.cluster.budget import Budget
     from tests.sim.cluster.faults import Faults
     from tests.sim.cluster.plan import Plan
     from tests.sim.cluster.world import World
@@ -86,7 +87,7 @@ class Damage:
     """
 
     def __init__(
-        self, world: "World", plan: "Plan", budget: "Budget", faults: "Faults", on_old_voter: Callable[[], None]
+        self, world: "World", plan: "Plan", budget: Budget, faults: "Faults", on_old_voter: Callable[[], None]
     ) -> None:
         self._world = world
         self._plan = plan
@@ -95,6 +96,7 @@ class Damage:
         self._on_old_voter = on_old_voter
         self._rng = Random(f"damage {plan.seed}")
         self.destroyed: set[bytes] = set()  # the keys that single replicas have lost
+        self._has_unnoticed_loss = False
         self._copy: DirectoryCopy | None = None
 
     def begin(self) -> None:
@@ -142,7 +144,36 @@ class Damage:
                 self._budget.record_older_log(ends)
             if is_disaster:
                 self._on_old_voter()
+            elif event in _OLDER_LOGS:
+                self._record_unnoticed_losses(host, singles)
         self._faults.restart_later(host)
+
+    def _record_unnoticed_losses(self, host: Host, singles: list[int]) -> None:
+        """Tell the checks which single replicas lack committed entries. No table shows that loss."""
+        checks, table = self._world.checks.replicas, self._world.checks.tables.newest(HOME)
+        stored = host.stored_log.read()[1].replicas if host.stored_log is not None else {}
+        for number in singles:
+            if table is None or complete_names(table.partitions[number]) != [host.name]:
+                continue  # a new replica is in sync already, and has to take over
+            if (stored[number].last if number in stored else 0) < checks.history(number).committed_max:
+                checks.record_loss(number)
+                self._has_unnoticed_loss = True
+
+    def give_up_diverged_writes(self) -> None:
+        """From now on, empty the nodes that had copied what a single replica has lost: docs/how-to/recovery.md."""
+        if not self._has_unnoticed_loss:
+            return
+        world = self._world
+        world.plan_in(_STEP_EVERY_S, self.give_up_diverged_writes)
+        for host in members(world):
+            has_diverged = host.inspector is not None and host.inspector.reports_loss()
+            if has_diverged and self._budget.may_crash(host) and self._budget.may_retire(host):
+                world.counts["diverged_nodes_emptied"] += 1
+                world.kill(host)
+                empty_directory(host, self._rng)
+                world.inspect(host)
+                self._faults.restart(host)
+                return
 
     def _changes(self, host: Host, older: DirectoryCopy) -> dict[str, Callable[[], None]]:
         """Return what can happen to the files of a machine, by the name of its counter."""
