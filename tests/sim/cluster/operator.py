@@ -44,7 +44,6 @@ class Operator:
         self.lost_at = -inf  # when a machine was lost for good
         self.leader_lost_at = -inf  # the same, if it led the meta group
         self._is_loss_postponed = False
-        self._is_repairing = False
 
     def begin(self) -> None:
         """Schedule the operations of the plan."""
@@ -55,7 +54,6 @@ class Operator:
 
     def begin_repairs(self) -> None:
         """Do what the documentation asks of an operator after faults, now and after a later loss of a machine."""
-        self._is_repairing = True
         self._replace_lost_seeds()
         self._recover()
 
@@ -123,8 +121,6 @@ class Operator:
         if is_needed or is_slow or kinds.FACTOR in self._plan.kinds or self._rng.random() < 0.5:
             self._give_up(host.name)
         self._elect_replicas()
-        if self._is_repairing:
-            self._replace_lost_seeds()
 
     def _give_up(self, name: str) -> None:
         """Give up a lost node as soon as the table has it: its registration may commit after its end."""
@@ -160,6 +156,7 @@ class Operator:
     def _replace_lost_seeds(self) -> None:
         """Restart each empty node whose other seeds are lost for good with live ones: docs/explanation/bootstrap.md."""
         world = self._world
+        world.plan_in(_RETRY_AFTER_S, self._replace_lost_seeds)
         live = tuple(host.address for host in members(world))
         lost = {host.address for host in world.hosts if host.retired}.difference(live)
         for host in members(world):

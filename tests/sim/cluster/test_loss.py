@@ -179,3 +179,17 @@ def test_single_replicas_continue_with_an_older_log(monkeypatch: pytest.MonkeyPa
 
     world.plan(4.0, copy_and_put_back_later)
     assert simulation.run()["partitions_lost"]
+
+
+def test_the_operator_replaces_a_seed_that_is_removed_during_the_repairs() -> None:
+    plan = replace(_calm(1), seeds=(kinds.address_of("n1"),), batches=0)
+    late = Machine("n4", 8.0, expect=0, is_durable=False, zone="")
+    simulation = Simulation(replace(plan, machines=(*plan.machines, late)), start_node)
+    world = simulation.world
+    seed, *_, joining = world.hosts
+    world.run(5.0)
+    simulation.operator.begin_repairs()
+    world.kill(seed)
+    seed.retired = True
+    world.run(12.0)
+    assert joining.identity.incarnation
