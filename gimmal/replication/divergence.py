@@ -1,8 +1,9 @@
 """Finds followers whose log has diverged: it has committed entries that the leader lacks.
 
-That is impossible while the meta group keeps what it has decided. But if the journal of a voter goes back while another
-voter is away, the group may elect a replica that is not in sync, and may use epochs a second time. The follower may
-then have the only copy of acknowledged writes, so it keeps its log, and follows no leader.
+That is impossible while nodes keep their files. But if the journal of a voter goes back while another voter is away,
+the meta group may elect a replica that is not in sync, and may use epochs a second time. The log of a partition's only
+replica may also be truncated while a new one catches up. The follower may then have the only copy of acknowledged
+writes, so it keeps its log, and follows no leader.
 
 Logs are compared by the starts of their epochs (`EpochStart`). The state of a partition has those of applied entries,
 so the comparison also works after compaction, snapshots and restarts. The time of a start distinguishes two uses of
