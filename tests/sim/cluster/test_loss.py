@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from gimmal.cluster.meta.commands import ALTER_ISR
+from gimmal.replication.leader_state import LeaderState
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.host import HOME
 from tests.sim.cluster.network import NetworkConditions
@@ -166,19 +167,22 @@ def test_the_journal_of_a_former_single_voter_is_a_disaster_also_after_its_node_
 
 
 @pytest.mark.slow
-def test_single_replicas_continue_with_an_older_log(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_replicas_report_that_a_single_one_has_an_older_log(monkeypatch: pytest.MonkeyPatch) -> None:
     first = Machine("n1", 0.1, expect=1, is_durable=True, zone="", stores_replicas=True)
-    machines = first, *(replace(first, name=name, expect=0, starts_at=12.0) for name in _NAMES[1:])
-    simulation = Simulation(replace(_calm(1), machines=machines, may_lose=True, heal_at=15.0), start_node)
+    machines = first, *(replace(first, name=name, expect=0, starts_at=2.0) for name in _NAMES[1:])
+    plan = replace(_calm(1), machines=machines, seeds=(kinds.address_of("n1"),), may_lose=True, heal_at=15.0)
+    simulation = Simulation(plan, start_node)
     world, damage = simulation.world, simulation.damage
     monkeypatch.setattr(damage, "_changes", lambda host, older: {"logs_older": lambda: older.put_back_log(host)})
+    monkeypatch.setattr(LeaderState, "may_join", lambda *_: False)  # the new ones only follow
 
     def copy_and_put_back_later() -> None:
         older = DirectoryCopy.of(world.hosts[0])
         world.plan_in(2.0, lambda: damage._strike(world.hosts[0], older))
 
     world.plan(4.0, copy_and_put_back_later)
-    assert simulation.run()["partitions_lost"]
+    world.plan(14.0, monkeypatch.undo)
+    assert simulation.run()["diverged_nodes_emptied"]
 
 
 def test_the_operator_replaces_a_seed_that_is_removed_during_the_repairs() -> None:

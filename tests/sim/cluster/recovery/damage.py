@@ -96,7 +96,7 @@ class Damage:
         self._on_old_voter = on_old_voter
         self._rng = Random(f"damage {plan.seed}")
         self.destroyed: set[bytes] = set()  # the keys that single replicas have lost
-        self._has_unnoticed_loss = False
+        self._unnoticed_losses: set[int] = set()  # the partitions whose single replica has gone back
         self._copy: DirectoryCopy | None = None
 
     def begin(self) -> None:
@@ -157,17 +157,18 @@ class Damage:
                 continue  # a new replica is in sync already, and has to take over
             if (stored[number].last if number in stored else 0) < checks.history(number).committed_max:
                 checks.record_loss(number)
-                self._has_unnoticed_loss = True
+                self._unnoticed_losses.add(number)
 
     def give_up_diverged_writes(self) -> None:
         """From now on, empty the nodes that had copied what a single replica has lost: docs/how-to/recovery.md."""
-        if not self._has_unnoticed_loss:
+        if not self._unnoticed_losses:
             return
         world = self._world
         world.plan_in(_STEP_EVERY_S, self.give_up_diverged_writes)
         for host in members(world):
-            has_diverged = host.inspector is not None and host.inspector.reports_loss()
-            if has_diverged and self._budget.may_crash(host) and self._budget.may_retire(host):
+            diverged = host.core.data.diverged_partitions if host.core is not None else []
+            is_expected = diverged and self._unnoticed_losses.issuperset(diverged)
+            if is_expected and self._budget.may_crash(host) and self._budget.may_retire(host):
                 world.counts["diverged_nodes_emptied"] += 1
                 world.kill(host)
                 empty_directory(host, self._rng)
