@@ -29,6 +29,15 @@ class Addresses(NamedTuple):
     client: str
     pubsub: str
 
+    def is_seed(self, seeds: Iterable[str]) -> bool:
+        """Return whether the client address is one of the seeds. `localhost` stands for a loopback address."""
+        return _with_localhost(self.client) in [_with_localhost(seed) for seed in seeds]
+
+
+def _with_localhost(address: str) -> str:
+    host, _, port = address.rpartition(":")
+    return f"localhost:{port}" if host in ("127.0.0.1", "[::1]") else address
+
 
 ALIVE: Final = "alive"
 FENCED: Final = "fenced"

@@ -48,7 +48,7 @@ def address_for(row: "NodeInfo", seeds: tuple[str, ...], cluster: "Cluster") -> 
     """Return a node's client address in the network of the seeds, which is the one that a client uses."""
     for other in cluster.nodes:
         for network, addresses in other.addresses.items():
-            if addresses.client in seeds and network in row.addresses:
+            if addresses.is_seed(seeds) and network in row.addresses:
                 return row.addresses[network].client
     return next(iter(row.addresses.values())).client
 

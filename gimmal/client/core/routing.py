@@ -201,7 +201,7 @@ class Routes:
             return self._network
         for row in table.nodes:
             for name, addresses in row.networks:
-                if addresses.client in self._seeds:
+                if addresses.is_seed(self._seeds):
                     return name
         return known[0]
 

@@ -33,6 +33,7 @@ from gimmal.wire.messages import (
     TableRows,
 )
 from tests.harness.cluster.fake_network import CLUSTER, DROP, Outcome, World, only_towards, three_nodes
+from tests.harness.cluster.tables import with_node
 from tests.slow import slow_after
 
 SEEDS = ["h1:1", "h2:1", "h3:1"]
@@ -81,6 +82,23 @@ def test_the_network_is_the_one_named_or_the_one_of_the_seed(seeds: list[str], n
         f"{used}2:1",
         f"{used}3:1",
     }
+
+
+@pytest.mark.parametrize(
+    ("advertised", "seed", "used"),
+    [
+        ("127.0.0.1:7", "localhost:7", "outside"),
+        ("[::1]:7", "localhost:7", "outside"),
+        ("localhost:7", "127.0.0.1:7", "outside"),
+        ("127.0.0.1:7", "localhost:8", "inside"),
+    ],
+)
+def test_localhost_selects_the_network_with_the_loopback_address(advertised: str, seed: str, used: str) -> None:
+    networks = ("inside", Addresses("h1:1", "h1:3")), ("outside", Addresses(advertised, "o1:3"))
+    world = World(table=with_node(two_networks(), "n1", networks=networks))
+    client = world.join([seed])
+    client.core.receive(seed, TableRows(CLUSTER, 1, 0, 1, world.table.to_wire()), world.now)
+    assert client.core.network == used
 
 
 def test_a_network_that_does_not_exist_is_a_configuration_error() -> None:
