@@ -152,7 +152,7 @@ class NodeCore:
         """Process one message from another node.
 
         Raises:
-            SecondCluster: another cluster has this node or its address. The process must end.
+            SecondCluster: another cluster has this node or its address, or its journal is old. The process must end.
             ConfigError: the cluster has a feature level that this node does not support. Likewise.
         """
         control = self.control

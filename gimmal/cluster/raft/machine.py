@@ -117,7 +117,7 @@ class Raft:
             InstallSnapshot: self._on_install,
         }
         # A single voter cannot disturb a leader or split a vote, so it need not wait.
-        self._campaign_at = now if self._is_alone() else now + self._random_timeout()
+        self._campaign_at = now if self.is_only_voter else now + self._random_timeout()
 
     # -- state
 
@@ -134,6 +134,11 @@ class Raft:
     def configuration(self) -> Configuration:
         """The configuration in force: the latest in the log, committed or not."""
         return self.log.configuration
+
+    @property
+    def is_only_voter(self) -> bool:
+        """Whether this member alone is a quorum. Nothing commits without it, so its log has all committed entries."""
+        return self.configuration.voters == (self.me,)
 
     @property
     def log(self) -> Log:
@@ -240,9 +245,13 @@ class Raft:
             self._start_campaign(now, is_pre_vote=self._needs_pre_vote())
         return self._take_events()
 
+    def schedule_campaign(self, at: float) -> None:
+        """Let the present election timeout expire at another time."""
+        self._campaign_at = at
+
     def resign(self, now: float) -> list[Event]:
         """Stop leading, so that the other voters elect one of them at once; return the events."""
-        if self._leadership and not self._is_alone():
+        if self._leadership and not self.is_only_voter:
             self._step_down(now)
             self._start_campaign(now, is_pre_vote=True)  # tells the followers that they need not wait
             self._campaign = None  # it would win
@@ -312,9 +321,6 @@ class Raft:
         return self.me in log.configuration.voters or any(
             self.me in known.voters for known in log.configurations_from(self.commit_index)
         )
-
-    def _is_alone(self) -> bool:
-        return self.configuration.voters == (self.me,)
 
     def _random_timeout(self) -> float:
         return random_timeout(self._parameters.election_timeout_s, self._campaigns, self._rng)

@@ -10,7 +10,8 @@ of the first members, or has voted: the journal binds its later incarnations too
 its name, the node loses its registration and requests a new one.
 
 A node that is alone in its cluster stops when another cluster invites it by its name: it has restarted empty while that
-cluster could not reach it, and has bootstrapped a second one.
+cluster could not reach it, and has bootstrapped a second one. Likewise, the only voter stops when another node has
+a table that is newer than its journal. After a restart, it listens for both before it elects itself.
 """
 
 import math
@@ -56,6 +57,10 @@ _FENCED_WITHIN_S: Final = 5.0
 """A restarted node is refused until its earlier process is fenced. Only a longer refusal is a warning."""
 
 _REPLACED: Final = "another process has registered under the same name. Give one of them another name"
+
+
+class OutdatedJournal(SecondCluster):
+    """The node stops, because an old journal makes it the only voter: it would lead beside the rest of its cluster."""
 
 
 class ClusterCreated(NamedTuple):
@@ -144,8 +149,10 @@ class NodeLifecycle:
         self._known_peers: tuple[str, ...] = ()
         self._refusal, self._refused_since = "", math.inf
         self.cluster_heard_at = now  # the control plane sets it for each message of a registered node
-        # A node that has stopped as a second cluster must not serve again until the next invitation arrives.
-        self._listens_until = now + INVITED_WITHIN_S if self._is_alone() and not config.join else -math.inf
+        self._listens_until = -math.inf  # before that time, this node neither elects itself nor registers
+        if meta.group.raft.is_only_voter:  # it needs no vote, so only a message can show that it has to stop
+            self._listens_until = now + INVITED_WITHIN_S
+            meta.group.raft.schedule_campaign(self._listens_until)
         self._may_be_invited = True
         self._registers_at = math.inf
         self._outbox: list[tuple[str, PeerMessage]] = []
@@ -237,6 +244,22 @@ class NodeLifecycle:
     def expect_no_invitation(self) -> None:
         """Skip the wait for an invitation, because no other cluster has this node. Call it before `on_restored`."""
         self._may_be_invited, self._listens_until = False, -math.inf
+        if self._meta.group.raft.is_only_voter:
+            self._meta.campaign()
+
+    def check_journal(self, message: PeerMessage) -> None:
+        """Raise `OutdatedJournal` if this is the only voter, and lacks entries of the table of a message's sender.
+
+        A sender with this node's name does not count, because a copy of the data directory must not stop its original.
+        """
+        raft, name = self._meta.group.raft, self.me.name
+        if message.table_version > raft.last_index and raft.is_only_voter and message.sender != name:
+            raise OutdatedJournal(
+                f"node {name} stops, because its journal has gone back: it ends at entry {raft.last_index} with "
+                f"{name} as the only voter, but node {message.sender} knows entry {message.table_version}. Keep its "
+                "data directory. If the other nodes have a majority, start it with an empty one and with --join. "
+                + SEE_DISASTER_RECOVERY
+            )
 
     def on_restored(self, replicas: Mapping[int, StoredReplica], now: float, *, is_damaged: bool) -> None:
         """Register with the replicas that were restored. `is_damaged`: synced data of them is missing."""

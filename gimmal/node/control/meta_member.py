@@ -277,7 +277,7 @@ class MetaMember:
             self.replicas_max[node.name] = message.replicas_max
             if row.status == ALIVE and self.autopilot.accept(*node, now):
                 self._grants.on_heartbeat(PendingHeartbeat(node, message.number, address, self.group.raft.round))
-                if self.group.raft.configuration.voters == (self.voter,):
+                if self.group.raft.is_only_voter:
                     self.group.raft.start_round(now)  # a single voter is a quorum
                 self._grant()
                 return
@@ -356,7 +356,7 @@ class MetaMember:
         return row if is_own and self.is_current_leader and self._is_alone() else None
 
     def _is_alone(self) -> bool:
-        return len(self.group.state.nodes) == 1 and self.group.raft.configuration.voters == (self.voter,)
+        return len(self.group.state.nodes) == 1 and self.group.raft.is_only_voter
 
     def _on_restarted(self, command: tuple[Any, ...]) -> None:
         """Fence the earlier process of a node sooner if the command to register a later one has its replicas."""

@@ -353,6 +353,8 @@ class ControlPlane:
         cluster = self.lifecycle.cluster
         if not cluster and message.cluster:
             self.lifecycle.on_claimed(message, now)
+        elif cluster and message.cluster == cluster and message.table_version > self.table_sync.version:
+            self.lifecycle.check_journal(message)
         if message.cluster and cluster and message.cluster != cluster:
             self.event_log.counters["other_cluster"] += 1
             self.lifecycle.on_other_cluster(message, self.addresses.of_meta_leader(now), now)

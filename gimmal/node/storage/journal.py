@@ -33,8 +33,13 @@ logger = logging.getLogger("gimmal.node")
 
 JOURNAL: Final = "journal"
 _NEW_JOURNAL: Final = "journal.new"
+_OUTDATED: Final = "journal-outdated"
 LOCK: Final = "lock"
 _FLAGS: Final = os.O_CREAT | os.O_CLOEXEC | os.O_APPEND | os.O_RDWR
+_START_EMPTY: Final = (
+    "If the other nodes have a majority of the voters (`gimmal status` shows it), move the content of this directory "
+    f"to another place, and start the node with --join: it gets its replicas from the others. {SEE_DISASTER_RECOVERY}"
+)
 
 
 class JournalError(GimmalError):
@@ -187,6 +192,24 @@ def check_formats(directory: Path) -> None:
             read_header(files.read(first, HEADER_BYTES))
 
 
+def mark_outdated(directory: Path) -> None:
+    """Keep later processes from using a journal that has gone back. They may not hear the node that has shown it."""
+    try:
+        (directory / _OUTDATED).touch()
+        sync_path(directory)
+    except OSError as reason:
+        logger.warning("cannot create %s: %s. Do not restart this node", directory / _OUTDATED, reason.strerror)
+
+
+def check_not_outdated(directory: Path) -> None:
+    """Raise ConfigError if `mark_outdated` was called for a data directory."""
+    if (directory / _OUTDATED).exists():
+        raise ConfigError(
+            f"cannot use the data directory {directory}: its journal has gone back, as an earlier start has noted in "
+            f"the file {_OUTDATED}. {_START_EMPTY}"
+        )
+
+
 def stored_name(directory: Path) -> str | None:
     """Return the name of the node that a data directory belongs to; None if it is new or cannot be read."""
     try:
@@ -212,9 +235,7 @@ def recover_journal(journal: JournalStorage, name: str) -> bytes:
         _check_content(found.stored)
     except JournalCorrupt as damage:
         raise JournalCorrupt(
-            f"node {name} cannot use the data directory {journal.directory}: {damage}. If the other nodes have a "
-            "majority of the voters (`gimmal status` shows it), move the content of this directory to another place, "
-            f"and start the node with --join: it gets its replicas from the others. {SEE_DISASTER_RECOVERY}"
+            f"node {name} cannot use the data directory {journal.directory}: {damage}. {_START_EMPTY}"
         ) from None
     owner = node_name(found.identity.voter)
     if owner != name:

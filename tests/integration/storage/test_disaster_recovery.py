@@ -164,3 +164,30 @@ def test_the_page_brings_back_a_void_replica(directories: Path) -> None:
         follow(text, reader)
     states = Backup((directories / "void.gimmal").read_bytes()).states()
     assert {key.decode() for state in states for key in state.frozen.records} == lost
+
+
+@pytest.mark.slow
+def test_a_copy_from_the_time_of_a_single_node_is_refused_and_the_cluster_keeps_its_data(tmp_path: Path) -> None:
+    with LocalCluster(1, partitions=8, data_dir=True) as cluster:
+        directory = cluster._data_dir("n1")
+        cluster.stop("n1")
+        shutil.copytree(directory, tmp_path / "old")
+        cluster.start("n1")
+        others = cluster.add_node(), cluster.add_node()
+        cluster.wait_balanced()
+        cluster.wait_healthy()
+        with cluster.connect() as client:
+            client.set("later", 1)
+        cluster.stop("n1")
+        shutil.rmtree(directory)
+        shutil.copytree(tmp_path / "old", directory)
+        cluster.start("n1")
+        wait_until(lambda: cluster.exit_status("n1"), "n1 has exited")
+        assert "node n1 stops, because its journal has gone back" in cluster.logs("n1")
+        with cluster.connect() as client:
+            assert client.get("later") == 1
+
+        cluster.kill(*others)
+        cluster.restart("n1")  # as systemd or Docker would
+        wait_until(lambda: cluster.exit_status("n1"), "n1 has exited without a message of the others")
+        assert "as an earlier start has noted" in cluster.logs("n1")

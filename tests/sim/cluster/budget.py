@@ -47,6 +47,7 @@ class Budget:
         self._may_lose = may_lose
         self._cleared_members = 0
         self.damaged: Host | None = None  # the machine whose files have been damaged
+        self.former_only_voter: str | None = None  # by its old journal. It has to stop, so its vote does not count
         self._ends_before_older_log: dict[int, tuple[int, int]] = {}  # of its replicas, by partition
 
     def may_crash(self, host: Host) -> bool:
@@ -83,8 +84,6 @@ class Budget:
 
     def has_forgotten(self, before: Host, after: Host) -> bool:
         """Return whether a voter returns with an older journal, and another voter lacks what it has forgotten."""
-        if after.voters == (after.voter,) != before.voters:
-            return True  # it elects itself, also if it was emptied and has been another voter since this journal
         if before.raft is None or after.voter != before.voter:
             return False
         if before.voter not in (*before.voters, *before.learners, *after.voters):
@@ -261,6 +260,7 @@ class Budget:
         history = checks.raft.history(checks.tables.cluster_by_group[HOME])
         left = [host for host in self._world.hosts if host.group == HOME and host is not victim and host.can_return]
         left = [host for host in left if host not in others and (host.has_journal or _stays_up(host, victim))]
+        left = [host for host in left if host.voter != self.former_only_voter]
         table = checks.tables.newest(HOME)
         return any(_can_lead(host, left, victim, history, table) for host in left)
 

@@ -1,19 +1,21 @@
 """A cluster that has lost all replicas reports its partitions as lost, and returns no wrong data."""
 
-import copy
 from collections import Counter
 from dataclasses import replace
 
 import pytest
 
+from gimmal.client.commands import encode_key
 from gimmal.cluster.meta.commands import ALTER_ISR
 from gimmal.replication.leader_state import LeaderState
 from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.faults import both_ways
 from tests.sim.cluster.host import HOME
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.node_subject import PARTITIONS, start_node
 from tests.sim.cluster.plan import Machine, Plan
 from tests.sim.cluster.recovery.damage import DirectoryCopy, empty_directory
+from tests.sim.cluster.recovery.disaster_recovery import stored_keys
 from tests.sim.cluster.simulation import Simulation
 from tests.slow import slow_after
 
@@ -144,45 +146,75 @@ def _calm(seed: int) -> Plan:
     )
 
 
-def test_the_journal_of_a_former_single_voter_is_a_disaster_also_after_its_node_was_emptied() -> None:
-    later = (Machine(name, 5.0, expect=0, is_durable=True, zone="") for name in _NAMES[1:])
-    machines = Machine("n1", 0.0, expect=1, is_durable=True, zone=""), *later
-    simulation = Simulation(
-        Plan(1, (), machines, tuple(map(kinds.address_of, _NAMES)), NetworkConditions()), start_node
-    )
-    world, first = simulation.world, simulation.world.hosts[0]
-    world.run(4.0)
-    of_single_voter = DirectoryCopy.of(first)
-    world.run(10.0)
-    world.kill(first)
-    empty_directory(first, world.rng)
-    simulation.faults.restart(first)
-    world.run(15.0)
-    world.kill(first)
-    before = copy.copy(first)
-    of_single_voter.put_back(first)
-    world.inspect(first)
-    assert first.voter != before.voter
-    assert simulation.budget.has_forgotten(before, first)
+def _growing(joins_at: float, seed: str = "n1", *, may_lose: bool = False) -> Simulation:
+    """Return a schedule in which n1 begins alone, with a disk, and two nodes join it."""
+    first = Machine("n1", 0.1, expect=1, is_durable=True, zone="", stores_replicas=True)
+    machines = first, *(replace(first, name=name, expect=0, starts_at=joins_at) for name in _NAMES[1:])
+    seeds = tuple(map(kinds.address_of, sorted({"n1", seed})))
+    return Simulation(replace(_calm(1), machines=machines, seeds=seeds, may_lose=may_lose), start_node)
 
 
 @pytest.mark.slow
-def test_new_replicas_report_that_a_single_one_has_an_older_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    first = Machine("n1", 0.1, expect=1, is_durable=True, zone="", stores_replicas=True)
-    machines = first, *(replace(first, name=name, expect=0, starts_at=2.0) for name in _NAMES[1:])
-    plan = replace(_calm(1), machines=machines, seeds=(kinds.address_of("n1"),), may_lose=True, heal_at=15.0)
-    simulation = Simulation(plan, start_node)
+@pytest.mark.parametrize("seed", ["n1", "n2"])
+@pytest.mark.parametrize("was_emptied", [False, True])
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_a_former_only_voter_stops_as_soon_as_its_running_cluster_reaches_it(
+    monkeypatch: pytest.MonkeyPatch, seed: str, was_emptied: bool, is_cut_off: bool
+) -> None:
+    simulation = _growing(5.0, seed)
     world, damage = simulation.world, simulation.damage
-    monkeypatch.setattr(damage, "_changes", lambda host, older: {"logs_older": lambda: older.put_back_log(host)})
-    monkeypatch.setattr(LeaderState, "may_join", lambda *_: False)  # the new ones only follow
+    first, *others = world.hosts
+    monkeypatch.setattr(damage, "_changes", lambda host, older: {"directories_older": lambda: older.put_back(host)})
 
     def copy_and_put_back_later() -> None:
-        older = DirectoryCopy.of(world.hosts[0])
-        world.plan_in(2.0, lambda: damage._strike(world.hosts[0], older))
+        older = DirectoryCopy.of(first)
+        world.plan(18.0, lambda: damage._strike(first, older))
+        world.plan(18.1, lambda: simulation.faults.restart(first))
+
+    def empty() -> None:
+        world.kill(first)
+        empty_directory(first, world.rng)
+        first.settings = replace(first.settings, expect=0, seeds=(others[0].address,))
+        simulation.faults.restart(first)
 
     world.plan(4.0, copy_and_put_back_later)
+    if was_emptied:
+        world.plan(11.0, empty)
+    if is_cut_off:
+        world.plan(17.9, lambda: simulation.faults.cut(both_ways((first, other) for other in others), 4.0))
+    counts = simulation.run()
+    assert counts["former_only_voters_elected"] == world.checks.is_suspended == is_cut_off
+    assert any(text.startswith("node n1 stops, because its journal has gone back") for text in world.errors)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wants_writes_back", [False, True])
+def test_new_replicas_keep_and_report_what_the_log_of_a_single_one_has_lost(
+    monkeypatch: pytest.MonkeyPatch, wants_writes_back: bool
+) -> None:
+    monkeypatch.setattr(Plan, "has_receipts", True)
+    simulation = _growing(2.0, may_lose=True)
+    world, damage = simulation.world, simulation.damage
+    first, second, _ = world.hosts
+    monkeypatch.setattr(damage, "_changes", lambda host, older: {"logs_older": lambda: older.put_back_log(host)})
+    monkeypatch.setattr(LeaderState, "may_join", lambda *_: False)  # the new ones only follow
+    copied: set[bytes] = set()
+
+    def copy_and_put_back_later() -> None:
+        older = DirectoryCopy.of(first)
+        world.plan(6.0, lambda: damage._strike(first, older))
+
+    world.plan(4.0, copy_and_put_back_later)
+    world.plan(5.8, lambda: copied.update(stored_keys(second, range(PARTITIONS))))
     world.plan(14.0, monkeypatch.undo)
-    assert simulation.run()["diverged_nodes_emptied"]
+    if not wants_writes_back:
+        assert simulation.run()["diverged_nodes_emptied"]
+        return
+    simulation.run_faults()
+    assert copied & damage.destroyed & {*map(encode_key, simulation.workload.receipts())}
+    simulation.disasters.on_old_voter()  # the documentation has one recovery for both
+    simulation.disasters.end(simulation.transactions.check_state, damage.destroyed - copied)
+    assert world.counts["losses_reported"]
 
 
 def test_the_operator_replaces_a_seed_that_is_removed_during_the_repairs() -> None:

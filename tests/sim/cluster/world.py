@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from gimmal.cluster.bootstrap import SecondCluster
 from gimmal.cluster.raft import Save
+from gimmal.node.control.lifecycle import OutdatedJournal
 from gimmal.node.core import NodeCore
 from gimmal.node.event_log import Level
 from gimmal.node.storage.journal import confirm_sync
@@ -77,6 +78,8 @@ class World:
         self.may_crash: Callable[[Host], bool] = lambda host: True
         self.on_crash: Callable[[Host], None] = lambda host: None
         self.on_stopped: Callable[[Host], None] = lambda host: None
+        self.on_outdated_journal: Callable[[Host], None] = lambda host: None
+        self.before_save: Callable[[Host], None] = lambda host: None
         self.defer_write: Callable[[Host, DiskWrite], bool] = lambda host, write: False  # True: it is stored later
         self.before_send: Callable[[Host, list[tuple[str, PeerMessage]]], None] | None = None
         self.on_replies: Callable[[Host, list[tuple[bytes, Message]], float], None] = lambda host, replies, at: None
@@ -293,7 +296,11 @@ class World:
         except SecondCluster as reason:
             self.note(f"{host.name} stops: {reason}")
             self.kill(host)
-            self.on_stopped(host)
+            if isinstance(reason, OutdatedJournal):
+                self.errors.append(str(reason))
+                self.on_outdated_journal(host)
+            else:
+                self.on_stopped(host)
         except Violation:
             raise
         except Exception as error:
@@ -382,6 +389,7 @@ class _TurnIo:
     def save(self, save: Save, now: Instant) -> Instant:
         host = self._host
         self._has_saved = True
+        self._world.before_save(host)
         self._reach(BEFORE_WRITE)
         if host.disk is None:
             return now

@@ -5,6 +5,7 @@ from dataclasses import replace
 from random import Random
 from typing import Any, Final
 
+from gimmal.cluster.raft import Raft
 from gimmal.node.control.lifecycle import NodeLifecycle
 from gimmal.node.control.meta_member import MetaMember
 from gimmal.node.control.voter_search import VoterSearch
@@ -83,6 +84,16 @@ RECOVERY_RULES: Final = (
         test=test_second_cluster.test_a_second_cluster_stops_at_a_late_invitation_and_does_not_serve_after_a_restart,
         detected_by=("one cluster, never two",),
         workload=_only(kinds.LONE_FIRST),
+    ),
+    Mutant(
+        "only voter continues with an old journal",
+        ((NodeLifecycle, "check_journal", always(None)),),
+        test=test_lone_restart.test_the_only_voter_stops_before_its_election_if_its_journal_is_old,
+    ),
+    Mutant(
+        "only voter elects itself before it has listened",
+        ((Raft, "schedule_campaign", always(None)),),
+        test=test_lone_restart.test_the_only_voter_stops_before_its_election_if_its_journal_is_old,
     ),
     Mutant(
         "earlier process fenced at once beside other nodes",

@@ -3,14 +3,19 @@
 One disk may fail in any way without a loss. If a node refuses to start with its journal, the operator empties its
 directory, as the error says. There is one exception, which docs/explanation/durability.md names: a voter whose journal
 has gone back while another voter lacks a part of it. That is a disaster: `tests/sim/cluster/recovery/disasters.py`.
+
+A node whose old journal makes it the only voter has to stop when it hears of a newer table. It hears of none
+if it is cut off, or if all others have restarted too. It then elects itself, which is the same disaster.
 """
 
 import copy
 from collections.abc import Callable
+from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from gimmal.cluster.raft import JournalCorrupt, read_journal
+from gimmal.node.control.lifecycle import OutdatedJournal
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.budget import Budget, complete_names
 from tests.sim.cluster.checks.liveness import members
@@ -18,6 +23,7 @@ from tests.sim.cluster.disk import Disk, SegmentDisk
 from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.recovery.disaster_recovery import stored_keys
 from tests.sim.cluster.segment_log import SegmentLog
+from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
     from tests.sim.cluster.faults import Faults
@@ -98,6 +104,7 @@ class Damage:
         self.destroyed: set[bytes] = set()  # the keys that single replicas have lost
         self._unnoticed_losses: set[int] = set()  # the partitions whose single replica has gone back
         self._copy: DirectoryCopy | None = None
+        world.before_save, world.on_outdated_journal = self._notice_lone_election, self._on_outdated_journal
 
     def begin(self) -> None:
         """Choose the machine, and schedule the first step; each one schedules the next."""
@@ -132,7 +139,12 @@ class Damage:
             empty_directory(host, self._rng)
         world.inspect(host)
         is_disaster = self._budget.has_forgotten(before, host)
-        if is_disaster and not self._budget.may_have_disaster():
+        if host.voters == (host.voter,) != before.voters:
+            self._budget.former_only_voter = host.voter
+            self.destroyed |= keys - stored_keys(host, singles)
+            world.counts[event] += 1
+            world.note(f"the files of {host.name} change: {event}, to a time when it was the only voter")
+        elif is_disaster and not self._budget.may_have_disaster():
             intact.put_back(host)
             world.inspect(host)
         else:
@@ -146,6 +158,31 @@ class Damage:
                 self._on_old_voter()
             elif event in _OLDER_LOGS:
                 self._record_unnoticed_losses(host, singles)
+        self._faults.restart_later(host)
+
+    def _notice_lone_election(self, host: Host) -> None:
+        """Begin the disaster if a former only voter elects itself, or stop that node if the schedule can have none."""
+        if host.voter != self._budget.former_only_voter or host.core is None or not host.core.control.meta.is_leader:
+            return
+        self._world.counts["former_only_voters_elected"] += 1
+        if self._faults.is_over or not self._budget.may_have_disaster():
+            raise OutdatedJournal("by its operator")
+        self._budget.former_only_voter = None
+        self._on_old_voter()
+
+    def _on_outdated_journal(self, host: Host) -> None:
+        """Do what the error of a node says that has stopped because of its journal."""
+        world = self._world
+        if world.checks.is_suspended:
+            return  # disaster recovery needs its directory
+        if host.voter != self._budget.former_only_voter:
+            raise Violation("no error in a node", f"{host.name} takes its intact journal for an old one")
+        world.counts["former_only_voters_emptied"] += 1
+        self.destroyed |= stored_keys(host, self._budget.single_replicas(host))
+        self._budget.former_only_voter = None
+        empty_directory(host, self._rng)
+        host.settings = replace(host.settings, expect=0, seeds=tuple(one.address for one in members(world)))
+        world.inspect(host)
         self._faults.restart_later(host)
 
     def _record_unnoticed_losses(self, host: Host, singles: list[int]) -> None:

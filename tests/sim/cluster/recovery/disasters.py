@@ -38,7 +38,7 @@ _LEASES_END_IN_S: Final = 6.0
 _SETTLES_IN_S: Final = 45.0
 _READS_END_IN_S: Final = 6.0
 _COPY_AGE_MAX_S: Final = 5.0
-_DIVERGED_VOTER: Final = re.compile(r"node (\S+) (has committed entry \d+|is a second leader) of the meta group")
+_DIVERGED_VOTER: Final = re.compile(r"node (\S+) (has committed entry|is a second leader|stops, because its journal)")
 _NAME_TAKEN: Final = re.compile(r"node \S+ at \S+ is shut out, .* another process, at (\S+), has its name")
 
 

@@ -5,6 +5,7 @@ import pytest
 from gimmal.cluster.bootstrap import INVITED_WITHIN_S, SecondCluster
 from gimmal.cluster.lease import LEASE_S
 from gimmal.cluster.meta.commands import REGISTER
+from gimmal.node.control.lifecycle import OutdatedJournal
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.peer_messages import BLANK
 from tests.harness.cluster.data_planes import incr
@@ -56,6 +57,28 @@ def test_another_lone_node_waits_only_for_an_invitation() -> None:
     node = restarted(durable())
     node.wait(INVITED_WITHIN_S)
     assert (node.status()["state"], node.status()["has_lease"]) == ("serving", 1)
+
+
+def hear_of_table(node: Node, entries_ahead: int, sender: str = "b") -> None:
+    version = node.status()["meta_last_index"] + entries_ahead
+    node.take(messages.ClusterInfo(*BLANK, "b:7701", ("b:7701",)), sender=sender, table_version=version)
+
+
+def test_the_only_voter_stops_before_its_election_if_its_journal_is_old() -> None:
+    first = durable()
+    node = restarted(first)
+    node.wait(0.9 * INVITED_WITHIN_S)
+    assert node.status()["meta_term"] == first.status()["meta_term"]
+    with pytest.raises(OutdatedJournal, match="node b knows entry"):
+        hear_of_table(node, 1)
+
+
+@pytest.mark.parametrize(("entries_ahead", "sender"), [(0, "b"), (1, "a")])
+def test_the_only_voter_stops_neither_for_its_own_entries_nor_for_its_copy(entries_ahead: int, sender: str) -> None:
+    node = restarted(durable())
+    hear_of_table(node, entries_ahead, sender)
+    node.wait(1)
+    assert node.status()["state"] == "serving"
 
 
 def test_the_only_voter_of_two_nodes_waits_for_its_earlier_lease() -> None:
