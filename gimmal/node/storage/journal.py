@@ -206,7 +206,7 @@ def check_not_outdated(directory: Path) -> None:
     if (directory / _OUTDATED).exists():
         raise ConfigError(
             f"cannot use the data directory {directory}: its journal has gone back, as an earlier start has noted in "
-            f"the file {_OUTDATED}. {_START_EMPTY}"
+            f"the file {_OUTDATED}. If you have put the current journal and log back, delete that file. {_START_EMPTY}"
         )
 
 

@@ -184,6 +184,7 @@ def test_a_copy_from_the_time_of_a_single_node_is_refused_and_the_cluster_keeps_
         cluster.start("n1")
         wait_until(lambda: cluster.exit_status("n1"), "n1 has exited")
         assert "node n1 stops, because its journal has gone back" in cluster.logs("n1")
+        assert cluster.exit_status("n1") == 2
         with cluster.connect() as client:
             assert client.get("later") == 1
 
@@ -191,3 +192,4 @@ def test_a_copy_from_the_time_of_a_single_node_is_refused_and_the_cluster_keeps_
         cluster.restart("n1")  # as systemd or Docker would
         wait_until(lambda: cluster.exit_status("n1"), "n1 has exited without a message of the others")
         assert "as an earlier start has noted" in cluster.logs("n1")
+        assert cluster.exit_status("n1") == 2
