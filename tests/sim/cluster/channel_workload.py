@@ -122,6 +122,8 @@ class ChannelWorkload:
     def _on_publication(self, host: "Host", topic: bytes, message: Message) -> None:
         """Check that no subscription is confirmed by a leader that was replaced before the subscription."""
         assert isinstance(message, Publication)
+        if self._world.checks.is_suspended:
+            return  # two leaders of the meta group may each have begun epochs of their own
         known = self._epochs_at_subscription[host, topic] if topic[:1] == topics.RECEIVER else {}
         for partition, epoch, _, _ in message.groups:
             place = message.cluster, partition

@@ -151,7 +151,8 @@ def _growing(joins_at: float, seed: str = "n1", *, may_lose: bool = False) -> Si
     first = Machine("n1", 0.1, expect=1, is_durable=True, zone="", stores_replicas=True)
     machines = first, *(replace(first, name=name, expect=0, starts_at=joins_at) for name in _NAMES[1:])
     seeds = tuple(map(kinds.address_of, sorted({"n1", seed})))
-    return Simulation(replace(_calm(1), machines=machines, seeds=seeds, may_lose=may_lose), start_node)
+    plan = replace(_calm(1), machines=machines, seeds=seeds, may_lose=may_lose, has_channels=True)
+    return Simulation(plan, start_node)
 
 
 @pytest.mark.slow
@@ -215,6 +216,16 @@ def test_new_replicas_keep_and_report_what_the_log_of_a_single_one_has_lost(
     simulation.disasters.on_old_voter()  # the documentation has one recovery for both
     simulation.disasters.end(simulation.transactions.check_state, damage.destroyed - copied)
     assert world.counts["losses_reported"]
+
+
+@pytest.mark.slow
+def test_recovery_need_not_return_the_writes_whose_only_copy_was_overwritten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Plan, "has_receipts", True)
+    simulation = _growing(15.0)
+    world, disasters = simulation.world, simulation.disasters
+    world.plan(4.0, lambda: disasters._copy_directory(world.hosts[:1]))
+    assert simulation.run()["disaster_recoveries"]
+    assert disasters._overwritten & {*map(encode_key, simulation.workload.receipts())}
 
 
 def test_the_operator_replaces_a_seed_that_is_removed_during_the_repairs() -> None:

@@ -139,7 +139,7 @@ class Damage:
             empty_directory(host, self._rng)
         world.inspect(host)
         is_disaster = self._budget.has_forgotten(before, host)
-        if host.voters == (host.voter,) != before.voters:
+        if host.voters == (host.voter,) and before.voters != (before.voter,):
             self._budget.former_only_voter = host.voter
             self.destroyed |= keys - stored_keys(host, singles)
             world.counts[event] += 1

@@ -12,6 +12,7 @@ import re
 from random import Random
 from typing import TYPE_CHECKING, Final
 
+from gimmal.client.commands import encode_key
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.checks.history import DONE, Operation
 from tests.sim.cluster.checks.liveness import members
@@ -19,7 +20,12 @@ from tests.sim.cluster.disk import Disk
 from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.node_subject import PARTITIONS
 from tests.sim.cluster.recovery.damage import DirectoryCopy, empty_directory, flip_bit, is_refused
-from tests.sim.cluster.recovery.disaster_recovery import CheckStates, check_disaster_recovery, only_on_lost_machines
+from tests.sim.cluster.recovery.disaster_recovery import (
+    CheckStates,
+    check_disaster_recovery,
+    only_on_lost_machines,
+    stored_keys,
+)
 from tests.sim.cluster.workload import partition_of
 from tests.sim.violation import Violation
 
@@ -63,6 +69,7 @@ class Disasters:
         self._workload = workload
         self._allow_loss = allow_loss
         self._unknown_to_nodes: set[str] = set()  # no node can report their loss: docs/explanation/durability.md
+        self._overwritten: set[bytes] = set()  # the keys of single replicas that are on no disk after an old copy
         self._rng = Random(f"disaster {plan.seed}")
 
     def begin(self) -> None:
@@ -133,7 +140,10 @@ class Disasters:
         """Restart all nodes, one with the older copy. Those that know better may return late."""
         hosts, late_s = members(self._world), self._rng.choice((0.0, 3.0, 10.0, 35.0))
         self._stop(hosts)
+        singles = self._budget.single_replicas(old)
+        self._overwritten = stored_keys(old, singles)
         older.put_back(old)
+        self._overwritten.difference_update(*(stored_keys(host, singles) for host in hosts))
         self.on_old_voter()
         for host in hosts:
             delay_s = self._rng.random() + (0.0 if host is old or host in away else late_s)
@@ -170,6 +180,7 @@ class Disasters:
         reads = self._workload.read_receipts()
         self._world.run(self._world.now + _READS_END_IN_S)
         missing = [read for read in reads if read.result is None and read.key not in self._unknown_to_nodes]
+        missing = [read for read in missing if encode_key(read.key) not in self._overwritten]
         return [read for read in missing if read.outcome == DONE or not self._is_leaderless(read.key)]
 
     def _free_taken_name(self) -> bool:
@@ -214,7 +225,8 @@ class Disasters:
             self._faults.heal()
             self._check_leases()
         hosts = [host for host in self._world.hosts if host.group == HOME]
-        diverged, receipts = self._diverged(), self._workload.receipts()
+        diverged = self._diverged()
+        receipts = [key for key in self._workload.receipts() if encode_key(key) not in self._overwritten]
         self._stop(hosts)
         has_all_disks = self.kind != kinds.DISKS_LOST
         check_disaster_recovery(
