@@ -506,6 +506,8 @@ class ClientCore:
 
     def _check_cluster(self, address: str, message: Message, table: Table) -> None:
         """If a node does not belong to this cluster any more, ask all nodes for the table of theirs."""
+        if message.cluster == table.cluster:
+            self._pending_operations.is_cut_off = False  # the cluster has not ended after all
         if address in self._routes.links and self.cluster_check.on_message(address, message.cluster, table.cluster):
             self._ask_for_cluster(self._connected())
 

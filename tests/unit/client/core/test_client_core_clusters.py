@@ -86,7 +86,7 @@ def test_a_client_stays_in_its_cluster_while_one_of_its_nodes_is_connected() -> 
     elsewhere, here = client.incr(world.keys_of("h2:1", 1)[0]), client.incr(world.keys_of("h1:1", 1)[0])
     world.run(6.0)
     assert here.result() == 1
-    assert isinstance(elsewhere.error(), RemoteProtocolError)
+    assert isinstance(elsewhere.error(), NoRoute)
     assert client.core.table is not None
     assert client.core.table.cluster == CLUSTER
 
@@ -157,7 +157,7 @@ def test_only_the_seeds_of_a_client_lead_to_a_new_cluster() -> None:
     world.become(three_nodes(cluster=OTHER))
     lost = client.incr(world.keys_of("h2:1", 1)[0])
     world.run(6.0)
-    assert isinstance(lost.error(), RemoteProtocolError)
+    assert isinstance(lost.error(), NoRoute)
     assert client.core.table is not None
     assert client.core.table.cluster == CLUSTER
     world.disconnected.clear()
@@ -178,6 +178,20 @@ def test_a_client_cannot_continue_in_a_cluster_with_another_number_of_partitions
     error = lost.error()
     assert isinstance(error, RemoteProtocolError)
     assert "connect a new client" in str(error)
+
+
+def test_a_foreign_node_is_only_an_outage_again_when_the_cluster_has_returned() -> None:
+    world = World()
+    client = world.writer()
+    for table in (three_nodes(2 * PARTITIONS, cluster=OTHER), three_nodes()):
+        world.become(table)
+        client.get("a")
+        world.run(6.0)
+    world.become(three_nodes(cluster=OTHER), ("n2",))
+    world.table = three_nodes()
+    read = client.get(world.keys_of("h2:1", 1)[0])
+    world.run(6.0)
+    assert isinstance(read.error(), NoRoute)
 
 
 SEEDS = ["h1:1", "h2:1", "h3:1"]

@@ -496,7 +496,7 @@ def test_not_enough_replicas_does_not_end_a_write_of_unknown_outcome(trio: Trio)
         (Refusal.DATA_LOST, "DataLost", "OperationTimeout"),
         (Refusal.OUT_OF_MEMORY, "OutOfMemory", "OperationTimeout"),
         (Refusal.OUT_OF_DISK, "OutOfDisk", "OperationTimeout"),
-        (Refusal.WRONG_CLUSTER, "RemoteProtocolError", "OperationTimeout"),
+        (Refusal.WRONG_CLUSTER, "NoRoute", "OperationTimeout"),
         (Refusal.TOO_OLD, "OperationTimeout", "OperationTimeout"),
         (Refusal.NOT_AN_INTEGER, "NotAnInteger", "NotAnInteger"),
         (Refusal.MOVED, "NoRoute", "OperationTimeout"),
