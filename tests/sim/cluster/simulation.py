@@ -11,6 +11,7 @@ from tests.sim.cluster.channel_workload import ChannelWorkload
 from tests.sim.cluster.checks.history import DONE
 from tests.sim.cluster.checks.liveness import (
     copy_progress,
+    have_lost_each_other,
     members,
     unmet_conditions,
     with_extended_timeouts,
@@ -478,6 +479,8 @@ class Simulation:
         if has_lost_majority or self.operator.leader_lost_at >= began_at:
             return  # a lost machine, not the isolated one, has ended the leadership
         leaders = [host for host in others if host.raft is not None and host.raft.is_leader]
+        if not leaders and have_lost_each_other(world, others):
+            return  # only the isolated seed could tell them each other's addresses
         if len(leaders) != 1 or history.term_max != term_before:
             raise Violation(
                 "leader stability",

@@ -9,6 +9,7 @@ from gimmal.client.commands import encode_key
 from gimmal.cluster.meta.commands import ALTER_ISR
 from gimmal.replication.leader_state import LeaderState
 from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.checks.liveness import have_lost_each_other
 from tests.sim.cluster.faults import both_ways
 from tests.sim.cluster.host import HOME
 from tests.sim.cluster.network import NetworkConditions
@@ -226,6 +227,25 @@ def test_recovery_need_not_return_the_writes_whose_only_copy_was_overwritten(mon
     world.plan(4.0, lambda: disasters._copy_directory(world.hosts[:1]))
     assert simulation.run()["disaster_recoveries"]
     assert disasters._overwritten & {*map(encode_key, simulation.workload.receipts())}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seeds", [("n1",), ("n1", "n2")])
+def test_voters_at_new_addresses_need_a_seed_that_is_not_cut_off(
+    monkeypatch: pytest.MonkeyPatch, seeds: tuple[str, ...]
+) -> None:
+    machines = tuple(replace(machine, is_durable=True) for machine in _calm(1).machines)
+    plan = replace(_calm(1), machines=machines, seeds=tuple(map(kinds.address_of, seeds)), half_heal_s=16.0)
+    simulation = Simulation(plan, start_node)
+    world = simulation.world
+    world.run(5.0)
+    for host in world.hosts:
+        world.kill(host)
+    world.readdress({host.address: kinds.address_of(f"{host.name}-new") for host in world.hosts})
+    monkeypatch.setattr(simulation.budget, "may_retire", lambda host: host.name == "n1")  # so it is the one cut off
+    assert have_lost_each_other(world, world.hosts[1:]) == ("n2" not in seeds)
+    simulation._half_heal()
+    assert any(host.raft is not None and host.raft.is_leader for host in world.hosts) == ("n2" in seeds)
 
 
 def test_the_operator_replaces_a_seed_that_is_removed_during_the_repairs() -> None:

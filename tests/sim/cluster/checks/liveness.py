@@ -23,6 +23,18 @@ def members(world: "World") -> list[Host]:
     return [host for host in world.hosts if host.group == HOME and host.generation and not host.retired]
 
 
+def have_lost_each_other(world: "World", hosts: list[Host]) -> bool:
+    """Return whether the voters among these machines have unregistered addresses, and no seed among the machines."""
+    table = world.checks.tables.newest(HOME)
+    assert table is not None
+    registered, addresses = {(row.name, row.peer) for row in table.nodes}, {host.address for host in hosts}
+    return all(
+        (host.name, host.address) not in registered and addresses.isdisjoint(host.settings.seeds)
+        for host in hosts
+        if host.voter in table.voters
+    )
+
+
 def unmet_conditions(world: "World") -> list[str]:
     """Return the conditions that are not met yet."""
     hosts = members(world)
