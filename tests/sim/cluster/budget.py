@@ -162,7 +162,10 @@ class Budget:
 
     def may_join(self) -> bool:
         """Return whether one more process may join from outside without enabling a second bootstrap."""
-        return not self._has_cluster() or self._keeps_few_outside(None)
+        if self._has_cluster():
+            return self._keeps_few_outside(None)
+        expects = [host.settings.expect for host in self._world.hosts if host.group == HOME and not host.retired]
+        return all(len(expects) + 1 < 2 * expect for expect in expects if expect > 1)
 
     def may_replace(self, host: Host) -> bool:
         """Return whether a second node with the name of a host may take its place, without its data."""

@@ -248,6 +248,14 @@ def test_voters_at_new_addresses_need_a_seed_that_is_not_cut_off(
     assert any(host.raft is not None and host.raft.is_leader for host in world.hosts) == ("n2" in seeds)
 
 
+@pytest.mark.parametrize(("expect", "may_join"), [(1, True), (2, False), (3, True)])
+def test_a_fourth_process_starts_before_the_bootstrap_unless_it_completes_a_second_group(
+    expect: int, may_join: bool
+) -> None:
+    machines = tuple(replace(machine, expect=expect) for machine in _calm(1).machines)
+    assert Simulation(replace(_calm(1), machines=machines), start_node).budget.may_join() == may_join
+
+
 def test_the_operator_replaces_a_seed_that_is_removed_during_the_repairs() -> None:
     plan = replace(_calm(1), seeds=(kinds.address_of("n1"),), batches=0)
     late = Machine("n4", 8.0, expect=0, is_durable=False, zone="")
