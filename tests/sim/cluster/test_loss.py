@@ -220,11 +220,16 @@ def test_new_replicas_keep_and_report_what_the_log_of_a_single_one_has_lost(
 
 
 @pytest.mark.slow
-def test_recovery_need_not_return_the_writes_whose_only_copy_was_overwritten(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("has_followers_in_memory", [False, True])
+def test_recovery_need_not_return_the_writes_whose_only_disk_was_overwritten(
+    monkeypatch: pytest.MonkeyPatch, has_followers_in_memory: bool
+) -> None:
     monkeypatch.setattr(Plan, "has_receipts", True)
-    simulation = _growing(15.0)
+    simulation = _growing(1.0 if has_followers_in_memory else 15.0)
     world, disasters = simulation.world, simulation.disasters
-    world.plan(4.0, lambda: disasters._copy_directory(world.hosts[:1]))
+    for host in world.hosts[1:] if has_followers_in_memory else ():
+        host.settings, host.stored_log = replace(host.settings, stores_replicas=False), None
+    world.plan(6.0, lambda: disasters._copy_directory(world.hosts[:1]))
     assert simulation.run()["disaster_recoveries"]
     assert disasters._overwritten & {*map(encode_key, simulation.workload.receipts())}
 

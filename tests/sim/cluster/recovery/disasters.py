@@ -69,7 +69,7 @@ class Disasters:
         self._workload = workload
         self._allow_loss = allow_loss
         self._unknown_to_nodes: set[str] = set()  # no node can report their loss: docs/explanation/durability.md
-        self._overwritten: set[bytes] = set()  # the keys of single replicas that are on no disk after an old copy
+        self._overwritten: set[bytes] = set()  # the keys whose only disk has got an old copy
         self._rng = Random(f"disaster {plan.seed}")
 
     def begin(self) -> None:
@@ -139,11 +139,13 @@ class Disasters:
     def _put_back(self, old: Host, older: DirectoryCopy, away: list[Host]) -> None:
         """Restart all nodes, one with the older copy. Those that know better may return late."""
         hosts, late_s = members(self._world), self._rng.choice((0.0, 3.0, 10.0, 35.0))
+        # An impostor may have joined since the copy. It acknowledges writes that it has only in memory.
+        in_memory = [number for host in hosts if host.stored_log is None for number in host.replicas]
+        on_one_disk = {*self._budget.single_replicas(old), *in_memory}
         self._stop(hosts)
-        singles = self._budget.single_replicas(old)
-        self._overwritten = stored_keys(old, singles)
+        self._overwritten = stored_keys(old, on_one_disk)
         older.put_back(old)
-        self._overwritten.difference_update(*(stored_keys(host, singles) for host in hosts))
+        self._overwritten.difference_update(*(stored_keys(host, on_one_disk) for host in hosts))
         self.on_old_voter()
         for host in hosts:
             delay_s = self._rng.random() + (0.0 if host is old or host in away else late_s)
