@@ -458,6 +458,7 @@ class Simulation:
         isolated = world.rng.choice(candidates)
         others = [host for host in hosts if host is not isolated]
         self.faults.heal()
+        had_leader = any(host.raft is not None and host.raft.is_leader for host in hosts)
         can_only_send = world.rng.random() < 0.5
         world.note(f"{isolated.name} {'can only send' if can_only_send else 'can only receive'}")
         one_way: Cut = ([*others], [isolated]) if can_only_send else ([isolated], [*others])
@@ -479,7 +480,7 @@ class Simulation:
         if has_lost_majority or self.operator.leader_lost_at >= began_at:
             return  # a lost machine, not the isolated one, has ended the leadership
         leaders = [host for host in others if host.raft is not None and host.raft.is_leader]
-        if not leaders and have_lost_each_other(world, others):
+        if not (leaders or had_leader) and have_lost_each_other(world, others):
             return  # only the isolated seed could tell them each other's addresses
         if len(leaders) != 1 or history.term_max != term_before:
             raise Violation(
