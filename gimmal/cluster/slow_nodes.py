@@ -18,7 +18,7 @@ and gets `SlowNodes` in return. The leaders of the partitions act on that, and k
 Nothing here is stored, and safety depends on none of it. Reasons: decision 0051.
 """
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from heapq import nsmallest
@@ -85,7 +85,7 @@ class _Node:
     was_slow: deque[bool] = field(default_factory=lambda: deque(maxlen=_ROUNDS_KEPT))  # in the last measured rounds
     is_busy: bool = False
     has_slow_peers: bool = False
-    is_in_sync: bool = False
+    in_sync_partitions: set[int] = field(default_factory=set)  # when it was last in sync; empty after a dropout
     dropouts_at: list[float] = field(default_factory=list)
     wait_s: float = 0.0  # 0 without a record
     well_since: float = -inf
@@ -237,15 +237,19 @@ class SlowNodeDetector:
     # -- flapping -------------------------------------------------------------------------------------------------
 
     def _count_dropouts(self, table: Table, now: float) -> None:
-        in_sync, dropped = _in_sync_nodes(table), []
+        in_sync, partitions, dropped = _in_sync_nodes(table), _in_sync_partitions(table), []
         for name, node in self._nodes.items():
             node.dropouts_at = [at for at in node.dropouts_at if now - at < _DROPOUTS_KEPT_S]
-            if node.is_in_sync and name not in in_sync and not node.is_slow(now):
-                if node.may_lag:
-                    continue  # it still counts if the node is fenced next
+            # The return of a leader that did not have the node in sync is no dropout. It has to leave a set.
+            has_left = bool(node.in_sync_partitions - partitions[name])
+            if name in in_sync:
+                node.in_sync_partitions = partitions[name]
+            elif node.is_slow(now):
+                node.in_sync_partitions = set()
+            elif has_left and not node.may_lag:  # one that may lag still counts if it is fenced next
+                node.in_sync_partitions = set()
                 node.dropouts_at.append(now)
                 dropped.append(node)
-            node.is_in_sync = name in in_sync
         for node in dropped:
             count = len(node.dropouts_at)
             peers_count = median_high(len(peer.dropouts_at) for peer in self._nodes.values() if peer is not node)
@@ -288,6 +292,15 @@ def _has_waited(report: LatencyReport) -> bool:
     """Return whether a node has waited for a follower or for the CPU. It sees no long round trip while it stands."""
     longest_us = max([report.late_us, *(wait_us for _, wait_us in report.waits_us)])
     return report.is_writing and longest_us > report.tolerated_us
+
+
+def _in_sync_partitions(table: Table) -> defaultdict[str, set[int]]:
+    """Return for each node the partitions whose in-sync set has it."""
+    partitions = defaultdict(set)
+    for number, row in enumerate(table.partitions):
+        for member in row.in_sync:
+            partitions[member.name].add(number)
+    return partitions
 
 
 def _in_sync_nodes(table: Table) -> set[str]:

@@ -185,3 +185,25 @@ def test_dropouts_do_not_count_if_all_nodes_have_them_or_the_node_catches_up() -
     cluster = Cluster()
     cluster.reported["n2"] = {"is_catching_up": True}
     assert not any(cluster.drop_out("n2") for _ in range(5))
+
+
+def test_a_follower_that_was_never_in_sync_does_not_drop_out_when_its_leader_returns() -> None:
+    cluster = Cluster()
+    led = PartitionRow("n3", 1, 1, cluster.names, (Incarnation("n3", 1),))
+    own = PartitionRow("n2", 1, 1, cluster.names, (Incarnation("n1", 1), Incarnation("n2", 1)))
+    for now, row in enumerate(5 * [led._replace(leader=None, in_sync=()), led], start=1):
+        cluster.change("n3", status=ALIVE if row.leader else FENCED)
+        cluster.detector.tick(Table(b"", now, (), tuple(cluster.rows.values()), (row, own), level=LATENCY_LEVEL), now)
+        assert cluster.detector.slow_names(now) in ([], ["n3"])
+
+
+def test_a_fencing_counts_although_the_node_was_in_sync_only_as_a_leader() -> None:
+    cluster = Cluster()
+    n1, n2, n3 = (Incarnation(name, 1) for name in cluster.names)
+    without = PartitionRow("n1", 1, 1, cluster.names, (n1, n3))
+    follows = PartitionRow("n3", 1, 1, cluster.names, (n1, n2, n3))
+    for now, row in enumerate(3 * [follows, follows._replace(leader="n2"), without], start=1):
+        cluster.change("n2", status=ALIVE if n2 in row.in_sync else FENCED)
+        table = Table(b"", now, (), tuple(cluster.rows.values()), (row, without), level=LATENCY_LEVEL)
+        cluster.detector.tick(table, now)
+    assert cluster.detector.slow_names(now) == ["n2"]
