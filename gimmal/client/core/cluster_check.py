@@ -3,7 +3,7 @@
 A client takes its first table from any seed, and then asks the other seeds for their cluster.
 
 - A seed that has never belonged to the client's cluster, and names another one, is a *conflict*. The client cannot know
-  which of both its user means, so it sends no operations until the seeds agree.
+  which of both its user means, so it sends no operations until the seeds agree, or the dissenting minority has stopped.
 - A node that has belonged to the client's cluster, and now names another one or none, has lost its data or its address.
   The client stays while it is connected to a node of its cluster, and for `_ENDED_AFTER_S` afterwards.
 - A cluster ends when all its nodes have lost their data. The client then follows its seeds to the new one.
@@ -69,6 +69,18 @@ class ClusterCheck:
         """Ask the unchecked seeds with the next tick: the client has a first table, or a new connection."""
         if self.unchecked:
             self.ask_at = now
+
+    def forget_stopped_seeds(self, connected: Iterable[str], now: float) -> None:
+        """End a conflict with seeds that are gone, if a majority of all seeds has confirmed this cluster.
+
+        Otherwise the client may be the one that has reached a stray node, while the right cluster is only unreachable.
+        """
+        others = self._other_cluster_by_seed
+        confirmed = set(self._seeds) - self.unchecked - self.foreign
+        are_gone = others.keys().isdisjoint([*connected, *self._recently_connected(now)])
+        if are_gone and 2 * len(confirmed) > len(self._seeds):
+            others.clear()
+            self.conflict = ""
 
     def to_ask(self, connected: list[str], now: float) -> list[str]:
         """Return the nodes to ask for their cluster now. In a conflict these are all: either side may have ended."""

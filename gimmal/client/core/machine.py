@@ -604,6 +604,7 @@ class ClientCore:
         if self._table_refresh.at <= now:
             self._fetch_table(now)
         if self.cluster_check.ask_at <= now:
+            self.cluster_check.forget_stopped_seeds(self._connected(), now)
             self._ask_for_cluster(self.cluster_check.to_ask(self._connected(), now))
         if self._write_sessions.held:
             self._pending_operations.release_held()

@@ -225,6 +225,33 @@ def test_a_client_whose_late_seed_names_another_cluster_sends_nothing_until_they
     assert client.core.table == world.table
 
 
+@pytest.mark.parametrize(
+    ("seeds", "late", "continues"),
+    [
+        (SEEDS, {"h1:1"}, True),
+        (SEEDS, {"h2:1", "h3:1"}, False),
+        (SEEDS[:2], {"h2:1"}, False),
+        ([*SEEDS, "h4:1"], {"h1:1"}, False),
+    ],
+)
+def test_a_conflict_ends_when_a_minority_of_the_seeds_is_gone(
+    seeds: list[str], late: set[str], continues: bool
+) -> None:
+    world = World()
+    split_off_first_node(world)
+    world.disconnected = {*late, "h4:1"}
+    client = world.connect(seeds)
+    world.disconnected -= late
+    world.run(20.0)
+    world.disconnected |= late
+    for address in late:
+        client.core.on_unready(address)
+    for is_served in (False, continues):  # one lost connection is not enough
+        client.get(world.keys_of("h2:1", 1)[0])
+        world.run(20.0)
+        assert bool(client.sent(Request)) == is_served
+
+
 def test_a_client_waits_for_seeds_only_if_its_table_is_too_small_to_have_them() -> None:
     world = World()
     split_off_first_node(world)
