@@ -2,6 +2,7 @@
 
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -259,6 +260,31 @@ def test_a_fourth_process_starts_before_the_bootstrap_unless_it_completes_a_seco
 ) -> None:
     machines = tuple(replace(machine, expect=expect) for machine in _calm(1).machines)
     assert Simulation(replace(_calm(1), machines=machines), start_node).budget.may_join() == may_join
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loses_other_disk", [False, True])
+def test_an_older_log_loses_writes_only_if_the_other_complete_replica_is_gone(
+    monkeypatch: pytest.MonkeyPatch, loses_other_disk: bool
+) -> None:
+    simulation = _growing(1.0, "n2", may_lose=True)
+    world, damage, faults = simulation.world, simulation.damage, simulation.faults
+    away, damaged, other = world.hosts
+    monkeypatch.setattr(damage, "_changes", lambda host, older: {"logs_older": lambda: older.put_back_log(host)})
+
+    def strike(older: DirectoryCopy) -> None:
+        damage._strike(damaged, older)
+        world.kill(other)
+        if loses_other_disk:
+            empty_directory(other, world.rng)
+        faults.restart(other)
+
+    world.plan(6.0, lambda: world.kill(away))
+    world.plan(6.0, lambda: monkeypatch.setattr(LeaderState, "may_join", lambda *_: False))
+    world.plan(20.0, monkeypatch.undo)
+    world.plan(9.0, lambda: faults.restart(away))  # it votes again, but stays out of sync
+    world.plan(10.0, lambda: world.plan(14.0, partial(strike, DirectoryCopy.of(damaged))))
+    assert bool(simulation.run()["partitions_lost"]) == loses_other_disk
 
 
 def test_the_operator_replaces_a_seed_that_is_removed_during_the_repairs() -> None:
