@@ -92,7 +92,8 @@ class PartitionState(NamedTuple):
       Only the log of node `survivor` still counts; if that is empty, the partition has started empty.
     - `is_under_replicated`: fewer replicas are in sync than the partition has, without those that are being added.
     - `first_number`: that of the table. The numbers of the partition's state begin above it.
-    - `awaited`: the nodes that a reassignment may need in sync: the new ones, or all that stay if they become fewer.
+    - `awaited`: the nodes that a reassignment may need in sync: the new ones, or all that stay if they become fewer
+      or are only two.
     """
 
     epoch: int

@@ -45,6 +45,7 @@ def partition_state(row: PartitionRow, alive: dict[str, Incarnation], first_numb
     leader = next((member for member in row.in_sync if member.name == row.leader), None)
     min_in_sync = len(row.replicas) // 2 + 1
     is_under_replicated = len(row.in_sync) < len(row.replicas)
+    needs_whole_target = len(row.removing) > len(row.adding) or (row.is_moving and len(row.target) <= 2)
     return PartitionState(
         row.epoch,
         row.version,
@@ -56,5 +57,5 @@ def partition_state(row: PartitionRow, alive: dict[str, Incarnation], first_numb
         row.survivor,
         is_under_replicated,
         first_number,
-        row.target if len(row.removing) > len(row.adding) else row.adding,
+        row.target if needs_whole_target else row.adding,
     )

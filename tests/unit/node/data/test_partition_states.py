@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from gimmal.cluster.table import FENCED, PartitionRow, Table
-from gimmal.node.data.partition_states import partition_states
+from gimmal.node.data.partition_states import partition_state, partition_states
 from gimmal.replication.leader_state import PartitionState
 from gimmal.types import Incarnation
 from tests.harness.cluster.tables import static_nodes, static_table, with_node
@@ -110,3 +110,9 @@ def test_a_leader_that_is_replaced_leads_until_another_one_does() -> None:
     ((_, view),) = partition_states(changed(TABLE, 0, adding=("n4",), removing=("n1",)), N1, TABLE)
     assert view is not None
     assert (view.leader, view.assigned) == (N1, (N1, N2, N3, N4))
+
+
+def test_a_move_to_two_replicas_needs_both_even_if_one_is_slow() -> None:
+    row = PartitionRow("a", 1, 1, ("a", "b"), ())
+    assert partition_state(row, {}).awaited == ()
+    assert partition_state(row._replace(adding=("c",), removing=("a",)), {}).awaited == ("b", "c")
