@@ -185,6 +185,19 @@ def completed(row: PartitionRow) -> PartitionRow:
     return settled(_without(row, row.removing)._replace(replicas=row.target, adding=(), removing=()))
 
 
+def with_second_replica(row: PartitionRow) -> PartitionRow:
+    """Return the row of a partition that grows from one replica, with the new ones in sync as regular replicas.
+
+    That raises `min_in_sync` above one before the slowest copy has finished. Otherwise a failure of the first replica
+    would leave a new one to commit alone, and the loss of that one disk would lose the partition.
+    """
+    if len(row.replicas) > 1 or len(row.target) < 2 or len(row.in_sync) < 2:
+        return row
+    joined = tuple(member.name for member in row.in_sync if member.name in row.adding)
+    adding = tuple(name for name in row.adding if name not in joined)
+    return row._replace(replicas=(*row.replicas, *joined), adding=adding)
+
+
 def awaits_transfer(row: PartitionRow) -> bool:
     """Return whether a reassignment waits only for its leader, which loses its replica when it hands over."""
     return row.leader in row.removing and _is_target_in_sync(row)

@@ -205,6 +205,8 @@ class MetaState:
         """Store a row with its next version, if it differs or `is_touched`. This may complete its reassignment."""
         before = self.partitions[partition]
         row = rows.completed(row)
+        if self.level > FIRST_LEVEL:  # all voters have to compute the same row, also those of 0.2.0
+            row = rows.with_second_replica(row)
         if row == before and not is_touched:
             return
         departed = self.departed.get(partition, frozenset()).union(before.assigned).difference(row.assigned)

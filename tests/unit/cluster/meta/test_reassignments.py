@@ -5,6 +5,7 @@ import pytest
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Outcome
 from gimmal.cluster.meta.state import MetaState
+from gimmal.version import FIRST_LEVEL
 from tests.harness.cluster.meta_states import Meta
 
 
@@ -106,6 +107,7 @@ def test_a_new_replica_that_commits_need_is_kept(meta: Meta) -> None:
 
 
 def test_a_partition_that_grows_keeps_its_second_replica_until_another_is_in_sync(meta: Meta) -> None:
+    meta.state.level = FIRST_LEVEL  # at later ones, b is a regular replica
     reassign(meta, "a")
     reassign(meta, "abc")
     meta.alter(0, "ab")
@@ -113,6 +115,25 @@ def test_a_partition_that_grows_keeps_its_second_replica_until_another_is_in_syn
     assert reassign(meta, "abd")
     meta.fence("a")
     assert meta.row(0).leader == "b"
+
+
+def test_a_partition_that_grows_survives_the_loss_of_a_disk_as_soon_as_it_has_a_second_replica(meta: Meta) -> None:
+    reassign(meta, "a")
+    reassign(meta, "abc")
+    meta.alter(0, "ac")
+    assert moves(meta) == "ac +b -"
+    meta.fence("a")
+    meta.fence("c")
+    meta.register("c", 2)  # without its data
+    meta.restart("a", (1, 5))
+    assert (meta.row(0).leader, meta.row(0).reset_epoch) == ("a", 0)
+
+
+def test_a_single_replica_that_only_moves_needs_no_second_one(meta: Meta) -> None:
+    reassign(meta, "a")
+    reassign(meta, "b")
+    meta.alter(0, "ab")
+    assert moves(meta) == "a +b -a"
 
 
 def test_only_live_nodes_with_a_weight_get_replicas(meta: Meta) -> None:
