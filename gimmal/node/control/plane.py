@@ -150,7 +150,13 @@ class PeerAddresses:
     def of_voter(self, voter: str) -> str:
         """Return the address of a voter; if it is unknown, that of the node whose name the voter has."""
         known = self._voter_search.address_of(voter) or self._meta.group.address_of(voter)
-        return known or self.of_node(node_name(voter))
+        if known:
+            return known
+        name, table = node_name(voter), self.table_sync.table
+        row = table.node(name) if table is not None else None
+        if row is not None and row.voter == voter != self._me.voter:
+            return row.peer  # also if that voter has taken this node's name: an election may need the votes of both
+        return self.of_node(name)
 
     def of_meta_leader(self, now: float) -> str:
         """Return the address of the meta group's leader, from this node's Raft member or a recent reply of it."""

@@ -8,7 +8,8 @@ import pytest
 from gimmal.errors import SEE_STATUS
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.peer_messages import PeerMessage
-from tests.harness.cluster.single_node import Node
+from tests.harness.cluster.meta_states import Meta
+from tests.harness.cluster.single_node import Node, joined
 from tests.slow import slow_after
 
 STEP_S = 0.05
@@ -150,3 +151,14 @@ def test_a_replaced_voter_names_the_voters_of_the_latest_log() -> None:
     assert network.nodes["d"].status()["why"].endswith("a majority of a, b, d")
     network.run(2)
     assert network.nodes["c"].status()["why"].endswith("a majority of a, b, d")
+
+
+def test_a_node_can_address_the_voter_that_has_taken_its_name() -> None:
+    node, meta = joined(), Meta()
+    meta.register("d")
+    meta.fence("d")
+    meta.register("d", 2, peer="elsewhere:7701")
+    node.learn(meta.table)
+    control = node.core.control
+    assert control.addresses.of_voter("d/2") == "elsewhere:7701"
+    assert control.addresses.of_voter(control.meta.voter) == "d:7701"
