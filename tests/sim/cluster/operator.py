@@ -176,6 +176,8 @@ class Operator:
         table, hosts = self._world.checks.tables.newest(HOME), members(self._world)
         if table is None or not all(host.is_up and host.table == table and host.identity.incarnation for host in hosts):
             return
+        if any(host.core is None or host.core.data.incarnation != host.identity.incarnation for host in hosts):
+            return  # the command refuses too: a node that is starting would report empty logs
         choices = []
         for number, row in enumerate(table.partitions):
             ends = {host.name: _end_of(host, number) for host in hosts if host.name in row.assigned}

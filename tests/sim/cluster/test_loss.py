@@ -299,3 +299,24 @@ def test_the_operator_replaces_a_seed_that_is_removed_during_the_repairs() -> No
     seed.retired = True
     world.run(12.0)
     assert joining.identity.incarnation
+
+
+def test_the_operator_compares_no_logs_of_a_node_that_has_not_opened_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in _calm(1).machines)
+    simulation = Simulation(replace(_calm(1), machines=machines), start_node)
+    world = simulation.world
+    first, second, lost = world.hosts
+    world.run(5.0)
+    for host in world.hosts:
+        world.kill(host)
+    lost.retired = True
+    world.start(first)
+    world.start(second)
+    world.run(15.0)
+    assert first.core is not None
+    monkeypatch.setattr(first.core.data, "incarnation", 0)
+    simulation.operator._recover()
+    assert not world.counts["losses_accepted"]
+    monkeypatch.undo()
+    simulation.operator._recover()
+    assert world.counts["losses_accepted"]
