@@ -101,10 +101,6 @@ class Budget:
         for partition, end in ends.items():
             self._ends_before_older_log[partition] = max(end, self._ends_before_older_log.get(partition, end))
 
-    def has_older_log(self, partition: int) -> bool:
-        """Return whether the damaged machine had a replica of a partition when its log went back."""
-        return partition in self._ends_before_older_log
-
     def may_lack_writes(self, partition: int, replica: ReturnedReplica) -> bool:
         """Return whether a replica has returned from an older log, in a schedule that may destroy the others too.
 

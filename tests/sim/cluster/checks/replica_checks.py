@@ -60,7 +60,6 @@ class ReplicaChecks:
         self._histories: dict[int, PartitionHistory] = {}
         self.latest_leader: tuple[Host | None, int, int] = (None, 0, 0)  # with its partition and epoch
         self.on_lost: Callable[[int], None] = lambda partition: None
-        self.on_elected: Callable[[int, PartitionRow], None] = lambda partition, row: None
         self.may_return: Callable[[PartitionRow], bool] = lambda row: False
         self.awaited: set[int] = set()
         self._on_displaced_disk: set[int] = set()  # also those that still have other complete replicas
@@ -81,7 +80,6 @@ class ReplicaChecks:
                 continue
             if new.leader is not None and new.leader != old.leader:
                 self._counts["partition_leader_changes"] += 1
-                self.on_elected(number, new)
             if new.epoch == old.epoch:
                 size, size_before = len(new.in_sync), len(old.in_sync)
                 self._counts["expands" if size > size_before else "shrinks"] += size != size_before

@@ -15,7 +15,6 @@ from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from gimmal.cluster.raft import JournalCorrupt, read_journal
-from gimmal.cluster.table import PartitionRow
 from gimmal.node.control.lifecycle import OutdatedJournal
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.budget import Budget, complete_names
@@ -103,9 +102,8 @@ class Damage:
         self._on_old_voter = on_old_voter
         self._rng = Random(f"damage {plan.seed}")
         self.destroyed: set[bytes] = set()  # the keys that single replicas have lost
-        self._unnoticed_losses: set[int] = set()  # the partitions whose last complete replica has gone back
+        self._unnoticed_losses: set[int] = set()  # the partitions whose single replica has gone back
         self._copy: DirectoryCopy | None = None
-        world.checks.replicas.on_elected = self._on_elected
         world.before_save, world.on_outdated_journal = self._notice_lone_election, self._on_outdated_journal
 
     def begin(self) -> None:
@@ -189,29 +187,18 @@ class Damage:
 
     def _record_unnoticed_losses(self, host: Host, singles: list[int]) -> None:
         """Tell the checks which single replicas lack committed entries. No table shows that loss."""
-        table = self._world.checks.tables.newest(HOME)
-        for number in singles:
-            if table is not None:
-                self._record_unnoticed_loss(host, number, table.partitions[number])
-
-    def _on_elected(self, number: int, row: PartitionRow) -> None:
-        """Expect a loss if an older log is the last candidate, in a schedule that may destroy the other replicas."""
-        host = self._budget.damaged
-        if host is not None and self._plan.may_lose and len(row.replicas) > 1 and self._budget.has_older_log(number):
-            self._record_unnoticed_loss(host, number, row)
-
-    def _record_unnoticed_loss(self, host: Host, number: int, row: PartitionRow) -> None:
-        if complete_names(row) != [host.name]:
-            return  # another replica has all writes, and has to take over
-        checks = self._world.checks.replicas
+        checks, table = self._world.checks.replicas, self._world.checks.tables.newest(HOME)
         stored = host.stored_log.read()[1].replicas if host.stored_log is not None else {}
-        if (stored[number].last if number in stored else 0) < checks.history(number).committed_max:
-            checks.record_loss(number)
-            self._unnoticed_losses.add(number)
+        for number in singles:
+            if table is None or complete_names(table.partitions[number]) != [host.name]:
+                continue  # a new replica is in sync already, and has to take over
+            if (stored[number].last if number in stored else 0) < checks.history(number).committed_max:
+                checks.record_loss(number)
+                self._unnoticed_losses.add(number)
 
     def give_up_diverged_writes(self) -> None:
-        """From now on, empty the nodes that have what the last complete replica has lost: docs/how-to/recovery.md."""
-        if self._budget.damaged is None:
+        """From now on, empty the nodes that had copied what a single replica has lost: docs/how-to/recovery.md."""
+        if not self._unnoticed_losses:
             return
         world = self._world
         world.plan_in(_STEP_EVERY_S, self.give_up_diverged_writes)
