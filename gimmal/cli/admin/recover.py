@@ -71,7 +71,7 @@ def recover(
         texts += ["the others have no live node, or have changed: run gimmal recover again"] * (started < len(ends))
     elif ends:
         advice = "To continue with the live replicas that have the most writes: gimmal recover --accept-loss"
-        if any(report.cluster.partitions[number].is_lost for number in ends):
+        if any(not situation.awaited for situation in situations):
             advice = f"If a node has started without its data directory, restart it with that. {advice}"
         texts.append(advice)
     waiting = partitions_on_failed_nodes(report.cluster, excluded=ends)
@@ -131,7 +131,12 @@ class _Situation(NamedTuple):
     def described(self, numbers: list[int]) -> str:
         """Return the line for the partitions in this situation."""
         reason = f"waiting for {' and '.join(self.awaited)}" if self.awaited else "no complete replica is left"
-        if self.intact:
+        if self.intact and not self.awaited:  # so they wait for a displaced replica, which the table does not name
+            others = [name for name in self.alive if name not in self.intact]
+            empty = " and ".join(name for name in others if name not in self.with_data)
+            reason = "an in-sync node has started without its data" + (f" (empty: {empty})" if empty else "")
+            outlook = f"the log on {' and '.join(self.intact)} looks complete, but too few replicas can confirm that"
+        elif self.intact:
             verbs = "was in sync and has" if len(self.intact) == 1 else "were in sync and have"
             outlook = f"{' and '.join(self.intact)} {verbs} returned, so no loss is to be expected"
         elif self.with_data:

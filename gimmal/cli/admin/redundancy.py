@@ -265,7 +265,8 @@ def _unavailable(cluster: "Cluster") -> list[str]:
     waiting = [number for number, row in enumerate(cluster.partitions) if row.leader is None and row.returned]
     if waiting:
         text = f"{counted(len(waiting), 'partition')} without a leader ({shown_numbers(waiting)})"
-        texts.append(f"{text}: too few complete replicas are back: start the other nodes, or run gimmal recover")
+        advice = "start the other nodes with their data, or run gimmal recover"
+        texts.append(f"{text}: too few complete replicas are back: {advice}")
     return texts
 
 

@@ -152,7 +152,7 @@ class Routes:
                     f"no leader: the log on {names} is damaged or cut. To continue with the writes that are left, run "
                     "`gimmal recover --accept-loss`"
                 )
-            return f"no leader: its replicas on {names} wait for those on other nodes"
+            return f"no leader: its replicas on {names} wait for those on other nodes. `gimmal recover` says more"
         if not candidates:
             return f"no leader: its data was lost with nodes {', '.join(row.replicas)}"
         if len(candidates) == 1:

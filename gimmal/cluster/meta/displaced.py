@@ -4,7 +4,8 @@ A node may start without its volume, or a second node may take its name. Its rep
 returned replicas, because the process with that name is empty. But the first data directory still has all acknowledged
 writes, until the partition commits without it or its loss is accepted. Until then the replica is *displaced*.
 
-Only the meta group knows displaced replicas. The table shows a partition that has no others as lost.
+Only the meta group knows displaced replicas. The table shows a partition that has no others as lost. One with too few
+returned replicas to compare has no leader, as if the nodes of the displaced ones were still down.
 """
 
 from typing import Any, Final, NamedTuple

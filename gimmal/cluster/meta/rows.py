@@ -74,10 +74,13 @@ def settled(row: PartitionRow) -> PartitionRow:
     )
 
 
-def with_leader(row: PartitionRow, may_lead: Collection[str], choose: Choice) -> PartitionRow:
+def with_leader(
+    row: PartitionRow, may_lead: Collection[str], choose: Choice, *, awaits_displaced: bool
+) -> PartitionRow:
     """Return the row with a new leader, or without a leader if no replica in `may_lead` can lead.
 
-    `may_lead` has the names of the nodes that are not fenced.
+    `may_lead` has the names of the nodes that are not fenced. `awaits_displaced` says that a data directory with all
+    writes may still come back, although the row no longer lists it.
     """
     for candidates in (row.in_sync, row.eligible):
         names = [member.name for member in candidates if member.name in may_lead]
@@ -88,6 +91,8 @@ def with_leader(row: PartitionRow, may_lead: Collection[str], choose: Choice) ->
             return settled(row._replace(leader=leader, epoch=row.epoch + 1, in_sync=in_sync))
     if row.leader is not None:
         row = row._replace(leader=None, epoch=row.epoch + 1)
+    if awaits_displaced and not _are_enough_back(row, may_lead):
+        return row
     return _with_returned_leader(row, may_lead, choose)
 
 
@@ -125,13 +130,15 @@ def most_complete(row: PartitionRow, may_lead: Collection[str], choose: Choice) 
 
 
 def may_end_wait(row: PartitionRow, may_lead: Collection[str]) -> bool:
-    """Return whether a partition without a leader can continue without the replicas that are not back.
-
-    As many have to be compared as commit a write, because one disk may have an older copy that counts as complete.
-    """
-    if row.leader is not None or sum(replica.name in may_lead for replica in row.returned) < min_in_sync(row):
+    """Return whether a partition without a leader can continue without the replicas that are not back."""
+    if row.leader is not None or not _are_enough_back(row, may_lead):
         return False
     return with_best_returned(row, may_lead, min).leader is not None
+
+
+def _are_enough_back(row: PartitionRow, may_lead: Collection[str]) -> bool:
+    """Return whether as many replicas can be compared as commit a write: an older copy of a log looks complete."""
+    return sum(replica.name in may_lead for replica in row.returned) >= min_in_sync(row)
 
 
 def started_empty(row: PartitionRow, leader: Incarnation) -> PartitionRow:

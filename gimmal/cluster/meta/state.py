@@ -158,7 +158,7 @@ class MetaState:
                 continue
             changed = rows.without_failed(row, failed)
             if changed.leader not in may_lead:
-                changed = rows.with_leader(changed, may_lead, self.least_busy)
+                changed = self._with_leader(partition, changed, may_lead)
             self.write(index, partition, changed)
 
     def fill_vacancies(self, index: int, name: str) -> None:
@@ -169,7 +169,13 @@ class MetaState:
                 if row.is_lost and self.may_start_empty(partition):
                     self.start_empty(index, partition, name)
                 else:
-                    self.write(index, partition, rows.with_leader(row, may_lead, self.least_busy))
+                    self.write(index, partition, self._with_leader(partition, row, may_lead))
+
+    def _with_leader(self, partition: int, row: PartitionRow, may_lead: Collection[str]) -> PartitionRow:
+        # Voters of 0.2.0 do not wait. Nor does a cluster that would continue without any replica.
+        may_wait = self.level > FIRST_LEVEL and self.on_total_loss != START_EMPTY
+        awaits_displaced = may_wait and partition in self.displaced
+        return rows.with_leader(row, may_lead, self.least_busy, awaits_displaced=awaits_displaced)
 
     def may_start_empty(self, partition: int) -> bool:
         """Return whether a lost partition continues without an operator."""

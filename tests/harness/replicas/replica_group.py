@@ -195,7 +195,9 @@ class ReplicaGroup:
                 self.change(partition, self._with_leader(row))
 
     def _with_leader(self, row: PartitionRow) -> PartitionRow:
-        return rows.with_leader(row, set(self.incarnations) - self.fenced, lambda names: names[0])
+        return rows.with_leader(
+            row, set(self.incarnations) - self.fenced, lambda names: names[0], awaits_displaced=False
+        )
 
     def restart(self, name: str) -> None:
         """Restart a node with a new incarnation and no replicas."""

@@ -19,7 +19,6 @@ from tests.sim.cluster.plan import Machine, Plan
 from tests.sim.cluster.recovery.damage import DirectoryCopy, empty_directory
 from tests.sim.cluster.recovery.disaster_recovery import stored_keys
 from tests.sim.cluster.simulation import Simulation
-from tests.sim.violation import Violation
 from tests.slow import slow_after
 
 _NAMES = ("n1", "n2", "n3")
@@ -263,13 +262,8 @@ def test_a_fourth_process_starts_before_the_bootstrap_unless_it_completes_a_seco
     assert Simulation(replace(_calm(1), machines=machines), start_node).budget.may_join() == may_join
 
 
-_ELECTS_LAST_CANDIDATE = pytest.mark.xfail(
-    raises=Violation, strict=True, reason="the last candidate is elected without a comparison, as in seed 832001028"
-)
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("loses_other_disk", [False, pytest.param(True, marks=_ELECTS_LAST_CANDIDATE)])
+@pytest.mark.parametrize("loses_other_disk", [False, True])
 def test_an_older_log_leads_only_after_its_loss_was_accepted(
     monkeypatch: pytest.MonkeyPatch, loses_other_disk: bool
 ) -> None:

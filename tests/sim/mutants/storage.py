@@ -66,6 +66,10 @@ def _one_is_enough(original: Any) -> Any:
     return with_returned_leader
 
 
+def _ignores_displaced(original: Any) -> Any:
+    return lambda *arguments, awaits_displaced: original(*arguments, awaits_displaced=False)
+
+
 def _keeps_its_place(original: Any) -> Any:
     def with_restarted(row: Any, older: Any, replica: ReturnedReplica | None) -> Any:
         found = original(row, older, replica)
@@ -122,5 +126,10 @@ STORAGE: Final = (
         "displaced replica is forgotten",
         ((MetaState, "displace", always(None)),),
         test=displaced.test_a_single_replica_on_a_disk_does_not_start_empty_and_returns_with_its_directory,
+    ),
+    Mutant(
+        "restored replica leads without a comparison with a displaced one",
+        ((rows, "with_leader", _ignores_displaced),),
+        test=displaced.test_a_restored_log_waits_for_a_displaced_one_that_may_be_longer,
     ),
 )

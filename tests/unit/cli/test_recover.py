@@ -111,6 +111,18 @@ def test_no_loss_is_expected_if_a_replica_that_was_in_sync_has_returned(nodes: N
     )
 
 
+def test_a_missing_data_directory_is_named_before_the_last_log_is_trusted(nodes: Nodes, gimmal: Shell) -> None:
+    nodes.start("b", (1, 9))
+    nodes.start("c", (1, 5))
+    nodes.meta.register("a", process=2, stores_replicas=True)
+    nodes.ends["a"] = 0, 0
+    line, advice = gimmal("recover")[1].splitlines()
+    assert "has started without its data (empty: a); the log on b looks complete, but" in line
+    assert advice.startswith("If a node has started without its data directory, restart it with that")
+    assert gimmal("recover", "--accept-loss")[0] == 0
+    assert nodes.survivors() == {"b"}
+
+
 @pytest.mark.parametrize("fault", ["silent", "starting"])
 def test_nothing_changes_if_a_live_replica_cannot_be_compared(nodes: Nodes, gimmal: Shell, fault: str) -> None:
     nodes.start("a", state=DAMAGED)

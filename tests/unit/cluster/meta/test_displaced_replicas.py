@@ -52,14 +52,66 @@ def test_a_cluster_that_is_configured_so_starts_empty_also_with_disks() -> None:
     assert not meta.state.displaced
 
 
-def test_the_last_of_three_replicas_returns_after_an_empty_node_has_had_its_name() -> None:
+def test_two_of_three_replicas_return_after_empty_nodes_have_had_all_names() -> None:
     meta = Meta("abc", ("abc",))
     meta.fence("a", "b", "c")
     for name in "abc":
         start(meta, name, 2)
     assert meta.row(0).is_lost
     start(meta, "c", 1, 3, last=7)
+    assert meta.row(0).leader is None
+    start(meta, "a", 1, 3, last=6)
     assert (meta.row(0).leader, meta.row(0).reset_epoch) == ("c", 0)
+
+
+def last_candidate(meta: Meta, order: str = "ab") -> Meta:
+    """Let the two in-sync nodes restart: "a" with a log that has lost entry 7, and "b" without its directory."""
+    meta.alter(0, "ab")
+    meta.fence("a", "b")
+    for name in order:
+        if name == "a":
+            start(meta, "a", 1, 2, last=6)
+        else:
+            start(meta, "b", 2)
+    return meta
+
+
+def test_a_restored_log_waits_for_a_displaced_one_that_may_be_longer() -> None:
+    for order in ("ab", "ba"):
+        meta = last_candidate(Meta("abc", ("abc",)), order)
+        meta.do(commands.ELECT_RETURNED, meta.table.version)
+        assert meta.row(0).leader is None
+        start(meta, "b", 1, 3, last=7)
+        assert (meta.row(0).leader, meta.row(0).reset_epoch) == ("b", 0)
+
+
+@pytest.mark.parametrize("had_disk", [True, False])
+def test_a_node_that_restarts_in_memory_is_awaited_only_if_it_had_a_disk(had_disk: bool) -> None:
+    meta = Meta("ab", ("ab",))
+    meta.fence("a", "b")
+    if had_disk:
+        start(meta, "b", 1, 2, last=7)
+        meta.fence("b")
+    meta.register("b", 3, stores_replicas=False)
+    start(meta, "a", 1, 2, last=6)
+    assert meta.row(0).leader == (None if had_disk else "a")
+
+
+def test_an_operator_ends_the_wait_for_a_displaced_replica() -> None:
+    meta = last_candidate(Meta("abc", ("abc",)))
+    assert meta.do(commands.RECOVER, meta.table.version, ((0, ("a",)),)).value == 1
+    start(meta, "a", 2, 3, last=6)
+    assert meta.row(0).leader == "a"
+
+
+def test_a_cluster_that_would_start_empty_does_not_wait_for_a_displaced_replica() -> None:
+    assert last_candidate(Meta("abc", ("abc",), START_EMPTY)).row(0).leader == "a"
+
+
+def test_the_first_level_elects_the_last_candidate_as_the_first_release_does() -> None:
+    meta = Meta("abc", ("abc",))
+    meta.state.level = 1
+    assert last_candidate(meta).row(0).leader == "a"
 
 
 def test_a_displaced_replica_does_not_count_after_writes_have_committed_without_it() -> None:
