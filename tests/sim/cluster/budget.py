@@ -15,6 +15,7 @@
 - A node that may coordinate a bootstrap is not lost for good before it has joined: its locks would last a minute.
 - The last seed of a node may not be drained or lost for good: a node without a journal could not find the cluster.
 - Nodes outside the cluster must stay fewer than any `--expect` above 1, or they would bootstrap a second cluster.
+  Before the bootstrap, an impostor may complete a second group. The schedule ends early if both groups form a cluster.
 - The files of one machine may be damaged in any way if a crash without its disk would be allowed, or if all machines
   store their replicas. Its disk then counts as the one that may fail. A single replica does not survive that
   (docs/explanation/durability.md), so its files are damaged only if the schedule `may_lose` partitions.
@@ -162,10 +163,7 @@ class Budget:
 
     def may_join(self) -> bool:
         """Return whether one more process may join from outside without enabling a second bootstrap."""
-        if self._has_cluster():
-            return self._keeps_few_outside(None)
-        expects = [host.settings.expect for host in self._world.hosts if host.group == HOME and not host.retired]
-        return all(len(expects) + 1 < 2 * expect for expect in expects if expect > 1)
+        return not self._has_cluster() or self._keeps_few_outside(None)
 
     def may_replace(self, host: Host) -> bool:
         """Return whether a second node with the name of a host may take its place, without its data."""

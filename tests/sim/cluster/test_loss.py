@@ -254,12 +254,18 @@ def test_voters_at_new_addresses_need_a_seed_that_is_not_cut_off(
     assert any(host.raft is not None and host.raft.is_leader for host in world.hosts) == ("n2" in seeds)
 
 
-@pytest.mark.parametrize(("expect", "may_join"), [(1, True), (2, False), (3, True)])
-def test_a_fourth_process_starts_before_the_bootstrap_unless_it_completes_a_second_group(
-    expect: int, may_join: bool
-) -> None:
-    machines = tuple(replace(machine, expect=expect) for machine in _calm(1).machines)
-    assert Simulation(replace(_calm(1), machines=machines), start_node).budget.may_join() == may_join
+@pytest.mark.parametrize("is_split", [True, False])
+def test_a_fourth_process_ends_a_schedule_only_if_two_separate_pairs_form_clusters(is_split: bool) -> None:
+    machines = tuple(replace(machine, expect=2) for machine in _calm(1).machines)
+    simulation = Simulation(replace(_calm(1), machines=machines, batches=0), start_node)
+    world = simulation.world
+    assert simulation.budget.may_join()
+    simulation.intruders._impersonate(world.hosts[1], simulation.plan.seeds)
+    if is_split:
+        world.network.cut(world.hosts[:2], world.hosts[2:], 1)
+        world.network.cut(world.hosts[2:], world.hosts[:2], 1)
+    assert simulation.run()["split_bootstraps"] == is_split
+    assert world.checks.has_split_bootstrap() == is_split
 
 
 @pytest.mark.slow

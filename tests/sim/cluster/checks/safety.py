@@ -4,6 +4,7 @@ After a turn, only the host of that turn is checked, and only its changes.
 """
 
 from collections import Counter
+from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cluster.meta.commands import ALTER_ISR, REGISTER, Outcome
@@ -75,6 +76,8 @@ class Checks:
         self._registering: dict[int, None] = {}  # request numbers; they start at random and increase
         self.isr_requests: dict[tuple[Any, ...], None] = {}  # the ALTER_ISR commands that nodes have sent
         self._bootstraps: dict[bytes, None] = {}
+        self._host_by_voter: dict[str, Host] = {}
+        self._founders: dict[bytes, tuple[str, ...]] = {}  # the first voters and learners of each cluster
         self.observers: dict[type[PeerMessage], Any] = {  # by type of outgoing message; other types are not checked
             **self.raft.observers,
             MetaRequest: self._on_request,
@@ -89,7 +92,20 @@ class Checks:
 
     def on_start(self, host: "Host") -> None:
         """Check a process that has read its journal."""
+        self._host_by_voter[host.voter] = host
         self.on_turn(host)
+
+    def has_split_bootstrap(self) -> bool:
+        """Return whether, with the help of an impostor, two separate groups of `--expect` machines formed clusters.
+
+        No protocol can prevent that, because each group has to assume that it is the only one.
+        """
+        groups = [{self._host_by_voter[voter] for voter in voters} for voters in self._founders.values()]
+        complete = [group for group in groups if 1 < max(host.settings.expect for host in group) <= len(group)]
+        return any(
+            first.isdisjoint(second) and any(host.is_impostor for host in first | second)
+            for first, second in combinations(complete, 2)
+        )
 
     def collect_counters(self, host: "Host") -> None:
         """Collect the counters of a process."""
@@ -108,6 +124,8 @@ class Checks:
             raise Violation("voter identity is stable", f"{host.voter} is now {inspector.voter}")
         identity = inspector.identity()
         if identity is not host.identity and identity != host.identity:
+            if identity.cluster and inspector.voters():
+                self._founders.setdefault(identity.cluster, (*inspector.voters(), *inspector.learners()))
             self.tables.on_identity(host, identity)
         table = inspector.table()
         is_new_table = table is not host.table
