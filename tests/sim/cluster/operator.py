@@ -154,19 +154,26 @@ class Operator:
                 self._send((commands.UNSAFE_ELECT, number, max(returned, key=returned.__getitem__, default=names[0])))
 
     def _replace_lost_seeds(self) -> None:
-        """Restart each empty node whose other seeds are lost for good with live ones: docs/explanation/bootstrap.md."""
+        """Restart each empty node that cannot find its cluster with live seeds: docs/explanation/bootstrap.md."""
         world = self._world
         world.plan_in(_RETRY_AFTER_S, self._replace_lost_seeds)
         live = tuple(host.address for host in members(world))
         lost = {host.address for host in world.hosts if host.retired}.difference(live)
         for host in members(world):
             others = {*host.settings.seeds} - {host.address}
-            if others and others <= lost and not host.identity.incarnation:
+            is_stranded = others <= lost if others else self._cannot_be_invited(host)
+            if is_stranded and not host.identity.incarnation:
                 world.counts["seeds_replaced"] += 1
                 host.settings = replace(host.settings, seeds=live)
                 if host.is_up:
                     world.kill(host)
                     world.start(host)
+
+    def _cannot_be_invited(self, host: Host) -> bool:
+        """Return whether a node knows no cluster, and its cluster sends the invitations to an earlier address."""
+        table = self._world.checks.tables.newest(HOME)
+        row = table.node(host.name) if table is not None else None
+        return host.is_up and not host.identity.cluster and row is not None and row.peer != host.address
 
     def _recover(self) -> None:
         """Run `gimmal recover --accept-loss` whenever all nodes are back, if a disk was damaged or lost."""

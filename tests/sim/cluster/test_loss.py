@@ -307,6 +307,24 @@ def test_the_operator_replaces_a_seed_that_is_removed_during_the_repairs() -> No
     assert joining.identity.incarnation
 
 
+@pytest.mark.parametrize("has_moved", [True, False])
+def test_the_only_seed_needs_seeds_itself_only_if_it_restarts_empty_at_a_new_address(has_moved: bool) -> None:
+    machines = tuple(replace(machine, is_durable=False) for machine in _calm(1).machines)
+    plan = replace(_calm(1), machines=machines, seeds=(kinds.address_of("n1"),), batches=0)
+    simulation = Simulation(plan, start_node)
+    world = simulation.world
+    seed = world.hosts[0]
+    world.run(5.0)
+    world.kill(seed)
+    if has_moved:
+        world.readdress({seed.address: kinds.address_of("n1-new")})
+    world.start(seed)
+    simulation.operator.begin_repairs()
+    world.run(12.0)
+    assert seed.identity.incarnation
+    assert world.counts["seeds_replaced"] == has_moved
+
+
 def test_the_operator_compares_no_logs_of_a_node_that_has_not_opened_them(monkeypatch: pytest.MonkeyPatch) -> None:
     machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in _calm(1).machines)
     simulation = Simulation(replace(_calm(1), machines=machines), start_node)
