@@ -97,6 +97,13 @@ class _Node:
         is_catching_up = self.report is not None and self.report.is_catching_up
         return self.row.status == ALIVE and (self.is_busy or self.has_slow_peers or is_catching_up)
 
+    @property
+    def is_writing_or_missing(self) -> bool:
+        """Whether it stores writes, or has failed and was not given up."""
+        if self.row.status != ALIVE:
+            return self.row.effective_weight > 0
+        return self.report is not None and self.report.is_writing
+
     def is_slow(self, now: float) -> bool:
         return now < self.well_since + self.wait_s
 
@@ -208,20 +215,24 @@ class SlowNodeDetector:
         report = reports.get(node.row.name)
         if node.row.status != ALIVE:
             node.was_slow.clear()
+        if report is None:
             return
-        others = [self._nodes[name] for name in reports if name != node.row.name]
+        others = [other for other in self._nodes.values() if other is not node]
         # A disk is slower than memory, and its replica is the last one that should leave.
-        peers = [other for other in others if other.row.stores_replicas or not node.row.stores_replicas]
-        if report is None or len(peers) < _PEERS_MIN:
-            if report is not None and node.is_slow(now) and node.latency_us > report.tolerated_us:
-                node.well_since = now  # the failure of a peer does not make it well
-            return
+        comparable = [other for other in others if other.row.stores_replicas or not node.row.stores_replicas]
+        peers = [other for other in comparable if other.row.name in reports]
         # Nodes report at different times, so what slows them all may show in two different rounds.
-        peers_us = median_high(max(peer.latency_us, peer.previous_latency_us) for peer in peers)
+        peers_us = median_high([max(peer.latency_us, peer.previous_latency_us) for peer in peers] or [0])
+        limit_us = max(report.tolerated_us, RATIO * peers_us)
+        if len(peers) < _PEERS_MIN:
+            # The failure of a peer does not make it well. But it must not wait for a comparison that may never come.
+            expects_peers = sum(other.is_writing_or_missing for other in comparable) >= _PEERS_MIN
+            if expects_peers and node.is_slow(now) and node.latency_us > limit_us:
+                node.well_since = now
+            return
         peers_cpu_percent = median_low(reports[peer.row.name].cpu_percent for peer in peers)
         node.is_busy = _is_busy(report, node.latency_us, peers_cpu_percent)
         node.has_slow_peers = peers_us > report.tolerated_us
-        limit_us = max(report.tolerated_us, RATIO * peers_us)
         # A node that is kept out cannot finish catching up, so that is no excuse for it.
         if report.is_catching_up and not node.is_slow(now):
             is_slow = report.disk_us > RATIO * limit_us  # all its writes may be large

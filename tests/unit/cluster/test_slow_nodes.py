@@ -149,6 +149,19 @@ def test_a_slow_node_does_not_become_well_because_a_peer_is_down() -> None:
     assert cluster.run(2 * FIRST_WAIT_S) == []
 
 
+@pytest.mark.parametrize("peers", ["in memory", "idle", "one down, one as slow"])
+def test_a_node_that_has_flapped_returns_although_too_few_peers_can_be_compared(peers: str) -> None:
+    cluster = Cluster()
+    assert [cluster.drop_out("n2") for _ in range(3)][-1] == ["n2"]
+    if peers == "in memory":
+        cluster.change("n2", stores_replicas=True)
+    elif peers == "idle":
+        cluster.reported = {name: {"is_writing": False} for name in ("n1", "n3")}
+    else:
+        cluster.change("n3", status=FENCED)
+    assert cluster.run(2 * FIRST_WAIT_S, n1=40, n2=40) == []
+
+
 def test_a_restart_clears_the_record_and_late_reports_do_not_count() -> None:
     cluster = Cluster()
     cluster.reported["n2"] = {"disk_us": 500_000}
