@@ -38,6 +38,7 @@ class Intruders:
         self._plan = plan
         self._budget = budget
         self._has_impostor = False
+        self.has_preceded_bootstrap = False  # the impostor has started before there was a cluster
 
     def begin(self) -> None:
         """Schedule the intruders of the plan."""
@@ -84,6 +85,7 @@ class Intruders:
 
     def _impersonate(self, victim: Host, seeds: tuple[str, ...]) -> None:
         self._has_impostor = True
+        self.has_preceded_bootstrap = HOME not in self._world.checks.tables.cluster_by_group
         settings = Settings(
             name=victim.name,
             address=kinds.address_of(f"{victim.name}-twin"),

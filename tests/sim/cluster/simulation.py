@@ -183,7 +183,8 @@ class Simulation:
             with constants_of(self.plan):
                 self._run_recovery()
         except Violation:
-            if not self.world.checks.has_split_bootstrap():  # the checks assume one cluster
+            # The checks assume one cluster. An impostor that comes after the bootstrap is no excuse for a second one.
+            if not (self.intruders.has_preceded_bootstrap and self.world.checks.has_split_bootstrap()):
                 raise
             self.world.counts["split_bootstraps"] += 1
             self.world.checks.suspend()
