@@ -11,8 +11,8 @@ and gets `SlowNodes` in return. The leaders of the partitions act on that, and k
   as slow too, because writes stall each time.
 - **Work is no fault.** A node that catches up, or is late because of its load, is judged by its disk alone.
   Whichever node took over its partitions would be as busy.
-- **A slow leader is no fault of its followers.** A node is also judged by its disk alone unless one of its leaders has
-  a round trip with another node that is `RATIO` times shorter. That matters when it follows only one leader.
+- **A slow leader is no fault of its followers.** A node is also judged by its disk alone unless a leader that waits
+  for it has a round trip with another node that is `RATIO` times shorter. That matters if most of its leaders are slow.
 - **It returns** when it has been well for a time, which doubles whenever it is slow again. A restart clears its record.
 
 Nothing here is stored, and safety depends on none of it. Reasons: decision 0051.
@@ -81,7 +81,7 @@ class _Node:
     reported_at: float = -inf
     latency_us: int = 0  # in the last round; 0 if it was not measured
     previous_latency_us: int = 0
-    others_wait_us: int = 0  # the shortest wait between its leaders and other nodes; 0 if there is none
+    others_wait_us: int = 0  # the shortest wait between its waiting leaders and other nodes; 0 if there is none
     was_slow: deque[bool] = field(default_factory=lambda: deque(maxlen=_ROUNDS_KEPT))  # in the last measured rounds
     is_busy: bool = False
     has_slow_peers: bool = False
@@ -271,17 +271,22 @@ class SlowNodeDetector:
 
 
 def _waits_of_others(waits_us: Mapping[str, Mapping[str, int]]) -> dict[str, int]:
-    """Return for each follower the shortest wait between one of its leaders and another node, in either direction."""
+    """Return for each follower the shortest wait between one of its leaders and another node, in either direction.
+
+    Only the leaders count that wait for the follower as long as most do, because its latency comes from their reports.
+    """
     links: dict[str, list[tuple[int, str]]] = {}
     for follower, by_leader in waits_us.items():
         for leader, wait_us in by_leader.items():
             links.setdefault(leader, []).append((wait_us, follower))
             links.setdefault(follower, []).append((wait_us, leader))
-    fastest = {name: nsmallest(3, found) for name, found in links.items()}  # at most two are with the same node
-    return {
-        follower: min((us for leader in by_leader for us, other in fastest[leader] if other != follower), default=0)
-        for follower, by_leader in waits_us.items()
-    }
+    fastest = {name: nsmallest(3, waits) for name, waits in links.items()}  # at most two are with the same node
+    found = {}
+    for follower, by_leader in waits_us.items():
+        median_us = median_low(by_leader.values())
+        waiting = [leader for leader, wait_us in by_leader.items() if wait_us >= median_us]
+        found[follower] = min((us for name in waiting for us, other in fastest[name] if other != follower), default=0)
+    return found
 
 
 def _is_busy(report: LatencyReport, latency_us: int, peers_cpu_percent: int) -> bool:

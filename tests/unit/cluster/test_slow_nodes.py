@@ -83,6 +83,13 @@ def test_if_a_leader_waits_for_all_followers_the_waits_for_it_decide(followers: 
     assert cluster.run(8, **dict.fromkeys(slow, 80)) == slow
 
 
+def test_a_leader_that_does_not_wait_for_a_follower_is_no_evidence_against_it() -> None:
+    cluster = Cluster(5)
+    cluster.leaders |= {"n3": ("n4", "n5"), "n4": ("n3", "n5"), "n5": ("n1", "n2", "n3")}
+    cluster.reported["n2"] = {"is_writing": False}
+    assert cluster.run(20, n1=100, n2=100) == ["n1"]
+
+
 def test_occasional_stalls_and_small_differences_do_not_count() -> None:
     cluster = Cluster()
     for _ in range(5):
