@@ -22,6 +22,9 @@ from tests.sim.cluster.simulation import Simulation
 from tests.slow import slow_after
 
 _NAMES = ("n1", "n2", "n3")
+_NEEDS_JOINT_CONSENSUS = pytest.mark.xfail(
+    raises=AssertionError, strict=True, reason="two of four voters are no majority, as in seed 837000382"
+)
 
 
 def lose_everything(seed: int) -> Counter[str]:
@@ -323,6 +326,24 @@ def test_the_only_seed_needs_seeds_itself_only_if_it_restarts_empty_at_a_new_add
     world.run(12.0)
     assert seed.identity.incarnation
     assert world.counts["seeds_replaced"] == has_moved
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_durable", [True, pytest.param(False, marks=_NEEDS_JOINT_CONSENSUS)])
+def test_an_old_and_a_new_voter_restart_while_three_voters_become_five(is_durable: bool) -> None:
+    first = tuple(replace(machine, is_durable=is_durable) for machine in _calm(1).machines)
+    late = tuple(Machine(name, 5.0, expect=0, is_durable=is_durable, zone="") for name in ("n4", "n5"))
+    world = Simulation(replace(_calm(1), machines=first + late), start_node).world
+    world.run(5.0)
+    leader = next(host for host in world.hosts if host.raft is not None and host.raft.is_leader)
+    while len(leader.voters) < 4 and world.now < 10.0:
+        world.run(world.now + 0.0001)
+    old, _, new = (host for host in world.hosts if host.voter in leader.voters and host is not leader)
+    for host in (old, new):
+        world.kill(host)
+        world.start(host)
+    world.run(25.0)
+    assert all(host.identity.incarnation for host in world.hosts)
 
 
 def test_the_operator_compares_no_logs_of_a_node_that_has_not_opened_them(monkeypatch: pytest.MonkeyPatch) -> None:
