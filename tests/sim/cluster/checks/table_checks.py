@@ -76,9 +76,12 @@ class TableChecks:
         if not identity.cluster:
             return
         ours = self.cluster_by_group.get(host.group, b"")
-        # A bootstrap without a leader may be followed by another one. With three voters, it outlives a lone first node.
+        # A bootstrap without a leader may be followed by another one. It outlives a lone first node if the others
+        # have a majority: there are three voters, or that node is no longer one of them.
         first = self.newest_of(ours)
-        outlives = first is not None and len(first.voters) >= 3 and self._is_second(host, identity.cluster)
+        outlives = (
+            first is not None and _has_majority_without(first, host.name) and self._is_second(host, identity.cluster)
+        )
         if ours not in self._with_members and not outlives:
             self.cluster_by_group[host.group] = ours = identity.cluster
         if identity.incarnation:
@@ -226,3 +229,8 @@ def _difference(one: Table, other: Table) -> str:
         if mine != theirs:
             return f"{name} differ: {mine} and {theirs}"
     return "unknown difference"
+
+
+def _has_majority_without(table: Table, name: str) -> bool:
+    others = [row for row in table.nodes if row.name != name and row.voter in table.voters]
+    return 2 * len(others) > len(table.voters)

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -9,6 +10,7 @@ from gimmal.cluster.table import FENCED
 from gimmal.wire.peer_messages import AppendEntries, Vote, VoteRequest
 from tests.sim.cluster.checks.fake_node import CLUSTER, FakeNode, node_row, partition_row, table, unregistered_node
 from tests.sim.cluster.checks.safety import Checks
+from tests.sim.cluster.host import HOME
 from tests.sim.cluster.subject import UNREGISTERED, Identity
 from tests.sim.violation import Violation
 
@@ -285,6 +287,19 @@ def test_two_clusters_from_one_bootstrap_are_detected(checks: Checks) -> None:
     foreign_node = FakeNode("x1", group="foreign")
     foreign_node.registered_identity = Identity(bytes(16), 1)
     run_checks(checks, foreign_node, third)
+
+
+@pytest.mark.parametrize(("voters", "outlives"), [("n1 n2", False), ("n2", True), ("n1 n2 n3", True)])
+def test_a_cluster_without_registered_nodes_outlives_its_first_node_if_it_has_a_majority(
+    checks: Checks, voters: str, outlives: bool
+) -> None:
+    rows = tuple(node_row(name)._replace(voter=name) for name in ("n1", "n2", "n3"))
+    checks.tables.cluster_by_group[HOME] = CLUSTER
+    checks.tables.history(CLUSTER).newest = replace(table(1), nodes=rows, voters=tuple(voters.split()))
+    emptied = FakeNode("n1").host
+    emptied.settings = replace(emptied.settings, expect=1)
+    checks.tables.on_identity(emptied, Identity(bytes(16), 1))
+    assert (checks.tables.cluster_by_group[HOME] == CLUSTER) == outlives
 
 
 STEPS: list[Callable[[FakeNode], None]] = [
