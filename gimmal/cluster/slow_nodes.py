@@ -14,6 +14,7 @@ and gets `SlowNodes` in return. The leaders of the partitions act on that, and k
 - **A slow leader is no fault of its followers.** A node is also judged by its disk alone unless a leader that waits
   for it has a round trip with another node that is `RATIO` times shorter. That matters if most of its leaders are slow.
 - **It returns** when it has been well for a time, which doubles whenever it is slow again. A restart clears its record.
+  It counts as well while its peers are idle or were given up, because it cannot be compared then.
 
 Nothing here is stored, and safety depends on none of it. Reasons: decision 0051.
 """
@@ -90,6 +91,7 @@ class _Node:
     wait_s: float = 0.0  # 0 without a record
     well_since: float = -inf
     reason: str = ""
+    exceeded_us: float = 0.0  # the limit by which it was found slow; infinite if it flaps, 0 for an inherited record
 
     @property
     def may_lag(self) -> bool:
@@ -107,10 +109,10 @@ class _Node:
     def is_slow(self, now: float) -> bool:
         return now < self.well_since + self.wait_s
 
-    def mark_slow(self, reason: str, now: float) -> None:
+    def mark_slow(self, reason: str, exceeded_us: float, now: float) -> None:
         if not self.is_slow(now):
             self.wait_s = min(max(FIRST_WAIT_S, 2 * self.wait_s), WAIT_S_MAX)
-        self.well_since, self.reason = now, reason
+        self.well_since, self.reason, self.exceeded_us = now, reason, exceeded_us
 
     def record(self, now: float) -> Record:
         wait_ms, well_ms = int(1000 * self.wait_s), int(1000 * (now - self.well_since))
@@ -221,15 +223,16 @@ class SlowNodeDetector:
         # A disk is slower than memory, and its replica is the last one that should leave.
         comparable = [other for other in others if other.row.stores_replicas or not node.row.stores_replicas]
         peers = [other for other in comparable if other.row.name in reports]
-        # Nodes report at different times, so what slows them all may show in two different rounds.
-        peers_us = median_high([max(peer.latency_us, peer.previous_latency_us) for peer in peers] or [0])
-        limit_us = max(report.tolerated_us, RATIO * peers_us)
         if len(peers) < _PEERS_MIN:
             # The failure of a peer does not make it well. But it must not wait for a comparison that may never come.
             expects_peers = sum(other.is_writing_or_missing for other in comparable) >= _PEERS_MIN
-            if expects_peers and node.is_slow(now) and node.latency_us > limit_us:
+            # The latency of the last peer is no measure, because it may be only how long this node waits for it.
+            if expects_peers and node.is_slow(now) and node.latency_us > max(report.tolerated_us, node.exceeded_us):
                 node.well_since = now
             return
+        # Nodes report at different times, so what slows them all may show in two different rounds.
+        peers_us = median_high(max(peer.latency_us, peer.previous_latency_us) for peer in peers)
+        limit_us = max(report.tolerated_us, RATIO * peers_us)
         peers_cpu_percent = median_low(reports[peer.row.name].cpu_percent for peer in peers)
         node.is_busy = _is_busy(report, node.latency_us, peers_cpu_percent)
         node.has_slow_peers = peers_us > report.tolerated_us
@@ -243,7 +246,8 @@ class SlowNodeDetector:
         node.was_slow.append(is_slow)
         if is_slow and sum(node.was_slow) >= _SLOW_ROUNDS:
             disk = f" (its disk {_shown(report.disk_us)})" if report.disk_us else ""
-            node.mark_slow(f"it needs {_shown(node.latency_us)} for a write{disk}, the others {_shown(peers_us)}", now)
+            reason = f"it needs {_shown(node.latency_us)} for a write{disk}, the others {_shown(peers_us)}"
+            node.mark_slow(reason, limit_us, now)
 
     # -- flapping -------------------------------------------------------------------------------------------------
 
@@ -266,7 +270,7 @@ class SlowNodeDetector:
             peers_count = median_high(len(peer.dropouts_at) for peer in self._nodes.values() if peer is not node)
             if (count >= _DROPOUTS_MIN or node.wait_s) and count > RATIO * peers_count:
                 figures = f"{count} in {_DROPOUTS_KEPT_S:.0f} s, the others {peers_count}"
-                node.mark_slow(f"it keeps dropping out of the in-sync sets (dropouts: {figures})", now)
+                node.mark_slow(f"it keeps dropping out of the in-sync sets (dropouts: {figures})", inf, now)
                 self._round_at = now  # the leaders have to know before it is back
 
 

@@ -37,7 +37,8 @@ class Cluster:
         for _ in range(int(seconds)):
             self.now += 1
             for name in self.names:
-                self.detector.on_report(self._report(name, delays_ms), self.now)
+                if self.rows[name].status == ALIVE:
+                    self.detector.on_report(self._report(name, delays_ms), self.now)
             if message := dict(self.detector.tick(table, self.now)).get("n1"):
                 self.known.receive(message, self.log, self.now)
         return self.detector.slow_names(self.now)
