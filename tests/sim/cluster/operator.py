@@ -170,7 +170,10 @@ class Operator:
                     world.start(host)
 
     def _cannot_be_invited(self, host: Host) -> bool:
-        """Return whether a node knows no cluster, and its cluster sends the invitations to an earlier address."""
+        """Return whether a node knows no cluster, and no running node knows its new address."""
+        running = [other.core for other in members(self._world) if other is not host and other.core is not None]
+        if any(host.address in core.control.lifecycle.voter_search._seeds for core in running):
+            return False
         table = self._world.checks.tables.newest(HOME)
         row = table.node(host.name) if table is not None else None
         return host.is_up and not host.identity.cluster and row is not None and row.peer != host.address

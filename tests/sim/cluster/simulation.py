@@ -182,8 +182,10 @@ class Simulation:
             self.run_faults()
             with constants_of(self.plan):
                 self._run_recovery()
-        except Violation:
-            # The checks assume one cluster. An impostor that comes after the bootstrap is no excuse for a second one.
+        except Violation as violation:
+            if violation.check in ("no error in a node", "bounded work"):
+                raise
+            # The other checks assume one cluster. An impostor after the bootstrap is no excuse for a second one.
             if not (self.intruders.has_preceded_bootstrap and self.world.checks.has_split_bootstrap()):
                 raise
             self.world.counts["split_bootstraps"] += 1
