@@ -75,7 +75,11 @@ def _since(level: int) -> str:
 def _meta_group() -> Iterator[str]:
     for code, spec in sorted(meta_commands.COMMANDS.items()):
         yield f"meta command {code} {spec.name}: {described(spec.arguments)}{_since(spec.level)}"
-    yield from _fields(meta_commands.Registration, meta_commands.Restored, raft.Configuration)
+    yield from _fields(meta_commands.Registration, meta_commands.Restored)
+    plain = raft.Configuration(("a",), ())
+    joint = plain.towards(raft.Configuration(("b",), ()))
+    for title, configuration in (("Configuration", plain), ("joint configuration entry", joint)):
+        yield f"{title}: {', '.join(configuration._fields[: len(configuration.to_wire())])}"
     yield from _fields(table.NodeRow, table.PartitionRow, table.ReturnedReplica, table.Addresses)
 
 

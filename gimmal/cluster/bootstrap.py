@@ -118,8 +118,7 @@ class JoinResponder:
 
     def _genesis(self) -> Genesis:
         assert self._origin is not None
-        configuration: Any = tuple(self._origin.configuration)
-        return Genesis(*BLANK, self._cluster, configuration, self._origin.state)
+        return Genesis(*BLANK, self._cluster, self._origin.configuration.to_wire(), self._origin.state)
 
 
 def introduced(message: Hello) -> Registration:

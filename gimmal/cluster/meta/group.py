@@ -125,7 +125,9 @@ def _apply_entry(state: MetaState, index: int, entry: Entry) -> Result:
     if entry.kind == COMMAND:
         return apply(state, index, entry.payload)
     if entry.kind == CONFIGURATION:
-        state.on_configuration(index, Configuration(*entry.payload).voters)
+        configuration = Configuration(*entry.payload)
+        if not configuration.is_joint:  # the table lists the old voters for as long as the group needs them
+            state.on_configuration(index, configuration.voters)
     return Result(Outcome.DONE)
 
 

@@ -2,9 +2,9 @@
 
     live voters are missing -> add a learner -> wait until it has caught up -> exchange it for the lost voter
 
-Voters are alive and preferably in different zones. Each step changes one voter (Ongaro's thesis, section 4.1), after
-the previous step has committed, and only if a majority of the new voters replies to the leader. In an exchange, a
-silent voter leaves before the learner joins, and one that still replies leaves after it.
+Voters are alive and preferably in different zones. A change is planned in steps of one voter, each of which leaves a
+majority that replies to the leader. The group takes all steps at once, with joint consensus, because two or four voters
+on the way would tolerate fewer failures than both the old and the new ones. At feature level 1, it takes them in turn.
 
 A voter is lost if its node has registered with another voter id (it has lost its disk), or has been fenced for
 `replace_after_s`. It also has to leave if its node has weight 0: such a node does not count for the size of the cluster
@@ -19,6 +19,7 @@ from math import inf
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.raft import Configuration, Raft
 from gimmal.cluster.table import ALIVE, FENCED, NodeRow, Table
+from gimmal.wire.peer_messages import JOINT_CONSENSUS_LEVEL
 
 
 class Voters:
@@ -35,7 +36,23 @@ class Voters:
 
     def next_configuration(self, raft: Raft, table: Table, now: float) -> Configuration | None:
         """Return the next configuration to propose, or None if the voters are as they should be or have to wait."""
-        voters, learners = raft.configuration
+        present = raft.configuration
+        target = None if present.is_joint else self._step(raft, present, table, now)
+        if target is None:
+            return None
+        if target.voters == present.voters:
+            self._learns_since.update({learner: now for learner in target.learners if learner not in present.learners})
+        elif table.level >= JOINT_CONSENSUS_LEVEL and self._has_majority(raft, present.voters, now):
+            while (step := self._step(raft, target, table, now)) is not None and step.voters != target.voters:
+                target = step
+        return present.towards(target)
+
+    def _step(self, raft: Raft, before: Configuration, table: Table, now: float) -> Configuration | None:
+        """Return a configuration with one member added, promoted or removed; None if no step is possible now.
+
+        In an exchange, a silent voter leaves before the learner joins, and one that still replies leaves after it.
+        """
+        voters, learners = before.voters, before.learners
         row_by_voter = {row.voter: row for row in table.nodes}
         for learner in learners:
             if not _may_vote(row_by_voter.get(learner)) or self._is_too_slow(raft, learner, now):
@@ -43,25 +60,27 @@ class Voters:
         wanted = self._wanted(voters, table, now)
         leaving = [voter for voter in voters if self._has_to_leave(row_by_voter.get(voter), now)]
         staying = [voter for voter in voters if voter not in leaving and _is_alive(row_by_voter.get(voter))]
+        if len(voters) == wanted + 1 and len(staying) == wanted:  # a surplus voter need not have been fenced for long
+            leaving = [voter for voter in voters if voter not in staying]
         if len(voters) > wanted and (leaving or len(staying) > wanted):
-            others = _without(leaving, raft.me)
+            others = sorted(_without(leaving, raft.me), key=lambda voter: self._replies(raft, voter, now))
             if not others and len(staying) > wanted:
-                others = (self._dispensable(raft, staying, row_by_voter),)
-            return self._with_one_less(raft, others or leaving, now)  # the leader removes itself last
+                others = [self._dispensable(raft, staying, row_by_voter)]
+            return self._with_one_less(raft, before, others or leaving, now)  # silent ones first, the leader last
         missing = wanted - (len(voters) - len(leaving))
         if missing <= 0:
             return None
         ready = [learner for learner in learners if raft.match_index(learner) >= raft.commit_index]
         candidate = self._candidate((*staying, *learners), row_by_voter) if len(learners) < missing else None
         if candidate is not None:
-            self._learns_since[candidate] = now
             return Configuration(voters, (*learners, candidate))
-        if len(ready) < (min(missing, 2) if len(voters) == 1 else 1):  # two voters tolerate no failure
-            return None
         silent = [voter for voter in leaving if not self._replies(raft, voter, now)]
+        grows_to_even = len(voters) % 2 == 1 and wanted > len(voters) and not silent
+        if len(ready) < (2 if grows_to_even else 1):  # a second or fourth voter alone only raises the majority
+            return None
         step = Configuration((*voters, ready[0]), _without(learners, ready[0]))
         is_safe = self._has_majority(raft, step.voters, now)
-        return self._with_one_less(raft, silent, now) or (step if is_safe else None)
+        return self._with_one_less(raft, before, silent, now) or (step if is_safe else None)
 
     def _wanted(self, voters: Sequence[str], table: Table, now: float) -> int:
         """Return the number of voters to reach. Nodes that were fenced long ago count only to keep three voters.
@@ -86,11 +105,13 @@ class Voters:
             return False
         return now - self._learns_since.setdefault(learner, now) >= self._parameters.learns_within_s
 
-    def _with_one_less(self, raft: Raft, leaving: Sequence[str], now: float) -> Configuration | None:
+    def _with_one_less(
+        self, raft: Raft, before: Configuration, leaving: Sequence[str], now: float
+    ) -> Configuration | None:
         for voter in leaving:
-            fewer = _without(raft.configuration.voters, voter)
+            fewer = _without(before.voters, voter)
             if self._has_majority(raft, fewer, now):
-                return Configuration(fewer, raft.configuration.learners)
+                return Configuration(fewer, before.learners)
         return None
 
     def _has_majority(self, raft: Raft, voters: tuple[str, ...], now: float) -> bool:

@@ -5,7 +5,7 @@ follower. `log`, `configuration` and `quorum` are the data and the arithmetic, `
 saved, and `journal` is the file format.
 """
 
-from gimmal.cluster.raft.configuration import NO_MEMBERS, Configuration, is_single_change, read_configuration
+from gimmal.cluster.raft.configuration import NO_MEMBERS, Configuration, is_safe_change, read_configuration
 from gimmal.cluster.raft.events import (
     BecameLeader,
     Committed,
@@ -53,7 +53,7 @@ __all__ = [
     "SteppedDown",
     "Stored",
     "Unsaved",
-    "is_single_change",
+    "is_safe_change",
     "read_configuration",
     "read_journal",
     "rewritten",

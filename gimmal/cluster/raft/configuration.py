@@ -1,8 +1,11 @@
 """The voters and learners of a Raft group, and the changes that are safe.
 
 A configuration is a log entry and takes effect when it is appended: a node uses the latest one in its log, committed or
-not. Successive configurations differ in at most one voter, so their majorities always share a voter (Ongaro's thesis,
-section 4.1).
+not. So two successive configurations can be in force on different nodes, and their quorums must share a voter. There
+are two ways to ensure that (Ongaro's thesis, sections 4.1 and 4.3):
+
+- They differ in at most one voter.
+- One of them is *joint*: it has the old and the new voters, and its quorum is a majority of each of the two sets.
 
 Learners replicate the log and do not vote, so any number of them may change at once.
 """
@@ -18,11 +21,41 @@ class Configuration(NamedTuple):
 
     voters: tuple[str, ...]
     learners: tuple[str, ...]
+    # Of a joint configuration: those of `voters` that are only new voters, and those that are only old ones.
+    adding: tuple[str, ...] = ()
+    removing: tuple[str, ...] = ()
 
     @property
     def members(self) -> tuple[str, ...]:
         """All members that replicate the log."""
         return (*self.voters, *self.learners)
+
+    @property
+    def is_joint(self) -> bool:
+        """Whether the group is between two sets of voters."""
+        return bool(self.adding or self.removing)
+
+    @property
+    def electorates(self) -> tuple[tuple[str, ...], ...]:
+        """The sets of voters in each of which a decision needs a majority: the old and the new ones, or just one."""
+        if not self.is_joint:
+            return (self.voters,)
+        return (_without(self.voters, self.adding), _without(self.voters, self.removing))
+
+    def towards(self, target: "Configuration") -> "Configuration":
+        """Return `target` if it can follow this configuration directly, or else the joint one that leads to it."""
+        adding, removing = _without(target.voters, self.voters), _without(self.voters, target.voters)
+        if len(adding) + len(removing) <= 1:
+            return target
+        return Configuration((*self.voters, *adding), target.learners, adding, removing)
+
+    def completed(self) -> "Configuration":
+        """Return the configuration that follows a joint one."""
+        return Configuration(_without(self.voters, self.removing), self.learners)
+
+    def to_wire(self) -> tuple[Any, ...]:
+        """Return the tree for a message or a journal. Nodes of 0.2.0 can read it unless it is joint."""
+        return tuple(self) if self.is_joint else (self.voters, self.learners)
 
 
 NO_MEMBERS: Final = Configuration((), ())
@@ -35,20 +68,33 @@ def read_configuration(tree: Any) -> Configuration:
     Raises:
         ValueError, TypeError: the tree is not a valid configuration.
     """
-    voters, learners = tree
-    names = (*voters, *learners)
+    configuration = Configuration(*map(tuple, tree))
+    names = configuration.members
     if len(names) > limits.VOTERS_MAX:
         raise ValueError(f"a configuration must have at most {limits.VOTERS_MAX} members")
     if not all(NAME.accepts(name) and name for name in names) or len(dict.fromkeys(names)) != len(names):
         raise ValueError("the members of a configuration must be distinct names")
-    return Configuration(tuple(voters), tuple(learners))
+    changing = (*configuration.adding, *configuration.removing)
+    if changing and sorted(changing) != sorted(voter for voter in configuration.voters if voter in changing):
+        raise ValueError("a joint configuration must add and remove distinct voters")
+    if changing and not all(configuration.electorates):
+        raise ValueError("a joint configuration must have old and new voters")
+    return configuration
 
 
-def is_single_change(before: Configuration, after: Configuration) -> bool:
-    """Return whether the change is safe: it adds or removes at most one voter, and leaves at least one.
+def is_safe_change(before: Configuration, after: Configuration) -> bool:
+    """Return whether one configuration may follow another: each quorum of one shares a voter with each of the other.
 
     The promotion of a learner to voter counts as one change. Changes of learners do not count.
     """
-    added = [voter for voter in after.voters if voter not in before.voters]
-    removed = [voter for voter in before.voters if voter not in after.voters]
-    return after != before and len(added) + len(removed) <= 1 and bool(after.voters)
+    if after == before or not all(after.electorates):
+        return False
+    if before.is_joint:
+        return after == before.completed()
+    if after.is_joint:
+        return before.voters == _without(after.voters, after.adding)
+    return len({*before.voters} ^ {*after.voters}) <= 1
+
+
+def _without(voters: tuple[str, ...], removed: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(voter for voter in voters if voter not in removed)

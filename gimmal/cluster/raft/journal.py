@@ -128,7 +128,8 @@ def encode_entry(index: int, entry: Entry) -> bytes:
 
 def encode_snapshot(snapshot: Snapshot) -> bytes:
     """Return the record of a snapshot."""
-    return _record((SNAPSHOT, *snapshot))
+    index, term, configuration, state, mark = snapshot
+    return _record((SNAPSHOT, index, term, configuration.to_wire(), state, mark))
 
 
 def _record(tree: Wire) -> bytes:

@@ -274,8 +274,10 @@ class RaftLeader:
 
     def _reached(self, own: Value, of: Callable[[Progress], Value]) -> Value:
         followers = self.followers
-        voters = self._log.configuration.voters
-        return reached_by_quorum([own if voter == self._me else of(followers[voter]) for voter in voters])
+        return min(
+            reached_by_quorum([own if voter == self._me else of(followers[voter]) for voter in voters])
+            for voters in self._log.configuration.electorates
+        )
 
     # -- messages
 
@@ -328,5 +330,5 @@ class RaftLeader:
     def _install(self, target: str) -> InstallSnapshot:
         index, term, configuration, state, mark = self._log.snapshot
         return InstallSnapshot(
-            *RAFT_BLANK, self._me, target, self._term, index, term, self.round, mark, configuration, state
+            *RAFT_BLANK, self._me, target, self._term, index, term, self.round, mark, configuration.to_wire(), state
         )

@@ -6,9 +6,9 @@ Nothing else may be called between `unsaved` and `on_saved`. `drain` returns no 
 entry is unsaved. A node without a disk skips only the writing; it needs a new voter id after each restart, because it
 has forgotten its votes.
 
-Implemented: PreVote, CheckQuorum, leader stickiness, learners, single-server changes, snapshots, ReadIndex (`round` and
-`confirmed_round`). Not implemented: forwarding of proposals, leadership transfer. `docs/explanation/consensus.md` lists
-the rules and the methods that hold them.
+Implemented: PreVote, CheckQuorum, leader stickiness, learners, single-server changes, joint consensus, snapshots,
+ReadIndex (`round` and `confirmed_round`). Not implemented: forwarding of proposals, leadership transfer.
+`docs/explanation/consensus.md` lists the rules and the methods that hold them.
 """
 
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from enum import StrEnum
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cluster.raft.configuration import Configuration, is_single_change, read_configuration
+from gimmal.cluster.raft.configuration import Configuration, is_safe_change, read_configuration
 from gimmal.cluster.raft.events import BecameLeader, Event, HardState, SecondLeader, SteppedDown, Unsaved
 from gimmal.cluster.raft.leadership import RaftLeader
 from gimmal.cluster.raft.log import COMMAND, CONFIGURATION, MARK_MAX, NOOP, Entry, Log, Snapshot, Stored, read_entries
@@ -63,7 +63,10 @@ class Campaign:
 
     def result(self, configuration: Configuration) -> bool | None:
         """Return True if the election is won, False if it is lost, None while it is undecided."""
-        return tally(self._votes, configuration.voters)
+        results = [tally(self._votes, voters) for voters in configuration.electorates]
+        if False in results:
+            return False
+        return None if None in results else True
 
 
 def random_timeout(min_s: float, campaigns: int, rng: "Random") -> float:
@@ -275,17 +278,25 @@ class Raft:
         return self._append_entry(COMMAND, command, now) if self._leadership else None
 
     def propose_configuration(self, configuration: Configuration, now: float) -> int | None:
-        """Append a configuration; return its index, or None if the change is not safe, or not yet."""
+        """Append a configuration; return its index, or None if the change is not safe, or not yet.
+
+        When a joint configuration has committed, this leader or its successor appends the new voters by itself.
+        """
         if not self._may_reconfigure(configuration):
             return None
-        return self._append_entry(CONFIGURATION, tuple(read_configuration(configuration)), now)
+        return self._append_entry(CONFIGURATION, read_configuration(configuration).to_wire(), now)
 
     def start_round(self, now: float) -> int | None:
         """Start a round; return its number, or None if this is no leader. Wait for `confirmed_round` to reach it."""
         return self._leadership.start_round(now) if self._leadership else None
 
     def compact(self, index: int, state: Wire) -> None:
-        """Replace the log up to entry `index` by the caller's state after that entry."""
+        """Replace the log up to entry `index` by the caller's state after that entry.
+
+        This does nothing during a joint configuration, because the format of a snapshot has only one set of voters.
+        """
+        if self.log.base_index < index <= self.commit_index and self.log.configuration_at(index).is_joint:
+            return
         self._raft_log.compact(index, state, self._parameters.entries_kept)
 
     def unsaved(self) -> Unsaved | None:
@@ -458,7 +469,7 @@ class Raft:
             self._leadership is not None
             and self._is_current_term_committed()
             and not self.is_change_pending
-            and is_single_change(self.configuration, configuration)
+            and is_safe_change(self.configuration, configuration)
         )
 
     def _is_current_term_committed(self) -> bool:
@@ -482,7 +493,9 @@ class Raft:
         if self._leadership is None:
             return
         self._events += self._raft_log.commit_up_to(self._leadership.committed(self._raft_log.saved_index))
-        if not self._is_voter() and not self.is_change_pending:
+        if self.configuration.is_joint:
+            self.propose_configuration(self.configuration.completed(), now)  # refused until the joint one has committed
+        elif not self._is_voter() and not self.is_change_pending:
             self._send_due_messages()  # followers learn that the removal of this leader has committed
             self._step_down(now)
 

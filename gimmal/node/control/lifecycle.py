@@ -205,6 +205,11 @@ class NodeLifecycle:
             return self._table.voters
         return self.voter_search.voters()
 
+    def electorates(self) -> tuple[tuple[str, ...], ...]:
+        """Return the sets of `voters` that each need a majority. Only a member's own log shows that there are two."""
+        voters, own = self.voters(), self._meta.group.raft.configuration
+        return own.electorates if own.voters == voters else (voters,)
+
     def _is_alone(self) -> bool:
         names = [row.name for row in self._table.nodes] if self._table is not None else []
         return names == [self.me.name] and len(self.voters()) == 1
@@ -229,7 +234,7 @@ class NodeLifecycle:
         )
 
     def _no_reply_reason(self) -> str:
-        names = ", ".join(map(node_name, self.voters()))
+        names = " and of ".join(", ".join(map(node_name, voters)) for voters in self.electorates())
         if not names:
             return "no reply from the leader of the meta group yet"
         if self._meta.has_followed or self._meta.role != "voter":

@@ -416,7 +416,7 @@ class MetaMember:
     def _should_resign(self, now: float) -> bool:
         """Return whether this leader is slow, and a majority of healthy voters can elect another one."""
         detector, raft = self.slow_node_detector, self.group.raft
-        if self._name not in detector.slow_names(now) or now < self._may_resign_at:
+        if self._name not in detector.slow_names(now) or now < self._may_resign_at or raft.is_change_pending:
             return False
         voters, well_names = raft.configuration.voters, detector.well_names(now)
         well = [voter for voter in voters if node_name(voter) in well_names and voter not in raft.voters_behind]

@@ -254,14 +254,15 @@ class ControlPlane:
 
     def majority_status(self, now: float) -> dict[str, int | str]:
         """Return the part of the node's status that says whether it reaches a majority of the voters."""
-        voters = self.lifecycle.voters()
+        missing = {*self.voter_contact.missing(self.lifecycle.voters(), now)}
+        voters = min(self.lifecycle.electorates(), key=lambda some: len(some) - 2 * len(missing.intersection(some)))
         has_leader = self.voter_contact.silence(self.meta.leader, now) <= _LEADER_HEARD_WITHIN_S
         return {
             "has_lease": int(now < self.lease_until()),
             "has_meta_leader": int(has_leader or bool(self.lifecycle.meta_client.leader(now))),
             "voters": len(voters),
             "voters_lacking": self._voters_lacking(),
-            "voters_reachable": len(voters) - len(self.voter_contact.missing(voters, now)),
+            "voters_reachable": len(voters) - len(missing.intersection(voters)),
         }
 
     def _voters_lacking(self) -> int:

@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 
 from gimmal import version
 from gimmal.cluster.meta.group import replayed
-from gimmal.cluster.raft import Stored, read_journal
+from gimmal.cluster.raft import Log, Stored, read_journal
 from gimmal.cluster.table import COMPLETE, DAMAGED, UNSYNCED, PartitionRow, Table
 from gimmal.errors import ConfigError, GimmalError, without_advice
 from gimmal.hashing import SLOTS, key_slot, partition_of
@@ -118,6 +118,7 @@ class StoredMembership(NamedTuple):
     - `table`: the cluster table after that entry; None if the node has never been a voter.
     - `has_stopped`: whether its last process has stopped in order, so that the directory is no copy of a running node.
     - `level`: the highest feature level that the node has seen enabled.
+    - `next_voters`: the new voters, if the journal ends during a joint consensus. The table still has the old ones.
     """
 
     voter: str
@@ -126,6 +127,7 @@ class StoredMembership(NamedTuple):
     table: Table | None
     has_stopped: bool = False
     level: int = version.FIRST_LEVEL
+    next_voters: tuple[str, ...] = ()
 
     @property
     def name(self) -> str:
@@ -232,8 +234,10 @@ def _read_membership(
     starts = stored.followed_by(b"", boot_id, syncs_writes=True, is_damaged=is_damaged)  # as a restart judges them
     table = replayed(found.stored).table
     states = dict(starts.states[:-1])
+    configuration = Log(found.stored.snapshot, found.stored.entries).configuration
+    next_voters = configuration.completed().voters if configuration.is_joint else ()
     return identity.cluster, StoredMembership(
-        identity.voter, states, _position(found.stored), table, stored.has_stopped, identity.level
+        identity.voter, states, _position(found.stored), table, stored.has_stopped, identity.level, next_voters
     )
 
 
@@ -277,7 +281,10 @@ def choose_replicas(surveys: Sequence[Survey]) -> Salvage:
         if doubt := _conflict(best, list(ends.values())) or _incompleteness(partition, best, replicas, table):
             doubts[partition] = doubt
     voters = table.voters if table is not None else ()
-    journals = {one.voter for one in members if one.voter in voters and not _is_older_copy(one, table)}
+    intact = {one.voter for one in members if not _is_older_copy(one, table)}
+    if newest is not None and newest.next_voters:  # either set may have continued, so the less complete one counts
+        voters = min(voters, newest.next_voters, key=lambda some: len(intact.intersection(some)) / len(some))
+    journals = intact.intersection(voters)
     calendar = table.calendar if table is not None else Calendar()
     dates = calendar.date_of(last_write_ms), calendar.offset_ms
     salvage = Salvage(cluster, sources, doubts, count, known == count, len(journals), len(voters), *dates)

@@ -97,6 +97,7 @@ class Host:
     voter: str = ""
     voters: tuple[str, ...] = ()
     learners: tuple[str, ...] = ()
+    electorates: tuple[tuple[str, ...], ...] = ()
     raft: RaftState | None = None
     log: ObservedLog = field(default_factory=ObservedLog)
     replicas: dict[int, ReplicaState] = field(default_factory=dict)
@@ -131,4 +132,4 @@ class Host:
         """Drop the observed state of a process that has lost its memory."""
         self.identity, self.table, self.raft = UNREGISTERED, None, None
         self.voter, self.voters, self.learners, self.log = "", (), (), ObservedLog()
-        self.replicas = {}
+        self.replicas, self.electorates = {}, ()

@@ -103,6 +103,9 @@ class NodeInspector:
     def voters(self) -> tuple[str, ...]:
         return self._control.meta.group.raft.configuration.voters
 
+    def electorates(self) -> tuple[tuple[str, ...], ...]:
+        return self._control.meta.group.raft.configuration.electorates
+
     def learners(self) -> tuple[str, ...]:
         return self._control.meta.group.raft.configuration.learners
 

@@ -90,6 +90,10 @@ class Inspector(Protocol):
         """Return the voters of the newest configuration in the log, committed or not."""
         ...
 
+    def electorates(self) -> tuple[tuple[str, ...], ...]:
+        """Return the sets of voters of that configuration: two if it is joint."""
+        ...
+
     def learners(self) -> tuple[str, ...]:
         """Return the learners of that configuration."""
         ...

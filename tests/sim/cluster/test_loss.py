@@ -12,19 +12,17 @@ from gimmal.replication.leader_state import LeaderState
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.checks.liveness import have_lost_each_other
 from tests.sim.cluster.faults import both_ways
-from tests.sim.cluster.host import HOME
+from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.node_subject import PARTITIONS, start_node
 from tests.sim.cluster.plan import Machine, Plan
 from tests.sim.cluster.recovery.damage import DirectoryCopy, empty_directory
 from tests.sim.cluster.recovery.disaster_recovery import stored_keys
 from tests.sim.cluster.simulation import Simulation
+from tests.sim.cluster.world import World
 from tests.slow import slow_after
 
 _NAMES = ("n1", "n2", "n3")
-_NEEDS_JOINT_CONSENSUS = pytest.mark.xfail(
-    raises=AssertionError, strict=True, reason="two of four voters are no majority, as in seed 837000382"
-)
 
 
 def lose_everything(seed: int) -> Counter[str]:
@@ -328,9 +326,8 @@ def test_the_only_seed_needs_seeds_itself_only_if_it_restarts_empty_at_a_new_add
     assert world.counts["seeds_replaced"] == has_moved
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_durable", [True, pytest.param(False, marks=_NEEDS_JOINT_CONSENSUS)])
-def test_an_old_and_a_new_voter_restart_while_three_voters_become_five(is_durable: bool) -> None:
+def _becoming_five(*, is_durable: bool) -> tuple[World, Host]:
+    """Return a cluster and its meta leader, which has just begun to promote two learners."""
     first = tuple(replace(machine, is_durable=is_durable) for machine in _calm(1).machines)
     late = tuple(Machine(name, 5.0, expect=0, is_durable=is_durable, zone="") for name in ("n4", "n5"))
     world = Simulation(replace(_calm(1), machines=first + late), start_node).world
@@ -338,7 +335,26 @@ def test_an_old_and_a_new_voter_restart_while_three_voters_become_five(is_durabl
     leader = next(host for host in world.hosts if host.raft is not None and host.raft.is_leader)
     while len(leader.voters) < 4 and world.now < 10.0:
         world.run(world.now + 0.0001)
-    old, _, new = (host for host in world.hosts if host.voter in leader.voters and host is not leader)
+    return world, leader
+
+
+@pytest.mark.slow
+def test_the_status_counts_the_set_of_voters_that_lacks_a_majority() -> None:
+    world, leader = _becoming_five(is_durable=True)
+    for host in world.hosts[:3]:
+        if host is not leader:
+            world.kill(host)
+    world.run(20.0)
+    assert leader.core is not None
+    status = leader.core.control.majority_status(leader.core._now.seconds)
+    assert (status["voters_reachable"], status["voters"]) == (1, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_durable", [True, False])
+def test_an_old_and_a_new_voter_restart_while_three_voters_become_five(is_durable: bool) -> None:
+    world, leader = _becoming_five(is_durable=is_durable)
+    old, _, new, *_ = (host for host in world.hosts if host.voter in leader.voters and host is not leader)
     for host in (old, new):
         world.kill(host)
         world.start(host)

@@ -61,6 +61,9 @@ class FakeNode:
     def voters(self) -> tuple[str, ...]:
         return self.configured
 
+    def electorates(self) -> tuple[tuple[str, ...], ...]:
+        return (self.voters(),)
+
     def learners(self) -> tuple[str, ...]:
         return ()
 

@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Iterable
+from dataclasses import replace
 from itertools import permutations
 from math import inf
 
@@ -9,8 +10,10 @@ import pytest
 
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.autopilot import Autopilot, AutopilotParameters, FencingInput, voters_wanted
-from gimmal.cluster.raft import Configuration, Raft, RaftParameters, Snapshot, Stored
+from gimmal.cluster.raft import Configuration, Raft, RaftParameters, Snapshot, Stored, is_safe_change
 from gimmal.types import Incarnation
+from gimmal.version import FIRST_LEVEL
+from gimmal.wire.peer_messages import JOINT_CONSENSUS_LEVEL
 from tests.harness.cluster.meta_states import Meta
 
 PARAMETERS = AutopilotParameters()
@@ -201,8 +204,9 @@ def test_the_number_of_voters_follows_the_number_of_nodes() -> None:
 class Group:
     """The autopilot of node a, which leads the meta group. Followers in `lagging` are not caught up."""
 
-    def __init__(self, names: str, voters: str) -> None:
+    def __init__(self, names: str, voters: str, level: int = JOINT_CONSENSUS_LEVEL) -> None:
         self.meta = Meta(names, (names[:1],))
+        self.level = level
         self.autopilot = Autopilot(PARAMETERS)
         self.autopilot.start(0.0)
         self.configuration = Configuration(tuple(f"{name}/1" for name in voters), ())
@@ -215,9 +219,11 @@ class Group:
         self.autopilot.fencing_commands(
             FencingInput(Incarnation("a", 1), self.meta.table, is_settled=True), Suspicions(), now
         )
-        found = self.autopilot.next_configuration(raft, self.meta.table, now)
+        found = self.autopilot.next_configuration(raft, replace(self.meta.table, level=self.level), now)
         if found is not None:
-            self.configuration = found
+            assert is_safe_change(self.configuration, found)
+            assert self.level > FIRST_LEVEL or not found.is_joint
+            self.configuration = found.completed()
         return self.shown()
 
     def drain(self, *names: str) -> None:
@@ -249,11 +255,11 @@ class _Leading(Raft):
         return -inf if member in self._silent else inf
 
     def match_index(self, member: str) -> int:
-        return 0 if member in self._lagging else self.commit_index
+        return 0 if member in self._lagging or member not in self.configuration.members else self.commit_index
 
 
 def test_a_third_node_makes_three_voters_step_by_step() -> None:
-    group = Group("ab", "a")
+    group = Group("ab", "a", FIRST_LEVEL)
     assert group.steps() == ["a/1"]
     group.meta.register("c")
     assert group.steps() == ["a/1+b/1", "a/1+b/1 c/1", "a/1 b/1+c/1", "a/1 b/1 c/1"]
@@ -273,6 +279,61 @@ def test_a_learner_becomes_a_voter_when_it_has_caught_up() -> None:
     assert group.steps() == ["a/1 b/1 c/1"]
 
 
+@pytest.mark.parametrize("level", [FIRST_LEVEL, JOINT_CONSENSUS_LEVEL])
+def test_three_voters_get_no_fourth_before_the_fifth_has_caught_up(level: int) -> None:
+    group = Group("abcde", "abc", level)
+    group.lagging = {"e/1"}
+    assert group.steps()[-1] == "a/1 b/1 c/1+d/1 e/1"
+
+
+@pytest.mark.parametrize(
+    ("names", "before", "drained", "lost", "after"),
+    [
+        ("abc", "a", "", "", "abc"),
+        ("abcde", "abc", "", "", "abcde"),
+        ("abcde", "a", "", "", "abcde"),
+        ("ab", "a", "a", "", "b"),
+        ("abcd", "abc", "a", "", "bcd"),
+        ("abcd", "abc", "", "c", "abd"),
+        ("abcdef", "abc", "", "c", "abdef"),
+        ("abcde", "abcde", "", "de", "abc"),
+        ("abcde", "abcde", "e", "", "abc"),
+        ("abc", "abc", "ab", "", "c"),
+    ],
+)
+def test_the_voters_change_at_once(names: str, before: str, drained: str, lost: str, after: str) -> None:
+    group = Group(names, before)
+    group.drain(*drained)
+    for name in lost:
+        group.meta.fence(name)
+        group.silent.add(f"{name}/1")
+    steps = [group.shown(), group.step(), *group.steps(PARAMETERS.replace_after_s)]
+    assert {step.partition("+")[0].replace("/1", "").replace(" ", "") for step in steps} == {before, after}
+
+
+def test_five_voters_give_up_a_lost_voter_before_a_drained_one() -> None:
+    group = Group("abcde", "abcde")
+    group.meta.fence("e")
+    group.meta.register("e", process=2)
+    group.silent = {"e/1"}
+    group.drain("c", "d")
+    assert group.steps() == ["a/1 b/1 d/1", "a/1 b/1 d/1+e/2", "a/1 b/1 e/2"]
+
+
+def test_a_drained_voter_does_not_leave_four_voters_of_which_one_has_just_failed() -> None:
+    group = Group("abcde", "abcde")
+    group.drain("d")
+    group.meta.fence("e")
+    assert group.steps() == ["a/1 b/1 c/1"]
+
+
+def test_one_replacement_does_not_wait_for_another() -> None:
+    group = Group("abcde", "abc")
+    group.drain("b", "c")
+    group.lagging = {"e/1"}
+    assert group.steps()[-1] == "a/1 c/1 d/1+e/1"
+
+
 def test_five_nodes_have_five_voters() -> None:
     group = Group("abcd", "abc")
     assert group.steps() == ["a/1 b/1 c/1"]
@@ -281,7 +342,7 @@ def test_five_nodes_have_five_voters() -> None:
 
 
 def test_a_fenced_voter_is_replaced_after_a_timeout() -> None:
-    group = Group("abcd", "abc")
+    group = Group("abcd", "abc", FIRST_LEVEL)
     group.meta.fence("c")
     group.silent = {"c/1"}
     assert group.steps(0.0) == ["a/1 b/1 c/1"]
@@ -349,7 +410,7 @@ def test_the_group_keeps_its_majority_while_all_nodes_but_two_fail_one_after_the
 
 
 def test_five_voters_become_three_while_two_nodes_are_away() -> None:
-    group = Group("abcde", "abcde")
+    group = Group("abcde", "abcde", FIRST_LEVEL)
     group.meta.fence("b", "c")
     assert group.steps(0.0) == group.steps(PARAMETERS.replace_after_s - 0.1) == ["a/1 b/1 c/1 d/1 e/1"]
     assert group.steps(PARAMETERS.replace_after_s) == ["a/1 c/1 d/1 e/1", "a/1 d/1 e/1"]
@@ -359,7 +420,7 @@ def test_five_voters_become_three_while_two_nodes_are_away() -> None:
 
 
 def test_a_voter_that_lost_its_disk_is_replaced_by_a_new_voter() -> None:
-    group = Group("abc", "abc")
+    group = Group("abc", "abc", FIRST_LEVEL)
     group.meta.fence("c")
     group.meta.register("c", process=2)
     group.silent = {"c/1"}
@@ -367,14 +428,14 @@ def test_a_voter_that_lost_its_disk_is_replaced_by_a_new_voter() -> None:
 
 
 def test_a_live_voter_is_removed_after_its_successor_votes() -> None:
-    group = Group("abc", "abc")
+    group = Group("abc", "abc", FIRST_LEVEL)
     group.meta.fence("c")
     group.meta.register("c", process=2)
     assert group.steps() == ["a/1 b/1 c/1+c/2", "a/1 b/1 c/1 c/2", "a/1 b/1 c/2"]
 
 
 def test_a_voter_is_not_removed_if_the_others_do_not_reply() -> None:
-    group = Group("abcd", "abc")
+    group = Group("abcd", "abc", FIRST_LEVEL)
     group.silent = {"c/1"}
     group.meta.fence("c")
     group.meta.fence("b")
@@ -441,23 +502,23 @@ def test_new_voters_come_from_other_zones_first() -> None:
 
 @pytest.mark.parametrize("leaving", ["b", "a"])
 def test_a_voter_with_weight_0_leaves_after_another_node_has_replaced_it(leaving: str) -> None:
-    group = Group("abcd", "abc")
+    group = Group("abcd", "abc", FIRST_LEVEL)
     group.drain(leaving)
     remaining = " ".join(f"{name}/1" for name in "abcd" if name != leaving)
     assert group.steps() == ["a/1 b/1 c/1+d/1", "a/1 b/1 c/1 d/1", remaining]
 
 
 def test_a_leader_with_weight_0_removes_itself_after_the_others() -> None:
-    group = Group("abcde", "abc")
+    group = Group("abcde", "abc", FIRST_LEVEL)
     group.drain("a", "b")
     assert group.steps()[-3:] == ["a/1 c/1 d/1+e/1", "a/1 c/1 d/1 e/1", "c/1 d/1 e/1"]
     group = Group("abc", "abc")
     group.drain("a")
-    assert group.steps() == ["a/1 b/1", "b/1"], "of two nodes, one votes"
+    assert group.steps() == ["b/1"], "of two nodes, one votes"
 
 
 def test_a_single_voter_with_weight_0_is_replaced_by_one_node() -> None:
-    group = Group("ab", "a")
+    group = Group("ab", "a", FIRST_LEVEL)
     group.drain("a")
     assert group.steps() == ["a/1+b/1", "a/1 b/1", "b/1"]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.cluster.raft import Configuration, is_single_change, read_configuration
+from gimmal.cluster.raft import Configuration, is_safe_change, read_configuration
 from gimmal.wire import limits
 
 
@@ -27,7 +27,7 @@ def configuration(voters: str, learners: str = "") -> Configuration:
     ],
 )
 def test_a_change_adds_or_removes_one_voter(before: Configuration, after: Configuration, is_safe: bool) -> None:
-    assert is_single_change(before, after) is is_safe
+    assert is_safe_change(before, after) is is_safe
 
 
 def test_a_configuration_is_decoded() -> None:

@@ -127,7 +127,7 @@ def test_a_snapshot_of_saved_entries_delays_no_message() -> None:
 
 def test_a_received_snapshot_is_acknowledged_after_it_is_saved() -> None:
     raft = voter()
-    install = InstallSnapshot(*RAFT_BLANK, "b", "a", 2, 9, 2, 7, 0, ABC, ("state",))
+    install = InstallSnapshot(*RAFT_BLANK, "b", "a", 2, 9, 2, 7, 0, ABC.to_wire(), ("state",))
     assert raft.receive(install, 1.0) == [Installed(Snapshot(9, 2, ABC, ("state",)))]
     assert raft.drain() == []
     (reply,) = replies(raft)
@@ -428,8 +428,8 @@ def malformed_messages() -> list[RaftMessage]:
         append(3, (1, 1), (3, COMMAND, ()), (2, COMMAND, ())),
         append(0, (0, 0), (0, COMMAND, ())),
         InstallSnapshot(*RAFT_BLANK, "b", "a", 3, 9, 2, 0, 0, (("x", "x"), ()), ()),
-        InstallSnapshot(*RAFT_BLANK, "b", "a", 3, 9, 4, 0, 0, ABC, ()),
-        InstallSnapshot(*RAFT_BLANK, "b", "a", 3, 9, 0, 0, 0, ABC, ()),
+        InstallSnapshot(*RAFT_BLANK, "b", "a", 3, 9, 4, 0, 0, ABC.to_wire(), ()),
+        InstallSnapshot(*RAFT_BLANK, "b", "a", 3, 9, 0, 0, 0, ABC.to_wire(), ()),
     ]
 
 

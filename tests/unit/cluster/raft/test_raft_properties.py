@@ -117,12 +117,14 @@ class Walk:
 
     def reconfigure(self) -> None:
         for voter in self.up():
-            voters, learners = voter.live.configuration
+            present = voter.live.configuration
+            voters, learners = present.voters, present.learners
             name = self.rng.choice((*NAMES, voter.name))
             changes = (
                 Configuration(tuple(v for v in voters if v != name), tuple(n for n in learners if n != name)),
                 Configuration((*voters, name), tuple(n for n in learners if n != name)),
                 Configuration(tuple(v for v in voters if v != name), (*(n for n in learners if n != name), name)),
+                present.towards(Configuration(tuple(self.rng.sample(NAMES, self.rng.randint(1, 5))), ())),
             )
             change = self.rng.choice(changes)
             if len(set(change.members)) == len(change.members):

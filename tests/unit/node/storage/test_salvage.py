@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from gimmal.cluster.raft import CONFIGURATION, Configuration, Entry, read_journal, rewritten
 from gimmal.cluster.table import ALIVE, COMPLETE, DAMAGED, UNSYNCED, NodeRow, PartitionRow, ReturnedReplica, Table
 from gimmal.errors import ConfigError
 from gimmal.hashing import key_slot, partition_of
@@ -236,6 +237,19 @@ def test_the_journal_of_a_node_says_that_its_log_is_complete() -> None:
     found = survey_of(node, node.journal.read())
     salvage = choose_replicas([found])
     assert (salvage.partition_count, salvage.doubts, salvage.is_current) == (PARTITIONS, {}, True)
+
+
+def test_after_a_joint_configuration_the_new_voters_can_have_continued_without_the_old_ones() -> None:
+    node = StoredNode()
+    node.kill()
+    found = read_journal(node.journal.read())
+    assert found.identity is not None
+    alone = Configuration((found.identity.voter,), ())
+    joint = alone.towards(Configuration((*alone.voters, "n2/a", "n3/a"), ()))
+    for configuration in (alone, joint):
+        entries = (*found.stored.entries, Entry(found.stored.term, CONFIGURATION, configuration.to_wire()))
+        journal = rewritten(found.identity, found.stored._replace(entries=entries)).data
+        assert choose_replicas([survey_of(node, journal)]).is_current == (configuration is alone)
 
 
 def test_a_damaged_journal_leaves_the_replicas_usable() -> None:
