@@ -138,7 +138,6 @@ class MetaGroup:
         self.raft = Raft(voter, stored, parameters, rng, now)
         self.state = MetaState.from_wire(stored.snapshot.state) if stored.snapshot.index else MetaState()
         self._applied = stored.snapshot.index
-        self._compacted = stored.snapshot.index
         self._waiting: dict[int, tuple[int, Ticket, tuple[Any, ...]]] = {}  # index -> (term, ticket, command)
 
     @property
@@ -220,7 +219,7 @@ class MetaGroup:
                 self._apply(event, events)
             elif isinstance(event, Installed):
                 self.state = MetaState.from_wire(event.snapshot.state)
-                self._applied = self._compacted = event.snapshot.index
+                self._applied = event.snapshot.index
                 self._give_up(events)
             elif isinstance(event, BecameLeader):
                 events.append(Elected(event.term))
@@ -231,9 +230,8 @@ class MetaGroup:
                 events.append(event)
         if self.state.version != version_before:
             events.append(TableChanged())
-        if self._applied - self._compacted >= _ENTRIES_KEPT:
+        if self._applied - self.raft.log.snapshot.index >= _ENTRIES_KEPT:
             self.raft.compact(self._applied, self.state.to_wire())
-            self._compacted = self._applied
         return events
 
     def _apply(self, committed: Committed, events: list[Event]) -> None:

@@ -43,6 +43,7 @@ class Voters:
         if target.voters == present.voters:
             self._learns_since.update({learner: now for learner in target.learners if learner not in present.learners})
         elif table.level >= JOINT_CONSENSUS_LEVEL and self._has_majority(raft, present.voters, now):
+            # Without a majority of the present voters, only a single step could commit.
             while (step := self._step(raft, target, table, now)) is not None and step.voters != target.voters:
                 target = step
         return present.towards(target)
@@ -65,12 +66,13 @@ class Voters:
         if len(voters) > wanted and (leaving or len(staying) > wanted):
             others = sorted(_without(leaving, raft.me), key=lambda voter: self._replies(raft, voter, now))
             if not others and len(staying) > wanted:
-                others = [self._dispensable(raft, staying, row_by_voter)]
+                others = [self._dispensable(raft, staying, row_by_voter, now)]
             return self._with_one_less(raft, before, others or leaving, now)  # silent ones first, the leader last
         missing = wanted - (len(voters) - len(leaving))
         if missing <= 0:
             return None
-        ready = [learner for learner in learners if raft.match_index(learner) >= raft.commit_index]
+        replying = [learner for learner in learners if self._replies(raft, learner, now)]
+        ready = [learner for learner in replying if raft.match_index(learner) >= raft.commit_index]
         candidate = self._candidate((*staying, *learners), row_by_voter) if len(learners) < missing else None
         if candidate is not None:
             return Configuration(voters, (*learners, candidate))
@@ -130,10 +132,11 @@ class Voters:
         since = self._fenced_since.get(row.name) if row.status == FENCED else None
         return since is not None and now - since >= self._parameters.replace_after_s
 
-    def _dispensable(self, raft: Raft, staying: list[str], row_by_voter: dict[str, NodeRow]) -> str:
+    def _dispensable(self, raft: Raft, staying: list[str], row_by_voter: dict[str, NodeRow], now: float) -> str:
         zones = Counter(row_by_voter[voter].zone for voter in staying)
         others = [voter for voter in staying if voter != raft.me]
-        return max(others, key=lambda voter: (zones[row_by_voter[voter].zone], voter))
+        silent = [voter for voter in others if not self._replies(raft, voter, now)]
+        return max(silent or others, key=lambda voter: (zones[row_by_voter[voter].zone], voter))
 
     def _candidate(self, chosen: Sequence[str], row_by_voter: dict[str, NodeRow]) -> str | None:
         zones = Counter(row_by_voter[voter].zone for voter in chosen)

@@ -334,6 +334,20 @@ def test_one_replacement_does_not_wait_for_another() -> None:
     assert group.steps()[-1] == "a/1 c/1 d/1+e/1"
 
 
+def test_a_silent_learner_does_not_replace_a_voter_that_replies() -> None:
+    group = Group("abcd", "abc")
+    group.drain("c")
+    group.silent = {"d/1"}
+    assert group.steps() == ["a/1 b/1 c/1+d/1"]
+
+
+def test_five_voters_give_up_a_silent_voter_before_it_is_fenced() -> None:
+    group = Group("abcde", "abcde")
+    group.drain("e")
+    group.silent = {"b/1"}
+    assert group.steps() == ["a/1 c/1 d/1"]
+
+
 def test_five_nodes_have_five_voters() -> None:
     group = Group("abcd", "abc")
     assert group.steps() == ["a/1 b/1 c/1"]
@@ -445,8 +459,15 @@ def test_a_voter_is_not_removed_if_the_others_do_not_reply() -> None:
     assert group.steps(later) == ["a/1 c/1 b/2+d/1", "a/1 b/2+d/1", "a/1 b/2 d/1"]
 
 
+def test_four_voters_regain_their_majority_by_removing_a_silent_one() -> None:
+    group = Group("abcd", "abcd")
+    group.silent = {"b/1", "c/1"}
+    assert group.steps() == ["a/1 b/1 d/1"]
+
+
 def test_a_surplus_voter_stays_while_the_others_have_no_majority_without_it() -> None:
     group = Group("abcd", "abcd")
+    group.drain("d")
     group.silent = {"b/1", "c/1"}
     assert group.steps(0.0) == ["a/1 b/1 c/1 d/1"]
     group.silent = {"c/1"}
