@@ -50,6 +50,11 @@ class Intruders:
         if kinds.FOREIGNER in self._plan.kinds:
             self._world.plan(0.0, self._start_foreigner)
 
+    def _seeds(self) -> tuple[str, ...]:
+        """Return the seeds of the plan at their present addresses, because machines may have moved since."""
+        present = {kinds.address_of(host.name): host.address for host in self._world.hosts if not host.is_impostor}
+        return tuple(present.get(seed, seed) for seed in self._plan.seeds)
+
     def _start_impostor(self) -> None:
         rng = self._world.rng
         if self._has_impostor:
@@ -61,7 +66,7 @@ class Intruders:
         if not self._budget.may_replace(victim):
             self._world.plan_in(_RETRY_AFTER_S, self._start_impostor)
             return
-        self._impersonate(victim, self._plan.seeds)
+        self._impersonate(victim, self._seeds())
 
     def _aim_at_single_replica(self) -> None:
         """Stop a node that has single replicas as soon as the others can fence it, and start its impostor."""
@@ -96,7 +101,7 @@ class Intruders:
             limits=self._plan.limits,
         )
         all_addresses = tuple(machine.address for machine in self._world.hosts if machine.group == HOME)
-        victim.settings = replace(victim.settings, seeds=tuple(dict.fromkeys((*self._plan.seeds, *all_addresses))))
+        victim.settings = replace(victim.settings, seeds=tuple(dict.fromkeys((*self._seeds(), *all_addresses))))
         self._add("impostors", Host(settings, any_clock(self._world), is_impostor=True))
 
     def _start_foreigner(self) -> None:
@@ -108,7 +113,7 @@ class Intruders:
     def _restart_foreigner(self, foreigner: Host) -> None:
         if foreigner.is_up:
             self._world.kill(foreigner)
-        seeds, lost_after_s = self._plan.seeds, self._plan.lost_after_s
+        seeds, lost_after_s = self._seeds(), self._plan.lost_after_s
         foreigner.settings = replace(foreigner.settings, seeds=seeds, expect=0, lost_after_s=lost_after_s)
         self._world.start(foreigner)
 

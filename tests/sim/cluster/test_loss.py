@@ -326,6 +326,21 @@ def test_the_only_seed_needs_seeds_itself_only_if_it_restarts_empty_at_a_new_add
     assert world.counts["seeds_replaced"] == has_moved
 
 
+def test_an_impostor_finds_a_cluster_that_has_moved_before_its_start() -> None:
+    machines = tuple(replace(machine, is_durable=True) for machine in _calm(1).machines)
+    simulation = Simulation(replace(_calm(1), machines=machines, may_lose=True), start_node)
+    world = simulation.world
+    world.run(5.0)
+    for host in world.hosts:
+        world.kill(host)
+    world.readdress({host.address: kinds.address_of(f"{host.name}-new") for host in world.hosts})
+    for host in world.hosts:
+        world.start(host)
+    simulation.intruders._start_impostor()
+    world.run(20.0)
+    assert [bool(host.identity.cluster) for host in world.hosts if host.is_impostor] == [True]
+
+
 def _becoming_five(*, is_durable: bool) -> tuple[World, Host]:
     """Return a cluster and its meta leader, which has just begun to promote two learners."""
     first = tuple(replace(machine, is_durable=is_durable) for machine in _calm(1).machines)
