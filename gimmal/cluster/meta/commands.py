@@ -327,7 +327,24 @@ def _register(state: MetaState, index: int, command: Command) -> Result:
     _reinstate_replicas(state, index, member, read_restored(command))
     state.fill_vacancies(index, member.name)
     state.mark_changed(index)
-    return Result(Outcome.DONE, state.nodes[member.name].incarnation)
+    warning = _old_copy_warning(known, member, read_restored(command)) if known is not None else ""
+    return Result(Outcome.DONE, state.nodes[member.name].incarnation, warning)
+
+
+def _old_copy_warning(known: NodeRow, member: Registration, restored: Restored) -> str:
+    """Return a text for operators if a node's replicas do not continue its last registered run; else empty.
+
+    Either that node or the meta group has then gone back in time. This may be the only sign of it, because a comparison
+    of logs cannot tell a follower's last acknowledged writes from uncommitted ones.
+    """
+    is_same_directory = known.voter == member.voter and known.stores_replicas
+    if not is_same_directory or not restored.ends or known.uuid in dict(restored.starts):
+        return ""
+    return (
+        f"an old copy of a data directory is in use: the cluster and the journal of node {member.name} disagree about "
+        "that node's last run. Acknowledged writes may be lost if the copy is a voter's, and another voter was down: "
+        "check the writes since it was made. See docs/explanation/durability.md#copies-of-a-data-directory"
+    )
 
 
 def _replace_replicas(state: MetaState, index: int, known: NodeRow, restored: Restored) -> None:
@@ -371,7 +388,8 @@ def _is_registration(arguments: tuple[Any, ...]) -> bool:
 REGISTER: Final = _define(2, "register", _register, Proposer.NODE, Check(_is_registration))
 """(registration), or (registration, restored) of a node that stores its replicas. Returns the incarnation.
 
-`restored` has the fields of `Restored`. A refusal has the value 0, or the feature level that the node lacks."""
+`restored` has the fields of `Restored`. A refusal has the value 0, or the feature level that the node lacks.
+The text of a success is a warning for operators, and usually empty."""
 
 
 def _fence(state: MetaState, index: int, command: Command) -> Result:

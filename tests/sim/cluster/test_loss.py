@@ -341,6 +341,29 @@ def test_an_impostor_finds_a_cluster_that_has_moved_before_its_start() -> None:
     assert [bool(host.identity.cluster) for host in world.hosts if host.is_impostor] == [True]
 
 
+@pytest.mark.parametrize("old", ["", "n3", "n1 n2"], ids=["none", "the node", "the meta group"])
+def test_a_registration_reveals_an_old_copy_of_a_directory(old: str) -> None:
+    machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in _calm(1).machines)
+    world = Simulation(replace(_calm(1), machines=machines), start_node).world
+    *others, restarted = world.hosts
+    world.run(3.0)
+    world.checks.suspend()
+    copies = {host: DirectoryCopy.of(host) for host in world.hosts if host.name in old}
+    world.kill(restarted)
+    world.start(restarted)
+    world.run(8.0)
+    for host in world.hosts:
+        world.kill(host)
+    for host, copy in copies.items():
+        copy.put_back(host)
+    for host in others:
+        world.start(host)
+    world.run(13.0)
+    world.start(restarted)
+    world.run(18.0)
+    assert any(text.startswith("an old copy of a data directory") for text in world.errors) == bool(old)
+
+
 def _becoming_five(*, is_durable: bool) -> tuple[World, Host]:
     """Return a cluster and its meta leader, which has just begun to promote two learners."""
     first = tuple(replace(machine, is_durable=is_durable) for machine in _calm(1).machines)
