@@ -287,7 +287,8 @@ def _can_lead(candidate: Host, left: list[Host], victim: Host, history: "GroupHi
     is_stepwise = newest is None or newest.level < JOINT_CONSENSUS_LEVEL
     voters, electorates = candidate.electorates[-1], list(candidate.electorates)
     if victim.voter in candidate.learners:
-        electorates.append((*voters, victim.voter) if is_stepwise else (*voters, *candidate.learners))
+        live = [host.voter for host in left if host.voter in candidate.learners and _log_end(host) <= end]
+        electorates.append((*voters, victim.voter, *([] if is_stepwise else live)))
     removable = _fenced_voters(candidate, newest)
     if newest is not None and not is_stepwise and len(voters) == 3:
         removable = sorted({*removable} - {row.voter for row in newest.nodes if row.effective_weight})
