@@ -14,7 +14,7 @@ and gets `SlowNodes` in return. The leaders of the partitions act on that, and k
 - **A slow leader is no fault of its followers.** A node is also judged by its disk alone unless a leader that waits
   for it has a round trip with another node that is `RATIO` times shorter. That matters if most of its leaders are slow.
 - **It returns** when it has been well for a time, which doubles whenever it is slow again. A restart clears its record.
-  It counts as well while its peers are idle or were given up, because it cannot be compared then.
+  It is taken to be healthy while its peers are idle or were given up, because it cannot be compared then.
 
 Nothing here is stored, and safety depends on none of it. Reasons: decision 0051.
 """
