@@ -70,9 +70,8 @@ class Voters:
             return self._with_one_less(raft, before, others or leaving, now)  # silent ones first, the leader last
         missing = wanted - (len(voters) - len(leaving))
         if missing <= 0:
-            return None
-        replying = [learner for learner in learners if self._replies(raft, learner, now)]
-        ready = [learner for learner in replying if raft.match_index(learner) >= raft.commit_index]
+            return Configuration(voters, learners[1:]) if learners else None
+        ready = [learner for learner in learners if self._is_ready(raft, learner, now)]
         candidate = self._candidate((*staying, *learners), row_by_voter) if len(learners) < missing else None
         if candidate is not None:
             return Configuration(voters, (*learners, candidate))
@@ -101,9 +100,12 @@ class Voters:
     def _is_long_fenced(self, row: NodeRow, now: float) -> bool:
         return row.status == FENCED and now - self._fenced_since.get(row.name, now) >= self._parameters.forget_after_s
 
+    def _is_ready(self, raft: Raft, learner: str, now: float) -> bool:
+        return raft.match_index(learner) >= raft.commit_index and self._replies(raft, learner, now)
+
     def _is_too_slow(self, raft: Raft, learner: str, now: float) -> bool:
-        """Return whether a learner has not caught up in time. Other nodes are then tried first."""
-        if raft.match_index(learner) >= raft.commit_index:
+        """Return whether a learner has not become ready in time. Other nodes are then tried first."""
+        if self._is_ready(raft, learner, now):
             return False
         return now - self._learns_since.setdefault(learner, now) >= self._parameters.learns_within_s
 

@@ -483,9 +483,10 @@ def test_a_voter_without_a_reply_in_this_term_counts_as_failed() -> None:
     assert group.steps(0.0) == ["a/1 b/1 c/1+b/2"]
 
 
-def test_a_learner_that_does_not_catch_up_is_replaced() -> None:
+@pytest.mark.parametrize("is_silent", [False, True], ids=["lagging", "silent"])
+def test_a_learner_that_does_not_become_ready_is_replaced(is_silent: bool) -> None:
     group = Group("abcd", "ab")
-    group.lagging = {"c/1"}
+    (group.silent if is_silent else group.lagging).add("c/1")
     assert group.steps(0.0) == ["a/1 b/1+c/1"]
     timeout_s = PARAMETERS.learns_within_s
     assert group.steps(timeout_s - 0.1) == ["a/1 b/1+c/1"]
@@ -498,6 +499,12 @@ def test_nodes_that_have_been_fenced_for_long_do_not_count() -> None:
     group.lagging = {"b/1"}
     assert group.step(0.0) == "a/1+b/1", "three nodes want three voters"
     assert group.steps(PARAMETERS.forget_after_s)[-1] == "a/1"
+
+
+def test_a_learner_that_is_no_longer_needed_is_removed() -> None:
+    group = Group("abcd", "abc")
+    group.configuration = group.configuration._replace(learners=("d/1",))
+    assert group.steps() == ["a/1 b/1 c/1"]
 
 
 def test_a_failed_learner_is_removed() -> None:
