@@ -75,12 +75,18 @@ def _since(level: int) -> str:
 def _meta_group() -> Iterator[str]:
     for code, spec in sorted(meta_commands.COMMANDS.items()):
         yield f"meta command {code} {spec.name}: {described(spec.arguments)}{_since(spec.level)}"
-    yield from _fields(meta_commands.Registration, meta_commands.Restored)
+    yield from _fields(meta_commands.Registration)
+    yield from _fields_by_level(meta_commands.Restored())
     plain = raft.Configuration(("a",), ())
     joint = plain.towards(raft.Configuration(("b",), ()))
     for title, configuration in (("Configuration", plain), ("joint configuration entry", joint)):
         yield f"{title}: {', '.join(configuration._fields[: len(configuration.to_wire())])}"
     yield from _fields(table.NodeRow, table.PartitionRow, table.ReturnedReplica, table.Addresses)
+
+
+def _fields_by_level(record: ProcessStarts | meta_commands.Restored) -> Iterator[str]:
+    for level in (1, 2):
+        yield f"{type(record).__name__}{_since(level)}: {', '.join(record._fields[: len(record.to_wire(level))])}"
 
 
 def _fields(*kinds: Any) -> Iterator[str]:
@@ -124,7 +130,7 @@ def current() -> Formats:
         f"{_LEVEL}{version.FEATURE_LEVEL}": [],
         f"protocol {VERSION}": [*_messages(), *codes, *_commands(only_logged=False), *meta_group, *items],
         f"log {log_format}": [header, frame, *_messages(Append, SnapshotChunk), *_commands(only_logged=True), *items],
-        f"journal {records[0][1]}": [*_kinds_of("record", records), *_fields(ProcessStarts), *meta_group],
+        f"journal {records[0][1]}": [*_kinds_of("record", records), *_fields_by_level(ProcessStarts()), *meta_group],
         f"backup {backup_format}": [frame, *backup_items],
     }
 

@@ -166,10 +166,16 @@ class Restored(NamedTuple):
     - `starts`: (uuid, state) of the starts of the process that have written them. The state is `COMPLETE`, `UNSYNCED`
       or `DAMAGED`: how much of the writes that this start has acknowledged was restored.
     - `ends`: (partition, epoch, sequence number) of the last entries of replicas that are not empty.
+    - `incarnation`: that of the last earlier start which the node knows to have been registered; 0 if it is unknown.
     """
 
     starts: tuple[tuple[bytes, int], ...] = ()
     ends: tuple[tuple[int, int, int], ...] = ()
+    incarnation: int = 0
+
+    def to_wire(self, level: int) -> tuple[Any, ...]:
+        """Return the fields that all nodes of a cluster with this feature level can read."""
+        return tuple(self) if level > FIRST_LEVEL else (self.starts, self.ends)
 
 
 def addresses_of(node: Registration | NodeRow) -> frozenset[tuple[str, str]]:
@@ -237,6 +243,16 @@ def registration_conflict(nodes: Mapping[str, NodeRow], member: Registration, re
         f"a live node at {known.peer} is registered as {member.name!r}; "
         "use another name, or stop the other node and retry"
     )
+
+
+def has_forgotten(state: MetaState, name: str, restored: Restored) -> bool:
+    """Return whether a node has replicas from an incarnation that the meta group has registered and then forgotten.
+
+    That happens if an old copy of a voter's journal is put back. Such a node must not register: it may have been in
+    sync without the table saying so, and a leader would truncate its last acknowledged writes as uncommitted.
+    """
+    known = state.nodes.get(name)
+    return bool(restored.ends) and restored.incarnation > (state.removed_at if known is None else known.incarnation)
 
 
 def address_conflict(nodes: Mapping[str, NodeRow], member: Registration | NodeRow) -> str:
@@ -310,7 +326,10 @@ def answer_without_entry(state: MetaState, command: Command) -> Result | None:
             f"the cluster has feature level {state.level}, and {member.name} supports levels up to {member.max_level}"
         )
         return Result(Outcome.REFUSED, state.level, f"{text}. Install a release that supports it")
-    refusal = registration_conflict(state.nodes, member, read_restored(command))
+    restored = read_restored(command)
+    if has_forgotten(state, member.name, restored):
+        return Result(Outcome.REFUSED, 0, f"the meta group has forgotten the last run of {member.name}")
+    refusal = registration_conflict(state.nodes, member, restored)
     return Result(Outcome.REFUSED, 0, refusal) if refusal else None
 
 
@@ -327,24 +346,7 @@ def _register(state: MetaState, index: int, command: Command) -> Result:
     _reinstate_replicas(state, index, member, read_restored(command))
     state.fill_vacancies(index, member.name)
     state.mark_changed(index)
-    warning = _old_copy_warning(known, member, read_restored(command)) if known is not None else ""
-    return Result(Outcome.DONE, state.nodes[member.name].incarnation, warning)
-
-
-def _old_copy_warning(known: NodeRow, member: Registration, restored: Restored) -> str:
-    """Return a text for operators if a node's replicas do not continue its last registered run; else empty.
-
-    Either that node or the meta group has then gone back in time. This may be the only sign of it, because a comparison
-    of logs cannot tell a follower's last acknowledged writes from uncommitted ones.
-    """
-    is_same_directory = known.voter == member.voter and known.stores_replicas
-    if not is_same_directory or not restored.ends or known.uuid in dict(restored.starts):
-        return ""
-    return (
-        f"an old copy of a data directory is in use: the cluster and the journal of node {member.name} disagree about "
-        "that node's last run. Acknowledged writes may be lost if the copy is a voter's, and another voter was down: "
-        "check the writes since it was made. See docs/explanation/durability.md#copies-of-a-data-directory"
-    )
+    return Result(Outcome.DONE, state.nodes[member.name].incarnation)
 
 
 def _replace_replicas(state: MetaState, index: int, known: NodeRow, restored: Restored) -> None:
@@ -377,19 +379,23 @@ def _reinstate_replicas(state: MetaState, index: int, member: Registration, rest
 
 
 STARTS: Final = rows_of(UUID, Int(COMPLETE, DAMAGED), high=STARTS_MAX)
-_RESTORED: Final = Many(Row(STARTS, rows_of(NATURAL, NATURAL, NATURAL, high=limits.SECTIONS_MAX)), low=0, high=1)
+_RESTORED: Final = Row(STARTS, rows_of(NATURAL, NATURAL, NATURAL, high=limits.SECTIONS_MAX), NATURAL)
 
 
 def _is_registration(arguments: tuple[Any, ...]) -> bool:
     read_registration(arguments[0])
-    return _RESTORED.accepts(arguments[1:])
+    match arguments[1:]:
+        case (tuple((starts, ends)),):  # feature level 1 has no incarnation
+            return _RESTORED.accepts((starts, ends, 0))
+        case (restored,):
+            return _RESTORED.accepts(restored)
+    return len(arguments) == 1
 
 
 REGISTER: Final = _define(2, "register", _register, Proposer.NODE, Check(_is_registration))
 """(registration), or (registration, restored) of a node that stores its replicas. Returns the incarnation.
 
-`restored` has the fields of `Restored`. A refusal has the value 0, or the feature level that the node lacks.
-The text of a success is a warning for operators, and usually empty."""
+`restored` has the fields of `Restored`. A refusal has the value 0, or the feature level that the node lacks."""
 
 
 def _fence(state: MetaState, index: int, command: Command) -> Result:

@@ -484,8 +484,9 @@ class NodeLifecycle:
             self._registers_at = self._listens_until
             return
         command: tuple[Any, ...] = (commands.REGISTER, tuple(self.me))
-        if self._meta.starts is not None:
-            command = (*command, tuple(Restored(self._meta.starts.states, self._ends)))
+        if (starts := self._meta.starts) is not None:
+            earlier = starts.incarnation if len(starts.states) > 1 else 0  # with one start, it is this process's own
+            command = (*command, Restored(starts.states, self._ends, earlier).to_wire(self._meta.level))
         self.meta_client.request(command, now, persists=True)
 
     def _abandon_unreachable_cluster(self, now: float) -> list[Event]:
@@ -574,7 +575,7 @@ class NodeLifecycle:
         if incarnation <= self.incarnation:
             return []
         self.incarnation, self._refusal = incarnation, ""
-        self._meta.on_registered(self.cluster)
+        self._meta.on_registered(self.cluster, incarnation)
         self.meta_client.has_replicas = self._config.stores_replicas  # it may get writes, and then lose its name
         self.meta_client.start_heartbeats(now)
         self._event_log.log("info", f"node {self.me.name} was registered as incarnation {incarnation}")

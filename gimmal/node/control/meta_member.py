@@ -35,6 +35,7 @@ from gimmal.errors import RemoteProtocolError
 from gimmal.node.control.latency import KnownSlowNodes
 from gimmal.node.control.shut_out import ShutOutNodes
 from gimmal.types import Incarnation
+from gimmal.version import FIRST_LEVEL
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import (
     BLANK,
@@ -47,7 +48,7 @@ from gimmal.wire.peer_messages import (
     SizeReport,
     SuggestTransfers,
 )
-from gimmal.wire.schema import BOOL, NAME, Int
+from gimmal.wire.schema import BOOL, NAME, NATURAL, Int
 
 if TYPE_CHECKING:
     from random import Random
@@ -69,6 +70,7 @@ class ProcessStarts(NamedTuple):
     - `is_synced`: whether all acknowledged writes are on the disk.
     - `last_frame`: where the log ended when a process last stopped in order. A log that ends before it was cut.
     - `has_stopped`: whether the last start has stopped in order.
+    - `incarnation`: that of the last start which is known to have been registered; 0 if it is unknown.
 
     The journal lists the last start of the node's process that was registered, and all later ones: one of them may have
     been registered without a reply. If the start in the cluster table is not in the list, the directory is an older
@@ -83,6 +85,11 @@ class ProcessStarts(NamedTuple):
     is_synced: bool = True
     last_frame: int = 0
     has_stopped: bool = False
+    incarnation: int = 0
+
+    def to_wire(self, level: int) -> tuple[Any, ...]:
+        """Return the fields for a journal of this feature level. Level 1 has no incarnation."""
+        return tuple(self) if level > FIRST_LEVEL else self[:-1]
 
     @classmethod
     def from_wire(cls, tree: tuple[Any, ...]) -> "ProcessStarts":
@@ -95,6 +102,7 @@ class ProcessStarts(NamedTuple):
             starts = cls(*tree)
             is_valid = STARTS.accepts(starts.states) and NAME.accepts(starts.boot_id) and BOOL.accepts(starts.is_synced)
             is_valid = is_valid and _FRAME.accepts(starts.last_frame) and BOOL.accepts(starts.has_stopped)
+            is_valid = is_valid and NATURAL.accepts(starts.incarnation)
         except (ValueError, TypeError):
             is_valid = False
         if not is_valid:
@@ -108,11 +116,12 @@ class ProcessStarts(NamedTuple):
         earlier = [(start, max(state, known)) for start, known in self.states]
         if len(earlier) == STARTS_MAX:
             del earlier[1]  # not the first one, which was registered
-        return ProcessStarts((*earlier, (uuid, COMPLETE)), boot_id, syncs_writes, self.last_frame)
+        states = (*earlier, (uuid, COMPLETE))
+        return self._replace(states=states, boot_id=boot_id, is_synced=syncs_writes, has_stopped=False)
 
-    def after_registration(self) -> "ProcessStarts":
+    def after_registration(self, incarnation: int) -> "ProcessStarts":
         """Return the starts after the last one was registered."""
-        return self._replace(states=self.states[-1:])
+        return self._replace(states=self.states[-1:], incarnation=incarnation)
 
 
 _NO_CLUSTER: Final = bytes(16)
@@ -253,10 +262,10 @@ class MetaMember:
         """Make the membership in a cluster permanent: save it in the journal, also without a vote."""
         self.cluster = cluster
 
-    def on_registered(self, cluster: bytes) -> None:
+    def on_registered(self, cluster: bytes, incarnation: int) -> None:
         """Save the membership in a cluster, and that it has registered this process."""
         self.on_bound(cluster)
-        self.starts = self.starts.after_registration() if self.starts is not None else None
+        self.starts = self.starts.after_registration(incarnation) if self.starts is not None else None
 
     # -- in ---------------------------------------------------------------------------------------------------------
 
@@ -335,7 +344,7 @@ class MetaMember:
             elif command[0] == commands.REGISTER:
                 self._on_restarted(command)
                 may_be_shut_out = is_up_to_date and message.has_replicas
-                if may_be_shut_out and (text := self.shut_out.on_register(self.group.state.nodes, command, now)):
+                if may_be_shut_out and (text := self.shut_out.on_register(self.group.state, command, now)):
                     result = Result(Outcome.REFUSED, 0, text)
             result = result or self.group.request(ticket, command, now)
         if result is not None:
@@ -395,7 +404,7 @@ class MetaMember:
             is_settled = raft.has_committed_in_term and raft.commit_index == raft.last_index
             view = FencingInput(Incarnation(self._name, incarnation), table, is_settled)
             fencing = self.autopilot.fencing_commands(view, suspicions, now)
-            removal = self.autopilot.removal_commands(view, raft, now)
+            removal = [] if self.shut_out.blocks_removals(now) else self.autopilot.removal_commands(view, raft, now)
             for command in (*fencing, *removal, *self.autopilot.election_commands(table, now)):
                 if self.group.request(None, command, now) is None:
                     self.autopilot.on_proposed(command)
@@ -465,7 +474,8 @@ class MetaMember:
         return save
 
     def _identity(self) -> Identity:
-        return Identity(self.cluster or _NO_CLUSTER, self.voter, tuple(self.starts or ()), self.level)
+        starts = self.starts.to_wire(self.level) if self.starts is not None else ()
+        return Identity(self.cluster or _NO_CLUSTER, self.voter, starts, self.level)
 
     def on_saved(self, now: float) -> list[Event]:
         """Continue after the journal holds the data that `unsaved` returned."""

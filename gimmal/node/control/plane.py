@@ -21,7 +21,7 @@ from gimmal.cluster.membership import MemberDead, Membership, MembershipParamete
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.client import MetaClient, RequestCompleted
 from gimmal.cluster.meta.commands import Outcome, Result, is_well_formed
-from gimmal.cluster.meta.group import Decided, Deposed, Elected, TableChanged
+from gimmal.cluster.meta.group import Deposed, Elected, TableChanged
 from gimmal.cluster.meta.group import Event as MetaEvent
 from gimmal.cluster.meta.voters import voters_wanted
 from gimmal.cluster.raft import FollowerLostEntries, JournalFault, Save, SecondLeader
@@ -567,9 +567,6 @@ class ControlPlane:
                 self.event_log.log("info", f"elected as leader of the meta group in term {event.term}")
             elif isinstance(event, Deposed):
                 self.event_log.log("info", f"lost the leadership of the meta group in term {event.term}")
-            elif isinstance(event, Decided) and event.command[0] == commands.REGISTER:
-                if event.result.outcome == Outcome.DONE and event.result.text:
-                    self.event_log.log("error", event.result.text)
             elif isinstance(event, JournalFault):
                 subject = f"{type(event).__name__} {event.voter}"
                 self.event_log.log_limited("error", subject, _journal_fault(event), now)

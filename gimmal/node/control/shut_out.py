@@ -2,7 +2,8 @@
 
 Such a node is *shut out*, usually because another process has taken its name. The cluster sends everything for that
 name to the other process. So no leader compares the logs of the node with its own, and none can notice that it lacks
-acknowledged writes. The requests to register are the only sign of these replicas.
+acknowledged writes. The requests to register are the only sign of these replicas. A node is also shut out if the meta
+group has forgotten its last run, because a comparison of logs would not protect its last writes.
 
 The leader of the meta group cannot tell from a request whether the replicas have such writes, so it reports each of
 these nodes. It stores nothing: the nodes repeat their requests, and the next leader learns of them in the same way.
@@ -11,7 +12,15 @@ these nodes. It stores nothing: the nodes repeat their requests, and the next le
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from gimmal.cluster.meta.commands import read_registration, read_restored, registration_conflict
+from gimmal.cluster.meta.commands import (
+    Registration,
+    Restored,
+    has_forgotten,
+    read_registration,
+    read_restored,
+    registration_conflict,
+)
+from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.table import FENCED, NodeRow
 from gimmal.types import Command
 
@@ -26,6 +35,7 @@ class _Refusal(NamedTuple):
     text: str
     first_at: float
     last_at: float
+    is_run_forgotten: bool
 
 
 class ShutOutNodes:
@@ -34,13 +44,16 @@ class ShutOutNodes:
     def __init__(self) -> None:
         self._refusal_by_peer: dict[str, _Refusal] = {}
 
-    def on_register(self, nodes: Mapping[str, NodeRow], command: Command, now: float) -> str:
+    def on_register(self, state: MetaState, command: Command, now: float) -> str:
         """Note the REGISTER of a node with stored replicas. Return why it is shut out, and what to do; else empty."""
-        peer, text = read_registration(command[1]).peer, _shut_out_text(nodes, command)
+        member, restored = read_registration(command[1]), read_restored(command)
+        peer, is_run_forgotten = member.peer, has_forgotten(state, member.name, restored)
+        text = _forgotten_run_text(member) if is_run_forgotten else _conflict_text(state.nodes, member, restored)
         self._refusal_by_peer = self._recent(now)
         earlier = self._refusal_by_peer.get(peer)
         if text:
-            self._refusal_by_peer[peer] = _Refusal(text, now if earlier is None else earlier.first_at, now)
+            first_at = now if earlier is None else earlier.first_at
+            self._refusal_by_peer[peer] = _Refusal(text, first_at, now, is_run_forgotten)
         elif earlier is not None:
             del self._refusal_by_peer[peer]
         return text
@@ -52,12 +65,23 @@ class ShutOutNodes:
             return f"{len(texts)} nodes are shut out. The first: {texts[0]}"
         return texts[0] if texts else ""
 
+    def blocks_removals(self, now: float) -> bool:
+        """Return whether no node may be removed, because a forgotten run would then pass for that of a removed node."""
+        return any(one.is_run_forgotten for one in self._recent(now).values())
+
     def _recent(self, now: float) -> dict[str, _Refusal]:
         return {peer: one for peer, one in self._refusal_by_peer.items() if now - one.last_at < FORGOTTEN_AFTER_S}
 
 
-def _shut_out_text(nodes: Mapping[str, NodeRow], command: Command) -> str:
-    member, restored = read_registration(command[1]), read_restored(command)
+def _forgotten_run_text(member: Registration) -> str:
+    return (
+        f"node {member.name} is shut out, because the meta group has forgotten its last run: a voter uses an old copy "
+        f"of its data directory. Keep the data directory at {member.peer}, which may have acknowledged writes that the "
+        "cluster lacks. See docs/how-to/recovery.md#replicas-have-diverged"
+    )
+
+
+def _conflict_text(nodes: Mapping[str, NodeRow], member: Registration, restored: Restored) -> str:
     known = nodes.get(member.name)
     if known is not None and known.uuid == member.uuid:
         return ""  # this process is registered, and only repeats its request

@@ -287,4 +287,4 @@ def confirm_sync(journal: JournalStorage, uuid: bytes, last_frame: int) -> None:
     starts = ProcessStarts.from_wire(identity.starts)
     if starts.states and starts.states[-1][0] == uuid:
         starts = starts._replace(is_synced=True, last_frame=last_frame, has_stopped=True)
-        journal.replace(rewritten(identity._replace(starts=tuple(starts)), stored).data)
+        journal.replace(rewritten(identity._replace(starts=starts.to_wire(identity.level)), stored).data)

@@ -342,7 +342,7 @@ def test_an_impostor_finds_a_cluster_that_has_moved_before_its_start() -> None:
 
 
 @pytest.mark.parametrize("old", ["", "n3", "n1 n2"], ids=["none", "the node", "the meta group"])
-def test_a_registration_reveals_an_old_copy_of_a_directory(old: str) -> None:
+def test_a_node_is_shut_out_if_the_meta_group_has_forgotten_its_last_run(old: str) -> None:
     machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in _calm(1).machines)
     world = Simulation(replace(_calm(1), machines=machines), start_node).world
     *others, restarted = world.hosts
@@ -360,8 +360,12 @@ def test_a_registration_reveals_an_old_copy_of_a_directory(old: str) -> None:
         world.start(host)
     world.run(13.0)
     world.start(restarted)
-    world.run(18.0)
-    assert any(text.startswith("an old copy of a data directory") for text in world.errors) == bool(old)
+    for ends_at in (22.0, 31.0):
+        world.run(ends_at)
+        is_reported = any("has forgotten its last run" in text for text in world.errors)
+        assert is_reported == (not restarted.identity.incarnation) == (old == "n1 n2")
+        world.kill(restarted)
+        world.start(restarted)
 
 
 def _becoming_five(*, is_durable: bool) -> tuple[World, Host]:

@@ -3,7 +3,7 @@
 - Most voters lose their disks, or their journals are damaged. The other nodes must lose their leases.
 - The journal of a voter goes back while another voter is away. Raft is not safe then, so its invariants and those that
   rest on them are no longer checked. No node may fail, and a node must report it if an acknowledged write is missing.
-  If the cluster reports that a node is shut out, the operator first stops the process that the report names.
+  If the cluster reports that the name of a node is taken, the operator first stops the process that has it.
 
 Then the operator stops all nodes, and begins disaster recovery: `tests/sim/cluster/recovery/disaster_recovery.py`.
 """
@@ -44,7 +44,9 @@ _LEASES_END_IN_S: Final = 6.0
 _SETTLES_IN_S: Final = 45.0
 _READS_END_IN_S: Final = 6.0
 _COPY_AGE_MAX_S: Final = 5.0
-_DIVERGED_VOTER: Final = re.compile(r"node (\S+) (has committed entry|is a second leader|stops, because its journal)")
+_DIVERGED_VOTER: Final = re.compile(
+    r"node (\S+) (has committed entry|is a second leader|stops, because its journal|is shut out, because the meta)"
+)
 _NAME_TAKEN: Final = re.compile(r"node \S+ at \S+ is shut out, .* another process, at (\S+), has its name")
 
 

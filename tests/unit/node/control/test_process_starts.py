@@ -56,12 +56,12 @@ def test_a_log_that_lacks_writes_of_a_process_lacks_them_after_further_restarts(
 
 
 def test_earlier_starts_are_forgotten_when_a_process_is_registered() -> None:
-    starts = after(after(ProcessStarts(), 1), 2).after_registration()
+    starts = after(after(ProcessStarts(), 1), 2).after_registration(7)
     assert starts.states == ((uuid(2), COMPLETE),)
 
 
 def test_the_registered_start_is_kept_however_often_the_process_ends() -> None:
-    starts = after(ProcessStarts(), 1).after_registration()
+    starts = after(ProcessStarts(), 1).after_registration(7)
     for number in range(2, 200):
         starts = after(starts, number)
     assert len(starts.states) == STARTS_MAX

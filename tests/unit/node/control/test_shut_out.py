@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from gimmal.cluster.meta.commands import REGISTER, Registration, Restored
+from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.table import COMPLETE
 from gimmal.node.control.shut_out import FORGOTTEN_AFTER_S, REPORTED_AFTER_S
 from gimmal.replication.stored_replicas import StoredReplica
@@ -18,6 +19,8 @@ from tests.harness.cluster.single_node import Node, lone
 ORIGINAL = registration("b")
 TWIN = registration("twin")._replace(name="b", voter="b/2")
 LONG_S = int(REPORTED_AFTER_S) + 2
+REMOVED_AFTER_S = int(AutopilotParameters().forget_after_s) + 30
+ENDS = ((0, 1, 7),)
 
 
 class Cluster:
@@ -27,8 +30,8 @@ class Cluster:
         self.leader = lone()
         self.twin = self.register(TWIN, has_replicas=False).value
 
-    def register(self, node: Registration, *earlier: bytes, has_replicas: bool = True) -> MetaReply:
-        restored = Restored(tuple((uuid, COMPLETE) for uuid in (*earlier, node.uuid)))
+    def register(self, node: Registration, *earlier: bytes, has_replicas: bool = True, **fields: Any) -> MetaReply:
+        restored = Restored(tuple((uuid, COMPLETE) for uuid in (*earlier, node.uuid)), **fields)
         request = MetaRequest(*BLANK, 1, (REGISTER, tuple(node), tuple(restored)), has_replicas)
         sent = self.leader.take(request, source=0, sender=node.name) + self.leader.wait(0.01)
         (reply,) = [message for _, message in sent if isinstance(message, MetaReply)]
@@ -70,6 +73,23 @@ def test_the_report_covers_taken_addresses_and_ends_when_the_nodes_have_stopped(
     assert "node 'b' already has the client (default) address twin:7700" in cluster.report
     cluster.run(int(FORGOTTEN_AFTER_S))
     assert not cluster.report
+
+
+@pytest.mark.parametrize("node", [ORIGINAL, registration("c")], ids=["restarted", "joined"])
+def test_a_node_whose_run_is_forgotten_stays_out_until_it_is_emptied(node: Registration) -> None:
+    cluster = Cluster()
+    forgotten = cluster.twin + 1
+    cluster.run(REMOVED_AFTER_S, node, has_twin=False, ends=ENDS, incarnation=forgotten)
+    assert cluster.report.startswith(f"node {node.name} is shut out, because the meta group has forgotten")
+    assert cluster.register(node, incarnation=forgotten).value
+    assert not cluster.report
+
+
+def test_the_run_of_a_removed_node_does_not_count_as_forgotten() -> None:
+    cluster = Cluster()
+    cluster.run(REMOVED_AFTER_S, has_twin=False)
+    assert "b" not in cluster.leader.core.control.meta.group.state.nodes
+    assert cluster.register(ORIGINAL, ends=ENDS, incarnation=cluster.twin).value
 
 
 def test_an_empty_node_is_not_reported() -> None:
