@@ -227,6 +227,14 @@ def read_restored(command: Command) -> Restored:
     return Restored()
 
 
+def at_level(command: Command, level: int) -> Command:
+    """Return a well-formed command without the fields that voters of this feature level cannot read."""
+    match command:
+        case (code, registration, _restored) if code == REGISTER and level == FIRST_LEVEL:
+            return code, registration, read_restored(command).to_wire(level)
+    return command
+
+
 def registration_conflict(nodes: Mapping[str, NodeRow], member: Registration, restored: Restored) -> str:
     """Return why a process cannot be registered now, as a text for operators; empty if it can."""
     known = nodes.get(member.name)

@@ -11,7 +11,16 @@ Every `_ENTRIES_KEPT` entries, a snapshot of the whole state replaces the start 
 
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from gimmal.cluster.meta.commands import COMMANDS, REGISTER, Outcome, Result, apply, is_well_formed, read_registration
+from gimmal.cluster.meta.commands import (
+    COMMANDS,
+    REGISTER,
+    Outcome,
+    Result,
+    apply,
+    at_level,
+    is_well_formed,
+    read_registration,
+)
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.raft import (
     COMMAND,
@@ -169,6 +178,10 @@ class MetaGroup:
         level = COMMANDS[command[0]].level
         if level > self.state.level:  # a voter of the earlier release would refuse the entry
             return Result(Outcome.REFUSED, 0, not_enabled(COMMANDS[command[0]].name, level, self.state.level))
+        if (readable := at_level(command, self.state.level)) != command:
+            if not self.raft.has_committed_in_term:
+                return Result(Outcome.UNDECIDED, 0, "the feature level is not known yet: retry")
+            command = readable
         if ticket is not None and any(waiting[1:] == (ticket, command) for waiting in self._waiting.values()):
             return None
         if len(self._waiting) >= _WAITING_MAX:

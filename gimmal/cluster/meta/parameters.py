@@ -19,7 +19,7 @@ class AutopilotParameters:
     - `steady_for_s`: unfence a node after it has sent heartbeats for this long.
     - `replace_after_s`: replace a voter whose node has been fenced for this long.
     - `answers_within_s`: count on a voter if it has replied within this time. At least two Raft heartbeats.
-    - `learns_within_s`: replace a learner that has not caught up within this time.
+    - `learns_within_s`: replace a learner that is silent or has not caught up after this time.
     - `forget_after_s`: ignore a node that has been fenced for this long when counting the cluster's size, and remove it
       from the cluster table if it has neither replicas nor a vote. Neither reduces the voters below three.
     - `remove_after_s`: remove it after this long if an operator has given it weight 0. Shorter could forget the weight

@@ -404,7 +404,11 @@ class MetaMember:
             is_settled = raft.has_committed_in_term and raft.commit_index == raft.last_index
             view = FencingInput(Incarnation(self._name, incarnation), table, is_settled)
             fencing = self.autopilot.fencing_commands(view, suspicions, now)
-            removal = [] if self.shut_out.blocks_removals(now) else self.autopilot.removal_commands(view, raft, now)
+            removal = [
+                (code, name, number)
+                for code, name, number in self.autopilot.removal_commands(view, raft, now)
+                if not self.shut_out.delays_removal(self.group.state.nodes[str(name)], now)
+            ]
             for command in (*fencing, *removal, *self.autopilot.election_commands(table, now)):
                 if self.group.request(None, command, now) is None:
                     self.autopilot.on_proposed(command)

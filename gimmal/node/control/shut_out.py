@@ -10,6 +10,7 @@ these nodes. It stores nothing: the nodes repeat their requests, and the next le
 """
 
 from collections.abc import Mapping
+from math import inf
 from typing import Final, NamedTuple
 
 from gimmal.cluster.meta.commands import (
@@ -30,12 +31,14 @@ REPORTED_AFTER_S: Final = 5.0
 FORGOTTEN_AFTER_S: Final = 5.0
 """A refused node repeats its request once a second, so several may be lost."""
 
+_REMOVALS_WAIT_S: Final = 3600.0
+"""After the last request of a node whose run is forgotten. An operator may stop it meanwhile, to copy its data."""
+
 
 class _Refusal(NamedTuple):
     text: str
     first_at: float
     last_at: float
-    is_run_forgotten: bool
 
 
 class ShutOutNodes:
@@ -43,17 +46,20 @@ class ShutOutNodes:
 
     def __init__(self) -> None:
         self._refusal_by_peer: dict[str, _Refusal] = {}
+        self._removals_wait_until = -inf
 
     def on_register(self, state: MetaState, command: Command, now: float) -> str:
         """Note the REGISTER of a node with stored replicas. Return why it is shut out, and what to do; else empty."""
         member, restored = read_registration(command[1]), read_restored(command)
         peer, is_run_forgotten = member.peer, has_forgotten(state, member.name, restored)
         text = _forgotten_run_text(member) if is_run_forgotten else _conflict_text(state.nodes, member, restored)
+        if is_run_forgotten:
+            self._removals_wait_until = now + _REMOVALS_WAIT_S
         self._refusal_by_peer = self._recent(now)
         earlier = self._refusal_by_peer.get(peer)
         if text:
             first_at = now if earlier is None else earlier.first_at
-            self._refusal_by_peer[peer] = _Refusal(text, first_at, now, is_run_forgotten)
+            self._refusal_by_peer[peer] = _Refusal(text, first_at, now)
         elif earlier is not None:
             del self._refusal_by_peer[peer]
         return text
@@ -65,9 +71,12 @@ class ShutOutNodes:
             return f"{len(texts)} nodes are shut out. The first: {texts[0]}"
         return texts[0] if texts else ""
 
-    def blocks_removals(self, now: float) -> bool:
-        """Return whether no node may be removed, because a forgotten run would then pass for that of a removed node."""
-        return any(one.is_run_forgotten for one in self._recent(now).values())
+    def delays_removal(self, row: NodeRow, now: float) -> bool:
+        """Return whether a node has to stay in the table. A removal that an operator has requested is not delayed.
+
+        After any removal, a forgotten run can pass for that of a removed node.
+        """
+        return row.effective_weight > 0 and now < self._removals_wait_until
 
     def _recent(self, now: float) -> dict[str, _Refusal]:
         return {peer: one for peer, one in self._refusal_by_peer.items() if now - one.last_at < FORGOTTEN_AFTER_S}
@@ -75,9 +84,9 @@ class ShutOutNodes:
 
 def _forgotten_run_text(member: Registration) -> str:
     return (
-        f"node {member.name} is shut out, because the meta group has forgotten its last run: a voter uses an old copy "
-        f"of its data directory. Keep the data directory at {member.peer}, which may have acknowledged writes that the "
-        "cluster lacks. See docs/how-to/recovery.md#replicas-have-diverged"
+        f"node {member.name} is shut out, because the meta group has forgotten its last run. A voter probably uses an "
+        f"old copy of its data directory. Keep the data directory at {member.peer}, which may have acknowledged writes "
+        "that the cluster lacks. See docs/how-to/recovery.md#replicas-have-diverged"
     )
 
 

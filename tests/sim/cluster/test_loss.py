@@ -344,7 +344,9 @@ def test_an_impostor_finds_a_cluster_that_has_moved_before_its_start() -> None:
 @pytest.mark.parametrize("old", ["", "n3", "n1 n2"], ids=["none", "the node", "the meta group"])
 def test_a_node_is_shut_out_if_the_meta_group_has_forgotten_its_last_run(old: str) -> None:
     machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in _calm(1).machines)
-    world = Simulation(replace(_calm(1), machines=machines), start_node).world
+    simulation = Simulation(replace(_calm(1), machines=machines), start_node)
+    simulation.workload.begin()
+    world = simulation.world
     *others, restarted = world.hosts
     world.run(3.0)
     world.checks.suspend()
@@ -359,13 +361,17 @@ def test_a_node_is_shut_out_if_the_meta_group_has_forgotten_its_last_run(old: st
     for host in others:
         world.start(host)
     world.run(13.0)
-    world.start(restarted)
-    for ends_at in (22.0, 31.0):
-        world.run(ends_at)
+    keys = stored_keys(restarted, range(PARTITIONS))
+    for _ in range(2):
+        world.errors.clear()
+        world.start(restarted)
+        world.run(world.now + 9.0)
         is_reported = any("has forgotten its last run" in text for text in world.errors)
         assert is_reported == (not restarted.identity.incarnation) == (old == "n1 n2")
         world.kill(restarted)
-        world.start(restarted)
+        if is_reported:
+            assert stored_keys(restarted, range(PARTITIONS)) == keys != set()
+            world.run(world.now + 60.0)  # the error is logged once a minute
 
 
 def _becoming_five(*, is_durable: bool) -> tuple[World, Host]:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.cluster.meta.commands import REGISTER, Registration, Restored
+from gimmal.cluster.meta.commands import REGISTER, Registration, Restored, set_weight_command
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.table import COMPLETE
 from gimmal.node.control.shut_out import FORGOTTEN_AFTER_S, REPORTED_AFTER_S
@@ -81,8 +81,28 @@ def test_a_node_whose_run_is_forgotten_stays_out_until_it_is_emptied(node: Regis
     forgotten = cluster.twin + 1
     cluster.run(REMOVED_AFTER_S, node, has_twin=False, ends=ENDS, incarnation=forgotten)
     assert cluster.report.startswith(f"node {node.name} is shut out, because the meta group has forgotten")
+    cluster.run(REMOVED_AFTER_S, has_twin=False)
+    assert not cluster.register(node, ends=ENDS, incarnation=forgotten).value, "it was stopped for some minutes"
     assert cluster.register(node, incarnation=forgotten).value
     assert not cluster.report
+
+
+def test_an_operator_can_remove_a_node_while_the_run_of_another_is_forgotten() -> None:
+    cluster = Cluster()
+    group = cluster.leader.core.control.meta.group
+    group.request(None, set_weight_command("b", 0, accepts_fewer_replicas=True), cluster.leader.instant.seconds)
+    cluster.run(REMOVED_AFTER_S, registration("c"), has_twin=False, ends=ENDS, incarnation=1000)
+    assert cluster.report
+    assert "b" not in group.state.nodes
+
+
+def test_voters_of_level_1_get_a_registration_without_the_incarnation() -> None:
+    cluster = Cluster()
+    group = cluster.leader.core.control.meta.group
+    group.state.level = 1
+    index = cluster.register(registration("c"), incarnation=1).value
+    _code, _node, restored = group.raft.log.entry(index).payload
+    assert len(restored) == 2
 
 
 def test_the_run_of_a_removed_node_does_not_count_as_forgotten() -> None:
