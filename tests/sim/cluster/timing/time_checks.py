@@ -160,7 +160,9 @@ class TimeChecks:
             if self._ahead_s is not None and self._may_jump_s is not None:
                 jump_s = ahead_s - self._ahead_s
                 if abs(jump_s) > _TIMES_WITHIN_S:
-                    self._excused_s += min(jump_s, self._may_jump_s) if jump_s > 0 else -jump_s
+                    # A machine with a wrong clock may have started since the last observation.
+                    allowed_s = max(self._may_jump_s, self._allowed_jump_s())
+                    self._excused_s += min(jump_s, allowed_s) if jump_s > 0 else -jump_s
             self._ahead_s, self._ahead_max_s = ahead_s, max(ahead_s, self._ahead_max_s)
         self._may_jump_s = None if all(times_s) else self._allowed_jump_s()
 
