@@ -126,6 +126,10 @@ class PlacementPlanner:
             self._steps, self._choice, self._had_room_at = None, stop.value, now
             self.replicas = _with_lost(stop.value.chosen, table, may_return)
 
+    def discard(self) -> None:
+        """Forget the plan, so that `update` begins another one."""
+        self.replicas = self._steps = None
+
     def substitutes(self, partition: int, name: str) -> list[str]:
         """Return the nodes that could take a planned replica in place of one, and leave it in as many zones."""
         assert self._basis is not None
@@ -174,7 +178,7 @@ class PlacementPlanner:
                 self._joining_since = min(self._joining_since, now)
                 self._due_at = min(now + _JOINS_SETTLE_S, self._joining_since + _JOINS_SETTLE_MAX_S)
             self._basis = basis
-            self.replicas = self._steps = None
+            self.discard()
         self.lost, self.absent = frozenset(lost), tuple(absent)
 
     def _is_lost(self, name: str, table: Table, now: float) -> bool:

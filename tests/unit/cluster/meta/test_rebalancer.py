@@ -27,6 +27,17 @@ def test_a_joined_node_gets_its_share_with_the_fewest_moves() -> None:
     assert cluster.wait(100) == 0
 
 
+def test_a_new_leader_plans_again_when_it_has_applied_the_moves_of_its_predecessor() -> None:
+    cluster = RebalancedCluster("abcd", 16)
+    assert cluster.wait(5) == 0
+    moves = tuple((number, row.version, ("a", "b", "c")) for number, row in enumerate(cluster.table.partitions))
+    cluster.do(commands.REASSIGN, moves)
+    assert "d" not in cluster.held()
+    cluster.wait(10)
+    assert cluster.held() == {"a": 12, "b": 12, "c": 12, "d": 12}
+    assert cluster.wait(100) == 0
+
+
 def test_nodes_that_join_together_get_their_replicas_by_one_plan() -> None:
     cluster = RebalancedCluster("abc", 64)
     cluster.wait(2)
