@@ -69,6 +69,7 @@ class TimeChecks:
         self._lost_s = 0.0  # by all stopped clocks together
         self._ahead_s: float | None = None  # how far the latest time of any node was ahead of virtual time
         self._ahead_max_s = -inf  # the highest value that it has had
+        self._offset_s = 0.0  # of the date, as of the last observation
         self._may_jump_s: float | None = None  # as of the last observation; None while all nodes had the time
 
     def begin(self) -> None:
@@ -164,6 +165,8 @@ class TimeChecks:
                     allowed_s = max(self._may_jump_s, self._allowed_jump_s())
                     self._excused_s += min(jump_s, allowed_s) if jump_s > 0 else -jump_s
             self._ahead_s, self._ahead_max_s = ahead_s, max(ahead_s, self._ahead_max_s)
+        if (table := self._world.checks.tables.newest(HOME)) is not None:
+            self._offset_s = table.calendar.offset_ms / 1000
         self._may_jump_s = None if all(times_s) else self._allowed_jump_s()
 
     def _allowed_jump_s(self) -> float:
@@ -171,7 +174,7 @@ class TimeChecks:
         table = self._world.checks.tables.newest(HOME)
         if table is None or self._ahead_s is None:
             return 0.0
-        date_s = self._world.now + self._ahead_s + table.calendar.offset_ms / 1000
+        date_s = self._world.now + self._ahead_s + self._offset_s
         hosts = [host for host in self._world.hosts if host.group != FOREIGN and host.generation]
         errors_s = [self._wall_s(host) - date_s for host in hosts]
         wrong_count = sum(abs(error_s) > _DATES_WITHIN_S for error_s in errors_s)
