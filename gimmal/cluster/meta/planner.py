@@ -76,6 +76,7 @@ class PlacementPlanner:
         self._parameters = parameters
         self._fenced_since = fenced_since
         self._basis: _Basis | None = None
+        self._is_outdated = False
         self._due_at = -inf
         self._joining_since = inf
         self._had_room_at = -inf  # for the preferred plan
@@ -106,7 +107,8 @@ class PlacementPlanner:
         members, replication_factor, may_return = self._basis
         if table.rebalancing == REBALANCE_REPAIRS:
             replicas_max = {member.name: 0 for member in members}  # no room for moves that a repair does not need
-        if self.replicas is not None and not self.absent and self._is_outdated_by_room(table, replicas_max, now):
+        may_replace = self.replicas is not None and not self.absent
+        if may_replace and (self._is_outdated or self._is_outdated_by_room(table, replicas_max, now)):
             self.replicas = None
         if self.replicas is not None or not members:
             return
@@ -117,6 +119,7 @@ class PlacementPlanner:
             if now < self._due_at:
                 self.waits_for = Obstacle("more nodes may join")
                 return
+            self._is_outdated = False
             previous = Assignment(tuple(_leader_first(row) for row in table.partitions))
             self._steps = _choosing(members, replication_factor, previous, dict(replicas_max))
         self.waits_for, self._joining_since = None, inf
@@ -126,9 +129,9 @@ class PlacementPlanner:
             self._steps, self._choice, self._had_room_at = None, stop.value, now
             self.replicas = _with_lost(stop.value.chosen, table, may_return)
 
-    def discard(self) -> None:
-        """Forget the plan, so that `update` begins another one."""
-        self.replicas = self._steps = None
+    def mark_outdated(self) -> None:
+        """Request another plan. While a node is absent, none can begin, so the repairs of the present one continue."""
+        self._is_outdated = True
 
     def substitutes(self, partition: int, name: str) -> list[str]:
         """Return the nodes that could take a planned replica in place of one, and leave it in as many zones."""
@@ -178,7 +181,7 @@ class PlacementPlanner:
                 self._joining_since = min(self._joining_since, now)
                 self._due_at = min(now + _JOINS_SETTLE_S, self._joining_since + _JOINS_SETTLE_MAX_S)
             self._basis = basis
-            self.discard()
+            self.replicas = self._steps = None
         self.lost, self.absent = frozenset(lost), tuple(absent)
 
     def _is_lost(self, name: str, table: Table, now: float) -> bool:

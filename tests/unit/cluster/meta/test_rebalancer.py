@@ -38,6 +38,21 @@ def test_a_new_leader_plans_again_when_it_has_applied_the_moves_of_its_predecess
     assert cluster.wait(100) == 0
 
 
+def test_an_outdated_plan_continues_until_another_one_can_begin() -> None:
+    cluster = RebalancedCluster("abcde", 16)
+    cluster.wait(5)
+    cluster.fence("e")
+    number, row = next((n, row) for n, row in enumerate(cluster.table.partitions) if "e" in row.replicas)
+    held, others = cluster.held(), ("a", "b", "c", "d")
+    cluster.do(commands.REASSIGN, ((number, row.version, others),))
+    cluster.wait(2)
+    assert cluster.held() != held
+    assert "may return" not in str(cluster.rebalancer.status()["moves_wait_for"])
+    cluster.join("e", process=2)
+    cluster.wait(20)
+    assert sorted(cluster.held().values()) == sorted(held.values())
+
+
 def test_nodes_that_join_together_get_their_replicas_by_one_plan() -> None:
     cluster = RebalancedCluster("abc", 64)
     cluster.wait(2)
