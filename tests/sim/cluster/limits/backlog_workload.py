@@ -10,6 +10,7 @@ lease expires or a consumer is lost, and an operator redrives those. No error of
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from itertools import count, cycle
 from random import Random
@@ -96,7 +97,22 @@ class BacklogWorkload:
                 self._left[shard] = 0
                 yield from self._retry(partial(self._inspect, shard))
             self._is_drained = not any(self._left.values())
+            if kinds.EARLIER_LEVEL in self._plan.kinds and kinds.FULL_NODES in self._plan.kinds:
+                self._adjust_lowered_limits()
         self._check_results()
+
+    def _adjust_lowered_limits(self) -> None:
+        """Act as the operator who has lowered a limit below a node's data: raise it until the backlog has drained.
+
+        The protocol of 0.2.0 cannot tell a worker's result from other writes, so its nodes have to refuse all of them.
+        """
+        for core in filter(None, [host.core for host in self._world.hosts]):
+            memory = core.data.serving.components.memory
+            if self._is_drained:
+                memory._limits = self._plan.limits
+            elif memory.room_below(100) < 0:
+                memory._limits = replace(self._plan.limits, max_memory_bytes=2 * (memory.limits.max_memory_bytes or 0))
+                self._world.counts["backlog_limits_raised"] += 1
 
     def _retry(self, action: Callable[[], Flow[None]]) -> Application:
         """Repeat an action until it succeeds."""
