@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.cluster.meta.commands import REGISTER, Registration, Restored, set_weight_command
+from gimmal.cluster.meta.commands import REGISTER, Registration, Restored, is_well_formed, set_weight_command
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.table import COMPLETE
 from gimmal.node.control.shut_out import FORGOTTEN_AFTER_S, REPORTED_AFTER_S
@@ -103,6 +103,21 @@ def test_voters_of_level_1_get_a_registration_without_the_incarnation() -> None:
     index = cluster.register(registration("c"), incarnation=1).value
     _code, _node, restored = group.raft.log.entry(index).payload
     assert len(restored) == 2
+
+
+def test_removals_do_not_wait_forever_for_a_node_whose_run_is_forgotten() -> None:
+    cluster = Cluster()
+    cluster.register(registration("c"), ends=ENDS, incarnation=1000)
+    meta, now = cluster.leader.core.control.meta, cluster.leader.instant.seconds
+    assert meta.shut_out.delays_removal(meta.group.state.nodes["b"], now)
+    assert not meta.shut_out.delays_removal(meta.group.state.nodes["b"], now + 24 * 3600)
+
+
+@pytest.mark.parametrize("rest", [(-1,), ("7",), (None,), (7.0,), (7, 7)])
+def test_a_registration_with_a_malformed_incarnation_is_rejected(rest: tuple[Any, ...]) -> None:
+    starts = ((ORIGINAL.uuid, COMPLETE),)
+    assert is_well_formed((REGISTER, tuple(ORIGINAL), (starts, ENDS, 7)))
+    assert not is_well_formed((REGISTER, tuple(ORIGINAL), (starts, ENDS, *rest)))
 
 
 def test_the_run_of_a_removed_node_does_not_count_as_forgotten() -> None:
