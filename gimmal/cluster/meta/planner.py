@@ -97,18 +97,20 @@ class PlacementPlanner:
             return ()
         return self.replicas or ()
 
-    def update(self, table: Table, replicas_max: Mapping[str, int], now: float) -> None:
+    def update(self, table: Table, replicas_max: Mapping[str, int], now: float, *, has_moves_left: bool) -> None:
         """Check whether a plan is needed, and work on it for one step.
 
-        `replicas_max` says how many replicas each node has room for.
+        `replicas_max` says how many replicas each node has room for, and `has_moves_left` whether moves of the present
+        plan have yet to begin.
         """
         self._update_basis(table, now)
         assert self._basis is not None
         members, replication_factor, may_return = self._basis
         if table.rebalancing == REBALANCE_REPAIRS:
             replicas_max = {member.name: 0 for member in members}  # no room for moves that a repair does not need
-        may_replace = self.replicas is not None and not self.absent
-        if may_replace and (self._is_outdated or self._is_outdated_by_room(table, replicas_max, now)):
+        if self._is_outdated and not (self.absent and has_moves_left):
+            self.replicas = None
+        if self.replicas is not None and not self.absent and self._is_outdated_by_room(table, replicas_max, now):
             self.replicas = None
         if self.replicas is not None or not members:
             return

@@ -39,6 +39,21 @@ def test_a_new_leader_plans_again_when_it_has_applied_the_moves_of_its_predecess
 
 
 def test_an_outdated_plan_continues_until_another_one_can_begin() -> None:
+    cluster = RebalancedCluster("abcde", 64)
+    cluster.wait(5)
+    cluster.slow = "f"
+    cluster.join("f")
+    cluster.wait(10)
+    begun = cluster.held()["f"]
+    number = next(n for n, row in enumerate(cluster.table.partitions) if row.is_moving)
+    cluster.fence("e")
+    cluster.do(commands.REASSIGN, ((number, cluster.table.partitions[number].version, (*"abcd", "f")),))
+    cluster.slow = ()
+    cluster.wait(2)
+    assert cluster.held()["f"] > begun
+
+
+def test_the_status_says_for_which_node_the_next_plan_waits() -> None:
     cluster = RebalancedCluster("abcde", 16)
     cluster.wait(5)
     cluster.fence("e")
@@ -46,8 +61,7 @@ def test_an_outdated_plan_continues_until_another_one_can_begin() -> None:
     held, others = cluster.held(), ("a", "b", "c", "d")
     cluster.do(commands.REASSIGN, ((number, row.version, others),))
     cluster.wait(2)
-    assert cluster.held() != held
-    assert "may return" not in str(cluster.rebalancer.status()["moves_wait_for"])
+    assert cluster.rebalancer.status()["moves_wait_for_node"] == "e"
     cluster.join("e", process=2)
     cluster.wait(20)
     assert sorted(cluster.held().values()) == sorted(held.values())
