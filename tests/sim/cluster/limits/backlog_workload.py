@@ -97,7 +97,7 @@ class BacklogWorkload:
                 self._left[shard] = 0
                 yield from self._retry(partial(self._inspect, shard))
             self._is_drained = not any(self._left.values())
-            if kinds.EARLIER_LEVEL in self._plan.kinds and kinds.FULL_NODES in self._plan.kinds:
+            if kinds.EARLIER_LEVEL in self._plan.kinds and self._world.counts["limits_above_plan"]:
                 self._adjust_lowered_limits()
         self._check_results()
 
@@ -110,7 +110,7 @@ class BacklogWorkload:
             memory = core.data.serving.components.memory
             if self._is_drained:
                 memory._limits = self._plan.limits
-            elif memory.room_below(100) < 0:
+            elif memory.room_below(99) < 0:  # too little for the results
                 memory._limits = replace(self._plan.limits, max_memory_bytes=2 * (memory.limits.max_memory_bytes or 0))
                 self._world.counts["backlog_limits_raised"] += 1
 

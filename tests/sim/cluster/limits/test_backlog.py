@@ -30,6 +30,7 @@ def test_only_level_1_needs_an_operator_to_drain_a_node_above_its_limit(
     def set_limits(factor: float) -> None:
         assert plan.limits.max_memory_bytes
         limits = replace(plan.limits, max_memory_bytes=int(factor * plan.limits.max_memory_bytes))
+        simulation.world.counts["limits_above_plan"] += factor > 1
         for host in simulation.world.hosts:
             assert host.core is not None
             host.core.data.serving.components.memory._limits = limits

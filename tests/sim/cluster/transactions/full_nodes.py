@@ -1,9 +1,11 @@
 """Fills the memory of nodes for some seconds at a time, until the faults are healed.
 
-Data that fills a real limit would make each snapshot large. So the limit of a node is lowered to what it uses instead.
+Data that fills a real limit would make each snapshot large. So the limit of a node is set to about what it uses
+instead. That can be above the limit of the plan, which the node then exceeds when the fault ends.
 """
 
 from dataclasses import replace
+from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Final
 
@@ -39,6 +41,7 @@ class FullNodes:
                 if rng.random() < full_share:
                     limit_bytes = 1 + int(serving.replica_manager.footprint.size_bytes * rng.choice(_FILLED))
                     world.note(f"{host.name} has a memory limit of {limit_bytes} bytes")
+                    world.counts["limits_above_plan"] += limit_bytes > (self._plan.limits.max_memory_bytes or inf)
                 serving.components.memory._limits = replace(self._plan.limits, max_memory_bytes=limit_bytes)
         if left_s > 0:
             world.plan_in(min(left_s + 0.001, rng.expovariate(1 / _CHANGE_EVERY_S)), self._change)
