@@ -8,7 +8,7 @@ from threading import Lock
 from typing import Final, NamedTuple
 
 from tests.integration.faults.plan import ALL_KINDS, Kind
-from tests.integration.faults.stalls import FaultInterval, unexplained_s
+from tests.integration.faults.stalls import FaultInterval, Placement, unexplained_s
 
 _REPORTED_FROM_S: Final = 0.5
 _AFTERMATH_S: Final = 2.0
@@ -93,19 +93,29 @@ class Gaps:
         ]
         return max(gaps, key=lambda gap: gap.lasted_s, default=None)
 
-    def stalls(self, intervals: list[FaultInterval], replicas: Sequence[Sequence[str]], started_at: float) -> str:
-        """Describe the gaps in which most nodes were connected and no fault explains the wait."""
-        names = sorted({name for holders in replicas for name in holders})
+    def stalls(self, intervals: list[FaultInterval], placements: Sequence[Placement], started_at: float) -> str:
+        """Describe the gaps in which most nodes were connected and no fault explains the wait.
+
+        Replicas move during a run, so a gap is judged by the last of the `placements` before it.
+        """
+        if not placements:
+            return "the gaps cannot be judged, because the placement of replicas was never seen"
+        names = sorted({name for one in placements for holders in one.replicas for name in holders})
+
+        def replicas_at(gap: Gap) -> Sequence[str]:
+            earlier = (one for one in reversed(placements) if one.seen_at <= gap.began_at)
+            return next(earlier, placements[0]).replicas[gap.partition]
+
         with self._lock:
             found = [
-                (unexplained_s(gap.began_at, gap.ended_at, intervals, names, replicas[gap.partition]), gap)
+                (unexplained_s(gap.began_at, gap.ended_at, intervals, names, replicas_at(gap)), gap)
                 for gap in self._found
-                if gap.lasted_s > STALL_S and gap.partition < len(replicas)
+                if gap.lasted_s > STALL_S
             ]
         found = sorted((waited_s, gap) for waited_s, gap in found if waited_s > STALL_S)
         lines = [f"{len(found)} gaps of more than {STALL_S:g} s without a fault that explains them"]
         lines += [
-            f"  {waited_s:.2f} s of {_describe(gap, intervals, started_at).strip()}"
+            f"  {waited_s:.2f} s of {_describe(gap, intervals, started_at).strip()}; on {' '.join(replicas_at(gap))}"
             for waited_s, gap in reversed(found[-_SHOWN_MAX:])
         ]
         return "\n".join(lines)

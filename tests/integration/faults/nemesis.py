@@ -20,7 +20,7 @@ from gimmal.errors import GimmalError, NoRoute
 from tests.integration.faults.budget import leader_imbalance, pair_to_kill, survives, unhealthy_reason
 from tests.integration.faults.cluster_control import ClusterControl
 from tests.integration.faults.plan import ALL_KINDS, CRASHES, Episode, Fault, Kind, episodes
-from tests.integration.faults.stalls import FaultInterval
+from tests.integration.faults.stalls import FaultInterval, Placement
 
 HEALTHY_WITHIN_S: Final = 30.0
 _POLL_EVERY_S: Final = 0.1
@@ -43,7 +43,7 @@ class Nemesis:
         self.recovery_times_s: list[float] = []
         self._slow_node_at = 0.0  # when a node last counted as slow
         self.log: list[str] = []
-        self.replicas: list[tuple[str, ...]] = []
+        self.placements: list[Placement] = []  # the oldest first
         self._cluster = cluster
         self._kinds = kinds
         self._plan = episodes(seed, cluster.names, kinds)
@@ -103,7 +103,7 @@ class Nemesis:
             return None, str(error)
         if any(fact.get("slow") for fact in facts.values()):
             self._slow_node_at = time.monotonic()
-        self.replicas = [row.replicas for row in seen.partitions]
+        self.placements.append(Placement(time.monotonic(), [row.replicas for row in seen.partitions]))
         return seen, unhealthy_reason(seen, {name: int(fact["incarnation"]) for name, fact in facts.items()})
 
     def check_processes(self) -> None:

@@ -27,6 +27,13 @@ class FaultInterval(NamedTuple):
         return f"{self.kind} {' '.join(self.nodes)}"
 
 
+class Placement(NamedTuple):
+    """The replicas of each partition, and when they were seen."""
+
+    seen_at: float
+    replicas: Sequence[Sequence[str]]
+
+
 def unexplained_s(
     began_at: float, ended_at: float, intervals: Sequence[FaultInterval], names: Sequence[str], replicas: Sequence[str]
 ) -> float:

@@ -15,7 +15,7 @@ from tests.integration.faults.curves import Curve
 from tests.integration.faults.gaps import Gaps
 from tests.integration.faults.plan import Kind
 from tests.integration.faults.record import Record
-from tests.integration.faults.stalls import FaultInterval, unexplained_s
+from tests.integration.faults.stalls import FaultInterval, Placement, unexplained_s
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 INCARNATIONS = dict.fromkeys(NAMES, 1)
@@ -124,9 +124,19 @@ def test_unexplained_gaps_are_reported() -> None:
     gaps = Gaps()
     for at_s in (10.0, 15.0, 19.0):
         gaps.acknowledge(0, at_s)
-    text = gaps.stalls([FaultInterval(Kind.KILL, ("n2",), 16.5, 18.0)], [("n1", "n2", "n3")], 0.0)
+    text = gaps.stalls([FaultInterval(Kind.KILL, ("n2",), 16.5, 18.0)], [Placement(0.0, [("n1", "n2", "n3")])], 0.0)
     assert text.startswith("1 gaps of more than 3.5 s")
     assert "5.00 s of 5.00 s from 10.0 s on, partition 0" in text
+
+
+@pytest.mark.parametrize(("moved_at", "count"), [(5.0, 1), (30.0, 0)])
+def test_a_gap_is_judged_by_the_replicas_of_its_time(moved_at: float, count: int) -> None:
+    gaps = Gaps()
+    for at_s in (10.0, 16.0):
+        gaps.acknowledge(0, at_s)
+    placements = [Placement(0.0, [("n1", "n2", "n3")]), Placement(moved_at, [("n3", "n4", "n5")])]
+    text = gaps.stalls([FaultInterval(Kind.KILL_TWO, ("n1", "n2"), 10.0, 15.0)], placements, 0.0)
+    assert text.startswith(f"{count} gaps")
 
 
 def test_a_curve_that_keeps_rising_has_grown_but_not_one_that_fills_or_has_a_peak() -> None:

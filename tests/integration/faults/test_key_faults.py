@@ -84,7 +84,7 @@ def run_faults(
     report(list_workers.text())
     report(nemesis.text())
     report(record.gaps.text(nemesis.intervals, started_at))
-    report(record.gaps.stalls(nemesis.intervals, nemesis.replicas, started_at))
+    report(record.gaps.stalls(nemesis.intervals, nemesis.placements, started_at))
     return found, nemesis
 
 
