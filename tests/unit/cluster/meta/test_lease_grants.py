@@ -11,6 +11,7 @@ from gimmal.cluster.meta.state import REFUSE
 from gimmal.cluster.raft import Configuration, Identity, Stored, rewritten
 from gimmal.node.control.meta_member import MetaMember
 from gimmal.types import Incarnation
+from gimmal.version import FEATURE_LEVEL
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.peer_messages import PeerMessage
 from tests.harness.cluster.meta_states import CLUSTER, genesis_without_moves, registration
@@ -23,8 +24,9 @@ VOTERS = tuple(node.voter for node in FOUNDERS[:3])
 class Leader(Node):
     """Node a, elected by b; the test sends the replies of b. Nodes c and d lead partitions."""
 
-    def __init__(self) -> None:
-        founding = (commands.BOOTSTRAP, CLUSTER, 1, REFUSE, tuple(map(tuple, FOUNDERS)), ((0,), (3,)) * 4)
+    def __init__(self, level: int = FEATURE_LEVEL) -> None:
+        founders = tuple(tuple(node._replace(max_level=level)) for node in FOUNDERS)
+        founding = (commands.BOOTSTRAP, CLUSTER, 1, REFUSE, founders, ((0,), (3,)) * 4)
         origin = genesis_without_moves(Configuration(VOTERS, ()), founding)
         super().__init__("a", journal=rewritten(Identity(CLUSTER, VOTERS[0]), Stored(2, None, origin, ())).data)
         self.wait(2)

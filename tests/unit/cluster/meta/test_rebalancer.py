@@ -39,7 +39,7 @@ def test_a_new_leader_plans_again_when_it_has_applied_the_moves_of_its_predecess
 
 
 def test_an_outdated_plan_continues_until_another_one_can_begin() -> None:
-    cluster = RebalancedCluster("abcde", 64)
+    cluster = RebalancedCluster("abcde", 256)
     cluster.wait(5)
     cluster.slow = "f"
     cluster.join("f")
