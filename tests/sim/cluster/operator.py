@@ -161,13 +161,28 @@ class Operator:
         lost = {host.address for host in world.hosts if host.retired}.difference(live)
         for host in members(world):
             others = {*host.settings.seeds} - {host.address}
-            is_stranded = others <= lost if others else self._cannot_be_invited(host)
+            is_stranded = (others <= lost or self._have_seeds_moved(host)) if others else self._cannot_be_invited(host)
             if is_stranded and not host.identity.incarnation:
                 world.counts["seeds_replaced"] += 1
                 host.settings = replace(host.settings, seeds=live)
                 if host.is_up:
                     world.kill(host)
                     world.start(host)
+
+    def _have_seeds_moved(self, host: Host) -> bool:
+        """Return whether a node and all its seeds know no cluster, and the seeds have other addresses than before.
+
+        They cannot tell this from the start of a new cluster. Messages of their own cluster may still reach one of
+        them, but so would those of an unrelated cluster whose failed node had that address.
+        """
+        table = self._world.checks.tables.newest(HOME)
+        seeds = [other for other in members(self._world) if other is not host and other.address in host.settings.seeds]
+        if table is None or not all(one.is_up and not one.identity.cluster for one in (host, *seeds)):
+            return False
+        known = {(row.name, row.peer) for row in table.nodes}
+        if (host.name, host.address) in known and {peer for _, peer in known} & {seed.address for seed in seeds}:
+            return False  # it accepts its invitation
+        return bool(seeds) and known.isdisjoint((seed.name, seed.address) for seed in seeds)
 
     def _cannot_be_invited(self, host: Host) -> bool:
         """Return whether a node knows no cluster, and no running node knows its new address."""
