@@ -410,8 +410,8 @@ def test_an_old_and_a_new_voter_restart_while_three_voters_become_five(is_durabl
     assert all(host.identity.incarnation for host in world.hosts)
 
 
-@pytest.mark.parametrize("has_moved", [True, False])
-def test_all_seeds_need_other_seeds_only_if_they_restart_empty_at_new_addresses(has_moved: bool) -> None:
+@pytest.mark.parametrize("new_names", [("n1", "n2"), ("n2", "n1"), ("n1", "y"), ("x", "y")])
+def test_the_operator_helps_empty_seeds_only_if_they_do_not_find_their_cluster(new_names: tuple[str, str]) -> None:
     machines = tuple(kinds.Machine(f"n{number}", 0.1, 5, is_durable=False, zone="") for number in range(1, 6))
     addresses = kinds.address_of("n1"), kinds.address_of("n2")
     simulation = Simulation(replace(_calm(1), machines=machines, seeds=addresses, batches=0), start_node)
@@ -420,14 +420,15 @@ def test_all_seeds_need_other_seeds_only_if_they_restart_empty_at_new_addresses(
     world.run(5.0)
     for seed in seeds:
         world.kill(seed)
-    if has_moved:
-        world.readdress(dict(zip(addresses, reversed(addresses), strict=True)))
+    world.readdress(dict(zip(addresses, map(kinds.address_of, new_names), strict=True)))
     for seed in seeds:
         world.start(seed)
-    simulation.operator.begin_repairs()
+    would_help = any(map(simulation.operator._have_seeds_moved, seeds))
     world.run(15.0)
+    assert would_help == (not any(seed.identity.incarnation for seed in seeds))
+    simulation.operator.begin_repairs()
+    world.run(22.0)
     assert all(seed.identity.incarnation for seed in seeds)
-    assert bool(world.counts["seeds_replaced"]) == has_moved
 
 
 def test_the_operator_compares_no_logs_of_a_node_that_has_not_opened_them(monkeypatch: pytest.MonkeyPatch) -> None:

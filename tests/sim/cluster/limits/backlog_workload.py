@@ -102,7 +102,7 @@ class BacklogWorkload:
         self._check_results()
 
     def _adjust_lowered_limits(self) -> None:
-        """Act as the operator who has lowered a limit below a node's data: raise it until the backlog has drained.
+        """Act as the operator who has lowered the limits: raise those of full nodes until the backlog has drained.
 
         The protocol of 0.2.0 cannot tell a worker's result from other writes, so its nodes have to refuse all of them.
         """
