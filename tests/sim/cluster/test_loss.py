@@ -450,3 +450,21 @@ def test_the_operator_compares_no_logs_of_a_node_that_has_not_opened_them(monkey
     monkeypatch.undo()
     simulation.operator._recover()
     assert world.counts["losses_accepted"]
+
+
+def test_the_checks_see_replicas_in_the_turn_that_opens_them() -> None:
+    machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in _calm(1).machines)
+    world = Simulation(replace(_calm(1), machines=machines, batches=0), start_node).world
+    world.run(5.0)
+    for host in world.hosts:
+        world.kill(host)
+
+    def compare(host: Host, _sent: object) -> None:
+        assert host.inspector is not None
+        assert host.inspector.has_replica(0) == (0 in host.replicas)
+
+    world.before_send = compare
+    for host in world.hosts[:2]:
+        world.start(host)
+    world.run(15.0)
+    assert world.hosts[0].replicas

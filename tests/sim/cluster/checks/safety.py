@@ -137,7 +137,8 @@ class Checks:
         state = inspector.raft()
         if state is not host.raft and state != host.raft:
             self.raft.on_state(host, state)
-        if host.group == HOME and (is_new_table or _may_change_replicas(got, sent)):
+        # After a restart, any message that brings the time of the cluster may open the replicas.
+        if host.group == HOME and (is_new_table or not host.replicas or _may_change_replicas(got, sent)):
             self.replicas.on_turn(host)
 
     def check_all_logs(self, hosts: "list[Host]") -> None:
