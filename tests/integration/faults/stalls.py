@@ -2,7 +2,8 @@
 
 A cluster needs some time to react to a fault. So a gap is divided at the start and end of each fault. A part counts if
 three of five nodes run and are connected, and two of the partition's three replicas are among them. The longest such
-part is reported. It may still have a reason, such as the loss of two of three voters; the logs show that.
+part is reported. It may still have a reason, which the logs show: the loss of two of three voters, or more often a
+restarted node that is still reading its log. A crash counts only until the new process starts.
 """
 
 from collections.abc import Iterator, Sequence
