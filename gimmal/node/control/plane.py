@@ -192,6 +192,7 @@ class ControlPlane:
         self, config: NodeConfig, journal: bytes, rng: "Random", now: float, *, uuid: bytes, boot_id: str, unix_ms: int
     ) -> None:
         self.has_work = True
+        self._loading_at_s = -math.inf  # when this node was last seen to load its replicas
         self._wakes_at_s = -math.inf  # as of the end of the last turn with work
         self.event_log = EventLog()
         self.table_sync = TableSync(rng)
@@ -606,7 +607,9 @@ class ControlPlane:
         """Look for the voters while there is no leader of the meta group, and log which ones this node waits for."""
         lifecycle, search = self.lifecycle, self.lifecycle.voter_search
         search.tick(now, has_leader=not lifecycle.lacks_leader(now))
-        waited_s = now - search.leaderless_since
+        if lifecycle.loaded_percent is not None:  # a replaced voter hears of the leader only when it registers
+            self._loading_at_s = now
+        waited_s = now - max(search.leaderless_since, self._loading_at_s)
         if waited_s >= _LEADERLESS_LOG_AFTER_S and self.event_log.allows("no leader", now):
             voters = ", ".join(self._described(voter, now) for voter in lifecycle.voters()) or "the voters"
             self.event_log.log(

@@ -1,8 +1,11 @@
 """A node finds its cluster again, although the nodes that it knows have left it."""
 
+from pathlib import Path
+
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.peer_messages import BLANK
 from tests.harness.cluster.single_node import OTHER_CLUSTER, Node, joined, kinds, lone
+from tests.unit.cluster.meta.test_lease_grants import Leader
 
 
 def test_an_unregistered_node_follows_an_invitation() -> None:
@@ -26,3 +29,13 @@ def test_the_leader_invites_a_removed_voter_that_requests_votes() -> None:
     assert ("b:7701", messages.ClusterInfo) in zip((address for address, _ in sent), kinds(sent), strict=True)
     (invitation,) = (message for _, message in sent if isinstance(message, messages.ClusterInfo))
     assert invitation.leader == node.core.control.lifecycle.me.peer
+
+
+def test_a_voter_reports_no_missing_leader_before_it_has_asked_to_be_registered() -> None:
+    node = Node(process=2, journal=Leader().journal, data_dir=Path("data"))
+    node.wait(30)
+    node.core.on_restored({}, node.instant)
+    node.wait(5)
+    assert "no leader of the meta group" not in str(node.log)
+    node.wait(10)
+    assert "no leader of the meta group" in str(node.log)
