@@ -34,6 +34,8 @@ NEWSLETTERS = "newsletters"
 """A queue of RQ that has a worker only where a backup is restored. RQ's usual queue is empty during most backups."""
 _REDIS_PASSWORD = "the-password-of-the-shop"
 # As its configuration, the application is imported once, and not again for each job.
+# A stopping worker of RQ waits for one more poll of its channel if the reply to UNSUBSCRIBE is fast, also on Redis.
+_POLL_OF_RQ_S = 60.0
 _WORKER_OF_RQ = "rq.cli", "worker", f"--config={application.__name__}"
 _JOBS_OF_RQ = "redis-db:0:{redis-db:0}rq:job:"
 
@@ -104,7 +106,7 @@ class Site:
         ):
             try:
                 yield process
-                process.communicate(timeout=2 * PATIENCE_S)
+                process.communicate(timeout=_POLL_OF_RQ_S + 2 * PATIENCE_S)
                 assert process.returncode == 0, f"a process has exited with {process.returncode}: see {name}.log"
             finally:
                 process.kill()
