@@ -41,7 +41,7 @@ class Nemesis:
         self.skipped: Counter[str] = Counter()
         self.intervals: list[FaultInterval] = []
         self.recovery_times_s: list[float] = []
-        self._slow_node_at = 0.0  # when a node last counted as slow, or was reading its log
+        self._slow_node_at = 0.0  # when a node last counted as slow
         self.log: list[str] = []
         self.placements: list[Placement] = []  # the oldest first
         self._cluster = cluster
@@ -71,7 +71,7 @@ class Nemesis:
         """Wait until all replicas are in sync, and return the cluster's state.
 
         Raises:
-            ClusterFailure: this took longer than 30 s, besides the wait for a node that is slow or reads its log.
+            ClusterFailure: this took longer than 30 s, besides the wait of a node that counts as slow.
         """
         began_at = time.monotonic()
         while True:
@@ -101,7 +101,7 @@ class Nemesis:
             facts = {name: ask_status(address, 1.0) for name, address in self._cluster.addresses.items()}
         except GimmalError as error:
             return None, str(error)
-        if any(fact.get("slow") or fact.get("state") == "loading" for fact in facts.values()):
+        if any(fact.get("slow") for fact in facts.values()):
             self._slow_node_at = time.monotonic()
         self.placements.append(Placement(time.monotonic(), [row.replicas for row in seen.partitions]))
         return seen, unhealthy_reason(seen, {name: int(fact["incarnation"]) for name, fact in facts.items()})
