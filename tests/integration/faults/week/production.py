@@ -106,7 +106,7 @@ class Site:
         ):
             try:
                 yield process
-                process.communicate(timeout=_POLL_OF_RQ_S + 2 * PATIENCE_S)
+                process.communicate(timeout=2 * PATIENCE_S + (_POLL_OF_RQ_S if name == "rq" else 0))
                 assert process.returncode == 0, f"a process has exited with {process.returncode}: see {name}.log"
             finally:
                 process.kill()
