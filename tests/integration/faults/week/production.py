@@ -33,9 +33,9 @@ LONG_PATIENCE_S = 480.0
 NEWSLETTERS = "newsletters"
 """A queue of RQ that has a worker only where a backup is restored. RQ's usual queue is empty during most backups."""
 _REDIS_PASSWORD = "the-password-of-the-shop"
-# As its configuration, the application is imported once, and not again for each job.
 # A stopping worker of RQ waits for one more poll of its channel if the reply to UNSUBSCRIBE is fast, also on Redis.
 _POLL_OF_RQ_S = 60.0
+# As its configuration, the application is imported once, and not again for each job.
 _WORKER_OF_RQ = "rq.cli", "worker", f"--config={application.__name__}"
 _JOBS_OF_RQ = "redis-db:0:{redis-db:0}rq:job:"
 
