@@ -15,6 +15,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from gimmal.testing.local_cluster import tail_of
 from tests import doc_pages
 from tests.doc_pages import Block, Command
 from tests.integration.waiting import wait_until
@@ -23,6 +24,7 @@ _PAGE_HOST = "127.0.0.1"
 _PRINTED = re.compile(r"^ *print\(.*\)  # (.+)$", re.MULTILINE)
 _RUNS = re.compile(r"^(gimmal |kill |export GIMMAL_URL=|python \w+\.py)", re.MULTILINE)
 _JOB_NOTICE = re.compile(r"^bash: line \d+: +\d+ Killed .*\n", re.MULTILINE)  # comes with the next command
+_IN_BACKGROUND = re.compile(r" &(\s|$)")
 _KILL = re.compile(r"kill -9 \d+")
 _DEFAULT_SEEDS = ("7700", "7710", "7720")
 _REPEATED = ("gimmal status", "gimmal health", "gimmal doctor", "gimmal queue stats")
@@ -60,6 +62,7 @@ class Reader:
         self._blocks = doc_pages.blocks_of(page)
         self._directory = directory
         self._runs_count = 0
+        self._background_commands: dict[Path, str] = {}  # by the file of their output, which may explain a failure
         self._host = unused_host()
         self.seeds = ",".join(f"{self._host}:{port}" for port in _DEFAULT_SEEDS)
         self._shell = subprocess.Popen(
@@ -77,10 +80,14 @@ class Reader:
     def __enter__(self) -> "Reader":
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._shell.pid, signal.SIGKILL)
         self._shell.communicate()
+        if error is not None:
+            error.add_note(f"host {self._host}, load average {os.getloadavg()[0]:.0f}")
+            for output, commands in self._background_commands.items():
+                error.add_note(f"the output of {commands!r} ends with:\n{tail_of(output.read_text(errors='replace'))}")
 
     def read(self) -> None:
         """Run all blocks; raise AssertionError for the first that fails or prints something else than the page."""
@@ -152,4 +159,6 @@ class Reader:
         self._shell.stdin.write(f"{{\n{commands}\n}} >{output.name} 2>&1 </dev/null\necho $?\n")
         self._shell.stdin.flush()
         status = int(self._shell.stdout.readline())
+        if _IN_BACKGROUND.search(commands):
+            self._background_commands[output] = commands
         return status, _JOB_NOTICE.sub("", output.read_text(encoding="utf-8")).replace(self._host, _PAGE_HOST)
