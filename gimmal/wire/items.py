@@ -1,12 +1,9 @@
 """Protects the decoder from msgpack bombs: counts the entries of all lists and maps in data without building them.
 
-A few megabytes of empty lists would otherwise take gigabytes of memory and seconds of CPU time. Regular expressions
-read runs of short items, because a Python step for each item would take as long. The regular expression is possessive:
-it never backtracks.
+A few megabytes of empty lists would otherwise take gigabytes of memory and seconds of CPU time. Each object begins with
+a byte that is called its marker here: see "Formats" in the specification of msgpack.
 """
 
-import re
-from functools import cache
 from typing import Final
 
 _DECLARED_MAX: Final = 16 * 1024 * 1024
@@ -16,59 +13,70 @@ _LIST_16: Final = b"\xdc"
 _LIST_32: Final = b"\xdd"
 _SEARCHES_MAX: Final = 512
 
-_ONE_BYTE: Final = rb"[\x00-\x80\x90\xa0\xc0-\xc3\xe0-\xff]"  # small integers, None, booleans, and empty items
-_NUMBERS: Final = rb"[\xcc\xd0].|[\xcd\xd1]..|[\xca\xce\xd2].{4}|[\xcb\xcf\xd3].{8}"
-_SHORT_EXTENSIONS: Final = rb"\xd4..|\xd5.{3}|\xd6.{5}|\xd7.{9}|\xd8.{17}"
-_SHORT_CONTAINERS: Final = rb"[\x81-\x8f\x91-\x9f]"  # with their length in the marker
-_SHORT: Final = 32  # bytes of a string whose marker has its length
-_RUNS: Final = 8
-_WINDOW_BYTES: Final = 8_192  # read at once, before the limits are checked
+_NUMBERS: Final = {0xCA: 4, 0xCB: 8, 0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8, 0xD0: 1, 0xD1: 2, 0xD2: 4, 0xD3: 8}
+_SHORT_EXTENSIONS: Final = {0xD4: 2, 0xD5: 3, 0xD6: 5, 0xD7: 9, 0xD8: 17}
+_SHORT_TEXTS: Final = {0xA0 + length: length for length in range(32)}
+_CONSTANTS: Final = dict.fromkeys([*range(0x81), 0x90, *range(0xC0, 0xC4), *range(0xE0, 0x100)], 0)
+_BYTES_AFTER_MARKER: Final = _NUMBERS | _SHORT_EXTENSIONS | _SHORT_TEXTS | _CONSTANTS
+_FIXED_SIZES: Final = bytes([1 + _BYTES_AFTER_MARKER.get(marker, -1) for marker in range(256)])
+"""The size of an object by its marker; 0 if the marker alone does not tell."""
 
-_LONG: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xC7: 1, 0xC8: 2, 0xC9: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4, 0xDD: 4, 0xDF: 4}
-"""The width of the length in long strings, bytes, extensions, lists and maps."""
-_BINARY: Final = 0xC4
-_EXTENSIONS: Final = (0xC7, 0xC8, 0xC9)
-_CONTAINERS: Final = (0xDD, 0xDF)
-_LONG_LEAST: Final = 16  # encoders use no long form for less, so an item that has one nevertheless counts as this
-_SHORT_BYTES_MAX: Final = _SHORT + 1  # of an item that the expression reads
-_LENGTHS: Final = bytes([marker & 0x0F if 0x80 <= marker <= 0x9F else 0 for marker in range(256)])
+_FIRST_SHORT_LIST: Final = 0x90  # short maps come before it. Both have their length in the lower four bits.
+_LAST_SHORT_LIST: Final = 0x9F
+_STRINGS_8: Final = (0xC4, 0xD9)  # bytes and texts, with their length in the next byte
+
+# The length of these follows their marker, in so many bytes.
+_STRINGS: Final = {0xC5: 2, 0xC6: 4, 0xDA: 2, 0xDB: 4}
+_EXTENSIONS: Final = {0xC7: 1, 0xC8: 2, 0xC9: 4}
+_LISTS: Final = {0xDC: 2, 0xDD: 4}
+_MAPS: Final = {0xDE: 2, 0xDF: 4}
+_LENGTH_BYTES: Final = _STRINGS | _EXTENSIONS | _LISTS | _MAPS
+_LONGEST_FORM_ITEMS_MIN: Final = 16  # it is slow to read, and encoders do not use it for fewer items
 
 
 def has_more_items(data: bytes, max_count: int, start: int = 0) -> bool:
     """Return whether the lists and maps of a msgpack object have or declare more than `max_count` items.
 
-    Malformed data is read up to the first error, where msgpack stops as well.
+    It reads at most two markers for each permitted item, whatever the size of the data, and none after the object.
     """
-    end, position, items, seen = len(data), start, 0, 0
+    end = len(data)
     if end <= max_count and not _has_more_long_lists(data, _DECLARED_MAX // max(end, 1)):
         return False  # an item takes at least one byte
-    read = _runs().match
-    while position < end and seen <= items <= max_count:  # more items than declared follow the object
-        begin = position
-        run = read(data, position, position + _WINDOW_BYTES)
-        assert run is not None, "the expression also matches nothing"
-        position = run.end()
-        headers = run.groups(b"")
-        markers, lengths = b"".join(headers[::2]), b"".join(headers[1::2])
-        items += sum(markers.translate(_LENGTHS)) + 256 * sum(lengths[::2]) + sum(lengths[1::2])
-        containers = len(markers) + len(lengths) // 2
-        seen += containers + (position - begin - containers - len(lengths)) // _SHORT_BYTES_MAX  # at least as many
-        while (
-            position < end and seen <= items <= max_count and (width := _LONG.get(marker := data[position])) is not None
-        ):
-            length = int.from_bytes(data[position + 1 : position + 1 + width], "big")
-            if marker == _BINARY and length < _SHORT:
-                break  # the expression reads these
-            position += 1 + width + (marker in _EXTENSIONS)
-            seen += 1
-            if marker in _CONTAINERS:
-                items += max(length, _LONG_LEAST)
+    try:
+        return _count_items(data, start, max_count) > max_count
+    except IndexError:
+        return False  # the data is cut off, and msgpack stops there as well
+
+
+def _count_items(data: bytes, position: int, max_count: int) -> int:
+    """Count the items of the object at `position`, until they are more than `max_count`."""
+    items, unread = 0, 1
+    while unread:
+        known, unread = unread, 0  # objects follow each other however they are nested, so their number is enough
+        for _ in range(known):
+            marker = data[position]
+            if size := _FIXED_SIZES[marker]:
+                position += size
+                continue
+            if marker in _STRINGS_8:
+                position += 2 + data[position + 1]
+                continue
+            position += 1
+            if marker <= _LAST_SHORT_LIST:
+                length, is_map = marker & 0x0F, marker < _FIRST_SHORT_LIST
+                items += length
             else:
-                position += length
-                items += _LONG_LEAST if length < _SHORT and marker not in _EXTENSIONS else 0
-        if position == begin:
-            break
-    return items > max_count
+                width = _LENGTH_BYTES[marker]
+                length, is_map = int.from_bytes(data[position : position + width], "big"), marker in _MAPS
+                position += width
+                if not is_map and marker not in _LISTS:
+                    position += length + (marker in _EXTENSIONS)
+                    continue
+                items += max(length, _LONGEST_FORM_ITEMS_MIN) if width == 4 else length
+            if items > max_count:
+                return items
+            unread += 2 * length if is_map else length
+    return items
 
 
 def _has_more_long_lists(data: bytes, max_count: int) -> bool:
@@ -82,17 +90,3 @@ def _has_more_long_lists(data: bytes, max_count: int) -> bool:
         while max_count >= 0 and (position := data.find(marker, position + 1)) >= 0:
             max_count -= 1
     return max_count < 0
-
-
-@cache  # it takes 10 ms to compile, and most processes never need it
-def _runs() -> re.Pattern[bytes]:
-    """Return an expression for `_RUNS` runs of short items.
-
-    Each has two groups: the markers of short lists and maps, and the length of one with 16 bits.
-    """
-    strings = b"|".join(b"\\x%02x.{%d}" % (0xA0 + length, length) for length in range(1, _SHORT))
-    binary = b"|".join(b"\\x%02x.{%d}" % (length, length) for length in range(_SHORT))
-    leaves = b"%b|%b|%b++|\\xc4(?:%b)|%b" % (_NUMBERS, strings, _ONE_BYTE, binary, _SHORT_EXTENSIONS)
-    return re.compile(
-        b"(?s)" + b"%b*+(?:(%b++)|[\\xdc\\xde](..)|(?:%b)++|)" % (_ONE_BYTE, _SHORT_CONTAINERS, leaves) * _RUNS
-    )
