@@ -100,6 +100,8 @@ GROUPS: Final = (
             "integration/storage/test_disks.py::test_slow_disks_of_all_nodes_delay_only_writes",
             "integration/keys/test_memory_limits.py",
             "test_docs.py::test_the_examples_of_a_page_run[docs/tutorial/demo.md]",
+            "test_docs.py::test_the_examples_of_a_page_run[docs/how-to/operations.md]",
+            "contrib/gateway/test_gateway_sizes.py::test_a_block_of_25000_sets_commits_and_no_node_is_fenced",
         ),
     ),
     Group(BUILDS, BUILDS, ("docker", "test_packages.py")),
