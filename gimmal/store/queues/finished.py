@@ -72,15 +72,16 @@ class FinishedMessages:
         place, is_found = self._find(number)
         return self._tokens[place] if is_found else default
 
-    def put(self, number: int, token: int) -> None:
-        """Set the token of a message. One that is here already keeps its age."""
+    def put(self, number: int, token: int) -> bool:
+        """Set the token of a message, and return whether the message is new. Otherwise it keeps its age."""
         place, is_found = self._find(number)
         if is_found:
             self._tokens[place] = token
-            return
+            return False
         self._numbers.insert(place, number)
         self._tokens.insert(place, token)
         self._by_age += _NUMBER.pack(number)
+        return True
 
     def oldest(self) -> int:
         """Return the number that was added first. There must be one."""

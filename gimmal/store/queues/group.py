@@ -418,9 +418,8 @@ class Group:
         """Store the last token of a message that has ended: a late ack of an earlier delivery must be refused."""
         if self.finished is _NONE_FINISHED:
             self.finished = FinishedMessages()
-        if number not in self.finished:
+        if self.finished.put(number, token):
             self.footprint.pin(FINISHED_BYTES)
-        self.finished.put(number, token)
         if len(self.finished) > FINISHED_MAX:
             self._forget_token(self.finished.oldest())
 

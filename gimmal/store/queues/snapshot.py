@@ -526,10 +526,12 @@ class SnapshotReader:
     def _take_finished(self, item: Wire) -> None:
         _, numbers = item
         group = self._in_group()
+        count = len(group.finished) + len(numbers) // 2
+        _check(count <= FINISHED_MAX, "too many tokens")
         for number, token in zip(numbers[::2], numbers[1::2], strict=True):
-            _check(_is_number(number) and _is_natural(token) and number not in group.finished, "malformed token")
-            _check(len(group.finished) < FINISHED_MAX, "too many tokens")
+            _check(_is_number(number) and _is_natural(token), "malformed token")
             group.finish(number, token)
+        _check(len(group.finished) == count, "a message with two tokens")
 
     def _take_endings(self, item: Wire) -> None:
         _, index, at_ms, codes = item
