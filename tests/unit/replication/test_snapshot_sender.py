@@ -5,10 +5,10 @@ from math import inf
 
 import pytest
 
+from gimmal.replication.append_pipeline import RESEND_AFTER_S
 from gimmal.replication.leader_state import Progress
 from gimmal.replication.snapshot_transfer import (
     CHUNK_ITEMS,
-    RESEND_AFTER_S,
     IncomingSnapshot,
     OutgoingSnapshot,
     checksum,
@@ -78,6 +78,15 @@ def test_unacknowledged_chunks_are_sent_again_after_a_timeout(now: float) -> Non
     assert sending.resend(now) == []
     assert [chunk.index for chunk in sending.resend(again)] == [2, 3], "at the deadline, with any rounding"
     assert sending.next_deadline() > again
+
+
+def test_a_busy_follower_gets_few_copies_of_a_chunk() -> None:
+    sending = outgoing(engine_of(2))
+    sending.next_chunk(0.0)
+    assert sum(len(sending.resend(tenths / 10)) for tenths in range(20)) == 2
+    sending.on_ack(ack(1), 2.0)
+    sending.next_chunk(2.0)
+    assert sending.resend(2.5), "a chunk that is lost later does not wait for so long"
 
 
 def test_the_timeout_begins_when_a_chunk_is_sent() -> None:
