@@ -87,6 +87,32 @@ def test_a_follower_that_needs_seconds_for_a_large_transaction_gets_it_once() ->
     assert line.stream.next_deadline() < 12.0, "later Appends have the usual time"
 
 
+def test_a_follower_that_replies_in_bursts_gets_only_its_first_entries_twice() -> None:
+    line, copies = begun(), []
+    for second in range(20):
+        line.write()
+        appends = line.send(second)
+        line.stream.tick(second + 0.5)
+        appends += line.send(second + 0.5)
+        line.write()
+        for append in appends:
+            line.ack(append, second + 0.51)
+        line.ack(line.send(second + 0.51)[0], second + 0.52)
+        copies.append(len(appends))
+    assert copies == [2] + [1] * 19
+
+
+def test_a_lost_append_is_repeated_soon_again_after_a_follower_was_busy() -> None:
+    line = begun()
+    for sent_at_s, acknowledged_at_s in (0.0, 1.0), (20.0, 20.0):
+        line.write()
+        line.ack(line.send(sent_at_s)[0], acknowledged_at_s)
+    line.write()
+    line.send(20.0)
+    line.stream.tick(20.5)
+    assert line.send(20.5)
+
+
 # -- sending
 
 
