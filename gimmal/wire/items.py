@@ -31,7 +31,8 @@ _EXTENSIONS: Final = {0xC7: 1, 0xC8: 2, 0xC9: 4}
 _LISTS: Final = {0xDC: 2, 0xDD: 4}
 _MAPS: Final = {0xDE: 2, 0xDF: 4}
 _LENGTH_BYTES: Final = _STRINGS | _EXTENSIONS | _LISTS | _MAPS
-_LONGEST_FORM_ITEMS_MIN: Final = 16  # it is slow to read, and encoders do not use it for fewer items
+_LONG_FORM_MIN: Final = 16
+"""Long forms are slow to read. Encoders use none for a smaller length, so such an object counts as so many items."""
 
 
 def has_more_items(data: bytes, max_count: int, start: int = 0) -> bool:
@@ -69,10 +70,12 @@ def _count_items(data: bytes, position: int, max_count: int) -> int:
                 width = _LENGTH_BYTES[marker]
                 length, is_map = int.from_bytes(data[position : position + width], "big"), marker in _MAPS
                 position += width
-                if not is_map and marker not in _LISTS:
+                if is_map or marker in _LISTS:
+                    items += max(length, _LONG_FORM_MIN) if width == 4 else length
+                else:
                     position += length + (marker in _EXTENSIONS)
-                    continue
-                items += max(length, _LONGEST_FORM_ITEMS_MIN) if width == 4 else length
+                    items += _LONG_FORM_MIN if length < _LONG_FORM_MIN and width > 1 else 0
+                    length = 0  # no objects are inside
             if items > max_count:
                 return items
             unread += 2 * length if is_map else length
