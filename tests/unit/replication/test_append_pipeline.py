@@ -104,7 +104,7 @@ def test_a_follower_that_replies_in_bursts_gets_only_its_first_entries_twice() -
 
 def test_a_lost_append_is_repeated_soon_again_after_a_follower_was_busy() -> None:
     line = begun()
-    for sent_at_s, acknowledged_at_s in (0.0, 1.0), (20.0, 20.0):
+    for sent_at_s, acknowledged_at_s in (0.0, 1.0), *((second, second + 0.2) for second in range(1, 20)):
         line.write()
         line.ack(line.send(sent_at_s)[0], acknowledged_at_s)
     line.write()
