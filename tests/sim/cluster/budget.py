@@ -22,7 +22,7 @@
 - If a node bootstraps a second cluster, a first member that has not heard of the first one may join it. So a second
   cluster begins only if the majority holds without such members, although they might stay in the first one.
 - A second node may take the name of a single replica that is on a disk. The first node has to return with its data.
-  While partitions wait for that disk, it may be their only copy. So only the files of other machines are damaged then.
+  While partitions wait for that disk, it may be their only copy. So only other machines are damaged or lost then.
 
 `tests/sim/cluster/recovery` has the faults beyond this budget, each with the recovery that the documentation names.
 """
@@ -151,6 +151,8 @@ class Budget:
             return False
         if self.damaged not in (None, host) and not self._may_lose:
             return False  # a second disk
+        if self._world.checks.replicas.awaited and self._has_had_twin(host):
+            return False  # its disk has the only copy, although the table no longer names it
         keeps_data = self._may_lose or self._keeps_replicas_without(host)
         return self.may_crash(host) and self.may_retire(host) and keeps_data and self.may_leave(host.name)
 

@@ -468,3 +468,15 @@ def test_the_checks_see_replicas_in_the_turn_that_opens_them() -> None:
         world.start(host)
     world.run(15.0)
     assert world.hosts[0].replicas
+
+
+def test_the_disk_for_which_a_partition_waits_is_not_lost_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(replace(_calm(1), batches=0), start_node)
+    world, budget = simulation.world, simulation.operator._budget
+    world.run(5.0)
+    displaced, other, _ = world.hosts
+    monkeypatch.setattr(budget, "_has_had_twin", lambda host: host is displaced)
+    assert budget.may_lose(displaced)
+    world.checks.replicas.awaited.add(0)
+    assert not budget.may_lose(displaced)
+    assert budget.may_lose(other)
