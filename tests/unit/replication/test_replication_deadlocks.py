@@ -56,7 +56,7 @@ def test_snapshots_to_unreachable_nodes_do_not_keep_others_from_starting() -> No
     group.run(3.0)
     assert [group[name].snapshots_taken for name in "cde"] == [0, 0, 1]
     group.cuts = set()
-    group.run(2.0)  # the pause between two copies of a chunk has grown meanwhile
+    group.run(1.0)
     assert [group[name].snapshots_taken for name in "cde"] == [2, 2, 1]
 
 

@@ -83,7 +83,7 @@ def test_unacknowledged_chunks_are_sent_again_after_a_timeout(now: float) -> Non
 def test_a_busy_follower_gets_few_copies_of_a_chunk() -> None:
     sending = outgoing(engine_of(2))
     sending.next_chunk(0.0)
-    assert sum(len(sending.resend(tenths / 10)) for tenths in range(20)) == 2
+    assert sum(len(sending.resend(tenths / 10)) for tenths in range(20)) == 3
     sending.on_ack(ack(1), 2.0)
     sending.next_chunk(2.0)
     assert sending.resend(2.5), "a chunk that is lost later does not wait for so long"
