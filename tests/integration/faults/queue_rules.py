@@ -6,8 +6,8 @@ Their clients are threads of the test. They meet the faults of the nodes, and re
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any, Final, TypeVar
@@ -26,6 +26,8 @@ _WORK_S: Final = (0.0, 0.3)
 """The time of a handler in alternating phases: `rate` limits the first, and `max_in_flight` the second."""
 
 _CLOCK_ERROR_S: Final = 0.05
+_CLOCK_JUMP_S: Final = 0.5
+_QUIET_ATTEMPTS: Final = 3
 _OFTEN, _SELDOM = "often", "seldom"
 _EVERY_S: Final = {_OFTEN: 0.1, _SELDOM: 2.0}
 """A busy machine misses times of the first schedule also without faults."""
@@ -52,6 +54,8 @@ class RuleQueues:
         self._limits = LimitLedger(rate=_RATE, max_in_flight=_IN_FLIGHT, clock_error=_CLOCK_ERROR_S)
         self._schedules = {name: ScheduleLedger(every) for name, every in _EVERY_S.items()}
         self._retention = RetentionLedger(_RETAINED_COUNT)
+        self._wall_clock_offset_s = time.time() - time.monotonic()
+        self._clock_jumps = 0
         self._elements = count()
         self._last_id = ""
         self._violations: list[str] = []
@@ -71,12 +75,22 @@ class RuleQueues:
         for thread in self._threads:
             thread.start()
 
-    @contextmanager
-    def without_faults(self) -> Iterator[None]:
-        """Mark a period in which the cluster is healthy. A firing at its end may still meet the next fault."""
-        since = time.time()
-        yield
-        self._schedules[_SELDOM].available(since + 1.0, time.time() - 1.0)
+    def run_without_faults(self, duration_s: float) -> None:
+        """Wait while the cluster is healthy, and expect each time of the seldom schedule in that period.
+
+        A jump of the machine's clock is a fault, because the cluster's date follows it, and skips the times between.
+        The period then begins again. That includes a jump before it, because the date follows with a delay.
+        """
+        for _ in range(_QUIET_ATTEMPTS):
+            since, offset_before_s = time.time(), self._wall_clock_offset_s
+            time.sleep(duration_s)
+            self._wall_clock_offset_s = time.time() - time.monotonic()
+            if abs(self._wall_clock_offset_s - offset_before_s) < _CLOCK_JUMP_S:
+                # A firing at the end may still meet the next fault.
+                self._schedules[_SELDOM].available(since + 1.0, since + duration_s - 1.0)
+                return
+            self._clock_jumps += 1
+        self._violations.append(f"the schedule was not checked: the clock jumped in {_QUIET_ATTEMPTS} periods in a row")
 
     def stop(self, report: Callable[[str], None]) -> list[str]:
         """End the clients when the faults have ended, check the ledgers, and return the violations."""
@@ -94,6 +108,8 @@ class RuleQueues:
         report(f"limited: {limits.delivered:,} deliveries at up to {_RATE} a second, {limits.most_held} at a time")
         for name, one in schedules.items():
             report(f"scheduled every {_EVERY_S[name]:g} s: {one.fired:,} times fired, {one.skipped:,} skipped")
+        if self._clock_jumps:
+            report(f"quiet periods that began again because the machine's clock jumped: {self._clock_jumps}")
         report(f"retained: {retention.messages:,} messages, {retention.replayed:,} in {retention.replays} replays")
         checks = [limits.raise_if_wrong, retention.raise_if_wrong, *(one.raise_if_wrong for one in schedules.values())]
         for check in checks:

@@ -124,8 +124,7 @@ def inject_faults(
 def run_without_node_faults(nemesis: Nemesis, rules: RuleQueues) -> None:
     """Wait for recovery, and inject no node faults for 18 s."""
     nemesis.wait_until_healthy()
-    with rules.without_faults():
-        time.sleep(QUIET_S)
+    rules.run_without_faults(QUIET_S)
 
 
 def describe_stats(queue: gimmal.Queue) -> str:
