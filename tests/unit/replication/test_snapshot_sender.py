@@ -89,6 +89,15 @@ def test_a_busy_follower_gets_few_copies_of_a_chunk() -> None:
     assert sending.resend(2.5), "a chunk that is lost later does not wait for so long"
 
 
+def test_a_follower_that_is_back_gets_a_lost_chunk_as_soon_as_a_new_follower() -> None:
+    returned, new = outgoing(engine_of(2)), outgoing(engine_of(2))
+    returned.next_chunk(0.0)
+    assert returned.resend(1.0)
+    returned.resume(5.0)
+    new.next_chunk(5.0)
+    assert returned.next_deadline() == new.next_deadline()
+
+
 def test_the_timeout_begins_when_a_chunk_is_sent() -> None:
     sending = outgoing(engine_of(2))
     sending.next_chunk(1.0)
