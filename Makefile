@@ -83,7 +83,7 @@ down: ## stop that cluster, and remove its containers, volumes and network
 	@$(COMPOSE) --profile redis down --volumes --remove-orphans
 
 # tests/tiers.py decides which tests these two targets run.
-test: $(VENV)/.dev $(PACKAGE) ## run the tests for each commit, in two minutes (ARGS="-k queue" selects tests)
+test: $(VENV)/.dev $(PACKAGE) ## run the tests for each commit, in two to four minutes (ARGS="-k queue" selects tests)
 ifdef TESTS
 	@$(RUN) -m pytest $(TESTS) -m "not slow" -v $(ARGS)
 else

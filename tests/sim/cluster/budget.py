@@ -152,7 +152,7 @@ class Budget:
         if self.damaged not in (None, host) and not self._may_lose:
             return False  # a second disk
         if self._world.checks.replicas.awaited and self._has_had_twin(host):
-            return False  # its disk has the only copy, although the table no longer names it
+            return False  # its disk may have the only copy, although the table no longer names it
         keeps_data = self._may_lose or self._keeps_replicas_without(host)
         return self.may_crash(host) and self.may_retire(host) and keeps_data and self.may_leave(host.name)
 
