@@ -16,12 +16,12 @@ from gimmal.cluster.meta import commands
 from gimmal.cluster.table import ALIVE, COMPLETE, PartitionRow, Table
 from gimmal.wire.messages import AdminRequest
 from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.budget import Budget, complete_names
 from tests.sim.cluster.checks.liveness import members
 from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.node_subject import COPIES
 
 if TYPE_CHECKING:
-    from tests.sim.cluster.budget import Budget
     from tests.sim.cluster.plan import Plan
     from tests.sim.cluster.world import World
 
@@ -33,7 +33,7 @@ _LOST_SOON_S: Final = 10.0
 class Operator:
     """The operator of one schedule."""
 
-    def __init__(self, world: "World", plan: "Plan", budget: "Budget") -> None:
+    def __init__(self, world: "World", plan: "Plan", budget: Budget) -> None:
         self._world = world
         self._plan = plan
         self._budget = budget
@@ -149,9 +149,17 @@ class Operator:
             names = [host.name for host in self._world.hosts if host.name in row.assigned and self._is_running(host)]
             returned = {replica.name: replica.end for replica in row.returned if replica.name in names}
             is_waiting = any(member.name in remaining for member in row.eligible) or (returned and not row.eligible)
-            if row.leader is None and names and not is_waiting and number not in self._world.checks.replicas.awaited:
+            if row.leader is None and names and not is_waiting and not self._awaits_displaced(number, row):
                 self._expect_no_loss(number, row, names)
                 self._send((commands.UNSAFE_ELECT, number, max(returned, key=returned.__getitem__, default=names[0])))
+
+    def _awaits_displaced(self, number: int, row: PartitionRow) -> bool:
+        """Return whether the last complete replica of a partition is on the disk of a node that has lost its name.
+
+        The operator brings that node back instead of accepting a loss, as docs/how-to/recovery.md says.
+        """
+        remaining = {host.name for host in self._world.hosts if not host.retired}
+        return number in self._world.checks.replicas.on_displaced_disk and remaining.isdisjoint(complete_names(row))
 
     def _replace_lost_seeds(self) -> None:
         """Restart each empty node that cannot find its cluster with live seeds: docs/explanation/bootstrap.md."""
@@ -206,7 +214,7 @@ class Operator:
         choices = []
         for number, row in enumerate(table.partitions):
             ends = {host.name: _end_of(host, number) for host in hosts if host.name in row.assigned}
-            if row.leader is None and row.returned and ends:
+            if row.leader is None and row.returned and ends and not self._awaits_displaced(number, row):
                 self._expect_no_loss(number, row, ends)
                 choices.append((number, tuple(name for name, end in ends.items() if end == max(ends.values()))))
         if choices:

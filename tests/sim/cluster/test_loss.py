@@ -480,3 +480,37 @@ def test_the_disk_for_which_a_partition_waits_is_not_lost_for_good(monkeypatch: 
     world.checks.replicas.awaited.add(0)
     assert not budget.may_lose(displaced)
     assert budget.may_lose(other)
+
+
+@pytest.mark.slow
+def test_a_displaced_replica_keeps_the_data_if_the_other_complete_one_is_lost_for_good() -> None:
+    machines = tuple(Machine(f"n{n}", 0.1, 5, is_durable=True, zone="", stores_replicas=True) for n in range(1, 6))
+    simulation = Simulation(replace(_calm(1), machines=machines, batches=60, lost_after_s=300.0), start_node)
+    world = simulation.world
+
+    def begin() -> None:
+        table = world.checks.tables.newest(HOME)
+        assert table is not None
+        lagging, displaced, lost = (host for host in world.hosts if host.name in table.partitions[0].replicas)
+        world.kill(lagging)
+        for host in displaced, lost:
+            world.plan(9.0, partial(world.kill, host))
+        world.plan(9.1, partial(world.start, lagging))
+        world.plan(9.1, partial(simulation.intruders._impersonate, displaced, (lagging.address,)))
+        world.plan(15.0, partial(world.start, lost))
+        world.plan(18.0, partial(lose, lost))
+        world.plan(24.0, partial(world.start, displaced))
+
+    def lose(host: Host) -> None:
+        table = world.checks.tables.newest(HOME)
+        assert table is not None
+        assert [replica.name for replica in table.partitions[0].returned] == [host.name]
+        assert table.partitions[0].leader is None
+        world.kill(host)
+        host.retired = True
+        simulation.operator._give_up(host.name)
+        simulation.operator._elect_replicas()
+
+    world.plan(5.0, begin)
+    simulation.run()
+    assert 0 in simulation.operator.recovered_without_loss
