@@ -122,7 +122,7 @@ class _Pop:
         command: Command = lists.POP, self._key, count, self._is_right
         if (reply := (yield from self._write(command))) is None:
             self._raise_interrupt()
-            advisory_lock = AdvisoryLock()
+            advisory_lock = AdvisoryLock(clock=time.monotonic)
             advisory_lock.include([self._commands.part(command)])
             if (reply := (yield from advisory_lock.released_after(self._take(count, advisory_lock)))) is None:
                 return False
@@ -230,7 +230,7 @@ def mover(
 def _move(
     commands: Commands, decode: Decode, source: Key, *, to_key: bytes, from_right: bool, to_right: bool, cache: bool
 ) -> Flow[list[Any]]:
-    from_key, advisory_lock = encode_key(source), AdvisoryLock(_id_of_a_move)
+    from_key, advisory_lock = encode_key(source), AdvisoryLock(_id_of_a_move, clock=time.monotonic)
     at_once = lists.MOVE, from_key, to_key, from_right, to_right
     single = commands.one(as_cache(at_once) if cache else at_once)
 

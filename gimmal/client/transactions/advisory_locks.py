@@ -6,6 +6,7 @@ A first attempt waits for nothing. If it meets a lock or loses a conflict, the n
 other writers then wait for it. A RESERVE is no write, so any number of them can wait without filling a write session.
 """
 
+import math
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final, TypeVar
@@ -46,18 +47,29 @@ def with_ack_mark(secret: bytes) -> bytes:
 
 
 class AdvisoryLock:
-    """What the attempts of one operation have needed so far, and where it is reserved now."""
+    """What the attempts of one operation have needed so far, and where it is reserved now.
 
-    def __init__(self, new_id: Callable[[], bytes] = random_id) -> None:
+    An operation that may run without a deadline passes a monotonic `clock`, in seconds. Its retries then end one
+    timeout after it has first queued. Otherwise it would queue again and again for as long as a key stays locked.
+    """
+
+    def __init__(self, new_id: Callable[[], bytes] = random_id, *, clock: Callable[[], float] | None = None) -> None:
         self.token = b""  # while it is held; a transaction whose id begins with it may write the reserved keys
         self.is_refused = False  # whether the feature level or a permission has prevented it
         self.attempt_s = 0.0  # how long the last attempt took; a shorter turn would end before the commit
         self._new_id = new_id
+        self._clock = clock
+        self._first_wait: tuple[float, Call[bool]] | None = None  # its start and its call; only with a clock
         self._needed: dict[tuple[int, Command], None] = {}  # one step for each lock
         self._size_bytes = 0
         self._has_ack = False
         self._turns = 0
         self._releases: dict[int, Command] = {}  # for each partition in which it may be held
+
+    @property
+    def ends_retries(self) -> bool:
+        """Whether `take` has to come before each retry, because nothing else gives the operation a timeout."""
+        return self._clock is not None
 
     def include(self, steps: Iterable[tuple[int, Command]]) -> None:
         """Let each later `take` reserve the locks of these steps too, up to the size of a transaction."""
@@ -70,7 +82,14 @@ class AdvisoryLock:
                         self._needed[partition, locking] = None
 
     def take(self) -> Flow[None]:
-        """Wait for a turn. An attempt is also correct without one, so a failure raises no error."""
+        """Wait for a turn. An attempt is also correct without one, so a failure raises no error.
+
+        Raises:
+            OperationTimeout: there is a `clock`, and the earlier waits and attempts have used up the timeout.
+        """
+        if self._left_s() <= 0:
+            text = "no attempt succeeded in time, because keys are contended or nodes are slow; nothing was applied"
+            raise OperationTimeout(text, maybe_applied=False)
         if self.is_refused:
             return
         try:
@@ -92,12 +111,22 @@ class AdvisoryLock:
         wanted_ms = max(_FIRST_HOLD_MS << min((self._turns + 1) // 2, 8), int(2 * 1000 * self.attempt_s))
         hold_ms = min(wanted_ms, limits.TRANSACTION_HOLD_MS_MAX)
         for partition, steps in sorted(steps_by_partition.items()):
+            if (left_s := self._left_s()) <= 0:
+                return False
             self._releases[partition] = self._command(steps[:1], 0)
             call = Call([(partition, self._command(steps, hold_ms))], all)
-            call.spare_share = _SPARE_SHARE
+            call.spare_share, call.max_timeout_s = _SPARE_SHARE, left_s
+            if self._clock is not None and self._first_wait is None:
+                self._first_wait = self._clock(), call
             if not (yield call):
                 return False
         return True
+
+    def _left_s(self) -> float:
+        if self._clock is None or self._first_wait is None:
+            return math.inf
+        started_at, call = self._first_wait
+        return started_at + call.timeout - self._clock()
 
     def release(self, *, committed: Collection[int] = ()) -> Flow[None]:
         """End the turn or leave the line, without waiting for replies. A commit ends it in its own partitions."""

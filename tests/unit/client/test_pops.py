@@ -10,13 +10,16 @@ from typing import Any
 import pytest
 
 from gimmal.client import pops
-from gimmal.errors import ClientClosed, OperationTimeout, OutOfMemory, TypeMismatch, WrongType
+from gimmal.client.core.calls import Call
+from gimmal.client.transactions import commit
+from gimmal.errors import ClientClosed, OperationTimeout, OutOfMemory, Overloaded, TypeMismatch, WrongType
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.watches import WAKES_ALL_AFTER_S
 from gimmal.store import lists
 from gimmal.store.keys import WATCH_LIST
 from gimmal.store.members import RANGE
 from gimmal.store.memory.growth import frees_or_keeps
+from gimmal.store.transactions.commands import ID_BYTES, prepare_command
 from gimmal.wire import limits
 from gimmal.wire.messages import Message, Reply
 from tests.harness.cluster.awaited import SimulatedClient, Task, finish, run
@@ -96,6 +99,43 @@ def test_the_end_of_the_wait_does_not_end_a_pop_in_progress(world: QueueWorld, d
     run(world, db.rpush("k", 1))
     world.fate = delaying(lists.POP, 0.2)
     assert run(world, db.blpop("k", 0.05)) == ("k", 1)
+
+
+@pytest.mark.parametrize("locked", [0, 1], ids=["source", "destination"])
+@pytest.mark.parametrize("partitions", [(0, 3), (3, 0)], ids=str)
+def test_a_move_ends_with_its_timeout_while_a_list_stays_locked(
+    world: QueueWorld, db: SimulatedClient, partitions: tuple[int, int], locked: int
+) -> None:
+    """A prepared transaction keeps its locks until its deadline, and then for as long as its coordinator is down."""
+    source, destination = keys = keys_in(world, *partitions)
+    run(world, db.rpush(source, "a"))
+    steps = (lists.push_command(keys[locked].encode(), [b"\0"], is_right=True),)
+    prepare = prepare_command(bytes(ID_BYTES), steps, coordinator=1, hold_ms=1_300, may_wait=False)
+    RunningFlow(db.client, (call for call in [Call([(partitions[locked], prepare)], list)]), 5.0, 0.0)
+    world.run(0.1)
+    attempt = pops.mover(world.commands, pops.decoder(db._values), destination, "LEFT", "RIGHT")
+    moving = RunningFlow(db.client, attempt(source), 0.5, math.inf)
+    waiting = RunningFlow(db.client, pops.when_ready(world.commands, [source], attempt, math.inf), 0.5, math.inf)
+    world.run(0.6)
+    assert moving.is_done
+    assert isinstance(moving.error(), OperationTimeout | Overloaded)
+    world.run(2.0)  # if its COMMIT has had no reply, its own PREPARE has to expire too
+    assert waiting.result() == (source, ["a"]), "a move that may wait for ever outlasts the lock"
+    assert [run(world, db.lrange(key, 0, -1)) for key in keys] == [[], ["a"]]
+
+
+def test_a_move_ends_with_its_timeout_if_each_commit_is_too_late(
+    world: QueueWorld, db: SimulatedClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, destination = keys_in(world, 0, 3)
+    run(world, db.rpush(source, "a"))
+    monkeypatch.setattr(commit, "deadline_of", lambda votes: 0)
+    attempt = pops.mover(world.commands, pops.decoder(db._values), destination, "LEFT", "RIGHT")
+    moving = RunningFlow(db.client, attempt(source), 0.1, math.inf)
+    world.run(0.2)
+    assert moving.is_done
+    assert "TOO_LATE" in str(moving.error())
+    assert run(world, db.lrange(source, 0, -1)) == ["a"]
 
 
 @pytest.mark.parametrize("items", [["a"], ["a", "b", "c"], [LARGE, "b"]], ids=len)
