@@ -15,11 +15,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.budget import Budget, complete_names
 from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.host import FOREIGN, HOME, Host, Settings
 
 if TYPE_CHECKING:
-    from tests.sim.cluster.budget import Budget
     from tests.sim.cluster.plan import Plan
     from tests.sim.cluster.world import World
 
@@ -33,7 +33,7 @@ _ORIGINAL_RETURNS_AFTER_S = 8.0
 class Intruders:
     """The impostors and foreign nodes of one schedule."""
 
-    def __init__(self, world: "World", plan: "Plan", budget: "Budget") -> None:
+    def __init__(self, world: "World", plan: "Plan", budget: Budget) -> None:
         self._world = world
         self._plan = plan
         self._budget = budget
@@ -121,6 +121,22 @@ class Intruders:
         self._world.counts[count] += 1
         self._world.attach(host)
         self._world.start(host)
+
+    def has_replaced_only_copy(self, partition: int) -> bool:
+        """Return whether the impostor has taken the name of a node that has a partition's only replica, in memory.
+
+        The cluster cannot tell that from a restart of the node, so it reports a loss. The budget prevents this only
+        after the bootstrap, when it knows where the replicas are.
+        """
+        before = self._world.checks.tables.newest(HOME)  # the checks call this before they record the table of the loss
+        if before is None or not self.has_preceded_bootstrap:
+            return False
+        hosts, row = self._world.hosts, before.partitions[partition]
+        impostors = {host.uuid for host in hosts if host.is_impostor}
+        taken = {node.name for host in hosts if host.table for node in host.table.nodes if node.uuid in impostors}
+        in_memory = {host.uuid for host in hosts if not host.is_impostor and host.stored_log is None}
+        replaced = [node.name for node in before.nodes if node.name in taken and node.uuid in in_memory]
+        return any([name] == list(row.replicas) == complete_names(row) for name in replaced)
 
     def remove_duplicates(self) -> None:
         """Stop one of two processes with one name, usually the unregistered one, if the cluster keeps its quorum."""

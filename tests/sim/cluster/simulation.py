@@ -147,7 +147,7 @@ class Simulation:
     def _on_lost(self, partition: int) -> None:
         if partition in self.operator.recovered_without_loss:
             return  # the numbers of its entries start anew, and the results of clients are still checked
-        if not self.plan.may_lose:
+        if not (self.plan.may_lose or self.intruders.has_replaced_only_copy(partition)):
             raise Violation("nothing is lost", f"partition {partition} has lost all in-sync replicas")
         self._allow_loss(partition)
 

@@ -514,3 +514,23 @@ def test_a_displaced_replica_keeps_the_data_if_the_other_complete_one_is_lost_fo
     world.plan(5.0, begin)
     simulation.run()
     assert 0 in simulation.operator.recovered_without_loss
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_disks", [False, True])
+def test_an_early_impostor_excuses_only_the_loss_of_single_replicas_in_memory(has_disks: bool) -> None:
+    machines = tuple(replace(one, is_durable=has_disks, stores_replicas=has_disks) for one in _calm(1).machines)
+    simulation = Simulation(replace(_calm(1), machines=machines, batches=0), start_node)
+    world, intruders = simulation.world, simulation.intruders
+    world.plan(1.0, lambda: simulation.operator.set_replication_factor(1))
+    world.run(10.0)
+    victim = world.hosts[0]
+    single = simulation.budget.single_replicas(victim)
+    assert single
+    world.kill(victim)
+    intruders._impersonate(victim, simulation.plan.seeds)
+    intruders.has_preceded_bootstrap = True
+    assert not any(map(intruders.has_replaced_only_copy, range(PARTITIONS))), "it has not registered yet"
+    world.run(14.0)
+    assert world.counts["partitions_lost"] == (0 if has_disks else len(single))
+    assert not any(map(intruders.has_replaced_only_copy, range(PARTITIONS))), "a later loss has another cause"
