@@ -7,7 +7,7 @@ and count the loss; those of a client that says that it ends are redelivered wit
 
 A new leader knows from the replicated state which clients have messages in flight, and gives them another 5 s. If they
 remain silent, their messages are redelivered without a failure, as the failover may have been the cause. After a
-planned leadership transfer, the silence that the old leader has observed counts (`silences`, `on_last_seen`).
+planned transfer of up to 1 s, the silence that the old leader has observed counts (`silences`, `on_last_seen`).
 
 A new leader does not wait that long for a client of which it knows more:
 
@@ -42,6 +42,9 @@ _KEEPS_ENDS_S: Final = 10.0
 
 _NOTICED_WITHIN_S: Final = RECONNECT_S + 1.5
 """A leader that still writes this long after a follower saw a connection end has not lost that client."""
+
+_TRANSFER_S: Final = 1.0
+"""Older `silences` may be from a failed transfer, after which their sender has got more keepalives."""
 
 _GRACE_INTERVAL_S: Final = 0.25
 _GRACE_CHECKS: Final = 6
@@ -219,8 +222,10 @@ class ConsumerLiveness:
             since_s = {
                 client: max(over_s, last_seen.at_s - silent_ms / 1000) for client, silent_ms in last_seen.silences
             }
+        # An older report of another leader still shows when a client has lived, but not that it is silent since then.
+        is_current = last_seen is not None and (epoch == last_seen.epoch or now_s < last_seen.at_s + _TRANSFER_S)
         for client, shard in self._consumers_of(partition):
-            watch = _Watch(since_s.get(client, now_s), now_s)
+            watch = _Watch(since_s.get(client, now_s) if is_current else now_s, now_s)
             if has_ended(client):
                 watch = _lost_at(now_s, is_counted=not has_closed(client))
             elif (end := self._end_of(client, since_s.get(client, -math.inf), written_at_s, now_s)) is not None:

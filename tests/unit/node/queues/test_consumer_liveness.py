@@ -90,6 +90,31 @@ def test_last_seen_times_are_valid_only_for_the_next_epoch_and_a_short_time(
     assert [at_s for at_s, *_ in lost_consumers(liveness, until_s=12.0)] == [led_at_s + 5.0]
 
 
+@pytest.mark.parametrize("led_at_s", [2.0, 4.5])
+def test_the_time_since_a_failed_transfer_is_no_silence(led_at_s: float, led: dict[int, Any]) -> None:
+    """The old leader has continued in its epoch, and has got the keepalives."""
+    liveness = ConsumerLiveness(led)
+    liveness.on_last_seen(1, 7, ((ANNA, 750),), 0.0)
+    liveness.on_led(1, 8, led_at_s)
+    assert [at_s for at_s, *_ in lost_consumers(liveness, until_s=12.0)] == [led_at_s + limits.CLIENT_SILENCE_S]
+
+
+def test_a_leader_whose_transfer_fails_late_continues_its_own_timeouts(led: dict[int, Any]) -> None:
+    liveness = ConsumerLiveness(led)
+    liveness.on_last_seen(1, 7, ((ANNA, 1_000),), 0.0)
+    liveness.on_led(1, 7, 2.0)
+    assert lost_consumers(liveness, until_s=9.0) == [(4.0, ANNA, False, [1])]
+
+
+def test_a_slow_transfer_still_shows_that_a_client_has_outlived_its_connection(led: dict[int, Any]) -> None:
+    liveness = ConsumerLiveness(led)
+    liveness.on_keepalive(ANNA, 0.0, b"connection")
+    liveness.on_connection_ended(b"connection", 0.0)
+    liveness.on_last_seen(1, 7, ((ANNA, 0),), 2.0)
+    liveness.on_led(1, 8, 3.5, unwritten_s=10.0)
+    assert lost_consumers(liveness, until_s=9.0) == [(8.5, ANNA, False, [1])]
+
+
 @pytest.mark.parametrize("told_at_s", [0.0, 0.25], ids=["after", "before"])
 def test_a_keepalive_to_the_next_leader_overrides_an_older_last_seen_time(
     told_at_s: float, led: dict[int, Any]
