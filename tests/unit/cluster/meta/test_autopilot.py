@@ -320,6 +320,15 @@ def test_five_voters_give_up_a_lost_voter_before_a_drained_one() -> None:
     assert group.steps() == ["a/1 b/1 d/1", "a/1 b/1 d/1+e/2", "a/1 b/1 e/2"]
 
 
+def test_five_voters_give_up_a_voter_that_was_just_fenced_before_a_drained_one() -> None:
+    """Otherwise one of the four voters on the way is down, and an unnoticed failure of another ends the majority."""
+    group = Group("abcde", "abcde", FIRST_LEVEL)
+    group.meta.fence("e")
+    group.silent = {"e/1"}
+    group.drain("d")
+    assert group.steps(0.0) == ["a/1 b/1 c/1 d/1", "a/1 b/1 c/1"]
+
+
 def test_a_drained_voter_does_not_leave_four_voters_of_which_one_has_just_failed() -> None:
     group = Group("abcde", "abcde")
     group.drain("d")
