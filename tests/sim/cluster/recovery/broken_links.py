@@ -50,8 +50,10 @@ def check_broken_links(
     world.note(f"links stay broken: {[(one.name, other.name) for one, other in broken]}")
     faults.cut(both_ways(broken), (_SETTLING_PROBES + 3) * _PROBE_S)
     busy = rng.sample(range(PARTITIONS), PARTITIONS // 2)  # in the others, each follower still has all entries
+    idle_ends = {number: _log_end(world, number) for number in range(PARTITIONS) if number not in busy}
     wait_s = 0.0
     for _ in range(_SETTLING_PROBES):
+        idle_ends = {number: end for number, end in idle_ends.items() if _log_end(world, number) == end}
         _probe(world, workload, busy)
         wait_s = max(wait_s, slow_wait_s())
     if wait_s:
@@ -60,18 +62,35 @@ def check_broken_links(
         faults.cut(both_ways(broken), (probes + 3) * _PROBE_S)
         for _ in range(probes):
             _probe(world, workload, busy)
-    version = _table(world).version
-    _probe(world, workload, busy)
     names = {frozenset((one.name, other.name)) for one, other in broken}
-    stalled = sum(not _can_commit(row, names) for row in _table(world).partitions)
-    if (changes := _table(world).version - version) > _TABLE_CHANGES_MAX + stalled * _CHANGES_PER_STALLED:
-        raise Violation("the table comes to rest", f"{changes} changes in {_PROBE_S} s")
+    while changes := _excessive_changes(world, workload, busy, names):
+        # An idle partition reacts only at its first entry, for example when a key expires. Each may do that once.
+        woken = [number for number, end in idle_ends.items() if _log_end(world, number) != end]
+        if not woken:
+            raise Violation("the table comes to rest", f"{changes} changes in {_PROBE_S} s")
+        idle_ends = {number: end for number, end in idle_ends.items() if number not in woken}
+        faults.cut(both_ways(broken), (_SETTLING_PROBES + 3) * _PROBE_S)
+        for _ in range(_SETTLING_PROBES):
+            _probe(world, workload, busy)
     _probe(world, workload, range(PARTITIONS))  # a leader notices a broken link when it has entries to send
     operations, table = _probe(world, workload, range(PARTITIONS)), _table(world)
     for operation in operations:
         row = table.partitions[partition_of(operation.key)]
         if operation.outcome != DONE and _can_commit(row, names):
             raise Violation("partitions survive broken links", f"{operation}: {row}")
+
+
+def _excessive_changes(world: "World", workload: "Workload", busy: list[int], broken: set[frozenset[str]]) -> int:
+    """Return how often the table changes during one probe, or 0 if that counts as being at rest."""
+    version = _table(world).version
+    _probe(world, workload, busy)
+    stalled = sum(not _can_commit(row, broken) for row in _table(world).partitions)
+    changes = _table(world).version - version
+    return changes if changes > _TABLE_CHANGES_MAX + stalled * _CHANGES_PER_STALLED else 0
+
+
+def _log_end(world: "World", partition: int) -> int:
+    return max((host.replicas[partition].last for host in members(world) if partition in host.replicas), default=0)
 
 
 def _probe(world: "World", workload: "Workload", partitions: Iterable[int]) -> list[Operation]:
