@@ -197,7 +197,11 @@ class NodeLifecycle:
         """Return whether this node looks for the leader of its cluster's meta group, and knows none."""
         if not self.cluster or self.meta_client.leader(now):
             return False
-        return self.loaded_percent is None if self._meta.role == "none" else not self._meta.leader
+        role = self._meta.role
+        if role != "none" and not self._meta.leader:
+            return True
+        # A learner has no election timeout, so Raft names its last leader for ever.
+        return role in ("none", "learner") and self.loaded_percent is None
 
     def voters(self) -> tuple[str, ...]:
         """Return the voters by the newest source. After a restart, the table is only that of the journal's snapshot."""

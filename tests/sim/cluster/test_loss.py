@@ -8,6 +8,7 @@ import pytest
 
 from gimmal.client.commands import encode_key
 from gimmal.cluster.meta.commands import ALTER_ISR
+from gimmal.cluster.table import ALIVE
 from gimmal.replication.leader_state import LeaderState
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.checks.liveness import have_lost_each_other
@@ -534,3 +535,21 @@ def test_an_early_impostor_excuses_only_the_loss_of_single_replicas_in_memory(ha
     world.run(14.0)
     assert world.counts["partitions_lost"] == (0 if has_disks else len(single))
     assert not any(map(intruders.has_replaced_only_copy, range(PARTITIONS))), "a later loss has another cause"
+
+
+def test_a_learner_finds_the_only_voter_at_its_new_address() -> None:
+    """Two nodes have one voter. While a third one is fenced, the second is a learner that cannot be promoted alone."""
+    first = Machine("n1", 0.1, expect=1, is_durable=True, zone="", stores_replicas=True)
+    machines = first, replace(first, name="n2", expect=0), replace(first, name="n3", expect=0, starts_at=8.0)
+    world = Simulation(replace(_calm(1), machines=machines, batches=0), start_node).world
+    voter, fenced, learner = world.hosts
+    world.run(5.0)
+    world.kill(fenced)
+    world.run(10.0)
+    assert learner.voter in learner.learners
+    world.kill(voter)
+    world.readdress({voter.address: kinds.address_of("n1-new")})
+    world.start(voter)
+    world.run(25.0)
+    assert voter.table is not None
+    assert [row.name for row in voter.table.nodes if row.status == ALIVE] == ["n1", "n3"]
