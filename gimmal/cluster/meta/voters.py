@@ -61,8 +61,9 @@ class Voters:
         wanted = self._wanted(voters, table, now)
         leaving = [voter for voter in voters if self._has_to_leave(row_by_voter.get(voter), now)]
         staying = [voter for voter in voters if voter not in leaving and _is_alive(row_by_voter.get(voter))]
-        if len(voters) > wanted and len(staying) == wanted:  # a surplus voter need not have been fenced for long
-            leaving = [voter for voter in voters if voter not in staying]
+        # A surplus voter need not have been fenced for long. But three voters wait for it before they become one.
+        if len(staying) == wanted and (wanted > 1 or len(voters) == 2):
+            leaving += [voter for voter in voters if voter not in (*staying, *leaving)]  # last, because it may return
         if len(voters) > wanted and (leaving or len(staying) > wanted):
             others = sorted(_without(leaving, raft.me), key=lambda voter: self._replies(raft, voter, now))
             if not others and len(staying) > wanted:

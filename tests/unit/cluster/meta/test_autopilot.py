@@ -329,6 +329,14 @@ def test_five_voters_give_up_a_voter_that_was_just_fenced_before_a_drained_one()
     assert group.steps(0.0) == ["a/1 b/1 c/1 d/1", "a/1 b/1 c/1"]
 
 
+def test_three_voters_wait_for_one_that_was_just_fenced_before_they_become_one() -> None:
+    group = Group("abc", "abc")
+    group.meta.fence("b")
+    group.silent = {"b/1"}
+    group.drain("c")
+    assert group.steps(0.0) == ["a/1 b/1 c/1"]
+
+
 def test_a_drained_voter_does_not_leave_four_voters_of_which_one_has_just_failed() -> None:
     group = Group("abcde", "abcde")
     group.drain("d")
