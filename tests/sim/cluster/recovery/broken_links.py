@@ -48,45 +48,45 @@ def check_broken_links(
     broken = _draw_links(hosts, rng)
     world.counts["broken_link_phases"] += 1
     world.note(f"links stay broken: {[(one.name, other.name) for one, other in broken]}")
-    faults.cut(both_ways(broken), (_SETTLING_PROBES + 3) * _PROBE_S)
+    names = {frozenset((one.name, other.name)) for one, other in broken}
     busy = rng.sample(range(PARTITIONS), PARTITIONS // 2)  # in the others, each follower still has all entries
     idle_ends = {number: _log_end(world, number) for number in range(PARTITIONS) if number not in busy}
-    wait_s = 0.0
-    for _ in range(_SETTLING_PROBES):
-        idle_ends = {number: end for number, end in idle_ends.items() if _log_end(world, number) == end}
-        _probe(world, workload, busy)
-        wait_s = max(wait_s, slow_wait_s())
-    if wait_s:
-        # One more dropout can make a node count as slow. The cluster reacts again when it returns, but only once.
-        probes = ceil(wait_s / _PROBE_S) + _SETTLING_PROBES
+
+    def woken() -> list[int]:
+        return [number for number, end in idle_ends.items() if _log_end(world, number) != end]
+
+    def settle(probes: int) -> float:
+        """Keep the links broken for these probes and three more. Return the longest wait of a slow node."""
         faults.cut(both_ways(broken), (probes + 3) * _PROBE_S)
+        wait_s = 0.0
         for _ in range(probes):
+            for number in woken():
+                del idle_ends[number]
             _probe(world, workload, busy)
-    names = {frozenset((one.name, other.name)) for one, other in broken}
-    while changes := _excessive_changes(world, workload, busy, names):
-        # An idle partition reacts only at its first entry, for example when a key expires. Each may do that once.
-        woken = [number for number, end in idle_ends.items() if _log_end(world, number) != end]
-        if not woken:
+            wait_s = max(wait_s, slow_wait_s())
+        return wait_s
+
+    while True:
+        if wait_s := settle(_SETTLING_PROBES):
+            # One more dropout can make a node count as slow. The cluster reacts again when it returns, but only once.
+            settle(ceil(wait_s / _PROBE_S) + _SETTLING_PROBES)
+        before = _table(world)
+        _probe(world, workload, busy)
+        after = _table(world)
+        stalled = sum(not _can_commit(row, names) for row in after.partitions)
+        changes, allowed = after.version - before.version, _TABLE_CHANGES_MAX + stalled * _CHANGES_PER_STALLED
+        if changes <= allowed:
+            break
+        # An idle partition reacts only at its first entry, for example when a key expires. Then this measures again.
+        reactions = sum(after.partitions[number].version - before.partitions[number].version for number in woken())
+        if changes - reactions > allowed:
             raise Violation("the table comes to rest", f"{changes} changes in {_PROBE_S} s")
-        idle_ends = {number: end for number, end in idle_ends.items() if number not in woken}
-        faults.cut(both_ways(broken), (_SETTLING_PROBES + 3) * _PROBE_S)
-        for _ in range(_SETTLING_PROBES):
-            _probe(world, workload, busy)
     _probe(world, workload, range(PARTITIONS))  # a leader notices a broken link when it has entries to send
     operations, table = _probe(world, workload, range(PARTITIONS)), _table(world)
     for operation in operations:
         row = table.partitions[partition_of(operation.key)]
         if operation.outcome != DONE and _can_commit(row, names):
             raise Violation("partitions survive broken links", f"{operation}: {row}")
-
-
-def _excessive_changes(world: "World", workload: "Workload", busy: list[int], broken: set[frozenset[str]]) -> int:
-    """Return how often the table changes during one probe, or 0 if that counts as being at rest."""
-    version = _table(world).version
-    _probe(world, workload, busy)
-    stalled = sum(not _can_commit(row, broken) for row in _table(world).partitions)
-    changes = _table(world).version - version
-    return changes if changes > _TABLE_CHANGES_MAX + stalled * _CHANGES_PER_STALLED else 0
 
 
 def _log_end(world: "World", partition: int) -> int:

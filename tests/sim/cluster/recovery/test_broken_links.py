@@ -32,11 +32,12 @@ def check_with_changes(*, wakes_partitions: bool, lasting_s: int) -> None:
     broken_links.check_broken_links(world, simulation.faults, simulation.workload, Random(1), lambda: 0.0)
 
 
-def test_the_table_may_change_when_idle_partitions_get_their_first_entries() -> None:
-    check_with_changes(wakes_partitions=True, lasting_s=4)
+def test_the_table_may_change_when_idle_partitions_get_their_first_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(broken_links, "_TABLE_CHANGES_MAX", 0)
+    check_with_changes(wakes_partitions=True, lasting_s=0)
 
 
-@pytest.mark.parametrize(("wakes_partitions", "lasting_s"), [(False, 4), (True, 60)])
-def test_other_changes_are_a_violation(wakes_partitions: bool, lasting_s: int) -> None:
+@pytest.mark.parametrize("wakes_partitions", [False, True])
+def test_other_changes_are_a_violation(wakes_partitions: bool) -> None:
     with pytest.raises(Violation, match="comes to rest"):
-        check_with_changes(wakes_partitions=wakes_partitions, lasting_s=lasting_s)
+        check_with_changes(wakes_partitions=wakes_partitions, lasting_s=4)
