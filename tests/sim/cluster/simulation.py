@@ -468,6 +468,7 @@ class Simulation:
         others = [host for host in hosts if host is not isolated]
         self.faults.heal()
         had_leader = any(host.raft is not None and host.raft.is_leader for host in hosts)
+        slow_before = self.slow_nodes.slow_names()
         can_only_send = world.rng.random() < 0.5
         world.note(f"{isolated.name} {'can only send' if can_only_send else 'can only receive'}")
         one_way: Cut = ([*others], [isolated]) if can_only_send else ([isolated], [*others])
@@ -484,7 +485,11 @@ class Simulation:
         world.counts["half_heals"] += 1
         history = world.checks.raft.history(world.checks.tables.cluster_by_group[HOME])
         term_before = history.term_max
+        # A slow leader resigns as soon as the others can replace it. But the isolation must not have made it slow.
+        slow = [host.core.control.meta for host in others if host.core is not None and host.name in slow_before]
+        may_resign_at = [meta._may_resign_at for meta in slow]
         world.run(ends_at)
+        term_before += may_resign_at != [meta._may_resign_at for meta in slow]
         has_lost_majority = self.operator.lost_at >= began_at and not self.budget.may_retire(isolated)
         if has_lost_majority or self.operator.leader_lost_at >= began_at:
             return  # a lost machine, not the isolated one, has ended the leadership

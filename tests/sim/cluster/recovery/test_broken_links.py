@@ -25,8 +25,12 @@ def check_with_changes(*, wakes_partitions: bool, lasting_s: int) -> None:
         simulation.operator._set_weight(host.name, 100)
     world.run(world.now + 40.0)  # until the keys of the workload have expired
     settled_s = broken_links._SETTLING_PROBES * broken_links._PROBE_S
+
+    def write_to_all() -> None:
+        simulation.workload.probe(range(PARTITIONS))
+
     if wakes_partitions:
-        world.plan_in(settled_s + 1.0, lambda: simulation.workload.probe(range(PARTITIONS)))
+        world.plan_in(settled_s + 1.0, write_to_all)
     for step in range(2 * lasting_s):
         world.plan_in(settled_s + step / 2, lambda: simulation.operator._send(set_weight_command("n1", next(weights))))
     broken_links.check_broken_links(world, simulation.faults, simulation.workload, Random(1), lambda: 0.0)

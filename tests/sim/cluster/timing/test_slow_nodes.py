@@ -1,5 +1,6 @@
 """Whole clusters with a slow node: writes stay fast, and durability comes first."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 from math import inf
 from random import Random
@@ -19,6 +20,7 @@ from tests.sim.cluster.recovery.broken_links import check_broken_links
 from tests.sim.cluster.routine.constants import constants_of
 from tests.sim.cluster.simulation import Simulation
 from tests.sim.cluster.timing.slow_nodes import CPU, DISK, LINKS
+from tests.sim.violation import Violation
 
 pytestmark = pytest.mark.slow
 
@@ -146,3 +148,26 @@ def test_voters_whose_first_slow_write_has_not_ended_wait_for_a_leader_that_is_b
     cluster.victim.sync_delay_s = cluster.other.sync_delay_s = 0.0
     cluster.world.run(cluster.world.now + 3.0)
     assert [cluster.status(host)["meta_term"] for host in cluster.world.hosts] == [term] * 3
+
+
+@pytest.mark.parametrize("was_slow", [True, False])
+def test_only_a_leader_that_was_slow_before_may_resign_while_another_node_is_cut_off(
+    was_slow: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machines = tuple(replace(_MACHINES[0], name=f"n{number}", expect=5) for number in range(1, 6))
+    simulation = Simulation(replace(_PLAN, machines=machines, half_heal_s=15.0), start_node)
+    world = simulation.world
+    simulation.workload.begin()
+    world.run(5.0)
+    monkeypatch.setattr(simulation.slow_nodes, "slow_names", lambda: {one.name for one in machines if was_slow})
+
+    def let_leader_resign() -> None:
+        for host in world.hosts:
+            if host.core is not None and host.core.control.meta.is_leader:
+                monkeypatch.setattr(host.core.control.meta, "_should_resign", lambda now: True)
+                host.core.control.meta.slow_node_detector._probe_until = inf  # it resigns only with a message
+
+    world.plan_in(9.0, let_leader_resign)
+    with nullcontext() if was_slow else pytest.raises(Violation, match="leader stability"):
+        simulation._half_heal()
+    assert world.counts["half_heals"]
