@@ -11,7 +11,7 @@ import pytest
 
 import gimmal
 import gimmal.testing
-from gimmal.errors import GimmalError, WrongType
+from gimmal.errors import GimmalError, QueueNotFound, WrongType
 from gimmal.testing import LocalCluster
 from tests.integration.client.test_numeric_arguments import calls_of
 
@@ -102,7 +102,8 @@ def test_each_call_takes_them(gimmal_cluster: LocalCluster, gimmal_prefix: str, 
                     await call_with_timedeltas(await finished(enter(db.transaction())), gimmal_prefix)
             for target in (subscription, consumer, queue, db.lock(gimmal_prefix)):
                 await call_with_timedeltas(target, gimmal_prefix)
-            await finished(queue.delete())  # with its schedule, also if the short timeout did not suffice
+            with suppress(QueueNotFound):  # it exists only if a consumer has created it again, or the call timed out
+                await finished(queue.delete())  # with its schedule, also if the short timeout did not suffice
             await call_with_timedeltas(db, gimmal_prefix)
         finally:
             await finished(db.close())
