@@ -9,6 +9,8 @@ import sys
 import pytest
 
 from gimmal import errors
+from gimmal.client.local.reads import LocalReads
+from gimmal.system.shared_records import ENTRIES_AT, HITS_BYTES, RecordReader
 from tests.compiled import ROOT, is_compiled, listed_modules
 
 SOURCE = {"PYTHONPATH": str(ROOT)}
@@ -45,6 +47,19 @@ def test_an_unsafe_construct_is_found(source: str) -> None:
 def test_compiled_modules_have_no_unsafe_constructs() -> None:
     sources = {name: (ROOT / f"{name.replace('.', '/')}.py").read_text("utf-8") for name in listed_modules()}
     assert [f"{name}, {text}" for name, source in sources.items() for text in unsafe_constructs(source)] == []
+
+
+def test_no_reader_finds_shared_records_that_are_being_freed() -> None:
+    """The destructor stands for a thread that runs while the memory is unmapped. Only the wheel can fail here."""
+    reads, found = LocalReads(), []
+
+    class Memory(bytearray):
+        def __del__(self) -> None:
+            found.append(reads.records is not None)
+
+    reads.records = RecordReader(Memory(ENTRIES_AT), bytearray(HITS_BYTES))
+    reads.records = None
+    assert found == [False]
 
 
 def test_the_tests_use_the_wheel_if_it_is_on_the_path() -> None:

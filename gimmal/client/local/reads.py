@@ -5,13 +5,19 @@ from typing import Any
 
 from gimmal.client.core.calls import Call
 from gimmal.cluster.table import Table
+from gimmal.compilation import mypyc_attr
 from gimmal.store.keys import GET, GET_MANY
 from gimmal.system.calls import CLOCK_WITH_SLEEP
 from gimmal.system.shared_records import RecordReader
 
 
+@mypyc_attr(native_class=False)
 class LocalReads:
-    """The shared records of the present node, if it has any. Another thread replaces `records` after a restart."""
+    """The shared records of the present node, if it has any.
+
+    Another thread replaces `records` after a restart, so this is an ordinary Python class also in the wheel. A native
+    class frees the old value of an attribute before it stores the new one, and readers run while memory is unmapped.
+    """
 
     def __init__(self) -> None:
         self.records: RecordReader | None = None
