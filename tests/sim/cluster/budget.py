@@ -4,7 +4,7 @@
   can elect a leader with all committed entries: one candidate with such a log, and a majority of its configuration
   whose logs are not ahead of it. Learners count as voters, because they may be promoted at any time. The majority must
   also hold without any single voter that the leader may remove at any time: one that is replaced or fenced.
-  At feature level 2, a fenced voter out of three counts, because it stays until its replacement votes.
+  A fenced voter out of three counts, because it stays until its replacement votes.
 - A process may crash only if each partition keeps a replica with all data, unless the schedule `may_lose` partitions.
   That also holds for each in-sync set that a leader has requested, and that the meta group may still accept.
 - If all machines store their replicas, any processes may crash, but not while a machine that was lost for good has a
@@ -33,7 +33,6 @@ from typing import TYPE_CHECKING
 from gimmal.cluster.meta.commands import ALTER_ISR
 from gimmal.cluster.raft.log import COMMAND
 from gimmal.cluster.table import ALIVE, PartitionRow, ReturnedReplica, Table
-from gimmal.wire.peer_messages import JOINT_CONSENSUS_LEVEL
 from tests.sim.cluster.host import FOREIGN, HOME, Host
 
 if TYPE_CHECKING:
@@ -286,13 +285,12 @@ def _can_lead(candidate: Host, left: list[Host], victim: Host, history: "GroupHi
     if known is not None and not _holds(candidate, history.committed_max, known.term):
         return False
     end = _log_end(candidate)
-    is_stepwise = newest is None or newest.level < JOINT_CONSENSUS_LEVEL
     voters, electorates = candidate.electorates[-1], list(candidate.electorates)
     if victim.voter in candidate.learners:
         live = [host.voter for host in left if host.voter in candidate.learners and _log_end(host) <= end]
-        electorates.append((*voters, victim.voter, *([] if is_stepwise else live)))
+        electorates.append((*voters, victim.voter, *live))
     removable = _fenced_voters(candidate, newest)
-    if newest is not None and not is_stepwise and len(voters) == 3:
+    if newest is not None and len(voters) == 3:
         removable = sorted({*removable} - {row.voter for row in newest.nodes if row.effective_weight})
     electorates += [tuple(voter for voter in voters if voter != lost) for lost in removable]
     return all(

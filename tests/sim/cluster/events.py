@@ -13,7 +13,6 @@ from random import Random
 from typing import Final
 
 from gimmal.store.queues.commands import CANCEL_GRANT, CONSUMER_LOST, GRANTING, LEASE_EXPIRED
-from gimmal.version import FEATURE_LEVEL, FIRST_LEVEL
 from gimmal.wire.commands import COMMANDS
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.node_subject import start_node
@@ -60,9 +59,8 @@ _EVENTS_BY_FEATURE: Final = {
     kinds.SIGTERM: ("shutdowns", "shutdowns_timed_out"),
     kinds.BACKUPS: (
         *("backups_with_pause", "backups_without_pause", "backups_failed", "backup_states_compared"),
-        *("backup_calls_to_two_leaders", "transactions_in_backups", f"backups_at_level_{FEATURE_LEVEL}"),
+        *("backup_calls_to_two_leaders", "transactions_in_backups"),
     ),
-    kinds.EARLIER_LEVEL: (f"backups_at_level_{FIRST_LEVEL}",),
     _WORK_SET: ("transaction_members_taken",),
     _LISTS: (
         *("list_items_popped", "list_items_moved", "list_items_moved_apart"),
@@ -214,7 +212,6 @@ def _likely_events(plan: kinds.Plan) -> frozenset[str]:
         _LISTS: plan.has_lists,
         kinds.REWRITES: kinds.REWRITES in plan.kinds and plan.has_logs,
         kinds.LATE_WRITES: kinds.LATE_WRITES in plan.kinds and plan.has_logs,
-        kinds.EARLIER_LEVEL: kinds.EARLIER_LEVEL in plan.kinds and kinds.BACKUPS in plan.kinds,
         _HALF_HEAL: plan.half_heal_s > 0,
         _MAY_LOSE: plan.may_lose and kinds.CRASH in plan.kinds,
     }

@@ -20,7 +20,6 @@ from typing import Final
 from gimmal.cluster.meta.parameters import LOST_AFTER_S
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.replication.replica_manager import LOG_BYTES
-from gimmal.version import FIRST_LEVEL
 from tests.sim.cluster.network import NetworkConditions
 
 NODES_MIN, NODES_MAX = 3, 7
@@ -38,7 +37,7 @@ WRONG_CLOCK, STEPPED_CLOCKS, STOPPED_CLOCK = "wrong_clock", "stepped_clocks", "s
 ONLY_SENDS, OUTAGE, SLOW_NODE = "only_sends", "outage", "slow_node"
 DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER = "disks_lost", "journals_damaged", "old_voter"
 SMALL_CHUNKS, REWRITES, LATE_WRITES = "small_chunks", "rewrites", "late_writes"
-SIGTERM, BACKUPS, EARLIER_LEVEL = "sigterm", "backups", "earlier_level"
+SIGTERM, BACKUPS = "sigterm", "backups"
 
 NETWORK: Final = (LOSS, DELAY, DUPLICATION, REORDER)
 """Conditions of the network for the whole schedule."""
@@ -66,14 +65,7 @@ _CLOCK_SHARES: Final = {WRONG_CLOCK: 0.12, STEPPED_CLOCKS: 0.1, STOPPED_CLOCK: 0
 
 _OUTAGE_SHARES: Final = {ONLY_SENDS: 0.2, OUTAGE: 0.4, SLOW_NODE: 0.2}
 
-_ROUTINE_SHARES: Final = {
-    SMALL_CHUNKS: 0.7,
-    REWRITES: 0.5,
-    LATE_WRITES: 0.5,
-    SIGTERM: 0.3,
-    BACKUPS: 0.5,
-    EARLIER_LEVEL: 0.3,
-}
+_ROUTINE_SHARES: Final = {SMALL_CHUNKS: 0.7, REWRITES: 0.5, LATE_WRITES: 0.5, SIGTERM: 0.3, BACKUPS: 0.5}
 """The same for what also happens in a cluster without faults: `tests/sim/cluster/routine`."""
 
 _LIMIT_SHARES: Final = {EVICTION: 0.15, BACKLOG: 0.1, FULL_DISKS: 0.1}
@@ -155,7 +147,6 @@ class Plan:
     log_bytes: int = LOG_BYTES
     chunk_bytes: int | None = None  # of snapshots and backups; None keeps the value of the product
     rewrite_bytes: int | None = None  # from which the log on a disk is rewritten; likewise
-    feature_level: int | None = None  # that the nodes support; likewise
     limits: MemoryLimits = field(default_factory=MemoryLimits)  # of each node
     eviction: str = MARKED
     lost_after_s: float = LOST_AFTER_S
@@ -231,9 +222,9 @@ def _draw_limits(plan: Plan) -> Plan:
     drawn = {kind for kind, share in _LIMIT_SHARES.items() if rng.random() < share}
     if BACKLOG in drawn and rng.random() < 0.5:
         drawn.add(EVICTION)
-    evictions = [] if EARLIER_LEVEL in plan.kinds else [MARKED, MARKED]  # the first level has no marks
+    evictions = [MARKED, MARKED]
     evictions += [] if plan.has_receipts else [LRU, LRU_BY_ENTRIES]  # an evicted receipt would count as lost
-    if EVICTION in drawn and evictions:
+    if EVICTION in drawn:
         return with_limits(plan, sorted(drawn), rng.choice(evictions))
     return with_limits(plan, sorted(drawn - {EVICTION}))
 
@@ -263,7 +254,6 @@ def with_routine(plan: Plan, drawn: list[str]) -> Plan:
         kinds=(*plan.kinds, *drawn),
         chunk_bytes=rng.choice((150, 300, 1_000)) if SMALL_CHUNKS in drawn else None,
         rewrite_bytes=rng.choice((2_000, 20_000)) if REWRITES in drawn else None,
-        feature_level=FIRST_LEVEL if EARLIER_LEVEL in drawn else None,
     )
 
 

@@ -26,7 +26,6 @@ from gimmal.store.queues.schedules import SCHEDULE
 from gimmal.testing import ConsistencyViolation
 from gimmal.testing.checkers.queue_ledger import QueueLedger
 from gimmal.types import Command
-from gimmal.version import FIRST_LEVEL
 from gimmal.wire import limits
 from gimmal.wire.limits import CLIENT_SILENCE_S
 from gimmal.wire.messages import KeepAlive
@@ -84,7 +83,6 @@ class QueueWorkload:
         self._counts = world.counts
         self._rng = Random(f"queues {plan.seed}")
         options = Random(f"queue options {plan.seed}")
-        self._can_choose = plan.feature_level != FIRST_LEVEL
         self._settings = {JOBS: _SETTINGS | options.choice(_LIMITS), ORDERED: _SETTINGS}
         self._has_ticks = options.random() < 0.5
         self._is_ticking = False
@@ -202,10 +200,10 @@ class QueueWorkload:
         retention_ms = self._retention_ms[shard]
         log_only = int(retention_ms > _SHORT_RETENTION_MS)  # its group begins with a replay, and has the time for it
         given = given_of(retention=retention_ms, log_only=log_only, **self._settings[shard])
-        is_new_client = self._can_choose and self._rng.random() < 0.5
+        chooses = self._rng.random() < 0.5
         self._start(
             machine,
-            (CHOOSE, shard, given, True, tuple(Chooser())) if is_new_client else (queue_commands.DECLARE, shard, given),
+            (CHOOSE, shard, given, True, tuple(Chooser())) if chooses else (queue_commands.DECLARE, shard, given),
             on_ready,
         )
 

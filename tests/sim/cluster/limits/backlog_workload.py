@@ -10,7 +10,6 @@ lease expires or a consumer is lost, and an operator redrives those. No error of
 
 import logging
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from itertools import count, cycle
 from random import Random
@@ -97,22 +96,7 @@ class BacklogWorkload:
                 self._left[shard] = 0
                 yield from self._retry(partial(self._inspect, shard))
             self._is_drained = not any(self._left.values())
-            if kinds.EARLIER_LEVEL in self._plan.kinds and self._world.counts["limits_above_plan"]:
-                self._adjust_lowered_limits()
         self._check_results()
-
-    def _adjust_lowered_limits(self) -> None:
-        """Act as the operator who has lowered the limits: raise those of full nodes until the backlog has drained.
-
-        The protocol of 0.2.0 cannot tell a worker's result from other writes, so its nodes have to refuse all of them.
-        """
-        for core in filter(None, [host.core for host in self._world.hosts]):
-            memory = core.data.serving.components.memory
-            if self._is_drained:
-                memory._limits = self._plan.limits
-            elif memory.room_below(99) < 0:  # too little for the results
-                memory._limits = replace(self._plan.limits, max_memory_bytes=2 * (memory.limits.max_memory_bytes or 0))
-                self._world.counts["backlog_limits_raised"] += 1
 
     def _retry(self, action: Callable[[], Flow[None]]) -> Application:
         """Repeat an action until it succeeds."""
@@ -181,10 +165,9 @@ class BacklogWorkload:
 
     def _handle(self, job: str) -> Flow[GimmalError | None]:
         """Run the handler of a job, and return its error."""
-        has_headroom = kinds.EARLIER_LEVEL not in self._plan.kinds  # earlier nodes do not know who is a worker
         try:
             yield from self._store(f"result:{job}", 0.0)
-            if has_headroom and not job.startswith(_FOLLOW_UP):
+            if not job.startswith(_FOLLOW_UP):
                 yield from self._produce(self._shards[-1], _FOLLOW_UP + job, _FOLLOW_UP_PERCENT)
         except GimmalError as error:
             self._world.counts["backlog_handlers_failed"] += 1

@@ -109,15 +109,10 @@ class CacheWorkload:
         return ["calls of the cache are pending"] if self._applications.running_count else []
 
     def above_limits(self) -> list[str]:
-        """Return the nodes that exceed a limit, unless a partition has no leader that could evict.
-
-        At the first feature level, a follower cannot ask for evictions. All nodes must then have the same replicas.
-        """
+        """Return the nodes that exceed a limit, unless a partition has no leader that could evict."""
         table, limits = self._world.checks.tables.newest(HOME), self._plan.limits
         managers = {host.name: host.core.data.serving.replica_manager for host in members(self._world) if host.core}
         if table is None or any(row.leader is None for row in table.partitions):
-            return []
-        if kinds.EARLIER_LEVEL in self._plan.kinds and any({*row.replicas} != {*managers} for row in table.partitions):
             return []
         return [
             f"{name} holds {manager.footprint}"

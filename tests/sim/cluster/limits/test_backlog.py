@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from gimmal.version import FIRST_LEVEL
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.node_subject import start_node
@@ -14,23 +13,17 @@ from tests.sim.cluster.transactions.full_nodes import FullNodes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_level_1", [False, True])
-def test_only_level_1_needs_an_operator_to_drain_a_node_above_its_limit(
-    monkeypatch: pytest.MonkeyPatch, is_level_1: bool
-) -> None:
+def test_a_node_above_its_limit_drains(monkeypatch: pytest.MonkeyPatch) -> None:
     names = ("n1", "n2", "n3")
     machines = tuple(Machine(name, 0.1, len(names), is_durable=True, zone="") for name in names)
     plan = Plan(1, (kinds.FULL_NODES,), machines, tuple(map(kinds.address_of, names)), NetworkConditions(), batches=10)
     plan = with_limits(plan, [kinds.BACKLOG])
-    if is_level_1:
-        plan = replace(plan, kinds=(*plan.kinds, kinds.EARLIER_LEVEL), feature_level=FIRST_LEVEL)
     monkeypatch.setattr(FullNodes, "begin", lambda _: None)
     simulation = Simulation(plan, start_node)
 
     def set_limits(factor: float) -> None:
         assert plan.limits.max_memory_bytes
         limits = replace(plan.limits, max_memory_bytes=int(factor * plan.limits.max_memory_bytes))
-        simulation.world.counts["limits_above_plan"] += factor > 1
         for host in simulation.world.hosts:
             assert host.core is not None
             host.core.data.serving.components.memory._limits = limits
@@ -39,4 +32,3 @@ def test_only_level_1_needs_an_operator_to_drain_a_node_above_its_limit(
     simulation.world.plan(0.45 * plan.heal_at, lambda: set_limits(1.0))
     counts = simulation.run()
     assert counts["full_backlogs_drained"]
-    assert bool(counts["backlog_limits_raised"]) == is_level_1

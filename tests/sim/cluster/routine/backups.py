@@ -125,7 +125,6 @@ class Backups:
         with requiring_readable():
             writer.finish(int(1000 * world.now), is_consistent=is_consistent, level=table.level)
         world.counts["backups_with_pause" if pauses else "backups_without_pause"] += 1
-        world.counts[f"backups_at_level_{table.level}"] += 1
         world.note(f"the backup has {len(file)} bytes")
         self._check(bytes(file), is_consistent=is_consistent)
 

@@ -1,14 +1,13 @@
 """The constants of the product that a plan replaces.
 
 A schedule has only kilobytes of data. With the product's sizes, each state would fit into one chunk, and no log would
-be rewritten. A lower feature level stands for a cluster whose upgrade is not finished.
+be rewritten.
 
 None of these constants is `Final`, so the compiled modules see the replacement too.
 """
 
 from contextlib import AbstractContextManager
 
-from gimmal import version
 from gimmal.node.data import scans
 from gimmal.replication import disk_stream, snapshot_transfer
 from tests.changes import changed
@@ -22,6 +21,5 @@ def constants_of(plan: Plan) -> AbstractContextManager[None]:
         (disk_stream, "_CHUNK_BYTES", plan.chunk_bytes),
         (scans, "CHUNK_BYTES", plan.chunk_bytes),
         (disk_stream, "REWRITE_BYTES", plan.rewrite_bytes),
-        (version, "FEATURE_LEVEL", plan.feature_level),
     )
     return changed(tuple((module, name, lambda _, new=new: new) for module, name, new in values if new is not None))

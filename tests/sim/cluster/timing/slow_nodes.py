@@ -92,7 +92,7 @@ class SlowNodeFaults:
         """Check the latency with some node and fault, if the cluster can do without a node."""
         table, hosts = self._world.checks.tables.newest(HOME), members(self._world)
         assert table is not None
-        if kinds.EARLIER_LEVEL in self._plan.kinds or any(len(row.in_sync) < 3 for row in table.partitions):
+        if any(len(row.in_sync) < 3 for row in table.partitions):
             return
         holders = [host for host in hosts if any(host.name in row.replicas for row in table.partitions)]
         in_memory = [host for host in holders if host.stored_log is None]

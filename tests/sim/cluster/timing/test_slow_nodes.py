@@ -9,15 +9,12 @@ import pytest
 
 from gimmal.cluster.table import PartitionRow
 from gimmal.monitoring.readiness import why_not_in_sync
-from gimmal.version import FIRST_LEVEL
-from gimmal.wire.peer_messages import LatencyReport, SlowNodes
 from tests.sim.cluster.checks.history import DONE
 from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.node_subject import PARTITIONS, start_node
 from tests.sim.cluster.plan import Machine, Plan, address_of
 from tests.sim.cluster.recovery.broken_links import check_broken_links
-from tests.sim.cluster.routine.constants import constants_of
 from tests.sim.cluster.simulation import Simulation
 from tests.sim.cluster.timing.slow_nodes import CPU, DISK, LINKS
 from tests.sim.violation import Violation
@@ -126,15 +123,6 @@ def test_a_flapping_node_stays_out_until_it_is_forgiven() -> None:
         cluster.world.call_in_turn(host, lambda core, now: core.control.meta.forget_slow_nodes())
     cluster.world.run(cluster.world.now + 1.5)
     assert cluster.in_sync_count(cluster.victim) == PARTITIONS
-
-
-def test_nodes_of_an_earlier_release_get_no_new_messages() -> None:
-    sent: set[type] = set()
-    with constants_of(replace(_PLAN, feature_level=FIRST_LEVEL)):
-        cluster = Cluster()
-        cluster.world.before_send = lambda host, messages: sent.update(type(message) for _, message in messages)
-        cluster.slow_nodes.write(2.5)
-    assert sent.isdisjoint({LatencyReport, SlowNodes})
 
 
 def test_voters_whose_first_slow_write_has_not_ended_wait_for_a_leader_that_is_blocked_by_its_own() -> None:
