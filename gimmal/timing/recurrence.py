@@ -19,10 +19,14 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 from gimmal.errors import InvalidArgument
+from gimmal.wire import limits
 
 _FIELD: Final = re.compile(r"[0-9*,/-]+")
 _ZONE: Final = re.compile(r"[A-Za-z][A-Za-z0-9_+-]*(/[A-Za-z][A-Za-z0-9_+-]*){0,3}")
 """`ZoneInfo` imports the folders of a name as packages. For other names, that can raise any error."""
+
+_MONTHS: Final = "january february march april may june july august september october november december"
+_WEEKDAYS: Final = "sunday monday tuesday wednesday thursday friday saturday"
 
 _EPOCH: Final = datetime(1970, 1, 1)  # noqa: DTZ001 - local times have no zone
 _JUMP_S_MAX: Final = 2 * 3600
@@ -52,13 +56,61 @@ class Recurrence(NamedTuple):
             raise InvalidArgument(f"cron rule {rule!r} matches no time: {str(error).lower()}") from None
 
 
+def recurrence_of(cron: str | None, every_s: float | None, timezone: str | None) -> Recurrence:
+    """Return the rule for the arguments of a schedule. Raises InvalidArgument or TypeError if they are not valid."""
+    if (cron is None) == (every_s is None):
+        raise InvalidArgument("a schedule needs either cron or every")
+    if every_s is not None:
+        if timezone is not None:
+            raise InvalidArgument("timezone applies to cron only: every fires at multiples of itself since 1970")
+        return Recurrence(_interval_ms(every_s), b"", b"")
+    zone = "" if timezone in (None, "UTC") else _checked_text("timezone", timezone)
+    recurrence = Recurrence(0, _in_numbers(_checked_text("cron", cron)).encode(), zone.encode())
+    recurrence.next_ms(0)  # a rule has no year, so one that matches after 1970 matches after any time
+    return recurrence
+
+
+def _interval_ms(every_s: object) -> int:
+    if isinstance(every_s, bool) or not isinstance(every_s, int | float):
+        raise TypeError(f"every must be a number of seconds, not {type(every_s).__name__}")
+    min_s, max_s = limits.SCHEDULE_EVERY_MS_MIN / 1000, limits.TTL_MS_MAX // 1000
+    if not min_s <= every_s <= max_s:
+        raise InvalidArgument(f"every must be at least {min_s} seconds and at most {max_s}, not {every_s!r}")
+    return round(every_s * 1000)  # the nearest: 16.1 s is a little more as a float
+
+
+def _checked_text(what: str, text: object) -> str:
+    if not isinstance(text, str):
+        raise TypeError(f"{what} must be str, not {type(text).__name__}")
+    if not text.isascii() or not 0 < len(text) <= limits.SCHEDULE_RULE_BYTES_MAX:
+        raise InvalidArgument(f"{what} must have 1 to {limits.SCHEDULE_RULE_BYTES_MAX} ASCII characters, not {text!r}")
+    return text
+
+
+def _in_numbers(rule: str) -> str:
+    """Return a rule without the names of months and weekdays, because nodes accept only numbers."""
+    fields = rule.split()
+    if len(fields) != 5:
+        return rule
+    minute, hour, day, month, weekday = fields
+    weekday = re.sub(r"\b([1-7])-0\b", r"\1-7", _replace_names(weekday, _WEEKDAYS, first=0))  # fri-sun is 5-7
+    return " ".join((minute, hour, day, _replace_names(month, _MONTHS, first=1), weekday))
+
+
+def _replace_names(field: str, names: str, *, first: int) -> str:
+    """Replace each name, or its first three letters, by its number. A name is no step, so it stays after a slash."""
+    for number, name in enumerate(names.split(), first):
+        field = re.sub(rf"(?<!/)\b({name}|{name[:3]})\b", str(number), field, flags=re.IGNORECASE)
+    return field
+
+
 def _fields_of(rule: str) -> list[str]:
     """Return the fields of a rule for cronsim, which takes a day field that starts with `*` for an unrestricted one."""
     fields = rule.split()
     if len(fields) != 5 or not all(map(_FIELD.fullmatch, fields)):
         raise InvalidArgument(
-            "a cron rule must have five fields (minute, hour, day, month, weekday) of numbers and * , - /, not "
-            f"{rule!r}"
+            "a cron rule must have five fields (minute, hour, day, month, weekday) of numbers and * , - /, or "
+            f"names such as jan and mon in the last two, not {rule!r}"
         )
     for place, every_day in ((2, "1-31"), (4, "0-7")):
         if fields[place] not in ("*", "*/1"):

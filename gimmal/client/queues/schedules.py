@@ -4,13 +4,11 @@ The client evaluates a rule before it sends it: replicas store any text, and a l
 """
 
 import math
-import time
 from typing import Any
 
 from gimmal.client.arguments import name_bytes, name_text
 from gimmal.client.commands import Key
 from gimmal.client.flows import Flow
-from gimmal.client.numbers import Duration, seconds
 from gimmal.client.queues.commands import schedule_command
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueShards
@@ -19,31 +17,6 @@ from gimmal.store.queues.schedules import LIST_SCHEDULES, UNSCHEDULE
 from gimmal.timing.recurrence import Recurrence
 from gimmal.types import Command
 from gimmal.wire import limits
-
-
-def recurrence_of(cron: str | None, every: Duration | None, timezone: str | None) -> Recurrence:
-    """Return the rule for the arguments of `Queue.schedule`."""
-    if (cron is None) == (every is None):
-        raise InvalidArgument("a schedule needs either cron or every")
-    if cron is None:
-        if timezone is not None:
-            raise InvalidArgument("timezone applies to cron only: every fires at multiples of itself since 1970")
-        every_ms = round(seconds("every", every) * 1000)  # the nearest: 16.1 s is a little more as a float
-        if every_ms < limits.SCHEDULE_EVERY_MS_MIN:
-            raise InvalidArgument(
-                f"every must be at least {limits.SCHEDULE_EVERY_MS_MIN / 1000} seconds, not {every!r}"
-            )
-        return Recurrence(every_ms, b"", b"")
-    zone = b"" if timezone in (None, "UTC") else _text_bytes("timezone", timezone)
-    recurrence = Recurrence(0, b" ".join(_text_bytes("cron", cron).split()), zone)
-    recurrence.next_ms(int(time.time() * 1000))
-    return recurrence
-
-
-def _text_bytes(what: str, text: object) -> bytes:
-    if not isinstance(text, str):
-        raise TypeError(f"{what} must be str, not {type(text).__name__}")
-    return name_bytes(what, text, max_bytes=limits.SCHEDULE_RULE_BYTES_MAX)
 
 
 def definition_of(name: Key, recurrence: Recurrence, options: DeliveryOptions, message: EncodedMessage) -> Command:

@@ -4,8 +4,9 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.queues.schedules import definition_of, recurrence_of
+from gimmal.client.queues.schedules import definition_of
 from gimmal.errors import InvalidArgument, TooLarge
+from gimmal.timing.recurrence import recurrence_of
 from gimmal.wire import limits
 
 
@@ -16,6 +17,15 @@ from gimmal.wire import limits
         ("* * * * *", 1, None, InvalidArgument),
         (None, 1, "Europe/Berlin", InvalidArgument),
         (None, 0.09, None, InvalidArgument),
+        (None, float("nan"), None, InvalidArgument),
+        (None, float("inf"), None, InvalidArgument),
+        (None, True, None, TypeError),
+        (None, "1", None, TypeError),
+        ("0 0 * mon *", None, None, InvalidArgument),
+        ("0 0 * jan1 *", None, None, InvalidArgument),
+        ("0 0 * * */tue", None, None, InvalidArgument),
+        ("0 0 * * fri-mon", None, None, InvalidArgument),
+        ("0 0 * * \ud800", None, None, InvalidArgument),
         (" ", None, None, InvalidArgument),
         ("0 0 30 2 *", None, None, InvalidArgument),
         ("1," * 200 + "1 * * * *", None, None, InvalidArgument),
@@ -33,6 +43,20 @@ def test_a_bad_rule_is_refused(cron: Any, every: Any, timezone: Any, error: type
 def test_equal_rules_have_one_form() -> None:
     assert recurrence_of(" 0  6 * * *\n", None, "UTC") == recurrence_of("0 6 * * *", None, None)
     assert recurrence_of(None, 16.1, None).every_ms == 16_100
+
+
+@pytest.mark.parametrize(
+    ("names", "numbers"),
+    [
+        ("* sun", "* 0"),
+        ("JAN,dec Mon-Friday", "1,12 1-5"),
+        ("march-sep/2 fri-sun", "3-9/2 5-7"),
+        ("* sun-tue,6-sunday", "* 0-2,6-7"),
+        ("* sun-sun", "* 0-0"),
+    ],
+)
+def test_names_of_months_and_weekdays_are_sent_as_numbers(names: str, numbers: str) -> None:
+    assert recurrence_of(f"30 0 * {names}", None, None).cron.decode() == f"30 0 * {numbers}"
 
 
 def test_the_payload_is_limited() -> None:
