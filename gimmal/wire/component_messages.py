@@ -69,7 +69,10 @@ define(
 
 @dataclass(slots=True)
 class TransactionCommands(PeerMessage):
-    """From one leader to another: (partition, command) that end transactions. There is no reply."""
+    """From one leader to another: (partition, command) that end transactions. There is no reply.
+
+    With `destination` 0 it is on a detour around a broken link, and the receiver passes it on to the leader.
+    """
 
     commands: tuple[tuple[int, Command], ...]
 

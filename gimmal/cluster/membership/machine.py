@@ -152,6 +152,16 @@ class Membership:
         member = self._members.all.get(name)
         return member is None or member.state is _ALIVE
 
+    def detour_to(self, name: str) -> str | None:
+        """Return a member that may pass a message on to another one, if the last probe did not reach that directly."""
+        if self._has_replied(name):
+            return None
+        return next(filter(self._has_replied, self._members.reachable), None)  # their order changes with each round
+
+    def _has_replied(self, name: str) -> bool:
+        round_trips_s = self._prober.round_trips_s.get(name)
+        return round_trips_s is None or round_trips_s[0] < inf
+
     # -- calls ------------------------------------------------------------------------------------------------
 
     def adopt(self, members: Iterable[tuple[str, int, Profile]], now: float, version: int = 0) -> list[Event]:
@@ -181,6 +191,7 @@ class Membership:
     def _forget(self, name: str) -> None:
         self._members.remove(name)
         self._prober.abandon(name)
+        del self._prober.round_trips_s[name]
         for by_name in (self._registered, self._suspicions, self._accusers_of_dead, self._view_sent_at):
             by_name.pop(name, None)
         self._schedule_suspicions()
@@ -279,7 +290,7 @@ class Membership:
 
     def _on_ack(self, message: Ack, now: float) -> None:
         self._apply_rumors(message.rumors, now)
-        self._prober.on_ack(message.sender, message.number)
+        self._prober.on_ack(message.sender, message.number, now)
         self._update_health(now)
 
     def _on_nack(self, message: Nack, _: float) -> None:

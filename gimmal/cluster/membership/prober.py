@@ -8,6 +8,8 @@
 Helpers report an Ack when the member replies, or a Nack when it does not. If a helper reports neither, this node may be
 cut off itself: its health score rises, and it probes more slowly (Lifeguard, "LHA-Probe").
 
+A probe also measures the link to the member. One that ends without the member's own reply has an infinite round trip.
+
 Invariants: at most one probe is in progress. A reply counts only if it has the probe's number and comes from the member
 or a helper. The number of pings for other members is limited.
 """
@@ -54,6 +56,8 @@ class LocalHealth:
         return seconds * (self.score + 1)
 
 
+ROUND_TRIPS_KEPT: Final = 3
+
 RELAYS_MAX: Final = 1_024
 """The limit for pings in progress for other members. Further requests are ignored."""
 
@@ -67,6 +71,7 @@ class Probe:
     incarnation: int
     helpers: list[str]
     silent: list[str]
+    sent_at: float
 
 
 @dataclass(slots=True)
@@ -92,6 +97,7 @@ class Prober:
         "_relays",
         "probe_at",
         "relays_at",
+        "round_trips_s",
         "timeout_at",
     )
 
@@ -108,6 +114,7 @@ class Prober:
         self.probe_at = inf
         self.timeout_at = inf  # finite only while there is a `_probe`
         self.relays_at = inf
+        self.round_trips_s: dict[str, list[float]] = {}  # of the last probes of each member, the newest first
 
     def begin(self, rng: "Random", now: float) -> None:
         """Start probing within one interval, at a random time, so that not all nodes probe at once."""
@@ -126,7 +133,7 @@ class Prober:
         self._probe_next(now)
         return failed
 
-    def on_ack(self, sender: str, number: int) -> None:
+    def on_ack(self, sender: str, number: int, now: float) -> None:
         """Handle the reply to a ping of this node, for its own probe or for another member."""
         probe = self._probe
         if probe is not None and probe.number == number:
@@ -134,6 +141,7 @@ class Prober:
                 self._probe = None
                 self.timeout_at = inf
                 self._health.improve()
+                self._record(probe.target, now - probe.sent_at if sender == probe.target else inf)
             return
         relay = self._relays.get(number)
         if relay is not None and relay.target == sender:
@@ -158,6 +166,7 @@ class Prober:
 
     def abandon(self, name: str) -> None:
         """Cancel the probe of a member whose failure is already known."""
+        self._record(name, inf)
         if self._probe is not None and self._probe.target == name:
             self._probe = None
             self.timeout_at = inf
@@ -169,6 +178,9 @@ class Prober:
         self._relays = {number: relay for number, relay in self._relays.items() if relay.nack_at > now}
         self._schedule_relays()
 
+    def _record(self, name: str, round_trip_s: float) -> None:
+        self.round_trips_s[name] = [round_trip_s, *self.round_trips_s.get(name, ())][:ROUND_TRIPS_KEPT]
+
     def _probe_next(self, now: float) -> None:
         target = self._members.next_to_probe()
         if target is None:
@@ -177,7 +189,7 @@ class Prober:
         self.probe_at = now + self._health.scale_timeout(self._parameters.probe_interval_s)
         self.timeout_at = now + self._health.scale_timeout(self._parameters.probe_timeout_s)
         self._number += 1
-        self._probe = Probe(self._number, target, self._members.all[target].incarnation, [], [])
+        self._probe = Probe(self._number, target, self._members.all[target].incarnation, [], [], now)
         self._outbox.ping(target, self._number)
 
     def _retry_probe(self, now: float) -> None:
@@ -199,6 +211,7 @@ class Prober:
         self.timeout_at = inf
         if probe is None:
             return None
+        self._record(probe.target, inf)
         # If all helpers have sent a Nack, the network of this node works, and its score stays.
         self._health.worsen(len(probe.silent) if probe.helpers else 1)
         return probe.target, probe.incarnation

@@ -210,7 +210,7 @@ class ControlPlane:
         self._for_replicas: list[PeerMessage] = []
         self._request_answers: list[tuple[int, int]] = []
         self._to_self: list[PeerMessage] = []  # messages of this node to itself, for the next `tick`
-        self._announcements: list[tuple[str, PeerMessage]] = []
+        self._outbox: list[tuple[str, PeerMessage]] = []
         self._handlers = self._all_handlers()
         if self.meta.group.table is not None:
             self.table_sync.adopt(self.meta.group.table)
@@ -316,7 +316,7 @@ class ControlPlane:
         if busy_s >= _ANNOUNCED_FROM_S and table is not None and table.level > FIRST_LEVEL:
             self.has_work = True
             message = LargeTransaction(*messages.BLANK, round(1000 * busy_s))
-            self._announcements += [(self.addresses.of_voter(voter), message) for voter in table.voters]
+            self._outbox += [(self.addresses.of_voter(voter), message) for voter in table.voters]
 
     def _request(self, command: tuple[Any, ...], now: float) -> None:
         self.has_work = True
@@ -391,6 +391,18 @@ class ControlPlane:
         taken, self._for_replicas = self._for_replicas, []
         return taken
 
+    def _on_transaction_commands(self, message: TransactionCommands, now: float) -> None:
+        """Keep the commands for the replicas here, or pass them on to their leader if they are on a detour."""
+        if message.destination:
+            self._for_replicas.append(message)
+        elif self.table is not None and message.commands:
+            partition, _ = message.commands[0]  # the sender took them all for those of one leader
+            rows = self.table.partitions
+            leader = self.table.node(rows[partition].leader or "") if partition < len(rows) else None
+            if leader is not None:
+                message.destination = leader.incarnation  # so it is passed on only once
+                self._outbox.append((leader.peer, message))
+
     def _on_header(self, message: PeerMessage, now: float) -> None:
         """Process the header of a message from this cluster: the sender is registered, and has a table."""
         if message.source:
@@ -428,7 +440,7 @@ class ControlPlane:
         for_replicas = (
             *(messages.Append, messages.AppendAck, messages.Histories, messages.SnapshotChunk, messages.SnapshotAck),
             *(messages.VerifyLeader, messages.LeaderVerified, ConsumersLastSeen, ChannelsLastSent),
-            *(messages.LogsCompared, TransactionCommands, CacheShare, KeptData),
+            *(messages.LogsCompared, CacheShare, KeptData),
         )
 
         def passes_to(method: Callable[[Any, float], Sequence[Event]]) -> tuple[_Handler, bool]:
@@ -450,6 +462,7 @@ class ControlPlane:
             messages.SizeReport: (lambda message, now: self.meta.on_size_report(message), False),
             messages.LatencyReport: (self._on_latency_report, False),
             messages.SlowNodes: (self._on_slow_nodes, False),
+            TransactionCommands: (self._on_transaction_commands, False),
             LargeTransaction: (self._on_large_transaction, False),
             messages.SuggestTransfers: (self._on_suggest_transfers, False),
             messages.FetchRows: (self._on_fetch_rows, False),
@@ -664,6 +677,10 @@ class ControlPlane:
         This ends the turn.
         """
         outbox = [(self.addresses.of_node(name), message) for (name, _), message in of_replicas]
+        for (name, _), message in of_replicas:
+            # A broken link between two leaders fences neither, and would keep the keys of their transactions locked.
+            if type(message) is TransactionCommands and self.membership and (via := self.membership.detour_to(name)):
+                outbox.append((self.addresses.of_node(via), TransactionCommands(*messages.BLANK, message.commands)))
         if self.has_work:
             self._collect(outbox)
         if outbox:
@@ -675,8 +692,8 @@ class ControlPlane:
 
     def _collect(self, outbox: list[tuple[str, PeerMessage]]) -> None:
         """Add the messages of all components."""
-        outbox[:0] = self._announcements  # ahead of their transactions
-        self._announcements.clear()
+        outbox[:0] = self._outbox  # an announcement goes ahead of its transaction
+        self._outbox.clear()
         outbox += self.lifecycle.drain()
         outbox += self.table_sync.drain()
         outbox += self.meta.drain()

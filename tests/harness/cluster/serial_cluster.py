@@ -40,22 +40,31 @@ from tests.harness.cluster.memory_io import MemoryIo
 T = TypeVar("T")
 
 PARTITIONS: Final = 16
-_NAMES: Final = "n1", "n2", "n3"
 _FORMS_WITHIN_S: Final = 3.0
 _TIMER_RESOLUTION_S: Final = 1e-6
 
 
 class SerialCluster:
-    """The nodes, which have these `settings`, and their network. `counts` has the "messages" and the "turns"."""
+    """The nodes, which have these `settings`, and their network. `counts` has the "messages" and the "turns".
 
-    def __init__(self, **settings: Any) -> None:
+    `cut` has the (sender, receiver) pairs of nodes whose messages are lost.
+    """
+
+    def __init__(self, nodes: int = 3, **settings: Any) -> None:
+        self.names = [f"n{number + 1}" for number in range(nodes)]
+        self.cut: set[tuple[str, str]] = set()
         self.now = Instant(0.0, EPOCH_MS)
         self.counts = Counter[str]()
         self.on_reply: Callable[[str, bytes], None] = lambda address, frame: None
         self._events = deque[Callable[[], None]]()
-        self._cores = {name: self._start(name, settings) for name in _NAMES}
-        self._timers_s = dict.fromkeys(_NAMES, 0.0)
-        while self.now.seconds < _FORMS_WITHIN_S:
+        self.cores = {name: self._start(name, settings) for name in self.names}
+        self._timers_s = dict.fromkeys(self.names, 0.0)
+        self.run(_FORMS_WITHIN_S)
+
+    def run(self, seconds: float) -> None:
+        """Let time pass."""
+        until_s = self.now.seconds + seconds
+        while self.now.seconds < until_s:
             self.step()
 
     def _start(self, name: str, settings: dict[str, Any]) -> NodeCore:
@@ -64,9 +73,9 @@ class SerialCluster:
             client=f"{name}:1",
             peer=f"{name}:2",
             pubsub=f"{name}:3",
-            join=tuple(f"{other}:2" for other in _NAMES),
+            join=tuple(f"{other}:2" for other in self.names),
             bootstrap=True,
-            expect=len(_NAMES),
+            expect=len(self.names),
             partitions=PARTITIONS,
             **settings,
         )
@@ -85,7 +94,7 @@ class SerialCluster:
     def step(self) -> None:
         """Deliver all messages, and those that they cause. Without any, first advance to the next timer."""
         if not self._events:
-            name = min(_NAMES, key=self._timers_s.__getitem__)
+            name = min(self.names, key=self._timers_s.__getitem__)
             now_s = max(self.now.seconds, self._timers_s[name]) + _TIMER_RESOLUTION_S
             self.now, self._timers_s[name] = Instant(now_s, EPOCH_MS + int(now_s * 1000)), math.inf
             self._end_turn(name)
@@ -95,14 +104,16 @@ class SerialCluster:
     def _receive(self, name: str, frame: bytes) -> None:
         message = decode(frame)
         if isinstance(message, PeerMessage):
-            self._cores[name].receive_from_node(message, self.now)
+            if (message.sender, name) in self.cut:
+                return
+            self.cores[name].receive_from_node(message, self.now)
         else:
-            self._cores[name].receive(b"client", message, self.now)
+            self.cores[name].receive(b"client", message, self.now)
         self._end_turn(name)
 
     def _end_turn(self, name: str) -> None:
         self.counts["turns"] += 1
-        core, io = self._cores[name], MemoryIo()
+        core, io = self.cores[name], MemoryIo()
         if core.end_turn(io, self.now) or self._timers_s[name] == math.inf:
             self._timers_s[name] = min(self._timers_s[name], core.next_deadline())
         for _, reply in io.replies:
