@@ -6,6 +6,9 @@ from typing import Final
 
 SLOW_S: Final = 0.25
 LASTS_S: Final = 15.0
+RECOVERED_AFTER_S: Final = 2.0
+"""How long the grace outlasts a fast write, because the other disks may recover a little later."""
+
 _SYNCS: Final = 4
 """A reply may wait for a sync at both voters, each after one that had already begun."""
 
@@ -48,7 +51,10 @@ class Grace:
     def on_written(self, took_s: float, now: float) -> None:
         """Record the duration of a write or sync that has just ended."""
         grace_s = min(_SYNCS * took_s, _GRACE_MAX_S)
-        if took_s >= SLOW_S and grace_s >= self._disk_s / 2:  # much shorter writes do not prolong a long grace
+        if took_s < SLOW_S:
+            if self._disk_s:
+                self._ends_at_s = min(self._ends_at_s, now + RECOVERED_AFTER_S)
+        elif grace_s >= self._disk_s / 2:  # much shorter writes do not prolong a long grace
             self._disk_s = max(self._disk_s, grace_s)
             self._ends_at_s = now + self._disk_s + LASTS_S
 
@@ -62,7 +68,7 @@ class Grace:
         self._writing_s = grace_s if waited_s >= SLOW_S and grace_s <= _GRACE_MAX_S else 0.0
 
     def tick(self, now: float) -> None:
-        """End the grace `LASTS_S` after the timeouts that the last slow write has extended, or as announced."""
+        """End each grace that is over. If no write follows a slow one, that is `LASTS_S` after the timeouts."""
         if now >= self._ends_at_s:
             self._disk_s, self._ends_at_s = 0.0, inf
         if now >= self._busy_until_s:

@@ -4,7 +4,7 @@ import pytest
 
 from gimmal.cluster.meta.autopilot import Autopilot, AutopilotParameters
 from gimmal.cluster.raft import RaftParameters, Role
-from gimmal.cluster.raft.parameters import LASTS_S, Grace
+from gimmal.cluster.raft.parameters import LASTS_S, RECOVERED_AFTER_S, Grace
 from tests.harness.raft.raft_group import Group
 from tests.unit.cluster.meta.test_autopilot import SILENCE, SimulatedFencing
 
@@ -27,6 +27,17 @@ def test_a_write_in_progress_gives_grace_only_while_it_is_slow(later_s: float) -
     assert grace.seconds == after_a_sync_of(1.0).seconds
     grace.on_writing(later_s)
     assert grace.seconds == 0.0
+
+
+@pytest.mark.parametrize(("next_s", "grace_s"), [(0.001, 0.0), (1.0, 4.0)], ids=["recovered", "slow again"])
+def test_the_grace_ends_soon_after_the_disk_has_recovered(next_s: float, grace_s: float) -> None:
+    grace = after_a_sync_of(1.0)
+    grace.on_written(0.001, 0.5)
+    grace.tick(1.0)
+    assert grace.seconds == 4.0
+    grace.on_written(next_s, 2.0)
+    grace.tick(0.5 + RECOVERED_AFTER_S)
+    assert grace.seconds == grace_s
 
 
 def test_the_grace_ends_when_writes_are_much_faster() -> None:
