@@ -100,10 +100,15 @@ class CallIds:
     """Makes the keys of the calls of one function. `key` returns what identifies a call; None: its arguments do."""
 
     def __init__(
-        self, function: Callable[..., Any], name: str, version: int | str | None, key: Callable[..., Any] | None
+        self,
+        function: Callable[..., Any],
+        name: str,
+        version: int | str | None,
+        key: Callable[..., Any] | None,
+        prefix: str = "",
     ) -> None:
         # Without the escape, the prefix of the name "a" would also cover the entries of "a:b".
-        self.prefix = encode_key(f"cached:{name.replace('%', '%25').replace(':', '%3A')}:")
+        self.prefix = encode_key(f"{prefix}cached:{name.replace('%', '%25').replace(':', '%3A')}:")
         encode_key(self.prefix + bytes(2 * _HASH_BYTES))
         self._name = name
         self._version = version

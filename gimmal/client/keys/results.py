@@ -32,9 +32,9 @@ _LIST_OF_TWO: Final = b"\x92"
 _MSGPACK: Final = Values()
 
 
-def is_result(stored: bytes) -> bool:
-    """Return whether the value of an entry is a result."""
-    return stored.startswith((_LIST_OF_ONE, _LIST_OF_TWO))
+def is_result(stored: bytes, offset: int = 0) -> bool:
+    """Return whether the value of an entry, which begins at `offset`, is a result."""
+    return stored.startswith((_LIST_OF_ONE, _LIST_OF_TWO), offset)
 
 
 class Results:

@@ -6,11 +6,12 @@
 
 import functools
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, suppress
 from typing import Any, ParamSpec, Protocol, TypeVar, cast
 
 from gimmal.client.commands import Commands, Key
 from gimmal.client.core.calls import Call
+from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import Flow, FlowRunner
 from gimmal.client.keys.cached import Entries, Hit, Miss
 from gimmal.errors import CLUSTER_ERRORS, ClientClosed, GimmalError
@@ -21,7 +22,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class CachedFunction(Protocol[P, T_co]):
-    """A function whose results are stored in the cluster. Created by `db.cached`.
+    """A function whose results are stored in the cluster. Created by `db.cached` or `gimmal.cached`.
 
     Example:
         ```python
@@ -49,10 +50,13 @@ class CachedFunction(Protocol[P, T_co]):
 
 
 class _Client(Protocol):
-    _run_flow: FlowRunner
+    @property
+    def _run_flow(self) -> FlowRunner: ...
 
     @property
     def _commands(self) -> Commands: ...
+
+    def _current_core(self, timeout: float | None) -> ClientCore: ...
 
     def _write_as_cache(self, plain: Call[T]) -> Flow[T]: ...
 
@@ -63,61 +67,65 @@ class _Client(Protocol):
     def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int: ...
 
 
-def cache_results(
-    db: _Client, function: Callable[P, T], entries: Entries, timeout: float | None
-) -> CachedFunction[P, T]:
-    """Return the cached form of a function. It is a function itself, so it can be a method."""
+def cache_results(client: Callable[[], _Client], function: Callable[P, T], entries: Entries) -> CachedFunction[P, T]:
+    """Return the cached form of a function. It is a function itself, so it can be a method. `client` may connect."""
+    timeout = entries.settings.timeout_s
 
     @functools.wraps(function)
     def call(*arguments: P.args, **options: P.kwargs) -> Any:
         call_id = entries.ids.of(arguments, options)
         try:
-            found = db._run_flow(entries.look_up(db._commands, call_id), timeout, extra_s=entries.options.wait_s)
+            db = client()
+            look_up = entries.look_up(db._commands, db._current_core(timeout).read_cache, call_id)
+            found = db._run_flow(look_up, timeout, extra_s=entries.settings.wait_s)
         except CLUSTER_ERRORS as error:
             entries.warn("cache not used", repr(error))
-            found = Miss(call_id.key)
+            found = None
+        if found is None:  # outside the handler, so that an error of the function is not chained to the outage
+            return function(*arguments, **options)
         if isinstance(found, Hit):
             return found.result
         try:
-            with renewing(found):
+            with renewing(db, found):
                 result = function(*arguments, **options)
                 try:
                     stored = entries.results.encode(result, call_id.omitted)
                 except Exception as error:  # noqa: BLE001 - a user's serializer or validator may raise anything
                     entries.warn("result cannot be cached", repr(error))
-                    give_up(found, error)
+                    give_up(db, found, error)
                     return result
-            store(found, stored)
+            store(db, found, stored)
         except BaseException as error:
-            give_up(found, error)
+            give_up(db, found, error)
             raise
         return result
 
-    def renewing(miss: Miss) -> AbstractContextManager[None]:
+    def renewing(db: _Client, miss: Miss) -> AbstractContextManager[None]:
         def renew() -> None:
             if not miss.is_lost:
                 with suppress(GimmalError):  # the next renewal may succeed
                     db._run_flow(entries.renew(db._commands, miss), timeout)
 
-        return db._repeating(renew, entries.options.renew_every_s) if miss.version else nullcontext()
+        return db._repeating(renew, entries.settings.renew_every_s)
 
-    def store(miss: Miss, stored: bytes) -> None:
+    def store(db: _Client, miss: Miss, stored: bytes) -> None:
         try:
-            if miss.version:
-                db._run_flow(entries.store(db._commands, miss, stored, db._write_as_cache), timeout)
+            db._run_flow(entries.store(db._commands, miss, stored, db._write_as_cache), timeout)
         except CLUSTER_ERRORS as error:
             entries.warn("cache not used", repr(error))
-            give_up(miss, error)
+            give_up(db, miss, error)
 
-    def give_up(miss: Miss, error: BaseException) -> None:
+    def give_up(db: _Client, miss: Miss, error: BaseException) -> None:
         if miss.is_owner:
             with suppress(ClientClosed, *CLUSTER_ERRORS):  # then the lease ends the placeholder
                 db._run_flow(entries.give_up(db._commands, miss, error), timeout)
 
     def invalidate(*arguments: P.args, **options: P.kwargs) -> bool:
+        db = client()
         return db.delete(entries.ids.of(arguments, options).key, timeout=timeout)
 
     def cache_clear() -> int:
+        db = client()
         return db.delete_prefix(entries.ids.prefix, timeout=timeout)
 
     vars(call).update(invalidate=invalidate, cache_clear=cache_clear)

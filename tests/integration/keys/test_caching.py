@@ -11,12 +11,13 @@ from functools import partial, wraps
 from http import HTTPStatus
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, assert_type
 from unittest import mock
 
 import pytest
 
-from gimmal import Client, InvalidArgument
+import gimmal
+from gimmal import Client, InvalidArgument, NoRoute
 from gimmal.errors import OutOfMemory
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import PATIENCE_S, wait_until, watches_waiting
@@ -370,3 +371,67 @@ def test_a_full_node_does_not_fail_the_call(directories: Path, caplog: pytest.Lo
                     db.set(f"{size_bytes}:{number}", bytes(size_bytes))
         assert price(3) == bytes(3)
     assert "OutOfMemory" in caplog.text
+
+
+def test_a_recent_result_is_repeated_until_its_own_client_invalidates_it(
+    gimmal_cluster: LocalCluster, db: Client, key: str
+) -> None:
+    compute = partial(next, count(1))
+    recent, brief = (db.cached(name=key, max_age=max_age)(compute) for max_age in (600, 1e-9))
+    with gimmal_cluster.connect(timeout=60.0) as other:
+        elsewhere = other.cached(name=key)(compute)
+        assert (elsewhere(), recent(), elsewhere.invalidate(), elsewhere()) == (1, 1, True, 2)
+        assert (recent(), db.cached(name=key)(compute)(), brief()) == (1, 2, 2)
+    assert (recent.invalidate(), recent(), recent()) == (True, 3, 3)
+    assert (recent.cache_clear(), recent()) == (1, 4)
+
+
+def test_a_recent_placeholder_hides_no_result(gimmal_cluster: LocalCluster, db: Client, key: str) -> None:
+    recent = db.cached(name=key, max_age=600, wait=0, lease=600)(lambda: 1 // 0)
+
+    def compute() -> int:
+        with pytest.raises(ZeroDivisionError):
+            recent()  # reads the placeholder, and writes nothing
+        return 7
+
+    with gimmal_cluster.connect(timeout=60.0) as other:
+        assert (other.cached(name=key, lease=600)(compute)(), recent()) == (7, 7)
+
+
+@pytest.mark.parametrize(
+    "options", [{"ttl": 1, "max_age": 2}, {"max_age": -1}, {"url": 1}, {"prefix": b""}, {"tll": 1}, {"name": None}]
+)
+def test_a_mistake_is_refused_without_a_connection(options: dict[str, Any]) -> None:
+    options = {"name": "valid", **options}
+    with pytest.raises((InvalidArgument, TypeError), match=list(options)[-1]):
+        gimmal.cached(**options)(lambda: None)
+
+
+@pytest.mark.slow
+def test_a_function_without_a_client_runs_while_its_store_is_down(
+    gimmal_cluster: LocalCluster, db: Client, key: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    url, numbers = mock.Mock(return_value="gimmal://127.0.0.1:1?timeout=0.05"), count(1)
+
+    @gimmal.cached(url=url, prefix=key, name="plain")
+    def plain() -> int:
+        return next(numbers)
+
+    @gimmal.cached(url=url, prefix=key, name="awaited")
+    async def awaited() -> int:
+        return next(numbers)
+
+    async def results() -> list[int]:
+        return [assert_type(plain(), int), plain(), assert_type(await awaited(), int), await awaited()]
+
+    url.assert_not_called()
+    assert asyncio.run(results()) == [1, 2, 3, 4]
+    assert caplog.text.count("cache not used") == 2
+    with pytest.raises(NoRoute):
+        plain.invalidate()
+
+    url.return_value = f"gimmal://{gimmal_cluster.seeds}?timeout=60"
+    with gimmal.shared(url()):
+        assert asyncio.run(results()) == [5, 5, 6, 6]
+        assert len(list(db.scan(f"{key}cached:"))) == 2
+        assert (plain.cache_clear(), asyncio.run(awaited.invalidate())) == (1, True)

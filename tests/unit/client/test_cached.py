@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 
 from gimmal.client.commands import Commands
 from gimmal.client.keys.cache_writes import CacheWrites
-from gimmal.client.keys.cached import CacheOptions, Entries, Miss
+from gimmal.client.keys.cached import CacheSettings, Entries, Miss
 from gimmal.client.keys.identity import CallIds, Names
 from gimmal.client.keys.results import Results
 from gimmal.client.values import Values
@@ -300,11 +300,13 @@ def test_entries_are_kept_until_the_cluster_enables_the_marks(caplog: pytest.Log
 @pytest.mark.parametrize("end", [lambda running: running.interrupt(KeyboardInterrupt()), lambda running: None])
 def test_a_claim_without_a_reply_leaves_no_placeholder(end: Callable[[RunningFlow], None]) -> None:
     world = QueueWorld()
-    client, options = world.client(), CacheOptions(ttl=None, name=None, version=None, key=None, wait=0, lease=600)
+    client, options = world.client(), CacheSettings(wait=0, lease=600)
     entries = Entries(load, "{one partition}", VALUES, options)
 
     def look_up(argument: int) -> RunningFlow:
-        return RunningFlow(client, entries.look_up(world.commands, entries.ids.of((argument,), {})), 1.0, 0.0)
+        return RunningFlow(
+            client, entries.look_up(world.commands, client.core.read_cache, entries.ids.of((argument,), {})), 1.0, 0.0
+        )
 
     look_up(1)  # opens the write session
     world.run(0.5)
