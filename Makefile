@@ -3,6 +3,9 @@
 
 VENV := .venv
 BIN := $(VENV)/bin
+PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check
+LOCKED := --constraint constraints.txt --build-constraint constraints.txt
+GROUPS := cli test bench docs packaging dev
 PYTHON ?=
 ARGS ?=
 TESTS =
@@ -53,16 +56,16 @@ command -v redis-server >/dev/null || { \
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check test test-all sim faults bench docs wheel up down clean .base-image .test-wheel
+.PHONY: help demo check test test-all sim faults bench docs wheel lock up down clean .base-image .test-wheel
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
-demo: $(VENV)/.runtime ## start three nodes on this machine and demonstrate their features
+demo: $(VENV)/.cli ## start three nodes on this machine and demonstrate their features
 	@$(BIN)/gimmal demo $(ARGS)
 
 up: export GIMMAL_KEY_FILE = $(ADMIN_KEY)
-up: $(VENV)/.runtime ## start a cluster of three containers (compose/README.md; needs Docker; COMPILED= skips compiling; ARGS="--scale extra=2")
+up: $(VENV)/.cli ## start a cluster of three containers (compose/README.md; needs Docker; COMPILED= skips compiling; ARGS="--scale extra=2")
 	@$(needs_compose)
 	@base=$$($(BIN)/python compose/base_image.py) && \
 	docker build --file compose/Dockerfile --build-arg BASE_IMAGE=$$base --build-arg COMPILED=$(COMPILED) --tag gimmal .
@@ -165,51 +168,44 @@ else
 endif
 	@$(BIN)/twine check --strict dist/*
 
+lock: $(VENV)/.created ## write constraints.txt after a change of the dependencies (ARGS=--upgrade renews all versions)
+	@$(PIP) install --constraint constraints.txt uv
+	@echo . | $(BIN)/uv pip compile - --quiet --universal --python $(BIN)/python --python-version 3.11 --no-annotate \
+	    --custom-compile-command 'make lock' --no-emit-package gimmal --output-file constraints.txt \
+	    $(GROUPS:%=--group %) --group installers $(ARGS)
+
 clean: ## remove .venv, caches and build products
 	rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .cache .hypothesis
 	find gimmal tests benchmarks -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # A wheel contains the README and the licence, but only one for dist has to be compiled again for them.
 $(BUILT)/.built: $(if $(filter wheel,$(MAKECMDGOALS)),README.md LICENSE)
-$(BUILT)/.built: $(VENV)/.created pyproject.toml tools/compile_wheel.py $(shell find gimmal -type f -not -name '*.pyc')
+$(BUILT)/.built: $(VENV)/.pip pyproject.toml tools/compile_wheel.py $(shell find gimmal -type f -not -name '*.pyc')
 	@$(needs_compiler)
 	@echo "Compiling gimmal into $(BUILT) (a few minutes) ..."
 	@rm -rf $(BUILT)
-	@HATCH_BUILD_HOOKS_ENABLE=true $(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir $(BUILT) .
+	@HATCH_BUILD_HOOKS_ENABLE=true $(PIP) wheel $(LOCKED) --no-deps --wheel-dir $(BUILT) .
 	@touch $@
 
 $(INSTALLED)/.installed: $(BUILT)/.built
 	@rm -rf $(INSTALLED)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --target $(INSTALLED) $(BUILT)/*.whl
+	@$(PIP) install --no-deps --target $(INSTALLED) $(BUILT)/*.whl
 	@touch $@
 
-# Stamp files: .created marks an empty virtual environment, and each of the others a set of packages installed into it.
-# Packages are installed again when pyproject.toml is newer than their stamp.
+# A stamp file marks each dependency group of pyproject.toml that is installed. Compiling all modules to bytecode would
+# take most of the time, and few of them are ever imported.
+$(GROUPS:%=$(VENV)/.%): $(VENV)/.%: pyproject.toml $(VENV)/.pip
+	@echo "Installing gimmal and the dependency group $* into $(VENV) ..."
+	@$(PIP) install --no-compile $(LOCKED) --editable . --group $*
+	@touch $@ $(included.$*:%=$(VENV)/.%)
 
-$(VENV)/.runtime: pyproject.toml $(VENV)/.created
-	@echo "Installing gimmal into $(VENV) ..."
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[cli]'
+included.test := cli
+included.dev := cli test bench
+
+# The pip that comes with Python can be too old for dependency groups.
+$(VENV)/.pip: constraints.txt $(VENV)/.created
+	@$(PIP) install --no-compile --constraint constraints.txt pip
 	@touch $@
-
-$(VENV)/.bench: pyproject.toml $(VENV)/.created
-	@echo "Installing gimmal and the packages of the benchmarks into $(VENV) ..."
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[bench]'
-	@touch $@ $(VENV)/.runtime
-
-$(VENV)/.docs: pyproject.toml $(VENV)/.created
-	@echo "Installing gimmal and the packages of the documentation into $(VENV) ..."
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
-	@touch $@ $(VENV)/.runtime
-
-$(VENV)/.packaging: pyproject.toml $(VENV)/.created
-	@echo "Installing the tools that build and check packages into $(VENV) ..."
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[packaging]'
-	@touch $@
-
-$(VENV)/.dev: pyproject.toml $(VENV)/.created
-	@echo "Installing gimmal and the development tools into $(VENV) (about a minute, once) ..."
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
-	@touch $@ $(VENV)/.runtime $(VENV)/.bench
 
 $(VENV)/.created:
 	@for python in $(or $(PYTHON),python3 python3.14 python3.13 python3.12 python3.11); do \

@@ -222,24 +222,25 @@ def _sources(tree: Tree, under: str = "") -> Tree:
 
 
 def benchmark_packages(tree: Tree) -> list[str]:
-    """`make bench` installs only the extra `bench`. The tests have more, so they would not notice a missing package."""
-    project = tomllib.loads(tree["pyproject.toml"])["project"]
-    requirements = [*project["dependencies"], *_requirements(project["optional-dependencies"], "bench")]
+    """`make bench` installs only the group `bench`. The tests have more, so they would not notice a missing package."""
+    settings = tomllib.loads(tree["pyproject.toml"])
+    project, group = settings["project"], settings["dependency-groups"]["bench"]
+    requirements = [*project["dependencies"], *_requirements(project["optional-dependencies"], group)]
     installed = {_package_name(requirement) for requirement in requirements}
     packages_by_module = importlib.metadata.packages_distributions()
     return [
-        f"{path}: imports {name}, which the extra bench does not install"
+        f"{path}: imports {name}, which the group bench does not install"
         for path, module in _python(tree, "benchmarks/")
         for name in sorted(_imported(module) - {"benchmarks", "gimmal", *sys.stdlib_module_names})
         if installed.isdisjoint(map(_package_name, packages_by_module.get(name, [name])))
     ]
 
 
-def _requirements(extras: dict[str, list[str]], extra: str) -> Iterator[str]:
-    for requirement in extras[extra]:
+def _requirements(extras: dict[str, list[str]], requirements: list[str]) -> Iterator[str]:
+    for requirement in requirements:
         if others := re.fullmatch(r"gimmal\[(.*)\]", requirement):
             for other in others[1].split(","):
-                yield from _requirements(extras, other)
+                yield from _requirements(extras, extras[other])
         else:
             yield requirement
 

@@ -24,7 +24,7 @@ jobs:
           persist-credentials: false
       - uses: docker://rhysd/actionlint:1.7.12
 
-  # The job is not root, so .ci/run installs nothing. The runner has make, a compiler, Docker, Helm, PHP and Chrome.
+  # The job is not root, so .ci/run installs nothing. The runner has make, a compiler, Docker, Helm, PHP, PostgreSQL and Chrome.
   tests:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
