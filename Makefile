@@ -23,8 +23,7 @@ $(if $(filter-out 1,$(COMPILED)),$(error COMPILED is 1 or empty))
 BUILT := build/wheel
 INSTALLED := build/compiled
 PACKAGE := $(if $(COMPILED),$(INSTALLED)/.installed)
-RUN := $(if $(COMPILED),PYTHONSAFEPATH=1 PYTHONPATH='$(CURDIR)/$(INSTALLED):$(CURDIR)' PYTEST_ADDOPTS='-o pythonpath=') \
-    $(BIN)/python
+RUN := $(if $(COMPILED),tools/with-wheel) $(BIN)/python
 
 # With PYTHONDONTWRITEBYTECODE, each of the many test processes would compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -56,7 +55,7 @@ command -v redis-server >/dev/null || { \
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check test test-all sim faults bench docs wheel lock up down clean .base-image .test-wheel
+.PHONY: help demo check test test-all sim faults bench docs wheel lock up down clean .base-image
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -86,25 +85,15 @@ down: ## stop that cluster, and remove its containers, volumes and network
 	@$(COMPOSE) --profile redis down --volumes --remove-orphans
 
 # tests/tiers.py decides which tests these two targets run.
-test: $(VENV)/.dev $(PACKAGE) ## run the tests for each commit, in two to four minutes (ARGS="-k queue" selects tests)
-ifdef TESTS
-	@$(RUN) -m pytest $(TESTS) -m "not slow" -v $(ARGS)
-else
-	@$(RUN) -m tests.tiers test $(ARGS)
-endif
+test: $(VENV)/.test $(PACKAGE) ## run the tests for each commit, in about two minutes (ARGS="-k queue" selects tests)
+	@$(RUN) -m pytest $(TESTS) --stage=quick --numprocesses=auto --maxprocesses=4 --dist=worksteal $(ARGS)
 
-test-all: $(VENV)/.dev $(PACKAGE) $(if $(TESTS),,.base-image) ## run the other tests, in 25 minutes (TESTS=tests/contrib runs all of these, one by one; ARGS=--full at full size)
+test-all: $(VENV)/.dev $(if $(TESTS),$(PACKAGE),$(INSTALLED)/.installed .base-image) ## run the other tests, in 25 minutes (TESTS=tests/contrib runs all of these, one by one; ARGS=--full at full size)
 ifdef TESTS
 	@$(RUN) -m pytest $(TESTS) --timeout 1800 -v $(ARGS)
 else
-	@$(RUN) -m tests.tiers test-all $(ARGS)
-	@$(MAKE) --no-print-directory .test-wheel COMPILED=1
+	@$(RUN) -m tests.tiers $(ARGS)
 endif
-
-# Each message, command and public call once more, on the compiled wheel. If ARGS selects no test, pytest exits with 5.
-.test-wheel: $(PACKAGE)
-	@$(RUN) -m pytest tests/integration/test_conformance.py tests/unit/test_conformance.py tests/unit/wire tests/transcripts \
-	    tests/test_compiled.py -k "not slow or integration" --hypothesis-profile=quick -n 2 --dist worksteal $(ARGS) || [ $$? -eq 5 ]
 
 # With a container engine, the tests need an image with Python.
 .base-image: $(VENV)/.created
@@ -115,7 +104,7 @@ check: $(VENV)/.dev ## check lint, format, types, architecture and house rules
 	@echo "ruff format --check" && $(BIN)/ruff format --check .
 	@echo "mypy --strict" && $(BIN)/mypy
 	@echo "lint-imports" && $(BIN)/lint-imports --no-logo
-	@$(BIN)/python -m tests.tiers check
+	@$(BIN)/python -m pytest --stage=rules
 
 simulate.cluster = $(RUN) -m tests.sim $(call schedules,100)
 simulate.replication = $(RUN) -m tests.sim.replication $(call schedules,10000)
@@ -159,7 +148,7 @@ docs: $(VENV)/.docs ## build the documentation into build/site (ARGS=serve shows
 
 wheel: $(VENV)/.packaging $(BUILT)/.built ## build an sdist, a pure wheel and a compiled wheel into dist (needs a C compiler)
 	@rm -rf dist
-	@$(BIN)/python -m build --quiet --outdir dist .
+	@$(BIN)/python -m build --quiet --dependency-constraints-txt constraints.txt --outdir dist .
 ifeq ($(shell uname),Linux)
 	@# auditwheel derives the manylinux tag from the symbols of glibc that the compiled modules use.
 	@PATH="$(abspath $(BIN)):$$PATH" auditwheel repair --wheel-dir dist $(BUILT)/*.whl

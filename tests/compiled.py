@@ -3,6 +3,8 @@
 Compiled modules call each other directly and contain the values of `Final` constants, so tests cannot replace these. A
 test that tries this with `monkeypatch` is skipped. Tests that do it in another way, or that would leave a client open
 by that, have the mark `source_only`. Compiled code reads a constant without `Final` at run time, so tests can patch it.
+
+A test with processes always needs the mark, and fails without it: only the mark makes CI run it on the source.
 """
 
 import re
@@ -44,19 +46,18 @@ def is_patchable(target: object, name: str, value: object = None, *_: object) ->
     return re.search(rf"^{name} = ", source, re.MULTILINE) is not None
 
 
-def skip_replacements(items: list[pytest.Item]) -> None:
-    """Skip the tests that replace parts of compiled modules, if the package is compiled."""
-    if not is_compiled():
-        return
-    for item in items:
-        if item.get_closest_marker("source_only"):
-            item.add_marker(pytest.mark.skip(_REASON))
+def skip_replacements(item: pytest.Item, patches: pytest.MonkeyPatch) -> None:
+    """Skip a test as soon as it replaces a part of a compiled module."""
     replace = pytest.MonkeyPatch.setattr
 
     def replace_or_skip(patch: pytest.MonkeyPatch, target: Any, *arguments: Any, **options: Any) -> None:
         if is_compiled(target) and not is_patchable(target, *arguments):
             patch.undo()  # an object that patches in its constructor is not torn down
+            if item.get_closest_marker("processes"):
+                pytest.fail(f"mark this test as source_only: {_REASON}")
             pytest.skip(_REASON)
         replace(patch, target, *arguments, **options)
 
-    pytest.MonkeyPatch.setattr = replace_or_skip  # type: ignore[method-assign, assignment]
+    if item.get_closest_marker("source_only"):
+        item.add_marker(pytest.mark.skip(_REASON))
+    patches.setattr(pytest.MonkeyPatch, "setattr", replace_or_skip)

@@ -1,13 +1,14 @@
 """Options and fixtures of all tests.
 
 Hypothesis has three profiles (`--hypothesis-profile`): `quick` for `make test` and `make test-all`, `default` for
-pytest by itself, and `thorough` with 5,000 examples. None has a deadline per example, because a shared machine can
+pytest with a path, and `thorough` with 5,000 examples. None has a deadline per example, because a shared machine can
 stall. All print the code that reproduces a failure.
 """
 
 import gc
 import re
 from collections.abc import Callable, Generator, Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -15,7 +16,7 @@ from hypothesis import HealthCheck, settings
 from gimmal.client.core.workers import JOBS
 from gimmal.testing import LocalCluster
 from tests.compiled import is_compiled, skip_replacements
-from tests.tiers import ONE_NODE, STAGES_BY_TARGET, stage_of
+from tests.tiers import QUICK, STAGES, marks_of_folder, possible_stages, stages_of
 
 settings.register_profile(
     "default",
@@ -33,12 +34,11 @@ settings.load_profile("default")
 gc.set_threshold(20_000)
 
 _REPORTED = "reported"
-_STAGES = {stage.name: stage for stages in STAGES_BY_TARGET.values() for stage in stages}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add the options of this project's tests."""
-    parser.addoption("--stage", choices=_STAGES, help="run only the tests of this stage (tests/tiers.py)")
+    parser.addoption("--stage", choices=STAGES, help="run only the tests of this stage (tests/tiers.py)")
     parser.addoption(
         "--require-programs", action="store_true", help="fail a test that needs a missing program, instead of a skip"
     )
@@ -61,8 +61,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Let a stage try few examples of each property, and leave the package in containers uncompiled."""
-    if config.option.stage:
+    """Choose the stage of `make test` if no path or mark selects tests.
+
+    A stage tries few examples of each property, and leaves the package in containers uncompiled.
+    """
+    if not (config.option.stage or config.option.markexpr) and config.args_source is config.ArgsSource.TESTPATHS:
+        config.option.stage = QUICK.name
+    if stage := STAGES.get(config.option.stage):
+        if stage.is_compiled and not is_compiled():
+            raise pytest.UsageError(f"the stage {stage.name} needs the compiled wheel: use tools/with-wheel")
         config.option.source_image = True
         settings.load_profile(config.getoption("--hypothesis-profile") or "quick")
 
@@ -72,20 +79,47 @@ def pytest_report_header() -> str:
     return f"gimmal: {'compiled' if is_compiled() else 'source'}"
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Leave out the files and folders without a test of the stage."""
+    if stage := STAGES.get(config.option.stage):
+        files = collection_path.rglob("*.py") if collection_path.is_dir() else [collection_path]
+        tests = (file for file in files if any(map(file.match, config.getini("python_files"))))
+        if not any(stage in possible_stages(file) for file in tests):
+            return True
+    return None
+
+
+def pytest_collectstart(collector: pytest.Collector) -> None:
+    """Give a module the marks of its folder."""
+    if isinstance(collector, pytest.Module):
+        for mark in marks_of_folder(collector.path.parent):
+            collector.add_marker(mark)
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Select the tests of a stage, and skip those that cannot run on compiled modules."""
-    if stage := _STAGES.get(config.option.stage):
+    """Select the tests of a stage."""
+    if stage := STAGES.get(config.option.stage):
         selected: list[pytest.Item] = []
         others: list[pytest.Item] = []
         for item in items:
-            is_slow = item.get_closest_marker("slow") is not None
-            (selected if stage_of(item.nodeid, is_slow=is_slow) is stage else others).append(item)
+            stages = stages_of({mark.name for mark in item.iter_markers()})
+            if not stages <= possible_stages(item.path):
+                raise pytest.UsageError(f"a stage would miss {item.nodeid}: write its marks in its own file")
+            (selected if stage in stages else others).append(item)
         config.hook.pytest_deselected(items=others)
         items[:] = selected
         if stage.in_background:  # a timeout also counts the time without CPU
             for item in items:
                 item.add_marker(pytest.mark.timeout(3600), append=False)
-    skip_replacements(items)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Skip a test that cannot run on compiled modules."""
+    with pytest.MonkeyPatch.context() as patches:
+        if is_compiled():
+            skip_replacements(item, patches)
+        return (yield)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -113,7 +147,7 @@ def gimmal_cluster(pytestconfig: pytest.Config) -> Iterator[LocalCluster]:
 
     That of gimmal's plugin lasts for the whole run, and its idle nodes would take CPU time from all other tests.
     """
-    with LocalCluster(nodes=1 if pytestconfig.option.stage == ONE_NODE.name else 3) as cluster:
+    with LocalCluster(nodes=1 if pytestconfig.option.stage == QUICK.name else 3) as cluster:
         yield cluster
 
 

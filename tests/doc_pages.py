@@ -428,7 +428,8 @@ def run_tool(words: list[str], directory: Path = ROOT, **environment: str) -> su
 def environment_with(**variables: str) -> dict[str, str]:
     """Return the environment of an example: this process's, its tools first in PATH, no colours, and more variables."""
     quiet = {"PATH": f"{TOOLS}{os.pathsep}{os.environ['PATH']}", "NO_COLOR": "1", "TERM": "dumb"}
-    return {**os.environ, **quiet, **variables}
+    # An example imports the files beside it, also on the compiled wheel.
+    return {**os.environ, **quiet, "PYTHONSAFEPATH": "", **variables}
 
 
 def needs_a_cluster(page: str) -> bool:

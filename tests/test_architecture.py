@@ -14,6 +14,8 @@ from typing import NamedTuple
 
 import pytest
 
+pytestmark = pytest.mark.rules
+
 ROOT = Path(__file__).resolve().parent.parent
 
 CORE = (

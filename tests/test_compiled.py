@@ -13,6 +13,8 @@ from gimmal.client.local.reads import LocalReads
 from gimmal.system.shared_records import ENTRIES_AT, HITS_BYTES, RecordReader
 from tests.compiled import ROOT, is_compiled, listed_modules
 
+pytestmark = pytest.mark.also_compiled
+
 SOURCE = {"PYTHONPATH": str(ROOT)}
 
 

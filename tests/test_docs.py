@@ -18,6 +18,8 @@ import gimmal.testing
 from gimmal.node.config import load_config
 from tests import doc_pages, doc_reader
 
+pytestmark = [pytest.mark.processes, pytest.mark.quick]
+
 ROOT = doc_pages.ROOT
 
 PAGES = [path for name in ("README.md", "CONTRIBUTING.md") if (path := ROOT / name).exists()]
@@ -45,6 +47,11 @@ def _name(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
+def _marks_of(page: Path) -> list[pytest.MarkDecorator]:
+    """The output on these pages is different if a node stalls."""
+    return [pytest.mark.alone] if _name(page) in ("docs/tutorial/demo.md", "docs/how-to/operations.md") else []
+
+
 @pytest.mark.parametrize("path", [*PAGES, ARCHITECTURE, ROOT / "CHANGELOG.md", ROOT / "SECURITY.md"], ids=_name)
 def test_a_page_is_understood(path: Path) -> None:
     assert doc_pages.complaints_about(path.read_text(encoding="utf-8"), path.parent) == []
@@ -52,7 +59,7 @@ def test_a_page_is_understood(path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)  # one page starts five nodes one after the other
-@pytest.mark.parametrize("path", EXAMPLES, ids=_name)
+@pytest.mark.parametrize("path", [pytest.param(path, marks=_marks_of(path)) for path in EXAMPLES], ids=_name)
 def test_the_examples_of_a_page_run(path: Path, tmp_path: Path) -> None:
     page = path.read_text(encoding="utf-8")
     if doc_reader.starts_nodes(page) or doc_reader.has_files(page):

@@ -20,6 +20,8 @@ import gimmal
 from gimmal.testing import LocalCluster
 from tests import doc_pages
 
+pytestmark = [pytest.mark.processes, pytest.mark.quick]
+
 Documented = ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
 

@@ -17,7 +17,7 @@ import pytest
 from tests.compiled import ROOT, listed_modules
 from tests.doc_pages import LINK, TOOLS, blocks_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.builds, pytest.mark.slow, pytest.mark.timeout(900)]
 
 PACKAGES = {"sdist": "*.tar.gz", "pure": "*-py3-none-any.whl", "compiled": "*-cp3*-manylinux*.whl"}
 PRINT_FILES = (

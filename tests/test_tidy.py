@@ -17,6 +17,8 @@ from typing import TypeAlias
 
 import pytest
 
+pytestmark = pytest.mark.rules
+
 ROOT = Path(__file__).resolve().parent.parent
 
 FILE_LINES_MAX = 800

@@ -1,48 +1,62 @@
-"""`.ci/run` runs each test, except those that `tests/tiers.py` leaves for a request."""
+"""`.ci/run` runs each test, except those with the mark `on_request`."""
 
 import os
 import re
 import subprocess
+from pathlib import Path
 
 import pytest
 
 from tests import tiers
-from tests.tiers import GROUP_BY_PATH, ON_REQUEST, ROOT, STAGES_BY_TARGET, roots_of, stage_of
+from tests.tiers import FOLDERS_BY_MARK, QUICK, ROOT, SECOND_TIER, STAGES, possible_stages, stages_of
 
-FILES = sorted(
-    file.relative_to(ROOT).as_posix()
-    for pattern in ("test_*.py", "*_test.py")
-    for file in ROOT.glob(f"tests/**/{pattern}")
-)
-SINGLE_TESTS = [path for path in GROUP_BY_PATH if "::" in path]
+pytestmark = pytest.mark.rules
 
 
-def targets_of_ci() -> list[str]:
-    """Return the targets whose stages `.ci/run` would run, without the variables of a make that runs this test."""
+def test_ci_runs_each_stage_once() -> None:
     commands = re.findall(r"^make .*", (ROOT / ".ci/run").read_text(encoding="utf-8"), re.MULTILINE)
-    environment = {"PATH": os.environ["PATH"], "MAKEFLAGS": "--dry-run"}
+    environment = {"PATH": os.environ["PATH"], "MAKEFLAGS": "--dry-run"}  # without the variables of a make around us
     printed = subprocess.check_output(["bash", "-ec", "\n".join(commands)], cwd=ROOT, env=environment, text=True)
-    return re.findall(r"-m tests\.tiers ([\w-]+)", printed)
+    second_tier = [stage.name for stage in SECOND_TIER] * printed.count("-m tests.tiers")
+    assert sorted([*re.findall(r"--stage=(\S+)", printed), *second_tier]) == sorted(STAGES)
 
 
-@pytest.mark.parametrize("is_slow", [False, True])
-def test_ci_runs_the_stage_of_each_test_once(is_slow: bool) -> None:
-    stages = [stage for target in targets_of_ci() for stage in STAGES_BY_TARGET[target]]
-    for test in (*FILES, *SINGLE_TESTS):
-        stage = stage_of(test, is_slow=is_slow)
-        assert stage is not None, f"add the folder of {test} to a group in tests/tiers.py"
-        assert stages.count(stage) == (0 if stage is ON_REQUEST else 1), test
-        assert test.startswith(tuple(roots_of(stage)))
+@pytest.mark.parametrize(
+    ("marks", "are_compiled"),
+    [
+        ("", {False}),
+        ("also_compiled", {False, True}),
+        ("processes", {True}),
+        ("processes alone", {True}),
+        ("processes quick", {False, True}),
+        ("processes source_only", {False}),
+        ("processes alone source_only", {False}),
+    ],
+)
+def test_the_marks_decide_on_which_forms_of_the_package_a_test_runs(marks: str, are_compiled: set[bool]) -> None:
+    assert {stage.is_compiled for stage in stages_of(set(marks.split()))} == are_compiled
 
 
-def test_each_path_of_a_group_exists() -> None:
-    for path in GROUP_BY_PATH:
-        file, _, function = path.partition("[")[0].partition("::")
-        assert (ROOT / file).exists()
-        assert not function or f"def {function}(" in (ROOT / file).read_text(encoding="utf-8"), path
+@pytest.mark.parametrize(
+    ("text", "is_imported"),
+    [
+        ("@pytest.mark.slow", True),
+        ("pytestmark = pytest.mark.slow", False),
+        ("pytestmark = pytest.mark.processes", False),
+        ("pytestmark = pytest.mark.processes\n@pytest.mark.quick\n@pytest.mark.on_request", True),
+    ],
+)
+def test_a_stage_imports_a_file_only_if_it_may_have_a_test_there(text: str, is_imported: bool, tmp_path: Path) -> None:
+    file = tmp_path / "test_new.py"
+    file.write_text(text, encoding="utf-8")
+    assert (QUICK in possible_stages(file)) == is_imported
 
 
-@pytest.mark.parametrize("failing", [None, *STAGES_BY_TARGET["test-all"]])
+def test_each_folder_with_a_mark_exists() -> None:
+    assert [name for names in FOLDERS_BY_MARK.values() for name in names if not (ROOT / "tests" / name).is_dir()] == []
+
+
+@pytest.mark.parametrize("failing", [None, *SECOND_TIER])
 def test_a_tier_shows_all_stages_and_fails_if_any_does(
     failing: tiers.Stage | None, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -50,5 +64,5 @@ def test_a_tier_shows_all_stages_and_fails_if_any_does(
         return ["sh", "-c", f"echo output of {stage.name}; exit {int(stage is failing)}"]
 
     monkeypatch.setattr(tiers, "command_of", command_of)
-    assert tiers.run("test-all", []) == (failing is None)
-    assert re.findall("output of (.*)", capfd.readouterr().out) == [one.name for one in STAGES_BY_TARGET["test-all"]]
+    assert tiers.run([]) == (failing is None)
+    assert re.findall("output of (.*)", capfd.readouterr().out) == [one.name for one in SECOND_TIER]

@@ -10,6 +10,8 @@ import pytest
 
 from tests import doc_pages
 
+pytestmark = pytest.mark.slow
+
 ROOT = doc_pages.ROOT
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs/tutorial").glob("*.md")), ROOT / "docs/how-to/types.md"]
 PAGES += [ROOT / "docs/how-to/jobs.md"]

@@ -6,6 +6,8 @@ import pytest
 
 from tools.unasync import SOURCES, target_of, unasync
 
+pytestmark = pytest.mark.rules
+
 
 @pytest.mark.parametrize("source", SOURCES, ids=lambda source: source.name)
 def test_the_code_for_threads_is_generated_from_that_for_asyncio(source: Path) -> None:

@@ -20,7 +20,7 @@ from tests.contrib.framework_runner import uv
 from tests.doc_pages import ROOT, SEEDS
 from tests.integration.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.on_request, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 _GUIDE = ROOT / "docs/how-to/integrations/airflow.md"
 _PATIENCE_S = 600.0

@@ -9,7 +9,7 @@ from gimmal.testing import LocalCluster
 from tests.contrib.framework_runner import SUITES, run_suite
 from tests.contrib.sources import source_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.on_request, pytest.mark.slow, pytest.mark.timeout(900)]
 
 PASSED_MIN = {"django": 248, "cachelib": 21, "aiocache": 110, "dogpile": 56, "limits": 54}
 IMPORT_ROOT = {"django": "tests", "cachelib": "tests", "aiocache": ".", "limits": "."}

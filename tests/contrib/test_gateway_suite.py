@@ -10,7 +10,7 @@ from tests.contrib.framework_runner import run_suite
 from tests.contrib.gateway.gateway_process import gateway
 from tests.contrib.sources import source_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.on_request, pytest.mark.slow, pytest.mark.timeout(900)]
 
 FILES = [f"tests/test_{name}.py" for name in ("commands", "encoding", "lock", "pipeline", "pubsub", "scripting")]
 

@@ -17,6 +17,7 @@ from tests.contrib.framework_runner import SUITES
 from tests.contrib.gateway.gateway_process import gateway
 
 pytestmark = [
+    pytest.mark.on_request,
     pytest.mark.slow,
     pytest.mark.timeout(3600),
     pytest.mark.skipif(not shutil.which("tclsh"), reason="needs: apt-get install tcl"),

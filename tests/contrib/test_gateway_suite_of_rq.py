@@ -19,7 +19,7 @@ from tests.contrib.gateway.gateway_process import gateway
 from tests.contrib.gateway.redis_process import NEEDS_REDIS, redis_server
 from tests.contrib.sources import source_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600), NEEDS_REDIS]
+pytestmark = [pytest.mark.on_request, pytest.mark.slow, pytest.mark.timeout(3600), NEEDS_REDIS]
 
 VERSION = "3.1.0"
 PORT = 6379

@@ -2,7 +2,6 @@
 
 Each scenario has a partition of its own, with the same keys and the same queue. Its call is the last write of a new
 client, so the write session keeps the reply. The scenario runs with the client for threads and the one for asyncio.
-
 The join is between the restarts. After the first one, leaders no longer have the entries, so they send snapshots. The
 new node loads each on its own, so a snapshot that cannot be loaded names its call. In the second restart, that
 snapshot would make the whole log of a node unreadable.
@@ -29,6 +28,8 @@ from gimmal.client.admin.restore import restore_backup
 from gimmal.client.sync.mapping import KeyMap
 from gimmal.hashing import key_slot, partition_of
 from gimmal.testing import LocalCluster
+
+pytestmark = pytest.mark.quick
 
 PARTITIONS = 128
 TIMEOUT_S = 30.0

@@ -310,6 +310,7 @@ _KEYS = [f"ten:{number}" for number in range(8)]
 _ADVICE = f"gimmal features --enable {next_release.LEVEL}"
 
 
+@pytest.mark.on_request
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_new_write_works_only_after_the_upgrade_and_the_step_of_the_operator(

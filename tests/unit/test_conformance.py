@@ -53,6 +53,8 @@ from tests.harness.cluster.data_planes import CLUSTER, DataPlanes
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode, read_log, restore_log
 from tests.harness.commands import consume_command, delete_prefix_command, nack_command
 
+pytestmark = pytest.mark.also_compiled
+
 HOME = partition_of(key_slot(SHARD), PARTITIONS)
 NUMBER = 1_000
 """The operation number of the command under test: the highest of its session."""

@@ -12,6 +12,8 @@ import yaml
 
 from gimmal.node.config import NodeConfig, load_config
 
+pytestmark = pytest.mark.slow
+
 COMPOSE = Path(__file__).resolve().parents[2] / "compose"
 
 

@@ -13,8 +13,6 @@ from unittest import mock
 
 import pytest
 import redis
-from django_redis.cache import RedisCache
-from django_redis.client import DefaultClient
 from redis.exceptions import LockNotOwnedError
 
 import gimmal
@@ -64,6 +62,7 @@ def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
     assert capsys.readouterr().out.splitlines() == sorted(re.findall(r"`(.+?)`", table))
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("client")
 @pytest.mark.parametrize(
     ("script", "replies"),
@@ -229,6 +228,10 @@ def test_a_lock_without_a_lease_cannot_be_extended(client: Any) -> None:
 
 def django_redis_client(port: int) -> Any:
     """Return what the cache of django-redis delegates to. The cache itself needs the global settings of Django."""
+    # `make test` imports this file without Django.
+    from django_redis.cache import RedisCache
+    from django_redis.client import DefaultClient
+
     with mock.patch("django_redis.cache.settings", None), mock.patch("django_redis.pool.settings", None):
         return DefaultClient(f"redis://127.0.0.1:{port}/1", {}, RedisCache("", {}))
 

@@ -26,7 +26,7 @@ from tests.contrib.gateway.talking import connect
 from tests.doc_pages import ROOT
 from tests.integration.waiting import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.on_request, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 _PAGE = (ROOT / "docs/how-to/integrations/redis-packages.md").read_text(encoding="utf-8")
 _ROWS = re.findall(r"^\| `(\w+)` \| (.+?) \|", _PAGE, re.MULTILINE)

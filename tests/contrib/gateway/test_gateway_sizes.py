@@ -19,6 +19,7 @@ from tests.integration.waiting import wait_until
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.alone
 def test_a_block_of_25000_sets_commits_and_no_node_is_fenced(request: pytest.FixtureRequest) -> None:
     """With `--full`, so do the slowest block that is accepted, and both blocks in a spread database.
 

@@ -43,6 +43,7 @@ def clients(request: pytest.FixtureRequest, port: int, other_port: int, client: 
         yield one, other
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("client")
 @pytest.mark.parametrize(
     ("script", "replies"),

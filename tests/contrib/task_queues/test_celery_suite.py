@@ -16,7 +16,7 @@ import pytest
 from benchmarks.servers import Gimmal, RedisServer
 from tests.contrib.sources import source_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.on_request, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 _MODULES = [f"t/integration/test_{name}.py" for name in ("canvas", "tasks", "group_chains", "inspect")]
 _RUNS_MAX = 3

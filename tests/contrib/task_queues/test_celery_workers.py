@@ -98,6 +98,7 @@ def test_a_chord_survives_the_loss_of_a_process_of_the_pool(own_app: Any) -> Non
         assert celery.chord([tasks["add"].s(1, 1), tasks["lose_process"].s(3)], tasks["total"].s())().get(60) == 5
 
 
+@pytest.mark.on_request
 @pytest.mark.timeout(600)
 def test_each_body_is_sent_once_while_workers_and_nodes_fail(
     cluster: LocalCluster, db: gimmal.Client, name: str, report: Callable[[str], None]

@@ -10,7 +10,7 @@ import pytest
 
 from tests.contrib.sources import source_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.on_request, pytest.mark.slow, pytest.mark.timeout(600)]
 
 _HERE = Path(__file__).parent
 

@@ -74,6 +74,7 @@ def test_every_message_is_received_or_in_a_gap_whoever_dies_or_hangs(
     assert not full or max(silences) < RESUMES_WITHIN_S
 
 
+@pytest.mark.alone
 @pytest.mark.slow
 def test_a_node_that_stops_and_returns_causes_no_gap(cluster: LocalCluster, tries: int) -> None:
     """It transfers its leaderships before it ends, and gets some of them back later."""

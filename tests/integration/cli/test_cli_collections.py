@@ -6,6 +6,8 @@ import pytest
 
 from tests.integration.shell import Shell
 
+pytestmark = pytest.mark.quick
+
 SCRIPTS = {
     "hash": [
         ("hset KEY name Ada debt -5 --ttl 60", 0, "2"),

@@ -10,6 +10,8 @@ from gimmal.store import keys as kv
 from gimmal.testing import LocalCluster
 from tests.integration.shell import Shell
 
+pytestmark = pytest.mark.quick
+
 VALUES = {
     "text": "\u00e4 \x1b[0m",
     "bytes": b"\x00\xff",

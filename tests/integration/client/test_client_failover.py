@@ -24,6 +24,7 @@ def trio() -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("fault", slow_after(1, ["kill", "pause"]))
 def test_threads_go_on_counting_when_a_leader_is_gone(trio: LocalCluster, fault: str) -> None:
     keys = [f"key{i}" for i in range(12)]

@@ -55,6 +55,7 @@ def test_100_tasks_count_exactly(gimmal_cluster: LocalCluster, gimmal_prefix: st
     assert moved(gimmal_cluster) == moved_before
 
 
+@pytest.mark.source_only
 def test_a_large_crowd_travels_in_parts_so_that_nodes_need_not_wait_for_all_of_it(
     gimmal_cluster: LocalCluster, gimmal_prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,6 +13,8 @@ from gimmal.client.queues import headers
 from gimmal.testing import LocalCluster
 from gimmal.wire import limits
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("serializer", [None, json])
 def test_headers_stay_with_their_message(gimmal_cluster: LocalCluster, key: str, serializer: Any) -> None:

@@ -22,6 +22,8 @@ from gimmal.client.sync.lock import Lock
 from gimmal.errors import InvalidArgument
 from gimmal.testing import LocalCluster
 
+pytestmark = pytest.mark.quick
+
 HUGE = 10**5_000
 NUMERIC = re.compile(r"(int|float)( \| datetime\.timedelta)?( \| None)?")
 NOT_NUMBERS = ("5", b"5", True, [1], 1j, object())

@@ -14,6 +14,8 @@ from gimmal import Client, TypeMismatch
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.quick
+
 
 @dataclass
 class Email:

@@ -169,6 +169,7 @@ def replace_lost(cluster: LocalCluster, client: Client, name: str) -> str:
     return f"{size_bytes / 1e6:.1f} MB were replaced in {took_s:.1f} s, {took_s * 1e9 / size_bytes:.0f} s per GB"
 
 
+@pytest.mark.on_request
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_nodes_fail_at_each_step_of_a_move(size: Size) -> None:

@@ -30,6 +30,8 @@ from tests.integration.faults.queue_worker import CONSUMERS, LEASE_S, PRODUCERS,
 from tests.integration.faults.test_key_faults import NODES, PARTITIONS, tail
 from tests.integration.faults.worker_processes import WorkerProcesses
 
+pytestmark = pytest.mark.alone
+
 REDELIVERED_WITHIN_S = 6.0
 DELIVERS_WITHIN_S = 3.0
 DRAINED_WITHIN_S = 90.0

@@ -24,6 +24,8 @@ from tests.integration.faults.churn import Churn
 from tests.integration.faults.curves import Curve, table_of
 from tests.integration.faults.gauges import MIB, count_of, leftovers, resident_mib, size_of, status_of
 
+pytestmark = pytest.mark.on_request
+
 ROUND_S = 2.5
 RESTART_EVERY_MAX_S = 180.0
 DOWN_FOR_ROUNDS = 2

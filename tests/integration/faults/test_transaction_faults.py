@@ -19,6 +19,8 @@ from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster
 from tests.integration.faults.transfers import TIMEOUT_S, TOTAL, Transfers, check_state
 
+pytestmark = pytest.mark.alone
+
 NODES = 3
 PARTITIONS = 32
 BACKUPS = 5

@@ -9,6 +9,8 @@ import gimmal
 from gimmal.errors import InvalidArgument
 from gimmal.testing import LocalCluster
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def db(gimmal_cluster: LocalCluster) -> Iterator[gimmal.Client]:

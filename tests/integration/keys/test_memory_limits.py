@@ -12,6 +12,8 @@ from gimmal.errors import OutOfMemory
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import PATIENCE_S, wait_until
 
+pytestmark = pytest.mark.alone
+
 WRITERS = 200
 HOT = [f"hot{number}" for number in range(50)]
 ENTRIES = 1_000

@@ -62,6 +62,7 @@ def test_what_is_too_long_is_dropped_and_told_of_once_and_the_node_goes_on(caplo
     assert "cannot send a" in line
 
 
+@pytest.mark.source_only
 def test_the_free_space_of_the_disk_is_checked_periodically(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -117,6 +118,7 @@ def test_the_core_is_told_of_an_end_that_was_found_between_the_events_of_the_loo
     assert ended == peers
 
 
+@pytest.mark.source_only
 @pytest.mark.parametrize("reply", ["result", "no permission", "wrong address"])
 def test_a_message_whose_signal_a_reply_has_cleared_is_read(
     reply: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -156,6 +158,7 @@ def test_a_message_whose_signal_a_reply_has_cleared_is_read(
         asyncio.run(run())
 
 
+@pytest.mark.source_only
 def test_a_node_answers_and_stops_while_it_reads_its_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def restore(log: WriteAheadLog, cluster: bytes) -> Iterator[int]:
         while True:

@@ -183,6 +183,7 @@ def test_a_late_group_gets_all_messages_in_order_through_a_failover_and_a_snapsh
         report(f"replayed {len(found):,} messages in order, with 2 killed leaders and {snapshots} snapshots")
 
 
+@pytest.mark.alone
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_many_retained_messages_fence_no_node_and_are_restored(

@@ -116,6 +116,7 @@ class Stranger:
                 one.close()
 
 
+@pytest.mark.alone
 @pytest.mark.slow
 def test_a_stranger_takes_little_memory_and_keeps_no_client_out(report: Callable[[str], None]) -> None:
     per_second, per_address = 1_000, NodeConfig().connections_per_address

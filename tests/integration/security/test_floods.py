@@ -50,6 +50,7 @@ def pubsub_address(cluster: LocalCluster) -> str:
         return db.cluster().nodes[0].addresses["default"].pubsub
 
 
+@pytest.mark.on_request
 def test_replies_of_write_sessions(cluster: LocalCluster) -> None:
     """600 sessions, each with eight replies that have not been confirmed, of 1,000 numbers each."""
     partition = partition_of(key_slot(QUEUE), PARTITIONS)
@@ -75,6 +76,7 @@ def test_replies_of_write_sessions(cluster: LocalCluster) -> None:
             flow_token = ask(reply.results[0], *[produce] * 8).flow_token
 
 
+@pytest.mark.on_request
 def test_subscriptions_to_unknown_topics(cluster: LocalCluster) -> None:
     with zmq.Context() as context, context.socket(zmq.SUB) as flood:
         flood.setsockopt(zmq.SNDHWM, 0)

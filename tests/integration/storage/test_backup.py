@@ -148,6 +148,7 @@ def test_a_backup_is_streamed_through_pipes(tmp_path: Path) -> None:
         assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.on_request
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_many_keys_are_backed_up_under_load(tmp_path: Path, full: bool, report: Callable[[str], None]) -> None:

@@ -56,6 +56,7 @@ def accepts_data(cluster: LocalCluster) -> bool:
     return True
 
 
+@pytest.mark.alone
 def test_slow_disks_of_all_nodes_delay_only_writes(cluster: LocalCluster, power: PowerLosses) -> None:
     reads, term = 0, fact(cluster, "n1", "meta_term")
     power.limit("slow", SLOW_S)  # between two writes, so that the first slow one is that of all nodes

@@ -14,6 +14,8 @@ from tests.integration.cluster.test_replicas import has_all_in_sync
 from tests.integration.storage.resident_memory import resident_mib
 from tests.integration.waiting import wait_until
 
+pytestmark = pytest.mark.on_request
+
 VALUE = bytes(100)
 AWAY_S = 10.0
 WRITES_PER_S = 2_000

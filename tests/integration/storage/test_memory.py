@@ -37,6 +37,7 @@ def fill(cluster: LocalCluster) -> None:
             queue.produce_many([os.urandom(_PAYLOAD_BYTES)] * _BATCH)
 
 
+@pytest.mark.on_request
 def test_nodes_send_receive_and_load_a_long_queue_within_their_memory(report: Callable[[str], None]) -> None:
     with LocalCluster(2, data_dir=True, partitions=4, max_memory=f"{MAX_MEMORY_MIB}mb") as cluster:
 

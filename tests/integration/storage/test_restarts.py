@@ -226,6 +226,7 @@ def test_a_node_with_a_flipped_bit_is_in_sync_again(
         report(f"\n{tries} flipped bits, {cluster.logs('n3').count(': damaged:')} in frames with data, 0 keys lost")
 
 
+@pytest.mark.on_request
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("nodes", [1, 3])

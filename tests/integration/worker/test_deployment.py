@@ -15,6 +15,8 @@ from tests.doc_pages import ROOT
 from tests.integration.waiting import PATIENCE_S, wait_until
 from tests.integration.worker.workers import Worker
 
+pytestmark = pytest.mark.on_request
+
 MODULE = "tests.integration.worker.versions"
 OUTAGE_S = 60
 

@@ -131,6 +131,7 @@ def test_a_job_that_blocks_the_event_loop_fails_with_its_stack(start: Start) -> 
     assert queue.get(job_id).last_error is None
 
 
+@pytest.mark.on_request
 def test_a_job_that_holds_the_gil_ends_with_its_process(start: Start) -> None:
     job_id = jobs.hold_gil.enqueue(600)
     with start("--only=hold_gil") as worker:
@@ -188,6 +189,7 @@ def test_periodic_runs_neither_overlap_nor_pile_up(start: Start, tmp_path: Path)
         worker.wait_for(r"job tick \S+ completed", 2)
 
 
+@pytest.mark.on_request
 def test_the_schedule_of_the_code_that_stays_wins(start: Start, tmp_path: Path) -> None:
     (tmp_path / "tick").touch()
     with start("--only=tick") as new:

@@ -25,6 +25,8 @@ from tests.integration.faults.week.plan import SHORTEST_WEEK_S, WEEK_S, Event, d
 from tests.integration.faults.week.production import LONG_PATIENCE_S, Production, wait_for
 from tests.integration.waiting import PATIENCE_S
 
+pytestmark = pytest.mark.on_request
+
 
 @pytest.mark.slow
 def test_an_application_gets_through_a_bad_week(

@@ -5,6 +5,8 @@ import pytest
 from benchmarks.membership.__main__ import tables
 from benchmarks.membership.trials import detection, stalls, traffic
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_trial_repeats_from_its_seed_and_differs_with_it() -> None:
     assert detection(5, 0.05, 3, seed=1) == detection(5, 0.05, 3, seed=1) != detection(5, 0.05, 3, seed=2)
@@ -22,7 +24,6 @@ def test_idle_traffic_is_two_pings_and_two_acknowledgements_a_second() -> None:
     assert found["full exchange: messages"] > 0
 
 
-@pytest.mark.slow
 def test_false_failure_reports_are_counted() -> None:
     short, long = stalls(5, 1.0, 600.0, seed=1), stalls(5, 15.0, 600.0, seed=1)
     assert short["false positives"] == 0 < short["refutations"]

@@ -135,6 +135,7 @@ def test_the_data_for_the_next_release_has_each_kind_of_snapshot_item(tmp_path: 
     assert snapshot_kinds_in(tmp_path) == snapshot.SnapshotReader._TAKE.keys(), "add the state to tests/data/writer.py"
 
 
+@pytest.mark.on_request
 @pytest.mark.slow
 def test_the_files_of_the_next_release_are_complete(tmp_path: Path) -> None:
     write_release(tmp_path)
