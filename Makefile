@@ -9,16 +9,12 @@ GROUPS := cli test bench docs packaging dev
 PYTHON ?=
 ARGS ?=
 TESTS =
-# The cluster of `make faults PART=kubernetes`. Only the command line names it, never the environment.
+# The cluster of `make faults-kubernetes`. Only the command line names it, never the environment.
 CONTEXT =
 
-# PART selects what `sim`, `faults` and `bench` run. $(call part,names) is that one of the names; by default the first.
-PART =
-part = $(if $(PART),$(or $(filter $(PART),$(1)),$(error PART is one of: $(1))),$(firstword $(1)))
-
 # With COMPILED=1, a target runs the package from the compiled wheel instead of the source. That is the default for the
-# containers of `make up`, and for the speed and the scale of `make bench`.
-COMPILED ?= $(if $(filter up $(if $(filter-out speed scale,$(PART)),,bench),$(MAKECMDGOALS)),1)
+# containers, and for the measurements of speed.
+COMPILED ?= $(if $(filter up bench bench-scale,$(MAKECMDGOALS)),1)
 $(if $(filter-out 1,$(COMPILED)),$(error COMPILED is 1 or empty))
 BUILT := build/wheel
 INSTALLED := build/compiled
@@ -31,6 +27,9 @@ unexport PYTHONDONTWRITEBYTECODE
 # Options of the simulators: number of schedules, first seed and duration, or the seed to replay.
 schedules = $(if $(SEED),--seed $(SEED),--first $(or $(FIRST),1) \
     $(if $(MINUTES),--minutes $(MINUTES),--seeds $(or $(SEEDS),$(1))))
+
+# Options of the fault tests: their duration, and the seed of a plan to repeat.
+plan = --minutes $(or $(MINUTES),$(1)) $(if $(SEED),--fault-seed $(SEED))
 
 # Docker has the compose command as a plugin or as a separate program.
 COMPOSE = $(if $(shell docker compose version 2>/dev/null),docker compose,docker-compose) \
@@ -55,10 +54,13 @@ command -v redis-server >/dev/null || { \
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: help demo check test test-all sim faults bench docs wheel lock up down clean .base-image
+.PHONY: help demo up down test test-all check docs wheel lock clean .base-image
+.PHONY: sim sim-replication sim-leases mutants
+.PHONY: faults faults-moves faults-soak faults-week faults-docker faults-kubernetes
+.PHONY: bench bench-failover bench-placement bench-scale bench-membership
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-9s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 demo: $(VENV)/.cli ## start three nodes on this machine and demonstrate their features
 	@$(BIN)/gimmal demo $(ARGS)
@@ -106,42 +108,53 @@ check: $(VENV)/.dev ## check lint, format, types, architecture and house rules
 	@echo "lint-imports" && $(BIN)/lint-imports --no-logo
 	@$(BIN)/python -m pytest --stage=rules
 
-simulate.cluster = $(RUN) -m tests.sim $(call schedules,100)
-simulate.replication = $(RUN) -m tests.sim.replication $(call schedules,10000)
-simulate.leases = $(RUN) -m tests.sim.cluster.leases $(call schedules,1000)
-simulate.mutants = $(BIN)/python -m tests.sim.mutants
+sim: $(VENV)/.test $(PACKAGE) ## simulate faults in whole clusters (SEEDS=1000 or MINUTES=8, FIRST=1; SEED=7 replays one)
+	@$(RUN) -m tests.sim $(call schedules,100) $(ARGS)
 
-sim: $(VENV)/.dev $(PACKAGE) ## simulate faults (PART=cluster|replication|leases|mutants; SEEDS=1000 or MINUTES=8, FIRST=1; SEED=7 replays one)
-	@$(simulate.$(call part,cluster replication leases mutants)) $(ARGS)
+sim-replication: $(VENV)/.test $(PACKAGE) ## the same for replication alone
+	@$(RUN) -m tests.sim.replication $(call schedules,10000) $(ARGS)
 
-faults: $(VENV)/.dev $(PACKAGE) ## inject faults into real nodes under load (PART=processes|soak|week|docker|kubernetes; MINUTES=10, TRIES=30; SEED=7 repeats a plan)
-ifeq ($(PART),docker)
-	@$(RUN) -m pytest tests/docker --tries $(or $(TRIES),10) --minutes $(or $(MINUTES),5) \
-	    $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
-else ifeq ($(PART),kubernetes)
+sim-leases: $(VENV)/.test $(PACKAGE) ## the same for leases
+	@$(RUN) -m tests.sim.cluster.leases $(call schedules,1000) $(ARGS)
+
+mutants: $(VENV)/.test ## check that the tests notice when a rule is taken out of the code
+	@$(BIN)/python -m tests.sim.mutants $(ARGS)
+
+faults: $(VENV)/.dev $(PACKAGE) ## inject faults into real nodes under load (MINUTES=10; SEED=7 repeats a plan)
+	@$(RUN) -m pytest tests/integration/faults $(call plan,10) -v $(ARGS)
+
+faults-soak: $(VENV)/.dev $(PACKAGE) ## only the soak test of these, which looks for leaks
+	@$(RUN) -m pytest tests/integration/faults/test_soak.py $(call plan,10) -v $(ARGS)
+
+faults-week: $(VENV)/.dev $(PACKAGE) ## only the bad week of these, with a whole application
+	@$(RUN) -m pytest tests/integration/faults/week/test_week.py $(call plan,15) -v $(ARGS)
+
+faults-moves: $(VENV)/.dev $(PACKAGE) ## kill nodes of the meta group, and nodes whose replicas move (TRIES=30)
+	@$(RUN) -m pytest tests/integration/cluster/test_meta_group.py tests/integration/cluster/test_rebalancing.py \
+	    --tries $(or $(TRIES),30) --timeout 1800 -v $(ARGS)
+
+faults-docker: $(VENV)/.dev $(PACKAGE) ## inject faults into containers and their network (MINUTES=5, TRIES=10, SEED=7)
+	@$(RUN) -m pytest tests/docker --tries $(or $(TRIES),10) $(call plan,5) -v $(ARGS)
+
+faults-kubernetes: $(VENV)/.dev $(PACKAGE) ## run the guide for Kubernetes under load (CONTEXT=kind-kind IMAGE=gimmal:test)
 	@$(if $(and $(CONTEXT),$(IMAGE)),,$(error name a context of kubectl, and an image that its cluster can run: CONTEXT=kind-kind IMAGE=gimmal:test))
 	@$(RUN) -m pytest tests/kubernetes --kube-context='$(CONTEXT)' --kube-image='$(IMAGE)' --exitfirst -rfEs -v $(ARGS)
-else ifeq ($(PART),soak)
-	@$(RUN) -m pytest tests/integration/faults/test_soak.py --minutes $(or $(MINUTES),10) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
-else ifeq ($(PART),week)
-	@$(RUN) -m pytest tests/integration/faults/week/test_week.py --minutes $(or $(MINUTES),15) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
-else
-	@: $(call part,processes soak week docker kubernetes)
-	@$(RUN) -m pytest tests/integration/faults --minutes $(or $(MINUTES),10) $(if $(SEED),--fault-seed $(SEED)) -v $(ARGS)
-	@# ARGS may select only tests of the first command; pytest then exits with 5.
-	@$(if $(SEED),,$(RUN) -m pytest tests/integration/cluster/test_meta_group.py tests/integration/cluster/test_rebalancing.py \
-	    --tries $(or $(TRIES),30) --timeout 1800 -v $(ARGS) \
-	    || [ $$? -eq 5 ])
-endif
 
-measure.speed = $(RUN) -m benchmarks
-measure.failover = $(needs_redis); $(RUN) -m benchmarks.failover $(if $(TRIES),--tries $(TRIES))
-measure.placement = $(RUN) -m benchmarks.placement --write
-measure.scale = $(RUN) -m benchmarks.scale --write
-measure.membership = $(RUN) -m benchmarks.membership --write
+bench: $(VENV)/.bench $(PACKAGE) ## measure the speed, beside Redis, JetStream and RabbitMQ if they are installed
+	@$(RUN) -m benchmarks $(ARGS)
 
-bench: $(VENV)/.bench $(PACKAGE) ## measure, beside Redis, JetStream and RabbitMQ if installed (PART=speed|failover|placement|scale|membership)
-	@$(measure.$(call part,speed failover placement scale membership)) $(ARGS)
+bench-failover: $(VENV)/.bench $(PACKAGE) ## measure the time without writes after a failure (needs Redis; TRIES=5)
+	@$(needs_redis)
+	@$(RUN) -m benchmarks.failover $(if $(TRIES),--tries $(TRIES)) $(ARGS)
+
+bench-placement: $(VENV)/.bench $(PACKAGE) ## measure the balance and the moves of replicas, and write their page
+	@$(RUN) -m benchmarks.placement --write $(ARGS)
+
+bench-scale: $(VENV)/.bench $(PACKAGE) ## measure clusters of up to 30 nodes, and write their page
+	@$(RUN) -m benchmarks.scale --write $(ARGS)
+
+bench-membership: $(VENV)/.bench $(PACKAGE) ## simulate failure detection with up to 1,000 nodes, and write its page
+	@$(RUN) -m benchmarks.membership --write $(ARGS)
 
 docs: $(VENV)/.docs ## build the documentation into build/site (ARGS=serve shows it in a browser)
 	@$(BIN)/zensical $(or $(ARGS),build --clean --strict)

@@ -42,7 +42,7 @@ jobs:
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
       - if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
-        run: make sim PART=mutants
+        run: make mutants
       - uses: actions/upload-artifact@v6
         with:
           name: sdist-and-pure-wheel
@@ -83,7 +83,7 @@ jobs:
           kubectl -n kube-system get configmap coredns -o yaml | sed -E '/^ *disable (success|denial) /d' | kubectl replace -f -
           kubectl -n kube-system rollout restart deployment coredns
           kubectl -n kube-system rollout status deployment coredns
-      - run: make faults PART=kubernetes CONTEXT=kind-kind IMAGE=gimmal:test
+      - run: make faults-kubernetes CONTEXT=kind-kind IMAGE=gimmal:test
 
   image:
     if: github.ref_type == 'tag'

@@ -15,7 +15,7 @@ def namespace(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFact
     """A namespace with the chart and the example's worker. The guide's last section removes the chart again."""
     context, image = pytestconfig.option.kube_context, pytestconfig.option.kube_image
     if not (context and image):
-        pytest.skip("needs a cluster: make faults PART=kubernetes CONTEXT=... IMAGE=...")
+        pytest.skip("needs a cluster: make faults-kubernetes CONTEXT=... IMAGE=...")
     namespace = Namespace(context, image, tmp_path_factory.mktemp("kubernetes"))
     with namespace.created():
         try:

@@ -1,4 +1,4 @@
-"""The commands of `docs/how-to/kubernetes.md`, and faults, on a real Kubernetes: `make faults PART=kubernetes`.
+"""The commands of `docs/how-to/kubernetes.md`, and faults, on a real Kubernetes: `make faults-kubernetes`.
 
 Each test is a step that can also run alone. `conftest.py` installs the chart, and checks the load after each step.
 """

@@ -24,7 +24,7 @@ def test_random_faults_in_containers(
 ) -> None:
     given = request.config.getoption("--fault-seed")
     seed = random.SystemRandom().getrandbits(32) if given is None else int(given)
-    again = f'make faults PART=docker SEED={seed} MINUTES={minutes:g} ARGS="-k random_faults"'
+    again = f'make faults-docker SEED={seed} MINUTES={minutes:g} ARGS="-k random_faults"'
     report(f"\nfaults of seed {seed}; to repeat this plan: {again}")
     with ContainerCluster(
         images.node, images.tools, test_key_faults.NODES, partitions=test_key_faults.PARTITIONS, data_dir=seed % 2 == 0

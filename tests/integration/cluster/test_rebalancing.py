@@ -1,6 +1,6 @@
 """Clusters that grow, heal and shrink while clients write. `--full` tests them at full size.
 
-`make bench PART=scale` measures latencies. Times that these tests print depend on the machine.
+`make bench-scale` measures latencies. Times that these tests print depend on the machine.
 """
 
 import random

@@ -1,6 +1,6 @@
 """Under a steady load, the memory, disk space, descriptors and latency of a cluster and its client do not grow.
 
-`make faults PART=soak MINUTES=60` runs only this test. The allowances are fixed, so a longer run finds smaller leaks.
+`make faults-soak MINUTES=60` runs only this test. The allowances are fixed, so a longer run finds smaller leaks.
 
 A restart would hide the leaks of a process. So the node that first leads the meta group keeps running and is measured,
 while the other two are stopped or killed in turn. The load is paced, and leaves most of a core to other programs.
@@ -39,7 +39,7 @@ _LOW_QUANTILE = 0.25  # of latencies: other programs delay some calls, but a slo
 def test_nothing_grows_under_a_steady_load(
     minutes: float, seed: int, report: Callable[[str], None], caplog: pytest.LogCaptureFixture
 ) -> None:
-    report(f"\nsoak test of seed {seed}; to repeat it: make faults PART=soak SEED={seed} MINUTES={minutes:g}")
+    report(f"\nsoak test of seed {seed}; to repeat it: make faults-soak SEED={seed} MINUTES={minutes:g}")
     caplog.set_level(logging.CRITICAL, "gimmal")  # pytest would keep each record, with the frames of its traceback
     with (
         LocalCluster(3, partitions=8, data_dir=True, network_faults=False) as cluster,

@@ -1,4 +1,4 @@
-"""Checks that the tests detect each mutant: `make sim PART=mutants`."""
+"""Checks that the tests detect each mutant: `make mutants`."""
 
 import argparse
 import logging

@@ -1,4 +1,4 @@
-"""The mutants still fit the code. `make sim PART=mutants` checks that each one is detected.
+"""The mutants still fit the code. `make mutants` checks that each one is detected.
 
 The registry imports the directed tests, so this module cannot be loaded if one of them is missing.
 """

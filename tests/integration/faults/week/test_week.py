@@ -4,7 +4,7 @@ The other fault tests take one part at a time. This one looks for faults where t
 `web.py` are a shop, which `production.py` runs. `plan.py` draws the week, `events.py` makes it happen, and `checks.py`
 judges it by what the processes have noted in `journal.py`.
 
-`make faults PART=week` runs only this test.
+`make faults-week` runs only this test.
 """
 
 import math
@@ -36,7 +36,7 @@ def test_an_application_gets_through_a_bad_week(
     duration_s = max(SHORTEST_WEEK_S, 60 * minutes / weeks)
     for own_seed in range(seed, seed + weeks):
         directory = tmp_path_factory.mktemp("week")
-        report(f"\na bad week; to repeat it: make faults PART=week SEED={own_seed} MINUTES={duration_s / 60:g}")
+        report(f"\na bad week; to repeat it: make faults-week SEED={own_seed} MINUTES={duration_s / 60:g}")
         with ExitStack() as stack:
             week = Week(Production(stack, directory), report)
             week.run(draw_plan(own_seed, duration_s), duration_s)
