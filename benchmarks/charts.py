@@ -81,8 +81,8 @@ def seconds_of(cell: str) -> float | None:
 
 
 def ratios_of(row: dict[str, str]) -> dict[str, float]:
-    """Return how many times as fast as each other system gimmal is. The floors are no systems."""
-    times = {name: time for name, cell in row.items() if (time := seconds_of(cell)) and not name.endswith("-floor")}
+    """Return how many times as fast as each other system gimmal is."""
+    times = {name: time for name, cell in row.items() if (time := seconds_of(cell))}
     own = times.pop("gimmal", None)
     return {name: time / own for name, time in times.items()} if own else {}
 

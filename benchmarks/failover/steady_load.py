@@ -19,7 +19,7 @@ class Write(NamedTuple):
     took_s: float
 
 
-async def write_steadily(write: Callable[[int], Awaitable[object]], seconds: float, rate: float = RATE) -> list[Write]:
+async def write_steadily(write: Callable[[int], Awaitable[object]], seconds: float) -> list[Write]:
     """Call `write` with ascending numbers, and return when all calls have ended."""
     began_at = time.monotonic()
 
@@ -32,8 +32,8 @@ async def write_steadily(write: Callable[[int], Awaitable[object]], seconds: flo
         return Write(number, at - began_at, time.monotonic() - at)
 
     tasks = []
-    for number in range(int(seconds * rate)):
-        await asyncio.sleep(began_at + number / rate - time.monotonic())
+    for number in range(int(seconds * RATE)):
+        await asyncio.sleep(began_at + number / RATE - time.monotonic())
         tasks.append(asyncio.create_task(timed(number)))
     return await asyncio.gather(*tasks)
 

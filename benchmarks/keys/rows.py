@@ -7,7 +7,6 @@ from statistics import mean
 from benchmarks.harness.metrics import LATENCY, TIME, Metric, median_of
 from benchmarks.harness.rows import Idle, Row, Suite, System, Target
 from benchmarks.keys.clients import gimmal_keys, glide_keys, redis_keys, redis_keys_with_wait
-from benchmarks.keys.floor import Floor, socket_floor_keys, zmq_floor_keys
 from benchmarks.keys.loads import Batches, Calls, Memory, Paced
 from benchmarks.servers import Gimmal, RedisCluster, RedisServer
 
@@ -18,8 +17,6 @@ NOTES = """\
 | redis | Redis Cluster with three masters | redis-py with hiredis | the master has it; with WAIT, all replicas |
 | glide | the same cluster | valkey-glide | the master has it |
 | redis-single | one Redis server | redis-py with hiredis | the server has it |
-| libzmq-floor | three Python dicts | pyzmq and msgpack | the dict has it |
-| socket-floor | three Python dicts | plain sockets and msgpack | the dict has it |
 
 Both clusters have three replicas, with the leader or master, unless the row names another number. Keys have 16 bytes,
 and values 100 by default. In batches, an operation is one key.
@@ -48,13 +45,8 @@ def to_redis(limit: float) -> list[Target]:
 
 
 SINGLE = System("redis-single", RedisServer(), redis_keys)
-FLOORS = [
-    System("libzmq-floor", Floor(uses_zmq=True), zmq_floor_keys),
-    System("socket-floor", Floor(uses_zmq=False), socket_floor_keys),
-]
 STORES = [*clusters(3), SINGLE]
-WITH_FLOOR = [*STORES, FLOORS[0]]
-UNREPLICATED = [*clusters(1), SINGLE, FLOORS[0]]
+UNREPLICATED = [*clusters(1), SINGLE]
 
 SET, MIX, PACED_SET = Calls(write_every=1), Calls(tasks=200, write_every=10), Paced(write_every=1, rate_per_s=500)
 SET_200, SET_50, SET_MANY = replace(SET, tasks=200), replace(SET, tasks=50), Batches(write_every=1)
@@ -62,10 +54,10 @@ GET_100KB, GET_1MB = Calls(value_bytes=100_000, key_count=120), Calls(value_byte
 MILLION = Memory(key_count=1_000_000)
 
 ROWS = (
-    Row("get-200", "asyncio GET, 200 tasks", Calls(tasks=200), WITH_FLOOR, to_redis(7)),
-    Row("get-50", "asyncio GET, 50 tasks", Calls(tasks=50), WITH_FLOOR, to_redis(3.5)),
-    Row("get-many", "get_many of 100", Batches(), WITH_FLOOR, to_redis(3)),
-    Row("get", "serial GET", Calls(), [*STORES, *FLOORS], to_redis(1.3), [TIME]),
+    Row("get-200", "asyncio GET, 200 tasks", Calls(tasks=200), STORES, to_redis(7)),
+    Row("get-50", "asyncio GET, 50 tasks", Calls(tasks=50), STORES, to_redis(3.5)),
+    Row("get-many", "get_many of 100", Batches(), STORES, to_redis(3)),
+    Row("get", "serial GET", Calls(), STORES, to_redis(1.3), [TIME]),
     Row("get-threads", "GET, 8 threads", Calls(threads=8), STORES),
     Row("set-200", "asyncio SET, 200 tasks", SET_200, STORES, to_redis(4)),
     Row("set-50", "asyncio SET, 50 tasks", SET_50, STORES, to_redis(1.7)),
@@ -82,7 +74,7 @@ ROWS = (
     Row("set-200-x1", "asyncio SET, 200 tasks, 1 replica", SET_200, UNREPLICATED, to_redis(8)),
     Row("set-50-x1", "asyncio SET, 50 tasks, 1 replica", SET_50, UNREPLICATED, to_redis(4)),
     Row("set-many-x1", "set_many of 100, 1 replica", SET_MANY, UNREPLICATED, to_redis(3)),
-    Row("set-x1", "serial SET, 1 replica", SET, [*UNREPLICATED, FLOORS[1]], metrics=[TIME]),
+    Row("set-x1", "serial SET, 1 replica", SET, UNREPLICATED, metrics=[TIME]),
     Row("rest", "CPU of a node at rest", Idle(), STORES[:2], [Target(0.03)], [MEAN_SERVER]),
     Row("memory", "memory per key, 1 replica", MILLION, UNREPLICATED[:2], [Target(400)], [BYTES_PER_KEY]),
 )
