@@ -166,7 +166,7 @@ def channel_failover(report: Report, cluster: LocalCluster) -> None:
     """Kill the leader of a channel, and check that subscribers receive each later message, or a gap in its place."""
     say, check, check_becomes = report.say, report.check, report.check_becomes
     leader = cluster.leader_of(_CHANNEL)
-    with cluster.connect() as client, Subscribers(cluster) as subscribers:
+    with cluster.connect(timeout=_TIMEOUT_S) as client, Subscribers(cluster) as subscribers:
         say(f"three clients subscribe to {_CHANNEL!r}: with a callback, by the pattern {_PATTERN!r}, and with asyncio")
         check("publish returns 3, the number of subscriptions", 3, client.publish(_CHANNEL, 0))
         with Publisher(cluster) as publisher:
@@ -174,16 +174,14 @@ def channel_failover(report: Report, cluster: LocalCluster) -> None:
                 f"all three receive the first {_MESSAGES} messages in order",
                 [list(range(_MESSAGES))] * 3,
                 lambda: [received.numbers[:_MESSAGES] for received in subscribers.received],
-                timeout=_TIMEOUT_S,
             )
             cluster.kill(leader)
             say(f"kill -9 {leader}, the leader of the channel, while a client publishes")
             enough = publisher.last + _MESSAGES
             check_becomes(
                 f"all three receive {_MESSAGES} further messages, without a call",
-                True,
-                lambda: subscribers.last_of_slowest >= enough,
-                timeout=_TIMEOUT_S,
+                enough,
+                lambda: min(subscribers.last_of_slowest, enough),
             )
         pause_s = max(received.longest_pause_s for received in subscribers.received)
         say(f"longest time without a message: {1000 * pause_s:,.0f} ms")
@@ -191,7 +189,6 @@ def channel_failover(report: Report, cluster: LocalCluster) -> None:
             f"each subscriber received each of {publisher.last:,} messages, or a gap in its place",
             [[], [], []],
             lambda: [received.unexplained(publisher.last) for received in subscribers.received],
-            timeout=_TIMEOUT_S,
         )
         check("each subscriber received a gap", [True] * 3, [bool(received.gaps) for received in subscribers.received])
         say(f"the first one received {subscribers.received[0].gaps[0]}")

@@ -9,7 +9,6 @@ from gimmal.client.sync.client import Client
 from gimmal.testing import LocalCluster
 
 _REPLICAS: Final = 3
-_TIMEOUT_S: Final = 60.0
 _INCREMENTS: Final = 100
 
 
@@ -24,7 +23,6 @@ def growth(report: Report, cluster: LocalCluster, client: Client) -> None:
             f"each of the four nodes has {share} replicas, all in sync",
             dict.fromkeys(cluster.names, share),
             lambda: _replicas_in_sync(client),
-            timeout=_TIMEOUT_S,
         )
         lost = cluster.leader_of("visits")
         cluster.kill(lost)
@@ -34,7 +32,6 @@ def growth(report: Report, cluster: LocalCluster, client: Client) -> None:
             "the other three have all replicas again",
             {name: len(client.cluster().partitions) for name in cluster.names if name != lost},
             lambda: _replicas_in_sync(client),
-            timeout=_TIMEOUT_S,
         )
         increments.wait_for(_INCREMENTS)
     report.say(f"longest time without an acknowledged increment: {1000 * increments.longest_pause_s:,.0f} ms")

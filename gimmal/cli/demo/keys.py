@@ -18,8 +18,7 @@ from gimmal.client.sync.client import Client
 from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster
 
-_STATUS_TIMEOUT_S: Final = 5.0
-_CLUSTER_TIMEOUT_S: Final = 30.0
+_TIMEOUT_S: Final = 30.0
 _POLL_INTERVAL_S: Final = 0.02
 _TTL_S: Final = 2.0
 _CLIENTS: Final = 20
@@ -52,7 +51,7 @@ class Increments:
             thread.join()
 
     def _run(self) -> None:
-        with self._cluster.connect(timeout=_CLUSTER_TIMEOUT_S) as client:
+        with self._cluster.connect(timeout=_TIMEOUT_S) as client:
             while not self._is_stopping:
                 try:
                     client.incr(self._key)
@@ -73,9 +72,9 @@ class Increments:
         return max((later - earlier for earlier, later in pairwise(at_s)), default=0.0)
 
     def wait_for(self, more: int) -> None:
-        """Wait for `more` further acknowledgements, for at most 60 s."""
-        enough, give_up_at_s = self.count + more, time.monotonic() + _CLUSTER_TIMEOUT_S
-        while self.count < enough and time.monotonic() < give_up_at_s:
+        """Wait for `more` further acknowledgements, or until there has been none for 30 s."""
+        enough, started_at_s = self.count + more, time.monotonic()
+        while self.count < enough and time.monotonic() < max([started_at_s, *self._acknowledged_at_s]) + _TIMEOUT_S:
             time.sleep(_POLL_INTERVAL_S)
 
 
@@ -100,7 +99,6 @@ class KeyDemo:
                 [node.name for node in self._client.cluster().nodes],
                 sum(self._counters("partitions_led").values()),
             ),
-            timeout=_STATUS_TIMEOUT_S,
         )
         status_by_name = {name: _status(cluster, name) for name in cluster.names}
         led = [f"{name} leads {status['partitions_led']}" for name, status in status_by_name.items()]
@@ -132,7 +130,6 @@ class KeyDemo:
                 "each of the three nodes has a replica",
                 dict.fromkeys(self._cluster.names, 1),
                 partial(self._growth_since, before),
-                timeout=_STATUS_TIMEOUT_S,
             )
         leaders = {key: self._cluster.leader_of(key) for key in values}
         check("keys with the same {tag} have the same leader", leaders["{ada}:name"], leaders["{ada}:cart"])
@@ -145,7 +142,7 @@ class KeyDemo:
         entries_before, expired_before = self._counters("entries"), self._counters("expired")
         keys = [f"session:{number}" for number in range(9)]
         watched, *unread = keys
-        for key in keys:
+        for key in (*unread, watched):
             client.set(key, "a session", ttl=_TTL_S)
         left = client.ttl(watched)
         say(f"set 9 sessions with a time to live of {_TTL_S:g} s; {self._cluster.leader_of(watched)} leads {watched!r}")
@@ -163,13 +160,11 @@ class KeyDemo:
             f"the nodes expired the {len(unread)} other sessions, which no client read",
             dict(sorted(Counter(map(self._cluster.leader_of, keys)).items())),
             lambda: _growth(expired_before, self._counters("expired")),
-            timeout=_TTL_S + 10,
         )
         check_becomes(
             "no replica of a session is left",
             entries_before,
             lambda: self._counters("entries"),
-            timeout=_STATUS_TIMEOUT_S,
         )
 
     def counter(self) -> None:
@@ -180,8 +175,8 @@ class KeyDemo:
         started_at_s = time.monotonic()
 
         def increment() -> None:
-            with self._cluster.connect(timeout=_CLUSTER_TIMEOUT_S) as client:
-                all_connected.wait(_CLUSTER_TIMEOUT_S)
+            with self._cluster.connect(timeout=_TIMEOUT_S) as client:
+                all_connected.wait(_TIMEOUT_S)
                 totals.extend([client.incr("visits") for _ in range(_INCREMENTS_EACH)])
 
         all_connected = threading.Barrier(_CLIENTS)
@@ -212,7 +207,6 @@ class KeyDemo:
             "each node has a replica of all keys",
             dict.fromkeys(self._cluster.names, _BATCH_KEYS),
             partial(self._growth_since, before),
-            timeout=_STATUS_TIMEOUT_S,
         )
 
     def failover(self) -> None:
@@ -244,7 +238,6 @@ class KeyDemo:
             f"the cluster has declared {killed} down",
             "fenced",
             lambda: {node.name: node.state for node in client.cluster().nodes}[killed],
-            timeout=_CLUSTER_TIMEOUT_S,
         )
         self._restart(killed, incarnation)
 
@@ -264,7 +257,6 @@ class KeyDemo:
             "every partition has three in-sync replicas again",
             {3},
             lambda: {len(partition.in_sync) for partition in client.cluster().partitions},
-            timeout=_CLUSTER_TIMEOUT_S,
         )
 
     def _growth_since(self, entries_before: dict[str, int]) -> dict[str, int]:
@@ -279,7 +271,7 @@ class KeyDemo:
 def eviction(report: Report, cluster: LocalCluster) -> None:
     """Fill a cluster of one node, which has policy lru and at most 100 entries, and check which keys it evicts."""
     (node,) = cluster.names
-    with cluster.connect() as client:
+    with cluster.connect(timeout=_TIMEOUT_S) as client:
         for number in range(_LRU_ENTRIES):
             client.set(f"page:{number}", number)
         newest = f"page:{_LRU_ENTRIES - 1}"
@@ -310,7 +302,7 @@ def processes_ended(report: Report, pids: Iterable[int]) -> None:
 
 
 def _status(cluster: LocalCluster, node: str) -> dict[str, Any]:
-    return ask_status(cluster.addresses[node], _STATUS_TIMEOUT_S)
+    return ask_status(cluster.addresses[node], _TIMEOUT_S)
 
 
 def _growth(before: dict[str, int], after: dict[str, int]) -> dict[str, int]:

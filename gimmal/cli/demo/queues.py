@@ -83,9 +83,11 @@ class Workers:
                 self.done_count += 1
 
     def wait_until_busy(self) -> int:
-        """Wait until 50 jobs are done and others are in flight; return the number in flight, or 0 after 30 s."""
-        give_up_at_s = time.monotonic() + _TIMEOUT_S
-        while time.monotonic() < give_up_at_s:
+        """Wait until 50 jobs are done and others are in flight; return their number, or 0 after 30 s without a job."""
+        done_count, progress_at_s = self.done_count, time.monotonic()
+        while time.monotonic() < progress_at_s + _TIMEOUT_S:
+            if self.done_count > done_count:
+                done_count, progress_at_s = self.done_count, time.monotonic()
             count = self.in_flight_count
             if self.done_count >= _JOBS_BEFORE_KILL and count:
                 return count
@@ -128,7 +130,6 @@ class QueueDemo:
             f"{_CLIENTS} consumers handled each email and each payment once",
             sorted(tasks),
             lambda: sorted(task for _, task in handled),
-            timeout=_TIMEOUT_S,
         )
         shares = Counter(name for name, _ in handled)
         check(f"both consumers took part: {_listed(shares)}", _CLIENTS, len(shares))
@@ -136,7 +137,6 @@ class QueueDemo:
             f"the report failed {_MAX_RETRIES} times and is a dead letter",
             (_MAX_RETRIES, len(tasks), 1, 0),
             lambda: (len(failed_at_s), *_stats(queue, "completed", "dead_letter", "in_progress")),
-            timeout=_TIMEOUT_S,
         )
         for consumer in consumers:
             consumer.stop(_TIMEOUT_S)
@@ -174,7 +174,6 @@ class QueueDemo:
                 f"all {_JOBS + _MORE_JOBS} jobs are completed, without dead letters",
                 (0, 0, _JOBS + _MORE_JOBS, 0),
                 lambda: _stats(queue, "pending", "in_progress", "completed", "dead_letter"),
-                timeout=_TIMEOUT_S,
             )
         check("no consumer had an error", [], workers.errors)
         leader = cluster.leader_of_queue("jobs")

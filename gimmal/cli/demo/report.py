@@ -12,6 +12,8 @@ from rich.console import Console
 from rich.markup import escape
 
 _POLL_INTERVAL_S: Final = 0.02
+_NO_PROGRESS_S: Final = 30.0
+_WAIT_MAX_S: Final = 600.0
 _BAR_WIDTH: Final = 40
 _SHOWN_CHARACTERS_MAX: Final = 300
 
@@ -58,13 +60,23 @@ class Report:
             raise CheckFailed(statement, expected, actual)
         self._console.print(f" [green]✓[/] {escape(statement)}", soft_wrap=True)
 
-    def check_becomes(self, statement: str, expected: object, read: Callable[[], object], *, timeout: float) -> None:
-        """Call `read` until it returns the expected value, for at most `timeout` seconds; then check the last value."""
-        give_up_at_s = time.monotonic() + timeout
+    def check_becomes(self, statement: str, expected: object, read: Callable[[], object]) -> None:
+        """Call `read` until it returns the expected value.
+
+        A busy machine is slow, but makes progress. So the wait goes on while the value changes.
+
+        Raises:
+            CheckFailed: the value has not changed for 30 s, or is still wrong after ten minutes.
+        """
+        started_at_s = changed_at_s = time.monotonic()
         actual = read()
-        while actual != expected and time.monotonic() < give_up_at_s:
+        while actual != expected:
             time.sleep(_POLL_INTERVAL_S)
-            actual = read()
+            earlier, actual, now_s = actual, read(), time.monotonic()
+            if actual != earlier:
+                changed_at_s = now_s
+            if now_s - changed_at_s > _NO_PROGRESS_S or now_s - started_at_s > _WAIT_MAX_S:
+                raise CheckFailed(f"timed out while waiting until {statement}", expected, actual)
         self.check(statement, expected, actual)
 
     def bars(self, counts: Mapping[str, int]) -> None:

@@ -47,7 +47,7 @@ def _work(seeds: str) -> None:
 
 def transfers(report: Report, cluster: LocalCluster) -> None:
     """Let worker processes execute transfers, kill one of them and a node, and check every balance."""
-    say, check, check_becomes = report.say, report.check, partial(report.check_becomes, timeout=_TIMEOUT_S)
+    say, check, check_becomes = report.say, report.check, report.check_becomes
     with cluster.connect(timeout=_TIMEOUT_S) as db, closing(ProcessGroup(Path(tempfile.mkdtemp()))) as group:
         queue = db.queue("transfers", lease=_LEASE_S, backoff=0, max_retries=_RETRIES)
         ledger = _order_transfers(db)
@@ -56,8 +56,8 @@ def transfers(report: Report, cluster: LocalCluster) -> None:
         workers = [group.start_module([__name__, cluster.seeds], group.directory / "log") for _ in range(_WORKERS)]
         check_becomes(
             f"{_WORKERS} worker processes have completed the first {_BEFORE_KILL}",
-            True,
-            lambda: queue.stats()["completed"] >= _BEFORE_KILL,
+            _BEFORE_KILL,
+            lambda: min(queue.stats()["completed"], _BEFORE_KILL),
         )
         leader = cluster.leader_of_queue("transfers")
         workers[0].kill()

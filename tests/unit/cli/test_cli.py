@@ -1,4 +1,5 @@
 import io
+import itertools
 import json
 import re
 import socket
@@ -7,6 +8,7 @@ import sys
 from datetime import date
 from itertools import chain
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import typer
@@ -326,7 +328,7 @@ def test_a_successful_check_is_printed() -> None:
     with report.chapter("One [and] one"):
         report.check("makes [two]", 2, 1 + 1)
         looks = iter([1, 2, 3])
-        report.check_becomes("comes to three", 3, lambda: next(looks), timeout=60.0)
+        report.check_becomes("comes to three", 3, lambda: next(looks))
     assert output.getvalue() == "\n1. One [and] one\n ✓ makes [two]\n ✓ comes to three\n"
     assert [(title, checks) for title, checks, _ in report.chapters] == [("One [and] one", 2)]
 
@@ -335,9 +337,17 @@ def test_a_failed_check_is_not_printed() -> None:
     report, output = report_and_output()
     with pytest.raises(CheckFailed, match="makes three: expected 3, got 2"):
         report.check("makes three", 3, 1 + 1)
-    with pytest.raises(CheckFailed, match="comes to three: expected 3, got 2"):
-        report.check_becomes("comes to three", 3, lambda: 2, timeout=0.0)
     assert output.getvalue() == ""
+
+
+def test_a_wait_of_the_demo_goes_on_while_there_is_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gimmal.cli.demo.report.time", Mock(monotonic=itertools.count(step=20).__next__))
+    report, _ = report_and_output()
+    report.check_becomes("it is three", 3, iter([0, 0, 1, 1, 2, 2, 3]).__next__)
+    with pytest.raises(CheckFailed, match="timed out while waiting until it is three: expected 3, got 2"):
+        report.check_becomes("it is three", 3, iter([1, 2, 2, 2, 3]).__next__)
+    with pytest.raises(CheckFailed, match="timed out"):
+        report.check_becomes("it is three", 3, itertools.cycle([1, 2]).__next__)
 
 
 @pytest.mark.parametrize("as_json", [False, True])
