@@ -6,6 +6,7 @@ stall. All print the code that reproduces a failure.
 """
 
 import gc
+import os
 import re
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
@@ -33,6 +34,10 @@ settings.load_profile("default")
 # tests, and an eighth of the time of running them.
 gc.set_threshold(20_000)
 
+# The guides let users export these variables. A test must neither reach their store nor depend on its settings.
+for _name in [name for name in os.environ if name.startswith("GIMMAL_")]:
+    del os.environ[_name]
+
 _REPORTED = "reported"
 
 
@@ -50,6 +55,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     parser.addoption("--fault-seed", type=int, help="seed of the fault plan; random by default")
     parser.addoption("--upgrade-from", metavar="COMMIT", help="start of the rolling upgrade; default: last release")
+    parser.addoption("--examples-url", help="the cluster for the tests of the examples; by default they start one")
     parser.addoption("--kube-context", help="the context of kubectl in which tests/kubernetes creates its namespace")
     parser.addoption("--kube-image", help="the image of gimmal for tests/kubernetes")
     parser.addoption("--source-image", action="store_true", help="test containers without compiling their package")

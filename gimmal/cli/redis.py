@@ -110,7 +110,7 @@ def _own_key(seeds: str) -> "ClientKey | None":
     from gimmal.client.options import find_key, find_own_key  # noqa: PLC0415 - see gimmal.cli
 
     key = find_own_key(seeds)
-    if key is None and find_key(None) is not None:
+    if key is None and find_key(None, seeds) is not None:
         raise ConfigError(
             "cannot start the gateway: the environment has only the cluster's key file, which has all permissions. "
             "Create a key file for the gateway with `gimmal auth new`, and name it in GIMMAL_KEY_FILE"

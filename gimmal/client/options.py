@@ -6,7 +6,8 @@ environment (`find_key`). A URL without a host, `gimmal:///path`, names a local 
 
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
@@ -150,6 +151,32 @@ KeySource: TypeAlias = str | os.PathLike[str] | ClientKey | None
 NO_KEY: Final = ""
 _FILES: Final = ("GIMMAL_KEY_FILE", "GIMMAL_CLUSTER_KEY_FILE")
 _CONTENTS: Final = ("GIMMAL_KEY", "GIMMAL_CLUSTER_KEY")
+_EXEMPT: Final = "_GIMMAL_NODES_WITHOUT_KEY"
+
+
+@contextmanager
+def exempt_from_credentials(address: str) -> Iterator[None]:
+    """Keep the credentials that the environment has now from being used for a new node without authentication.
+
+    They are for another cluster. The exemption is in the environment too, so that child processes inherit both.
+    """
+    if not any(name in os.environ for name in (*_FILES, *_CONTENTS)):
+        yield
+        return
+    os.environ[_EXEMPT] = " ".join(_exempt_addresses() | {address})
+    try:
+        yield
+    finally:
+        os.environ[_EXEMPT] = " ".join(_exempt_addresses() - {address})
+
+
+def _exempt_addresses() -> set[str]:
+    return set(os.environ.get(_EXEMPT, "").split())
+
+
+def _are_exempt(seeds: str | Iterable[str]) -> bool:
+    exempt = _exempt_addresses()
+    return bool(exempt and seeds) and directory_in(seeds) is None and exempt.issuperset(parse_seeds(seeds))
 
 
 def find_key(
@@ -158,7 +185,8 @@ def find_key(
     """Return the client's credentials; None if it has none, as for a cluster without authentication.
 
     The sources are `given`, then `?key_file=FILE` in a URL, then the variables GIMMAL_KEY_FILE and GIMMAL_KEY (the
-    content), then a node's variables, so that `gimmal health` works in its container.
+    content), then a node's variables, so that `gimmal health` works in its container. The variables do not apply to a
+    `LocalCluster` without authentication.
 
     Raises:
         ConfigError: the file cannot be read, or has no valid key.
@@ -168,7 +196,7 @@ def find_key(
         return given
     if given is None:
         given = options_in(seeds).get("key_file")
-    if given is None:
+    if given is None and not _are_exempt(seeds):
         for file, content in zip(_FILES, _CONTENTS, strict=True):
             if environment.get(file):
                 return parse_client_key(read_text(Path(environment[file]), "key file"), environment[file])

@@ -16,6 +16,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -27,7 +28,7 @@ from gimmal.client.aio.client import AsyncClient, connect_async
 from gimmal.client.arguments import count_of, parse_queue_name
 from gimmal.client.commands import Key, encode_key
 from gimmal.client.numbers import Duration, seconds
-from gimmal.client.options import NO_KEY
+from gimmal.client.options import NO_KEY, exempt_from_credentials
 from gimmal.client.sync.client import Client, connect
 from gimmal.errors import ClientClosed, InvalidArgument, NoRoute
 from gimmal.hashing import PARTITIONS_DEFAULT, check_partitions, key_slot, partition_of
@@ -203,6 +204,8 @@ class LocalCluster:
     """A cluster of real node processes on this machine, named n1, n2 and so on, in which tests can cause failures.
 
     All nodes are ready when the constructor returns. Use the cluster in a `with` block, or call `close`.
+    The nodes ignore the `GIMMAL_...` variables of your shell. Without `auth`, so do the clients of `seeds`, also in
+    child processes.
 
     - `nodes` is the number of nodes. Each partition has `replicas` replicas, at most one per node.
     - `zones` spreads the nodes over that many zones in turn: n1 is in z1, n2 in z2, and so on.
@@ -287,6 +290,7 @@ class LocalCluster:
         self._leaders_until = 0.0
         self._pid = os.getpid()
         self._is_closed = False
+        self._exemptions = ExitStack()
         self._group = ProcessGroup(Path(tempfile.mkdtemp(prefix="gimmal-")))
         self._logs = NodeLogs(self._group.directory)
         self._keys = ClusterKeys(self._group.directory) if auth else None
@@ -383,6 +387,8 @@ class LocalCluster:
         flags = [*cluster_flags, *data_dir, *zone, *self._flags, *self._faults.flags]
         self._arguments[name] = [f"--name={name}", *addresses, *flags]
         self._faults.add_node(name, self._places[name].peer)
+        if self._keys is None:
+            self._exemptions.enter_context(exempt_from_credentials(self._places[name].client))
         self._run(name)
 
     def _run(self, name: str) -> None:
@@ -672,6 +678,7 @@ class LocalCluster:
         self._is_closed = True
         self._group.close()  # if Ctrl-C interrupts it, the next call, or that at exit, completes it
         self._processes.clear()
+        self._exemptions.close()
         atexit.unregister(self.close)
 
     def __enter__(self) -> Self:

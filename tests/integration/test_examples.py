@@ -1,6 +1,6 @@
 """The programs in `examples` run by their one command, on a local store and on a cluster with keys.
 
-With `GIMMAL_URL` and `GIMMAL_KEY_FILE`, they use that cluster, such as the one of `make up`.
+With `--examples-url`, they use that cluster, such as the one of `make up`.
 """
 
 import json
@@ -34,9 +34,9 @@ def environment(request: pytest.FixtureRequest) -> Iterator[dict[str, str]]:
     """The variables that select a store."""
     variables = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(ROOT))))}
     if request.param == "local store":
-        yield {name: value for name, value in variables.items() if not name.startswith("GIMMAL_")}
-    elif "GIMMAL_URL" in variables:
         yield variables
+    elif url := request.config.option.examples_url:
+        yield {**variables, "GIMMAL_URL": url}
     else:
         with LocalCluster(nodes=3, partitions=16, auth=True) as cluster:
             key = cluster.new_key_file("examples", admin=True)

@@ -246,7 +246,7 @@ def fetch_report(seeds: tuple[str, ...], timeout: float) -> ClusterReport:
     )
     from gimmal.client.options import find_key  # noqa: PLC0415
 
-    key = find_key(None)
+    key = find_key(None, seeds)
     asked = set(seeds)
     status_by_address, others = _ask_seeds(seeds, timeout)
     if not _newest(status_by_address):

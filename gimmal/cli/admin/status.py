@@ -196,8 +196,8 @@ def health(
     settings = read_settings({}, {}, config)  # no `NodeConfig`, because the node may have flags too
     if (source := context.get_parameter_source("node")) is not None and source.name == "DEFAULT":
         node = settings.get("client", node)
-    key = find_key(None) or find_key(settings.get("cluster_key_file"))
     (address, *_) = parse_seeds(re.sub(r"^(\*|0\.0\.0\.0|\[::\])(?=:|$)", "127.0.0.1", node))  # a node's wildcard
+    key = find_key(None, address) or find_key(settings.get("cluster_key_file"), address)
     try:
         node_status = ask_status(address, check_timeout(timeout), key)
     except NoRoute as error:

@@ -114,7 +114,7 @@ def send_admin_command(address: str, command: tuple[Any, ...], timeout: float, k
 
 
 def _ask(address: str, request: Message, timeout: float, key: KeySource = None) -> Message:
-    client_key = find_key(key)
+    client_key = find_key(key, address)
     options = {zmq.MAXMSGSIZE: limits.MESSAGE_BYTES_MAX + limits.ENCRYPTION_BYTES}
     has_effect = isinstance(request, AdminRequest)
     if has_effect:

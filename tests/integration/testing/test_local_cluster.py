@@ -3,14 +3,20 @@ import itertools
 import os
 import signal
 import socket
+import subprocess
+import sys
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+import gimmal
 from gimmal.client.admin.requests import ask_status
+from gimmal.client.options import find_key
 from gimmal.errors import InvalidArgument, NoRoute
+from gimmal.security.key_files import cluster_key_text
+from gimmal.security.key_pairs import ClusterKey, KeyPair
 from gimmal.system import ports
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import state_of, wait_until
@@ -69,6 +75,19 @@ def test_settings_reach_every_node_and_the_environment_does_not(monkeypatch: pyt
             assert set(db.scan()) == {"b", "c"}
             assert len(db.cluster().partitions) == 4
         assert cluster.logs("n1") == ""
+
+
+def test_credentials_in_the_environment_apply_only_to_other_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GIMMAL_KEY", cluster_key_text(ClusterKey((KeyPair.create(),))))
+    with LocalCluster(nodes=1, partitions=4) as cluster:
+        seeds = cluster.seeds
+        with gimmal.connect(seeds) as db:
+            db.set("key", 1)
+        for command in (["status", "--seeds"], ["health", "--node"]):
+            subprocess.run([sys.executable, "-m", "gimmal", *command, seeds], check=True)
+        assert find_key(None, "127.0.0.1:1") is not None
+        assert find_key(None, f"{seeds},127.0.0.1:1") is not None
+    assert find_key(None, seeds) is not None
 
 
 # --- faults
