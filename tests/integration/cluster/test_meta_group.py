@@ -1,6 +1,6 @@
 """The cluster agrees on itself, with real processes: founding in any order, a killed leader, a hanging node, impostors.
 
-`--tries N` repeats what happens by chance; `make faults` does it 30 times and prints what it measured.
+`--tries N` repeats what happens by chance; `make faults-moves` does it 30 times and prints what it measured.
 """
 
 import random
