@@ -113,9 +113,10 @@ class Shard:
     def is_poison(self, lost: int) -> bool:
         """Return whether a message that has lost so many consumers, at least one, may be what ends their processes.
 
-        It is from half of the limit on. So the loss that makes a dead letter is not shared with prefetched messages.
+        One loss can happen to any message, so it takes two. With a limit of two, one is enough, so that the loss that
+        makes a dead letter is not shared with other messages. Only leaders ask this, so it is not replicated.
         """
-        return 2 * lost >= self.settings.max_lost_consumers
+        return lost >= 2 or self.settings.max_lost_consumers <= 2
 
     def configure(self, settings: Settings, now_ms: int, deleted: Deleted) -> None:
         """Change the settings. A new retention begins with the next message."""

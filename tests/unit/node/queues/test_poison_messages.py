@@ -46,8 +46,8 @@ def test_a_waiting_request_gets_them_as_soon_as_the_consumer_is_lost() -> None:
     assert len(queue.got(request)) == 500
 
 
-@pytest.mark.parametrize(("limit", "together"), [(2, 1), (3, 2), (4, 2), (10, 5)])
-def test_a_message_is_a_poison_message_from_half_of_the_limit_on(limit: int, together: int) -> None:
+@pytest.mark.parametrize(("limit", "together"), [(2, 1), (3, 2), (4, 2), (10, 2)])
+def test_a_message_is_a_poison_message_from_its_second_loss_on_and_before_its_last(limit: int, together: int) -> None:
     queue = queue_with(3, max_lost_consumers=limit)
     got = [take_and_vanish(queue) for _ in range(limit)]
     assert got == [[0, 0, 0]] * together + [[lost] for lost in range(together, limit)]
