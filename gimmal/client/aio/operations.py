@@ -88,7 +88,8 @@ class AsyncOperations(AsyncCollections):
 
         Pass a `type`, such as a dataclass, to produce and consume objects of that type. This needs `gimmal[pydantic]`.
         The cluster stores plain values and does not know the type, so a payload that does not fit is noticed when it is
-        consumed. It is delivered again, so that a worker with newer code can take it.
+        consumed. It is delivered again, so that a worker with newer code can take it. With an `inspect.Signature` as
+        the type, a payload is a dict of arguments by name, each of which has the type of its parameter.
 
         `rate` (deliveries per second) and `max_in_flight` (messages being handled at once) limit all consumers of a
         group together. These two settings, `idle_ttl`, and a name with a `{tag}` all need `shards=1`. A queue with a
@@ -246,7 +247,7 @@ class AsyncOperations(AsyncCollections):
         """
         client = QueueClient(self._run_flow, self._values, self._consumers)
         return AsyncTransaction(
-            client, self._commands, self._shards_of, self._large_commits, self._timeout_or_default(timeout)
+            client, self._commands, self._shards_of, self._large_commits, self._timeout_or_default(timeout), self.queue
         )
 
     def _shards_of(self, queue: AsyncQueue | Key) -> QueueShards:

@@ -55,6 +55,7 @@ class Feed:
     def __init__(self, slots: int, prefetch: int) -> None:
         self.is_stopped = False
         self.has_one_shard = True
+        self.may_wait = True  # whether the latest request may wait at the leader for messages
         self.sending: Settlements = {}
         self.is_retrying = False  # `sending` has settlements that have failed before
         self._slots = slots

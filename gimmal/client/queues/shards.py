@@ -206,10 +206,15 @@ class QueueShards:
         return name_text(self.queue_name.name)
 
     @property
+    def settings(self) -> Settings:
+        """The settings of the queue as this client has last seen them; the defaults while it knows none."""
+        info = self._agreed or self._cache.info_by_name.get(self.queue_name.name)
+        return DEFAULTS if info is None else info.settings
+
+    @property
     def lease_s(self) -> float:
         """The default lease of the queue in seconds. The queue must have been declared."""
-        info = self._agreed or self._cache.info_by_name[self.queue_name.name]
-        return info.lease_ms / 1000
+        return self.settings.lease_ms / 1000
 
     @property
     def has_one_shard(self) -> bool:

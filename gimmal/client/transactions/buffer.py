@@ -9,7 +9,7 @@ from gimmal.client.deliveries import ProducedMessage, Receipt
 from gimmal.client.flows import Flow
 from gimmal.client.queues.commands import messages_command
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, shard_of
-from gimmal.client.queues.settle import revoked, settle_command
+from gimmal.client.queues.settle import calls_for, revoked, settle_command
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
 from gimmal.client.transactions.advisory_locks import AdvisoryLock
 from gimmal.client.transactions.commit import PlacedStep, check_size, commit, not_applied
@@ -70,7 +70,19 @@ class TransactionBuffer:
         self._writes: list[PlacedStep] = []
         self._messages: list[_Message] = []
         self._acks: dict[Receipt, QueueShards] = {}
-        self._size_bytes = 0
+        self.size_bytes = 0
+
+    @property
+    def has_checks(self) -> bool:
+        return bool(self._checks)
+
+    @property
+    def has_messages(self) -> bool:
+        return bool(self._messages)
+
+    @property
+    def acks(self) -> list[Receipt]:
+        return list(self._acks)
 
     @property
     def key_steps(self) -> list[PlacedStep]:
@@ -130,21 +142,29 @@ class TransactionBuffer:
             self._charge(_with_empty_key(settle_command((ACK,), [receipt])))
             self._acks[receipt] = shards
 
+    def extend(self, other: "TransactionBuffer") -> None:
+        """Append the steps of a transaction whose acks are for the same shard. The caller limits the size."""
+        assert not other.has_checks, "its reads have not seen the earlier writes"
+        self._writes += other._writes
+        self._messages += other._messages
+        self._acks |= other._acks
+        self.size_bytes += other.size_bytes
+
     def leave_room(self, step: Command) -> None:
         """Count a step that the commit will add."""
         self._charge(step)
 
     def _charge(self, step: Command) -> None:
-        size_bytes = self._size_bytes + step_bytes(step)
+        size_bytes = self.size_bytes + step_bytes(step)
         check_size(size_bytes)
-        self._size_bytes = size_bytes
+        self.size_bytes = size_bytes
 
     def commit(self, new_id: Callable[[], bytes], advisory_lock: AdvisoryLock | None = None) -> Flow[None]:
         """Apply all steps or none. Queues are declared first, and again if one was deleted."""
         if not (self._writes or self._messages or self._acks):
             yield from self.check_reads()
             return
-        acks = [shards.part(one.shard, settle_command((ACK,), [one])) for one, shards in self._acks.items()]
+        acks = self._placed_acks() if self._acks else []
         for attempts_left in reversed(range(ATTEMPTS_MAX)):
             infos = yield from self._declare()
             for error in revoked(ACK, self._acks).values():
@@ -179,6 +199,11 @@ class TransactionBuffer:
         except OperationTimeout as error:
             raise not_applied(error) from None
         return infos
+
+    def _placed_acks(self) -> list[PlacedStep]:
+        """Return as few ACK steps as possible, because a node's work for a step is more than that for a delivery."""
+        alike = [receipts for call in calls_for({(ACK,): self.acks}) for _, receipts in call]
+        return [self._acks[some[0]].part(some[0].shard, settle_command((ACK,), some)) for some in alike]
 
     def _placed_messages(
         self, infos: dict[QueueShards, QueueInfo], new_id: Callable[[], bytes]

@@ -50,8 +50,9 @@ class SimulatedClient(AsyncCollections):
     def transaction(self, *, timeout: Duration | None = None) -> AsyncTransaction:
         runner: Any = self._run_flow
         queues = QueueClient(runner, self._values, {})
+        queue: Any = self.client.queue
         return AsyncTransaction(
-            queues, self._commands, lambda name: self.client.queue(name).shards, AsyncLargeCommits(), _TIMEOUT_S
+            queues, self._commands, lambda name: queue(name).shards, AsyncLargeCommits(), _TIMEOUT_S, queue
         )
 
     async def _run(self, call: Call[T], timeout: Duration | None) -> T:
