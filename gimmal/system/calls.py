@@ -22,7 +22,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, BinaryIO, Final, NamedTuple
 
 IS_LINUX: Final[bool] = sys.platform == "linux"
 
@@ -53,6 +53,15 @@ def _output_of(*command: str) -> str:
 _F_FULLFSYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
 _F_NOCACHE: Final[int | None] = getattr(fcntl, "F_NOCACHE", None)
 _NOT_SUPPORTED: Final = (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY)
+
+
+def open_anonymous_file() -> BinaryIO:
+    """Return an empty file without a name. On Linux it is in memory, so it also works in a read-only container."""
+    if hasattr(os, "memfd_create"):
+        return open(os.memfd_create("gimmal"), "r+b")
+    import tempfile  # noqa: PLC0415 - each client imports this module
+
+    return tempfile.TemporaryFile()
 
 
 def sync_file(descriptor: int) -> None:

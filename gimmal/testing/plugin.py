@@ -1,4 +1,4 @@
-"""The pytest plugin: a cluster for the test session, and a key prefix for each test.
+"""The pytest plugin: a cluster for the test session, and a key prefix or a store for each test.
 
 The report of a failed test that used the cluster has the last lines of the nodes' logs, unless the cluster has been
 closed. pytest loads this module wherever gimmal is installed, so it imports the cluster only when a test needs it.
@@ -30,6 +30,20 @@ def gimmal_cluster() -> "Iterator[LocalCluster]":
 def gimmal_prefix() -> str:
     """A unique prefix for the keys of one test, such as `"5f0c1e2ab93d:"`."""
     return f"{secrets.token_hex(6)}:"
+
+
+@pytest.fixture
+def gimmal_store(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """The URL of an empty local store. During the test, it replaces GIMMAL_URL and the address of every `App`."""
+    from gimmal.client.options import url_of  # noqa: PLC0415
+    from gimmal.client.sync.client import shared  # noqa: PLC0415
+    from gimmal.worker.app import App  # noqa: PLC0415
+
+    url = url_of(tmp_path_factory.mktemp("gimmal"))
+    monkeypatch.setenv("GIMMAL_URL", url)
+    monkeypatch.setattr(App, "_url_in_test", url)
+    with shared(url):
+        yield url
 
 
 @pytest.hookimpl(wrapper=True)

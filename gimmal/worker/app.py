@@ -1,246 +1,286 @@
-"""`App` and its decorators, with which an application registers functions as background jobs and enqueues them.
+"""`App`, with which an application registers its jobs, its cached functions, and the code that runs around them."""
 
-Each job has its own queue, so a worker never receives a job that its code does not know.
-"""
-
-import functools
+import asyncio
 import inspect
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+import re
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
+from contextvars import ContextVar, copy_context
 from datetime import timedelta
-from types import SimpleNamespace
-from typing import Any, Concatenate, Final, Generic, ParamSpec, TypedDict, TypeVar, Unpack, get_type_hints, overload
+from functools import partial
+from typing import Any, ClassVar, Concatenate, Final, Literal, ParamSpec, TypeVar, Unpack, overload
 
 import gimmal
+from gimmal.timing.recurrence import recurrence_of
+from gimmal.wire.queue_settings import DEFAULTS
+from gimmal.worker.job import Job, JobOptions, Runner, in_seconds
 
-Payload = TypeVar("Payload")
-Rest = ParamSpec("Rest")
-Result = TypeVar("Result")
+P = ParamSpec("P")
+T = TypeVar("T")
+Hook = TypeVar("Hook", bound=Callable[[gimmal.Message], Any])
+Lifespan = TypeVar("Lifespan", bound=Callable[[], Any])
 
-TIME_LIMIT_S: Final = 600.0
-
-
-class JobOptions(gimmal.QueueSettings, total=False):
-    """The options of `App.job` and `App.periodic`: those below, and all `QueueSettings`, such as `max_retries`.
-
-    Attributes:
-        name: the name of the job and of its queue. The default is the name of the function, without its module.
-        time_limit: an attempt fails after this many seconds. The default is ten minutes, and None means no limit.
-        concurrency: how many of these jobs one process runs at a time. It replaces `--concurrency`.
-    """
-
-    name: str
-    time_limit: float | timedelta | None
-    concurrency: int
-
-
-class EnqueueOptions(TypedDict, total=False):
-    """The options of `Job.enqueue`, which are those of `Queue.produce`."""
-
-    delay: float | timedelta
-    expires: float | timedelta | None
-    priority: int
-    group_key: str | bytes | None
-    dedup_id: str | bytes | None
-    headers: Mapping[str, str] | None
-    timeout: float | timedelta | None
-
-
-class Job(Generic[Payload, Rest, Result]):
-    """A function that `gimmal worker` runs for each payload that you enqueue. Create it with `App.job`.
-
-    Calling the job runs the function directly, which is useful in tests.
-
-    Example:
-        ```python
-        app = gimmal.App(seeds)
-
-        @app.job
-        def greet(name: str) -> str:
-            return f"Hello, {name}"
-
-        job_id = greet.enqueue("Ada", delay=60)
-        assert greet.status(job_id).state == "delayed"
-        assert greet("Grace") == "Hello, Grace"
-        app.db.close()
-        ```
-    """
-
-    def __init__(
-        self,
-        app: "App",
-        function: Callable[Concatenate[Payload, Rest], Result],
-        options: JobOptions,
-        schedule: Mapping[str, Any] | None = None,
-    ) -> None:
-        functools.update_wrapper(self, function, updated=())
-        self._app, self._function, self._schedule = app, function, schedule
-        self._settings: dict[str, Any] = dict(options)
-        self.name: str = self._settings.pop("name", None) or function.__name__
-        # A function may stop being periodic. It must then inherit neither the schedule nor the limit of one message.
-        self._queue_name = f"{self.name}.periodic" if schedule else self.name
-        self._concurrency: int | None = self._settings.pop("concurrency", None)
-        limit = self._settings.pop("time_limit", TIME_LIMIT_S)
-        self._time_limit_s: float | None = limit.total_seconds() if isinstance(limit, timedelta) else limit
-        self._is_async = inspect.iscoroutinefunction(function)
-        self._parameters = list(inspect.signature(function).parameters.values())
-        self._check()
-
-    def _check(self) -> None:
-        """Raise TypeError at import for a mistake that would otherwise fail each attempt."""
-        # Only its name asks for the message, so that `def add(a, b)` does not receive one as `b`.
-        names = [one.name if one.kind <= one.POSITIONAL_OR_KEYWORD else "" for one in self._parameters]
-        if unknown := self._settings.keys() - gimmal.QueueSettings.__optional_keys__:
-            problem = f"there is no option {min(unknown)!r}"
-        elif inspect.isgeneratorfunction(self._function) or inspect.isasyncgenfunction(self._function):
-            problem = "a generator function does not run when it is called. Use return instead of yield"
-        elif self._schedule and names not in ([], ["message"]):
-            problem = "the parameters of a periodic job must be () or (message)"
-        elif not self._schedule and not (any(names) and names[1:] in ([], ["message"])):
-            problem = "its parameters must be (payload) or (payload, message). Put several values into a dataclass"
-        else:
-            return
-        raise TypeError(f"cannot register the job {self.name!r}: {problem}")
-
-    def __repr__(self) -> str:
-        return f"<job {self.name!r}>"
-
-    def __call__(self, payload: Payload, /, *args: Rest.args, **kwargs: Rest.kwargs) -> Result:
-        return self._function(payload, *args, **kwargs)
-
-    def enqueue(self, payload: Payload, **options: Unpack[EnqueueOptions]) -> str:
-        """Add a job to the queue, and return its id. The options and errors are those of `Queue.produce`."""
-        return self.queue.produce(payload, **options)
-
-    async def enqueue_async(self, payload: Payload, **options: Unpack[EnqueueOptions]) -> str:
-        """Do the same as `enqueue` in asyncio. Both work for plain and for `async` functions."""
-        return await (await self.queue_async()).produce(payload, **options)
-
-    def status(self, job_id: str) -> gimmal.MessageInfo:
-        """Return the state of a job, with its attempts and its last error, as `Queue.get` does.
-
-        An id often comes from a URL, so a malformed one is no error: its state is "unknown".
-        """
-        queue = self.queue
-        with suppress(gimmal.InvalidArgument):
-            return queue.get(job_id)
-        return gimmal.MessageInfo(job_id, "unknown", None, None)
-
-    async def status_async(self, job_id: str) -> gimmal.MessageInfo:
-        """Do the same as `status` in asyncio."""
-        queue = await self.queue_async()
-        with suppress(gimmal.InvalidArgument):
-            return await queue.get(job_id)
-        return gimmal.MessageInfo(job_id, "unknown", None, None)
-
-    @property
-    def queue(self) -> gimmal.Queue[Payload]:
-        """The job's queue, for all other calls: `tx.produce(job.queue, payload)` enqueues in a transaction."""
-        return self._app.db.queue(self._queue_name, type=self._payload_type, **self._settings)
-
-    async def queue_async(self) -> gimmal.AsyncQueue[Payload]:
-        """Return the job's queue for asyncio."""
-        return (await self._app.db_async()).queue(self._queue_name, type=self._payload_type, **self._settings)
-
-    @functools.cached_property
-    def _payload_type(self) -> Any:
-        """Evaluated late and alone: it may be defined below the function, and other annotations not at all."""
-        if self._schedule or self._parameters[0].annotation is inspect.Parameter.empty:
-            return Any
-        holder = SimpleNamespace(__annotations__={"payload": self._parameters[0].annotation})
-        names = getattr(inspect.unwrap(self._function), "__globals__", {})
-        return get_type_hints(holder, names, include_extras=True)["payload"]
-
-    def _handle(self, message: gimmal.Message) -> Any:
-        function: Callable[..., Any] = self._function
-        arguments = [message] if self._schedule else [message.payload, message]
-        return function(*arguments[: len(self._parameters)])
+_NAME: Final = re.compile(r"[\w-]+")  # no dot, so that the prefix of one app never covers another
+_MESSAGE: Final = ContextVar[gimmal.Message]("gimmal_message")
 
 
 class App:
     """The jobs of an application, which `gimmal worker module:name` runs.
 
-    `url` is the address of the store, as for `gimmal.connect`, and by default that in GIMMAL_URL. Nothing connects
-    before the first call that needs the store, so you can create the app and its jobs when a module is imported.
+    Nothing connects before the first call that needs the store, so you can create the app, its jobs and its cached
+    functions when a module is imported.
+
+    Args:
+        name: keeps the application apart from others in the same store. The queues and keys of the app "shop" begin
+            with `shop.`, so the permission `shop.*` covers them. It consists of letters, digits, `_` and `-`.
+        url: the address of the store, as for `gimmal.connect`. The default is that in GIMMAL_URL.
+        headers: is called for each job that is enqueued, and returns what it takes along, such as the id of a trace.
+
+    Raises:
+        InvalidArgument: the name has other characters, for example because it is an address.
 
     Example:
         ```python
-        app = gimmal.App(seeds)
+        app = gimmal.App("bank", url=seeds)
 
-        @app.job(max_retries=5, time_limit=30)
-        def deposit(cents: int, message: gimmal.Message) -> None:
-            with app.db.transaction() as tx:  # applied once, even if the job runs twice
-                tx.incr("balance", cents)
-                tx.ack(message)
+        @app.job(transaction=True)  # its writes are applied once, even if it runs twice
+        def deposit(tx: gimmal.Transaction, account: str, cents: int) -> None:
+            tx.incr(f"balance:{account}", cents)
 
-        @app.periodic(cron="0 3 * * *")
+        @app.periodic(cron="0 3 * * sun")
         async def pay_interest() -> None:
-            await deposit.enqueue_async(5)
+            await deposit.enqueue_async("ada", 5)
         ```
     """
 
-    def __init__(self, url: str | None = None) -> None:
-        self.url = url
-        self._jobs: dict[str, Job[Any, ..., Any]] = {}
+    _url_in_test: ClassVar[str | None] = None  # set by the fixture `gimmal_store`
+
+    def __init__(self, name: str, url: str | None = None, *, headers: Callable[[], Mapping[str, str]] = dict) -> None:
+        if not _NAME.fullmatch(name) or name == "localhost":
+            raise gimmal.InvalidArgument(
+                f"an app needs a name of letters, digits, _ and -. If {name!r} is the address of the store, "
+                f"write App('shop', url={name!r})"
+            )
+        self.name, self.url, self.headers = name, url, headers
+        self._jobs: dict[str, Job[..., Any]] = {}
+        self._hooks: list[Callable[[gimmal.Message], Any]] = []
+        self._lifespans: list[Callable[[], Any]] = []
+
+    def _current_url(self) -> str | None:
+        return self._url_in_test or self.url
 
     @property
     def db(self) -> gimmal.Client:
-        """The client of this process, from `gimmal.shared`. Jobs share it with the worker, so they leave it open."""
-        return gimmal.shared(self.url)
+        """The client of this process, from `gimmal.shared`. Reading this connects. Jobs must leave it open."""
+        return gimmal.shared(self._current_url())
 
     async def db_async(self) -> gimmal.AsyncClient:
         """Return the client of the running event loop, from `gimmal.shared_async`."""
-        return await gimmal.shared_async(self.url)
+        return await gimmal.shared_async(self._current_url())
+
+    @property
+    def message(self) -> gimmal.Message[dict[str, Any]]:
+        """The `Message` of the running job, with its `id`, `attempts` and `headers`. Raises LookupError elsewhere."""
+        if (message := _MESSAGE.get(None)) is None:
+            raise LookupError("app.message exists only in a job that a worker or app.drain() runs")
+        return message
+
+    # -- decorators -------------------------------------------------------------------------------------------
 
     @overload
-    def job(
-        self, function: Callable[Concatenate[Payload, Rest], Result], /, **options: Unpack[JobOptions]
-    ) -> Job[Payload, Rest, Result]: ...
-
+    def job(self, function: Callable[P, T], /, **options: Unpack[JobOptions]) -> Job[P, T]: ...
+    @overload
+    def job(self, /, **options: Unpack[JobOptions]) -> Callable[[Callable[P, T]], Job[P, T]]: ...
     @overload
     def job(
-        self, /, **options: Unpack[JobOptions]
-    ) -> Callable[[Callable[Concatenate[Payload, Rest], Result]], Job[Payload, Rest, Result]]: ...
-
-    def job(self, function: Callable[..., Any] | None = None, /, **options: Unpack[JobOptions]) -> Any:
+        self, /, *, transaction: Literal[True], **options: Unpack[JobOptions]
+    ) -> Callable[[Callable[Concatenate[Any, P], T]], Job[P, T]]: ...
+    def job(self, function: Callable[..., Any] | None = None, /, **options: Any) -> Any:
         """Turn a plain or `async` function into a `Job`: use `@app.job`, or `@app.job(...)` with `JobOptions`.
 
-        The first parameter of the function receives the payload. Its annotation becomes the `type` of the queue, which
-        needs `gimmal[pydantic]`. A second parameter with the name `message` receives the `Message`.
+        The job is completed when the function returns, and retried when it raises. Its arguments are checked against
+        the annotations of the parameters, if there are any, which needs `gimmal[pydantic]`.
 
-        The job is completed when the function returns, and retried when it raises. What it returns is not stored.
+        With `transaction=True`, the first parameter receives a `Transaction`, or an `AsyncTransaction` in an `async`
+        function. Its steps commit together with the completion of the job, so they are applied exactly once. As in
+        `Client.transact`, the function runs again if a key that it has read has changed.
 
         Raises:
-            TypeError: the function has other parameters, or an option is unknown.
+            TypeError: the function has `*args`, `**kwargs` or positional-only parameters, or an option is unknown.
             InvalidArgument: the app already has a job with this name.
         """
-        if function is None:
-            return functools.partial(self.job, **options)
-        return self._add(Job(self, function, options))
+        register = partial(self._register, options, None)
+        return register if function is None else register(function)
 
+    @overload
+    def periodic(
+        self,
+        *,
+        every: float | timedelta | None = ...,
+        cron: str | None = ...,
+        timezone: str | None = ...,
+        **options: Unpack[JobOptions],
+    ) -> Callable[[Callable[P, T]], Job[P, T]]: ...
+    @overload
+    def periodic(
+        self,
+        *,
+        every: float | timedelta | None = ...,
+        cron: str | None = ...,
+        timezone: str | None = ...,
+        transaction: Literal[True],
+        **options: Unpack[JobOptions],
+    ) -> Callable[[Callable[Concatenate[Any, P], T]], Job[P, T]]: ...
     def periodic(
         self,
         *,
         every: float | timedelta | None = None,
         cron: str | None = None,
         timezone: str | None = None,
-        **options: Unpack[JobOptions],
-    ) -> Callable[[Callable[Rest, Result]], Callable[Rest, Result]]:
-        """Have one of the workers call a function at recurring times, which you give as for `Queue.schedule`.
+        **options: Any,
+    ) -> Any:
+        """Turn a function into a `Job` that also runs at recurring times, which you give as for `Queue.schedule`.
 
-        The function has no parameter, or one with the name `message`. A time is skipped while the previous run still
-        waits, runs or is being retried. So runs do not overlap, and no backlog builds up while the workers are down.
-        The job's queue has its name with the suffix `.periodic`.
+        The options are those of `job`, and each parameter needs a default. Runs never overlap. The job's queue, which
+        has the suffix `.periodic`, holds only one run unless you raise `max_length`, so no backlog builds up while the
+        workers are down. While a run waits, runs or is being retried, a time is skipped and `enqueue` raises
+        `QueueFull`. The pause before a retry is by default no longer than the time between two runs.
+
+        Raises:
+            InvalidArgument: the rule or the time zone is invalid.
         """
+        recurrence = recurrence_of(cron, in_seconds(every), timezone)
+        first_ms = recurrence.next_ms(0)  # not from now on: all processes have to declare the same settings
+        backoff_max_s = min(recurrence.next_ms(first_ms) - first_ms, DEFAULTS.backoff_max_ms) / 1000
+        backoff_max_s = max(backoff_max_s, in_seconds(options.get("backoff") or 0))
+        defaults = {"max_length": 1, "max_in_flight": 1, "concurrency": 1, "backoff_max": backoff_max_s}
+        return partial(self._register, defaults | options, {"every": every, "cron": cron, "timezone": timezone})
 
-        def register(function: Callable[..., Result]) -> Callable[..., Result]:
-            schedule = {"every": every, "cron": cron, "timezone": timezone}
-            self._add(Job(self, function, {"max_length": 1, "concurrency": 1, **options}, schedule))
-            return function
-
-        return register
-
-    def _add(self, job: Job[Any, ..., Any]) -> Job[Any, ..., Any]:
+    def _register(self, options: dict[str, Any], schedule: dict[str, Any] | None, function: Any) -> Job[..., Any]:
+        job: Job[..., Any] = Job(self, function, options, schedule)
         if self._jobs.setdefault(job.name, job) is not job:
             raise gimmal.InvalidArgument(f"cannot register a second job {job.name!r}: choose another name with name=")
         return job
+
+    def cached(self, **options: "Unpack[gimmal.CacheOptions]") -> "gimmal.CacheDecorator":
+        """Return a decorator that caches the results of a plain or `async` function, as `gimmal.cached` does.
+
+        It connects only when the function is called. While the store is down, the function runs without its cache.
+        """
+        return gimmal.cached(url=self._current_url, prefix=f"{self.name}.", **options)
+
+    def around(self, hook: Hook) -> Hook:
+        """Run each attempt of each job within `with hook(message):`. The first hook is the outermost.
+
+        The hook is a function that returns a context manager, or a generator function with one `yield`. It runs in the
+        job's thread or task, and in its context, which is new for each attempt. An error of the job passes through the
+        hook, which can replace it, for example by `Reject`, but not suppress it.
+
+        Raises:
+            TypeError: the hook is `async`. It also has to work for plain jobs, which have no event loop.
+        """
+        if inspect.iscoroutinefunction(hook) or inspect.isasyncgenfunction(inspect.unwrap(hook)):
+            raise TypeError("a hook of `around` also runs in plain jobs, so it cannot be async")
+        self._hooks.append(_returning_context_manager(hook))
+        return hook
+
+    def lifespan(self, function: Lifespan) -> Lifespan:
+        """Run all jobs of a worker process within `async with function():`, for example to open and close a pool.
+
+        The function returns a context manager, or is a generator function with one `yield`. Both can be plain or
+        `async`. It runs in the event loop of the jobs. Its end gets 2 s, and is skipped if jobs outlast the shutdown.
+        """
+        self._lifespans.append(_returning_context_manager(function))
+        return function
+
+    # -- running ----------------------------------------------------------------------------------------------
+
+    def _enter_attempt(self, message: gimmal.Message) -> AbstractContextManager[Any]:
+        """Enter the hooks, and return what leaves them. The caller has given the attempt a context of its own."""
+        _MESSAGE.set(message)
+        if not self._hooks:
+            return nullcontext()
+        with ExitStack() as stack:
+            for hook in self._hooks:
+                stack.enter_context(hook(message))
+            return stack.pop_all()
+
+    async def _enter_lifespans(self) -> Callable[[], Coroutine[Any, Any, None]]:
+        """Enter the lifespans, and return what leaves them. One task does both, as a task group requires."""
+
+        async def hold() -> None:
+            async with AsyncExitStack() as stack:
+                for lifespan in self._lifespans:
+                    if isinstance(manager := lifespan(), AbstractAsyncContextManager):
+                        await stack.enter_async_context(manager)
+                    else:
+                        stack.enter_context(manager)
+                has_entered.set_result(None)
+                await may_leave.wait()
+
+        async def leave() -> None:
+            may_leave.set()
+            await task
+
+        has_entered, may_leave, task = asyncio.Future[None](), asyncio.Event(), asyncio.create_task(hold())
+        await asyncio.wait([has_entered, task], return_when=asyncio.FIRST_COMPLETED)
+        if task.done():
+            task.result()
+        return leave
+
+    def drain(self) -> int:
+        """In a test, run the waiting jobs one by one, also those that they enqueue. Return how many have run.
+
+        Plain jobs run in this thread, and `async` ones in a new event loop, with all hooks and lifespans. Delayed jobs
+        stay, and no schedule is set. If a job raises an error, it becomes a dead letter, and this call raises that
+        error. The pytest fixture `gimmal_store` gives the app an empty store. In an `async` test, use `drain_async`.
+        """
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            return self._drain(lambda coroutine: runner.run(coroutine, context=copy_context()))
+
+    async def drain_async(self) -> int:
+        """Do the same as `drain`, with `async` jobs in the running event loop, and plain ones in another thread."""
+        loop = asyncio.get_running_loop()
+        return await asyncio.to_thread(self._drain, lambda job: asyncio.run_coroutine_threadsafe(job, loop).result())
+
+    def _drain(self, run: Runner) -> int:
+        leave_lifespans, total = run(self._enter_lifespans()), 0
+        try:
+            while count := sum(_run_waiting(job, run) for job in self._jobs.values()):
+                total += count
+        finally:
+            run(leave_lifespans())
+        return total
+
+
+def _returning_context_manager(function: Callable[..., Any]) -> Callable[..., Any]:
+    if inspect.isasyncgenfunction(function):
+        return asynccontextmanager(function)
+    return contextmanager(function) if inspect.isgeneratorfunction(function) else function
+
+
+def _run_waiting(job: Job[..., Any], run: Runner) -> int:
+    """Run the waiting jobs of one kind, and count them."""
+    queue, rate, count = job.queue, job._settings.get("rate"), 0
+    while message := queue.consume(0) or (rate and queue.stats()["pending"] and queue.consume(1 + 1 / rate)):
+        try:
+            if job._is_async:
+                run(job._run_async(message, batch=False))
+            else:
+                copy_context().run(job._run, message, run=run, batch=False)
+        except BaseException as error:
+            with suppress(gimmal.StaleLease):  # the job has settled its message itself
+                queue.nack(message, requeue=False, reason=f"{type(error).__name__}: {error}")
+            raise
+        queue.ack(message)
+        count += 1
+    return count

@@ -1,6 +1,7 @@
 """One process of `gimmal worker`: it imports the application, and runs a consumer for each job.
 
-Plain functions run in the threads of their consumers, and coroutines in one event loop, which has a thread of its own.
+Plain functions run in the threads of one `ConsumerPool`, and coroutines in one event loop, which has a thread of its
+own. A second event loop fetches and acknowledges the plain jobs, so a coroutine that blocks does not affect them.
 The main thread runs no job, so it can always react to SIGTERM and to a job that hangs. In both cases the process takes
 no more jobs, finishes those that can finish, and exits.
 """
@@ -8,7 +9,7 @@ no more jobs, finishes those that can finish, and exits.
 import asyncio
 import atexit
 import faulthandler
-import inspect
+import itertools
 import json
 import logging
 import math
@@ -19,20 +20,23 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from importlib import import_module
 from typing import Any, Final, TypeAlias, TypeVar
 
 import gimmal
-from gimmal.worker.app import TIME_LIMIT_S, App, Job
+from gimmal.worker import django
+from gimmal.worker.app import App
+from gimmal.worker.job import TIME_LIMIT_S, Job
+from gimmal.worker.running import RunningJobs
 from gimmal.worker.supervisor import EXIT_WITHIN_S, POLL_S, STARTED, STOPPING, Options, configure_logging, logger
 
 T = TypeVar("T")
-_Job: TypeAlias = Job[Any, ..., Any]
+_Job: TypeAlias = Job[..., Any]
 
 _RETRY_EVERY_S: Final = 2.0
 _DECLARE_EVERY_S: Final = 30.0
@@ -49,7 +53,7 @@ class _Executor(ThreadPoolExecutor):
     """The threads of `asyncio.to_thread`. All coroutines share them, so a few calls that hang would stop them all."""
 
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        call, calls = super().submit(function, *args, **kwargs), _THREAD_CALLS.get(set())
+        call, calls = super().submit(django.cleaning_up(function), *args, **kwargs), _THREAD_CALLS.get(set())
         calls.add(call)
         call.add_done_callback(calls.discard)
         return call
@@ -73,6 +77,9 @@ class _EventLoop:
     def submit(self, coroutine: Coroutine[Any, Any, T]) -> Future[T]:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return self.submit(coroutine).result()
+
     def check(self) -> bool:
         """Return whether the loop is of any further use. Log once where it is blocked."""
         blocked_s = time.monotonic() - self._beat_at
@@ -86,14 +93,16 @@ class _EventLoop:
 class _Process:
     """The consumers of this process, and the attempts that they run."""
 
-    def __init__(self, app: App, options: Options, supervisor: socket.socket) -> None:
-        self._app, self._options, self._supervisor = app, options, supervisor
+    def __init__(self, app: App, options: Options, supervisor: socket.socket, running: RunningJobs) -> None:
+        self._app, self._options, self._supervisor, self._running = app, options, supervisor, running
         self._jobs = [job for job in app._jobs.values() if job.name in options.only or not options.only]
-        self._loop = _EventLoop()
-        self._consumers: list[gimmal.Consumer] = []
-        self._async_consumers: list[gimmal.AsyncConsumer] = []
-        self._async_db: gimmal.AsyncClient | None = None
-        self._attempts: dict[tuple[gimmal.Message, int], _Job] = {}  # within their limits, by message and token
+        self._name_by_queue = {job._queue_name: job.name for job in self._jobs}
+        self._longest_s = max(job._time_limit_s or math.inf for job in self._jobs)
+        self._pool = gimmal.ConsumerPool(options.concurrency, on_completed=self._log_completed)
+        self._loop, self._pool_loop = _EventLoop(), _EventLoop()
+        self._async_dbs: dict[_EventLoop, gimmal.AsyncClient] = {}
+        self._attempts: dict[int, _Job] = {}  # within their time limits, by the `id` of their message
+        self._finished_counter = itertools.count(1)
         self._reports: set[bytes] = set()
         self._is_stopping = False
         self._exit_at = math.inf
@@ -101,19 +110,22 @@ class _Process:
     def run(self) -> None:
         """Run jobs until SIGTERM, or until the process has to be replaced."""
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # no job runs yet, so there is nothing to wait for
-        self._retry(lambda: self._app.db)
+        self._pool_loop.run(self._retry(self._connect))
         db = self._app.db
-        self._retry(self._declare_schedules)
+        leave_lifespans = self._loop.run(self._app._enter_lifespans())
+        _enable_loggers()
         signal.signal(signal.SIGTERM, self._on_sigterm)
         # A job can block the event loop before the next consumer has started, so the main thread must not wait here.
-        threading.Thread(target=self._start, name="gimmal-start", daemon=True).start()
+        self._pool_loop.submit(self._start())
         while not self._is_stopping:
             self._pause()
+            _enable_loggers()
             if not self._loop.check():
                 self._retire("its event loop does not run")
-            if db.is_closed or (self._async_db is not None and self._async_db.is_closed):
+            if db.is_closed or any(other.is_closed for other in self._async_dbs.copy().values()):
                 self._retire("its client was closed")
-        self._finish(db)
+        self._finish_jobs()
+        self._close(db, leave_lifespans)
 
     def _on_sigterm(self, *_: object) -> None:
         self._is_stopping = True
@@ -132,114 +144,132 @@ class _Process:
 
     # -- starting ---------------------------------------------------------------------------------------------
 
-    def _retry(self, step: Callable[[], object]) -> None:
+    async def _retry(self, step: Callable[[], Coroutine[Any, Any, None]]) -> None:
         while not self._is_stopping:
             try:
-                step()
-                return
+                return await step()
             except gimmal.AuthenticationFailed:  # a kind of Unavailable, but waiting would hide the mistake
                 raise
             except (gimmal.Unavailable, gimmal.OperationTimeout) as error:
                 logger.warning("waiting for the store: %s", error)
-                time.sleep(_RETRY_EVERY_S)
+                await asyncio.sleep(_RETRY_EVERY_S)
+        return None
 
-    def _start(self) -> None:
+    async def _connect(self) -> None:
+        _ = self._app.db  # this may block, because the event loop has nothing else to do yet
+        self._async_dbs[self._pool_loop] = await self._app.db_async()
+        await self._declare_schedules()
+
+    async def _start(self) -> None:
         """Start the consumers, and then keep declaring the schedules.
 
         During a deployment, the last process to start may have the old code. The repetition undoes its schedules.
         """
         try:
-            waiting = self._jobs
-            while waiting := [job for job in waiting if not self._try_start(job)]:
-                time.sleep(_RETRY_EVERY_S)
-        except Exception:  # noqa: BLE001 - evaluating the type of a payload may raise anything
+            await asyncio.gather(*map(self._start_job, self._jobs))
+        except Exception:  # noqa: BLE001 - evaluating an annotation may raise anything
             self._retire(f"a consumer cannot start\n{traceback.format_exc()}")
             return
         self._report(STARTED)
         logger.info("process ready: %s", ", ".join(job.name for job in self._jobs))
+        await asyncio.gather(*map(self._warn_of_old_queue, self._jobs))
         while True:
-            time.sleep(_DECLARE_EVERY_S)
+            await asyncio.sleep(_DECLARE_EVERY_S)
             with suppress(gimmal.GimmalError):  # the consumers log an outage
-                self._retry(self._declare_schedules)
+                await self._retry(self._declare_schedules)
 
-    def _try_start(self, job: _Job) -> bool:
-        """Return False if the store has no room for the queue of a new job. The other jobs have to make that room."""
-        try:
-            self._retry(partial(self._start_consumer, job))
-        except (gimmal.OutOfMemory, gimmal.OutOfDisk) as error:
-            logger.warning("job %s not started, retrying: %s", job.name, error)
-            return False
-        return True
+    async def _start_job(self, job: _Job) -> None:
+        """If the store has no room for the queue of a new job, wait until the other jobs have made some."""
+        loop = self._loop if job._is_async else self._pool_loop
+        while True:
+            try:
+                return await asyncio.wrap_future(loop.submit(self._retry(partial(self._start_consumer, job, loop))))
+            except (gimmal.OutOfMemory, gimmal.OutOfDisk) as error:
+                logger.warning("job %s not started, retrying: %s", job.name, error)
+                await asyncio.sleep(_RETRY_EVERY_S)
 
-    def _declare_schedules(self) -> None:
+    async def _declare_schedules(self) -> None:
         for job in self._jobs:
             try:
-                if job._schedule and job.queue.schedule(job.name, None, **job._schedule):
+                if job._schedule and await (await job.queue_async()).schedule(job.name, {}, **job._schedule):
                     logger.info("schedule set: %s", job.name)
             except (gimmal.OutOfMemory, gimmal.OutOfDisk) as error:  # a full store needs its workers to make room
                 logger.warning("schedule of %s not set, retrying later: %s", job.name, error)
 
-    def _start_consumer(self, job: _Job) -> None:
-        self._app.db.declare_queue(job._queue_name, **job._settings)
-        options: dict[str, Any] = {
-            "name": f"{socket.gethostname()}-{os.getpid()}",
-            "concurrency": self._options.concurrency if job._concurrency is None else job._concurrency,
-            "time_limit": job._time_limit_s,
-            "on_time_limit": partial(self._give_up, job),
-        }
+    async def _warn_of_old_queue(self, job: _Job) -> None:
+        """Release 0.3.0 named a queue after the function alone, and no worker of this release reads it."""
+        name = job._queue_name.removeprefix(f"{self._app.name}.")
+        with suppress(gimmal.GimmalError):  # usually there is no such queue, or no permission for it
+            counts = await self._async_dbs[self._pool_loop].queue(name).stats()
+            if count := counts["pending"] + counts["delayed"]:
+                advice = "if they are from gimmal 0.3.0, let a worker with the old code run them, then delete the queue"
+                logger.warning("%d jobs wait in the queue %r, which this worker does not read: %s", count, name, advice)
 
-        def handle(message: gimmal.Message) -> object:
-            with self._attempt(job, message):
-                result = job._handle(message)  # a plain decorator can hide that the function is `async`
-                return self._loop.submit(result).result() if inspect.iscoroutine(result) else result
-
-        async def handle_async(message: gimmal.Message) -> object:
-            _THREAD_CALLS.set(calls := set[Future[Any]]())
-            try:
-                with self._attempt(job, message):
-                    return await job._handle(message)
-            except asyncio.CancelledError:
-                if any(call.running() for call in calls.copy()):
-                    self._retire(f"job {job.name} {message.id} hangs in a thread")
-                raise
-
-        async def start_async() -> None:
-            self._async_db, queue = await self._app.db_async(), await job.queue_async()
-            self._async_consumers.append(await queue.start_consumer(handle_async, pass_message=True, **options))
-
+    async def _start_consumer(self, job: _Job, loop: _EventLoop) -> None:
+        db = self._async_dbs[loop] = await self._app.db_async()
+        await db.declare_queue(job._queue_name, **job._settings)
+        if job._result_ttl_s is not None:  # without the permission or with a bad type, each job would run in vain
+            await db.get(job._result_key("0"), type=job._result_type())
+            await db.delete(job._result_key("0"))
+        concurrency = self._options.concurrency if job._concurrency is None else job._concurrency
+        # Jobs that run one at a time have to see the writes of those before them.
+        batch = concurrency > 1 or not job._is_transactional
         if job._is_async:
-            options["lease"] = None if job._settings.get("lease") else _ASYNC_LEASE_S
-            self._loop.submit(start_async()).result()
+            handler: Any = partial(
+                self._handle_async, job, django.cleaning_up_async(partial(job._run_async, batch=batch))
+            )
         else:
-            self._consumers.append(job.queue.start_consumer(handle, pass_message=True, **options))
-        if self._is_stopping:  # since this call began
-            self._stop_consumers()
-
-    def _stop_consumers(self) -> None:
-        for consumer in self._consumers:
-            consumer.stop()
-        for async_consumer in self._async_consumers:
-            self._loop.submit(async_consumer.stop())
+            handler = partial(self._handle, job, django.cleaning_up(partial(job._run, run=self._loop.run, batch=batch)))
+        await self._pool.start_consumer(
+            await job.queue_async(),
+            handler,
+            name=f"{socket.gethostname()}-{os.getpid()}",
+            concurrency=concurrency,
+            lease=_ASYNC_LEASE_S if job._is_async and not job._settings.get("lease") else None,
+            time_limit=job._time_limit_s,
+            on_time_limit=None if job._time_limit_s is None else partial(self._give_up, job),
+        )
 
     # -- running ----------------------------------------------------------------------------------------------
 
-    @contextmanager
-    def _attempt(self, job: _Job, message: gimmal.Message) -> Iterator[None]:
-        self._report(STARTED)  # if this job kills the process, that is no failure to start
-        self._attempts[message, message.token] = job
-        began_at = time.monotonic()
-        level, outcome = logging.DEBUG if self._options.is_quiet else logging.INFO, "completed"
+    def _handle(self, job: _Job, run: Callable[[gimmal.Message], Any], message: gimmal.Message) -> object:
+        row = self._begin(job, message)
         try:
-            yield
-        except BaseException as error:
-            level, outcome = logging.WARNING, f"raised {type(error).__name__}"
+            return run(message)
+        finally:
+            self._end(message, row)
+
+    async def _handle_async(self, job: _Job, run: Callable[[gimmal.Message], Any], message: gimmal.Message) -> object:
+        calls: set[Future[Any]] = set()
+        _THREAD_CALLS.set(calls)
+        row = self._begin(job, message)
+        try:
+            return await run(message)
+        except asyncio.CancelledError:
+            if any(call.running() for call in calls.copy()):
+                self._retire(f"job {job.name} {message.id} hangs in a thread")
             raise
         finally:
-            if (took_s := time.monotonic() - began_at) > (job._time_limit_s or math.inf):
-                level, outcome = logging.WARNING, "ended after its time limit"
-            text = "job %s %s %s: attempt %d, %.3f s"
-            logger.log(level, text, job.name, message.id, outcome, message.attempts, took_s)
-            self._attempts.pop((message, message.token), None)
+            self._end(message, row)
+
+    def _begin(self, job: _Job, message: gimmal.Message) -> slice | None:
+        self._report(STARTED)  # if this job kills the process, that is no failure to start
+        self._attempts[id(message)] = job
+        return self._running.add(f"{job.name} {message.id}")
+
+    def _end(self, message: gimmal.Message, row: slice | None) -> None:
+        self._running.remove(row)
+        self._attempts.pop(id(message), None)
+        if next(self._finished_counter) == self._options.max_jobs:
+            self._pool.stop()  # now, because this thread would take its next job before the main thread reacts
+            self._is_stopping = True
+
+    def _log_completed(self, message: gimmal.Message, took_s: float) -> None:
+        """The consumers log each other outcome."""
+        level = logging.DEBUG if self._options.is_quiet else logging.INFO
+        if logger.isEnabledFor(level):
+            name = self._name_by_queue[message.queue]
+            logger.log(level, "job %s %s completed: attempt %d, %.3f s", name, message.id, message.attempts, took_s)
 
     def _give_up(self, job: _Job, message: gimmal.Message) -> None:
         """Stop waiting for an attempt that its time limit could not stop."""
@@ -248,31 +278,38 @@ class _Process:
             self._loop.patience_s = _BLOCKED_WARNING_S
             with suppress(gimmal.GimmalError):
                 job.queue.nack(message, reason=f"the handler exceeded its time limit of {job._time_limit_s:g} s")
-        self._attempts.pop((message, message.token), None)
+        self._attempts.pop(id(message), None)
 
     def _pause(self) -> None:
         # A call that hangs while it holds the GIL stops this thread too. The timer of faulthandler needs no GIL.
-        longest_s = max(job._time_limit_s or math.inf for job in self._jobs)
-        if longest_s < math.inf:
-            _exit_after(longest_s + EXIT_WITHIN_S)
+        if self._longest_s < math.inf:
+            _exit_after(self._longest_s + EXIT_WITHIN_S)
         time.sleep(POLL_S)
 
     def _has_jobs_to_finish(self) -> bool:
         return any(not job._is_async or self._loop.check() for job in self._attempts.copy().values())
 
-    def _finish(self, db: gimmal.Client) -> None:
-        """Wait for the running jobs, and close the clients, which returns the unfinished jobs to their queues."""
-        self._stop_consumers()
+    def _finish_jobs(self) -> None:
+        self._pool.stop()
         logger.info("process stopping: running jobs %d", len(self._attempts))
         if STARTED in self._reports:  # else a replacement would fail to start too
             self._report(STOPPING)
         self._pause()  # lets the jobs begin that the consumers have already taken
         while self._has_jobs_to_finish() and time.monotonic() < self._exit_at:
             self._pause()
+
+    def _close(self, db: gimmal.Client, leave_lifespans: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """End the lifespans, and close the clients, which returns the unfinished jobs to their queues."""
         _exit_after(EXIT_WITHIN_S)
-        closing = [] if self._async_db is None else [self._loop.submit(self._async_db.close(_CLOSE_WITHIN_S))]
+        # A job that still runs would fail without its connection pool, and that must not count as one of its attempts.
+        if self._app._lifespans and not self._attempts:
+            try:
+                self._loop.submit(leave_lifespans()).result(_CLOSE_WITHIN_S)
+            except Exception:  # noqa: BLE001 - the application's code may raise anything
+                logger.exception("lifespan has not ended properly within %g s", _CLOSE_WITHIN_S)
+        closing = [loop.submit(other.close(_CLOSE_WITHIN_S)) for loop, other in self._async_dbs.copy().items()]
+        wait(closing, _CLOSE_WITHIN_S + 1)
         db.close(_CLOSE_WITHIN_S)
-        wait(closing, _CLOSE_WITHIN_S)
         timer = threading.Timer(_CLOSE_WITHIN_S, _exit_without_threads)
         timer.daemon = True
         timer.start()
@@ -291,8 +328,14 @@ def _exit_after(seconds: float) -> None:
     faulthandler.dump_traceback_later(seconds, exit=True, file=2)
 
 
+def _enable_loggers() -> None:
+    """By default, `dictConfig` and `fileConfig` disable all loggers that exist. Jobs would then fail in silence."""
+    logger.disabled = logging.getLogger("gimmal.client").disabled = False
+
+
 def _load(options: Options) -> App:
     sys.path.insert(0, os.getcwd())
+    django.set_up()
     module, _, name = options.target.partition(":")
     app = getattr(import_module(module), name or "app", None)
     if not isinstance(app, App):
@@ -301,6 +344,7 @@ def _load(options: Options) -> App:
         sys.exit(f"{options.target} has no jobs: import the modules that define them in {module}")
     if unknown := set(options.only) - app._jobs.keys():
         sys.exit(f"{options.target} has no job {min(unknown)!r}: its jobs are {', '.join(app._jobs)}")
+    django.close_connections()
     return app
 
 
@@ -311,15 +355,17 @@ def _stop_with(supervisor: socket.socket) -> None:
 
 
 def _main() -> None:
-    supervisor, options = socket.socket(fileno=int(sys.argv[1])), Options(*json.loads(sys.argv[2]))
+    _, socket_descriptor, file_descriptor, arguments = sys.argv
+    supervisor, options = socket.socket(fileno=int(socket_descriptor)), Options(*json.loads(arguments))
     threading.Thread(target=_stop_with, args=(supervisor,), name="gimmal-supervisor", daemon=True).start()
     # A process that a job forks, as in a `multiprocessing.Pool`, has to exit on SIGTERM as usual.
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     faulthandler.enable()
     app = _load(options)
     configure_logging()
+    _enable_loggers()
     try:
-        _Process(app, options, supervisor).run()
+        _Process(app, options, supervisor, RunningJobs(int(file_descriptor))).run()
     except gimmal.GimmalError as error:
         sys.exit(f"{type(error).__name__}: {error}")
 

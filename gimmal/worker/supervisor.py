@@ -16,6 +16,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from gimmal.system.calls import open_anonymous_file
+from gimmal.worker.running import jobs_in
+
 logger = logging.getLogger("gimmal.worker")
 
 STARTED: Final = b"+"
@@ -25,6 +28,7 @@ EXIT_WITHIN_S: Final = 10.0
 """How long a process may take to exit, after it has stopped waiting for its jobs."""
 
 _PAUSE_MAX_S: Final = 5.0
+_FAILED_STARTS_MAX: Final = 5  # for each process; an exit then shows the problem to systemd or Kubernetes
 _STABLE_AFTER_S: Final = 30.0
 _SAME_SIGNAL_WITHIN_S: Final = 0.5  # a wrapper such as `timeout` sends its signal to the process and to its group
 
@@ -35,14 +39,21 @@ class Options(NamedTuple):
     target: str
     processes: int
     concurrency: int
+    max_jobs: int | None
     only: list[str]
     shutdown_timeout_s: float
     is_quiet: bool
 
 
 def configure_logging() -> None:
-    """Log to standard error, unless the application has configured logging itself."""
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s [%(process)d] %(message)s")
+    """Write those records to standard error for which the application has no handler.
+
+    A handler on the root logger would print twice what another logger handles, and would disable `basicConfig`.
+    """
+    logging.lastResort = logging.StreamHandler()
+    logging.lastResort.setFormatter(logging.Formatter("%(asctime)s %(levelname)s [%(process)d] %(message)s"))
+    if not logging.root.handlers and logging.root.level == logging.WARNING:
+        logging.root.setLevel(logging.INFO)
 
 
 class _Child:
@@ -50,11 +61,13 @@ class _Child:
 
     def __init__(self, options: Options) -> None:
         self._socket, theirs = socket.socketpair()
+        self.running = open_anonymous_file()
+        descriptors = [theirs.fileno(), self.running.fileno()]
         with theirs:
             self.process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-                [sys.executable, "-uP", "-m", "gimmal.worker.process", str(theirs.fileno()), json.dumps(options)],
+                [sys.executable, "-uP", "-m", "gimmal.worker.process", *map(str, descriptors), json.dumps(options)],
                 stdin=subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
+                pass_fds=descriptors,
                 process_group=0,
             )
         self.started_at = time.monotonic()
@@ -71,6 +84,7 @@ class _Child:
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
         self._socket.close()
+        self.running.close()
 
 
 class Supervisor:
@@ -80,7 +94,7 @@ class Supervisor:
         self._options = options
         self._children: list[_Child] = []
         self._signal_times: list[float] = []
-        self._has_started = False
+        self._starts_left = 1  # that may fail in a row, while no process works
         self._pause_s = 0.0
         self._next_start_at = 0.0
 
@@ -91,7 +105,8 @@ class Supervisor:
             signal.signal(number, lambda *_: self._signal_times.append(time.monotonic()))
         try:
             while not self._signal_times:
-                if self._remove_exited() and not self._has_started:
+                self._remove_exited()
+                if self._starts_left <= 0:
                     logger.error("worker cannot start: %s", self._options.target)
                     self._stop()
                     return False
@@ -106,20 +121,24 @@ class Supervisor:
             for child in self._children:
                 child.kill()
 
-    def _remove_exited(self) -> bool:
-        """Return whether a process has exited. The pause before the next start doubles while processes exit early."""
+    def _remove_exited(self) -> None:
+        """Plan the next start. The pause before it doubles while processes crash early."""
         exited = [child for child in self._children if child.process.poll() is not None]
-        self._has_started |= any(child.has_reported(STARTED) for child in self._children)
+        self._starts_left -= len(exited)
+        if any(child.has_reported(STARTED) for child in self._children):
+            self._starts_left = _FAILED_STARTS_MAX * self._options.processes
         for child in exited:
             self._children.remove(child)
+            status, jobs, now = child.process.returncode, jobs_in(child.running), time.monotonic()
+            was_planned = status == 0 and child.has_reported(STOPPING)
             child.kill()
-            status, now = child.process.returncode, time.monotonic()
             cause = signal.strsignal(-status) if status < 0 else f"status {status}"
-            logger.log(logging.ERROR if status else logging.INFO, "process %d exited: %s", child.process.pid, cause)
-            was_stable = now - child.started_at > _STABLE_AFTER_S
+            running = f"; it was running {', '.join(jobs)}" if jobs else ""
+            level = logging.INFO if was_planned else logging.ERROR
+            logger.log(level, "process %d exited: %s%s", child.process.pid, cause, running)
+            was_stable = was_planned or now - child.started_at > _STABLE_AFTER_S
             self._pause_s = 0.0 if was_stable else min(2 * self._pause_s + POLL_S, _PAUSE_MAX_S)
             self._next_start_at = now + self._pause_s
-        return bool(exited)
 
     def _start_missing(self) -> None:
         """Replace a process while it still finishes its jobs, but never run more than twice the wanted number."""

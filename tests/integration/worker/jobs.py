@@ -1,4 +1,4 @@
-"""Jobs that behave and jobs that do not. Those that wait continue when the file of their payload exists."""
+"""Jobs that behave and jobs that do not. Those that wait continue when their file exists."""
 
 import asyncio
 import ctypes
@@ -10,16 +10,16 @@ from pathlib import Path
 
 import gimmal
 
-app = gimmal.App()
+app = gimmal.App("shop")
 
 
 @app.job
-def deposit(payment: "Payment", message: gimmal.Message) -> None:
+def deposit(payment: "Payment") -> None:
     if payment.cents < 0:
         raise gimmal.Reject("negative")
     with app.db.transaction() as tx:
         tx.incr("balance", payment.cents)
-        tx.ack(message)
+        tx.ack(app.message)
 
 
 @dataclass
@@ -28,10 +28,10 @@ class Payment:
 
 
 @app.job
-async def forward(payment: Payment, message: gimmal.Message) -> None:
+async def forward(payment: Payment) -> None:
     async with (await app.db_async()).transaction() as tx:
-        tx.produce(await deposit.queue_async(), payment)
-        tx.ack(message)
+        deposit.enqueue_in(tx, payment)
+        tx.ack(app.message)
 
 
 @app.job
@@ -86,9 +86,9 @@ async def hang_in_thread(file: Path) -> None:
 
 
 @app.job(max_retries=1)
-def decorated(payment: Payment, message: gimmal.Message) -> object:
+def decorated(payment: Payment) -> object:
     """Return a coroutine, as the wrapper of a plain decorator does."""
-    return forward(payment, message)
+    return forward(payment)
 
 
 @app.job(time_limit=0.2, max_lost_consumers=1)

@@ -35,18 +35,18 @@ def start(url: str, tmp_path: Path) -> Start:
     return partial(Worker, tmp_path, url, f"{jobs.__name__}:app")
 
 
-def wait_for_state(job: gimmal.Job[Any, ..., Any], job_id: str, state: str) -> None:
+def wait_for_state(job: gimmal.Job[..., Any], job_id: str, state: str) -> None:
     wait_until(lambda: job.status(job_id).state == state, f"{job} is {state}", 2 * PATIENCE_S)
 
 
 def test_jobs_get_typed_payloads_and_are_logged(start: Start) -> None:
-    jobs.app.db.declare_queue("deposit", rate=5)  # as the version before has done
+    jobs.app.db.declare_queue("shop.deposit", rate=5)  # as the version before has done
     with start("--only=deposit", "--only=forward", "--processes=2") as worker:
         rejected = jobs.deposit.enqueue(jobs.Payment(-1))
         forwarded = asyncio.run(jobs.forward.enqueue_async(jobs.Payment(30)))
         worker.wait_for("process ready: deposit, forward\n", 2)
         worker.wait_for(r"job deposit \S+ completed: attempt 1, [\d.]+ s")
-        worker.wait_for(f"job deposit {rejected} raised Reject")
+        worker.wait_for(f"ERROR .* message {rejected}, attempt 1: handler raised Reject")
         wait_for_state(jobs.deposit, rejected, "dead")
         assert asyncio.run(jobs.forward.status_async(forwarded)).state == "completed"
         assert jobs.app.db.get("balance") == 30
@@ -113,16 +113,16 @@ def test_a_coroutine_behind_a_plain_decorator_runs(start: Start) -> None:
     job_id = jobs.decorated.enqueue(jobs.Payment(5))
     with start("--only=decorated"):
         wait_until(lambda: jobs.decorated.status(job_id).state in ("completed", "dead"), "the job has ended")
-    assert [message.payload for message in jobs.deposit.queue.peek()] == [jobs.Payment(5)]
+    assert [message.payload for message in jobs.deposit.queue.peek()] == [{"payment": jobs.Payment(5)}]
 
 
 def test_a_job_that_blocks_the_event_loop_fails_with_its_stack(start: Start) -> None:
     """Its neighbour there does not fail, neither by its time limit nor by the lease of its queue."""
-    queue = jobs.app.db.queue("neighbour", lease=1)
+    queue = jobs.app.db.queue("shop.neighbour", lease=1)
     queue.create_group("default")
     with start("--only=block_loop", "--only=neighbour") as worker:
         worker.wait_for("process ready")
-        job_id = queue.produce(600)
+        job_id = queue.produce({"seconds": 600})
         worker.wait_for("in block_loop")
         queue.pause()
         worker.wait_for(r"process \d+ exited: status 0")
@@ -160,7 +160,7 @@ def test_a_crashed_process_is_replaced_even_if_the_next_ones_fail_at_import(url:
     ],
 )
 def test_an_application_that_cannot_start_ends_the_worker(line: str, text: str, url: str, tmp_path: Path) -> None:
-    (tmp_path / "wrong.py").write_text(f"import gimmal\napp = gimmal.App()\n{line}")
+    (tmp_path / "wrong.py").write_text(f"import gimmal\napp = gimmal.App('shop')\n{line}")
     with Worker(tmp_path, url, "wrong") as worker:
         assert worker.process.wait(PATIENCE_S) == 1
         assert text in worker.log
@@ -179,7 +179,7 @@ def test_it_waits_for_the_cluster_until_it_is_up_or_sigterm_arrives(tmp_path: Pa
 
 
 def test_periodic_runs_neither_overlap_nor_pile_up(start: Start, tmp_path: Path) -> None:
-    queue = jobs.app.db.queue("tick.periodic")
+    queue = jobs.app.db.queue("shop.tick.periodic")
     with start("--only=tick") as worker:
         worker.wait_for("waiting for a file")
         later = time.time() + 0.5
@@ -202,9 +202,9 @@ def test_the_schedule_of_the_code_that_stays_wins(start: Start, tmp_path: Path) 
 def test_a_new_job_without_room_for_its_queue_does_not_stop_the_others(tmp_path: Path) -> None:
     with small_node() as url:
         db = gimmal.shared(url)
-        db.queue("wait").produce_many([str(tmp_path)] * 2)
+        db.queue("shop.wait").produce_many([{"file": str(tmp_path)}] * 2)
         db.set("ballast", bytes(100_000))
-        db.queue("wait", lease=600).consume()  # so this thread fills the headroom of workers too
+        db.queue("shop.wait", lease=600).consume()  # so this thread fills the headroom of workers too
         fill(url)
         with Worker(tmp_path, url, f"{jobs.__name__}:app", "--only=deposit", "--only=wait") as worker:
             worker.wait_for("job deposit not started")

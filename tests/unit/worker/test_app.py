@@ -1,47 +1,92 @@
 """The decorators of `gimmal.App` need no store, and refuse mistakes at import."""
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
 
 import gimmal
+from gimmal.worker.unique import digest_of
 
 
-def test_a_job_is_defined_and_called_without_a_store() -> None:
-    app = gimmal.App("not an address")
+@pytest.fixture
+def app() -> gimmal.App:
+    return gimmal.App("shop", url="not an address")
 
+
+def test_a_job_is_defined_and_called_without_a_store(app: gimmal.App) -> None:
     @app.job(max_retries=3)
-    def double(number: int) -> int:
+    def add(a: int, *, message: int = 1) -> int:
         """Its text."""
-        return 2 * number
+        return a + message
 
-    assert (double(4), double.name, double.__doc__) == (8, "double", "Its text.")
-    assert app.periodic(every=1)(lambda: 7)() == 7
+    assert (add(4), add(a=4, message=2), add.name, add.__doc__) == (5, 6, "add", "Its text.")
+    assert add.using(delay=5).name == "add"
+    assert app.periodic(cron="30 0 * jan sun")(lambda: 7)() == 7
+    app.cached(ttl=60)(len)
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1:7700", "gimmal:///state", "store.internal", "localhost", "a,b"])
+def test_an_address_in_the_place_of_the_name_says_what_to_write(address: str) -> None:
+    with pytest.raises(gimmal.InvalidArgument, match=f"url={address!r}"):
+        gimmal.App(address)
 
 
 @pytest.mark.parametrize(
-    "function", [lambda: 0, lambda a, b: 0, lambda *a: 0, lambda a, *, message: 0, lambda a: (yield)]
+    ("function", "options", "text"),
+    [
+        (lambda *a: 0, {}, "stored by name"),
+        (lambda **a: 0, {}, "stored by name"),
+        (lambda a, /: 0, {}, "stored by name"),
+        (lambda a: (yield), {}, "generator"),
+        (lambda: 0, {"transaction": True}, "first parameter"),
+        (lambda *, tx: 0, {"transaction": True}, "first parameter"),
+        (lambda: 0, {"retries": 3}, "no option 'retries'"),
+        (lambda: 0, {"result_ttl": 0}, "result_ttl"),
+    ],
 )
-def test_a_function_that_a_worker_cannot_call_is_refused(function: Callable[..., Any]) -> None:
-    with pytest.raises(TypeError, match="cannot register the job"):
-        gimmal.App().job(function)
+def test_a_job_that_cannot_work_is_refused(
+    app: gimmal.App, function: Callable[..., Any], options: Any, text: str
+) -> None:
+    with pytest.raises(TypeError, match=f"cannot register the job.*{text}"):
+        app.job(function, **options)
 
 
-def test_a_periodic_job_has_no_payload() -> None:
-    gimmal.App().periodic(every=1)(lambda message: 0)
-    with pytest.raises(TypeError, match="parameters of a periodic job"):
-        gimmal.App().periodic(every=1)(lambda payload: 0)
+def test_a_periodic_job_needs_defaults_and_a_valid_rule(app: gimmal.App) -> None:
+    app.periodic(every=1, transaction=True)(lambda tx, strict=True: 0)
+    with pytest.raises(TypeError, match="needs a default"):
+        app.periodic(every=1)(lambda strict: 0)
+    with pytest.raises(gimmal.InvalidArgument, match="cron"):
+        app.periodic(cron="0 3 * * someday")
 
 
-def test_an_unknown_option_is_refused() -> None:
-    with pytest.raises(TypeError, match="no option 'retries'"):
-        gimmal.App().job(abs, retries=3)  # type: ignore[call-overload]
+def test_two_jobs_cannot_share_a_name(app: gimmal.App) -> None:
+    app.job(lambda: 0)
+    app.job(lambda: 0, name="other")
+    with pytest.raises(gimmal.InvalidArgument, match="second job '<lambda>'"):
+        app.job(lambda: 0)
 
 
-def test_two_jobs_cannot_share_a_name() -> None:
-    app = gimmal.App()
-    app.job(len)
-    app.job(len, name="other")
-    with pytest.raises(gimmal.InvalidArgument, match="second job 'len'"):
-        app.job(len)
+def test_an_option_among_the_arguments_points_to_using(app: gimmal.App) -> None:
+    with pytest.raises(TypeError, match=r"'delay'; options go to using"):
+        app.job(lambda: 0).enqueue(delay=5)  # type: ignore[call-arg]
+
+
+def test_an_async_hook_is_refused(app: gimmal.App) -> None:
+    async def hook(message: gimmal.Message) -> AsyncIterator[None]:
+        yield
+
+    with pytest.raises(TypeError, match="cannot be async"):
+        app.around(hook)
+
+
+@dataclass
+class Login:
+    password: str = field(repr=False)
+
+
+def test_only_equal_arguments_make_the_same_unique_job() -> None:
+    different = [1, True, "1", b"1", [1], [[1]], {1: 2}, {2: 1}, [1, 2], [2, 1], None, Login("a"), Login("b")]
+    assert len(set(map(digest_of, different))) == len(different)
+    assert digest_of({"a": {0, 8}, "b": Login("a")}) == digest_of({"b": Login("a"), "a": {8, 0}})
