@@ -72,29 +72,56 @@ async def tasks(db: gimmal.AsyncClient) -> None:
     async with db.transaction() as tx:
         assert_type(await tx.hget("k", "field", type=Email), Email | None)
 
-app = gimmal.App()
+app = gimmal.App("shop")
+
+@app.job(result_ttl=60)
+def deliver(email: Email, *, delay: int = 0) -> int:
+    return delay
 
 @app.job
-def deliver(email: Email) -> int:
-    return 1
+async def fetch(url: str) -> bytes:
+    return b""
 
-@app.job(max_retries=5, time_limit=30)
-async def archive(email: Email, message: gimmal.Message) -> None: ...
+@app.job(transaction=True, max_retries=5)
+def pay(tx: gimmal.Transaction, cents: int) -> bool:
+    return True
 
 @app.periodic(every=60)
 def clean_up() -> None: ...
 
-async def jobs(tx: gimmal.Transaction) -> None:
-    assert_type(deliver(Email("ada")), int)
-    assert_type(archive.enqueue(Email("ada"), delay=5), str)
-    assert_type(await archive.queue_async(), gimmal.AsyncQueue[Email])
-    clean_up()
+@app.periodic(cron="0 3 * * sun", transaction=True)
+async def pay_interest(tx: gimmal.AsyncTransaction, percent: int = 1) -> int:
+    return percent
+
+@app.cached(ttl=60)
+def price(item: str) -> int:
+    return 3
+
+@app.cached(ttl=60)
+async def stock(item: str) -> int:
+    return 3
+
+async def jobs(tx: gimmal.Transaction, email: Email) -> None:
+    assert_type(deliver(email), int)
+    assert_type(deliver.result(deliver.using(delay=60).enqueue(email, delay=1)), int)
+    assert_type(fetch.result(fetch.enqueue("a")), bytes)
+    assert_type(await fetch.result_async(await fetch.enqueue_async("a")), bytes)
+    assert_type(pay.result(pay.enqueue(30)), bool)
+    assert_type(pay_interest.result(pay_interest.enqueue(percent=2)), int)
+    assert_type(price("tea"), int)
+    assert_type(await stock("tea"), int)
+    pay.enqueue_in(tx, cents=30)
+    clean_up.enqueue()
     clean_up(7)  # refused
     deliver.enqueue("ada")  # refused
-    deliver.enqueue(Email("ada"), dealy=5)  # refused
-    await archive.enqueue_async(7)  # refused
-    await archive(Email("ada"))  # refused
-    tx.produce(deliver.queue, 7)  # refused
+    deliver.using(priority=1).enqueue()  # refused
+    deliver.using(dealy=5)  # refused
+    deliver.enqueue_in(tx, email, cc="grace")  # refused
+    await fetch.enqueue_async(7)  # refused
+    pay.enqueue(tx, 30)  # refused
+    pay_interest.enqueue("2")  # refused
+    price(7)  # refused
+    await stock(7)  # refused
     app.job(max_retries="many")  # refused
 """
 

@@ -23,7 +23,7 @@ logged. gimmal has three replicas in memory. RQ and dramatiq use one Redis serve
 favour them: RQ runs `SimpleWorker`, which does not fork for each job, and dramatiq polls within 10 ms, not 1 s.
 While the backlog is sent, their first jobs wait, and the queue of gimmal is paused."""
 
-app = gimmal.App(os.environ.get("BENCHMARK_URL"))
+app = gimmal.App("benchmark", url=os.environ.get("BENCHMARK_URL"))
 
 
 @app.job

@@ -1,4 +1,4 @@
-"""The job, which `gimmal worker` runs. Its queue knows its state, and two keys have its progress and its result."""
+"""The job, which `gimmal worker` runs. It reports its progress in a key, and returns its result."""
 
 import asyncio
 
@@ -6,12 +6,12 @@ import gimmal
 
 KEEP_S = 3600
 
-app = gimmal.App()
+app = gimmal.App("words")
 
 
-@app.job(concurrency=100)
-async def count_words(text: str, message: gimmal.Message) -> None:
-    """Count line by line. A job can run twice, and then writes the same keys again."""
+@app.job(concurrency=100, result_ttl=KEEP_S)
+async def count_words(text: str) -> int:
+    """Count line by line. A job can run twice, and then writes the same key again."""
     db, words = await app.db_async(), 0
     lines = text.splitlines()
     for number, line in enumerate(lines, 1):
@@ -19,5 +19,5 @@ async def count_words(text: str, message: gimmal.Message) -> None:
             raise gimmal.Reject(f"line {number} is not text")  # another attempt would not help
         await asyncio.sleep(0.05)  # stands for slow work
         words += len(line.split())
-        await db.set(f"words:progress:{message.id}", number / len(lines), ttl=KEEP_S)
-    await db.set(f"words:result:{message.id}", words, ttl=KEEP_S)
+        await db.set(f"words.progress:{app.message.id}", number / len(lines), ttl=KEEP_S)
+    return words

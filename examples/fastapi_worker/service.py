@@ -1,5 +1,6 @@
 """The HTTP service: it enqueues jobs, and reports on them."""
 
+from contextlib import suppress
 from typing import Annotated
 
 from fastapi import Body, Depends, FastAPI, HTTPException, Request
@@ -27,13 +28,14 @@ async def add_job(
 @app.get("/jobs/{job_id}")
 async def get_job(job_id: str, db: Db) -> dict[str, object]:
     """Return the state, progress and result of a job. One that has failed for good has the state "dead"."""
-    status = await jobs.count_words.status_async(job_id)
-    words = await db.get(f"words:result:{job_id}")
+    status, words = await jobs.count_words.status_async(job_id), None
+    with suppress(TimeoutError, gimmal.JobFailed):
+        words = await jobs.count_words.result_async(job_id, timeout=0)
     if status.state == "unknown" and words is None:
         raise HTTPException(404, "no such job")
     return {
         "state": status.state if words is None else "completed",  # the result may outlast what the queue remembers
-        "progress": await db.get(f"words:progress:{job_id}", 0.0),
+        "progress": await db.get(f"words.progress:{job_id}", 0.0),
         "words": words,
         "error": status.last_error,
     }

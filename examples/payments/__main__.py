@@ -22,7 +22,7 @@ KILL_AFTER = (40, 80, 120)
 def order_payment(number: int) -> None:
     """Enqueue a random payment."""
     payer, payee = random.sample(NAMES, 2)
-    pay.enqueue({"number": number, "from": payer, "to": payee, "cents": random.randint(1, 3_000)})
+    pay.enqueue(number, payer, payee, cents=random.randint(1, 3_000))
 
 
 def collect_receipts(db: gimmal.Client) -> list[dict[str, Any]]:

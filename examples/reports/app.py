@@ -6,17 +6,15 @@ from fastapi import FastAPI, HTTPException
 
 import gimmal
 
-app, web = gimmal.App(), FastAPI()
+app, web = gimmal.App("reports"), FastAPI()
 
 
-@app.job(max_retries=3, max_lost_consumers=3)
-def build(pages: int, message: gimmal.Message) -> None:
+@app.job(result_ttl=3600, max_retries=3, max_lost_consumers=3)
+def build(pages: int) -> float:
     for page in range(pages):
         time.sleep(0.1)
-        app.db.set(f"report:{message.id}", {"progress": page + 1}, ttl=3600)
-    with app.db.transaction() as tx:  # the result exists if, and only if, the job is completed
-        tx.set(f"report:{message.id}", {"progress": pages, "result": 100 / pages}, ttl=3600)
-        tx.ack(message)
+        app.db.set(f"reports.progress:{app.message.id}", page + 1, ttl=3600)
+    return 100 / pages
 
 
 @app.periodic(every=2)
@@ -31,7 +29,11 @@ def start(pages: int) -> str:
 
 @web.get("/reports/{job_id}")
 def show(job_id: str) -> dict[str, object]:
-    status, report = build.status(job_id), app.db.get(f"report:{job_id}", {})
-    if status.state == "unknown" and not report:
-        raise HTTPException(404)
-    return {"state": "failed" if status.state == "dead" else status.state, "error": status.last_error, **report}
+    try:
+        return {"state": "completed", "result": build.result(job_id, timeout=0)}
+    except TimeoutError:
+        return {"state": build.status(job_id).state, "progress": app.db.get(f"reports.progress:{job_id}", 0)}
+    except gimmal.JobFailed as error:
+        if error.status.state != "dead":
+            raise HTTPException(404) from None
+        return {"state": "failed", "error": error.status.last_error}

@@ -45,10 +45,10 @@ class Application:
 
     async def _write(self) -> None:
         """Start writes at a fixed rate, so that one that waits does not hide an outage from the others."""
-        visits = self._db.queue("count_visit")
+        visits = self._db.queue("site.count_visit")
         for number in itertools.count():
             name = f"{self._name}:{number}"
-            for kind, call in (("keys", self._db.set(name, name)), ("jobs", visits.produce(name))):
+            for kind, call in (("keys", self._db.set(name, name)), ("jobs", visits.produce({"page": name}))):
                 self._calls.add(asyncio.create_task(self._record(kind, name, call)))
             await asyncio.sleep(PAUSE_S)
 

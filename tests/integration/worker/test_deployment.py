@@ -1,4 +1,7 @@
-"""A deployment, its rollback and a second deployment under load, while a dependency, a job and a node fail."""
+"""A deployment, its rollback and a second deployment under load, while a dependency, a job and a node fail.
+
+The new version adds a job, a field, and a parameter with a default, which only some of its calls pass.
+"""
 
 import os
 import subprocess
@@ -51,9 +54,9 @@ def test_each_job_is_applied_once(tmp_path: Path) -> None:
             deploy("old")
             (tmp_path / "outage").touch()
             outage_ends_at = time.monotonic() + OUTAGE_S
-            db.queue("book").produce({"id": "hangs"})
+            db.queue("shop.book").produce({"order": {"id": "hangs"}})
             deploy("new")
-            cluster.kill(cluster.leader_of_queue("book"))
+            cluster.kill(cluster.leader_of_queue("shop.book"))
             deploy("old")
             time.sleep(max(0.0, outage_ends_at - time.monotonic()))
             (tmp_path / "outage").unlink()
@@ -67,6 +70,10 @@ def test_each_job_is_applied_once(tmp_path: Path) -> None:
         print(f"{len(enqueued)} jobs, {total('redelivered')} redeliveries")
         assert total("dead_letter") == 0
         assert db.get("hangs") > 1
-        assert {queue.name: queue.settings["max_retries"] for queue in db.queues()} == {"book": 25, "notify": 20}
+        retries = {queue.name: queue.settings["max_retries"] for queue in db.queues()}
+        assert retries == {"shop.book": 25, "shop.notify": 20}
         expected = {f"applied:{order}": 1 for order in enqueued}
         assert db.get_many(list(expected)) == expected
+        gifts = {f"wrapped:{order}": 1 for order in enqueued if order.endswith("-gift")}
+        assert gifts
+        assert db.get_many(list(gifts)) == gifts, "no old worker has ignored the new argument"

@@ -11,7 +11,7 @@ from pathlib import Path
 import gimmal
 
 IS_NEW = os.environ["VERSION"] == "new"
-app = gimmal.App()
+app = gimmal.App("shop")
 
 
 @dataclass
@@ -26,30 +26,38 @@ def call_dependency() -> None:
         raise ConnectionError("the dependency is down")
 
 
-@app.job(max_retries=25 if IS_NEW else 20, time_limit=10)
-def book(order: Order, message: gimmal.Message) -> None:
+def apply(tx: gimmal.Transaction, order: Order) -> None:
     if order.id == "hangs" and app.db.incr("hangs") == 1:
         time.sleep(3600)
     call_dependency()
-    with app.db.transaction() as tx:
-        tx.incr(f"applied:{order.id}")
-        tx.ack(message)
+    tx.incr(f"applied:{order.id}")
 
 
 if IS_NEW:
 
-    @app.job
-    async def notify(order: Order, message: gimmal.Message) -> None:
+    @app.job(transaction=True, max_retries=25, time_limit=10)
+    def book(tx: gimmal.Transaction, order: Order, *, is_gift: bool = False) -> None:
+        apply(tx, order)
+        if is_gift:
+            tx.incr(f"wrapped:{order.id}")
+
+    @app.job(transaction=True)
+    async def notify(tx: gimmal.AsyncTransaction, order: Order) -> None:
         call_dependency()
-        async with (await app.db_async()).transaction() as tx:
-            tx.incr(f"applied:{order.id}")
-            tx.ack(message)
+        tx.incr(f"applied:{order.id}")
+
+else:
+    book = app.job(name="book", transaction=True, max_retries=20, time_limit=10)(apply)
 
 
 if __name__ == "__main__":
     for number in count():
         order = Order(f"{os.getpid()}-{number}")
-        (notify if IS_NEW and number % 2 else book).enqueue(order)
+        if IS_NEW and number % 4 == 0:
+            order.id += "-gift"
+            book.enqueue(order, is_gift=True)
+        else:
+            (notify if IS_NEW and number % 2 else book).enqueue(order)
         print(order.id)
         if select.select([sys.stdin], [], [], 0.1)[0]:
             break

@@ -4,12 +4,10 @@ from typing import Any
 
 import gimmal
 
-app = gimmal.App()
+app = gimmal.App("site")
 
 
-@app.job
-def count_visit(page: Any, message: gimmal.Message) -> None:
+@app.job(transaction=True)
+def count_visit(tx: gimmal.Transaction, page: Any) -> None:
     """Count a visit once, even if the job runs twice. Another type than `Any` needs pydantic in the image."""
-    with app.db.transaction() as tx:
-        tx.incr(f"visits:{page}")
-        tx.ack(message)
+    tx.incr(f"visits:{page}")

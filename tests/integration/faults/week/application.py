@@ -15,10 +15,10 @@ from tests.integration.faults.week.journal import Journal
 VERSION = int(os.environ.get("VERSION", "1"))
 PAYLOAD_BYTES = 10_000
 PERMISSIONS = {
-    "read": ["session:*", "cached:*", "lock:stock", "applied:*"],
-    "write": ["session:*", "cached:*", "lock:stock", "applied:*"],
-    "produce": ["charge", "wrap_gift", "take_stock.periodic"],
-    "consume": ["charge", "wrap_gift", "take_stock.periodic"],
+    "read": ["session:*", "shop.*", "lock:stock", "applied:*"],
+    "write": ["session:*", "shop.*", "lock:stock", "applied:*"],
+    "produce": ["shop.*"],
+    "consume": ["shop.*"],
     "publish": ["news"],
     "subscribe": ["news"],
 }
@@ -29,7 +29,7 @@ CRAWLER = Path("crawler")
 BANK_IS_DOWN = Path("bank-is-down")
 BANK_DECLINES = Path("bank-declines")
 
-app = gimmal.App()
+app = gimmal.App("shop")
 journal = Journal(Path())
 
 
@@ -46,28 +46,29 @@ class Order:
         currency: str = "EUR"
 
 
-@app.job
-def charge(order: Order, message: gimmal.Message) -> None:
+@app.job(transaction=True)
+def charge(tx: gimmal.Transaction, order: Order) -> None:
     assert order.basket == payload_of(order.name)
     call_bank(order)
-    apply_once(order.name, message)
+    tx.incr(f"applied:{order.name}")
     journal.add("charged", order.name, VERSION)
 
 
 if VERSION > 1:
 
-    @app.job
-    async def wrap_gift(order: Order, message: gimmal.Message) -> None:
+    @app.job(transaction=True)
+    async def wrap_gift(tx: gimmal.AsyncTransaction, order: Order) -> None:
         assert order.basket == payload_of(order.name)
-        async with (await app.db_async()).transaction() as tx:
-            tx.incr(f"applied:{order.name}")
-            tx.ack(message)
+        tx.incr(f"applied:{order.name}")
 
 
 @app.periodic(every=5)
-def take_stock(message: gimmal.Message) -> None:
-    name = f"schedule-{message.created_at:.0f}"
-    apply_once(name, message)
+def take_stock() -> None:
+    """This job commits by itself, because its entry in the journal says that the commit has succeeded."""
+    name = f"schedule-{app.message.created_at:.0f}"
+    with app.db.transaction() as tx:
+        tx.incr(f"applied:{name}")
+        tx.ack(app.message)
     journal.add("schedule", name)
 
 
@@ -94,9 +95,3 @@ def call_bank(order: Order) -> None:
     if BANK_DECLINES.exists():
         journal.add("bank", order.name, "declined")
         raise gimmal.Reject("the bank has declined")
-
-
-def apply_once(name: str, message: gimmal.Message) -> None:
-    with app.db.transaction() as tx:
-        tx.incr(f"applied:{name}")
-        tx.ack(message)

@@ -49,12 +49,12 @@ def fail_the_bank(production: Production, event: Event) -> None:
         time.sleep(BANK_OUTAGE_S)
         production.wait_for_next("bank", "down", count=10)
     try:
-        assert not production.db.queue("charge").stats()["dead_letter"], "the outage has used up all retries"
+        assert not production.db.queue("shop.charge").stats()["dead_letter"], "the outage has used up all retries"
         with production.during(BANK_DECLINES):
             production.wait_for_next("bank", "declined", count=3)
         production.wait_for_alerts(event.kind.alerts, event.node)
     finally:
-        production.run("queue", "redrive", "charge")
+        production.run("queue", "redrive", "shop.charge")
 
 
 def deploy(production: Production, _event: Event) -> None:
@@ -112,7 +112,7 @@ def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
     with ExitStack() as stack:
         elsewhere = Site(stack, directory, nodes=1)
         elsewhere.run("restore", str(file))
-        elsewhere.db.queue("charge").redrive()
+        elsewhere.db.queue("shop.charge").redrive()
         with elsewhere.worker(production.version):
             wait_for(lambda: not elsewhere.backlog(), "the restored jobs have run")
         elsewhere.run_jobs_of_rq(NEWSLETTERS)

@@ -26,7 +26,7 @@ numbers = itertools.count()
 stopping = threading.Event()
 
 
-@db.cached(ttl=3_600, name="page")
+@app.cached(ttl=3_600, name="page")
 def render(path: str) -> bytes:
     if path.startswith("popular"):
         journal.add("rendered", path)
