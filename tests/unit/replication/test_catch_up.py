@@ -7,8 +7,10 @@ import pytest
 
 from gimmal.errors import RemoteProtocolError
 from gimmal.replication import snapshot_transfer
+from gimmal.replication.append_pipeline import LAGGING_CREDIT_BYTES
 from gimmal.replication.leader_state import Progress
 from gimmal.replication.snapshot_transfer import OutgoingSnapshot, checksum
+from gimmal.wire.codec import encode
 from gimmal.wire.peer_messages import SnapshotAck, SnapshotChunk
 from tests.harness.replicas.replica_group import Packet, ReplicaGroup, set_
 
@@ -72,10 +74,27 @@ def test_a_snapshot_continues_after_a_short_fence(away_s: float, continues: bool
     assert (group["a"].status()["snapshot_bytes_sent"] == undisturbed["a"].status()["snapshot_bytes_sent"]) == continues
 
 
-def test_a_distant_follower_gets_more_chunks_in_each_round_trip() -> None:
-    group = returned(400)
-    run(group, 2)  # 20 round trips for 100 chunks
-    assert not behind(group)
+@pytest.mark.parametrize("log_bytes", [500, 2**26], ids=["snapshot", "log"])
+def test_a_long_round_trip_puts_no_more_data_into_the_link(log_bytes: int) -> None:
+    """The link may be narrow rather than long. Heartbeats would then wait behind the data, until the node is fenced."""
+    group = returned(0, log_bytes=log_bytes)
+    group.fence("c")
+    group.apply_table()
+    for number in range(256):
+        group.propose("a", None, set_(str(number), bytes(32_000)))
+    group.run(0.1)
+    group.unfence("c")
+    group.apply_table()
+    began_at, most_bytes = group.now, 0
+    while behind(group):
+        group.now += 0.025
+        group.turn("a")
+        packets = group.take()
+        most_bytes = max(most_bytes, sum(len(encode(one.message)) for one in packets if one.target == "c"))
+        for packet in packets:
+            group.deliver_packet(packet)
+    print(f"8 MB over a round trip of 50 ms: {group.now - began_at:.2f} s")
+    assert most_bytes < 2 * LAGGING_CREDIT_BYTES
 
 
 def test_a_malformed_snapshot_blocks_no_other_and_begins_again() -> None:
