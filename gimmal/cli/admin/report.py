@@ -6,6 +6,7 @@
 import time
 from collections import Counter
 from dataclasses import dataclass
+from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cli.admin.meta_group import address_for, fetch_cluster, nodes_behind
@@ -96,6 +97,12 @@ class NodeReport:
         is_replaced = own == "voter" and self.row is not None and not known  # a voter does not learn of its removal
         return "none" if is_replaced else own
 
+    def link_to(self, other: "NodeReport") -> str:
+        """Return what this node finds wrong with its link to another one, or an empty text."""
+        if other.name in str(self.status.get("broken_links", "")).split(","):
+            return "broken or very slow"
+        return "slow" if other.name in str(self.status.get("slow_links", "")).split(",") else ""
+
     def as_fields(self) -> dict[str, Any]:
         """Return the fields for `--json`. Those that only the node knows are None if it did not reply."""
         row, own = self.row, ("table_version", "entries", "memory_bytes", "operations", "connections", "uptime_s")
@@ -151,6 +158,15 @@ class ClusterReport:
     def slow_nodes(self) -> list[str]:
         """A line for each node that is much slower than its peers, with the figures."""
         return [str(text) for node in self.nodes if (text := node.status.get("slow"))]
+
+    @property
+    def poor_links(self) -> list[str]:
+        """A line for each slow or broken link. Both ends have to report it, because otherwise a node is the cause."""
+        return [
+            f"the link between {one.name} and {other.name} is {state}: check the network between their peer addresses"
+            for one, other in combinations(self.nodes, 2)
+            if (state := one.link_to(other)) and other.link_to(one)
+        ]
 
     @property
     def clock_faults(self) -> list[str]:

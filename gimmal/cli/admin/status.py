@@ -227,8 +227,8 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
     lost node.
 
     Exits with status 1 if it is not safe to stop a node: the cluster has no majority, a partition has no leader, or
-    losing a node would stop writes or lose data. The status is also 1 while the nodes' clocks disagree, or a node is
-    slow or shut out.
+    losing a node would stop writes or lose data. The status is also 1 while the nodes' clocks disagree, a node is
+    slow or shut out, or a link between two nodes is slow or broken.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -253,7 +253,7 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
             print_text(text)
         for text in clocks:
             print_text(f"{text}. Check the time synchronisation (NTP) and the connections of the nodes")
-    return DONE if is_safe and not (clocks or report.shut_out or report.slow_nodes) else FAILED
+    return DONE if is_safe and not (clocks or report.shut_out or report.slow_nodes or report.poor_links) else FAILED
 
 
 def _needs_recovery(report: ClusterReport) -> bool:

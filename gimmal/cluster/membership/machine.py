@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from gimmal.cluster.membership.dissemination import UNAWAITED, Outbox
 from gimmal.cluster.membership.members import Member, Members
 from gimmal.cluster.membership.parameters import MembershipParameters
-from gimmal.cluster.membership.prober import LocalHealth, Prober
+from gimmal.cluster.membership.prober import ROUND_TRIPS_KEPT, LocalHealth, Prober
 from gimmal.cluster.membership.rumor import REFUTATION_MAX, Profile, Rumor, State, rank, read_rumor
 from gimmal.cluster.membership.suspicion import Suspicion, Terms
 from gimmal.wire import limits
@@ -71,6 +71,7 @@ class NewerIncarnationSeen(NamedTuple):
 Event: TypeAlias = MemberJoined | MemberAlive | MemberSuspected | MemberDead | NewerIncarnationSeen
 
 
+_SLOW_LINK_RATIO: Final = 4
 _VIEW_EVERY_S: Final = 1.0
 _ALIVE: Final = State.ALIVE
 _SUSPECT: Final = State.SUSPECT
@@ -157,6 +158,15 @@ class Membership:
         if self._has_replied(name):
             return None
         return next(filter(self._has_replied, self._members.reachable), None)  # their order changes with each round
+
+    def poor_links(self, tolerated_s: float) -> dict[str, float]:
+        """Return the round trip to each member whose recent probes were all slow; infinity if all were lost.
+
+        Slow is more than `tolerated_s`, and much more than on the best link of this node.
+        """
+        probed = self._prober.round_trips_s.items()
+        limit_s = max(tolerated_s, _SLOW_LINK_RATIO * min([min(times) for _, times in probed], default=inf))
+        return {name: min(times) for name, times in probed if len(times) == ROUND_TRIPS_KEPT and min(times) > limit_s}
 
     def _has_replied(self, name: str) -> bool:
         round_trips_s = self._prober.round_trips_s.get(name)

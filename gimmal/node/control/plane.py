@@ -55,6 +55,7 @@ from gimmal.wire.component_messages import (
     LargeTransaction,
     TransactionCommands,
 )
+from gimmal.wire.limits import TEXT_BYTES_MAX
 from gimmal.wire.peer_messages import PeerMessage
 
 if TYPE_CHECKING:
@@ -204,6 +205,7 @@ class ControlPlane:
         self.latency = LatencyReporter(config.tolerated_latency_s, now)
         self._admin_requests = AdminRequests(self.lifecycle.meta_client)
         self._rng = rng
+        self._tolerated_latency_s = config.tolerated_latency_s
         self._meta_leader = ""
         self._requests_fencing_at_s = -math.inf
         self._suggested_transfers: tuple[tuple[int, int, int, str], ...] = ()
@@ -240,6 +242,7 @@ class ControlPlane:
         """Return the part of the node's status that describes its cluster."""
         nodes = self.table.nodes if self.table is not None else ()
         counters = self.event_log.counters
+        links = self.membership.poor_links(self._tolerated_latency_s) if self.membership is not None else {}
         return {
             "state": self.lifecycle.state(),
             "why": self.status_reason(),
@@ -250,6 +253,8 @@ class ControlPlane:
             **self.meta.status(),
             "nodes_alive": sum(row.status != FENCED for row in nodes),
             **self.meta.autopilot.rebalancer.status(),
+            "broken_links": ",".join([name for name in links if links[name] == math.inf])[:TEXT_BYTES_MAX],
+            "slow_links": ",".join([name for name in links if links[name] < math.inf])[:TEXT_BYTES_MAX],
             "rejected_messages": counters["other_cluster"] + counters["other_incarnation"],
         }
 

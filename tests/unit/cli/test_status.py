@@ -429,3 +429,10 @@ def test_the_exit_status_is_1_while_a_partition_cannot_be_written(
     nodes.statuses["n2:1"] = leader
     assert main(["status"]) == 1
     assert re.search(f"^partition 3 cannot be written.*{reason}", capsys.readouterr().out, re.MULTILINE)
+
+
+@pytest.mark.parametrize("ends", [1, 2])
+def test_a_link_is_named_only_if_both_ends_find_it_poor(nodes: Nodes, ends: int) -> None:
+    nodes.statuses["n1:1"]["slow_links"] = "n2,n3"
+    nodes.statuses["n3:1"]["broken_links"] = "n1" if ends == 2 else "n11"
+    assert len(status_requests.fetch_report(("n1:1",), 1.0).poor_links) == ends - 1
