@@ -52,6 +52,8 @@ def shown_state(status: Mapping[str, int | str]) -> str:
 
 def risk_of_stopping(status: Mapping[str, int | str]) -> str:
     """Return why a serving node must not be stopped now, as the end of a sentence; empty if it may."""
+    if problem := status.get("missing_files"):
+        return f", but {problem}"
     if lacking := status["partitions_under_replicated"]:
         return f", {lacking} of its partitions lack an in-sync replica"
     voters = status["voters_lacking"]
@@ -76,6 +78,6 @@ def why_not_in_sync(status: Mapping[str, int | str]) -> str:
     """
     if problem := why_not_ready(status):
         return problem
-    is_excused = status["lacks_only_slow_nodes"] and not status["voters_lacking"]
+    is_excused = status["lacks_only_slow_nodes"] and not (status["voters_lacking"] or status.get("missing_files"))
     risk = "" if is_excused else risk_of_stopping(status)
     return f"serving{risk}" if risk else ""

@@ -119,6 +119,7 @@ class NodeCore:
         self._lease_grants: object = None  # as of the last `on_lease` of the data plane
         self._verdict = NO_VERDICT  # as of its last `on_slow_nodes`
         self._cluster = b""
+        self._missing_files = ""
         self._cluster_clock = ClusterClock(config.name, self.data.clock)
         self._sync_planes(now)
 
@@ -294,6 +295,12 @@ class NodeCore:
         if self.data.disk is not None:
             self.data.disk.rewrite.repair()
 
+    def on_files_checked(self, problem: str) -> None:
+        """Record that files of the data directory are missing, with the advice; an empty text if none is."""
+        self._missing_files = problem
+        if self.data.disk is not None:
+            self.data.disk.missing_files = problem
+
     def on_disk_time(self, took_s: float, now: Instant) -> None:
         """Record how long a write or sync of the journal or the log took."""
         self.control.meta.grace.on_written(took_s, now.seconds)
@@ -364,6 +371,7 @@ class NodeCore:
         status |= self.control.majority_status(now.seconds)
         status |= self.control.meta.slow_nodes.status(self.name, now.seconds)
         status["lacks_only_slow_nodes"] = int(self.data.lacks_only(self._verdict.slow))
+        status["missing_files"] = self._missing_files
         status["shut_out"] = self.control.meta.shut_out.report(now.seconds)
         status["version"], status["protocol"] = PROGRAM_VERSION, VERSION
         status["uptime_s"] = int(now.seconds - self._started_at_s)

@@ -72,6 +72,13 @@ groups:
           summary: "{{ $labels.instance }} refuses writes: {{ $labels.reason }}."
           description: "Run gimmal status. Free disk space, or see docs/how-to/memory.md."
 
+      - alert: GimmalFilesMissing
+        expr: gimmal_files_missing == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "Files were deleted from the data directory of {{ $labels.instance }}."
+          description: "Do not stop the node: its memory may be the last copy. Create the file rewrite in its data directory. See docs/how-to/recovery.md."
+
       - alert: GimmalSlowNode
         expr: gimmal_node_latency_seconds and on (job, instance) gimmal_slow == 1
         for: 30s

@@ -149,7 +149,7 @@ def notes(report: "ClusterReport") -> list[str]:
     """Return what a cluster lacks, what it does about it, and what an operator can do."""
     cluster = report.cluster
     if cluster is None or report.outage:  # the table is out of date, and no command can change it
-        return []
+        return report.missing_files
     usable = [node for node in cluster.nodes if node.weight]
     alive = [node for node in usable if _is_alive(node)]
     factor = cluster.replication_factor
@@ -187,7 +187,7 @@ def notes(report: "ClusterReport") -> list[str]:
         found.append("the nodes have different cluster key files: copy the newest file to all nodes")
     if len(usable) < factor:
         found.append(f"the replication factor is {factor}: it needs {counted(factor - len(usable), 'more node')}")
-    return found
+    return report.missing_files + found
 
 
 def _moves(report: "ClusterReport", cluster: "Cluster") -> list[str]:

@@ -87,7 +87,7 @@ class NodeReport:
     @property
     def disk_refusal(self) -> str:
         """Why the node accepts no new data, because of a full disk; else empty."""
-        return str(self.status.get("disk_refusal", ""))
+        return "" if self.status.get("missing_files") else str(self.status.get("disk_refusal", ""))
 
     @property
     def role(self) -> str:
@@ -153,6 +153,11 @@ class ClusterReport:
     def shut_out(self) -> str:
         """Which node cannot register with its stored replicas, and what to do; else empty."""
         return next((str(text) for node in self.nodes if (text := node.status.get("shut_out"))), "")
+
+    @property
+    def missing_files(self) -> list[str]:
+        """A line for each node whose files were deleted, with what to do."""
+        return [f"{node.name}: {text}" for node in self.nodes if (text := node.status.get("missing_files"))]
 
     @property
     def slow_nodes(self) -> list[str]:

@@ -73,7 +73,7 @@ def status(
     and what you can do. With --watch and --json, each report is one line.
 
     The exit status is 0 if all data can be read and written, even if a node is down. Otherwise it is 1. It is also 1
-    if replicas have diverged, a node that has data cannot rejoin (is shut out), or a node of another cluster replied.
+    if replicas have diverged, a node lacks files or cannot rejoin (is shut out), or a node of another cluster replied.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -228,7 +228,7 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
 
     Exits with status 1 if it is not safe to stop a node: the cluster has no majority, a partition has no leader, or
     losing a node would stop writes or lose data. The status is also 1 while the nodes' clocks disagree, a node is
-    slow or shut out, or a link between two nodes is slow or broken.
+    slow, shut out or lacks files, or a link between two nodes is slow or broken.
     """
     from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
@@ -257,8 +257,9 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
 
 
 def _needs_recovery(report: ClusterReport) -> bool:
-    """Return whether data is unavailable or has diverged. Any replica may then be needed, also one out of sync."""
-    return bool(report.outage or report.divergence or report.numbers(lambda partition: partition.leader is None))
+    """Return whether data is unavailable, diverged or deleted. Any replica may then be needed, also a stale one."""
+    leaderless = report.numbers(lambda partition: partition.leader is None)
+    return bool(report.outage or report.divergence or report.missing_files or leaderless)
 
 
 def _row(loss: Loss) -> tuple[str, ...]:

@@ -183,10 +183,15 @@ class FileContent:
 
 
 class LogFiles(DurableFiles):
-    """The segments in a data directory, by the number of their first frame."""
+    """The segments in a data directory, by the number of their first frame.
 
-    def __init__(self, data_dir: Path) -> None:
+    Unless `is_in_place`, the path does not lead to the directory of this node. That counts as a disk without space.
+    """
+
+    def __init__(self, data_dir: Path, is_in_place: Callable[[], bool] = lambda: True) -> None:
         self.directory = data_dir / _FOLDER
+        self.expected: set[int] = set()  # the segments that this node has found or created, and not deleted
+        self._is_in_place = is_in_place
         self._failed = data_dir / "failed"
         self._last = -1  # the descriptor of the segment that was created last
         # For the writes that were accepted before the node has noticed a full disk. It is open with the last segment.
@@ -200,9 +205,14 @@ class LogFiles(DurableFiles):
         Raises:
             LogError: the folder cannot be read.
         """
-        with self._fatal("read"):
-            names = os.listdir(self.directory) if self.directory.exists() else []
+        names = []
+        with self._fatal("read"), contextlib.suppress(FileNotFoundError):
+            names = os.listdir(self.directory) if self._is_in_place() and self.directory.exists() else []
         return sorted(int(name) for name in names if _NAME.fullmatch(name))
+
+    def missing(self) -> set[int]:
+        """Return the segments that somebody else has deleted. Another thread may create and delete some meanwhile."""
+        return self.expected.copy().difference(self.segments()) & self.expected
 
     def paths(self) -> dict[int, Path]:
         """Return the files of `segments`, by number."""
@@ -269,13 +279,15 @@ class LogFiles(DurableFiles):
             LogError: the data may not be on the disk.
         """
         with self._fatal("write"):
-            self.create_folder()
             self.close()
             with self._undo_if_full(lambda: self._discard(first)):
+                self.create_folder()
                 self._last = os.open(self._path(first), _FLAGS, 0o600)
                 write_all(partial(os.write, self._last), data)
+            self.expected.add(first)
             sync_data(self._last)
-            sync_path(self.directory)
+            with contextlib.suppress(FileNotFoundError):  # `missing` reports it
+                sync_path(self.directory)
 
     def append(self, data: bytes) -> None:
         """Append to the segment that was created last, and return when the operating system has the data.
@@ -324,7 +336,8 @@ class LogFiles(DurableFiles):
         """
         with self._fatal("delete"):
             for first in segments:
-                self._path(first).unlink()
+                self.expected.discard(first)
+                self._path(first).unlink(missing_ok=True)
 
     def set_aside(self, segments: Iterable[int], reason: str = UNREADABLE) -> Path:
         """Give segments a second name in a new folder of the data directory, and return it. `delete` leaves those.
@@ -394,6 +407,8 @@ class LogFiles(DurableFiles):
         Raises:
             LogError: the data directory cannot be read.
         """
+        if not self._is_in_place():
+            return 0, 0
         with self._fatal("read"):
             disk = os.statvfs(self.directory.parent)
         was_full, self._was_full = self._was_full, False
@@ -424,6 +439,8 @@ class LogFiles(DurableFiles):
 
     @contextlib.contextmanager
     def _undo_if_full(self, undo: Callable[[], None]) -> Iterator[None]:
+        if not self._is_in_place():
+            raise DiskFull(f"cannot write the stored replicas in {self.directory}: the data directory is gone")
         try:
             yield
         except OSError as reason:

@@ -61,9 +61,8 @@ class JournalFile(DurableFiles):
         with contextlib.ExitStack() as undo:
             try:
                 directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-                self._lock = os.open(directory / LOCK, os.O_CREAT | os.O_CLOEXEC | os.O_RDWR, 0o600)
+                self._lock = self._take_lock()
                 undo.callback(os.close, self._lock)
-                self._take_lock()
                 self._reserve = DiskReserve(directory / "reserve", user="the journal", consequence="the node stops")
                 undo.callback(self._reserve.close)
                 (directory / _NEW_JOURNAL).unlink(missing_ok=True)  # left by a crash during `replace`
@@ -77,16 +76,25 @@ class JournalFile(DurableFiles):
                 ) from None
             undo.pop_all()
 
-    def _take_lock(self) -> None:
-        try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            owner = os.pread(self._lock, 32, 0).decode("ascii", "replace").strip()
-            raise ConfigError(
-                f"cannot use the data directory {self.directory}: it is in use by another node, "
-                f"process {owner or 'unknown'}. Stop that process, or set another directory with --data-dir"
-            ) from None
-        os.pwrite(self._lock, b"%-20d\n" % os.getpid(), 0)  # of one length: overwriting needs no space
+    def _take_lock(self) -> int:
+        with open(os.open(self.directory / LOCK, os.O_CREAT | os.O_CLOEXEC | os.O_RDWR, 0o600), "r+b") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                owner = lock.read(32).decode("ascii", "replace").strip()
+                raise ConfigError(
+                    f"cannot use the data directory {self.directory}: it is in use by another node, "
+                    f"process {owner or 'unknown'}. Stop that process, or set another directory with --data-dir"
+                ) from None
+            lock.write(b"%-20d\n" % os.getpid())  # of one length: overwriting needs no space
+            return os.dup(lock.fileno())
+
+    def put_back(self) -> None:
+        """Create the lock and the journal again, from the open file. Raises OSError, ConfigError or JournalError."""
+        if not self.is_in_place():
+            deleted, self._lock = self._lock, self._take_lock()
+            os.close(deleted)
+        self.replace(self.read())
 
     def is_in_place(self) -> bool:
         """Return whether the path still leads to the locked directory. Otherwise it may be that of another node."""
@@ -142,6 +150,10 @@ class JournalFile(DurableFiles):
             JournalError: the new content may not be on the disk.
         """
         with self._fatal("replace"):
+            if not self.is_in_place():  # only the open file is left, until `put_back`
+                os.ftruncate(self._journal, 0)
+                self.append(data)
+                return
             path = self.directory / _NEW_JOURNAL
             journal = self._reserve.spend(lambda: os.open(path, _FLAGS | os.O_TRUNC, 0o600))
             try:

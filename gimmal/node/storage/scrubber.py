@@ -1,21 +1,59 @@
-"""Reads the log of a running node once a day, to find damage while the memory still has all data."""
+"""Checks the files of a running node, to find damage or a deletion while the memory still has all data."""
 
 import asyncio
 import logging
+import os
 from collections import deque
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+from gimmal.errors import ConfigError
 from gimmal.node.storage.files import FileContent, LogError, LogFiles
+from gimmal.node.storage.journal import JOURNAL, JournalFile
+from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.system.calls import bypass_cache
 from gimmal.wire.segments import HEADER_BYTES, LogReader, read_header
 
 logger = logging.getLogger("gimmal.node")
 
 SCRUB_EVERY_S: Final = 24 * 3600.0
+_WATCH_EVERY_S: Final = 1.0
 _BYTES_PER_S: Final = 8 * 1024 * 1024
+_MISSING: Final = (
+    "files are missing. Do not stop the node: its memory may be the last copy. Create the file `rewrite` in its data "
+    "directory, and it writes them anew. See docs/how-to/recovery.md"
+)
+
+
+async def watch_files(
+    journal: JournalFile,
+    files: LogFiles,
+    log: WriteAheadLog | None,
+    report: Callable[[str], None],
+    rewrite_log: Callable[[], None],
+) -> None:
+    """Report missing files, or an empty text, and write all files anew when the operator creates the file `rewrite`.
+
+    The node does not do that by itself, because the path may no longer lead to the right disk.
+    """
+    problem, request = "", journal.directory / "rewrite"
+    while True:
+        await asyncio.sleep(_WATCH_EVERY_S)
+        if problem and os.path.exists(request):
+            try:
+                journal.put_back()
+                request.unlink()
+                rewrite_log()
+            except (OSError, ConfigError) as error:
+                logger.error("files not written anew: %s", error)
+        has_journal = journal.is_in_place() and os.path.exists(journal.directory / JOURNAL)
+        found = _MISSING if not has_journal or (log is not None and log.needs_any(files.missing())) else ""
+        if found != problem:
+            level = logging.ERROR if found else logging.INFO
+            logger.log(level, "data directory %s: %s", journal.directory, found or "all files are in place again")
+        report(problem := found)
 
 
 async def scrub(data_dir: Path, on_damage: Callable[[], None]) -> None:

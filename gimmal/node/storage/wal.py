@@ -181,6 +181,10 @@ class WriteAheadLog:
         """The number of the last frame that is known to be on the disk."""
         return self._writer.synced
 
+    def needs_any(self, segments: Iterable[int]) -> bool:
+        """Return whether a start would need one of these segments, because no rewrite has replaced it."""
+        return any(first >= self._writer.oldest for first in segments)
+
     def creates_files(self, writes: Iterable[DiskWrite]) -> bool:
         """Return whether `append` creates a segment for the first of these writes, a rewrite, or void replicas."""
         rewrites = self._must_drop or any(write.begins_rewrite or write.ends_rewrite or write.void for write in writes)

@@ -14,6 +14,7 @@ import pytest
 
 from gimmal.cluster.raft import Save
 from gimmal.errors import ConfigError
+from gimmal.node.storage.files import DiskFull, LogFiles
 from gimmal.node.storage.journal import JournalError, JournalFile
 
 
@@ -207,3 +208,21 @@ def test_a_journal_knows_that_its_directory_was_moved(tmp_path: Path) -> None:
         assert not journal.is_in_place()
         with closing(JournalFile(tmp_path / "data")):
             assert not journal.is_in_place()
+
+
+def test_a_node_keeps_its_journal_and_creates_nothing_while_its_directory_is_gone(tmp_path: Path) -> None:
+    directory = tmp_path / "data"
+    with closing(JournalFile(directory)) as journal, closing(LogFiles(directory, journal.is_in_place)) as files:
+        journal.append(b"old")
+        files.create(1, b"segment")
+        directory.rename(tmp_path / "moved")
+        with closing(JournalFile(directory)):  # of another node
+            journal.replace(b"new")
+            with pytest.raises(DiskFull):
+                files.create(2, b"segment")
+            with pytest.raises(ConfigError, match="in use"):
+                journal.put_back()
+            assert (directory / "journal").read_bytes() == b""
+        journal.put_back()
+        files.create(2, b"segment")
+        assert ((directory / "journal").read_bytes(), files.missing()) == (b"new", {1})
