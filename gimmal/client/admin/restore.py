@@ -450,21 +450,17 @@ def _loads(
 def collection_commands(frozen: Frozen, key: bytes) -> Iterator[Command]:
     """Yield the command that creates a collection, then those that add its other members.
 
-    The others keep what clients have written meanwhile, and do nothing if the key is deleted or has expired. Only a
-    kept list without an expiry time is created again: workers may have emptied it. The commands of a list have to be
-    applied in order.
+    The others keep what clients have written meanwhile, and do nothing if the key is deleted or has expired. The
+    commands of a list have to be applied in order.
     """
     found = frozen.collections[key]
     pairs = batches(found.members.items(), _COMMAND_BYTES)
     version = kv.version_of(frozen.records[key])
     at_ms = frozen.expires_at_ms.get(key, 0)
-    is_cache = key in frozen.cache
     creation = members.LOAD_COLLECTION, key, found.kind, next(pairs), at_ms, version
-    yield as_cache(creation) if is_cache else creation
+    yield as_cache(creation) if key in frozen.cache else creation
     if found.kind == LIST:
-        yield from (
-            lists.push_command(key, more[1::2], is_right=True, must_exist=bool(at_ms) or is_cache) for more in pairs
-        )
+        yield from (lists.push_command(key, more[1::2], is_right=True, must_exist=True) for more in pairs)
     else:
         yield from (
             members.put_members_command(key, found.kind, more, flags=kv.NX | members.KEY_EXISTS) for more in pairs
@@ -484,7 +480,11 @@ def _load_collections(frozen: Frozen, partition_of: Callable[[bytes], int]) -> F
             and commands.COMMANDS[command[0]].step_count(command) < frozen.collections[command[1]].members.length
         ]
         for more in _batches(one for key in incomplete for one in islice(collection_commands(frozen, key), 1, None)):
-            yield Call([(partition_of(command[1]), command) for command in more], list)
+            *_, length = yield Call([(partition_of(command[1]), command) for command in more], list)
+            code, key, items, *_ = more[-1]
+            if code == lists.PUSH and not (length or key in frozen.cache or key in frozen.expires_at_ms):
+                # Workers have emptied this list meanwhile, and still need the rest.
+                yield Call([(partition_of(key), lists.push_command(key, items, is_right=True))], list)
     return created
 
 

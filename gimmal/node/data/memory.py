@@ -15,9 +15,7 @@ The limits apply to all replicas on the node, also to those of other leaders. Pe
 decision depends on them, a write waits for their end. Decisions 0016 and 0045 have the reasons.
 
 In a larger cluster, nodes have different replicas. So a nearly full node reports its kept data to its leaders, which
-apply the ceilings to that too. A node can still find itself above its limit when it returns, or starts
-with a lower one. The ceilings of workers then rise by that excess, because otherwise nothing could drain. But what
-workers have added themselves is no such excess, or each return would give them more headroom.
+apply the ceilings to that too. If a node starts above all ceilings, its operator has to raise the limit.
 """
 
 from dataclasses import dataclass
@@ -34,7 +32,7 @@ from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint, is_protected
 from gimmal.store.keys import Keys
 from gimmal.store.lists import MOVE, PUSH, PUT_BACK
-from gimmal.store.members import PUT_MEMBERS
+from gimmal.store.members import KEY_EXISTS, PUT_MEMBERS
 from gimmal.store.memory.growth import added_by, adds_nothing, growth_of_steps, is_pinned
 from gimmal.store.memory.usage import MemoryUsage
 from gimmal.store.queues import Queues
@@ -48,12 +46,14 @@ from gimmal.wire.component_messages import KeptData
 from gimmal.wire.limits import INTEGER_MAX, PARTITIONS_MAX
 from gimmal.wire.messages import WORKER_REQUEST_LEVEL
 from gimmal.wire.peer_messages import BLANK
+from gimmal.wire.permissions import ADMIN
 
 Policy: TypeAlias = Literal["refuse", "lru"]
 
 MESSAGES_PERCENT: Final = 90
 WORKER_MESSAGES_PERCENT: Final = 105
 WORKER_PERCENT: Final = 110
+_RESTORE_PERCENT: Final = 115
 
 _ADDING_MESSAGES: Final = frozenset([PRODUCE, FIRE, PUSH])
 """Lists count, because they are the job queues of packages for Redis."""
@@ -62,9 +62,6 @@ _LONG_MEMBERS_MIN: Final = 1_000
 _LONG_PERCENT: Final = 95
 """The ceiling for additions to a long sorted set or stream, which may be a backlog too. It may as well be a ranking, so
 the backlog of a queue must not stop it. Short ones have the usual ceiling, because logins use them as rate limits."""
-
-_INHERITED_PERCENT_MAX: Final = 66
-"""How far the ceilings of workers can rise. A machine with twice `max_memory` has no more."""
 
 _DRAINING: Final = frozenset([DECLARE_FOR_ACK, MOVE, PUT_BACK])
 """Writes that need a little memory on the way to freeing more. They count as a worker's, whoever sends them."""
@@ -139,12 +136,25 @@ def ceiling_percent(keys: Keys, command: Command, *, is_worker: bool) -> int:
         transaction: bytes = command[1]
         is_worker = is_worker or transaction.startswith(ACK_MARK)
         percent = min([_usual_percent(keys, step) for step in steps_of(command)], default=100)
+    elif is_worker and _is_of_restore(command):
+        return _RESTORE_PERCENT
     else:
         is_worker = is_worker or command[0] in _DRAINING
         percent = _usual_percent(keys, command)
     if is_worker:
         return WORKER_MESSAGES_PERCENT if percent == MESSAGES_PERCENT else WORKER_PERCENT
     return percent
+
+
+def _is_of_restore(command: Command) -> bool:
+    """Return whether a write loads a backup, or continues a collection as a restore does."""
+    if command[0] == PUSH:
+        _, _key, _items, _ttl_ms, _is_right, must_exist = command
+        return bool(must_exist)
+    if command[0] == PUT_MEMBERS:
+        _, _key, _kind, _pairs, _ttl_ms, flags, _if_version = command
+        return bool(flags & KEY_EXISTS)
+    return COMMANDS[command[0]].permissions == (ADMIN,)
 
 
 def _usual_percent(keys: Keys, command: Command) -> int:
@@ -170,10 +180,6 @@ class MemoryLimiter(Component):
         self._memory_usage = memory_usage
         self._me = leadership.me.name
         self.is_limited = limits.is_limited
-        # Where the headroom of workers begins, if that is above the limit: the least kept data that this node has had,
-        # plus what its replicas have brought when they caught up. Admitted writes never raise it.
-        self._inherited_bytes = INTEGER_MAX
-        self._least_bytes_by_lagging: dict[int, int] = {}  # by partition, since its replica here is out of sync
         self._report_by_follower: dict[str, tuple[KeptData, float]] = {}  # with the end of its validity
         self._reported_percents = 0, 0
         self._report_at_s = inf
@@ -204,7 +210,7 @@ class MemoryLimiter(Component):
     def restore_percent(self) -> int:
         """The part of each limit that a backup may take. A restore writes as a worker, but `lru` would evict keys."""
         has_headroom = self._limits.policy == "refuse" and self.leadership.level >= WORKER_REQUEST_LEVEL
-        return WORKER_MESSAGES_PERCENT if has_headroom else 100
+        return _RESTORE_PERCENT if has_headroom else 100
 
     def parts_of(self, footprint: Footprint) -> dict[str, int]:
         """Return the three parts of the node's memory, and how close it is to refusing writes."""
@@ -279,11 +285,8 @@ class MemoryLimiter(Component):
                 text = f"the node has reached max_entries: it holds {kept_entries} of {limits.max_entries} keys"
                 return self._reject(text + " that it may not evict", percent, room, waited_s)
         if limits.max_memory_bytes is not None and added.size_bytes > 0:
-            self._lower_inherited(kept_bytes + upcoming_bytes, limits.max_memory_bytes)
             if percent > 100:  # many workers that return would else take their own room, with their write sessions
                 excused_bytes += usage.total.counted_session_bytes
-                excess_bytes = max(0, self._inherited_bytes - limits.max_memory_bytes)
-                excused_bytes += min(excess_bytes, limits.max_memory_bytes * _INHERITED_PERCENT_MAX // 100)
             room = _ceiling(limits.max_memory_bytes, percent) + excused_bytes - kept_bytes - added.size_bytes
             reserved = own_bytes + new_bytes if new_bytes else 0
             if not self._fits(added.size_bytes, rest=room - upcoming_bytes, reserved=reserved, waited_s=waited_s):
@@ -337,44 +340,10 @@ class MemoryLimiter(Component):
 
     # -- nodes with different replicas ----------------------------------------------------------------------------
 
-    def on_row(self, partition: int, *, is_in_sync: bool) -> None:
-        """Follow the state of a replica. While it catches up, it may bring data for which this node has no room."""
+    def report_soon(self) -> None:
+        """Repeat the report of a nearly full node, because one of its replicas may have a new leader."""
         if any(self._reported_percents):
-            self._report_at_s = self.leadership.now.seconds  # it may have a new leader
-        limit_bytes = self._limits.max_memory_bytes
-        if limit_bytes is None:
-            return
-        size_bytes = self._kept_bytes_of(partition)
-        least_bytes = min(size_bytes, self._least_bytes_by_lagging.pop(partition, size_bytes))
-        if is_in_sync:
-            self._inherited_bytes = max(self._inherited_bytes, limit_bytes) + size_bytes - least_bytes
-        else:
-            self._least_bytes_by_lagging[partition] = least_bytes
-
-    def _kept_bytes_of(self, partition: int) -> int:
-        replica = self.leadership.replica_manager.replicas.get(partition)
-        return 0 if replica is None else self._limits.kept(replica.engine.keys.footprint)[1]
-
-    def _lower_inherited(self, kept_bytes: int, limit_bytes: int) -> None:
-        """Give up the excess that has drained, and that which a follower knows to be from workers.
-
-        A restarted node cannot tell where its data is from. A follower that is as full has seen that.
-        """
-        if self._inherited_bytes <= limit_bytes:
-            return
-        self._inherited_bytes = min(self._inherited_bytes, kept_bytes)
-        for report in self._reports():
-            if abs(report.memory_percent - _reported(kept_bytes, limit_bytes)) <= 1:
-                self._inherited_bytes = min(self._inherited_bytes, limit_bytes * report.inherited_percent // 100)
-        lagging = self._least_bytes_by_lagging
-        for partition in lagging:  # one may have been emptied for a snapshot, which then brings all its data again
-            lagging[partition] = min(lagging[partition], self._kept_bytes_of(partition))
-
-    def _inherited_percent(self, kept_bytes: int) -> int:
-        """Return where the headroom of workers begins, including what replicas that catch up have brought so far."""
-        limit_bytes, lagging = self._limits.max_memory_bytes or INTEGER_MAX, self._least_bytes_by_lagging
-        brought_bytes = sum([max(0, self._kept_bytes_of(partition) - lagging[partition]) for partition in lagging])
-        return ceil(100 * min(kept_bytes, max(self._inherited_bytes, limit_bytes) + brought_bytes) / limit_bytes)
+            self._report_at_s = self.leadership.now.seconds
 
     def tick(self) -> None:
         """Report to the leaders of this node's replicas while it is nearly full, and once more when that ends."""
@@ -382,15 +351,18 @@ class MemoryLimiter(Component):
             return
         now_s, replica_manager, limits = self.leadership.now.seconds, self.leadership.replica_manager, self._limits
         entries, size_bytes = limits.kept(self._memory_usage.total)
+        ceiling_bytes = _ceiling(limits.max_memory_bytes or size_bytes, WORKER_MESSAGES_PERCENT)
+        if size_bytes > ceiling_bytes:  # as on a leader, write sessions and bookkeeping do not stop workers
+            excused_bytes = self._memory_usage.total.counted_session_bytes + self.bookkeeping_bytes()
+            size_bytes = max(ceiling_bytes, size_bytes - excused_bytes)
         percents = _reported(size_bytes, limits.max_memory_bytes), _reported(entries, limits.max_entries)
         if percents == self._reported_percents and now_s < self._report_at_s:
             return
         self._reported_percents, self._report_at_s = percents, now_s + _REPORT_EVERY_S if any(percents) else inf
         leaders = [one.view.leader for one in replica_manager.replicas.values() if one.view is not None]
-        inherited_percent = self._inherited_percent(size_bytes)
         for leader in dict.fromkeys(leaders):
             if leader is not None and leader.name != self._me:
-                replica_manager.send(leader, KeptData(*BLANK, *percents, inherited_percent))
+                replica_manager.send(leader, KeptData(*BLANK, *percents, 100))
 
     def next_deadline(self) -> float:
         return self._report_at_s
@@ -410,8 +382,6 @@ class MemoryLimiter(Component):
         self, replicas: tuple[Incarnation, ...], added: Footprint, percent: int, waited_s: float
     ) -> Rejection | None:
         """Return a rejection if a follower is above a ceiling. The write waits, because its report may be old."""
-        if percent > 100:  # pending writes may have taken the follower past a ceiling, and it must still drain
-            percent += _INHERITED_PERCENT_MAX
         for report in self._reports():
             reported, setting = report.memory_percent, "max_memory"
             if added.entries and report.entries_percent > reported:

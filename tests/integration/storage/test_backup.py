@@ -192,6 +192,21 @@ def test_the_backup_of_a_full_node_is_restored_within_the_same_limit(tmp_path: P
         assert (db.count("kept:"), db.llen("{a}jobs")) == (kept, 1_500)
 
 
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_store_that_workers_have_filled_completely_is_restored(tmp_path: Path, nodes: int) -> None:
+    """The long list is loaded last, in several commands."""
+    with LocalCluster(nodes, partitions=4, max_memory=4_000_000) as cluster, cluster.connect(timeout=30) as db:
+        db.queue("jobs").produce_many(range(100))
+        db.rpush("{a}jobs", *[bytes(10_000)] * 150)
+        results = 0
+        with as_worker(), suppress(OutOfMemory):
+            while True:
+                results += db.set(f"result:{{b}}{results}", bytes(20_000))
+        back_up(db, tmp_path / "file", 30.0)
+        restore_backup(db, tmp_path / "file", 30.0, replace=True)
+        assert (db.count("result:"), db.llen("{a}jobs")) == (results, 150)
+
+
 def test_a_backup_is_restored_although_workers_have_exceeded_the_limit(tmp_path: Path) -> None:
     with LocalCluster(nodes=1, partitions=2, max_memory=1_000_000) as cluster, cluster.connect(timeout=30) as db:
         with as_worker(), suppress(OutOfMemory):

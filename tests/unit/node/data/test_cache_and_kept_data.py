@@ -246,7 +246,7 @@ def test_no_share_is_sent_to_nodes_that_may_not_know_that_message() -> None:
     assert kinds.isdisjoint([CacheShare, KeptData])
 
 
-@pytest.mark.parametrize(("policy", "level", "percent"), [("refuse", 2, 105), ("refuse", 1, 100), ("lru", 2, 100)])
+@pytest.mark.parametrize(("policy", "level", "percent"), [("refuse", 2, 115), ("refuse", 1, 100), ("lru", 2, 100)])
 def test_a_restore_gets_the_headroom_only_if_nothing_is_refused_or_lost(
     policy: Policy, level: int, percent: int
 ) -> None:

@@ -338,7 +338,7 @@ def test_the_status_has_all_facts(core: DataPlane) -> None:
         **dict.fromkeys(("replicas_filling", "replicas_to_send", "bytes_to_send", "snapshot_bytes_sent"), 0),
         **dict.fromkeys(("writes_slowed", "catch_ups_restarted", "replicas_out_of_sync"), 0),
         "replicas_max": limits.PARTITIONS_MAX,
-        "restore_percent": 105,
+        "restore_percent": 115,
         "policy": "refuse",
         **dict.fromkeys(("cache_bytes", "queue_bytes", "kept_percent", "evicted_marked"), 0),
         "hits": 1,

@@ -85,7 +85,7 @@ def test_a_follower_above_max_entries_stops_only_new_keys() -> None:
     assert cluster.write(set_(b"a", bytes(100))) is True
 
 
-@pytest.mark.parametrize(("percent", "is_accepted"), [(130, True), (190, False)])
+@pytest.mark.parametrize(("percent", "is_accepted"), [(108, True), (112, False)])
 def test_workers_cannot_fill_a_follower_without_bounds(percent: int, is_accepted: bool) -> None:
     cluster = Cluster()
     cluster.write(set_(b"ballast", bytes(LIMIT_BYTES * percent // 100)))
@@ -136,33 +136,11 @@ def admits_worker(cluster: Cluster, name: str, percent: int) -> bool:
     return memory.rejection_of(engine, set_(b"a", bytes(LIMIT_BYTES * percent // 100)), is_worker=True) is None
 
 
-@pytest.mark.parametrize(("before", "brought", "room"), [(106, 0, 2), (80, 50, 8)])
-def test_a_return_gives_workers_room_only_for_what_it_has_brought(before: int, brought: int, room: int) -> None:
+def test_a_restart_gives_workers_no_further_room() -> None:
     cluster = Cluster()
-    assert admits_worker(cluster, "n3", 1)
-    cluster.write(set_(b"before", bytes(LIMIT_BYTES * before // 100)))
-    cluster.fence("n3")
-    cluster.change(in_sync=cluster.in_sync("n1", "n2"))
-    cluster.adopt()
-    cluster.write(set_(b"brought", bytes(LIMIT_BYTES * brought // 100 + 1)))
-    cluster.unfence("n3")
-    cluster.adopt()
-    cluster.run(2.0)
-    assert not admits_worker(cluster, "n3", room + 3)
-    cluster.change(in_sync=cluster.in_sync("n1", "n2", "n3"))
-    cluster.adopt()
-    assert admits_worker(cluster, "n3", room)
-    assert not admits_worker(cluster, "n3", room + 3)
-
-
-@pytest.mark.parametrize("has_witness", [False, True])
-def test_a_node_that_starts_above_its_limit_learns_what_workers_have_used(*, has_witness: bool) -> None:
-    cluster = Cluster()
-    cluster["n2"].serving.components.memory._limits = MemoryLimits(None, LIMIT_BYTES)
-    if has_witness:
-        assert admits_worker(cluster, "n2", 1)
     cluster.write(set_(b"results", bytes(LIMIT_BYTES * 106 // 100)))
     cluster.change(leader="n3")  # it has decided on no write yet, as after a restart
     cluster.adopt()
     cluster.run(0.1)
-    assert admits_worker(cluster, "n3", 8) != has_witness
+    assert admits_worker(cluster, "n3", 2)
+    assert not admits_worker(cluster, "n3", 8)
