@@ -20,7 +20,7 @@ from gimmal.store.lists import push_command
 from gimmal.store.members import put_members_command
 from gimmal.store.queues.commands import produce_command
 from gimmal.types import Command
-from gimmal.wire.codec import decode
+from gimmal.wire.codec import decode, pack_value
 from gimmal.wire.component_messages import CacheShare, KeptData
 from tests.harness.cluster.fake_network import PEER_DELAY_S, FakeClient
 from tests.harness.cluster.replicated_network import Trio, three_replicas
@@ -136,11 +136,37 @@ def test_an_eviction_spares_kept_data_that_has_taken_the_name_of_its_victim() ->
     assert b"a" in leader.held()
 
 
-@pytest.mark.parametrize("key", [b"lock:billing", b"redis-db:3:", b"kombu:queue:celery", b"shop.kombu:exchange:x"])
+@pytest.mark.parametrize("key", [b"lock:billing", b"redis-db:3:", b"kombu:queue:celery", b"kombu:exchange:x"])
 def test_lru_does_not_evict_locks_and_the_records_of_gimmal(key: bytes) -> None:
     leader = lru(entries=2)
     for one in (key, b"redis-db:3:page:", b"recipe:kombu:7", b"a", b"b"):
         leader.set(one)
+    assert leader.held() == [b"b", key]
+
+
+@pytest.mark.parametrize("text", [b"kombu:queue:", b"kombu:exchange:", b"lock:", b"redis-db:3:"])
+@pytest.mark.parametrize("value", ["page", [], [1, 2, 3, 4], [["tea", "green", "topical"]]])
+def test_lru_evicts_a_key_whatever_text_it_contains(text: bytes, value: object) -> None:
+    leader = lru(entries=2)
+    for key in (b"page:/search?q=" + text, b"a", b"b"):
+        leader.write(*kv.set_command(key, pack_value(value)))
+    assert leader.held() == [b"a", b"b"]
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        (b"shop.kombu:queue:celery", [None, None, False, False]),
+        (b"shop:kombu:queue:reply", [10.0, 300.0, True, True]),
+        (b"shop:kombu:exchange:celery", [["celery", "direct", "celery"]]),
+        (b"shop:kombu:exchange:events", [["q" * 256, "topic", "#"]]),
+        (b"shop:kombu:exchange:pidbox", [["q", "fanout", ""]] * 300),
+    ],
+)
+def test_lru_keeps_the_records_of_celery_behind_any_prefix(key: bytes, value: object) -> None:
+    leader = lru(entries=2)
+    for one in (key, b"a", b"b"):
+        leader.write(*kv.set_command(one, pack_value(value)))
     assert leader.held() == [b"b", key]
 
 
