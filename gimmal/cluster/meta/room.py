@@ -17,14 +17,11 @@ from gimmal.wire.peer_messages import SIZE_REPORT_LEVEL, SizeReport
 
 _FULL_PERCENT: Final = 90
 _FULL_IF_NEEDED_PERCENT: Final = 95
-"""How far a move may fill a node. A backlog alone can take 90 %, and a repair or a drain must be able to move it.
-Among partitions of similar size they stop at 90 % too, because producers would be refused on all nodes otherwise."""
+_FULLEST_PERCENT: Final = 115
+"""How far a move may fill a node: see the table in `gimmal.node.data.memory`. Among partitions of similar size, repairs
+and drains stop at 90 % too, because producers would be refused on all nodes otherwise."""
 
 _UNEVEN_FACTOR: Final = 4
-
-_FULLEST_PERCENT: Final = 115
-"""Up to this, a repair or a drain may also make a node as full as another replica of the partition is. Otherwise a node
-could not replace an equal one that workers have filled."""
 
 
 class Sizes:

@@ -2,14 +2,22 @@
 
 Data is either *cache*, which `gimmal.node.data.eviction` removes to make room, or *kept*. So only kept data can fill a
 node, and there is one rule: **a write is accepted if it fits beside the kept data, below its ceiling.** The more a
-write helps to empty the node, the higher its ceiling is, as a part of each limit:
+write helps to empty the node, the higher its ceiling is. These are all thresholds, as a part of each limit:
 
-                      adds messages    other writes
-    from a worker         105 %           110 %
-    from others            90 %           100 %
+     75 %  `status` and an alert warn *              the operator has time to act
+     90 %  no new messages or list items             a backlog stops its producers while logins still work
+     90 %  no further replicas *                     the node needs the rest for new data
+     95 %  none for a repair or a drain either *     they must be able to move a backlog that takes 90 %
+     95 %  no items for long sorted sets or streams  they may be a backlog too, or a ranking that no backlog should stop
+     95 %  no texts of failures *                    the first failures of a full backlog still have theirs
+     97 %  the gateway gives RQ no jobs *            its results are larger than its jobs
+     99 %  likewise if it has stored no results *    a job needs some room even then
+    100 %  no other writes                           the limit itself
+    105 %  no messages from workers                  they produce follow-up jobs even when keys have taken the rest
+    110 %  no other writes from workers              they store results even when follow-up jobs have taken the rest
+    115 %  no restore, no copy of a full replica *   a node must take what an equal one held, with its pending writes
 
-So a backlog stops its producers first, while logins still work. Workers can store results and follow-up jobs even when
-keys have taken the rest. A write that adds nothing, such as a delete or an ACK, is always accepted.
+Other modules apply those with a star. A write that adds nothing, such as a delete or an ACK, is always accepted.
 
 The limits apply to all replicas on the node, also to those of other leaders. Pending writes count too. If the
 decision depends on them, a write waits for their end. Decisions 0016 and 0045 have the reasons.
@@ -55,14 +63,12 @@ MESSAGES_PERCENT: Final = 90
 WORKER_MESSAGES_PERCENT: Final = 105
 WORKER_PERCENT: Final = 110
 _RESTORE_PERCENT: Final = 115
+_REPLICAS_PERCENT: Final = 90
+_LONG_PERCENT: Final = 95
+_LONG_MEMBERS_MIN: Final = 1_000  # shorter sorted sets have the usual ceiling, because logins use them as rate limits
 
 _ADDING_MESSAGES: Final = frozenset([PRODUCE, FIRE, PUSH])
 """Lists count, because they are the job queues of packages for Redis."""
-
-_LONG_MEMBERS_MIN: Final = 1_000
-_LONG_PERCENT: Final = 95
-"""The ceiling for additions to a long sorted set or stream, which may be a backlog too. It may as well be a ranking, so
-the backlog of a queue must not stop it. Short ones have the usual ceiling, because logins use them as rate limits."""
 
 _DRAINING: Final = frozenset([DECLARE_FOR_ACK, MOVE, PUT_BACK])
 """Writes that need a little memory on the way to freeing more. They count as a worker's, whoever sends them."""
@@ -75,9 +81,6 @@ WAIT_S_MAX: Final = 0.5
 
 _SHARE_WAIT_S_MAX: Final = 5.0
 """Longest wait for a part of free memory, while the other leaders may use it. Only a very busy machine needs it."""
-
-_FULL: Final = 0.9
-"""A node that uses more of a limit gets no more replicas: it needs the rest for new data."""
 
 _KEPT_DATA_LEVEL: Final = 2
 _REPORT_EVERY_S: Final = 1.0
@@ -219,7 +222,7 @@ class MemoryLimiter(Component):
         """Return how many replicas the node has room for. It has `count` now: others are expected to be as large."""
         used = self.used
         # Never 0, also before the first replica is complete: that would keep even repairs away, as for a full disk.
-        return min(PARTITIONS_MAX, max(1, int(count * _FULL / used))) if used else PARTITIONS_MAX
+        return min(PARTITIONS_MAX, max(1, int(count * _REPLICAS_PERCENT / 100 / used))) if used else PARTITIONS_MAX
 
     @property
     def restore_percent(self) -> int:

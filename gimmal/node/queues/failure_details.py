@@ -14,9 +14,7 @@ from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import NACK, PASS_ON, REVOKE, group_of
 from gimmal.store.queues.message import DROPPED_TEXT
 
-_CEILING_PERCENT: Final = 95
-"""The part of `max_memory` that kept data may take with the details. It is above the ceiling of new messages, so the
-first failures of a full backlog have their texts."""
+_CEILING_PERCENT: Final = 95  # see the table in `gimmal.node.data.memory`
 
 _SHARES: Final = 16
 """The messages in flight in one group get only a part of the room, because other groups may fail at the same time."""
