@@ -1,10 +1,12 @@
 """The compiled modules behave as their source does."""
 
 import ast
+import gc
 import importlib
 import os
 import subprocess
 import sys
+import weakref
 
 import pytest
 
@@ -12,6 +14,7 @@ from gimmal import errors
 from gimmal.client.local.reads import LocalReads
 from gimmal.system.shared_records import ENTRIES_AT, HITS_BYTES, RecordReader
 from tests.compiled import ROOT, is_compiled, listed_modules
+from tests.harness.cluster.serial_cluster import SerialClient, SerialCluster
 
 pytestmark = pytest.mark.also_compiled
 
@@ -62,6 +65,22 @@ def test_no_reader_finds_shared_records_that_are_being_freed() -> None:
     reads.records = RecordReader(Memory(ENTRIES_AT), bytearray(HITS_BYTES))
     reads.records = None
     assert found == [False]
+
+
+def test_what_threads_of_a_client_read_without_a_lock_is_plain_data() -> None:
+    """No other thread can run while such data is freed: see decision 0020."""
+    db = SerialClient(SerialCluster())
+    db.set("key", 1)
+    db.get("key", max_age=1)
+    core, seen = db._core, set()
+    left = [core.table, core.cluster_check, core.problem_by_address, core._routes, core.read_cache._young]
+    while left:
+        one = left.pop()
+        if id(one) not in seen and not isinstance(one, type):
+            seen.add(id(one))
+            assert type(one).__module__.partition(".")[0] in ("builtins", "gimmal"), one
+            assert not any([hasattr(one, "__del__"), callable(one), weakref.getweakrefcount(one)]), one
+            left += gc.get_referents(one)
 
 
 def test_the_tests_use_the_wheel_if_it_is_on_the_path() -> None:
