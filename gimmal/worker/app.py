@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import math
 import re
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import (
@@ -225,7 +226,7 @@ class App:
                     else:
                         stack.enter_context(manager)
                 has_entered.set_result(None)
-                await may_leave.wait()
+                await asyncio.wait_for(may_leave.wait(), math.inf)  # by its timer, the loop keeps this task alive
 
         async def leave() -> None:
             may_leave.set()
