@@ -31,6 +31,8 @@ from gimmal.errors import ClientClosed, GimmalError, OperationTimeout, StaleLeas
 logger = logging.getLogger("gimmal.client")
 
 _POLL_S: Final = 0.005
+_LOCK_WAIT_S: Final = 15.0
+"""How long a batch may wait for locks, besides its timeout. If it gave up, all its handlers would run again."""
 
 
 class Shared(NamedTuple):
@@ -170,7 +172,7 @@ class PooledConsumer(AsyncConsumer):
         with self._shared.lock:
             flow = self._batches.start_commit(random_id)
         try:
-            await self._client.run(flow, None)
+            await self._client.run(flow, None, extra_s=_LOCK_WAIT_S)
         except GimmalError as raised:
             error = raised
         if isinstance(error, Unavailable | OperationTimeout) and self._should_repeat(self._batches.waiting[0]):

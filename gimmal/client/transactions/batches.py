@@ -17,7 +17,7 @@ from gimmal.client.deliveries import Message
 from gimmal.client.flows import Flow, with_role
 from gimmal.client.queues.feed import receipt_in
 from gimmal.client.transactions.buffer import TransactionBuffer
-from gimmal.errors import CommandError, GimmalError
+from gimmal.errors import CommandError, DataLost, GimmalError
 from gimmal.wire import limits
 
 _MEMBER_BYTES_MAX: Final = 32 * limits.STEP_BYTES_MIN  # a consumer holds hundreds of them
@@ -99,7 +99,7 @@ class Batches:
         """
         batch = self.waiting.pop(0)
         middle = len(batch.members) // 2
-        if not (middle and isinstance(error, CommandError)):
+        if not (middle and isinstance(error, CommandError)) or isinstance(error, DataLost):  # that is no refusal
             return batch.members
         halves = batch.members[:middle], batch.members[middle:]
         self.waiting[:0] = [_batch_of(half, batch.shard, is_open=False) for half in halves]

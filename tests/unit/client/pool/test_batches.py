@@ -1,0 +1,133 @@
+"""The transactions of many handlers commit as one, on three nodes in simulated time."""
+
+from collections.abc import Callable
+from contextvars import copy_context
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+import gimmal
+from gimmal.client.transactions.advisory_locks import random_id
+from gimmal.client.transactions.batches import HANDLING, Batches, Handling
+from gimmal.store.transactions.advisory_locks import RESERVE, RESERVE_STEPS
+from gimmal.store.transactions.commands import COMMIT
+from tests.harness.cluster.awaited import SimulatedClient, Task, finish, run
+from tests.harness.cluster.queue_world import QueueWorld
+from tests.harness.cluster.replicated_network import three_replicas
+
+
+class Scene:
+    """A consumer that holds `count` messages, whose payloads are their positions."""
+
+    def __init__(self, count: int, partitions: int = 8, **settings: Any) -> None:
+        self.world = QueueWorld(table=three_replicas(partitions))
+        self.client = self.world.client()
+        self.db, self.queue = SimulatedClient(self.client), self.client.queue("pay", **settings)
+        self.queue.now(self.queue.produce_many(range(count)))
+        self.messages = self.queue.now(self.queue.consume(most=count))
+        self.batches = Batches()
+
+    def handle(self, message: gimmal.Message, steps: Callable[[Any], Any] = lambda tx: None, **state: Any) -> bool:
+        """Run a handler that also counts in "paid". Return whether it has left its transaction to the consumer."""
+
+        async def handler() -> None:
+            HANDLING.set(handling)
+            async with self.db.transaction() as tx:
+                if (read := steps(tx)) is not None:
+                    await read
+                tx.incr("paid")
+                tx.ack(message, batch=True)
+
+        handling = Handling(message, 0.0, **state)
+        copy_context().run(run, self.world, handler())
+        if handling.buffer is not None:
+            self.batches.add(handling)
+        return handling.buffer is not None
+
+    async def committing(self) -> dict[int, type]:
+        failed: dict[int, type] = {}
+        while self.batches.waiting:
+            try:
+                await self.db._run_flow(self.batches.start_commit(random_id), None)
+                self.batches.end_commit(None)
+            except gimmal.GimmalError as error:
+                failed |= {one.message.payload: type(error) for one in self.batches.end_commit(error)}
+        return failed
+
+    def commit(self) -> dict[int, type]:
+        """Commit all batches, and return the errors by payload."""
+        return run(self.world, self.committing())
+
+    def get(self, key: str) -> Any:
+        return run(self.world, self.db.transact(lambda tx: tx.get(key)))
+
+
+def setting(key: str, value: object) -> Callable[[Any], None]:
+    return lambda tx: tx.set(key, value)
+
+
+def test_one_commit_has_the_writes_and_acks_of_all_in_their_order() -> None:
+    scene = Scene(10)
+    assert all(scene.handle(message, setting("last", message.payload)) for message in scene.messages)
+    assert (scene.get("paid"), scene.queue.counts().completed) == (None, 0)
+    assert scene.commit() == {}
+    assert (scene.get("paid"), scene.get("last"), scene.queue.counts().completed) == (10, 9, 10)
+    assert len(scene.client.sent_commands(COMMIT)) == 1
+
+
+def test_a_refused_step_and_a_lost_lease_fail_alone() -> None:
+    scene = Scene(9)
+    for message in scene.messages:
+        scene.handle(message, setting("paid" if message.payload == 3 else "other", "no number"))
+    scene.queue.now(scene.queue.nack(scene.messages[7], requeue=False))
+    assert scene.commit() == {3: gimmal.NotAnInteger, 7: gimmal.StaleLease}
+    assert scene.get("paid") == scene.queue.counts().completed == 7
+
+
+def test_a_batch_whose_reply_was_lost_is_not_applied_again_and_takes_no_later_member() -> None:
+    scene = Scene(3)
+    *earlier, later = scene.messages
+    for message in earlier:
+        scene.handle(message)
+    run(scene.world, scene.db._run_flow(scene.batches.start_commit(random_id), None))
+    scene.handle(later)
+    assert len(scene.batches.waiting) == 2
+    assert scene.commit() == {0: gimmal.StaleLease, 1: gimmal.StaleLease}
+    assert scene.get("paid") == 3
+
+
+def test_what_cannot_join_a_batch_commits_at_once() -> None:
+    scene = Scene(6)
+    reads, large, redelivered, late, first, second = scene.messages
+    assert not scene.handle(reads, lambda tx: tx.get("limit"))
+    assert not scene.handle(large, setting("large", bytes(50_000)))
+    assert not scene.handle(replace(redelivered, attempts=3))
+    assert not scene.handle(late, has_ended=True)
+    assert not scene.handle(first, lambda tx: tx.ack(second))
+    assert (scene.get("paid"), scene.queue.counts().completed) == (5, 6)
+
+
+@pytest.mark.slow
+def test_batches_are_divided_by_shard_and_by_size() -> None:
+    scene = Scene(160, shards=2)
+    assert all(scene.handle(message, setting("result", bytes(10_000))) for message in scene.messages)
+    assert len(scene.batches.waiting) > 2
+    assert scene.commit() == {}
+    assert scene.get("paid") == scene.queue.counts().completed == 160
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hot_count", [1, 6])
+def test_wide_transactions_reserve_their_hot_keys_at_once_and_no_others(hot_count: int) -> None:
+    async def pay(name: str) -> None:
+        async with scene.db.transaction() as tx:
+            for key in [f"hot:{number % hot_count}" for number in range(12)] + [name * size for size in range(1, 19)]:
+                tx.incr(key)
+
+    scene = Scene(1, partitions=64)
+    finish(scene.world, *[Task(scene.world, pay(name)) for name in "abc"])
+    assert scene.get("hot:0") == 3 * 12 // hot_count
+    turns = [token for _, token, *_ in scene.client.sent_commands(RESERVE, RESERVE_STEPS)]
+    assert 0 < len(set(turns)) <= 3
+    assert len(turns) <= 3 * hot_count
