@@ -40,6 +40,7 @@ from tests.sim.cluster.plan import Plan
 from tests.sim.cluster.transactions.workload import ATOMIC, IN_PLACE, SERIALIZABLE, UNLOCKED
 from tests.sim.mutants.directed import of_test, with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
+from tests.unit.client.pool import test_batches
 from tests.unit.node.transactions import test_advisory_locks as reserving
 from tests.unit.node.transactions import test_commit_order as order
 from tests.unit.node.transactions import test_draining as draining
@@ -224,7 +225,22 @@ def _with_any_steps(original: Any) -> Any:
     return lambda keys, queues, command: COMMANDS[command[0]].has_steps or original(keys, queues, command)
 
 
+def _without_the_second_ack(extend: Callable[..., None]) -> Callable[..., None]:
+    def mutated(batch: buffer.TransactionBuffer, member: buffer.TransactionBuffer) -> None:
+        is_second = len(batch._writes) == len(member._writes)  # the members of these batches have equally many
+        extend(batch, member)
+        if is_second:
+            batch._acks.popitem()
+
+    return mutated
+
+
 TRANSACTIONS: Final = (
+    _of_schedules(
+        "a batch leaves out an ack",
+        (buffer.TransactionBuffer, "extend", _without_the_second_ack),
+        test=test_batches.test_one_commit_has_the_writes_and_acks_of_all_in_their_order,
+    ),
     _of_schedules(
         "COMMIT ignores the deadline",
         (commands, "may_commit", always(True)),

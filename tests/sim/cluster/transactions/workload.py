@@ -3,6 +3,7 @@
 Each action is a flow, and commits with the flow of the real client. Sometimes a client stalls between two calls for
 longer than a deadline, or ends there. Plain reads and writes, and keys that expire, meet the locks.
 Some transactions reserve their keys before they read, ask for the results of their steps, or only validate their reads.
+Orders are paid one by one, or in the batches of a worker.
 
 Each transaction increments a mark of its own: its receipt in the `TransactionLedger`. Transfers move multiples of
 `_UNIT`, and plain calls add 1 to the same accounts. So a balance shows both kinds of writes apart.
@@ -16,13 +17,18 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
+from gimmal.client.arguments import parse_queue_name
 from gimmal.client.collections import reads, writes
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
+from gimmal.client.deliveries import Deliveries, Message, Receipt
 from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Deadline, Flow
 from gimmal.client.keys.watch import wait_for_records
+from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.client.transactions import commit
 from gimmal.client.transactions.advisory_locks import AdvisoryLock
+from gimmal.client.transactions.batches import Batches, Handling
+from gimmal.client.transactions.buffer import TransactionBuffer
 from gimmal.client.transactions.read_versions import versioned
 from gimmal.client.transactions.view import View
 from gimmal.client.values import Values
@@ -89,7 +95,7 @@ class TransactionWorkload:
         self._stall_rate, self._end_rate = rng.choice((0.0, 0.03, 0.1)), rng.choice((0.0, 0.02))
         self._actions: list[Callable[[], Flow[None]]] = [
             *(self._transfer, self._checked_transfer, self._raise_both, self._read_both, self._audit, self._add),
-            *(self._order, self._pay, self._pay, self._watch_both, self._lock_expiring),
+            *(self._order, self._pay, self._pay, self._pay_in_batches, self._watch_both, self._lock_expiring),
             *(partial(self._in_turn, self._reported_transfer), partial(self._in_turn, self._validated_audit)),
         ]
         if plan.has_collections:
@@ -356,6 +362,47 @@ class TransactionWorkload:
                 {**amounts, _ORDERS: 1, _RECEIPTS: 1}, *self._increments(amounts), receipt, ack, order=order
             )
             self._world.counts["transaction_payments"] += 1
+
+    def _pay_in_batches(self) -> Flow[None]:
+        """Pay several orders as a worker does. Some are paid in an earlier batch too, so the later one has to split."""
+        yield from self._order()
+        orders = tuple((self._name("paid:").encode(), b"", b"") for _ in range(3))
+        yield queue_call(*queue_commands.produce_command(_ORDERS, orders))
+        cache, client = QueueCache(self._rng), self._rng.randbytes(queue_commands.CLIENT_BYTES)
+        cache.deliveries = Deliveries(PARTITIONS, client, clock=lambda: self._world.now)
+        shards = QueueShards(parse_queue_name("orders"), given_of(), cache)
+        rows = yield queue_call(*consume_command(_ORDERS, _GROUP, (client, b"payer"), request=1, count=4))
+        for chosen in (rows[: self._rng.choice((0, 0, 1))], rows):
+            batches = Batches()
+            for number, token, *_, order in chosen:
+                batches.add(self._payment(shards, Receipt(b"orders", _GROUP, 0, number, token, client), order))
+            while batches.waiting:
+                yield from self._commit_batch(batches)
+
+    def _payment(self, shards: QueueShards, receipt: Receipt, order: bytes) -> Handling:
+        """Return the transaction that a handler leaves. The payload of its message is its mark."""
+        mark, amounts, buffer = self._name("mark:"), {**self._draw_amounts(), order.decode(): 1}, TransactionBuffer()
+        self._marks.append(mark)
+        self._ledger.begin(mark, {**amounts, _ORDERS: 1}, message=order)
+        for increment in self._increments({**amounts, mark: 1}):
+            buffer.write(increment)
+        buffer.ack(shards, receipt)
+        return Handling(Message(receipt.message_id, mark, 0.0, 1, 0, _receipt=receipt), self._world.now, buffer)
+
+    def _commit_batch(self, batches: Batches) -> Flow[None]:
+        try:
+            yield from batches.start_commit(self._new_id)
+        except GimmalError as error:
+            ended = batches.end_commit(error)
+            self._world.counts["transaction_batches_split"] += not ended
+            for handling in ended if _outcome_of(error) == REFUSED else ():
+                self._ledger.failed(handling.message.payload)
+        else:
+            ended = batches.end_commit(None)
+            self._world.counts["transaction_batches"] += len(ended) > 1
+            for handling in ended:
+                self._ledger.committed(handling.message.payload)
+                self._require_finished(handling.message.payload)
 
     # -- after healing ----------------------------------------------------------------------------------------
 
