@@ -3,8 +3,11 @@
 import asyncio
 import ctypes
 import os
+import signal
 import subprocess
 import time
+from collections.abc import AsyncIterator
+from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -94,3 +97,59 @@ def decorated(payment: Payment) -> object:
 @app.job(time_limit=0.2, max_lost_consumers=1)
 def hold_gil(seconds: int) -> None:
     ctypes.PyDLL(None).sleep(seconds)
+
+
+@app.job(max_lost_consumers=3, backoff=0)
+def thumbnail() -> None:
+    """Kill the process, in the first two attempts only when the innocent jobs run too."""
+    for job in (report, report_async) if app.message.attempts <= 2 else ():
+        wait(Path(f"{job.name}-{os.getpid()}"))
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _start_report(name: str) -> float:
+    Path(f"{name}-{os.getpid()}").touch()
+    return 600 if app.message.attempts <= 2 else 0.5
+
+
+@app.job(max_lost_consumers=3, backoff=0)
+def report() -> None:
+    time.sleep(_start_report("report"))
+
+
+@app.job(max_lost_consumers=3, backoff=0)
+async def report_async() -> None:
+    await asyncio.sleep(_start_report("report_async"))
+
+
+USER = ContextVar("user", default="nobody")
+
+
+@app.job(time_limit=None)
+def log_in(user: str) -> None:
+    print(f"{user} follows {USER.get()} in process {os.getpid()}")
+    USER.set(user)
+
+
+@app.job
+async def log_in_async(user: str) -> None:
+    log_in(user)
+    await asyncio.sleep(0.001)
+    assert USER.get() == user
+
+
+@app.job
+def put_off() -> None:
+    put_off.queue.nack(app.message, delay=600)
+
+
+@app.job
+def nap(seconds: float) -> None:
+    time.sleep(seconds)
+
+
+@app.lifespan
+async def pool() -> AsyncIterator[None]:
+    print("pool opened")
+    yield
+    print("pool closed")

@@ -1,7 +1,9 @@
 """`gimmal worker` with real processes, on a local store."""
 
 import asyncio
+import re
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -211,3 +213,103 @@ def test_a_new_job_without_room_for_its_queue_does_not_stop_the_others(tmp_path:
             worker.wait_for(r"job wait \S+ completed")
             db.delete("ballast")
             worker.wait_for("process ready")
+
+
+def test_concurrency_counts_all_kinds_and_the_rest_is_left_to_other_workers(url: str, tmp_path: Path) -> None:
+    (tmp_path / "many.py").write_text(
+        f"import gimmal\nfrom {jobs.__name__} import wait, wait_async\napp = gimmal.App('many')\n"
+        "for n in range(100): app.job((wait if n < 90 else wait_async).__wrapped__, name=f'kind{n}')"
+    )
+    queues = [jobs.app.db.queue(f"many.kind{number}") for number in range(10)]
+    with Worker(tmp_path, url, "many") as worker:
+        worker.wait_for("process ready")
+        for queue in queues:
+            queue.produce_many([{"file": "go"}] * 3)
+        wait_until(lambda: sum(queue.stats()["pending"] for queue in queues) == 26, "the process holds four jobs")
+        worker.wait_for("waiting for a file", 4)
+        (pid,) = re.findall(r"\[(\d+)\] process ready", worker.log)
+        print("threads:", threads := len(list(Path(f"/proc/{pid}/task").iterdir())))
+        assert threads <= 20
+        assert worker.log.count("waiting for a file") == 4
+        (tmp_path / "go").touch()
+        worker.wait_for("completed: attempt 1,", 30)
+
+
+@pytest.mark.on_request
+@pytest.mark.parametrize("sync_s", [0, 0.2])
+def test_a_job_starts_beside_the_backlog_of_another_kind(sync_s: float, full: bool, tmp_path: Path) -> None:
+    with LocalCluster(nodes=3, data_dir=True) as cluster, cluster.connect() as db:
+        db.queue("shop.nap").produce_many([{"seconds": 0.1}] * 5_000)
+        with Worker(tmp_path, cluster.seeds, jobs.__name__, "--only=nap", "--only=log_in") as worker:
+            worker.wait_for(r"job nap \S+ completed", 10)
+            for name in cluster.names if sync_s else ():
+                cluster.slow_disk(name, sync_s)
+            waits_s = []
+            for number in range(10):
+                began_at = time.monotonic()
+                db.queue("shop.log_in").produce({"user": f"user{number}"})
+                worker.wait_for(f"user{number} follows")
+                waits_s.append(round(time.monotonic() - began_at, 2))
+    print("seconds from enqueue to start:", waits_s)
+    assert not full or max(waits_s) < 2
+
+
+def test_only_the_job_that_kills_its_process_ends_dead(start: Start) -> None:
+    guilty, innocent = jobs.thumbnail.enqueue(), {job: job.enqueue() for job in (jobs.report, jobs.report_async)}
+    with start("--only=thumbnail", "--only=report", "--only=report_async", "--quiet") as worker:
+        worker.wait_for(rf"ERROR .* exited: Killed; it was running report \S+, report_async \S+, thumbnail {guilty}", 2)
+        worker.wait_for(f"exited: Killed; it was running thumbnail {guilty}")
+        wait_for_state(jobs.thumbnail, guilty, "dead")
+        for job, job_id in innocent.items():
+            wait_for_state(job, job_id, "completed")
+
+
+@pytest.mark.parametrize("job", [jobs.log_in, jobs.log_in_async], ids=["plain", "async"])
+def test_each_attempt_has_its_context_and_max_jobs_replaces_the_process(job: Any, start: Start) -> None:
+    for user in "abcd":
+        job.enqueue(user)
+    with start(f"--only={job.name}", "--concurrency=1", "--max-jobs=2") as worker:
+        worker.wait_for(r"INFO .* exited: status 0", 2)
+    assert list(Counter(re.findall(r"follows nobody in process (\d+)", worker.log)).values()) == [2, 2]
+    assert worker.log.count("pool closed") >= 2
+    assert worker.log.index("pool opened") < worker.log.index("follows")
+    assert worker.log.count("completed: attempt 1,") == job.queue.stats()["completed"] == 4
+
+
+def test_the_worker_does_not_undo_a_nack_and_warns_of_jobs_under_their_bare_name(start: Start) -> None:
+    job_id = jobs.put_off.enqueue()
+    jobs.app.db.queue("put_off").produce_many([1, 2])
+    with start("--only=put_off") as worker:
+        worker.wait_for("2 jobs wait in the queue 'put_off'")
+        wait_for_state(jobs.put_off, job_id, "delayed")
+        assert worker.stop() == 0
+    assert jobs.put_off.status(job_id).state == "delayed"
+
+
+@pytest.mark.parametrize(
+    ("setup", "error"),
+    [
+        ("", "gimmal.Retry()"),
+        ("logging.basicConfig(level='INFO')", "gimmal.Reject()"),
+        ("logging.getLogger('shop').addHandler(logging.StreamHandler())", "KeyError()"),
+        ("logging.config.dictConfig({'version': 1})", "KeyError()"),
+    ],
+)
+def test_a_failure_is_logged_once_as_an_error(setup: str, error: str, url: str, tmp_path: Path) -> None:
+    (tmp_path / "loud.py").write_text(
+        f"import gimmal, logging.config\n{setup}\napp = gimmal.App('loud')\n@app.job(max_retries=1)\n"
+        f"def fail():\n    logging.getLogger('shop').info('own line')\n    raise {error}"
+    )
+    jobs.app.db.queue("loud.fail").produce({})
+    with Worker(tmp_path, url, "loud") as worker:
+        worker.wait_for("in fail")
+        assert worker.stop() == 0
+    assert [worker.log.count(text) for text in ("own line", "ERROR", "Traceback")] == [1, 1, 1]
+
+
+def test_the_worker_exits_when_no_process_starts_any_more(url: str, tmp_path: Path) -> None:
+    (tmp_path / "once.py").write_text(f"import os\nos.mkdir('started')\nfrom {jobs.__name__} import app")
+    jobs.nap.enqueue(0)
+    with Worker(tmp_path, url, "once", "--only=nap", "--max-jobs=1") as worker:
+        assert worker.process.wait(3 * PATIENCE_S) == 1
+        assert "worker cannot start" in worker.log

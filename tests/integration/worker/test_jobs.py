@@ -1,0 +1,198 @@
+"""Enqueueing, hooks, unique jobs and results, with `app.drain` in the place of a worker."""
+
+import asyncio
+import pickle
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+import gimmal
+from gimmal.testing import LocalCluster
+from tests.integration.waiting import wait_until
+
+pytestmark = pytest.mark.quick
+
+USER = ContextVar("user", default="")
+
+
+@dataclass
+class Bill:
+    cents: int
+
+
+@pytest.fixture
+def app(gimmal_cluster: LocalCluster) -> Iterator[gimmal.App]:
+    app = gimmal.App(f"shop-{uuid4().hex}", url=f"gimmal://{gimmal_cluster.seeds}?timeout=30")
+    with app.db as db:
+        yield app
+        for queue in db.queues():
+            if str(queue.name).startswith(app.name):
+                db.queue(queue.name).delete()
+
+
+def test_arguments_arrive_by_name_and_with_their_types(app: gimmal.App) -> None:
+    calls = []
+
+    @app.job
+    def notify(bill: Bill, message: str = "Welcome", *, delay: int = 0) -> None:
+        calls.append((bill, message, delay))
+
+    notify.enqueue(Bill(1))
+    notify.using(priority=1).enqueue(message="Hi", bill=Bill(2), delay=60)
+    notify.using(delay=60).using(priority=2).enqueue(Bill(3))
+    with app.db.transaction() as tx:
+        notify.enqueue_in(tx, Bill(4), "Bye")
+    with pytest.raises(TypeError, match="argument 'message'"):
+        notify.enqueue(Bill(5), 7)  # type: ignore[arg-type]
+    with pytest.raises(TypeError, match="missing a required argument: 'bill'"):
+        notify.enqueue()  # type: ignore[call-arg]
+    assert app.drain() == 3
+    assert calls == [(Bill(2), "Hi", 60), (Bill(1), "Welcome", 0), (Bill(4), "Bye", 0)]
+
+
+def test_old_code_leaves_a_new_argument_to_new_code_and_other_apps_see_nothing(app: gimmal.App) -> None:
+    newer, other = gimmal.App(app.name, app.url), gimmal.App(f"{app.name}-blog", app.url)
+    app.job(lambda user: None, name="purge", max_retries=1)
+    other.job(lambda user: None, name="purge")
+    purge = newer.job(lambda user, dry_run=False: None, name="purge", max_retries=1)
+    purge.enqueue(1)
+    job_id = purge.enqueue(2, dry_run=True)
+    assert (other.drain(), app.drain()) == (0, 1)
+    wait_until(newer.drain, "the new code has run the job")
+    assert purge.status(job_id).state == "completed"
+
+
+def test_a_periodic_job_can_be_enqueued_and_is_retried_as_often_as_it_runs(app: gimmal.App) -> None:
+    verify = app.periodic(every=2, name="verify")(lambda strict=True: None)
+    app.periodic(cron="* * * * *", name="poll")(lambda: None)
+    verify.enqueue(strict=False)
+    with pytest.raises(gimmal.QueueFull):
+        verify.enqueue()
+    assert app.drain() == 1
+    assert [one.settings["backoff_max"] for one in app.db.queues() if str(one.name).startswith(app.name)] == [60, 2]
+
+
+@pytest.mark.parametrize("is_async_test", [False, True])
+def test_drain_runs_plain_and_async_jobs_within_hooks_and_lifespans(app: gimmal.App, is_async_test: bool) -> None:
+    events = []
+    app.headers = lambda: {"sender": USER.get() or "web"}
+
+    @app.lifespan
+    async def pool() -> AsyncIterator[None]:
+        async with asyncio.timeout(None):
+            events.append("open")
+            yield
+        events.append("close")
+
+    @app.around
+    def trace(message: gimmal.Message) -> Iterator[None]:
+        events.append(f"from {message.headers['sender']}, user {USER.get()!r}")
+        yield
+
+    @app.job(rate=20)
+    def second() -> None:
+        USER.set("grace")
+
+    @app.job
+    async def first() -> None:
+        USER.set("ada")
+        await second.enqueue_async()
+        await second.using(headers={"sender": "cron"}).enqueue_async()
+
+    first.enqueue()
+    assert (asyncio.run(app.drain_async()) if is_async_test else app.drain()) == 3
+    assert events == ["open", "from web, user ''", "from ada, user ''", "from cron, user ''", "close"]
+
+
+def test_drain_raises_the_error_of_a_job_and_a_hook_cannot_hide_it(app: gimmal.App) -> None:
+    @app.job(transaction=True)
+    def pay(tx: gimmal.Transaction, parts: int) -> None:
+        tx.incr(app.name)
+        tx.incr(app.name, 10 // parts)
+
+    job_id = pay.enqueue(0)
+    with pytest.raises(ZeroDivisionError):
+        app.drain()
+    assert pay.status(job_id).state == "dead"
+    app.around(lambda message: suppress(Exception))
+    pay.enqueue(0)
+    with pytest.raises(RuntimeError, match="suppressed"):
+        app.drain()
+    pay(2)
+    assert app.db.get(app.name) == 6
+
+
+def test_concurrent_requests_make_one_unique_job(app: gimmal.App) -> None:
+    index = app.job(lambda document, deep=False: None, name="index", unique=True)
+    with ThreadPoolExecutor(8) as threads:
+        (job_id,) = set(threads.map(index.enqueue, [7] * 16))
+    assert asyncio.run(index.enqueue_async(document=7, deep=False)) == job_id != index.enqueue(8)
+    assert app.drain() == 2
+    with pytest.raises(gimmal.InvalidArgument, match="unique"), app.db.transaction() as tx:
+        index.enqueue_in(tx, 7)
+    with pytest.raises(gimmal.InvalidArgument, match="unique"):
+        index.using(expires=5)
+
+
+@pytest.mark.parametrize("event", ["start", "failure", "end", "cancel", "purge"])
+def test_a_request_joins_no_unique_job_that_has_started_or_is_gone(app: gimmal.App, event: str) -> None:
+    index = app.job(lambda: None, name="index", unique=True)
+    queue: Any = index.queue
+    first = index.enqueue()
+    actions: dict[str, Any] = {
+        "start": queue.consume,
+        "failure": lambda: queue.nack(queue.consume(), delay=60),
+        "end": app.drain,
+        "cancel": lambda: queue.cancel(first),
+        "purge": queue.purge,
+    }
+    actions[event]()
+    assert first != index.enqueue() == index.enqueue()
+
+
+def test_a_result_has_the_type_of_the_function(app: gimmal.App) -> None:
+    @app.job(result_ttl=60)
+    async def bills(count: int) -> tuple[Bill, ...] | None:
+        return (Bill(5),) * count or None
+
+    two, none = bills.enqueue(2), bills.enqueue(0)
+    with pytest.raises(TimeoutError, match="waiting"):
+        bills.result(two, timeout=0.01)
+    with ThreadPoolExecutor() as threads:
+        waiter = threads.submit(bills.result, two, 60)
+        app.drain()
+        assert waiter.result() == (Bill(5), Bill(5))
+    assert asyncio.run(bills.result_async(none, timeout=0)) is None
+
+
+def test_a_job_without_a_result_says_why(app: gimmal.App) -> None:
+    @app.job(result_ttl=60)
+    def count(value: Any) -> int:
+        return value  # type: ignore[no-any-return]
+
+    ids = {"completed": count.enqueue(1), "dead": count.enqueue("one"), "unknown": "{x}" * 1_000}
+    with pytest.raises(gimmal.Reject, match="the result cannot be stored"):
+        app.drain()
+    ids |= {"cancelled": count.enqueue(2), "expired": count.using(expires=0.01).enqueue(3)}
+    count.queue.cancel(ids["cancelled"])
+    assert app.db.delete_prefix(f"{app.name}.") == 1
+    for state, job_id in ids.items():
+        with pytest.raises(gimmal.JobFailed, match=state) as raised:
+            count.result(job_id, timeout=60)
+        assert pickle.loads(pickle.dumps(raised.value)).status.state == state
+    with pytest.raises(gimmal.InvalidArgument, match="result_ttl"):
+        app.job(lambda: 0).result("0-1")
+
+
+@pytest.mark.slow
+def test_the_fixture_replaces_the_store_of_any_app(gimmal_store: str) -> None:
+    app = gimmal.App("shop", url="production.invalid")
+    price = app.cached(name="price")(lambda: 3)
+    app.job(lambda: price() + 1).enqueue()
+    assert app.drain() == gimmal.shared().count("shop.") == 1
