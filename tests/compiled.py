@@ -4,7 +4,7 @@ Compiled modules call each other directly and contain the values of `Final` cons
 test that tries this with `monkeypatch` is skipped. Tests that do it in another way, or that would leave a client open
 by that, have the mark `source_only`. Compiled code reads a constant without `Final` at run time, so tests can patch it.
 
-A test with processes always needs the mark, and fails without it: only the mark makes CI run it on the source.
+A test with processes, or with `wheel_only`, fails without the mark: nothing else makes CI run it on the source.
 """
 
 import re
@@ -53,7 +53,7 @@ def skip_replacements(item: pytest.Item, patches: pytest.MonkeyPatch) -> None:
     def replace_or_skip(patch: pytest.MonkeyPatch, target: Any, *arguments: Any, **options: Any) -> None:
         if is_compiled(target) and not is_patchable(target, *arguments):
             patch.undo()  # an object that patches in its constructor is not torn down
-            if item.get_closest_marker("processes"):
+            if item.get_closest_marker("processes") or item.get_closest_marker("wheel_only"):
                 pytest.fail(f"mark this test as source_only: {_REASON}")
             pytest.skip(_REASON)
         replace(patch, target, *arguments, **options)

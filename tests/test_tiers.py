@@ -26,6 +26,8 @@ def test_ci_runs_each_stage_once() -> None:
     [
         ("", {False}),
         ("also_compiled", {False, True}),
+        ("wheel_only", {True}),
+        ("wheel_only source_only", {False}),
         ("processes", {True}),
         ("processes alone", {True}),
         ("processes quick", {False, True}),

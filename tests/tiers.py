@@ -52,7 +52,17 @@ SECOND_TIER: Final = (SLOW, PROCESSES, ALONE, SOURCE_ONLY, WHEEL, BUILDS, SIMULA
 STAGES: Final = {stage.name: stage for stage in (RULES, QUICK, *SECOND_TIER)}
 
 FOLDERS_BY_MARK: Final = {
-    "simulated": ("sim", "unit/cluster", "unit/replication", "unit/node/transactions", "unit/client/core"),
+    "simulated": (
+        "sim",
+        "unit/client/core",
+        "unit/cluster",
+        "unit/node/control",
+        "unit/node/data",
+        "unit/node/queues",
+        "unit/node/transactions",
+        "unit/replication",
+        "unit/store/queues",
+    ),
     "also_compiled": ("unit/wire", "transcripts"),
     "slow": ("unit/benchmarks",),
     "processes": ("integration", "contrib"),
@@ -74,6 +84,8 @@ def stages_of(marks: Set[str]) -> set[Stage]:
         if "source_only" in marks:
             stage = SOURCE_ONLY
         return {stage, QUICK} if "quick" in marks and "slow" not in marks else {stage}
+    if "wheel_only" in marks:
+        return {SOURCE_ONLY if "source_only" in marks else WHEEL}
     if "slow" in marks:
         return {SIMULATIONS if "simulated" in marks else SLOW}
     return {QUICK, WHEEL} if "also_compiled" in marks else {QUICK}

@@ -21,7 +21,7 @@ Case: TypeAlias = Callable[[Random, Callable[[str], None]], Counter[str]]
 
 @dataclass(frozen=True)
 class Fuzzer:
-    """One fuzzer. `make test` runs its first `quick_count` cases, which may take 2 s."""
+    """One fuzzer. `make test-all` runs its first `quick_count` cases, which may take 2 s."""
 
     case: Case
     quick_count: int

@@ -59,7 +59,13 @@ def performed(script: list[str]) -> str:
     return "\n".join(lines) + "\n"
 
 
-@pytest.mark.parametrize("path", sorted(HERE.glob("*.txt")), ids=lambda path: path.stem)
+def case_of(path: Path) -> object:
+    """The stages with whole nodes take too long for `make test`."""
+    has_nodes = {"stage nodes", "stage leases"} & set(path.read_text(encoding="utf-8").splitlines())
+    return pytest.param(path, id=path.stem, marks=[pytest.mark.wheel_only] if has_nodes else [])
+
+
+@pytest.mark.parametrize("path", [case_of(path) for path in sorted(HERE.glob("*.txt"))])
 def test_transcript(path: Path, request: pytest.FixtureRequest) -> None:
     expected = path.read_text(encoding="utf-8")
     found = performed(without_output(expected))

@@ -53,7 +53,7 @@ from tests.harness.cluster.data_planes import CLUSTER, DataPlanes
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode, read_log, restore_log
 from tests.harness.commands import consume_command, delete_prefix_command, nack_command
 
-pytestmark = pytest.mark.also_compiled
+pytestmark = pytest.mark.wheel_only
 
 HOME = partition_of(key_slot(SHARD), PARTITIONS)
 NUMBER = 1_000
@@ -87,7 +87,7 @@ IN_SESSIONS = [spec for spec in WRITES if spec.code != OPEN_SESSION]
 
 
 def _arrivals(spec: Spec) -> Iterator[Any]:
-    """Yield (row, way of arrival, examples). `make test` has one example of each row, in the way that checks most."""
+    """Yield (row, way of arrival, examples). One example of each row, in the way that checks most, is not slow."""
     way, *other_ways = ("repeated", "last of its session", "alone") if spec in IN_SESSIONS else ("alone",)
     yield pytest.param(spec, way, slice(1), id=f"{spec.name}, {way}")
     yield pytest.param(spec, way, slice(1, None), id=f"{spec.name}, {way}, other examples", marks=pytest.mark.slow)
