@@ -12,6 +12,8 @@ from tests.changes import Change
 from tests.fuzz import backups
 from tests.fuzz.registry import FUZZERS, cases_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("name", FUZZERS)
 def test_a_fuzzer_finds_only_clear_errors(name: str) -> None:
@@ -38,7 +40,6 @@ def _hide_duplicates(apply: Callable[..., Any]) -> Callable[..., Any]:
     return hiding
 
 
-@pytest.mark.slow
 @pytest.mark.source_only
 @pytest.mark.parametrize(
     ("change", "check"),

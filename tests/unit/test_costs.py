@@ -18,6 +18,7 @@ def test_a_call_stays_within_its_budget(row: str) -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_read_that_takes_a_whole_turn_exceeds_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     tick = NodeCore.tick
 

@@ -30,6 +30,7 @@ def test_every_exported_name_exists() -> None:
         gimmal.Nothing  # noqa: B018
 
 
+@pytest.mark.slow
 def test_dir_lists_all_names_for_notebooks_and_shells() -> None:
     program = "import gimmal; print(*dir(gimmal))"
     names = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
@@ -39,6 +40,7 @@ def test_dir_lists_all_names_for_notebooks_and_shells() -> None:
     assert "__version__" in names
 
 
+@pytest.mark.slow
 def test_import_gimmal_and_its_errors_loads_neither_the_client_nor_zeromq() -> None:
     program = "import sys; from gimmal import GimmalError; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()

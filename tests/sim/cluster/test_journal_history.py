@@ -14,6 +14,8 @@ from tests.sim.cluster.disk import Disk
 from tests.sim.cluster.journal_history import Lost, Storage, run_processes
 from tests.sim.cluster.real_disk import RealDisk
 
+pytestmark = pytest.mark.slow
+
 HISTORIES = 300
 REAL_HISTORIES = 60
 
@@ -85,14 +87,12 @@ MUTANTS: list[tuple[Change, tuple[type[Exception], ...]]] = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("mutation", "error"), MUTANTS)
 def test_each_rule_is_necessary(mutation: Change, error: tuple[type[Exception], ...]) -> None:
     with changed((mutation,)), pytest.raises(error):
         run_simulated()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutation", "error"), [*MUTANTS, ((journal_recovery, "sync_path", lambda _: lambda _path: None), (Lost,))]
 )

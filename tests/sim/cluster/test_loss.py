@@ -21,7 +21,6 @@ from tests.sim.cluster.recovery.damage import DirectoryCopy, empty_directory
 from tests.sim.cluster.recovery.disaster_recovery import stored_keys
 from tests.sim.cluster.simulation import Simulation
 from tests.sim.cluster.world import World
-from tests.slow import slow_after
 
 _NAMES = ("n1", "n2", "n3")
 
@@ -56,7 +55,8 @@ def lose_everything(seed: int) -> Counter[str]:
     return counts
 
 
-@pytest.mark.parametrize("seed", slow_after(1, range(1, 4)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1, 4))
 def test_partitions_without_replicas_are_reported_as_lost(seed: int) -> None:
     counts = lose_everything(seed)
     assert counts["partitions_lost"] == PARTITIONS
@@ -74,7 +74,8 @@ def test_one_remaining_replica_keeps_all_data() -> None:
         assert not counts["partitions_lost"]
 
 
-@pytest.mark.parametrize("seed", slow_after(1, range(1, 4)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1, 4))
 def test_single_replicas_return_after_an_empty_node_has_had_their_name(seed: int) -> None:
     first = Machine("n1", 0.1, expect=1, is_durable=True, zone="", stores_replicas=True)
     machines = first, *(replace(first, name=name, expect=0) for name in _NAMES[1:])
@@ -119,6 +120,7 @@ def test_the_operator_accepts_the_loss_if_all_logs_are_damaged() -> None:
     assert any(run(seed)["losses_accepted"] for seed in range(1, 101))
 
 
+@pytest.mark.slow
 def test_the_budget_keeps_a_replica_of_an_in_sync_set_that_is_not_decided_yet() -> None:
     plan = _calm(1)
     plan = replace(plan, machines=tuple(replace(machine, is_durable=True) for machine in plan.machines), batches=0)
@@ -256,6 +258,7 @@ def test_voters_at_new_addresses_need_a_seed_that_is_not_cut_off(
     assert any(host.raft is not None and host.raft.is_leader for host in world.hosts) == ("n2" in seeds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_split", [True, False])
 def test_a_fourth_process_ends_a_schedule_only_if_two_separate_pairs_form_clusters(is_split: bool) -> None:
     machines = tuple(replace(machine, expect=2) for machine in _calm(1).machines)
@@ -295,6 +298,7 @@ def test_an_older_log_leads_only_after_its_loss_was_accepted(
     assert bool(simulation.run()["partitions_lost"]) == loses_other_disk
 
 
+@pytest.mark.slow
 def test_the_operator_replaces_a_seed_that_is_removed_during_the_repairs() -> None:
     plan = replace(_calm(1), seeds=(kinds.address_of("n1"),), batches=0)
     late = Machine("n4", 8.0, expect=0, is_durable=False, zone="")
@@ -309,6 +313,7 @@ def test_the_operator_replaces_a_seed_that_is_removed_during_the_repairs() -> No
     assert joining.identity.incarnation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_moved", [True, False])
 def test_the_only_seed_needs_seeds_itself_only_if_it_restarts_empty_at_a_new_address(has_moved: bool) -> None:
     machines = tuple(replace(machine, is_durable=False) for machine in _calm(1).machines)
@@ -327,6 +332,7 @@ def test_the_only_seed_needs_seeds_itself_only_if_it_restarts_empty_at_a_new_add
     assert world.counts["seeds_replaced"] == has_moved
 
 
+@pytest.mark.slow
 def test_an_impostor_finds_a_cluster_that_has_moved_before_its_start() -> None:
     machines = tuple(replace(machine, is_durable=True) for machine in _calm(1).machines)
     simulation = Simulation(replace(_calm(1), machines=machines, may_lose=True), start_node)
@@ -342,6 +348,7 @@ def test_an_impostor_finds_a_cluster_that_has_moved_before_its_start() -> None:
     assert [bool(host.identity.cluster) for host in world.hosts if host.is_impostor] == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", ["", "n3", "n1 n2"], ids=["none", "the node", "the meta group"])
 def test_a_node_is_shut_out_if_the_meta_group_has_forgotten_its_last_run(old: str) -> None:
     machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in _calm(1).machines)
@@ -411,6 +418,7 @@ def test_an_old_and_a_new_voter_restart_while_three_voters_become_five(is_durabl
     assert all(host.identity.incarnation for host in world.hosts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_names", [("n1", "n2"), ("n2", "n1"), ("n1", "y"), ("x", "y")])
 def test_the_operator_helps_empty_seeds_only_if_they_do_not_find_their_cluster(new_names: tuple[str, str]) -> None:
     machines = tuple(kinds.Machine(f"n{number}", 0.1, 5, is_durable=False, zone="") for number in range(1, 6))
@@ -432,6 +440,7 @@ def test_the_operator_helps_empty_seeds_only_if_they_do_not_find_their_cluster(n
     assert all(seed.identity.incarnation for seed in seeds)
 
 
+@pytest.mark.slow
 def test_the_operator_compares_no_logs_of_a_node_that_has_not_opened_them(monkeypatch: pytest.MonkeyPatch) -> None:
     machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in _calm(1).machines)
     simulation = Simulation(replace(_calm(1), machines=machines), start_node)
@@ -453,6 +462,7 @@ def test_the_operator_compares_no_logs_of_a_node_that_has_not_opened_them(monkey
     assert world.counts["losses_accepted"]
 
 
+@pytest.mark.slow
 def test_the_checks_see_replicas_in_the_turn_that_opens_them() -> None:
     machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in _calm(1).machines)
     world = Simulation(replace(_calm(1), machines=machines, batches=0), start_node).world
@@ -471,6 +481,7 @@ def test_the_checks_see_replicas_in_the_turn_that_opens_them() -> None:
     assert world.hosts[0].replicas
 
 
+@pytest.mark.slow
 def test_the_disk_for_which_a_partition_waits_is_not_lost_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
     simulation = Simulation(replace(_calm(1), batches=0), start_node)
     world, budget = simulation.world, simulation.operator._budget
@@ -537,6 +548,7 @@ def test_an_early_impostor_excuses_only_the_loss_of_single_replicas_in_memory(ha
     assert not any(map(intruders.has_replaced_only_copy, range(PARTITIONS))), "a later loss has another cause"
 
 
+@pytest.mark.slow
 def test_a_learner_finds_the_only_voter_at_its_new_address() -> None:
     """Two nodes have one voter. While a third one is fenced, the second is a learner that cannot be promoted alone."""
     first = Machine("n1", 0.1, expect=1, is_durable=True, zone="", stores_replicas=True)

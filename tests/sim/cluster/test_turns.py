@@ -86,6 +86,7 @@ def run_and_check_turns(plan: Plan, monkeypatch: pytest.MonkeyPatch) -> int:
     return reads
 
 
+@pytest.mark.slow
 def test_a_read_leaves_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run_and_check_turns(short_plan(1), monkeypatch) > 0
 

@@ -180,6 +180,7 @@ def channels(draw: st.DrawFn) -> tuple[list[tuple[str, str]], list[str | int | N
     return published, events
 
 
+@pytest.mark.slow
 @given(channels(), st.data())
 def test_random_channels_have_no_faults_unless_a_gap_is_removed(
     channel: tuple[list[tuple[str, str]], list[str | int | None]], data: st.DataObject

@@ -81,6 +81,7 @@ def test_a_refused_end_changes_nothing() -> None:
     assert history.row(token).ended_at == 2.0
 
 
+@pytest.mark.slow
 def test_threads_share_a_history() -> None:
     history = History()
 

@@ -282,7 +282,8 @@ def test_both_verdicts_occur_often() -> None:
     assert counts[False] > 150
 
 
-@pytest.mark.parametrize("plain", slow_after(1, [True, False]))
+@pytest.mark.slow
+@pytest.mark.parametrize("plain", [True, False])
 def test_a_correct_history_passes_and_a_corrupted_one_fails(plain: bool) -> None:
     caught = 0
     for seed in range(100):
@@ -314,11 +315,13 @@ def test_a_long_history(clients: int, unknown: float) -> None:
     check(history).raise_if_wrong()
 
 
+@pytest.mark.slow
 def test_many_concurrent_writers_are_checked() -> None:
     history = random_history(random.Random(7), 3_000, clients=40, values=1 << 40, unknown=0.0, plain=True)
     check(history).raise_if_wrong()
 
 
+@pytest.mark.slow
 def test_a_late_violation_in_a_long_history_is_found() -> None:
     lines: list[Line] = [("a", put(number), True, number, number + 0.5) for number in range(1, 5_000)]
     lines.append(("b", GET, 4_998, 5_000, 5_001))

@@ -145,6 +145,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     return cluster
 
 
+@pytest.mark.slow
 def test_unsafe_elect_takes_a_partition_and_a_node(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["unsafe-elect", "3", "n2"]) == 0
     assert capsys.readouterr().out == "done\n"

@@ -100,6 +100,7 @@ def test_a_node_that_may_have_stopped_before_the_others_gives_no_success(
     assert check_backup(Path("file")).keys == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("found", "text"),
     [({"behind": ("n2",)}, "are of different moments"), ({"is_comparable": False}, "unknown: whether the directories")],
@@ -155,6 +156,7 @@ def test_prepared_transactions_end_by_the_decisions_of_their_coordinators(
     assert check_backup(Path("file")).is_consistent
 
 
+@pytest.mark.slow
 def test_transactions_whose_coordinator_is_missing_are_named(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -221,6 +223,7 @@ def test_arguments_that_cannot_be_honoured_are_refused(words: str) -> None:
 # -- destinations -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["-", "link"])
 def test_standard_output_gets_only_the_backup(file: str, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     Path("link").symlink_to("/proc/self/fd/1")

@@ -75,6 +75,7 @@ def test_every_command_has_help_and_json(command: str, capsys: pytest.CaptureFix
     assert errors == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [[], ["--help"]])
 def test_the_help_of_gimmal_lists_the_commands(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(words) == 0
@@ -175,6 +176,7 @@ def test_wrong_usage_is_one_line_and_status_2(
     assert message in error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [["--version"], ["--version", "status"]])
 def test_the_version_is_shown(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(words) == 0

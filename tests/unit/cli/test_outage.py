@@ -76,7 +76,8 @@ def first_line(gimmal: Shell, *words: str) -> tuple[int, str]:
     return status, (output or errors).splitlines()[0]
 
 
-@pytest.mark.parametrize("fault", ["kill", pytest.param("cut", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["kill", "cut"])
 def test_all_checks_name_a_lost_majority_first(nodes: Nodes, gimmal: Shell, fault: str) -> None:
     nodes.start(3)
     nodes.do(f"{fault} n2", f"{fault} n3", "run 10")
@@ -100,6 +101,7 @@ def test_the_checks_succeed_when_the_majority_is_back(nodes: Nodes, gimmal: Shel
     assert [gimmal(*words)[0] for words in CHECKS] == [0] * len(CHECKS)
 
 
+@pytest.mark.slow
 def test_empty_nodes_with_the_names_of_lost_voters_do_not_count(nodes: Nodes, gimmal: Shell) -> None:
     nodes.start(3)
     nodes.do("kill n2", "kill n3", *(f"start {name} expect 3 join n1 n2 n3" for name in ("n2", "n3")), "run 15")
@@ -108,6 +110,7 @@ def test_empty_nodes_with_the_names_of_lost_voters_do_not_count(nodes: Nodes, gi
     assert "n2 is not registered, and counts as lost\nn3 is not registered, and counts as lost\n" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", ["new", "n2"])
 def test_a_node_at_a_new_address_reports_the_lost_majority(nodes: Nodes, gimmal: Shell, host: str) -> None:
     nodes.start(3)
@@ -120,18 +123,21 @@ def test_a_node_at_a_new_address_reports_the_lost_majority(nodes: Nodes, gimmal:
     assert ["n1", f"{host}:7700", "no-lease"] in rows
 
 
+@pytest.mark.slow
 def test_a_node_without_a_vote_counts_the_voters_that_it_reaches(nodes: Nodes, gimmal: Shell) -> None:
     nodes.start(4)
     nodes.do("kill n2", "kill n3", "run 10")
     assert first_line(gimmal, "health", "--node", "n4:7700")[1].startswith("no majority: 1 of 3 voters")
 
 
+@pytest.mark.slow
 def test_a_node_that_cannot_receive_is_not_healthy_in_an_available_cluster(nodes: Nodes, gimmal: Shell) -> None:
     nodes.start(3)
     nodes.do("cut n2->n1 n3->n1", "run 10")
     assert (gimmal("health")[0], gimmal("health", "--node", "n2:7700")[0], gimmal("status")[0]) == (1, 0, 0)
 
 
+@pytest.mark.slow
 def test_status_fails_until_a_leader_that_cannot_receive_is_fenced(nodes: Nodes, gimmal: Shell) -> None:
     nodes.start(3)
     name = next(name for name in ("n1", "n2") if nodes.status(name)["meta_role"] != "leader")
@@ -142,6 +148,7 @@ def test_status_fails_until_a_leader_that_cannot_receive_is_fenced(nodes: Nodes,
     assert gimmal("status")[0] == 0
 
 
+@pytest.mark.slow
 def test_no_voter_may_be_stopped_while_another_one_lacks_the_log(nodes: Nodes, gimmal: Shell) -> None:
     nodes.start(3)
     leader, other, behind = sorted(("n1", "n2", "n3"), key=lambda name: nodes.status(name)["meta_role"])
@@ -153,6 +160,7 @@ def test_no_voter_may_be_stopped_while_another_one_lacks_the_log(nodes: Nodes, g
     assert f"{behind} votes, but lacks part of the meta group's log" in output
 
 
+@pytest.mark.slow
 def test_a_node_without_its_journal_is_in_sync_only_when_it_votes_again(nodes: Nodes, gimmal: Shell) -> None:
     nodes.start(3)
     nodes.do("kill n3", "run 1", "start n3 join n1")

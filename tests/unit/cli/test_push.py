@@ -14,6 +14,8 @@ from gimmal.node.net.authenticator import AccessControl
 from gimmal.security.key_files import parse_client_key, parse_cluster_key
 from gimmal.security.key_pairs import ClientKey, encode
 
+pytestmark = pytest.mark.slow
+
 
 class Kubernetes:
     """Secrets, and one pod that gets the files of its Secret after `delay` requests for its status."""

@@ -18,6 +18,8 @@ from tests.harness.cluster.data_planes import execute, home, new_core, reply_to,
 from tests.harness.cluster.meta_states import CLUSTER, Meta
 from tests.integration.shell import Shell
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 512  # more than one command has
 
 

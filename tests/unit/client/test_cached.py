@@ -181,6 +181,7 @@ def nested(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     return lists | lists.map(tuple) | st.dictionaries(st.sampled_from("abc"), inner)
 
 
+@pytest.mark.slow
 @given(st.recursive(st.none() | st.booleans() | st.floats() | st.just("text"), nested, max_leaves=8))
 def test_plain_results_keep_their_tuples_with_each_serializer(result: Any) -> None:
     for values in (VALUES, Values(json), Values(pickle)):
@@ -274,6 +275,7 @@ def test_a_plain_result_may_have_any_annotation_that_it_fits(result: Any, annota
 # -- the mark as cache --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_entries_are_kept_until_the_cluster_enables_the_marks(caplog: pytest.LogCaptureFixture) -> None:
     world = QueueWorld(table=replace(three_nodes(), level=1))
     client, writes = world.client(), CacheWrites()
@@ -297,6 +299,7 @@ def test_entries_are_kept_until_the_cluster_enables_the_marks(caplog: pytest.Log
 # -- interrupts ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", [lambda running: running.interrupt(KeyboardInterrupt()), lambda running: None])
 def test_a_claim_without_a_reply_leaves_no_placeholder(end: Callable[[RunningFlow], None]) -> None:
     world = QueueWorld()

@@ -267,6 +267,7 @@ def test_set_many_takes_a_mapping() -> None:
             COMMANDS.set_many(pairs, None)  # type: ignore[arg-type] # that is the point
 
 
+@pytest.mark.slow
 def test_a_call_may_have_8192_keys_of_one_partition() -> None:
     keys = [f"{{tag}}{i}" for i in range(OPERATIONS_MAX)]
     assert len(COMMANDS.get_many(keys, "any").parts) == 1

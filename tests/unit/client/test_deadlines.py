@@ -104,6 +104,7 @@ def db(network: SlowNetwork) -> Iterator[Any]:
     done(client.close())
 
 
+@pytest.mark.slow
 def test_each_method_ends_within_its_timeout(network: SlowNetwork, db: Any) -> None:
     async def handle(message: Any) -> None: ...
 
@@ -144,6 +145,7 @@ def test_each_method_ends_within_its_timeout(network: SlowNetwork, db: Any) -> N
     assert late == []
 
 
+@pytest.mark.slow
 def test_the_steps_of_a_lock_share_the_timeout(network: SlowNetwork, db: Any) -> None:
     assert done(db.lock("l", lease=1.5 * STEP_S).acquire())  # it is held at the first step, and free at the second
     network.step_s, started_at = STEP_S, network.world.now
@@ -152,6 +154,7 @@ def test_the_steps_of_a_lock_share_the_timeout(network: SlowNetwork, db: Any) ->
     assert network.world.now - started_at < 0.35 + TIMEOUT_S + 0.02
 
 
+@pytest.mark.slow
 def test_a_waiter_for_a_lock_sends_two_requests(network: SlowNetwork, db: Any) -> None:
     assert done(db.lock("l").acquire())
     with mock.patch.object(network, "run", wraps=network.run) as run:
@@ -159,6 +162,7 @@ def test_a_waiter_for_a_lock_sends_two_requests(network: SlowNetwork, db: Any) -
     assert [call.args[0].name for call in run.call_args_list] == ["set", "watch"]
 
 
+@pytest.mark.slow
 def test_work_that_grows_with_the_data_has_no_deadline_by_default(network: SlowNetwork, db: Any) -> None:
     done(db.set("k", 1))
     network.step_s = STEP_S

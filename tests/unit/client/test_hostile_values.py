@@ -68,6 +68,7 @@ def test_hostile_extension_types_are_neither_read_nor_written(extension: Any, re
                 VALUES.encode(value)
 
 
+@pytest.mark.slow
 @given(drawn.EVERYDAY, st.integers(0, 7), st.integers(0, 60), st.binary(max_size=3), st.integers(0, 3))
 def test_a_damaged_extension_type_is_an_error_or_a_value_that_can_be_stored(
     value: Any, code: int, at: int, inserted: bytes, removed: int
@@ -95,6 +96,7 @@ def test_a_large_dict_has_only_keys_that_are_hashed_with_a_secret(key: Any) -> N
         split(b"\xc1" + len(data).to_bytes(2) + data + b"\0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "is_accepted"),
     [

@@ -17,6 +17,8 @@ from gimmal.wire.messages import Message, Reply, Request
 from tests.harness.cluster.fake_network import DROP, only_towards
 from tests.harness.cluster.queue_world import VALUES, QueueWorld, RunningFlow
 
+pytestmark = pytest.mark.slow
+
 
 class Holder:
     """A client with a lock. With `interrupts`, each call ends like a Ctrl-C after 0.1 s."""

@@ -101,6 +101,7 @@ def test_a_node_knows_the_clients_that_have_ended_before_the_store_was_closed(tm
     os.close(node._descriptor)
 
 
+@pytest.mark.slow
 def test_a_node_knows_the_last_consumers_that_have_ended_in_order(tmp_path: Path) -> None:
     directory = StoreDirectory(tmp_path)
     node = NodeLock(directory)

@@ -101,6 +101,7 @@ def test_the_end_of_the_wait_does_not_end_a_pop_in_progress(world: QueueWorld, d
     assert run(world, db.blpop("k", 0.05)) == ("k", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("locked", [0, 1], ids=["source", "destination"])
 @pytest.mark.parametrize("partitions", [(0, 3), (3, 0)], ids=str)
 def test_a_move_ends_with_its_timeout_while_a_list_stays_locked(
@@ -124,6 +125,7 @@ def test_a_move_ends_with_its_timeout_while_a_list_stays_locked(
     assert [run(world, db.lrange(key, 0, -1)) for key in keys] == [[], ["a"]]
 
 
+@pytest.mark.slow
 def test_a_move_ends_with_its_timeout_if_each_commit_is_too_late(
     world: QueueWorld, db: SimulatedClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -138,6 +140,7 @@ def test_a_move_ends_with_its_timeout_if_each_commit_is_too_late(
     assert run(world, db.lrange(source, 0, -1)) == ["a"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("items", [["a"], ["a", "b", "c"], [LARGE, "b"]], ids=len)
 def test_a_pop_that_is_interrupted_at_any_time_loses_nothing(
     world: QueueWorld, db: SimulatedClient, items: list[str]
@@ -200,6 +203,7 @@ def lose_replies(world: QueueWorld, code: int, seconds: float) -> None:
     world.fate = fate
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_right", [False, True])
 @pytest.mark.parametrize(("item", "code"), [("small", lists.POP), (LARGE, lists.TAKE)], ids=["small", "large"])
 def test_a_pop_that_has_timed_out_puts_its_items_back_when_the_reply_arrives(
@@ -238,6 +242,7 @@ def test_an_interrupted_pop_ends_only_when_its_items_are_back(world: QueueWorld,
     assert run(world, db.lrange("k", 0, -1)) == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_interrupted", [False, True])
 def test_a_compensation_outlasts_an_outage(world: QueueWorld, db: SimulatedClient, is_interrupted: bool) -> None:
     run(world, db.rpush("k", 1))

@@ -60,6 +60,7 @@ def client() -> FakeClient:
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", [4, 4_096])
 def test_all_keys_are_found_counted_and_deleted(client: FakeClient, monkeypatch: pytest.MonkeyPatch, page: int) -> None:
     monkeypatch.setattr(limits, "SCAN_EXAMINED_MAX", page)

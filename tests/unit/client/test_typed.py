@@ -153,6 +153,7 @@ def test_a_decimal_that_would_take_long_to_convert_does_not_fit(text: str) -> No
         PLAIN.typed(dict[str, list[int]]).decode(PLAIN.encode({"counts": [Decimal(text)]}))
 
 
+@pytest.mark.slow
 def test_a_value_with_an_object_cannot_contain_itself() -> None:
     value: list[Any] = [Email("ada")]
     value += [value, value]

@@ -39,6 +39,7 @@ def back(value: Any, values: Values | None = None) -> Any:
     return values.decode(values.encode(value))
 
 
+@pytest.mark.slow
 @given(drawn.VALUES)
 def test_supported_values_are_read_with_the_same_type(value: Any) -> None:
     assert repr(back(value)) == repr(value)

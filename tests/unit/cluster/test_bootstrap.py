@@ -96,6 +96,7 @@ def test_a_single_node_does_not_bootstrap_if_it_expects_three() -> None:
     assert nodes.machines["a"].status_reason() == "waiting for 2 more nodes (--expect 3)"
 
 
+@pytest.mark.slow
 def test_two_of_three_expected_nodes_do_not_bootstrap() -> None:
     nodes = NewNodes("ab", {"a": 3, "b": 3}, seeds="abc")
     nodes.run(600)
@@ -252,6 +253,7 @@ def test_a_lost_release_is_sent_again() -> None:
     assert nodes.ready() == [("a", "abc")]
 
 
+@pytest.mark.slow
 def test_a_lock_by_a_silent_node_ends_when_its_process_has_failed() -> None:
     nodes = NewNodes("abc", {"a": 3})
     nodes.is_lost = lambda sender, to, message: isinstance(message, Locked)

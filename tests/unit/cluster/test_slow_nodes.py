@@ -136,6 +136,7 @@ def test_dropouts_do_not_count_while_all_nodes_are_slow() -> None:
     assert not any(cluster.drop_out("n2") for _ in range(5))
 
 
+@pytest.mark.slow
 def test_the_wait_grows_each_time_also_after_an_election_until_it_is_forgiven() -> None:
     cluster = Cluster()
 
@@ -185,6 +186,7 @@ def test_no_node_stays_excluded_without_messages_of_the_meta_group() -> None:
     assert cluster.known.verdict(cluster.now + 10) is NO_VERDICT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [ALIVE, FENCED])
 @pytest.mark.parametrize("up_s", [1, 3, 11, 21, 41])
 def test_a_node_that_flaps_for_five_minutes_returns_at_most_six_times(up_s: int, status: str) -> None:

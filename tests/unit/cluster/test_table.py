@@ -119,6 +119,7 @@ def spoil(data: st.DataObject, tree: list[Any]) -> None:
         return
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(max_examples=3 * settings().max_examples)
 def test_a_spoiled_table_is_refused_or_consistent(data: st.DataObject) -> None:
@@ -138,6 +139,7 @@ OLDER = replace(
 """RICH, one version earlier."""
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(max_examples=3 * settings().max_examples)
 def test_a_spoiled_difference_is_refused_or_leads_to_a_consistent_table(data: st.DataObject) -> None:
@@ -164,6 +166,7 @@ def check_not_gone_back(before: Table, after: Table) -> None:
         assert new == old or new.version > old.version
 
 
+@pytest.mark.slow
 @given(JUNK)
 def test_random_trees_are_refused(junk: Any) -> None:
     with pytest.raises(RemoteProtocolError, match="malformed cluster table"):

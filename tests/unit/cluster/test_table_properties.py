@@ -14,6 +14,8 @@ from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import TableRows
 from tests.harness.cluster.tables import check_consistent, static_nodes, static_table
 
+pytestmark = pytest.mark.slow
+
 CLUSTER = bytes(range(16))
 NAMES = [f"n{number}" for number in range(6)]
 PARTITIONS = 8

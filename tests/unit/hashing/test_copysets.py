@@ -4,7 +4,6 @@ import pytest
 
 from gimmal.hashing import Assignment, Member, Ring, plan, planning
 from gimmal.hashing.steps import run
-from tests.slow import slow_after
 
 PARTITIONS = 256
 
@@ -27,6 +26,7 @@ def scattered(members: list[Member]) -> Assignment:
     return run(planning(members, PARTITIONS, 3, walks)).nearest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [2, 3, 4, 5])
 @pytest.mark.parametrize("count", [6, 9])
 def test_the_followers_of_a_leader_are_its_next_members_on_the_ring(count: int, replicas: int) -> None:
@@ -39,6 +39,7 @@ def test_equal_zones_leave_each_leader_one_follower_in_each_other_zone() -> None
     assert {len(names) for names in followers(plan(equal(9, "abc"), PARTITIONS, 3)).values()} == {2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "members", [equal(10, "abc"), equal(12, "aaabbc"), [Member(f"n{number}", 1 + number % 3) for number in range(9)]]
 )
@@ -46,6 +47,7 @@ def test_unequal_members_have_at_most_half_the_followers_of_a_plain_ring(members
     assert 2 * plan(members, PARTITIONS, 3).followers_per_leader() <= scattered(members).followers_per_leader()
 
 
+@pytest.mark.slow
 def test_a_cluster_that_grows_one_by_one_keeps_two_followers() -> None:
     assignment = plan(equal(3), PARTITIONS, 3)
     for count in range(4, 10):
@@ -53,7 +55,8 @@ def test_a_cluster_that_grows_one_by_one_keeps_two_followers() -> None:
         assert assignment.followers_per_leader() == 2
 
 
-@pytest.mark.parametrize("count", slow_after(2, [6, 12, 30]))
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [6, 12, 30])
 def test_a_join_or_a_loss_moves_at_most_8_replicas_for_5_that_must_move(count: int) -> None:
     before = plan(equal(count), PARTITIONS, 3)
     losses = [equal(count)[:lost] + equal(count)[lost + 1 :] for lost in range(0, count, 3)]
@@ -63,12 +66,14 @@ def test_a_join_or_a_loss_moves_at_most_8_replicas_for_5_that_must_move(count: i
         assert plans.preferred.followers_per_leader() < 3
 
 
+@pytest.mark.slow
 def test_no_further_replica_moves_to_save_less_than_one_follower() -> None:
     plans = run(planning(equal(31), PARTITIONS, 3, plan(equal(30), PARTITIONS, 3)))
     assert plans.preferred is plans.nearest
     assert 2 < plans.preferred.followers_per_leader() < 3
 
 
+@pytest.mark.slow
 def test_leaders_return_to_their_copysets_if_no_replica_has_to_move() -> None:
     planned = plan(equal(8), PARTITIONS, 3)
     shifted = list(planned.replicas)
@@ -80,6 +85,7 @@ def test_leaders_return_to_their_copysets_if_no_replica_has_to_move() -> None:
     assert plan(equal(8), PARTITIONS, 3, Assignment(tuple(shifted))) == planned
 
 
+@pytest.mark.slow
 def test_copysets_need_room_for_all_new_replicas_beside_the_old_ones() -> None:
     members = equal(6)
     before = scattered(members)

@@ -23,7 +23,6 @@ from hypothesis import strategies as st
 from gimmal.hashing import Assignment, Change, Member, Plans, plan, planning
 from gimmal.hashing.leaders import choose_leaders
 from gimmal.hashing.steps import run
-from tests.slow import slow_after
 
 shapes = st.tuples(st.integers(1, 4), st.sampled_from(["", "a", "b", "c", "d"]))  # weight, zone
 clusters = st.lists(shapes, min_size=1, max_size=10).map(
@@ -253,6 +252,7 @@ def test_plan_from_an_assignment_nobody_planned(replicas: list[list[int]]) -> No
     assert plan(members, 8, 3, after) == after
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.lists(st.integers(0, 4), min_size=1, max_size=3, unique=True), min_size=6, max_size=6),
     st.lists(st.integers(1, 3), min_size=5, max_size=5),
@@ -277,6 +277,7 @@ def test_leaders_over_holders_nobody_planned(numbers: list[list[int]], weight_li
     assert cost(leaders) == min(cost(choice) for choice in product(*holders))
 
 
+@pytest.mark.slow
 def test_planning_yields_within_each_phase() -> None:
     """An event loop plans between other work: one step visits about a thousand arcs, not all of them."""
     members = [Member(f"n{number}", 20) for number in range(10)]
@@ -379,7 +380,8 @@ SIZES = [(scenario, count) for count in (3, 10, 30) for scenario in ZONES + WEIG
 LARGE = ["no zones", "zones and weights"]  # the others only take time
 
 
-@pytest.mark.parametrize(("scenario", "count"), slow_after(4, SIZES + [(scenario, 100) for scenario in LARGE]))
+@pytest.mark.slow
+@pytest.mark.parametrize(("scenario", "count"), SIZES + [(scenario, 100) for scenario in LARGE])
 def test_full_size(scenario: str, count: int) -> None:
     members = [shape_of(scenario, number) for number in range(count)]
     founded = plan(members, 1024, 3)
@@ -433,6 +435,7 @@ def test_a_change_of_weight_moves_leaders_without_moving_data() -> None:
         assert change.leader == "a"
 
 
+@pytest.mark.slow
 def test_a_join_takes_copies_from_followers() -> None:
     members = [Member(f"node-{number}") for number in range(10)]
     before = plan(members, 256, 3)
@@ -441,6 +444,7 @@ def test_a_join_takes_copies_from_followers() -> None:
     assert all(change.leader_before not in change.dropped for change in after.changes_from(before))
 
 
+@pytest.mark.slow
 def test_plan_is_the_same_in_every_process() -> None:
     script = (
         "from gimmal.hashing import Member, plan\n"

@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 
 from gimmal.hashing import VIRTUAL_NODES_PER_WEIGHT, WEIGHT_MAX, Member, Ring
 
+pytestmark = pytest.mark.slow
+
 printable = st.characters(exclude_categories=("C", "Z"))
 
 

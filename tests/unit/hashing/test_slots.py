@@ -49,6 +49,7 @@ def test_hash_tag(key: bytes, hashed: bytes) -> None:
     assert key_slot(key) == crc_hqx(hashed, 0) % SLOTS == redis_key_slot(key)
 
 
+@pytest.mark.slow
 def test_agrees_with_redis_py_on_random_keys() -> None:
     seed = random.SystemRandom().getrandbits(32)
     rng = random.Random(seed)

@@ -18,6 +18,8 @@ from tests.unit.node.pubsub.test_patterns import subscribed, turn
 from tests.unit.store.queues.queue_partition import ADA, BOB, DEFAULT, DONE, QUEUE, STALE, QueuePartition
 from tests.unit.wire.test_items import HOSTILE
 
+pytestmark = pytest.mark.slow
+
 
 def test_2000_guessed_sessions_and_numbers_change_nothing() -> None:
     core, write = new_core(), incr(b"count")
@@ -56,7 +58,6 @@ def test_600_guessed_deliveries_change_nothing() -> None:
     assert {queue.apply(queue_commands.ACK, QUEUE, DEFAULT, ADA[0], delivery) for delivery in held} == {(DONE,)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("unit", [b"*a", b"?", b"*[at]"])
 def test_the_costliest_patterns_are_matched_in_several_turns(unit: bytes, report: Callable[[str], None]) -> None:
     core, size = new_core(), limits.CHANNEL_BYTES_MAX - 4
@@ -76,7 +77,6 @@ def test_the_costliest_patterns_are_matched_in_several_turns(unit: bytes, report
     report(f" longest of {len(turns_s)} turns: {1000 * max(turns_s):.0f} ms of CPU (target: 50 ms)")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["empty lists", "nested"])
 def test_a_value_of_millions_of_items_is_refused(name: str, report: Callable[[str], None]) -> None:
     began_at = time.thread_time()

@@ -70,6 +70,7 @@ def test_flow_tokens_have_many_bits_and_are_never_zero(clients: Clients) -> None
     assert sum(flow_token > 2**44 for flow_token in flow_tokens) > 850
 
 
+@pytest.mark.slow
 def test_the_number_of_unread_replies_is_bounded(clients: Clients) -> None:
     client = clients.seen(PEER, at(0))
     for _ in range(limits.UNREAD_REPLIES_MAX - 1):

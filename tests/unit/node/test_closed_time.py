@@ -9,6 +9,8 @@ from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.data_planes import get, set_
 from tests.harness.cluster.stored_node import StoredNode
 
+pytestmark = pytest.mark.slow
+
 DAY_MS = 86_400_000
 SHARD = b"{reports/0}"
 

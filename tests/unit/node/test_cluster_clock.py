@@ -246,6 +246,7 @@ def test_a_node_that_is_cut_off_with_a_wrong_wall_clock_does_not_run_ahead() -> 
     assert nodes.errors_s() == {0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step_ms", [-TWO_DAYS_MS, -5_000, 5_000, TWO_DAYS_MS])
 def test_the_date_follows_most_wall_clocks_and_the_time_does_not(step_ms: int) -> None:
     nodes = running()

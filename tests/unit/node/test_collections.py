@@ -36,6 +36,7 @@ def examined() -> Iterator[list[int]]:
     gc.enable()
 
 
+@pytest.mark.slow
 def test_a_collection_examines_only_objects_since_the_last_one(examined: list[int]) -> None:
     loop = Loop()
     collect_new_objects(loop)  # type: ignore[arg-type] # only `call_later` is used

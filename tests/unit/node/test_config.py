@@ -428,6 +428,7 @@ VALUES: st.SearchStrategy[Any] = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.sampled_from(list(SETTINGS)), VALUES)
 def test_any_value_is_accepted_or_refused_with_an_error(name: str, value: Any) -> None:
     try:

@@ -129,6 +129,7 @@ def levels_in(network: Network) -> set[int]:
     return {node.status()["feature_level"] for node in network.nodes.values()}
 
 
+@pytest.mark.slow
 def test_a_new_cluster_has_the_highest_level_of_its_nodes() -> None:
     with release(2):
         network = Network("abc")
@@ -136,6 +137,7 @@ def test_a_new_cluster_has_the_highest_level_of_its_nodes() -> None:
         assert {read_journal(node.journal).identity[-1] for node in network.nodes.values()} == {2}  # type: ignore[index]
 
 
+@pytest.mark.slow
 def test_a_new_cluster_of_two_releases_has_the_level_of_the_earlier_one() -> None:
     network = Network("")
     for name, level in (("a", 2), ("b", 1), ("c", 2)):
@@ -145,6 +147,7 @@ def test_a_new_cluster_of_two_releases_has_the_level_of_the_earlier_one() -> Non
     assert levels_in(network) == {1}
 
 
+@pytest.mark.slow
 def test_the_earlier_release_refuses_the_journal_of_each_node_after_the_step() -> None:
     network = upgraded_cluster("abcd")  # one of them is no voter, so its journal has no table
     for node in network.nodes.values():
@@ -157,6 +160,7 @@ def test_the_earlier_release_refuses_the_journal_of_each_node_after_the_step() -
         assert not isinstance(caught.value, JournalCorrupt)
 
 
+@pytest.mark.slow
 def test_a_voter_that_went_back_while_the_level_was_enabled_stops() -> None:
     network = upgraded_cluster("abc")
     network.stop("c")
@@ -168,6 +172,7 @@ def test_a_voter_that_went_back_while_the_level_was_enabled_stops() -> None:
     assert not network.nodes["c"].core.control.incarnation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["d", "new"])
 def test_a_node_of_the_earlier_release_stops_also_at_an_address_that_the_cluster_does_not_know(name: str) -> None:
     network = upgraded_cluster("abcd")
@@ -211,6 +216,7 @@ def last_entry(node: StoredNode) -> int:
     return node.core.data.serving.served[HOME].log.last
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [INCR, (kv.GET, b"k")], ids=["write", "read"])
 def test_a_command_is_refused_until_its_level_is_enabled_and_not_after_a_restart(
     node: StoredNode, command: tuple[Any, ...], monkeypatch: pytest.MonkeyPatch
@@ -253,6 +259,7 @@ def test_a_leader_cannot_propose_a_new_command_before_the_step(
         node.core.data.serving.leadership.propose(HOME, INCR)
 
 
+@pytest.mark.slow
 def test_a_local_store_enables_a_level_at_its_first_use(node: StoredNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(COMMANDS[kv.INCR], "level", 2)
     node.core.data.serving.leadership.closed_store = ClosedStore(lambda client: False)

@@ -52,6 +52,7 @@ def test_restarts_skip_no_further_numbers() -> None:
     assert version < node.ask(SET) < version + 10
 
 
+@pytest.mark.slow
 def test_a_partition_that_has_lost_all_its_data_has_higher_numbers() -> None:
     node = StoredNode()
     before = numbers_of(node)

@@ -17,6 +17,7 @@ def test_a_chore_is_rarer_only_after_an_idle_interval(monkeypatch: pytest.Monkey
     assert [interval.next_s() > 1.0 for _ in range(5)] == [False, True, True, False, False]
 
 
+@pytest.mark.slow
 def test_a_lone_node_wakes_up_for_little_more_than_its_heartbeats() -> None:
     node = lone()
     node.wait(10)

@@ -34,6 +34,7 @@ def test_a_client_has_a_limit_and_an_allowance_when_all_use_too_much() -> None:
     assert not usage._by_peer, "clients that use nothing take no memory"
 
 
+@pytest.mark.slow
 def test_one_client_cannot_use_up_all_waiting_consume_requests() -> None:
     core = new_core()
     execute(core, (queue_commands.DECLARE, b"q", (None,) * len(Settings._fields)))

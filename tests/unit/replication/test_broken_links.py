@@ -124,6 +124,7 @@ def test_with_four_replicas_the_follower_that_reaches_all_others_gets_its_turn()
     assert cluster.rows[number].leader == connected
 
 
+@pytest.mark.slow
 def test_a_leader_keeps_a_partition_if_the_other_replicas_are_too_few() -> None:
     cluster = Cluster()
     number, row = cluster.without_meta_leader()

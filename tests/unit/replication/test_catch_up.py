@@ -56,6 +56,7 @@ def test_a_busy_partition_does_not_cost_the_others_their_logs() -> None:
     assert group["c"].snapshots_taken == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("away_s", "continues"), [(12, True), (60, False)])
 def test_a_snapshot_continues_after_a_short_fence(away_s: float, continues: bool) -> None:
     undisturbed, group = returned(400), returned(400)
@@ -114,6 +115,7 @@ def test_a_malformed_snapshot_blocks_no_other_and_begins_again() -> None:
     assert group["a"].status()["catch_ups_restarted"] == 1
 
 
+@pytest.mark.slow
 def test_a_large_snapshot_does_not_begin_again_while_the_follower_stores_it() -> None:
     group = returned(0)
     for number in range(30):
@@ -127,6 +129,7 @@ def test_a_large_snapshot_does_not_begin_again_while_the_follower_stores_it() ->
     assert group["a"].status()["catch_ups_restarted"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_memory_bytes", [None, 1], ids=["with room", "emptied for the snapshot"])
 def test_a_late_chunk_does_not_harm_a_follower_that_catches_up_from_the_log(max_memory_bytes: int | None) -> None:
     group = ReplicaGroup(*"abc")

@@ -97,6 +97,7 @@ def test_a_follower_keeps_committed_entries_that_its_leader_lacks(
     assert min(manager.next_deadline() for manager in group.replica_manager.values()) == float("inf")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("elections", [2, 3])
 def test_entries_of_a_forgotten_epoch_are_kept_although_their_commit_is_not_known(elections: int) -> None:
     group = gone_back(elections=elections, knows_commit=False)
@@ -115,6 +116,7 @@ def test_a_backup_from_the_directories_has_the_kept_entries(elections: int) -> N
     assert (salvage.sources, salvage.doubts) == ({0: 1}, {0: Doubt.DIVERGED})
 
 
+@pytest.mark.slow
 def test_the_entries_outlast_elections_restarts_and_a_reassignment() -> None:
     group = continued(gone_back(), 20)
     group.start("b")

@@ -6,6 +6,8 @@ from gimmal.replication import snapshot_transfer
 from gimmal.wire.peer_messages import SnapshotChunk
 from tests.harness.replicas.replica_group import Packet, ReplicaGroup, state_of
 
+pytestmark = pytest.mark.slow
+
 LOG_BYTES = 8_000
 
 

@@ -28,7 +28,6 @@ from gimmal.replication.replica import Replica
 from gimmal.replication.snapshot_transfer import IncomingSnapshot
 from gimmal.types import Entry, Incarnation
 from tests.harness.replicas.replica_group import Decision, ReplicaGroup
-from tests.slow import slow_after
 
 NAMES = ("n1", "n2", "n3", "n4")
 STEPS = 600
@@ -213,7 +212,8 @@ def _small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_transfer, "CHUNKS_AHEAD", 2)
 
 
-@pytest.mark.parametrize("seed", slow_after(25, range(150)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(150))
 def test_walk(seed: int) -> None:
     Walk(seed).run()
 

@@ -6,6 +6,7 @@ copy appends of an epoch is what its writer has, without a gap; and any copy may
 
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,6 +14,8 @@ from gimmal.replication.log import Log
 from gimmal.store.numbers import NOOP
 from gimmal.types import Entry
 from gimmal.wire.commands import size_of
+
+pytestmark = pytest.mark.slow
 
 
 @dataclass

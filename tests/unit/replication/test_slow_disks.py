@@ -5,6 +5,8 @@ import pytest
 from tests.harness.replicas.replica_group_with_meta import ReplicaGroupWithMeta
 from tests.harness.replicas.stored_replica_group import StoredReplicaGroup
 
+pytestmark = pytest.mark.slow
+
 STEP_S = 0.05
 
 

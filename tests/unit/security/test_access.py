@@ -197,6 +197,7 @@ def test_only_the_permission_to_all_channels_opens_the_pubsub_address() -> None:
     assert [one for one in grants if granting(f"subscribe = {one}").may_subscribe_to_all] == ["true", '["*"]']
 
 
+@pytest.mark.slow
 def test_all_channels_of_a_pattern_have_its_literal_prefix() -> None:
     names = [bytes(name) for length in range(1, 4) for name in product(b"a\n*?[]\\", repeat=length)]
     matcher = Matcher[bytes]()

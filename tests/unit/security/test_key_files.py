@@ -33,6 +33,7 @@ def test_a_client_file_has_all_that_a_client_needs(directory: Path) -> None:
     assert parse_client_key((directory / "cluster.key").read_text(), "").name == CLUSTER, "operators may use it"
 
 
+@pytest.mark.slow
 def test_a_key_is_never_overwritten(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name in ("cluster", "web"):
         assert main(["auth", "new", name]) == 0
@@ -42,6 +43,7 @@ def test_a_key_is_never_overwritten(directory: Path, capsys: pytest.CaptureFixtu
         assert [file.read_text() for file in sorted(directory.iterdir())] == before
 
 
+@pytest.mark.slow
 def test_check_names_the_pattern_that_decides(capsys: pytest.CaptureFixture[str]) -> None:
     main(["auth", "new", "cluster"])
     main(["auth", "new", "web", "--read", "page:*", "--subscribe", "news.*"])
@@ -105,6 +107,7 @@ def test_a_key_shows_no_secret() -> None:
     assert repr(key.pairs[0].secret)[2:10] not in repr((key, key.as_client()))
 
 
+@pytest.mark.slow
 def test_a_client_finds_its_key(directory: Path) -> None:
     main(["auth", "new", "cluster"])
     for name in ("web", "url", "file", "content"):
@@ -131,6 +134,7 @@ def test_a_client_finds_its_key(directory: Path) -> None:
         assert SECRET not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_the_key_of_the_cluster_is_replaced_in_three_steps(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = directory / "cluster.key"
     main(["auth", "new", "cluster"])

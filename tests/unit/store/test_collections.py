@@ -26,7 +26,6 @@ from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.commands import COMMANDS, is_request
-from tests.slow import slow_after
 
 INF = math.inf
 
@@ -233,8 +232,9 @@ def outcome_of(function: Callable[..., Any], *arguments: Any, **options: Any) ->
         return type(error)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small")
-@pytest.mark.parametrize("seed", slow_after(1, range(40)))
+@pytest.mark.parametrize("seed", range(40))
 def test_random_calls_give_the_results_of_a_model(db: Direct, seed: int) -> None:
     """A snapshot that was begun before has the state of that time, with its digest and its memory."""
     rng, model, engine = Random(seed), Model(), db.engine

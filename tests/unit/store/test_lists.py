@@ -21,7 +21,6 @@ from gimmal.store.transactions.commands import ID_BYTES, commit_command
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Refusal
-from tests.slow import slow_after
 from tests.unit.store.list_model import ListModel, list_calls
 from tests.unit.store.test_collections import Direct, from_reader, outcome_of
 
@@ -42,8 +41,9 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REMOVAL_WORK_MAX", 4)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small")
-@pytest.mark.parametrize("seed", slow_after(1, range(10)))
+@pytest.mark.parametrize("seed", range(10))
 def test_random_calls_give_the_results_of_a_model(db: Direct, seed: int) -> None:
     """A snapshot that was begun before has the state of that time, with its digest and its memory."""
     rng, model, items, engine = Random(seed), ListModel(), list[Any](), db.engine
@@ -100,6 +100,7 @@ def after_zigzag(last: int) -> list[int]:
     return [*range(1, last + 1, 2), *range(0, last + 1, 2)[::-1]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(1, 0), (1, 600), (600, 0), (600, 600)])
 def test_insertions_that_zigzag_keep_short_positions(db: Direct, before: int, after: int) -> None:
     db.rpush("k", *["before"] * before)

@@ -116,6 +116,7 @@ def test_a_partition_that_has_lost_its_data_accepts_no_earlier_read_version() ->
     assert not Tracked().passes((EXACT_CHECK, b"k", 0, limits.INTEGER_MAX))
 
 
+@pytest.mark.slow
 def test_few_checks_fail_without_need_while_other_keys_expire() -> None:
     """100 keys expire in each second, and each check is held for 100 ms. Half of the checked keys exist."""
     partition, rng, checks, failures = Tracked(), Random(0), list[Command](), 0

@@ -25,6 +25,8 @@ from gimmal.wire import limits
 from gimmal.wire.codec import integer_of
 from gimmal.wire.messages import Refusal
 
+pytestmark = pytest.mark.slow
+
 SESSIONS_MAX, REPLIES_MAX, REPLY_BYTES_MAX = 4, 5, 80  # two of the texts fill a reply cache
 TEXT = b"\xa4text"
 NOT_EXECUTED = frozenset([Refusal.SESSION_EXPIRED, Refusal.TOO_OLD, Refusal.OVERLOADED])

@@ -19,6 +19,8 @@ from gimmal.wire.codec import pack_tree, unpack_tree
 from tests.harness.commands import scan_command, set_many_command
 from tests.snapshots import engine_of
 
+pytestmark = pytest.mark.slow
+
 KEYS = st.sampled_from([b"a", b"b", b"c", b"aa", b"\x00", b"\xff" * 30])
 VALUES = st.sampled_from([b"\x01", b"\xa4text", b"\xc4\x50" + bytes(80)])
 TTLS_MS = st.sampled_from([0, 0, 1, 3, 20])

@@ -22,6 +22,8 @@ from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal
 from tests.harness.commands import count_command, scan_command, set_many_command
 
+pytestmark = pytest.mark.slow
+
 PAGE = 3  # keys of a scan's page here: a few keys make many pages
 INT64 = (-(2**63), 2**63 - 1)
 

@@ -218,6 +218,7 @@ def test_a_snapshot_has_locks_and_decisions_and_a_backup_has_neither(partition: 
     assert before.keys.footprint == Footprint()
 
 
+@pytest.mark.slow
 def test_steps_are_limited_by_their_size() -> None:
     def accepts(*steps: Command) -> bool:
         return is_request(commit_command(ID, steps))

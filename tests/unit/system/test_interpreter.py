@@ -28,6 +28,7 @@ def test_installed_packages_do_not_precede_the_standard_library(
     assert environment["PYTHONPATH"].split(os.pathsep) == ([*others, root] if is_installed else [root, *others])
 
 
+@pytest.mark.slow
 def test_a_module_is_found_on_the_path_of_the_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "only_here.py").write_text("import secrets; print(secrets.token_hex(0) + 'found')")
     (tmp_path / "secrets.py").write_text("raise SystemExit('the standard library was replaced')")

@@ -40,6 +40,7 @@ def new_table() -> tuple[Memory, RecordWriter, RecordReader]:
     return memory, RecordWriter(memory, hits), RecordReader(memory, hits)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_a_reader_finds_the_present_record_or_none(is_damaged: bool) -> None:
     (memory, writer, reader), rng, present = new_table(), Random(1), dict[bytes, bytes]()

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from gimmal.wire.peer_messages import AppendEntries, MetaReply
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.host import Host
@@ -9,6 +11,8 @@ from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.node_subject import start_node
 from tests.sim.cluster.plan import Machine, Plan
 from tests.sim.cluster.simulation import Simulation
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_node_keeps_its_replicas_if_it_is_registered_before_it_has_the_table() -> None:

@@ -14,6 +14,8 @@ from tests.sim.cluster.simulation import Simulation
 from tests.sim.cluster.timing.time_checks import NOT_EARLY
 from tests.sim.violation import Violation
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_stopped_clock_does_not_excuse_keys_that_were_written_at_other_times() -> None:
     """The keys expire early because the monotonic clocks jump forward, a limit that docs/explanation/time.md names."""

@@ -126,6 +126,7 @@ def source() -> FakeClient:
     return client
 
 
+@pytest.mark.slow
 def test_the_progress_of_a_small_restore_follows_what_is_loaded(source: FakeClient) -> None:
     backup, other, shares = Backup(backup_of(source)), client_of(64), [0.0]
 
@@ -139,6 +140,7 @@ def test_the_progress_of_a_small_restore_follows_what_is_loaded(source: FakeClie
     assert shares[-1] < 0.05
 
 
+@pytest.mark.slow
 def test_payloads_of_all_sizes_are_restored(source: FakeClient) -> None:
     payloads = [bytes([size % 251]) * size for size in (1, 63, 64, 65, 200_000, 70, 300_000)]
     numbers = one(source, SHARD, queue_commands.PRODUCE, (0, 0, 0), tuple((item, b"", b"") for item in payloads))
@@ -183,6 +185,7 @@ def test_a_later_restore_does_not_repeat_the_versions_after_an_earlier_one(monke
 # -- reading ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("partitions", [1, 4, 256])
 def test_a_backup_is_loaded_into_clusters_with_other_partitions(source: FakeClient, partitions: int) -> None:
     other = client_of(partitions)
@@ -194,6 +197,7 @@ def test_a_backup_is_loaded_into_clusters_with_other_partitions(source: FakeClie
     assert one(other, SHARD, queue_commands.QUEUE_STATS, b"default")[0] == 50
 
 
+@pytest.mark.slow
 def test_later_versions_are_higher_than_all_before_also_of_deleted_keys(source: FakeClient) -> None:
     """Locks use them as fencing tokens, which other systems have seen."""
     for number in range(64):
@@ -205,6 +209,7 @@ def test_later_versions_are_higher_than_all_before_also_of_deleted_keys(source: 
         assert run(other, other.world.commands.claim(f"lock{number}", "Ada", 10.0)) > token
 
 
+@pytest.mark.slow
 def test_later_versions_are_higher_than_those_of_writes_after_the_backup(source: FakeClient) -> None:
     other = client_of(4)
     load(other, backup_of(source))
@@ -217,6 +222,7 @@ def test_later_versions_are_higher_than_those_of_writes_after_the_backup(source:
     assert now[1] > then[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("items", [1, 7])
 def test_a_state_that_is_not_kept_any_more_is_read_again(
     source: FakeClient, monkeypatch: pytest.MonkeyPatch, items: int
@@ -252,6 +258,7 @@ def test_an_error_names_the_partition(source: FakeClient) -> None:
 # -- loading ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_backup_is_not_loaded_into_a_cluster_with_data(source: FakeClient) -> None:
     data = backup_of(source)
     with pytest.raises(CommandError, match="not empty, it has 301 keys"):
@@ -263,6 +270,7 @@ def test_a_backup_is_not_loaded_into_a_cluster_with_data(source: FakeClient) -> 
     assert run(other, other.world.commands.get("key7", None, "linearizable")) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("calls", range(4, 12))
 def test_an_interrupted_restore_is_begun_again(source: FakeClient, calls: int) -> None:
     data = backup_of(source)
@@ -276,6 +284,7 @@ def test_an_interrupted_restore_is_begun_again(source: FakeClient, calls: int) -
     assert one(other, SHARD, queue_commands.QUEUE_STATS, b"default")[0] == 50
 
 
+@pytest.mark.slow
 def test_keys_that_were_written_during_a_restore_are_kept(source: FakeClient) -> None:
     other = client_of(4)
     plan = restoring(other, backup_of(source))
@@ -289,6 +298,7 @@ def test_keys_that_were_written_during_a_restore_are_kept(source: FakeClient) ->
     assert run(other, other.world.commands.get("key7", None, "linearizable")) == "new"
 
 
+@pytest.mark.slow
 def test_a_queue_that_was_created_during_a_restore_is_an_error(source: FakeClient) -> None:
     other = client_of(4)
     plan = restoring(other, backup_of(source))
@@ -301,6 +311,7 @@ def test_a_queue_that_was_created_during_a_restore_is_an_error(source: FakeClien
         plan.send(run(other, call))
 
 
+@pytest.mark.slow
 def test_keys_that_have_expired_since_the_backup_are_reported(source: FakeClient) -> None:
     data, other = backup_of(source), client_of(4)
     other.world.run(61.0)
@@ -315,6 +326,7 @@ def test_the_times_of_cache_move_like_those_of_kept_keys(command: Command) -> No
 # -- checks before a restore --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_need_of_each_node_is_what_it_has_after_the_restore(source: FakeClient) -> None:
     data, other = backup_of(source), client_of(4)
     needs = needs_by_node(inspect(Backup(data), 0).footprints, other.world.table)
@@ -337,6 +349,7 @@ def test_a_backup_must_fit_each_limit_of_each_node(field: str, enough: int, erro
         check_room(needs, {"n1": unlimited, "n2": unlimited | {field: enough - 1}})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("room", "loaded"), [(302, Loaded(302, 50)), (301, Loaded(300, 50, skipped_keys=2))])
 def test_a_backup_that_fits_only_without_its_cache_is_restored_without_it(
     source: FakeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: int, loaded: Loaded
@@ -353,6 +366,7 @@ def test_a_backup_that_fits_only_without_its_cache_is_restored_without_it(
     assert sum(one(other, key, IS_CACHE) for key in (b"brief", b"recent", b"key7")) == loaded.keys - 300
 
 
+@pytest.mark.slow
 def test_a_restore_loads_nothing_until_the_deleted_data_is_freed(
     source: FakeClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

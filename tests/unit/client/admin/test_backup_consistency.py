@@ -23,6 +23,8 @@ from tests.harness.cluster.queue_world import QueueWorld, RunningFlow
 from tests.harness.cluster.replicated_network import three_replicas
 from tests.harness.cluster.transactions import Steps, delaying, is_settled, keys_in
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 8
 PAUSE_S = PAUSE_MS_MAX / 1000
 

@@ -1,5 +1,6 @@
 """Keys and queues that are loaded from a backup are as they were, and later numbers are higher than all in it."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -16,6 +17,8 @@ from gimmal.wire import commands
 from gimmal.wire.codec import pack_tree, unpack_tree
 from tests.snapshots import engine_of
 from tests.unit.store.test_snapshot_properties import LOGS, QUEUE_LOGS, WHO, stamped, trees_of
+
+pytestmark = pytest.mark.slow
 
 
 def read_back(engine: Engine, bytes_max: int) -> tuple[Frozen, Queues]:

@@ -27,6 +27,8 @@ from tests.harness.cluster.fake_network import CLUSTER, World, three_nodes
 from tests.harness.cluster.replicated_network import Trio, three_replicas
 from tests.unit.client.admin.test_backup import MARK, READER, SETTINGS, SHARD, deliveries_of, one, run, run_flow
 
+pytestmark = pytest.mark.slow
+
 LEVELS = range(version.FIRST_LEVEL, version.FEATURE_LEVEL + 1)
 
 

@@ -11,6 +11,8 @@ from gimmal.wire.messages import Message, Refusal, Reply, Request
 from tests.harness.cluster.fake_network import DROP, FakeClient, Outcome
 from tests.harness.cluster.replicated_network import Trio
 
+pytestmark = pytest.mark.slow
+
 KEY, OTHER_KEY = "{t}key", "{t}other"
 """Both are in one partition, and so in one write session."""
 

@@ -35,6 +35,7 @@ def moves(world: World, keys: list[str]) -> dict[int, str | None]:
 # -- routes and batches -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_table_is_fetched_once_and_operations_go_to_their_leaders(world: World) -> None:
     client = world.join()
     world.run(1.0)
@@ -48,6 +49,7 @@ def test_the_table_is_fetched_once_and_operations_go_to_their_leaders(world: Wor
     assert {address for address, _ in client.requests} == set(SEEDS)
 
 
+@pytest.mark.slow
 def test_operations_of_one_turn_are_one_request_per_node_in_their_order(world: World) -> None:
     client = world.connect()
     keys = [f"key{i}" for i in range(1_000)]
@@ -81,6 +83,7 @@ def test_a_request_has_the_latest_deadline_of_its_operations(world: World) -> No
     assert [request.milliseconds_left for request in client.sent(Request)] == [30_000, 1_000]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_replies_may_be_split_and_in_any_order(seed: int) -> None:
     rng = random.Random(seed)
@@ -124,6 +127,7 @@ def test_clients_do_not_get_replies_to_other_clients(world: World) -> None:
 # -- a newer table ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_moved_operations_are_sent_again_after_one_table_refresh(world: World) -> None:
     client = world.connect()
     keys = [f"key{i}" for i in range(1_000)]
@@ -148,6 +152,7 @@ def test_a_refusal_causes_a_table_refresh(world: World) -> None:
     assert len(client.sent(FetchTable)) == 1
 
 
+@pytest.mark.slow
 def test_a_call_on_many_moved_partitions_is_sent_again(world: World) -> None:
     client = world.connect()
     mapping = {f"key{i}": i for i in range(1_000)}
@@ -159,6 +164,7 @@ def test_a_call_on_many_moved_partitions_is_sent_again(world: World) -> None:
     assert len(client.sent(FetchTable)) == 1
 
 
+@pytest.mark.slow
 def test_a_node_with_an_older_table_gets_the_operation_again_until_it_has_the_new_one(world: World) -> None:
     client = world.connect()
     key = world.keys_of("h1:1", 1)[0]
@@ -312,6 +318,7 @@ def test_a_read_in_flight_is_sent_again_until_it_has_a_reply(world: World) -> No
     assert client.core.counters["resent_reads"] == resent + 1
 
 
+@pytest.mark.slow
 def test_a_read_with_a_long_timeout_outlasts_lost_replies_with_growing_pauses(world: World) -> None:
     client = world.connect()
     world.fate = only_towards(Reply, DROP)
@@ -349,6 +356,7 @@ def test_a_late_reply_is_ignored(world: World) -> None:
     assert not client.core.has_in_flight()
 
 
+@pytest.mark.slow
 def test_each_operation_ends_at_its_own_deadline(world: World) -> None:
     client = world.connect()
     world.fate = only_towards(Reply, DROP)
@@ -362,6 +370,7 @@ def test_each_operation_ends_at_its_own_deadline(world: World) -> None:
         assert outcome.ended_at == [pytest.approx(outcome.started_at + timeout)]
 
 
+@pytest.mark.slow
 def test_a_blocked_message_is_queued_again_exactly_once(world: World) -> None:
     client = world.writer()
     keys = world.keys_of("h2:1", 100)
@@ -412,6 +421,7 @@ def test_operations_on_a_partition_without_a_leader_wait_for_one(world: World) -
 # -- many keys ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_call_on_many_keys_reports_the_part_that_failed(world: World) -> None:
     client = world.connect(SEEDS)
     mapping = {f"key{i}": i for i in range(100)}

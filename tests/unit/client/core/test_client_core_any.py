@@ -11,6 +11,8 @@ from gimmal.wire.messages import Message, Refusal, Reply, Request
 from tests.harness.cluster.fake_network import CLUSTER, DROP
 from tests.harness.cluster.replicated_network import Trio, client_with_counters
 
+pytestmark = pytest.mark.slow
+
 SEEDS = ["h1:1", "h2:1", "h3:1"]
 
 

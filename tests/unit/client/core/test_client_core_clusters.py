@@ -14,6 +14,8 @@ from tests.harness.cluster.fake_network import CLUSTER, DROP, PARTITIONS, World,
 from tests.harness.cluster.tables import StaticNode, static_table
 from tests.harness.commands import consume_command
 
+pytestmark = pytest.mark.slow
+
 OTHER = CLUSTER[::-1]
 
 

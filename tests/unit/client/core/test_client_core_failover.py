@@ -14,7 +14,6 @@ from gimmal.types import Incarnation
 from gimmal.wire.messages import FetchTable, Message, Refusal, Reply, Request, TableRows
 from tests.harness.cluster.fake_network import CLUSTER, DROP, FakeClient, Outcome, only_towards
 from tests.harness.cluster.replicated_network import Trio, client_with_counters
-from tests.slow import slow_after
 
 SEEDS = ["h1:1", "h2:1", "h3:1"]
 
@@ -40,6 +39,7 @@ def refuse(trio: Trio, client: FakeClient, outcome: Outcome, refusal: Refusal, a
 # -- sessions -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_all_write_sessions_are_opened_once_in_one_round_trip(trio: Trio) -> None:
     client = trio.connect()
     keys = [f"key{i}" for i in range(200)]
@@ -213,6 +213,7 @@ def test_writes_in_flight_are_not_retried_in_the_next_session(trio: Trio) -> Non
     assert trio.value("key") == 3
 
 
+@pytest.mark.slow
 def test_a_late_refusal_for_an_old_session_does_not_end_the_new_one(trio: Trio) -> None:
     client = client_with_counters(trio, "key")
     trio.close_sessions("key")
@@ -232,6 +233,7 @@ def test_a_late_refusal_for_an_old_session_does_not_end_the_new_one(trio: Trio) 
 # -- numbers and low watermarks -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_at_most_256_writes_of_a_partition_are_in_flight(trio: Trio) -> None:
     client = client_with_counters(trio, "key")
     trio.fate = only_towards(Reply, DROP)
@@ -246,6 +248,7 @@ def test_at_most_256_writes_of_a_partition_are_in_flight(trio: Trio) -> None:
     assert client.core.counters["overloaded"] == 0
 
 
+@pytest.mark.slow
 def test_a_write_that_stayed_in_the_queue_fails_as_not_sent(trio: Trio) -> None:
     client = client_with_counters(trio, "key")
     trio.fate = only_towards(Reply, DROP)
@@ -256,7 +259,8 @@ def test_a_write_that_stayed_in_the_queue_fails_as_not_sent(trio: Trio) -> None:
     assert "to 256 earlier writes, so it was not sent" in str(errors[-1])
 
 
-@pytest.mark.parametrize("seed", slow_after(2, range(10)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(10))
 def test_the_low_watermark_rises_and_stays_below_pending_numbers(seed: int) -> None:
     trio = Trio(seed)
     client = trio.connect()
@@ -362,6 +366,7 @@ def test_a_write_that_a_replaced_leader_could_not_commit_goes_to_the_next(trio: 
     assert client.core.counters["redirects"] == 1
 
 
+@pytest.mark.slow
 def test_a_write_survives_the_failure_of_its_leader(trio: Trio) -> None:
     keys = [f"key{i}" for i in range(100)]
     client = client_with_counters(trio, *keys)
@@ -376,6 +381,7 @@ def test_a_write_survives_the_failure_of_its_leader(trio: Trio) -> None:
     assert {trio.value(key) for key in keys} == {3}
 
 
+@pytest.mark.slow
 def test_a_write_without_replies_is_applied_once(trio: Trio) -> None:
     client = client_with_counters(trio, "key")
     trio.fate = only_towards(Reply, DROP)
@@ -407,6 +413,7 @@ def test_a_write_outlasts_ever_new_leaders(trio: Trio) -> None:
 # -- refusals -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_write", [True, False])
 def test_not_enough_replicas_is_retried_until_the_deadline(*, is_write: bool, trio: Trio) -> None:
     client = client_with_counters(trio, "key")
@@ -432,6 +439,7 @@ def change_in_sync(trio: Trio, client: FakeClient, in_sync: tuple[Incarnation, .
     client.core.receive("h1:1", TableRows(CLUSTER, 1, 0, version, trio.table.to_wire()), trio.now)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_flight", [False, True])
 @pytest.mark.parametrize("has_new_leader", [False, True])
 def test_a_leader_that_learns_of_a_change_after_the_client_gets_an_early_attempt(
@@ -490,6 +498,7 @@ def test_not_enough_replicas_does_not_end_a_write_of_unknown_outcome(trio: Trio)
     assert outcome.ended_at == [pytest.approx(outcome.started_at + 5.0)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("refusal", "alone", "uncertain"),
     [

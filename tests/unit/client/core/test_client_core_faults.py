@@ -34,7 +34,6 @@ from gimmal.wire.messages import (
 )
 from tests.harness.cluster.fake_network import CLUSTER, DROP, Outcome, World, only_towards, three_nodes
 from tests.harness.cluster.tables import with_node
-from tests.slow import slow_after
 
 SEEDS = ["h1:1", "h2:1", "h3:1"]
 
@@ -186,6 +185,7 @@ def test_a_long_timeout_does_not_delay_a_call_after_an_outage(refusal: Refusal, 
         assert [outcome.result() for outcome in outcomes] == [1, None], f"seed {seed}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("refusal", "error_type", "attempts_max"),
     [
@@ -251,6 +251,7 @@ def test_a_short_overload_after_a_long_outage_causes_a_short_pause(world: World)
     assert outcome.result() == 1
 
 
+@pytest.mark.slow
 def test_a_read_is_sent_again_after_a_second_however_long_it_was_refused(world: World) -> None:
     client = world.connect()
     world.refuse = lambda number: Refusal.NOT_ENOUGH_REPLICAS
@@ -263,6 +264,7 @@ def test_a_read_is_sent_again_after_a_second_however_long_it_was_refused(world: 
     assert outcome.result() is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refusal", [Refusal.OVERLOADED, Refusal.LOCKED, Refusal.NOT_ENOUGH_REPLICAS, None])
 @pytest.mark.parametrize(("outage_s", "timeout"), [(4.0, 5.0), (58.0, 60.0)])
 def test_writes_are_applied_once_if_an_outage_ends_shortly_before_their_timeout(
@@ -342,6 +344,7 @@ def test_a_duplicate_refusal_causes_no_second_retry(world: World) -> None:
     assert outcome.result() == 1  # the first attempt was applied; the test has forged its refusals
 
 
+@pytest.mark.slow
 def test_refusals_are_raised_as_their_exceptions(world: World) -> None:
     client = world.writer()
     first = client.call(Commands.set, "text", "abc")
@@ -401,7 +404,8 @@ def hostile_messages(rng: random.Random, world: World) -> Message:
     )
 
 
-@pytest.mark.parametrize("seed", slow_after(5, range(100)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(100))
 def test_malformed_messages_do_not_affect_calls(seed: int) -> None:
     rng = random.Random(seed)
     world = World(seed)
@@ -429,6 +433,7 @@ def test_a_table_of_another_cluster_is_ignored(world: World) -> None:
     assert client.core.table == world.table
 
 
+@pytest.mark.slow
 def test_an_interrupted_start_does_not_mix_up_replies(world: World) -> None:
     class Interrupt(Exception):
         pass

@@ -7,6 +7,8 @@ from gimmal.errors import NoRoute, OperationTimeout
 from gimmal.store import keys as kv
 from tests.harness.cluster.fake_network import DROP, FakeClient, Outcome, World
 
+pytestmark = pytest.mark.slow
+
 NODES = {"h1:1", "h2:1", "h3:1"}
 
 

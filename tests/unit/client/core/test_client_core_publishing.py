@@ -13,6 +13,8 @@ from gimmal.wire.messages import Message, Refusal, Reply, Request
 from tests.harness.cluster.fake_network import CLUSTER, DROP, FakeClient, Outcome, only_towards
 from tests.harness.cluster.replicated_network import Trio
 
+pytestmark = pytest.mark.slow
+
 CHANNEL = "key"
 
 

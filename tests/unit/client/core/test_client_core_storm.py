@@ -13,7 +13,6 @@ from gimmal.errors import GimmalError, OperationTimeout, Unavailable
 from gimmal.wire.messages import Message, Refusal, Request
 from tests.harness.cluster.fake_network import DROP, Outcome
 from tests.harness.cluster.replicated_network import Trio
-from tests.slow import slow_after
 
 SEEDS = ["h1:1", "h2:1", "h3:1"]
 
@@ -85,8 +84,9 @@ class Storm:
         self.trio.run(12.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("doubles", [False, True])
-@pytest.mark.parametrize("seed", slow_after(1, range(40)))
+@pytest.mark.parametrize("seed", range(40))
 def test_acknowledged_increments_are_applied_exactly_once(seed: int, *, doubles: bool) -> None:
     storm = Storm(seed, doubles=doubles)
     for _ in range(60):

@@ -105,6 +105,7 @@ def test_links_to_a_removed_node_are_closed(world: World) -> None:
     assert [node.name for node in cluster_info(client.core).nodes] == ["n1", "n2"]
 
 
+@pytest.mark.slow
 def test_the_table_is_fetched_from_the_node_that_announced_it(world: World) -> None:
     for seed in range(10):
         world = World(seed)

@@ -14,6 +14,8 @@ from tests.harness.cluster.fake_network import FakeClient, only_towards
 from tests.harness.cluster.replicated_network import Trio, three_replicas
 from tests.harness.commands import set_many_command
 
+pytestmark = pytest.mark.slow
+
 
 def close(client: FakeClient) -> None:
     client.core.end_sessions()

@@ -14,6 +14,8 @@ from gimmal.wire.commands import Spec, keys_of
 from tests.examples import KEYS, command_of, name_of, specs
 from tests.harness.cluster.queue_world import QueueWorld
 
+pytestmark = pytest.mark.slow
+
 
 class Reader:
     """The core of a client. Its calls are in progress until `finish`."""

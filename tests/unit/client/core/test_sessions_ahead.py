@@ -13,6 +13,8 @@ from tests.harness.cluster.replicated_network import Trio
 from tests.harness.cluster.transactions import keys_in
 from tests.unit.client.core.test_ending_sessions import close, session_counts
 
+pytestmark = pytest.mark.slow
+
 KEYS = keys_in(World(), *range(PARTITIONS))
 FEW, NEXT, OTHERS = KEYS[:SESSIONS_AHEAD], KEYS[SESSIONS_AHEAD], KEYS[SESSIONS_AHEAD + 1 :]
 
@@ -55,7 +57,6 @@ def test_a_client_that_cannot_end_sessions_opens_none_ahead() -> None:
     assert len(client.operations(OPEN_SESSION)) == 1
 
 
-@pytest.mark.slow
 def test_most_of_very_many_partitions_get_no_session() -> None:
     client = World(table=three_nodes(1_024)).connect()
     increment_in_turn(client, [f"key{number}" for number in range(100)])

@@ -2,12 +2,16 @@
 
 from dataclasses import replace
 
+import pytest
+
 from gimmal.client.core.workers import as_worker, is_worker
 from gimmal.store.queues.commands import CREATE_GROUP
 from gimmal.store.queues.declaring import CHOOSE
 from gimmal.wire.messages import Request, WorkerRequest
 from tests.harness.cluster.fake_network import World, three_nodes
 from tests.harness.cluster.queue_world import QueueWorld
+
+pytestmark = pytest.mark.slow
 
 
 def requests_for_mixed_calls(level: int) -> list[tuple[type, int]]:

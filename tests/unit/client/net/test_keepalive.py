@@ -161,6 +161,7 @@ def test_a_garbage_collected_client_sends_no_keepalive() -> None:
     assert ends(thread)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stopped", [False, True])
 def test_the_orderly_end_of_a_consumer_is_reported_once(*, is_stopped: bool) -> None:
     keepalive, session = Keepalive(), FakeSession([])

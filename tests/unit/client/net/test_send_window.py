@@ -74,6 +74,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     one.transport.close()
 
 
+@pytest.mark.slow
 def test_requests_wait_until_the_node_has_read_earlier_ones(node: Node) -> None:
     node.start(12)
     node.read(4)
@@ -101,6 +102,7 @@ def test_frames_and_marks_that_were_lost_do_not_block_the_window(node: Node) -> 
     assert node.numbers == [6, 7]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", ["timeout", "no connection"])
 def test_a_waiting_frame_is_not_sent_much_later(node: Node, reason: str) -> None:
     node.start(6)

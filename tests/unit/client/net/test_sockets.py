@@ -81,6 +81,7 @@ def test_a_replaced_socket_has_another_descriptor(stack: ExitStack) -> None:
     assert sockets.by_address[address].getsockopt(zmq.FD) != before
 
 
+@pytest.mark.slow
 def test_a_dropped_socket_does_not_block_the_last_close_if_warnings_are_errors() -> None:
     program = """
 import zmq

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -9,6 +10,8 @@ from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.node.pubsub.broadcaster import REPEAT_MAX_S, Stream
 from gimmal.wire import limits, topics
 from tests.harness.cluster.channel_wire import Wire, partition_of, table_of
+
+pytestmark = pytest.mark.slow
 
 PUBLISH, LOSE, FIND, BREAK, MEND = "publish", "lose", "find", "break", "mend"
 REPLACE, OVERTAKE, TRANSFER, CONTINUE = "replace", "overtake", "transfer", "continue"

@@ -75,6 +75,7 @@ def test_messages_of_the_new_leader_do_not_wait_for_lost_ones(wire: Wire, kind: 
     assert events_of(inbox) == [Gap(name.decode(), 1), b"2"]
 
 
+@pytest.mark.slow
 def test_the_number_of_waiting_messages_is_limited(wire: Wire) -> None:
     _, inbox = wire.listen(NEWS)
     wire.node("a").publish(NEWS, b"1")

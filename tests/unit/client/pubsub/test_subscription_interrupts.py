@@ -71,6 +71,7 @@ def test_an_interrupted_wait_does_not_block_arriving_messages() -> None:
     assert step > 10
 
 
+@pytest.mark.slow
 def test_an_interrupted_subscribe_does_not_block_other_threads() -> None:
     exchange: Any = StaticNetworkClient(UNUSED_ADDRESS)
     receiver = ReceiverThread(exchange)

@@ -9,7 +9,6 @@ from gimmal.client.queues.consume import consume_any
 from gimmal.errors import InvalidArgument
 from tests.harness.cluster.queue_world import VALUES, Handle, Interrupt, QueueClient, QueueWorld, RunningFlow, payloads
 from tests.harness.counts import Counts
-from tests.slow import slow_after
 
 
 @pytest.fixture
@@ -27,6 +26,7 @@ def consume(*queues: Handle, timeout: float = 0.0) -> RunningFlow:
     return queues[0].begin(plan, extra_s=timeout)
 
 
+@pytest.mark.slow
 def test_earlier_queues_come_first(client: QueueClient) -> None:
     urgent, normal = client.queue("urgent", shards=2), client.queue("normal")
     normal.now(normal.produce_many([1, 2]))
@@ -38,6 +38,7 @@ def test_earlier_queues_come_first(client: QueueClient) -> None:
     assert urgent.now(consume(urgent, normal)) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 3])
 def test_a_message_for_any_queue_ends_the_wait(world: QueueWorld, client: QueueClient, shards: int) -> None:
     queues = [client.queue(name, shards=shards) for name in "abc"]
@@ -53,6 +54,7 @@ def test_a_message_for_any_queue_ends_the_wait(world: QueueWorld, client: QueueC
         assert message.attempts == 1, "the waiting request was cancelled"
 
 
+@pytest.mark.slow
 def test_messages_that_a_second_queue_delivers_are_requeued(world: QueueWorld, client: QueueClient) -> None:
     first, second = client.queue("a"), client.queue("b")
     running = consume(first, second, timeout=30.0)
@@ -68,6 +70,7 @@ def test_messages_that_a_second_queue_delivers_are_requeued(world: QueueWorld, c
     assert (again.attempts, again.retry_count) == (1, 0)
 
 
+@pytest.mark.slow
 def test_an_interrupted_consume_requeues_its_messages(world: QueueWorld, client: QueueClient) -> None:
     queues = [client.queue("a"), client.queue("b")]
     running = consume(*queues, timeout=30.0)
@@ -78,7 +81,8 @@ def test_an_interrupted_consume_requeues_its_messages(world: QueueWorld, client:
         assert queue.counts() == Counts(pending=1)
 
 
-@pytest.mark.parametrize("seed", slow_after(2, range(5)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(5))
 def test_every_message_is_delivered_once(world: QueueWorld, client: QueueClient, seed: int) -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)

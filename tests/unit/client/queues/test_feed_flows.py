@@ -13,6 +13,8 @@ from tests.harness.cluster.queue_world import VALUES, Handle, QueueWorld, Runnin
 from tests.harness.cluster.transactions import Steps
 from tests.harness.counts import Counts
 
+pytestmark = pytest.mark.slow
+
 STEP_S = 0.001
 
 
@@ -135,7 +137,6 @@ def test_each_settlement_is_sent_and_none_for_a_message_that_its_handler_has_set
     assert queue.counts() == Counts(in_progress=1, completed=150, dead_letter=149)
 
 
-@pytest.mark.slow
 def test_a_shard_that_stays_unreachable_holds_up_the_other_shards_only_once() -> None:
     queue = queue_with(400, shards=4)
     client, driver = queue.client, Driver(queue, prefetch=0)

@@ -11,6 +11,8 @@ from tests.harness.cluster.fake_network import three_nodes
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueWorld
 from tests.harness.cluster.transactions import Steps, keys_in
 
+pytestmark = pytest.mark.slow
+
 
 def produce(steps: Steps, queue: Handle, payload: int, dedup_id: str | None = None) -> ProducedMessage:
     return steps.buffer.produce(queue.shards, (0, 0, 0), encode_message(VALUES, payload, None, dedup_id))

@@ -9,6 +9,8 @@ from tests.harness.cluster.fake_network import three_nodes
 from tests.harness.cluster.queue_world import VALUES, QueueWorld, payloads
 from tests.harness.counts import Counts
 
+pytestmark = pytest.mark.slow
+
 NUMBERS = VALUES.typed(list[int])
 
 

@@ -8,6 +8,8 @@ from gimmal.errors import QueueNotFound
 from gimmal.wire.queue_settings import Settings
 from tests.harness.cluster.queue_world import QueueClient, QueueWorld
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world() -> QueueWorld:

@@ -19,6 +19,8 @@ from tests.harness.cluster.queue_world import VALUES, Interrupt, QueueClient, Qu
 from tests.harness.commands import consume_command
 from tests.harness.counts import Counts
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world() -> QueueWorld:

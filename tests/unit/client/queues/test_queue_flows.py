@@ -48,6 +48,7 @@ def test_only_the_first_operation_declares_the_queue(client: QueueClient) -> Non
     assert int(second[2:]) == int(first[2:]) + 1
 
 
+@pytest.mark.slow
 def test_another_handle_of_the_same_client_does_not_declare_again(client: QueueClient) -> None:
     queue, other = client.queue("q", shards=2), client.queue("q", shards=2)
     queue.now(queue.produce("a"))
@@ -104,6 +105,7 @@ def test_a_lost_queue_that_was_declared_again_with_other_settings_is_a_mismatch_
 # -- producing --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_messages_without_a_key_go_to_all_shards_in_turn(client: QueueClient) -> None:
     queue = client.queue("q", shards=4)
     ids = [queue.now(queue.produce(index)) for index in range(8)]
@@ -112,6 +114,7 @@ def test_messages_without_a_key_go_to_all_shards_in_turn(client: QueueClient) ->
     assert shards == [(first + turn) % 4 for turn in range(8)]
 
 
+@pytest.mark.slow
 def test_a_group_key_or_a_dedup_id_selects_the_shard(world: QueueWorld, client: QueueClient) -> None:
     queue, same = client.queue("q", shards=16), world.client().queue("q")
     by_group = {queue.now(queue.produce(index, group_key="user7", dedup_id=f"d{index}"))[:2] for index in range(4)}
@@ -136,6 +139,7 @@ def test_a_produce_whose_reply_is_lost_is_applied_once(world: QueueWorld, client
     assert queue.counts()[0] == 2
 
 
+@pytest.mark.slow
 def test_a_batch_takes_one_command_per_shard_and_keeps_its_order(client: QueueClient) -> None:
     queue = client.queue("q", shards=4)
     ids = queue.now(queue.produce_many([f"m{index}" for index in range(100)]))
@@ -144,6 +148,7 @@ def test_a_batch_takes_one_command_per_shard_and_keeps_its_order(client: QueueCl
     assert [found[message_id] for message_id in ids] == [f"m{index}" for index in range(100)]
 
 
+@pytest.mark.slow
 def test_more_than_1000_messages_take_several_commands(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q")
     trip = queue.produce_many(range(2_500))
@@ -272,6 +277,7 @@ def test_a_message_of_a_shard_that_does_not_exist_cannot_be_cancelled(client: Qu
     assert not queue.now(queue.cancel("3-5"))
 
 
+@pytest.mark.slow
 def test_a_nack_counts_and_the_third_makes_a_dead_letter(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q", backoff=0.0, max_retries=3)
     queue.now(queue.produce({"n": 1}))
@@ -295,6 +301,7 @@ def test_a_nack_counts_and_the_third_makes_a_dead_letter(world: QueueWorld, clie
     assert queue.counts() == Counts()
 
 
+@pytest.mark.slow
 def test_a_client_that_was_paused_between_two_requests_returns_no_message_twice(
     world: QueueWorld, client: QueueClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -331,6 +338,7 @@ def test_a_message_of_a_deleted_group_is_stale(world: QueueWorld, client: QueueC
 # -- groups -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_first_consume_creates_the_group_in_all_shards(client: QueueClient) -> None:
     queue = client.queue("q", shards=4)
     queue.declare()
@@ -345,6 +353,7 @@ def test_the_first_consume_creates_the_group_in_all_shards(client: QueueClient) 
     assert queue.now(queue.begin(admin.create_group(queue.shards, b"g"))) is False
 
 
+@pytest.mark.slow
 def test_the_next_consume_creates_a_deleted_group_again(world: QueueWorld, client: QueueClient) -> None:
     queue, other = client.queue("q", shards=3), world.client().queue("q")
     for name in ("g", "default"):
@@ -376,6 +385,7 @@ def test_reading_a_missing_group_is_an_error(world: QueueWorld, client: QueueCli
     assert queue.now(queue.begin(admin.delete_group(queue.shards, b"g"))) is False
 
 
+@pytest.mark.slow
 def test_a_group_that_is_missing_in_one_shard_is_created_there_again(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q", shards=3)
     queue.now(queue.begin(admin.create_group(queue.shards, b"g")))
@@ -390,6 +400,7 @@ def test_a_group_that_is_missing_in_one_shard_is_created_there_again(world: Queu
     assert plain.counts("g") == Counts(pending=12)
 
 
+@pytest.mark.slow
 def test_a_redrive_does_not_exceed_its_limit(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q", shards=3)
     queue.now(queue.produce_many(range(9)))

@@ -15,6 +15,8 @@ from gimmal.wire.queue_settings import VERSION
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueClient, QueueWorld
 from tests.harness.counts import Counts
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world() -> QueueWorld:

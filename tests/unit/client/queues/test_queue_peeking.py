@@ -12,6 +12,8 @@ from gimmal.wire import limits
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueWorld, payloads
 from tests.harness.counts import Counts
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def queue() -> Handle:

@@ -13,6 +13,8 @@ from gimmal.wire.queue_settings import Settings
 from tests.harness.cluster.fake_network import three_nodes
 from tests.harness.cluster.queue_world import Handle, QueueWorld, payloads
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world() -> QueueWorld:

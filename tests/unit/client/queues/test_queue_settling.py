@@ -16,6 +16,8 @@ from tests.harness.cluster.queue_world import VALUES, QueueClient, QueueWorld
 from tests.harness.counts import Counts
 from tests.unit.store.queues.queue_partition import ADA, BOB, DEFAULT, DONE, QUEUE, STALE, QueuePartition
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world() -> QueueWorld:
@@ -127,7 +129,6 @@ def test_a_message_can_be_settled_by_another_process(world: QueueWorld, client: 
     assert queue.counts() == Counts(completed=2, dead_letter=1)
 
 
-@pytest.mark.slow
 def test_many_acknowledgements_are_sent_in_several_commands(world: QueueWorld, client: QueueClient) -> None:
     """In one step, their replies exceeded the number that a shard keeps for one client, which refused the rest."""
     queue = client.queue("q", shards=2)

@@ -21,7 +21,6 @@ from tests.harness.cluster.queue_world import (
     payloads,
 )
 from tests.harness.counts import Counts
-from tests.slow import slow_after
 
 
 @pytest.fixture
@@ -34,6 +33,7 @@ def client(world: QueueWorld) -> QueueClient:
     return world.client()
 
 
+@pytest.mark.slow
 def test_all_shards_are_consumed_in_turn(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q", shards=4)
     queue.declare()
@@ -47,6 +47,7 @@ def test_all_shards_are_consumed_in_turn(world: QueueWorld, client: QueueClient)
     assert all((after - before) % 4 == 1 for before, after in pairwise(shards))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [2, 3, 16, 64])
 def test_the_only_shard_with_messages_is_found_in_a_few_requests(world: QueueWorld, shards: int) -> None:
     client = world.client()
@@ -76,6 +77,7 @@ def test_a_busy_shard_does_not_starve_the_others(world: QueueWorld, client: Queu
     raise AssertionError("it starves")
 
 
+@pytest.mark.slow
 def test_a_consume_waits_at_all_shards_of_an_empty_queue(world: QueueWorld, client: QueueClient) -> None:
     queue, other = client.queue("q", shards=6), world.client().queue("q")
     queue.declare()
@@ -95,6 +97,7 @@ def test_a_consume_waits_at_all_shards_of_an_empty_queue(world: QueueWorld, clie
     assert client.table_requests() == []
 
 
+@pytest.mark.slow
 def test_when_several_shards_grant_messages_only_one_grant_is_kept(world: QueueWorld, client: QueueClient) -> None:
     queue, other = client.queue("q", shards=6), world.client().queue("q")
     trip = queue.consume(timeout=8.0)
@@ -108,6 +111,7 @@ def test_when_several_shards_grant_messages_only_one_grant_is_kept(world: QueueW
     assert [message.attempts for message in rest] == [1] * 11, "the returned messages have no visible delivery"
 
 
+@pytest.mark.slow
 def test_additional_messages_of_a_first_reply_are_returned_without_a_delivery(world: QueueWorld) -> None:
     queue, other = world.client().queue("q", shards=3), world.client().queue("q", shards=3)
     queue.declare()
@@ -120,6 +124,7 @@ def test_additional_messages_of_a_first_reply_are_returned_without_a_delivery(wo
     assert {message.attempts for message in rest} == {1}
 
 
+@pytest.mark.slow
 def test_a_grant_that_exceeds_the_request_is_returned_as_a_whole(world: QueueWorld) -> None:
     queue, other = world.client().queue("q", shards=2), world.client().queue("q", shards=2)
     queue.declare()
@@ -133,6 +138,7 @@ def test_a_grant_that_exceeds_the_request_is_returned_as_a_whole(world: QueueWor
     assert sorted(payloads([*trip.result(), *rest])) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_a_wait_that_has_ended_leaves_no_waiting_request(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q", shards=6)
     trip = queue.consume(timeout=2.0)
@@ -142,6 +148,7 @@ def test_a_wait_that_has_ended_leaves_no_waiting_request(world: QueueWorld, clie
     assert queue.counts() == Counts(pending=12)
 
 
+@pytest.mark.slow
 def test_large_requests_are_divided_among_the_shards_and_topped_up(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q", shards=4)
     fill(queue, 2, 100)
@@ -154,6 +161,7 @@ def test_large_requests_are_divided_among_the_shards_and_topped_up(world: QueueW
     assert len(queue.now(queue.consume(most=1_000))) == 112 - 40
 
 
+@pytest.mark.slow
 def test_a_consume_never_requests_more_than_it_returns(world: QueueWorld, client: QueueClient) -> None:
     rng = random.Random(5)
     queue = client.queue("q", shards=5)
@@ -192,6 +200,7 @@ def test_an_unreachable_shard_does_not_block_the_others(world: QueueWorld, clien
     assert len(queue.now(queue.consume(most=80))) == 80 - 10 * len(others)
 
 
+@pytest.mark.slow
 def test_a_shard_without_replies_is_asked_only_now_and_then(world: QueueWorld, client: QueueClient) -> None:
     queue = client.queue("q", shards=8)
     queue.declare()
@@ -208,6 +217,7 @@ def test_a_shard_without_replies_is_asked_only_now_and_then(world: QueueWorld, c
     assert sorted(took)[80] < 0.02
 
 
+@pytest.mark.slow
 def test_a_consume_that_waits_at_several_shards_gets_messages_although_one_is_unreachable(
     world: QueueWorld, client: QueueClient
 ) -> None:
@@ -225,7 +235,8 @@ def test_a_consume_that_waits_at_several_shards_gets_messages_although_one_is_un
 # -- random faults --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", slow_after(1, range(12)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(12))
 def test_no_message_is_lost_or_stays_in_flight_with_random_faults(seed: int) -> None:
     world, rng = QueueWorld(seed), random.Random(seed)
     ends = [world.client() for _ in range(3)]

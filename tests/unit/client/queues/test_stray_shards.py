@@ -36,6 +36,7 @@ def test_the_keys_of_all_names_can_be_declared(name: str) -> None:
     assert queue.is_tagged or is_request(declare(queue.key(1_023), 1_024))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_first_shard", [True, False])
 def test_delete_removes_all_shards_that_exist(has_first_shard: bool) -> None:
     client = QueueWorld().client()

@@ -10,6 +10,8 @@ from gimmal.client.queues import settle, watchdog
 from gimmal.client.queues.consumer_core import ConsumerOptions
 from tests.harness.cluster.queue_world import QueueWorld
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("blocks", "fails"),

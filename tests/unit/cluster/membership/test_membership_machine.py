@@ -30,6 +30,7 @@ def test_a_single_node_sends_nothing() -> None:
     assert machine.drain() == []
 
 
+@pytest.mark.slow
 def test_an_idle_node_sends_one_ping_per_interval_and_nothing_else() -> None:
     cluster = Cluster(*FIVE)
     cluster.run(10)
@@ -153,6 +154,7 @@ def test_a_broken_link_between_two_nodes_is_no_failure_because_others_probe() ->
     assert [event for _, event in cluster.events if not isinstance(event, MemberJoined)] == []
 
 
+@pytest.mark.slow
 def test_a_node_that_was_paused_for_a_second_refutes_its_suspicion() -> None:
     cluster = Cluster(*FIVE)
     for _ in range(20):

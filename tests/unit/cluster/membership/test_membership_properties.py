@@ -3,6 +3,7 @@
 import random
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -13,6 +14,8 @@ from gimmal.cluster.table import Addresses
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.peer_messages import BLANK, Ack, Gossip, Nack, PeerMessage, Ping, PingRequest, View, ViewDigest
 from tests.harness.membership.membership_cluster import PARAMETERS, Cluster, profile_of
+
+pytestmark = pytest.mark.slow
 
 few_examples = settings(max_examples=max(1, settings().max_examples // 8))
 

@@ -427,6 +427,7 @@ def test_five_voters_keep_one_failed_voter_until_its_failure_is_long() -> None:
     assert group.steps(PARAMETERS.forget_after_s)[-1] == "a/1 c/1 d/1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["abcde", "abcdef"])
 def test_the_group_keeps_its_majority_while_all_nodes_but_two_fail_one_after_the_other(names: str) -> None:
     for failures in permutations(names[1:], len(names) - 2):

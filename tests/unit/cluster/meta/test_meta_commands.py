@@ -73,6 +73,7 @@ def test_a_malformed_bootstrap_command_is_refused(command: Any) -> None:
     assert not is_bootstrap(command)
 
 
+@pytest.mark.slow
 def test_requests_of_partition_leaders_are_well_formed() -> None:
     assert is_well_formed(altered())
     assert is_well_formed(altered((0, 1, 1, (("a", 1), ("b", 2))), (1, 7, 9, ())))

@@ -15,6 +15,7 @@ LOST, URGENT = PARAMETERS.lost_after_s, PARAMETERS.urgent_after_s
 # -- joins -------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_joined_node_gets_its_share_with_the_fewest_moves() -> None:
     cluster = RebalancedCluster("abc", 16)
     assert cluster.wait(5) == 0
@@ -27,6 +28,7 @@ def test_a_joined_node_gets_its_share_with_the_fewest_moves() -> None:
     assert cluster.wait(100) == 0
 
 
+@pytest.mark.slow
 def test_a_new_leader_plans_again_when_it_has_applied_the_moves_of_its_predecessor() -> None:
     cluster = RebalancedCluster("abcd", 16)
     assert cluster.wait(5) == 0
@@ -38,6 +40,7 @@ def test_a_new_leader_plans_again_when_it_has_applied_the_moves_of_its_predecess
     assert cluster.wait(100) == 0
 
 
+@pytest.mark.slow
 def test_an_outdated_plan_continues_until_another_one_can_begin() -> None:
     cluster = RebalancedCluster("abcde", 256)
     cluster.wait(5)
@@ -67,6 +70,7 @@ def test_the_status_says_for_which_node_the_next_plan_waits() -> None:
     assert sorted(cluster.held().values()) == sorted(held.values())
 
 
+@pytest.mark.slow
 def test_nodes_that_join_together_get_their_replicas_by_one_plan() -> None:
     cluster = RebalancedCluster("abc", 64)
     cluster.wait(2)
@@ -103,6 +107,7 @@ def test_a_cluster_of_one_node_gets_more_replicas_as_it_grows() -> None:
 # -- losses ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_replicas_of_a_lost_node_are_replaced() -> None:
     cluster = RebalancedCluster("abcd", 16)
     cluster.wait(2)
@@ -117,6 +122,7 @@ def test_replicas_of_a_lost_node_are_replaced() -> None:
     assert cluster.held() == {"a": 12, "b": 12, "c": 12, "d": 12}
 
 
+@pytest.mark.slow
 def test_a_node_that_returns_in_time_keeps_its_replicas() -> None:
     cluster = RebalancedCluster("abcd", 16)
     cluster.fence("b")
@@ -125,6 +131,7 @@ def test_a_node_that_returns_in_time_keeps_its_replicas() -> None:
     assert cluster.wait(LOST + 10) == 0
 
 
+@pytest.mark.slow
 def test_the_absences_of_a_node_that_keeps_restarting_do_not_add_up() -> None:
     cluster = RebalancedCluster("abcd", 16)
     for process in range(2, 6):
@@ -135,6 +142,7 @@ def test_the_absences_of_a_node_that_keeps_restarting_do_not_add_up() -> None:
     assert cluster.moved == 0
 
 
+@pytest.mark.slow
 def test_replicas_are_in_different_zones_also_while_they_move() -> None:
     cluster, zones = RebalancedCluster("abc", 16), dict(zip("abcdef", "xyzxyz", strict=True))
 
@@ -212,6 +220,7 @@ def test_no_plan_begins_while_a_node_may_return() -> None:
     assert cluster.moved == 16
 
 
+@pytest.mark.slow
 def test_a_lost_new_node_is_replaced() -> None:
     cluster = RebalancedCluster("abcd", 16)
     cluster.wait(2)
@@ -356,6 +365,7 @@ def test_a_leader_that_is_removed_does_not_hand_over_to_a_silent_node() -> None:
     assert (cluster.moving(), cluster.led()) == (0, {"b": 4})
 
 
+@pytest.mark.slow
 def test_leaderships_follow_the_weights() -> None:
     cluster = RebalancedCluster("abc", 64)
     cluster.do(*commands.set_weight_command("b", 2))
@@ -383,6 +393,7 @@ def receiving(cluster: RebalancedCluster) -> Counter[str]:
     return Counter(name for row in cluster.table.partitions for name in row.adding)
 
 
+@pytest.mark.slow
 def test_64_partitions_move_to_one_node_at_a_time() -> None:
     cluster = RebalancedCluster("abc", 256)
     cluster.wait(2)
@@ -427,6 +438,7 @@ def test_256_partitions_move_at_a_time() -> None:
     assert cluster.moving() == 0, "the limit does not apply to partitions that already move"
 
 
+@pytest.mark.slow
 def test_partitions_with_the_fewest_in_sync_replicas_move_first() -> None:
     cluster = RebalancedCluster("abcd", 512)
     cluster.wait(2)
@@ -443,6 +455,7 @@ def test_partitions_with_the_fewest_in_sync_replicas_move_first() -> None:
     assert {*weakest} < {*moving} < {*repaired}
 
 
+@pytest.mark.slow
 def test_a_node_gets_no_more_replicas_than_it_has_room_for() -> None:
     cluster = RebalancedCluster("abc", 16)
     cluster.wait(2)
@@ -459,6 +472,7 @@ def test_a_node_gets_no_more_replicas_than_it_has_room_for() -> None:
     assert cluster.held()["d"] == 12
 
 
+@pytest.mark.slow
 def test_rebalancing_can_be_limited_and_disabled() -> None:
     cluster = RebalancedCluster("abcd", 16)
     cluster.do(commands.SET_REBALANCING, REBALANCE_NONE)
@@ -492,6 +506,7 @@ def test_another_leader_of_the_meta_group_continues() -> None:
     assert cluster.moved == 192
 
 
+@pytest.mark.slow
 def test_reassignments_that_take_long_are_logged_once_a_minute() -> None:
     cluster = RebalancedCluster("abc", 16)
     cluster.wait(2)

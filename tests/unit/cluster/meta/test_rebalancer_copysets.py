@@ -9,6 +9,8 @@ from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 from gimmal.cluster.meta import commands
 from tests.unit.cluster.meta.rebalanced_cluster import PARAMETERS, RebalancedCluster
 
+pytestmark = pytest.mark.slow
+
 LOST = PARAMETERS.lost_after_s
 SIX, PARTITIONS = "abcdef", 64
 """Each of six nodes has 32 replicas."""

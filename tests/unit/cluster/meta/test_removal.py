@@ -123,6 +123,7 @@ def test_the_log_names_a_removed_node() -> None:
 # -- the leader of the meta group removes itself
 
 
+@pytest.mark.slow
 def test_no_lease_expires_while_the_leader_of_the_meta_group_is_drained() -> None:
     stage = Stage()
 

@@ -115,6 +115,7 @@ def terms_with_a_deaf_voter() -> tuple[int, int]:
     return before, max(group["n1"].term, group["n2"].term)
 
 
+@pytest.mark.slow
 def test_a_voter_that_receives_nothing_deposes_no_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     before, after = terms_with_a_deaf_voter()
     assert after == before

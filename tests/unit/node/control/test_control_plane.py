@@ -102,6 +102,7 @@ def test_a_single_node_without_its_journal_starts_another_cluster() -> None:
 # -- which messages count -------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_message_of_another_cluster_is_refused_and_logged_once_a_minute() -> None:
     node = lone()
     for _ in range(5):
@@ -230,6 +231,7 @@ def test_a_node_abandons_a_cluster_that_never_replies() -> None:
     assert node.status()["cluster"] == ""
 
 
+@pytest.mark.slow
 def test_a_member_with_its_journal_never_abandons_its_cluster() -> None:
     node = Node("d", join=("b:7701",), is_durable=True)
     meta = Meta()

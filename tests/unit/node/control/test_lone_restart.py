@@ -35,6 +35,7 @@ def restarted(node: Node) -> Node:
     return Node(process=2, journal=node.journal, now=node.now, is_durable=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_power", [False, True])
 def test_the_node_of_a_store_serves_without_any_wait(loses_power: bool) -> None:
     node = UninvitedNode()

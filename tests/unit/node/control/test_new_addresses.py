@@ -10,7 +10,6 @@ from gimmal.wire.codec import decode, encode
 from gimmal.wire.peer_messages import PeerMessage
 from tests.harness.cluster.meta_states import Meta
 from tests.harness.cluster.single_node import Node, joined
-from tests.slow import slow_after
 
 STEP_S = 0.05
 
@@ -100,6 +99,7 @@ MOVES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", MOVES)
 def test_a_cluster_serves_at_new_addresses(case: str) -> None:
     names, hosts, seeds = MOVES[case]
@@ -110,7 +110,8 @@ def test_a_cluster_serves_at_new_addresses(case: str) -> None:
     assert len(elections) <= 2, "an old address that refuses connections does not depose the new leader"
 
 
-@pytest.mark.parametrize("seed", slow_after(1, range(20)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(20))
 def test_old_messages_do_not_keep_the_voters_apart(seed: int) -> None:
     network = Network("abcd", seed)
     network.repeats_history = True
@@ -120,6 +121,7 @@ def test_old_messages_do_not_keep_the_voters_apart(seed: int) -> None:
         network.run_until_serving()
 
 
+@pytest.mark.slow
 def test_a_first_node_without_seeds_finds_a_leader_that_was_elected_before_its_start() -> None:
     network = Network("abcd")
     network.stop("d")
@@ -130,6 +132,7 @@ def test_a_first_node_without_seeds_finds_a_leader_that_was_elected_before_its_s
     network.run_until_serving()
 
 
+@pytest.mark.slow
 def test_a_node_logs_once_a_minute_which_voters_it_waits_for() -> None:
     network = Network("abc")
     network.stop("abc")
@@ -140,6 +143,7 @@ def test_a_node_logs_once_a_minute_which_voters_it_waits_for() -> None:
     assert first.endswith(SEE_STATUS), "only this node may be cut off"
 
 
+@pytest.mark.slow
 def test_a_replaced_voter_names_the_voters_of_the_latest_log() -> None:
     network = Network("abcd")
     network.stop("c")

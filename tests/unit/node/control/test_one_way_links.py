@@ -4,6 +4,8 @@ import pytest
 
 from tests.transcripts.nodes_stage import Stage
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("n1", "n2", "n3")
 
 

@@ -78,6 +78,7 @@ def test_an_invitation_stops_no_node_of_another_name_and_no_node_of_a_larger_clu
         assert node.status()["state"] == "serving"
 
 
+@pytest.mark.slow
 def test_the_leader_invites_a_failed_node_before_it_is_fenced_and_twice_within_the_wait() -> None:
     node = grown()
     node.core.on_unreachable("b:7701", node.instant)

@@ -75,6 +75,7 @@ def test_the_report_covers_taken_addresses_and_ends_when_the_nodes_have_stopped(
     assert not cluster.report
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [ORIGINAL, registration("c")], ids=["restarted", "joined"])
 def test_a_node_whose_run_is_forgotten_stays_out_until_it_is_emptied(node: Registration) -> None:
     cluster = Cluster()
@@ -87,6 +88,7 @@ def test_a_node_whose_run_is_forgotten_stays_out_until_it_is_emptied(node: Regis
     assert not cluster.report
 
 
+@pytest.mark.slow
 def test_an_operator_can_remove_a_node_while_the_run_of_another_is_forgotten() -> None:
     cluster = Cluster()
     group = cluster.leader.core.control.meta.group
@@ -120,6 +122,7 @@ def test_a_registration_with_a_malformed_incarnation_is_rejected(rest: tuple[Any
     assert not is_well_formed((REGISTER, tuple(ORIGINAL), (starts, ENDS, *rest)))
 
 
+@pytest.mark.slow
 def test_the_run_of_a_removed_node_does_not_count_as_forgotten() -> None:
     cluster = Cluster()
     cluster.run(REMOVED_AFTER_S, has_twin=False)

@@ -43,6 +43,7 @@ def test_a_key_expires_although_a_write_was_in_progress_at_its_time(first: Comma
     assert planes["n1"].status()["entries"] == 0
 
 
+@pytest.mark.slow
 def test_a_collection_is_evicted_although_a_write_is_always_in_progress() -> None:
     planes = DataPlanes(memory=LIMITED)
     for number in range(100):
@@ -84,6 +85,7 @@ def test_a_turn_tries_a_limited_number_of_transactions_on_a_large_collection() -
     assert planes.call("n1", (members.GET_MEMBERS, b"k", SORTED_SET, (b"0",))) == [(pack_score(2_000),)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("member_range", [reads.ALL, reads.MemberRange(start=-11_000, stop=1_500)])
 def test_a_turn_removes_a_limited_number_of_members(member_range: reads.MemberRange) -> None:
     planes = with_a_large_sorted_set()
@@ -108,6 +110,7 @@ def test_a_turn_takes_a_limited_number_of_large_writes_and_all_small_ones(kind: 
     assert all(number in planes.replies for number in numbers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

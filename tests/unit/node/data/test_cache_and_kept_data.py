@@ -210,6 +210,7 @@ def of_each_node(trio: Trio, name: str) -> list[Any]:
     return [core.status()[name] for core in trio.cores.values()]
 
 
+@pytest.mark.slow
 def test_a_new_leader_evicts_the_cache_that_it_has_inherited() -> None:
     trio = Trio(memory=dict.fromkeys(("n1", "n2", "n3"), MemoryLimits(max_entries=30)))
     trio.become(trio.with_leaders(dict.fromkeys(range(len(trio.table.partitions)), "n1")))
@@ -224,6 +225,7 @@ def test_a_new_leader_evicts_the_cache_that_it_has_inherited() -> None:
     assert of_each_node(trio, "entries") == [30, 30]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["refuse", "lru"])
 def test_leaders_evict_for_a_follower_that_has_less_room_than_they(policy: Policy) -> None:
     roomy, tight = MemoryLimits(None, 10 * LIMIT_BYTES, policy), MemoryLimits(None, LIMIT_BYTES, policy)
@@ -232,6 +234,7 @@ def test_leaders_evict_for_a_follower_that_has_less_room_than_they(policy: Polic
     assert 0.9 * LIMIT_BYTES < of_each_node(trio, "memory_bytes")[2] <= LIMIT_BYTES
 
 
+@pytest.mark.slow
 def test_a_leader_refuses_what_a_follower_has_no_room_for_until_it_has() -> None:
     roomy, tight = MemoryLimits(None, 10 * LIMIT_BYTES), MemoryLimits(None, LIMIT_BYTES)
     trio = Trio(memory={"n1": roomy, "n2": roomy, "n3": tight})
@@ -255,6 +258,7 @@ def test_a_leader_refuses_what_a_follower_has_no_room_for_until_it_has() -> None
     assert run(add_job) == [1]
 
 
+@pytest.mark.slow
 def test_no_share_is_sent_to_nodes_that_may_not_know_that_message() -> None:
     trio = Trio(table=replace(three_replicas(), level=1), memory={"n3": MemoryLimits(5, 100, "lru")})
     kinds = set[type]()

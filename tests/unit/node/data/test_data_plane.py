@@ -404,6 +404,7 @@ def test_the_deadline_is_the_next_expiry_or_a_second(core: DataPlane) -> None:
     assert core.next_deadline() == START.seconds + 1.25
 
 
+@pytest.mark.slow
 def test_many_expiries_are_spread_over_turns(core: DataPlane) -> None:
     execute(core, *[set_(b"k%d" % number, ttl_ms=10) for number in range(1_200)])
     left = []

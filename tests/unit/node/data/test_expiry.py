@@ -4,6 +4,7 @@ from itertools import count
 from math import inf
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -139,6 +140,7 @@ def test_outdated_times_count_towards_the_limit_of_a_turn() -> None:
     assert len(leader.expiry) == 6
 
 
+@pytest.mark.slow
 def test_a_key_that_is_rewritten_often_takes_bounded_memory() -> None:
     leader = Leader()
     for number in range(100):
@@ -221,6 +223,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(STEPS)
 def test_after_a_tick_no_due_key_is_left(steps: list[tuple[str, bytes, int]]) -> None:
     leader = Leader()

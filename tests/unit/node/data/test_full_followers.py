@@ -110,6 +110,7 @@ def test_a_lost_share_is_repeated_and_its_copies_evict_nothing_more() -> None:
     assert b"kept" in cluster.replica("n3", b"kept").engine.keys.records
 
 
+@pytest.mark.slow
 def test_cache_makes_room_while_a_snapshot_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_transfer, "CHUNK_ITEMS", 1)
     cluster, kept = Cluster(), [set_(b"{a}%d" % number, bytes(5_000)) for number in range(16)]

@@ -64,6 +64,7 @@ def test_a_message_counts_for_each_group_that_needs_it() -> None:
     assert full - used() == 10 * PER_GROUP_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", [("n1",), ("n1", "n2", "n3")])
 def test_a_turn_adds_a_limited_number_of_entries_and_messages_keep_their_order(names: tuple[str, ...]) -> None:
     planes = with_groups(DataPlanes(*names))
@@ -85,6 +86,7 @@ def test_groups_count_before_their_creation_has_committed() -> None:
     assert len(planes.replies[number]) == BATCH
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", [("n1",), ("n1", "n2", "n3")])
 def test_a_turn_drops_a_limited_number_of_expired_entries(names: tuple[str, ...]) -> None:
     planes = with_groups(DataPlanes(*names))
@@ -96,6 +98,7 @@ def test_a_turn_drops_a_limited_number_of_expired_entries(names: tuple[str, ...]
     assert [entries(planes, name) for name in names] == [0] * len(names)
 
 
+@pytest.mark.slow
 def test_a_client_sends_the_messages_again_that_the_leader_left_out() -> None:
     world = QueueWorld()
     client = world.client()

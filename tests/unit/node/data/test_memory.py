@@ -174,6 +174,7 @@ COMMANDS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(COMMANDS, max_size=25), st.integers(0, 4), st.integers(0, 900))
 def test_refuse_is_never_exceeded(written: list[Any], max_entries: int, max_bytes: int) -> None:
     leader = refuse(max_entries, max_bytes)
@@ -185,6 +186,7 @@ def test_refuse_is_never_exceeded(written: list[Any], max_entries: int, max_byte
         assert leader.footprint.size_bytes <= max_bytes
 
 
+@pytest.mark.slow
 @given(st.lists(COMMANDS, max_size=25))
 def test_the_estimated_growth_is_an_upper_bound(written: list[Any]) -> None:
     leader = refuse()
@@ -273,6 +275,7 @@ def test_a_queue_does_not_count_as_a_use_of_the_key_with_its_name() -> None:
     assert leader.evicted == [b"a"]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.sampled_from(["set", "produce"]), st.integers(1, 400)), max_size=20),
     st.sampled_from(["refuse", "lru"]),
@@ -443,6 +446,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(STEPS, st.one_of(st.none(), st.integers(2, 4)), st.one_of(st.none(), st.integers(400, 1_000)))
 def test_lru_matches_a_simple_model(
     steps: list[tuple[str, bytes, int]], max_entries: int | None, max_bytes: int | None
@@ -494,6 +498,7 @@ def test_a_new_queue_or_group_needs_memory_and_an_existing_one_does_not(policy: 
     assert leader.footprint == Footprint(0, QUEUE, QUEUE)
 
 
+@pytest.mark.slow
 def test_many_evictions_are_spread_over_turns() -> None:
     leader = lru(entries=10)
     for number in range(2 * STEPS_PER_TURN):

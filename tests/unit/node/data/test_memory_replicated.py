@@ -11,7 +11,6 @@ from gimmal.node.data.plane import DataPlane
 from tests.harness.cluster import fake_network
 from tests.harness.cluster.fake_network import FakeClient, Outcome
 from tests.harness.cluster.replicated_network import Trio
-from tests.slow import slow_after
 
 SEEDS = ["h1:1", "h2:1", "h3:1"]
 NAMES = ("n1", "n2", "n3")
@@ -51,7 +50,8 @@ def refused(outcomes: list[Outcome]) -> int:
     return count
 
 
-@pytest.mark.parametrize("seed", slow_after(1, range(3)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
 def test_refuse_admits_no_more_than_the_limit_from_many_writers(seed: int) -> None:
     trio = LimitedTrio(MemoryLimits(max_entries=300), seed=seed)
     client = trio.connect(SEEDS)
@@ -83,6 +83,7 @@ def test_refuse_fills_a_cluster_to_its_limit_and_reuses_freed_memory() -> None:
     assert trio.stored() == [20] * 3
 
 
+@pytest.mark.slow
 def test_refuse_counts_a_key_once_when_many_clients_write_it() -> None:
     trio = LimitedTrio(MemoryLimits(max_entries=1))
     ends = [trio.connect(SEEDS) for _ in range(20)]
@@ -102,7 +103,8 @@ def test_refuse_admits_no_more_bytes_than_the_limit_from_many_writers() -> None:
     assert all(1_990_000 < size <= 2_000_000 for size in sizes)
 
 
-@pytest.mark.parametrize("seed", slow_after(1, range(3)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
 def test_lru_evicts_exactly_the_excess(seed: int) -> None:
     trio = LimitedTrio(MemoryLimits(max_entries=1_000, policy="lru"), seed=seed)
     client = trio.connect(SEEDS)
@@ -112,7 +114,8 @@ def test_lru_evicts_exactly_the_excess(seed: int) -> None:
     assert trio.stored() == [1_000] * 3
 
 
-@pytest.mark.parametrize("has_failed", slow_after(1, [True, False]))
+@pytest.mark.slow
+@pytest.mark.parametrize("has_failed", [True, False])
 def test_lru_evicts_exactly_the_excess_when_leaders_change_during_evictions(*, has_failed: bool) -> None:
     trio = LimitedTrio(MemoryLimits(max_entries=1_000, policy="lru"))
     client = trio.connect(SEEDS)
@@ -145,6 +148,7 @@ def test_lru_keeps_keys_that_are_read_while_others_are_written() -> None:
     assert trio.stored() == [300] * 3
 
 
+@pytest.mark.slow
 def test_a_node_without_leaderships_evicts_nothing() -> None:
     trio = LimitedTrio(MemoryLimits(max_entries=100, policy="lru"))
     client = trio.connect(SEEDS)
@@ -159,7 +163,8 @@ def test_a_node_without_leaderships_evicts_nothing() -> None:
     assert trio.stored() == [100] * 3
 
 
-@pytest.mark.parametrize("policy", slow_after(1, ["lru", "refuse"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("policy", ["lru", "refuse"])
 def test_limits_hold_when_a_leader_fails_during_writes(policy: Policy) -> None:
     trio = LimitedTrio(MemoryLimits(max_entries=200, policy=policy))
     client = trio.connect(SEEDS)

@@ -148,6 +148,7 @@ def test_a_full_node_keeps_a_read_snapshot() -> None:
     assert running.result() == NAMES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_failover", [False, True])
 def test_a_read_from_nodes_shows_one_moment(has_failover: bool) -> None:
     world = QueueWorld()

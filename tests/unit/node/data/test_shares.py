@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -28,6 +29,7 @@ def test_shares_add_up_to_the_limit(sizes: dict[str, int], limit: int, few: int,
     assert all(shares[leader] <= sizes[leader] for leader in sizes)
 
 
+@pytest.mark.slow
 @given(SIZES, st.integers(0, 200), st.randoms(use_true_random=False))
 def test_leaders_evict_the_excess_once_even_with_outdated_data_of_each_other(
     sizes: dict[str, int], limit: int, rng: random.Random

@@ -44,6 +44,7 @@ def test_idle_clients_within_their_shares_leave_room_for_large_replies(core: Dat
     assert is_served(core, b"next")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reads", [False, True])
 def test_the_connection_ends_if_refusals_are_not_read(core: DataPlane, ended: list[bytes], *, reads: bool) -> None:
     for _ in range(40):

@@ -153,6 +153,7 @@ def test_a_request_replaces_the_one_with_its_number() -> None:
     assert waiting(planes) == 0
 
 
+@pytest.mark.slow
 def test_watches_have_a_limit_and_end_with_their_connection() -> None:
     planes = ready("n1")
     numbers = planes.send("n1", *(watch(0) for _ in range(limits.CONSUMES_BYTES_MAX // 1_024 + 10)))

@@ -107,6 +107,7 @@ def test_a_write_is_prepared_then_proposed_then_committed(names: tuple[str, ...]
     assert component.calls == ["prepare", "on_proposed", "on_committed"]
 
 
+@pytest.mark.slow
 @ALONE_OR_REPLICATED
 def test_a_long_chain_of_commits_needs_no_recursion(names: tuple[str, ...]) -> None:
     """Each commit causes the next proposal, more often than the interpreter allows nested calls."""

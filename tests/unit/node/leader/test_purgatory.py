@@ -1,11 +1,15 @@
 """Delayed operations: their order, timeouts and limits."""
 
+import pytest
+
 from gimmal.node.clients import Caller, PeerMemory
 from gimmal.node.leader.purgatory import _CHECK_EVERY_S, FREE_MEMORY, NEXT_TURN, OPERATION_BYTES_MIN, Purgatory
 from gimmal.store import keys as kv
 from gimmal.types import Operation
 from gimmal.wire import limits
 from tests.harness.commands import set_many_command
+
+pytestmark = pytest.mark.slow
 
 MOST = limits.DELAYED_BYTES_MAX // OPERATION_BYTES_MIN + 1  # short operations of one client
 

@@ -35,6 +35,7 @@ class CountedSteps(Steps):
             self.most[name] = max(self.most.get(name, 0), self._lines)
 
 
+@pytest.mark.slow
 @pytest.mark.source_only
 @pytest.mark.parametrize("kind", [kind for kind in OF_LEADERS if kind not in ("leader-ttl", "leader-lru")])
 def test_the_longest_turns_do_not_grow_with_the_data(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:

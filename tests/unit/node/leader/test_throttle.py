@@ -54,6 +54,7 @@ def logged(planes: DataPlanes) -> str:
     return "\n".join(text for _, text in planes["n1"].log_lines())
 
 
+@pytest.mark.slow
 def test_a_follower_catches_up_with_one_snapshot_and_no_write_fails(planes: DataPlanes) -> None:
     for _ in range(40):
         numbers = planes.send("n1", *writes(5))
@@ -77,6 +78,7 @@ def test_reads_acks_and_other_partitions_do_not_wait(planes: DataPlanes) -> None
     assert delayed not in planes.replies
 
 
+@pytest.mark.slow
 def test_a_removal_waits_only_behind_a_write_of_its_client(planes: DataPlanes) -> None:
     ahead = set_(KEYS[2], pack_value(bytes(100_000)))
     _, alone, _, behind = planes.send("n1", ahead, kv.delete_command(KEYS[1]), *writes(1), kv.delete_command(KEYS[0]))
@@ -93,6 +95,7 @@ def test_a_write_continues_before_it_times_out(planes: DataPlanes) -> None:
     assert planes.replies[number] is True
 
 
+@pytest.mark.slow
 def test_no_write_waits_for_a_follower_without_progress(planes: DataPlanes) -> None:
     number = delayed_write(planes)
     planes.cuts.add("n3")

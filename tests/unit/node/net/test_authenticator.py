@@ -16,7 +16,6 @@ from gimmal.security.key_files import cluster_key_text, write_new
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, encode
 from gimmal.system.ports import free_places
 from gimmal.wire import limits
-from tests.slow import slow_after
 
 Context = zmq.Context[zmq.Socket[bytes]]
 Options = dict[zmq.SocketOption, int | bytes]
@@ -85,14 +84,16 @@ def admitted(listeners: Listeners, config: NodeConfig, options: Options) -> list
     return [name for name, kind in ends.items() if gets_in(listeners, getattr(config, name), kind, options)]
 
 
+@pytest.mark.slow
 def test_each_key_opens_only_its_sockets(listeners: Listeners, config: NodeConfig) -> None:
     assert admitted(listeners, config, key_of(CLUSTER.pairs[0])) == ["client", "peer", "pubsub"]
     assert admitted(listeners, config, key_of(WEB)) == ["client"]
     assert admitted(listeners, config, key_of(LISTENER)) == ["client", "pubsub"]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("count", slow_after(1, [30, 200]))
+@pytest.mark.parametrize("count", [30, 200])
 def test_unknown_keys_and_other_mechanisms_get_in_nowhere(listeners: Listeners, config: NodeConfig, count: int) -> None:
     for _ in range(count):
         assert not admitted(listeners, config, key_of(KeyPair.create()))
@@ -111,6 +112,7 @@ def test_nobody_gets_in_without_the_gate(listeners: Listeners, config: NodeConfi
     assert not admitted(listeners, config, key_of(KeyPair.create()))
 
 
+@pytest.mark.slow
 def test_the_longest_message_fits_into_an_encrypted_frame(
     context: Context, listeners: Listeners, config: NodeConfig
 ) -> None:

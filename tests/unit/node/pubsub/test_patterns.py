@@ -64,6 +64,7 @@ SHORT = st.lists(st.sampled_from([b"a", b"b", b"*", b"?", b"ab"]), min_size=1, m
 NAMES = st.lists(st.sampled_from([b"a", b"b", b"c"]), min_size=1, max_size=8).map(b"".join)
 
 
+@pytest.mark.slow
 @given(st.lists(SHORT, min_size=1, max_size=8, unique=True), st.sets(st.integers(0, 7)), st.lists(NAMES, max_size=5))
 def test_each_pattern_matches_independently(given_patterns: list[bytes], removed: set[int], names: list[bytes]) -> None:
     patterns: Patterns[bytes] = Patterns()
@@ -117,6 +118,7 @@ def turn(core: DataPlane, now: Instant) -> tuple[list[Any], list[tuple[bytes, by
     return [result for reply in replies for result in reply.results], published
 
 
+@pytest.mark.slow
 def test_a_pattern_costs_the_same_whatever_it_contains() -> None:
     """A matcher that backtracks would not end here."""
     patterns: Patterns[int] = Patterns()

@@ -3,6 +3,8 @@
 from dataclasses import replace
 from random import Random
 
+import pytest
+
 from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
@@ -75,6 +77,7 @@ def test_a_schedule_continues_after_the_date_was_a_year_ahead() -> None:
     assert created_s(queue, start_ms)[7:] == [7, year_s + 5]
 
 
+@pytest.mark.slow
 def test_a_cron_rule_that_was_planned_by_a_wrong_date_is_planned_again() -> None:
     queue = ReplicatedQueue()
     step(queue, YEAR_MS)

@@ -10,6 +10,8 @@ from tests.harness.cluster.data_planes import ONE
 from tests.harness.cluster.replicated_queue import NOTHING, SHARD, ReplicatedQueue
 from tests.harness.commands import nack_command, set_many_command
 
+pytestmark = pytest.mark.slow
+
 LIMIT_BYTES = 60_000
 FAILURES = limits.FAILURES_MAX + 2
 

@@ -38,6 +38,7 @@ def test_an_idle_queue_is_deleted_with_its_messages(queue: ReplicatedQueue) -> N
     assert not is_there(queue), "reading its statistics is no use"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["none", "failover", "upgrade"])
 def test_dedup_ids_are_freed_in_an_idle_queue_and_that_is_no_use(
     queue: ReplicatedQueue, event: str, monkeypatch: pytest.MonkeyPatch
@@ -61,6 +62,7 @@ def test_dedup_ids_are_freed_in_an_idle_queue_and_that_is_no_use(
     assert not is_there(queue)
 
 
+@pytest.mark.slow
 def test_a_queue_is_in_use_while_a_consumer_waits_or_has_messages(queue: ReplicatedQueue) -> None:
     waiting = queue.consume(wait_ms=30_000)
     queue.wait(25.0, ANNA)
@@ -91,6 +93,7 @@ def skip(queue: ReplicatedQueue, seconds: int, *present: bytes) -> None:
         queue.wait(0.05, *present)
 
 
+@pytest.mark.slow
 def test_the_idle_time_continues_under_new_leaders() -> None:
     queue = ReplicatedQueue(idle_ttl_ms=800_000)
     for name in ("n2", "n3", "n1"):
@@ -102,6 +105,7 @@ def test_the_idle_time_continues_under_new_leaders() -> None:
     assert not is_there(queue)
 
 
+@pytest.mark.slow
 def test_a_new_leader_knows_of_a_use_that_was_not_logged() -> None:
     queue = ReplicatedQueue(idle_ttl_ms=800_000)
     queue.consume(wait_ms=0)
@@ -133,6 +137,7 @@ def test_clients_get_a_minute_to_return_after_an_outage() -> None:
     assert not is_there(queue)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fails_over", [False, True])
 def test_a_restore_has_an_hour_to_fill_a_queue(queue: ReplicatedQueue, fails_over: bool) -> None:
     code, _, *arguments = loading.queue_command(SHARD, queue.planes.replica("n1", SHARD).engine.queues.shards[SHARD])
@@ -172,6 +177,7 @@ def test_a_queue_with_an_idle_ttl_has_one_shard(queue: ReplicatedQueue) -> None:
     assert queue.call(queue_commands.DECLARE, settings(shards=2, idle_ttl_ms=1_000)) == Refusal.INVALID
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [queue_commands.DELETE_QUEUE, queue_commands.DELETE_GROUP, queue_commands.PURGE])
 def test_deleted_messages_are_freed_over_several_turns(code: int) -> None:
     queue = ReplicatedQueue("n1")

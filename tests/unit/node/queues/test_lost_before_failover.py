@@ -75,6 +75,7 @@ def test_a_client_that_has_reconnected_to_a_follower_keeps_its_message() -> None
     assert losses(queue) is None
 
 
+@pytest.mark.slow
 def test_a_client_that_got_a_message_after_it_had_lost_a_connection_has_time_for_the_next() -> None:
     queue = holding()
     disconnect(queue, "n2")

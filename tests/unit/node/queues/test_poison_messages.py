@@ -32,6 +32,7 @@ def drain(queue: ReplicatedQueue) -> list[int]:
     return counts
 
 
+@pytest.mark.slow
 def test_one_request_gets_all_messages_of_a_lost_consumer() -> None:
     queue = queue_with(500)
     take_and_vanish(queue)

@@ -14,6 +14,8 @@ from tests.harness.cluster.replicated_queue import ANNA, BEN, ReplicatedQueue
 from tests.harness.counts import Counts
 from tests.unit.store.queues.queue_partition import ADA, BOB, QueuePartition
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def client() -> QueueClient:

@@ -178,6 +178,7 @@ def test_an_expired_lease_counts_as_a_failure(queue: ReplicatedQueue) -> None:
     assert queue.call(queue_commands.ACK, b"default", *queue.held(again)) == (queue_commands.Outcome.DONE,)
 
 
+@pytest.mark.slow
 def test_an_extended_lease_expires_later(queue: ReplicatedQueue) -> None:
     queue.produce(b"one")
     given = queue.consume()
@@ -222,6 +223,7 @@ def test_a_lease_can_be_extended_just_before_it_expires(queue: ReplicatedQueue) 
     assert queue.stats()["in_progress"] == 0
 
 
+@pytest.mark.slow
 def test_a_node_that_leads_again_restarts_all_leases(queue: ReplicatedQueue) -> None:
     queue.produce(b"one")
     queue.consume()
@@ -302,6 +304,7 @@ def test_a_message_that_is_released_for_later_lets_others_pass(queue: Replicated
     assert queue.got(waiting) == [b"one"]
 
 
+@pytest.mark.slow
 def test_consumers_keep_their_deliveries_in_a_failover(queue: ReplicatedQueue) -> None:
     queue.produce(b"one")
     given = queue.consume()
@@ -312,6 +315,7 @@ def test_consumers_keep_their_deliveries_in_a_failover(queue: ReplicatedQueue) -
     assert queue.stats() == {**queue.stats(), "completed": 1, "redelivered": 0}
 
 
+@pytest.mark.slow
 def test_leases_restart_with_a_new_leader(queue: ReplicatedQueue) -> None:
     queue.produce(b"one")
     queue.consume()
@@ -323,6 +327,7 @@ def test_leases_restart_with_a_new_leader(queue: ReplicatedQueue) -> None:
     assert queue.stats()["in_progress"] == 0
 
 
+@pytest.mark.slow
 def test_a_consumer_that_is_lost_in_a_failover_causes_no_failure(queue: ReplicatedQueue) -> None:
     queue.produce(b"one")
     queue.consume(ANNA)
@@ -404,6 +409,7 @@ def test_a_client_without_deliveries_here_gets_time_to_send_a_keepalive(queue: R
     assert queue.stats()["in_progress"] == 1
 
 
+@pytest.mark.slow
 def test_a_client_is_lost_although_its_queue_was_lost_before(queue: ReplicatedQueue) -> None:
     queue.consume(wait_ms=60_000)
     planes = queue.planes
@@ -490,6 +496,7 @@ def test_a_late_request_does_not_delay_the_loss_of_its_client(queue: ReplicatedQ
     assert queue.stats()["in_progress"] == 0
 
 
+@pytest.mark.slow
 def test_the_watches_of_a_client_leave_room_for_its_consumers() -> None:
     queue = ReplicatedQueue("n1")
     watches = [(WATCH, b"key", 0, number, 60_000) for number in range(1, limits.CONSUMES_BYTES_MAX // 1_024 + 10)]
@@ -499,6 +506,7 @@ def test_the_watches_of_a_client_leave_room_for_its_consumers() -> None:
     assert queue.got(waiting) == [b"one"]
 
 
+@pytest.mark.slow
 def test_a_consume_that_need_not_wait_is_served_although_too_many_others_do() -> None:
     queue = ReplicatedQueue("n1")
     queue.call(queue_commands.CREATE_GROUP, b"default")

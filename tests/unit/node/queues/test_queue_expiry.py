@@ -1,5 +1,7 @@
 """Message expiry: the leader drops expired messages without a consumer."""
 
+import pytest
+
 from tests.harness.cluster.replicated_queue import ANNA, BEN, NOTHING, ReplicatedQueue
 
 
@@ -34,6 +36,7 @@ def test_a_message_that_is_requeued_after_its_expiry_is_dropped() -> None:
     assert queue.stats() | {"pending": 0, "in_progress": 0, "expired": 1} == queue.stats()
 
 
+@pytest.mark.slow
 def test_many_messages_expire_in_steps_and_delay_no_other_operation() -> None:
     queue = ReplicatedQueue("n1")
     for _ in range(5):

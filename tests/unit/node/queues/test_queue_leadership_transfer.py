@@ -14,6 +14,7 @@ def queue() -> ReplicatedQueue:
     return ReplicatedQueue()
 
 
+@pytest.mark.slow
 def test_a_leadership_transfer_includes_the_time_since_each_clients_last_keepalive() -> None:
     """Otherwise the messages of a lost consumer would wait for another five seconds after each transfer."""
     queue = ReplicatedQueue(backoff_ms=100)

@@ -143,6 +143,7 @@ def test_a_queue_with_several_shards_can_be_paused_but_not_limited() -> None:
     assert queue.call(queue_commands.UPDATE, given_of(paused=1)) != Refusal.INVALID
 
 
+@pytest.mark.slow
 def test_an_ack_in_a_transaction_frees_a_place() -> None:
     world = QueueWorld()
     client = world.client()

@@ -16,6 +16,7 @@ def shard_on(queue: ReplicatedQueue, name: str) -> Shard:
     return queue.planes.replica(name, SHARD).engine.queues.shards[SHARD]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fails_over", [False, True])
 def test_the_messages_of_an_idle_queue_are_freed_on_all_replicas(fails_over: bool) -> None:
     queue = ReplicatedQueue(retention_ms=500, log_only=1)
@@ -72,6 +73,7 @@ def test_a_replayed_message_expires_without_a_consumer() -> None:
     assert queue.stats()["expired"] == 1
 
 
+@pytest.mark.slow
 def test_a_consumer_passes_many_blocked_messages_in_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     queue = ReplicatedQueue("n1", retention_ms=HOUR_MS, log_only=1)
     for _ in range(limits.GROUP_WORK_MAX // 1_000 + 2):

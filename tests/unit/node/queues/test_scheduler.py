@@ -181,6 +181,7 @@ def test_a_rule_that_the_leader_cannot_evaluate_counts_as_no_work(monkeypatch: p
     assert gaps_s(queue) == [1]
 
 
+@pytest.mark.slow
 def test_many_schedules_fire_in_batches_and_old_timers_are_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timers, "SWEEP_FROM", 10)
     queue = ticking()

@@ -36,6 +36,7 @@ def frames_of(replica: StoredReplica, parts: int | None = None) -> list[bytes]:
     return [frame for part in islice(state_parts(0, replica, is_repeated=False), parts) for frame in part]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_power", [False, True])
 @pytest.mark.parametrize("seed", range(2))
 def test_a_node_starts_on_a_nearly_full_disk_and_deletes_free_it(
@@ -137,6 +138,7 @@ def test_a_segment_whose_header_has_another_number_than_its_name_is_copied(first
         assert list(log.replicas[0].engine.keys.records) == [b"0"]
 
 
+@pytest.mark.slow
 def test_a_start_has_only_a_part_of_a_segment_in_memory(tmp_path: Path) -> None:
     log = restore_log(LogFiles(tmp_path), CLUSTER)
     log.append(CLUSTER, DiskWrite(1, frames_of(replica_with(200, 100_000))))

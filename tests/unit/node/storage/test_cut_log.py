@@ -10,6 +10,8 @@ from gimmal.store import keys as kv
 from gimmal.wire.segments import encode_frame
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode
 
+pytestmark = pytest.mark.slow
+
 INCR = kv.incr_command(b"count", 1)
 
 

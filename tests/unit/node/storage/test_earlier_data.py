@@ -38,6 +38,7 @@ def test_the_log_gives_the_recorded_contents(release: Path) -> None:
     assert data.contents_in(release) == (release / "contents.txt").read_text().splitlines()
 
 
+@pytest.mark.slow
 @ALL
 def test_a_node_starts_with_the_data_and_finishes_its_transaction(release: Path) -> None:
     node = data.started(release)
@@ -130,6 +131,7 @@ def test_the_files_have_each_message_command_and_snapshot_item(release: Path) ->
     check_complete(release, formats.recorded(release / "formats.txt"))
 
 
+@pytest.mark.slow
 def test_the_data_for_the_next_release_has_each_kind_of_snapshot_item(tmp_path: Path) -> None:
     write_data(tmp_path)
     assert snapshot_kinds_in(tmp_path) == snapshot.SnapshotReader._TAKE.keys(), "add the state to tests/data/writer.py"

@@ -173,6 +173,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 def test_a_directory_is_locked_until_its_process_ends(tmp_path: Path) -> None:
     command = [sys.executable, "-c", HOLD, str(tmp_path)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as other:

@@ -14,6 +14,8 @@ from tests.harness.cluster.stored_node import StoredNode, read_log, restore_log
 from tests.sim.cluster.disk import NEVER, Killed
 from tests.unit.node.storage.test_stored_node import set_large
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> StoredNode:
@@ -26,7 +28,6 @@ def node(monkeypatch: pytest.MonkeyPatch) -> StoredNode:
     return node
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("loses_power", [False, True])
 @pytest.mark.parametrize("calls", range(1, 9))
 def test_interrupted_starts_do_not_fill_the_disk(node: StoredNode, calls: int, loses_power: bool) -> None:

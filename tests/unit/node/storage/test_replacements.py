@@ -131,6 +131,7 @@ def test_a_replica_that_leads_commits_only_with_the_whole_snapshot(group: Stored
     assert group.replica("n3").is_ready
 
 
+@pytest.mark.slow
 def test_a_rewrite_waits_for_a_snapshot_that_is_being_written(group: StoredFollower) -> None:
     disk = group["n3"].disk
     assert disk is not None

@@ -110,6 +110,7 @@ def test_a_node_with_a_slow_or_nearly_full_disk_has_no_room_for_replicas() -> No
     assert node.ask(kv.incr_command(b"count", 1)) == 2
 
 
+@pytest.mark.slow
 def test_the_log_grows_only_by_a_part_of_the_data_while_it_is_rewritten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 6_000_000)
     node, value, sizes = StoredNode(), bytes(200_000), list[int]()

@@ -59,6 +59,7 @@ def flat(writes: list[list[bytes]]) -> list[bytes]:
     return [payload for payloads in writes for payload in payloads]
 
 
+@pytest.mark.slow
 @given(WRITES, RANDOMS)
 def test_a_complete_log_is_read_as_it_was_written(writes: list[list[bytes]], rng: Random) -> None:
     found, reader = read(written(writes, rng)[0])
@@ -67,6 +68,7 @@ def test_a_complete_log_is_read_as_it_was_written(writes: list[list[bytes]], rng
     assert (reader.skipped_bytes, reader.cluster) == (0, CLUSTER)
 
 
+@pytest.mark.slow
 @given(WRITES, RANDOMS)
 def test_a_power_loss_loses_only_frames_that_were_not_synced(writes: list[list[bytes]], rng: Random) -> None:
     segments, synced_bytes = written(writes, rng)
@@ -93,6 +95,7 @@ def test_each_flipped_bit_in_a_synced_frame_is_found_and_costs_only_that_frame()
         assert (len(missing), len(found)) == (1, len(payloads) - 1)
 
 
+@pytest.mark.slow
 @given(WRITES, RANDOMS)
 def test_a_flipped_bit_in_a_header_is_found_or_costs_nothing(writes: list[list[bytes]], rng: Random) -> None:
     segments, _ = written(writes, rng)
@@ -125,6 +128,7 @@ def continued(segments: Segments, writes: list[list[bytes]], rng: Random) -> Ite
     yield segments | {writer.next: writer.start_segment(CLUSTER, rng.randbytes(4))}
 
 
+@pytest.mark.slow
 @given(WRITES, WRITES, RANDOMS)
 def test_a_log_that_replaces_an_earlier_one_counts_when_it_is_complete(
     writes: list[list[bytes]], new: list[list[bytes]], rng: Random

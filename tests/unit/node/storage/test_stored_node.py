@@ -34,7 +34,6 @@ from gimmal.wire.segments import encode_frame
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode, read_log, restore_log
 from tests.harness.commands import consume_command, delete_prefix_command, nack_command
 from tests.sim.cluster.disk import NEVER, Killed, SegmentDisk
-from tests.slow import slow_after
 
 QUEUE, GROUP, CLIENT = b"{tasks/0}", b"default", bytes(range(16))
 SETTINGS = (2, 1_000, 0, None, None, None, None, None, None)
@@ -75,6 +74,7 @@ def test_keys_their_times_to_live_and_counters_outlive_the_process() -> None:
     assert node.ask((kv.EXISTS, b"b")) is False
 
 
+@pytest.mark.slow
 def test_queues_keep_attempts_and_dead_letters() -> None:
     node = StoredNode()
     node.ask((queue_commands.DECLARE, QUEUE, SETTINGS))
@@ -105,8 +105,9 @@ def test_an_increment_that_is_sent_again_to_the_next_process_counts_once() -> No
     assert node.ask(incr(), session, number=101) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rewrite_bytes", [disk_stream.REWRITE_BYTES, 300])
-@pytest.mark.parametrize("seed", slow_after(3, range(12)))
+@pytest.mark.parametrize("seed", range(12))
 def test_no_confirmed_increment_is_lost_whenever_the_process_ends(
     seed: int, rewrite_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -167,6 +168,7 @@ def test_only_a_power_loss_between_two_syncs_takes_writes_and_those_of_one_secon
         assert node.ask(incr()) > max(count for at_s, count in confirmed if at_s <= last_s or not count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("syncs_writes", [True, False])
 def test_a_slow_disk_stops_the_event_loop_once(syncs_writes: bool) -> None:
     node = StoredNode(syncs_writes=syncs_writes)
@@ -310,6 +312,7 @@ def test_damage_at_the_end_of_an_earlier_segment_is_found(
     assert "is missing at offset" in caplog.text
 
 
+@pytest.mark.slow
 def test_the_log_is_short_after_an_error_of_the_disk() -> None:
     node = StoredNode()
     for _ in range(500):
@@ -321,6 +324,7 @@ def test_the_log_is_short_after_an_error_of_the_disk() -> None:
     assert node.segments.size_bytes() < before / 10
 
 
+@pytest.mark.slow
 def test_the_log_stays_short_while_the_node_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 3_000)
     node = StoredNode()
@@ -335,6 +339,7 @@ def test_the_log_stays_short_while_the_node_runs(monkeypatch: pytest.MonkeyPatch
     assert node.digests() == before
 
 
+@pytest.mark.slow
 def test_an_idle_node_shortens_its_log_after_a_purge(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 1_000_000)
     node = StoredNode()
@@ -348,6 +353,7 @@ def test_an_idle_node_shortens_its_log_after_a_purge(monkeypatch: pytest.MonkeyP
     assert not any(b"secret" in node.segments.read(first) for first in node.segments.segments())
 
 
+@pytest.mark.slow
 def test_state_that_takes_no_counted_memory_is_not_rewritten_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 6_400)
     node = StoredNode()
@@ -360,6 +366,7 @@ def test_state_that_takes_no_counted_memory_is_not_rewritten_again_and_again(mon
     assert node.core.data.status()["disk_rewrites"] == rewrites
 
 
+@pytest.mark.slow
 def test_a_snapshot_is_followed_by_the_entries_that_have_not_committed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 300)
     node = StoredNode()
@@ -445,6 +452,7 @@ def test_a_copy_on_a_full_disk_keeps_the_log_and_leaves_nothing_behind(monkeypat
 # -- a full disk
 
 
+@pytest.mark.slow
 def test_a_full_disk_refuses_new_data_until_there_is_space(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 64 * 1_000)
     node = StoredNode()
@@ -500,6 +508,7 @@ def test_a_node_starts_without_space_for_new_data(monkeypatch: pytest.MonkeyPatc
     assert str(node.core.data.status()["disk_refusal"]).startswith("the disk is full")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_writes_wait_while_another_program_fills_the_disk(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 2_000)
@@ -568,6 +577,7 @@ def test_a_number_that_is_used_for_another_command_only_gets_the_stored_reply() 
     assert node.ask(extend, session, number=100) is True
 
 
+@pytest.mark.slow
 @pytest.mark.source_only
 def test_a_log_with_a_snapshot_that_this_version_refuses_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:

@@ -28,6 +28,8 @@ from tests.harness.cluster.transactions import Steps, is_settled, keys_in, led_a
 from tests.unit.node.transactions.test_commit_order import lose_finishes
 from tests.unit.node.transactions.test_overload import lock_for
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world() -> QueueWorld:
@@ -271,7 +273,6 @@ def test_a_transaction_without_writes_logs_nothing(world: QueueWorld, client: Qu
     assert client.sent_operations(PREPARE) == client.sent_operations(COMMIT) == []
 
 
-@pytest.mark.slow
 def test_25_000_keys_are_reserved_and_validated(world: QueueWorld, client: QueueClient) -> None:
     keys = [f"{{a}}{number}" for number in range(25_000)]
     reserved(client, *keys)

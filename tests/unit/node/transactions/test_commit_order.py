@@ -24,6 +24,8 @@ from tests.harness.cluster.queue_world import Handle, QueueClient, QueueWorld, R
 from tests.harness.cluster.replicated_network import three_replicas
 from tests.harness.cluster.transactions import Steps, delaying, has, is_settled, keys_in, led_apart
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def world() -> QueueWorld:

@@ -30,6 +30,8 @@ from tests.harness.cluster.transactions import Steps, has, is_settled, keys_in, 
 from tests.harness.commands import consume_command
 from tests.harness.counts import Counts
 
+pytestmark = pytest.mark.slow
+
 LIMIT_BYTES = 120_000
 MESSAGES = 24
 

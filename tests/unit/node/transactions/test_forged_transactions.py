@@ -16,6 +16,8 @@ from tests.harness.cluster.queue_world import QueueWorld
 from tests.harness.cluster.replicated_network import three_replicas
 from tests.harness.cluster.transactions import Steps, is_settled, keys_in
 
+pytestmark = pytest.mark.slow
+
 _PARTITIONS = 0, 1, 2
 
 
@@ -66,7 +68,6 @@ def test_forged_commands_leave_no_lock_and_equal_replicas(seed: int) -> None:
         assert len({(one.engine.digest(), one.engine.keys.footprint.pinned_bytes) for one in replicas}) == 1
 
 
-@pytest.mark.slow
 def test_the_largest_transaction_fits_into_the_frames_of_clients_and_leaders() -> None:
     world = QueueWorld(table=three_replicas(8))
     client, (low, high) = world.client(), keys_in(world, 0, 7)

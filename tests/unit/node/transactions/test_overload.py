@@ -52,6 +52,7 @@ def waiting_count(world: QueueWorld) -> int:
     return sum(len(one) for core in world.cores.values() for one in core.serving.leadership.purgatory.waiting.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["not sent", "refused", "not enabled"])
 def test_a_commit_that_is_known_not_to_be_applied_frees_its_keys(
     world: QueueWorld, client: QueueClient, why: str
@@ -73,6 +74,7 @@ def test_a_commit_that_is_known_not_to_be_applied_frees_its_keys(
     assert (is_settled(world), [world.value(key) for key in keys]) == (True, [0, 0])
 
 
+@pytest.mark.slow
 def test_a_waiter_that_cannot_finish_in_time_goes_to_the_end(world: QueueWorld, client: QueueClient) -> None:
     hot, high = keys_in(world, 0, 7)
     lock_for(client, hot, 0.9)
@@ -113,6 +115,7 @@ def test_a_waiter_holds_no_lock_that_could_end(world: QueueWorld, client: QueueC
     assert (running.result(), len(client.sent_operations(COMMIT))) == (None, 1)
 
 
+@pytest.mark.slow
 def test_a_resent_advisory_lock_waits_once(world: QueueWorld, client: QueueClient) -> None:
     hot, high = keys_in(world, 0, 7)
     lock_for(client, hot, 2.0)
@@ -121,6 +124,7 @@ def test_a_resent_advisory_lock_waits_once(world: QueueWorld, client: QueueClien
     assert (len(client.sent_operations(RESERVE)) > 1, waiting_count(world)) == (True, 1)
 
 
+@pytest.mark.slow
 def test_calls_that_take_no_lock_go_before_the_line(world: QueueWorld, client: QueueClient) -> None:
     low, hot, high = keys_in(world, 0, 3, 7)
     lock_for(client, hot, 0.1)
@@ -138,6 +142,7 @@ def large(client: QueueClient, name: str, *tags: str, count: int = 40) -> Runnin
     return Steps(client).incr(*[f"{{{tag}}}{name}.{index}" for tag in tags for index in range(count)]).commit()
 
 
+@pytest.mark.slow
 @pytest.mark.source_only
 def test_a_large_commit_goes_before_large_prepares(world: QueueWorld, client: QueueClient) -> None:
     leader = world.table.partitions[0].leader
@@ -152,6 +157,7 @@ def test_a_large_commit_goes_before_large_prepares(world: QueueWorld, client: Qu
     assert [one.result() for one in running] == [None] * 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lock", ["key", "group key"])
 def test_transactions_in_line_leave_room_for_other_writes(world: QueueWorld, client: QueueClient, lock: str) -> None:
     low, high = keys_in(world, 0, 7)
@@ -202,6 +208,7 @@ def test_a_large_commit_times_out_or_takes_over_a_stuck_slot(monkeypatch: pytest
     asyncio.run(beside_a_stuck_commit())
 
 
+@pytest.mark.slow
 def test_a_commit_has_the_deadline_of_its_first_prepare(world: QueueWorld, client: QueueClient) -> None:
     keys = keys_in(world, *led_apart(world, 3))
     slow = world.leader_address(keys[1])

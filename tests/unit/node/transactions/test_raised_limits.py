@@ -16,6 +16,8 @@ from tests.harness.cluster.fake_network import three_nodes
 from tests.harness.cluster.queue_world import QueueWorld
 from tests.harness.cluster.transactions import engines, has, is_settled, keys_in
 
+pytestmark = pytest.mark.slow
+
 
 def cluster(*, level: int = 2, max_level: int = 2, partitions: int = 4) -> tuple[QueueWorld, list[Message]]:
     """Return a cluster, and a list that gets its messages."""

@@ -20,7 +20,6 @@ from gimmal.wire import limits
 from tests.harness.cluster.awaited import SimulatedClient, Task, finish, run
 from tests.harness.cluster.queue_world import QueueWorld
 from tests.harness.cluster.replicated_network import three_replicas
-from tests.slow import slow_after
 from tests.unit.store import list_model
 from tests.unit.store.test_collections import Model
 
@@ -242,7 +241,8 @@ def serial_outcome(model: KeyModel, ended: Sequence[tuple[Actor, Task]], found: 
     return None
 
 
-@pytest.mark.parametrize("seed", slow_after(1, range(6)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
 def test_transactions_and_plain_calls_have_a_serial_order(
     seed: int, full: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -92,6 +92,7 @@ def test_one_partition_needs_one_entry(world: QueueWorld, client: QueueClient) -
     assert values(world, "{a}1", "{a}2") == [1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", [0, 7], ids=["participant", "coordinator"])
 @pytest.mark.parametrize("error", [Conflict, NotAnInteger, QueueFull])
 def test_an_error_in_the_last_step_applies_none(
@@ -117,6 +118,7 @@ def test_an_error_in_the_last_step_applies_none(
     assert is_settled(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", [0, 7], ids=["participant", "coordinator"])
 def test_a_full_node_applies_no_step(last: int) -> None:
     limits = dict.fromkeys(("n1", "n2", "n3"), MemoryLimits(max_memory_bytes=100_000))
@@ -191,6 +193,7 @@ def test_a_new_leader_frees_the_keys_of_a_lost_client(world: QueueWorld, client:
     assert is_settled(world)
 
 
+@pytest.mark.slow
 def test_a_commit_after_the_deadline_fails_and_a_later_attempt_has_more_time(
     world: QueueWorld, client: QueueClient
 ) -> None:
@@ -246,6 +249,7 @@ def test_an_interrupt_before_the_commit_frees_the_keys_at_once(world: QueueWorld
     assert is_settled(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("killed", [0, 7], ids=["participant", "coordinator"])
 @pytest.mark.parametrize("after_ms", range(1, 13))
 def test_a_new_leader_continues_a_transaction(
@@ -306,6 +310,7 @@ def test_a_commit_and_reads_wait_for_a_slow_participant(world: QueueWorld, clien
     assert is_settled(world)
 
 
+@pytest.mark.slow
 def test_transactions_on_the_same_keys_neither_deadlock_nor_lose_a_write(world: QueueWorld) -> None:
     clients, keys = [world.client() for _ in range(3)], keys_in(world, *range(8))
     tasks = clients[0].queue(f"{{{keys[3]}}}")  # so the coordinator is not the highest partition
@@ -335,6 +340,7 @@ def test_a_commit_at_a_low_coordinator_waits_for_no_transaction_that_waits_for_i
     assert ([one.result() for one in running], values(world, low, high)) == ([None, None], [2, 2])
 
 
+@pytest.mark.slow
 def test_two_slow_transactions_on_ten_keys_both_commit() -> None:
     world = QueueWorld(table=three_replicas(16))
     clients, keys = [world.client(), world.client()], keys_in(world, *range(10))
@@ -359,6 +365,7 @@ def test_a_group_key_keeps_the_order_of_transaction_and_produce(world: QueueWorl
     assert (running.result(), payloads(tasks.now(tasks.consume(most=3)))) == (None, ["other", "first"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commits", [True, False])
 def test_a_key_that_expires_under_a_lock_is_removed_afterwards(
     world: QueueWorld, client: QueueClient, commits: bool
@@ -376,6 +383,7 @@ def test_a_key_that_expires_under_a_lock_is_removed_afterwards(
     assert not any(engine.keys.records for engine in engines(world))
 
 
+@pytest.mark.slow
 def test_a_locked_key_is_evicted_only_afterwards() -> None:
     limits = dict.fromkeys(("n1", "n2", "n3"), MemoryLimits(max_entries=3, policy="lru"))
     world = QueueWorld(table=three_replicas(8), memory=limits)
@@ -504,6 +512,7 @@ def test_a_slow_participant_logs_a_finish_once(world: QueueWorld, client: QueueC
     assert (values(world, low, high), is_settled(world)) == ([1, 1], True)
 
 
+@pytest.mark.slow
 def test_the_search_of_delete_prefix_for_locks_counts_as_a_scan(world: QueueWorld, client: QueueClient) -> None:
     low, high = keys_in(world, 0, 7)
     abandon_after_prepare(world, Steps(client).incr(*[f"{{{low}}}{number}" for number in range(500)], high))

@@ -52,6 +52,7 @@ def test_a_member_of_a_set_that_is_empty_before_and_after_is_taken_once(db: Simu
         attempt(db, take)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", ["get", "exists", "ttl"])
 def test_a_new_time_to_live_is_a_conflict_only_for_those_who_have_read_it(db: SimulatedClient, read: str) -> None:
     async def use(tx: AsyncTransaction) -> None:
@@ -66,6 +67,7 @@ def test_a_new_time_to_live_is_a_conflict_only_for_those_who_have_read_it(db: Si
         attempt(db, use)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reads", [("ttl",), ("get", "check"), ("check", "get")], ids="-".join)
 def test_a_key_that_is_read_is_one_step_with_its_strictest_check(
     db: SimulatedClient, monkeypatch: pytest.MonkeyPatch, reads: tuple[str, ...]
@@ -114,6 +116,7 @@ def test_a_read_of_a_replaced_key_asks_no_node(db: SimulatedClient) -> None:
     attempt(db, use)
 
 
+@pytest.mark.slow
 def test_reads_fetch_only_the_members_that_they_need(db: SimulatedClient, world: QueueWorld) -> None:
     run(world, db.zadd("z", {f"member {number}": number for number in range(1_000)}))
     reply_bytes = []
@@ -148,6 +151,7 @@ def test_each_range_merges_the_own_writes(db: SimulatedClient, world: QueueWorld
     attempt(db, use)
 
 
+@pytest.mark.slow
 def test_reads_fetch_only_the_items_that_they_need(db: SimulatedClient, world: QueueWorld) -> None:
     run(world, db.rpush("l", *[f"item {number}" for number in range(1_000)]))
     reply_bytes = []
@@ -254,6 +258,7 @@ def test_an_error_leaves_only_if_the_reads_are_still_right(
         attempt(db, use)
 
 
+@pytest.mark.slow
 def test_an_error_does_not_leave_if_the_reads_cannot_be_checked(db: SimulatedClient, world: QueueWorld) -> None:
     async def use(tx: AsyncTransaction) -> None:
         await tx.get("k")

@@ -35,6 +35,7 @@ def commits(steps: Steps) -> bool:
     return running.failed is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_changed", [False, True])
 def test_a_read_version_outlasts_its_leader(world: QueueWorld, client: QueueClient, is_changed: bool) -> None:
     (key, result), steps = keys_in(world, 0, 7), Steps(client)
@@ -46,6 +47,7 @@ def test_a_read_version_outlasts_its_leader(world: QueueWorld, client: QueueClie
     assert commits(steps.incr(result)) is not is_changed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changed", range(3))
 def test_a_read_of_several_keys_depends_on_each(world: QueueWorld, client: QueueClient, changed: int) -> None:
     first, last = keys_in(world, 0, 7)

@@ -16,6 +16,7 @@ def items_of(blocks: list[dict[bytes, Original]]) -> list[tuple[bytes, Original]
     return [item for block in blocks for item in block.items()]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(IDS), st.booleans()), min_size=10))
 def test_ids_keep_their_order_and_copies_keep_their_ids(steps: list[tuple[bytes, bool]]) -> None:
     ids, model, copies = DedupIds(), dict[bytes, Original](), []

@@ -327,6 +327,7 @@ def test_a_limited_number_of_last_tokens_is_kept(queue: QueuePartition, monkeypa
     assert list(queue.group.finished) == [3, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 10**9])
 def test_the_memory_for_late_settlements_is_limited(queue: QueuePartition, delay: int) -> None:
     queue.produce(b"first", delay=1)

@@ -9,6 +9,8 @@ from gimmal.wire.messages import TO_CLIENTS, Reply
 from gimmal.wire.queue_settings import given_of
 from tests.unit.store.queues.queue_partition import DEFAULT, QUEUE, QueuePartition
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("has_groups", [True, False])
 def test_a_client_can_decode_each_page_of_many_queues_with_long_names(has_groups: bool) -> None:

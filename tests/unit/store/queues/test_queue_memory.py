@@ -69,6 +69,7 @@ def test_endings_leave_no_objects_in_the_memory_that_a_backlog_frees() -> None:
 
 
 # The bytes of 256 also occur across those of 1 and of the next number.
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from([1, 2, 256, 512, 2**56]), st.none() | st.integers(0, 3))))
 def test_finished_messages_behave_like_a_dictionary(changes: list[tuple[int, int | None]]) -> None:
     finished, model = FinishedMessages(), dict[int, int]()

@@ -35,6 +35,7 @@ def test_pending_messages_come_first_in_the_order_of_delivery() -> None:
     assert queue.grant(10) == [7, 5, 6]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_each_state_has_as_many_messages_as_its_count(seed: int) -> None:
     queue, rng = QueuePartition(), Random(seed)
@@ -86,5 +87,6 @@ def lines_run_by_peeks(count: int) -> int:
     return lines
 
 
+@pytest.mark.slow
 def test_the_work_does_not_depend_on_the_length_of_the_queue() -> None:
     assert lines_run_by_peeks(10_000) == lines_run_by_peeks(500)

@@ -15,7 +15,6 @@ from gimmal.store.queues.replay import CREATE_GROUP_SINCE, READ_RETAINED, TRIM
 from gimmal.store.queues.shard import PER_GROUP_BYTES, SHARED_BYTES
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import Given, given_of
-from tests.slow import slow_after
 from tests.snapshots import engine_of
 from tests.unit.store.queues.queue_partition import DEFAULT, QUEUE, QueuePartition, refusal_of
 
@@ -329,7 +328,8 @@ def test_a_malformed_snapshot_is_refused(kind: int, wrong: tuple[int, ...] | Non
         engine_of(Footprint(), [(position, tuple(items))])
 
 
-@pytest.mark.parametrize("seed", slow_after(2, range(40)))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(40))
 def test_each_message_is_delivered_once_or_counted_as_expired(seed: int) -> None:
     """Random commands, with a snapshot or a restore after some of them."""
     rng, queue = Random(seed), retaining(2_000, retention_length=2_500)

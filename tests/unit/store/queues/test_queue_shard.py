@@ -252,6 +252,7 @@ def test_the_counted_memory_of_a_message_is_accurate(batch: int, ready: int, in_
     assert 0.5 < (after - before) / queue.footprint.pinned_bytes < 2
 
 
+@pytest.mark.slow
 def test_an_empty_queue_takes_1_500_bytes() -> None:
     count, queue = 600, QueuePartition()
     gc.collect()

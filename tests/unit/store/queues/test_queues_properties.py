@@ -29,6 +29,8 @@ from tests.snapshots import engine_of
 from tests.unit.store.queues import queue_model
 from tests.unit.store.queues.queue_model import HELD
 
+pytestmark = pytest.mark.slow
+
 SHARDS = st.sampled_from([b"{q/0}", b"{q/0}", b"{q/0}", b"{r/0}"])
 GROUPS = st.sampled_from([b"default", b"default", b"default", b"g", b"h"])
 CLIENTS = st.sampled_from([b"1" * 16, b"2" * 16])

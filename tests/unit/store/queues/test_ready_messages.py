@@ -14,6 +14,7 @@ def priority_of(number: int) -> int:
     return (0, 0, 0, 2, 9)[number % 5]
 
 
+@pytest.mark.slow
 @pytest.mark.source_only
 @given(st.lists(STEPS, max_size=80))
 def test_ready_messages_match_a_set(steps: list[tuple[str, int]]) -> None:

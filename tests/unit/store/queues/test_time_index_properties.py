@@ -7,6 +7,8 @@ from hypothesis import strategies as st
 from gimmal.store.queues import time_index
 from gimmal.store.queues.time_index import TimeIndex
 
+pytestmark = pytest.mark.slow
+
 NUMBERS, TIMES = st.integers(1, 30), st.integers(0, 12)
 STEPS = st.lists(
     st.one_of(
