@@ -4,9 +4,10 @@ Django keeps one database connection for each thread. It closes those that are b
 starts or ends. So a thread that only runs jobs would keep a broken connection for ever.
 """
 
+import asyncio
 import os
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, ParamSpec, TypeVar
@@ -56,30 +57,39 @@ def cleaning_up(function: Callable[P, T]) -> Callable[P, T]:
     return call if _is_used() else function
 
 
-def _close_shared_connections() -> None:
-    """Clean up the one thread in which Django runs the queries of all coroutines.
-
-    While another job runs, a connection that works stays open, because that job may be reading from a cursor.
-    """
+def _close_broken_connections() -> None:
+    """Do the same as `_close_old_connections`, but ignore CONN_MAX_AGE."""
     for connection in _connections():
-        is_broken = connection.connection is not None and connection.errors_occurred and not connection.is_usable()
-        if is_broken or not _async_jobs:
-            connection.close_if_unusable_or_obsolete()
+        close_at, connection.close_at = connection.close_at, None
+        connection.close_if_unusable_or_obsolete()
+        connection.close_at = close_at
 
 
-def cleaning_up_async(function: Callable[P, Awaitable[T]]) -> Callable[P, Awaitable[T]]:
-    """Do the same as `cleaning_up` for a coroutine function."""
+def cleaning_up_async(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Do the same as `cleaning_up` for a coroutine function.
+
+    Django runs the queries of all coroutines in one thread, in the order of their arrival. So a job need not wait for
+    its cleanup, which may be behind the slow query of another job. While any job runs, a connection that works stays
+    open, because that job may be reading from a cursor.
+    """
     if not _is_used():
         return function
-    clean_up = import_module("asgiref.sync").sync_to_async(_close_shared_connections)
+    thread = import_module("asgiref.sync").SyncToAsync.single_thread_executor
+
+    def clean_up() -> Any:
+        return thread.submit(_close_broken_connections if _async_jobs else _close_old_connections)
 
     async def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        await clean_up()
+        clean_up()
         _async_jobs.append(None)
         try:
             return await function(*args, **kwargs)
+        except asyncio.CancelledError:
+            # A query that hangs would block all later ones. If its job hangs with it, the process is replaced.
+            await asyncio.wrap_future(clean_up())
+            raise
         finally:
             _async_jobs.pop()
-            await clean_up()
+            clean_up()
 
     return call

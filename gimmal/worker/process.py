@@ -219,7 +219,7 @@ class _Process:
                 self._handle_async, job, django.cleaning_up_async(partial(job._run_async, batch=batch))
             )
         else:
-            handler = partial(self._handle, job, django.cleaning_up(partial(job._run, run=self._loop.run, batch=batch)))
+            handler = partial(self._handle, job, django.cleaning_up(partial(job._run, run=self._await, batch=batch)))
         await self._pool.start_consumer(
             await job.queue_async(),
             handler,
@@ -251,6 +251,10 @@ class _Process:
             raise
         finally:
             self._end(message, row)
+
+    def _await(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run the coroutine that a plain job has returned."""
+        return self._loop.run(django.cleaning_up_async(lambda: coroutine)())
 
     def _begin(self, job: _Job, message: gimmal.Message) -> slice | None:
         self._report(STARTED)  # if this job kills the process, that is no failure to start
