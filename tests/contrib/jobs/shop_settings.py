@@ -1,0 +1,17 @@
+"""The settings of the Django project in `shop.py`."""
+
+import os
+
+BACKEND = "gimmal.contrib.django.tasks.GimmalBackend"
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": "postgres",
+        "CONN_MAX_AGE": int(os.environ.get("CONN_MAX_AGE", "0")),
+    }
+}
+TASKS = {
+    "default": {"BACKEND": BACKEND, "OPTIONS": {"NAME": "tasks"}},
+    "patient": {"BACKEND": BACKEND, "OPTIONS": {"NAME": "patient", "JOB": {"max_retries": 3, "backoff": 0.01}}},
+    "hasty": {"BACKEND": BACKEND, "OPTIONS": {"NAME": "hasty", "JOB": {"time_limit": 1, "backoff": 0.01}}},
+}
