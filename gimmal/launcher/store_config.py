@@ -62,6 +62,7 @@ def prepare(directory: StoreDirectory) -> NodeConfig:
 def _create(directory: StoreDirectory) -> None:
     if (directory.path / JOURNAL).exists() and (directory.path / "reserve").exists():
         raise ConfigError("this is the data directory of a node: use it with gimmal node --data-dir")
+    _hide_from_git(directory)
     if not directory.key_file.exists():
         _replace(directory.key_file, cluster_key_text(ClusterKey((KeyPair.create(),))))
     names = {"data_dir": directory.data_dir.name, "key_file": directory.key_file.name}
@@ -69,6 +70,18 @@ def _create(directory: StoreDirectory) -> None:
     _replace(directory.config_file, text)
     with suppress(PermissionError):  # a parent that cannot be listed, such as /home with mode 0711
         sync_path(directory.path / "..")
+
+
+def _hide_from_git(directory: StoreDirectory) -> None:
+    """Keep the key and the data out of a repository. Each file is named, because a user may have others here."""
+    file = directory.path / ".gitignore"
+    if file.exists():
+        return
+    own = [directory.key_file, directory.config_file, directory.cluster_file, directory.version_file]
+    own += [directory.users_lock, directory.node_lock, directory.log_file, directory.log_file.with_suffix(".log.1")]
+    if not directory.data_dir.exists():
+        own.append(directory.data_dir)
+    _replace(file, "".join(f"/{path.name}\n" for path in own))
 
 
 def _replace(file: Path, text: str) -> None:

@@ -345,3 +345,13 @@ def test_the_clients_of_a_deleted_store_say_so_and_shared_opens_a_new_one(direct
                 assert (directory / "node.version").read_text().split()[1] == gimmal.__version__
 
     asyncio.run(run())
+
+
+@pytest.mark.slow
+def test_git_sees_the_files_of_the_user_and_none_of_the_store(directory: Path) -> None:
+    subprocess.run(["git", "init", "--quiet", directory], check=True)
+    (directory / "notes.txt").touch()
+    with gimmal.open(directory, timeout=LONG_S) as db:
+        db.set("key", 1)
+    seen = subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"], cwd=directory, text=True)
+    assert seen.split() == [".gitignore", "notes.txt"]
