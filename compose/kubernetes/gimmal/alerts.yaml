@@ -187,4 +187,6 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A message of queue {{ $labels.queue }} has waited {{ $value | humanizeDuration }} for group {{ $labels.group }}."
-          description: "Run gimmal queue peek, and check that the workers run and keep up."
+          description: >-
+            Run gimmal queue peek, and check that the workers run and keep up.
+            If the queue belongs to a periodic job that you have removed, run gimmal queue delete.
