@@ -9,10 +9,11 @@ from time import perf_counter
 
 from benchmarks.harness.report import table, table_of
 from benchmarks.pages import DOCS, replace_section
-from gimmal.hashing import PARTITIONS_DEFAULT, Assignment, Member, Plans, Ring, plan, planning
+from gimmal.hashing import Assignment, Member, Plans, Ring, plan, planning
 from gimmal.hashing.replicas import replica_quotas
 from gimmal.hashing.steps import run
 
+PARTITIONS = 256
 REPLICAS = 3
 SIZES = (3, 6, 12, 30, 100)
 GROWS_TO = 30
@@ -28,8 +29,8 @@ SCENARIOS = {
 
 
 def partitions_for(size: int) -> int:
-    """Return the number of partitions that the documentation recommends for a cluster."""
-    return PARTITIONS_DEFAULT if size <= 30 else 1024
+    """Return the number of partitions for a cluster. Those of up to 30 nodes have the same, to be comparable."""
+    return PARTITIONS if size <= 30 else 1024
 
 
 def timed_plans(members: Sequence[Member], partitions: int, previous: Assignment | None = None) -> tuple[Plans, str]:
@@ -90,9 +91,9 @@ def movement(before: Assignment, members: Sequence[Member]) -> list[object]:
 
 def growth(members: Sequence[Member]) -> list[object]:
     """Return the cells about a cluster that begins with three of these members, and gets the others one by one."""
-    assignment, moved, least = plan(members[:REPLICAS], PARTITIONS_DEFAULT, REPLICAS), 0, 0
+    assignment, moved, least = plan(members[:REPLICAS], PARTITIONS, REPLICAS), 0, 0
     for size in range(REPLICAS + 1, len(members) + 1):
-        plans = run(planning(members[:size], PARTITIONS_DEFAULT, REPLICAS, assignment))
+        plans = run(planning(members[:size], PARTITIONS, REPLICAS, assignment))
         moved += plans.preferred.replicas_moved_from(assignment)
         least += plans.nearest.replicas_moved_from(assignment)
         assignment = plans.preferred

@@ -11,7 +11,7 @@ from benchmarks.keys.rows import SET_200
 from benchmarks.servers import Gimmal
 from gimmal.hashing import Member, plan
 
-COUNTS = (128, 256, 512, 1024)
+COUNTS = (64, 128, 256, 512, 1024)
 
 
 def partitions(rounds: int, seconds: float) -> str:

@@ -13,7 +13,7 @@ from binascii import crc_hqx
 SLOTS = 16384
 """Number of slots: a power of two, part of the protocol."""
 
-PARTITIONS_DEFAULT = 256
+PARTITIONS_DEFAULT = 64
 """Partitions of a new cluster. More cost more CPU time per write.
 
 Fewer are spread less evenly: `docs/explanation/scaling.md`.

@@ -262,7 +262,6 @@ class LocalCluster:
     ) -> None:
         _check_size(nodes, partitions)
         self.names: tuple[str, ...] = tuple(f"n{number}" for number in range(1, nodes + 1))
-        self._partitions = partitions
         self._zones = zones
         self._listen = listen
         self._has_http = http
@@ -549,7 +548,7 @@ class LocalCluster:
             with self.connect() as client:
                 self._leaders = tuple(row.leader for row in client.cluster().partitions)
             self._leaders_until = time.monotonic() + _LEADERS_LAST_S
-        leader = self._leaders[partition_of(key_slot(key), self._partitions)]
+        leader = self._leaders[partition_of(key_slot(key), len(self._leaders))]
         if leader is None:
             raise NoRoute(f"cannot find the leader of {what}: its partition has no leader now; retry")
         return leader

@@ -20,6 +20,9 @@ _NUMBERS_MAX: Final = 8
 
 _SHORT_OF_MEMORY_PERCENT: Final = 75  # as in the alert GimmalMemoryNearlyFull
 
+_UNEVEN_PERCENT: Final = 20
+"""By how much a node may exceed its share of the leaderships, before `doctor` asks for more partitions."""
+
 _FULL: Final = 0.9
 """A node gets no replicas while it uses more than this part of its limit."""
 
@@ -188,6 +191,18 @@ def notes(report: "ClusterReport") -> list[str]:
     if len(usable) < factor:
         found.append(f"the replication factor is {factor}: it needs {counted(factor - len(usable), 'more node')}")
     return report.missing_files + found
+
+
+def too_few_partitions(cluster: "Cluster") -> list[str]:
+    """Return a line if no assignment can balance the leaders, because a partition cannot be divided."""
+    count, weights = len(cluster.partitions), [node.weight for node in cluster.nodes if node.weight]
+    led_max = [count * weight * (100 + _UNEVEN_PERCENT) // (100 * sum(weights)) for weight in weights]
+    if not weights or sum(led_max) >= count:
+        return []
+    return [
+        f"{counted(count, 'partition')} cannot be balanced on {len(weights)} nodes: one leads over {_UNEVEN_PERCENT} % "
+        "more than its share. If it is too busy, restore a backup into a cluster with a higher --partitions"
+    ]
 
 
 def _moves(report: "ClusterReport", cluster: "Cluster") -> list[str]:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from gimmal.cli.admin.redundancy import Loss, absent_nodes, losses, notes, unwritable
+from gimmal.cli.admin.redundancy import Loss, absent_nodes, losses, notes, too_few_partitions, unwritable
 from gimmal.cli.admin.report import ClusterReport, fetch_report
 from gimmal.cli.app import (
     DEFAULT_ADDRESS,
@@ -224,7 +224,7 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
 
     Run it before maintenance. It reports whether writes would stop or data would be lost, and how long the other nodes
     would take to replace the replicas. That time assumes 20 MiB/s per node, and starts when the cluster gives up on the
-    lost node.
+    lost node. If each node may fail, it also says whether there are too few partitions to balance the leaders.
 
     Exits with status 1 if it is not safe to stop a node: the cluster has no majority, a partition has no leader, or
     losing a node would stop writes or lose data. The status is also 1 while the nodes' clocks disagree, a node is
@@ -241,15 +241,16 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
     found = losses(report)
     is_safe = not _needs_recovery(report) and bool(found) and all(loss.is_harmless for loss in found)
     clocks = report.clock_faults
+    uneven = too_few_partitions(report.cluster) if is_safe else []  # it must not distract from a danger
     if as_json:
         nodes = [loss.as_fields() for loss in found]
         fields = {"safe": is_safe, "outage": report.outage, "nodes": nodes, "clocks": clocks}
-        print_json({**fields, "shut_out": report.shut_out, "notes": notes(report)})
+        print_json({**fields, "shut_out": report.shut_out, "notes": uneven + notes(report)})
     else:
         if report.outage:
             print_text(report.outage)
         print_table([_HEADINGS, *(_row(loss) for loss in found)])
-        for text in _advice(found, report):
+        for text in uneven + _advice(found, report):
             print_text(text)
         for text in clocks:
             print_text(f"{text}. Check the time synchronisation (NTP) and the connections of the nodes")

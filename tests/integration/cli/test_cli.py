@@ -267,10 +267,10 @@ def test_status_shows_every_node(gimmal: Shell, gimmal_cluster: LocalCluster) ->
     assert [" of cache, " in line for line in memory] == [True] * 3
     assert heading.split()[:4] == ["node", "client", "address", "state"]
     assert [row.split()[:3] + row.split()[4:5] for row in rows] == [
-        [name, address, "serving", "256/256"] for name, address in gimmal_cluster.addresses.items()
+        [name, address, "serving", "64/64"] for name, address in gimmal_cluster.addresses.items()
     ]
     assert sorted(row.split()[-5] for row in rows) == ["leader", "voter", "voter"]
-    assert re.fullmatch(r"cluster [0-9a-f]{32}, table version \d+, 3 nodes, 256 partitions", last)
+    assert re.fullmatch(r"cluster [0-9a-f]{32}, table version \d+, 3 nodes, 64 partitions", last)
 
 
 def test_status_as_json_agrees_with_the_nodes(gimmal: Shell, gimmal_cluster: LocalCluster, key: str) -> None:
@@ -278,7 +278,7 @@ def test_status_as_json_agrees_with_the_nodes(gimmal: Shell, gimmal_cluster: Loc
     status, shown = gimmal.json("status")
     assert status == 0
     assert (len(shown["cluster"]), shown["table_version"] > 0) == (32, True)
-    assert sum(node["partitions_led"] for node in shown["nodes"]) == 256
+    assert sum(node["partitions_led"] for node in shown["nodes"]) == 64
     for node in shown["nodes"]:
         address = gimmal_cluster.addresses[node["name"]]
         assert node["addresses"]["default"]["client"] == address

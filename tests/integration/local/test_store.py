@@ -16,7 +16,9 @@ from pathlib import Path
 import pytest
 
 import gimmal
+from gimmal.client.local.directory import StoreDirectory
 from gimmal.client.options import NO_KEY
+from gimmal.launcher.store_config import prepare
 from gimmal.system.ports import free_run
 from tests.integration.local.stores import node_processes, operations_sent, port_of, serving_node
 from tests.integration.shell import Shell
@@ -355,3 +357,29 @@ def test_git_sees_the_files_of_the_user_and_none_of_the_store(directory: Path) -
         db.set("key", 1)
     seen = subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"], cwd=directory, text=True)
     assert seen.split() == [".gitignore", "notes.txt"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_a_store_keeps_its_number_of_partitions_without_a_setting(
+    directory: Path, tmp_path: Path, processes: ExitStack, capsys: pytest.CaptureFixture[str]
+) -> None:
+    values, store = {f"key{number}": number for number in range(1_000)}, StoreDirectory(directory)
+    shell, backup = Shell(capsys), str(tmp_path / "backup")
+    directory.mkdir(parents=True)
+    prepare(store)
+    settings = store.config_file.read_text()
+    store.config_file.write_text(f"{settings}partitions = 256\n")  # the default of 0.3.0
+    with gimmal.open(directory, timeout=LONG_S) as db:
+        db.set_many(values)
+    store.config_file.write_text(settings)
+
+    with gimmal.open(directory, timeout=LONG_S) as db:
+        flags = "--name=n2", f"--listen=127.0.0.1:{free_run(3)}", f"--join=127.0.0.1:{port_of(directory) + 1}"
+        start(processes, "-m", "gimmal", "node", *flags, f"--cluster-key-file={store.key_file}", "--log-level=error")
+        wait_until(lambda: [node.partitions_in_sync for node in db.cluster().nodes] == [256, 256], "n2 has all", 200)
+        assert shell("backup", backup, "--seeds", url_of(directory), "--timeout=60")[0] == 0
+
+    with gimmal.open(tmp_path / "new", timeout=LONG_S) as db:
+        assert shell("restore", backup, "--seeds", url_of(tmp_path / "new"), "--timeout=60")[0] == 0
+        assert (len(db.cluster().partitions), db.get_many(values)) == (64, values)

@@ -386,6 +386,24 @@ def test_doctor_fails_while_the_nodes_disagree_about_a_time(
     assert lines[-1].startswith(text)
 
 
+@pytest.mark.parametrize(
+    ("weights", "partitions", "is_uneven"),
+    [([1] * 19, 64, False), ([1] * 20, 64, True), ([1] * 20, 256, False), ([2, 1, 1, 0], 4, False)],
+)
+def test_doctor_says_when_the_leaders_cannot_be_balanced(
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    weights: list[int],
+    partitions: int,
+    is_uneven: bool,
+) -> None:
+    rows = [node(f"n{number}", weight=weight) for number, weight in enumerate(weights, 1)]
+    cluster = cluster_of(*rows, partitions=[partition("n1", "n2", "n3")] * partitions)
+    status, lines = diagnosed(monkeypatch, capsys, cluster)
+    assert (status, "cannot be balanced" in lines[-2]) == (0, is_uneven)
+    assert ("cannot be balanced" in "".join(run(capsys, "doctor", "--json")[1])) == is_uneven
+
+
 def test_a_node_with_the_last_replicas_must_not_be_stopped(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
