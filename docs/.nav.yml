@@ -44,7 +44,6 @@ nav:
       - reference/commands.md
       - reference/systems.md
       - reference/glossary.md
-      - reference/changes-0.3.md
   - Explanation:
       - explanation/guarantees.md
       - explanation/comparison.md

@@ -4,8 +4,14 @@ from typing import Final
 
 PROGRAM_VERSION: Final = "0.3.0"
 
-FIRST_LEVEL: Final = 1
-"""The feature level of 0.2.0."""
+OLDEST_LEVEL: Final = 2
+"""The lowest feature level at which a cluster may have begun. A command without `since` has this level."""
+
+TOO_OLD: Final = (
+    "the cluster began with gimmal 0.2.0 or earlier, which this version does not support. Make a backup with "
+    "gimmal 0.3.0, and restore it into a new cluster or store"
+)
+"""The end of an error about a cluster that began below `OLDEST_LEVEL`. Its logs may have commands that are retired."""
 
 FEATURE_LEVEL = 2
 """The highest feature level that this code supports. A release that adds commands raises it by one.
@@ -31,11 +37,6 @@ def not_enabled(command: str, level: int, enabled: int) -> str:
     )
 
 
-def unreadable_format(found: int, supported: int, *, retired: int) -> str:
-    """Return the end of an error about a file of another format. `retired` is the format that it had in 0.1.0."""
-    if found == retired:
-        return (
-            "the format of gimmal 0.1.0, which this version does not read. Load the data with gimmal 0.2.0, make a "
-            "backup with that version, and restore the backup into a new cluster or store"
-        )
+def unreadable_format(found: int, supported: int) -> str:
+    """Return the end of an error about a file of another format."""
     return f"format {found}, and this version of gimmal reads format {supported}. Use the version that has written it"

@@ -32,8 +32,6 @@ from tests.data.writer import write_data
 PATH = Path(__file__).with_suffix(".txt")
 _LEVEL = "feature level "
 _SINCE = ", since level "
-_RENAMED_FIELDS = {"receipt": "flow_token"}
-"""Fields of messages that had another name in a release. They are sent by position, so their format is the same."""
 
 Formats = dict[str, list[str]]
 """The lines of each format, by its name and version, such as "protocol 4"."""
@@ -69,24 +67,18 @@ def _commands(*, only_logged: bool) -> Iterator[str]:
 
 
 def _since(level: int) -> str:
-    return f"{_SINCE}{level}" if level > version.FIRST_LEVEL else ""
+    return f"{_SINCE}{level}" if level > version.OLDEST_LEVEL else ""
 
 
 def _meta_group() -> Iterator[str]:
     for code, spec in sorted(meta_commands.COMMANDS.items()):
         yield f"meta command {code} {spec.name}: {described(spec.arguments)}{_since(spec.level)}"
-    yield from _fields(meta_commands.Registration)
-    yield from _fields_by_level(meta_commands.Restored())
+    yield from _fields(meta_commands.Registration, meta_commands.Restored)
     plain = raft.Configuration(("a",), ())
     joint = plain.towards(raft.Configuration(("b",), ()))
     for title, configuration in (("Configuration", plain), ("joint configuration entry", joint)):
         yield f"{title}: {', '.join(configuration._fields[: len(configuration.to_wire())])}"
     yield from _fields(table.NodeRow, table.PartitionRow, table.ReturnedReplica, table.Addresses)
-
-
-def _fields_by_level(record: ProcessStarts | meta_commands.Restored) -> Iterator[str]:
-    for level in (1, 2):
-        yield f"{type(record).__name__}{_since(level)}: {', '.join(record._fields[: len(record.to_wire(level))])}"
 
 
 def _fields(*kinds: Any) -> Iterator[str]:
@@ -130,16 +122,14 @@ def current() -> Formats:
         f"{_LEVEL}{version.FEATURE_LEVEL}": [],
         f"protocol {VERSION}": [*_messages(), *codes, *_commands(only_logged=False), *meta_group, *items],
         f"log {log_format}": [header, frame, *_messages(Append, SnapshotChunk), *_commands(only_logged=True), *items],
-        f"journal {records[0][1]}": [*_kinds_of("record", records), *_fields_by_level(ProcessStarts()), *meta_group],
+        f"journal {records[0][1]}": [*_kinds_of("record", records), *_fields(ProcessStarts), *meta_group],
         f"backup {backup_format}": [frame, *backup_items],
     }
 
 
 def recorded(path: Path = PATH) -> Formats:
     """Return the formats in a `formats.txt`."""
-    text = path.read_text()
-    for old, new in _RENAMED_FIELDS.items():
-        text = text.replace(f", {old} ", f", {new} ")
+    text = path.read_text().replace(f"{_SINCE}{version.OLDEST_LEVEL}", "")  # each cluster has that level by now
     sections = [section.splitlines() for section in text.split("\n\n")]
     return {title.strip("[]"): lines for title, *lines in sections}
 
@@ -162,7 +152,7 @@ def added_without_a_level(before: Formats, after: Formats) -> list[str]:
     def level_of(line: str) -> int:
         if not line.startswith(("command", "meta command", "step")):
             return level  # a new command causes it, or its sender checks the level
-        return int(line.partition(_SINCE)[2] or version.FIRST_LEVEL)
+        return int(line.partition(_SINCE)[2] or version.OLDEST_LEVEL)
 
     return sorted(line for line in added if not released_level < level_of(line) <= level)
 

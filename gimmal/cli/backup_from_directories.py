@@ -148,13 +148,11 @@ def back_up_directories(directories: Sequence[Path], path: Path, progress: Progr
             progress.update(writer.size_bytes, done / len(salvage.sources))
         # Without any journal, the replicas may have whatever this release can read.
         level = max((one.membership.level for one in nodes.surveys if one.membership), default=version.FEATURE_LEVEL)
-        tables = [one.membership.table for one in nodes.surveys if one.membership and one.membership.table]
         contents = writer.finish(
             now_ms(),
             salvage.partition_count,
             is_consistent=salvage.is_complete,
             offset_ms=salvage.offset_ms,
             level=level,
-            began_at_level_1=any(table.first_level == version.FIRST_LEVEL for table in tables),
         )
         return contents, Findings(salvage, nodes.surveys, outcomes)

@@ -6,7 +6,7 @@ from typing import Final
 
 from gimmal.client.core.machine import ClientCore
 from gimmal.cluster.table import ALIVE, COMPLETE, REBALANCE_ALL, Addresses
-from gimmal.version import FIRST_LEVEL
+from gimmal.version import OLDEST_LEVEL
 
 VOTER: Final = "voter"
 
@@ -40,7 +40,7 @@ class NodeInfo:
     partitions_led: int
     partitions_held: int
     partitions_in_sync: int = 0
-    max_feature_level: int = FIRST_LEVEL
+    max_feature_level: int = OLDEST_LEVEL
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +100,7 @@ class Cluster:
     partitions: tuple[PartitionInfo, ...]
     replication_factor: int = 1
     rebalancing: str = REBALANCE_ALL
-    feature_level: int = FIRST_LEVEL
+    feature_level: int = OLDEST_LEVEL
 
 
 def cluster_info(core: ClientCore) -> Cluster:

@@ -28,7 +28,7 @@ from statistics import median_high, median_low
 from typing import Final, NamedTuple
 
 from gimmal.cluster.table import ALIVE, NodeRow, Table
-from gimmal.wire.peer_messages import BLANK, LATENCY_LEVEL, LatencyReport, SlowNodes
+from gimmal.wire.peer_messages import BLANK, LatencyReport, SlowNodes
 
 RATIO: Final = 4
 FIRST_WAIT_S: Final = 10.0
@@ -69,8 +69,8 @@ class Record(NamedTuple):
 
 
 def compares_nodes(table: Table) -> bool:
-    """Return whether a cluster has the feature level and enough nodes to find slow ones."""
-    return table.level >= LATENCY_LEVEL and len(table.nodes) > _PEERS_MIN
+    """Return whether a cluster has enough nodes to find slow ones."""
+    return len(table.nodes) > _PEERS_MIN
 
 
 @dataclass(slots=True)

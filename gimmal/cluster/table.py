@@ -18,7 +18,7 @@ from gimmal.errors import RemoteProtocolError
 from gimmal.hashing import WEIGHT_MAX, check_partitions
 from gimmal.timing.calendar import Calendar
 from gimmal.types import Incarnation
-from gimmal.version import FIRST_LEVEL
+from gimmal.version import OLDEST_LEVEL
 from gimmal.wire import limits
 from gimmal.wire.schema import BOOL, LEVEL
 
@@ -85,7 +85,7 @@ class NodeRow(NamedTuple):
     changed_at: int
     assigned_weight: int = -1
     stores_replicas: bool = False
-    max_level: int = FIRST_LEVEL
+    max_level: int = OLDEST_LEVEL
 
     @property
     def effective_weight(self) -> int:
@@ -180,7 +180,7 @@ class Table:
     number of replicas that each partition should have; it has fewer if there are fewer nodes. `removed_at` is the last
     version that removed the row of a node. `calendar` converts the times in the logs to dates.
 
-    Versions, message numbers and tokens are above `first_number`. It is 0 in a cluster with a converted journal.
+    Versions, message numbers and tokens are above `first_number`.
 
     `level` is the enabled feature level. It never decreases, and each node in the table supports it.
     """
@@ -195,16 +195,17 @@ class Table:
     removed_at: int = 0
     calendar: Calendar = field(default_factory=Calendar)
     first_number: int = 0
-    level: int = FIRST_LEVEL
+    level: int = OLDEST_LEVEL
     _row_by_name: dict[str, NodeRow] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "_row_by_name", {row.name: row for row in self.nodes})
 
     @property
-    def first_level(self) -> int:
-        """The feature level at which the cluster began. Decision 0054 says why it is no field of its own."""
-        return FIRST_LEVEL + self.first_number % limits.NUMBERS_PER_MS
+    def is_too_old(self) -> bool:
+        """Whether the cluster began below `OLDEST_LEVEL`. Decision 0054 says why `first_number` holds that fact."""
+        first_level = 1 + self.first_number % limits.NUMBERS_PER_MS
+        return first_level < OLDEST_LEVEL
 
     def node(self, name: str) -> NodeRow | None:
         """Return the row of a node, or None."""
@@ -295,9 +296,9 @@ def _read_settings(
     rebalancing: Any = REBALANCE_ALL,
     removed_at: Any = 0,
     first_number: Any = 0,
-    level: Any = FIRST_LEVEL,
+    level: Any = OLDEST_LEVEL,
 ) -> tuple[int, str, Any, int, int]:
-    """Return the last fields of a table. Earlier journals lack some of them."""
+    """Return the last fields of a table. One that `is_too_old` may lack some, and must not look damaged."""
     if not (type(replication_factor) is int and 1 <= replication_factor <= limits.ASSIGNED_MAX):
         raise ValueError(f"the replication factor is not 1 to {limits.ASSIGNED_MAX}")
     if rebalancing not in (REBALANCE_ALL, REBALANCE_REPAIRS, REBALANCE_NONE):

@@ -109,8 +109,8 @@ class GimmalCache(LenientCache, BaseCache):
         self, key: str, value: Any, ttl: float | None = None, _cas_token: int | None = None, _conn: object = None
     ) -> bool:
         db = await gimmal.shared_async(self._url)
-        return await db._set_entry(
-            self._key(key), _stored(value), keep=self._keeps_all, ttl=ttl or None, if_version=_cas_token
+        return await db.set(
+            self._key(key), _stored(value), cache=not self._keeps_all, ttl=ttl or None, if_version=_cas_token
         )
 
     async def _multi_set(self, pairs: list[tuple[str, Any]], ttl: float | None = None, _conn: object = None) -> None:

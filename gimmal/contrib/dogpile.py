@@ -77,7 +77,7 @@ class GimmalBackend(LenientCache, BytesBackend):
     @ignorable
     def set_serialized(self, key: str, value: bytes) -> None:
         """Store a value."""
-        self.client._set_entry(self._key(key), value, keep=self._keeps_all, ttl=self._ttl_s)
+        self.client.set(self._key(key), value, cache=not self._keeps_all, ttl=self._ttl_s)
 
     @ignorable
     def set_serialized_multi(self, mapping: Mapping[str, bytes]) -> None:

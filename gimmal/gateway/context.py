@@ -42,9 +42,8 @@ from gimmal.store.members import KIND, PUT_MEMBERS, REMOVE_MEMBERS
 from gimmal.store.transactions.bulk import TRIM_AT_ONCE
 from gimmal.store.transactions.steps import REPORT
 from gimmal.types import Command
-from gimmal.version import FIRST_LEVEL
 from gimmal.wire import limits
-from gimmal.wire.commands import fit_level_1, keys_of, size_of, step_bytes
+from gimmal.wire.commands import keys_of, size_of, step_bytes
 
 _T = TypeVar("_T")
 
@@ -116,12 +115,6 @@ class CommandContext:
             self.databases[number] = await self.connection.shared.layouts.database(number)
         return self.databases[number]
 
-    @property
-    def is_at_level_1(self) -> bool:
-        """Whether the cluster still has the limits and the steps of release 0.2.0."""
-        table = self.connection.db._current_core().table
-        return table is None or table.level == FIRST_LEVEL
-
     def is_cache(self, key: bytes) -> bool:
         """Return whether a key is in a database that the operator has declared as cache."""
         return number_of(key) in self.connection.settings.cache_databases and not is_shared(key)
@@ -139,8 +132,7 @@ class CommandContext:
     def isolate_reads(self, keys: Collection[bytes]) -> None:
         """Let the reads of several keys see one moment, unless a plain command has too many for a transaction."""
         size_bytes = sum([step_bytes(check_command(key, version=0)) for key in keys]) + step_bytes(_REPORT)
-        is_allowed = len(keys) < limits.LEVEL_1_STEPS_MAX or not self.is_at_level_1
-        if len(keys) > 1 and size_bytes <= limits.TRANSACTION_BYTES_MAX and is_allowed:
+        if len(keys) > 1 and size_bytes <= limits.TRANSACTION_BYTES_MAX:
             self._isolated()
 
     async def read(self, read: Call[_T] | Flow[_T]) -> _T:
@@ -242,10 +234,6 @@ class CommandContext:
         steps = [*commands, _REPORT]
         if len(commands) == 1:
             return True
-        if self.is_at_level_1:
-            partitions = {self.commands.part(command)[0] for command in commands}
-            if len(partitions) > limits.LEVEL_1_PARTITIONS_MAX or not fit_level_1(steps):
-                return False
         return sum(map(step_bytes, steps)) <= limits.TRANSACTION_BYTES_MAX
 
     # -- the end ----------------------------------------------------------------------------------------------
@@ -324,7 +312,7 @@ class CommandContext:
     def _as_sent(self, command: Command) -> Command:
         """Return what the cluster gets for a command of a handler. Its variant for cache has the same result."""
         code, *arguments = command
-        if code == TRIM and not self.is_at_level_1:  # no handler uses the result of a trim
+        if code == TRIM:  # no handler uses the result of a trim
             return TRIM_AT_ONCE, *arguments
         return as_cache(command) if self.is_cache(command[1]) else command
 

@@ -9,9 +9,6 @@ found an item skips the check, because withholding its reply would lose that ite
 A database can have keys but no stored layout, for example after a Python client has deleted that. A gateway then
 recognises the layout by most keys. A few may be in the other layout: those of writes that arrived after a change, and
 were not acknowledged.
-
-A cluster that began with 0.2.0 keeps the defaults of that release: database 0 is shared, and the others are spread.
-`spread` is not stored there, because gateways of 0.2.0 know that layout only as a missing key.
 """
 
 import asyncio
@@ -21,10 +18,9 @@ from typing import Final
 
 from gimmal.client.admin.redis_layouts import Layout
 from gimmal.client.aio.client import AsyncClient
-from gimmal.errors import CommandError, PermissionDenied
+from gimmal.errors import CommandError
 from gimmal.gateway.databases import Database
 from gimmal.gateway.resp import ReplyError, Unsupported
-from gimmal.version import FIRST_LEVEL
 
 LEASE_S: Final = 1.0
 
@@ -55,25 +51,10 @@ class Layouts:
     def _is_valid(self, number: int, now: float) -> bool:
         return number in self._lease_ends and now < self._lease_ends[number]
 
-    def _default(self, number: int) -> Layout:
-        table = self._db._current_core().table
-        assert table is not None, "a connected client has a table"
-        if table.first_level > FIRST_LEVEL:
-            return Layout.ONE_PARTITION
-        return Layout.SPREAD if number else Layout.SHARED
-
-    def _is_stored(self, database: Database) -> bool:
-        return not database.layout == self._default(database.number) == Layout.SPREAD
-
     async def _read(self, number: int) -> None:
-        default = Database(self._db, number, self._default(number))
+        default = Database(self._db, number)
         until = time.monotonic() + LEASE_S
-        try:
-            layout = await self._db.get(default.layout_key) or await self._choose(default)
-        except PermissionDenied:
-            if default.layout is not Layout.SHARED:
-                raise
-            layout = Layout.SHARED  # credentials that were made for 0.2.0 need not cover the key
+        layout = await self._db.get(default.layout_key) or await self._choose(default)
         if layout == _CHANGING:
             await asyncio.sleep(_POLL_S)
         elif layout in list(Layout):
@@ -87,9 +68,9 @@ class Layouts:
         if known == default and self._is_valid(default.number, time.monotonic() - LEASE_S):
             chosen = default  # a gateway in steady use has seen each change, so it need not count keys
         else:
-            chosen = await _by_most_keys(self._db, default.number) or (known if self._is_stored(default) else default)
+            chosen = await _by_most_keys(self._db, default.number) or known
         try:
-            if self._is_stored(chosen) and not await self._db.set(chosen.layout_key, chosen.layout.value, nx=True):
+            if not await self._db.set(chosen.layout_key, chosen.layout.value, nx=True):
                 return _CHANGING
         except CommandError:  # a full node, or credentials that may only read
             if chosen != default and (chosen.layout is Layout.SHARED or await chosen.is_empty()):
@@ -114,7 +95,7 @@ class Layouts:
     async def _try_change(self, present: Database, wanted: Database) -> None:
         db, key = self._db, present.layout_key
         layout, version = await db.get_versioned(key) or (None, 0)
-        if (layout or self._default(present.number)) != present.layout:
+        if (layout or Layout.ONE_PARTITION) != present.layout:
             return
         if not await db.set(key, _CHANGING, ttl=_CHANGE_S_MAX, if_version=version):
             return
@@ -123,10 +104,7 @@ class Layouts:
             return
         await asyncio.sleep(LEASE_S * _CLOCK_RATES_MARGIN)
         chosen = wanted if await _may_leave(present) else present
-        if self._is_stored(chosen):
-            await db.set(key, chosen.layout.value, if_version=version)
-        else:
-            await db.delete(key, if_version=version)
+        await db.set(key, chosen.layout.value, if_version=version)
 
 
 async def _may_leave(database: Database) -> bool:

@@ -12,7 +12,7 @@ from gimmal.store import lists, members
 from gimmal.store.footprint import CACHE_OVERHEAD_BYTES
 from gimmal.store.keys import PART, Keys
 from gimmal.types import Command
-from gimmal.wire.commands import COMMANDS, KEY, Write, as_step, keys_of, reveals, since
+from gimmal.wire.commands import COMMANDS, KEY, Write, as_step, keys_of, reveals
 from gimmal.wire.permissions import READ, WRITE
 from gimmal.wire.schema import NATURAL
 
@@ -150,6 +150,5 @@ EVICT_CACHE: Final = PART.internal(74, "evict cache (timer)", _evict_cache, KEY,
 KEPT_PERCENT: Final = PART.on_leader(175, "kept percent", KEY, permission=READ)
 """Returns how much of its closest limit the kept data takes on the leader of a key, or on a nearly full follower."""
 
-since(2, *MARKING, IS_CACHE, KEPT_PERCENT, EVICT_CACHE)
-as_step(MARK_AS_CACHE, *(code for plain, code in CACHE_VARIANTS.items() if COMMANDS[plain].is_step), since=2)
+as_step(MARK_AS_CACHE, *(code for plain, code in CACHE_VARIANTS.items() if COMMANDS[plain].is_step))
 reveals(*(code for plain, code in CACHE_VARIANTS.items() if COMMANDS[plain].is_revealing))

@@ -13,6 +13,3 @@ _MESSAGES: Final = Many(VALUE, low=0, high=limits.PUBLISH_MAX)
 
 PUBLISH: Final = PART.on_leader(11, "publish", _CHANNEL, _MESSAGES, permission=permissions.PUBLISH)
 """The result is the number of receivers. Without messages, the command only counts them."""
-
-REPEATED_PUBLISH_LEVEL: Final = 2
-"""From this feature level on, all leaders recognise a PUBLISH that a client repeats."""

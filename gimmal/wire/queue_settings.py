@@ -202,7 +202,7 @@ class Settings(NamedTuple):
     ] = 0
 
     def to_wire(self) -> tuple[int, ...]:
-        """Return the tuple for snapshots and replies. It is short if possible, as on the replicas that run 0.2.0."""
+        """Return the tuple for snapshots and replies. Digests cover it, so it stays short if possible."""
         return tuple(self) if self.log_only else tuple(self)[:_SHORT_LENGTH]
 
     @property
@@ -267,20 +267,10 @@ STORED: Final = Extended(*[Int(row.low, row.high) for row in TABLE], required=VE
 GIVEN: Final = Extended(*[Maybe(shape) for shape in STORED.shapes], required=VERSION + 1)
 """The shapes of all settings of a queue, and of `Given`."""
 
-STORED_SHORT: Final = Extended(*STORED.shapes[:_SHORT_LENGTH], required=VERSION + 1)
-GIVEN_SHORT: Final = Extended(*GIVEN.shapes[:_SHORT_LENGTH], required=VERSION + 1)
-"""The same for commands that take only the short form."""
-
 
 def given_of(**stored: int) -> Given:
     """Return `Given` with these stored values, by the names of their rows."""
     return tuple(stored.get(setting.name) for setting in TABLE)
-
-
-def with_defaults(given: Given) -> Given:
-    """Return `Given` for a DECLARE, with those of `DEFAULTS` that this command does not take by itself."""
-    rows = zip(given, Settings(), DEFAULTS, strict=True)
-    return tuple(new if value is None and new != old else value for value, old, new in rows)
 
 
 def of_data(given: Given) -> Given:

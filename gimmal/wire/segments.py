@@ -99,7 +99,7 @@ def read_header(segment: bytes) -> Header | None:
     if magic != _MAGIC:
         return None
     if number != FORMAT:
-        reason = unreadable_format(number, FORMAT, retired=1)
+        reason = unreadable_format(number, FORMAT)
         raise ConfigError(f"cannot read the stored replicas: their log has {reason}")
     return Header(cluster, first, synced, oldest, mark, number) if max(first, synced, oldest) <= _NUMBER_MAX else None
 

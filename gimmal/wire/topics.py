@@ -77,5 +77,5 @@ def first_series(node_name: str) -> int:
 
 
 def node_of_series(series: int) -> int:
-    """Return the number that all series of a node have in common; 0 for a node of 0.2.0, which counts from 1."""
+    """Return the number that all series of a node have in common."""
     return series >> _SERIES_COUNTER_BITS

@@ -208,8 +208,7 @@ class History:
     def end_with_error(self, token: int, error: BaseException, now: float) -> None:
         """Record an error of a gimmal client: `fail` if the operation was not carried out, `leave_open` if unknown.
 
-        `DataLost` is unknown: a replica that becomes the leader again may have carried out a part of a transaction,
-        or an earlier attempt of a client of 0.2.0.
+        `DataLost` is unknown: a replica that becomes the leader again may have carried out a part of a transaction.
         """
         refused = isinstance(error, CommandError | Unavailable) and not isinstance(error, DataLost)
         if refused or (isinstance(error, OperationTimeout) and not error.maybe_applied):

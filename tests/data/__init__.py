@@ -1,4 +1,4 @@
-"""What each release has written, in a folder with its version. Later versions must read it, so it never changes.
+"""What each supported release has written, in a folder with its version. The next release must read it.
 
     journal, log    a data directory: snapshots with each kind of item, then each command that a log may have
     backup          a backup of these replicas
@@ -7,7 +7,14 @@
     commands.txt    each command at a node with that data directory: its msgpack, that of its reply, the next digest
     formats.txt     `tests/formats.txt` of the release
 
-0.2.0 has also written `converted.journal` and `converted.backup`, from a data directory of its predecessor.
+The code of 0.3.0 has written its folder without examples of the commands 14, 40, 50, 53, 141 and 143. They are retired:
+no cluster that began with that release has them in its log.
+
+`too_old` has files of clusters that began before 0.3.0. Their directories are refused, and their backups restored:
+
+    node            a data directory
+    *_enabling.*    its backups by 0.3.0, before and after `gimmal features --enable 2`
+    converted.*     a journal and a backup of a still older cluster, with shorter tuples
 
 `python -m tests.data` adds the folder of a release. This module reads the folders, and `writer` writes them.
 """
@@ -19,6 +26,7 @@ from typing import Any, NamedTuple
 
 from gimmal.cluster.raft import read_journal
 from gimmal.hashing import key_slot, partition_of
+from gimmal.node.storage.wal import log_reader
 from gimmal.store import keys as kv
 from gimmal.store import snapshot
 from gimmal.store.engine import Engine
@@ -27,12 +35,12 @@ from gimmal.wire.codec import decode_stored, pack_tree, unpack_tree
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.limits import INTEGER_MAX
 from gimmal.wire.messages import Message, Refusal
-from gimmal.wire.segments import LogReader, read_header
 from tests.examples import SHARD
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode, read_log
 from tests.sim.cluster.disk import Disk, SegmentDisk
 
 DIRECTORY = Path(__file__).parent
+TOO_OLD = DIRECTORY / "too_old"
 HOME = partition_of(key_slot(SHARD), PARTITIONS)
 _STARTS_AT_S, _SERVES_AT_S = 2.0, 4.5
 
@@ -53,7 +61,7 @@ def segments_of(directory: Path) -> SegmentDisk:
 
 def messages_in(segments: SegmentDisk) -> Iterator[Message]:
     """Yield the messages of a log."""
-    reader = LogReader({first: read_header(segments.read(first)) for first in segments.segments()})
+    reader = log_reader(segments)
     for first in segments.segments():
         yield from map(decode_stored, filter(None, reader.payloads(first, segments.content(first))))
 

@@ -20,7 +20,7 @@ from gimmal.store.engine import Engine, backup_chunks
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.store.snapshot import SnapshotReader
-from gimmal.version import FIRST_LEVEL
+from gimmal.version import OLDEST_LEVEL
 from gimmal.wire import commands
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.segments import encode_frame, frames_behind
@@ -93,7 +93,7 @@ class _Cluster:
 def _valid_states() -> list[list[tuple[int, list[Any]]]]:
     """Return (highest number, chunks) of the partitions in the backups of earlier releases."""
     backups = []
-    for path in sorted(DIRECTORY.glob("*/backup")):
+    for path in sorted(DIRECTORY.glob("*/*backup")):
         data = path.read_bytes()
         frames = {frame.end: frame for frame in frames_behind(data, len(_header()), data[26:30])}
         tree_by_offset = dict(
@@ -130,5 +130,5 @@ def _changed_backup(rng: Random, note: Callable[[str], None]) -> bytes:
             offsets.append(len(data))
             data, count = data + framed(chunk, is_changed=chunk is changed), count + 1
         listed.append((number, tuple(offsets)))
-    contents = 1_000, 2_000, tuple(listed), True, 0, FIRST_LEVEL
+    contents = 1_000, 2_000, tuple(listed), True, 0, OLDEST_LEVEL
     return data + framed(contents, is_changed=changed is None)

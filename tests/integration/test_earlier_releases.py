@@ -4,14 +4,17 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 import gimmal
-from gimmal import Client, cli
+from gimmal import Client
 from gimmal.client.admin.backup import Backup, PartitionBackup, back_up
+from gimmal.client.admin.backup_files import BackupError
 from gimmal.client.admin.restore import restore_backup
 from gimmal.client.local.directory import StoreDirectory
+from gimmal.cluster.table import Table
 from gimmal.errors import ConfigError
 from gimmal.testing import LocalCluster
 from gimmal.wire.codec import unpack_value
@@ -20,7 +23,7 @@ from tests.data.writer import TRANSFER
 from tests.examples import KEYS, SHARD
 from tests.harness.cluster.stored_node import PARTITIONS
 from tests.integration.waiting import PATIENCE_S
-from tests.unit.node.storage.test_formats import RETIRED, content_of, directory_with
+from tests.unit.node.storage.test_formats import TOO_OLD, content_of, old_voter
 
 ALL = pytest.mark.parametrize("release", data.releases(), ids=lambda release: release.name)
 COUNTER, QUEUE = KEYS[0], "tasks"
@@ -97,9 +100,6 @@ def test_a_data_directory_loads_takes_writes_and_survives_two_restarts(release: 
         write_and_restart(cluster, release, tmp_path)
         with cluster.connect(timeout=PATIENCE_S) as db:
             assert db.get_many(TRANSFER) == {key: unpack_value(value) for key, value in TRANSFER.items()}
-            table = db._current_core().table
-            assert table is not None
-            assert (table.first_level == 1) == (release.name == "0.2.0"), "the layouts of the gateway depend on it"
 
 
 @pytest.mark.slow
@@ -112,26 +112,32 @@ def test_a_backup_loads_takes_writes_and_survives_two_restarts(release: Path, tm
 
 
 @pytest.mark.slow
-def test_backups_of_an_upgraded_cluster_keep_the_layout_of_database_0(tmp_path: Path) -> None:
-    """No gateway has stored that layout. With the default of a new cluster, Redis clients would find no keys."""
-    directory = data_directory_of(data.DIRECTORY / "0.2.0", tmp_path)
-    online, offline = tmp_path / "online", tmp_path / "offline"
-    with LocalCluster(1, partitions=PARTITIONS, data_dir=directory.parent) as upgraded:
-        assert cli.main(["features", "--enable=2", "--seeds", upgraded.seeds]) == 0
-        assert cli.main(["backup", str(online), "--seeds", upgraded.seeds]) == 0
-        upgraded.stop("n1")
-    assert cli.main(["backup", str(offline), "--from-data-dir", str(directory)]) == 0
-    for file in (online, offline):
-        assert Backup(file.read_bytes()).level == 2
-        with LocalCluster(1, partitions=PARTITIONS) as new, new.connect(timeout=PATIENCE_S) as db:
-            restore_backup(db, file, PATIENCE_S)
-            assert db.get("redis-db:0:") == "shared"
+@pytest.mark.parametrize("name", ["before_enabling", "after_enabling"])
+def test_a_cluster_that_is_too_old_moves_by_a_backup(name: str, tmp_path: Path) -> None:
+    file = shutil.copy(data.TOO_OLD / f"{name}.backup", tmp_path / "backup")
+    with LocalCluster(1, partitions=PARTITIONS, data_dir=True) as cluster:
+        with cluster.connect(timeout=PATIENCE_S) as db:
+            restore_backup(db, Path(file), PATIENCE_S)
+            assert db.get("redis-db:0:") == "shared", "with the default layout, Redis clients would find no keys"
+        write_and_restart(cluster, tmp_path, tmp_path)
+
+
+def test_a_cluster_that_is_too_old_is_neither_backed_up_nor_restored(
+    gimmal_cluster: LocalCluster, tmp_path: Path
+) -> None:
+    """Its Redis databases would lose their layouts."""
+    with gimmal_cluster.connect(timeout=PATIENCE_S) as db, patch.object(Table, "is_too_old", True):
+        with pytest.raises(BackupError, match=TOO_OLD):
+            back_up(db, tmp_path / "backup", PATIENCE_S)
+        with pytest.raises(BackupError, match=TOO_OLD):
+            restore_backup(db, data.releases()[-1] / "backup", PATIENCE_S)
 
 
 @pytest.mark.slow
-def test_a_local_store_of_a_retired_format_names_the_way_and_stays_as_it_is(tmp_path: Path) -> None:
-    directory = directory_with(StoreDirectory(tmp_path).data_dir, journal=2, segment=1)
+def test_a_local_store_that_is_too_old_names_the_way_and_stays_as_it_is(tmp_path: Path) -> None:
+    directory = StoreDirectory(tmp_path).data_dir
+    old_voter(directory)
     before = content_of(directory)
-    with pytest.raises(ConfigError, match=RETIRED):
+    with pytest.raises(ConfigError, match=TOO_OLD):
         gimmal.open(tmp_path)
     assert content_of(directory) == before

@@ -34,8 +34,8 @@ from tests.integration.waiting import PATIENCE_S, wait_until
 
 _PARTITIONS = 16
 _ROUNDS_PER_STEP = 10
-_UPGRADE_FROM = "3e2fcb1a"
-"""The tag or the commit of the release before this one, 0.2.0."""
+_UPGRADE_FROM = "eaff3c2b"
+"""The tag or the commit of the release before this one, 0.3.0."""
 
 
 class Code(NamedTuple):
@@ -276,7 +276,6 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, 
         old_gateway = stack.enter_context(gateway_of(old, upgrade.cluster.seeds, database=0))
         with upgrade.paused():
             write_resting_data(upgrade.cluster, old)
-            upgrade.cluster.wait_balanced()  # a backup of 0.2.0 may be incomplete if leaders change
             old.run("-m", "gimmal", "backup", tmp_path / "old backup", "--seeds", upgrade.cluster.seeds)
         for name, code in (("n1", PRESENT), ("n2", PRESENT), ("n2", old), ("n2", PRESENT), ("n3", PRESENT)):
             upgrade.install(name, code)
@@ -289,13 +288,24 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, 
         upgrade.run_load()
         assert old_gateway.lrange("restarted", 0, -1) == [b"n1", b"n2", b"n2", b"n2", b"n3"]
         with upgrade.cluster.connect(timeout=PATIENCE_S) as db:
-            wait_until(lambda: any(map(db.is_cache, db.scan("cached:"))), "the new client marks results as cache")
+            wait_until(lambda: any(map(db.is_cache, db.scan("cached:"))), "the clients mark results as cache")
         summary = upgrade.finish()
         check_resting_data(upgrade.cluster)
     with LocalCluster(1, partitions=4) as restored:
         assert cli.main(["restore", str(tmp_path / "old backup"), "--seeds", restored.seeds]) == 0
         check_resting_data(restored)
     report(f"upgrade from {old.version} to {PRESENT.version}: {summary}")
+
+
+@pytest.mark.slow
+def test_a_local_store_of_the_earlier_release_opens_with_both_releases(old: Code, tmp_path: Path) -> None:
+    store = tmp_path / "store"
+    program = "import gimmal, sys\nwith gimmal.open(sys.argv[1]) as db: db.queue('jobs').produce(db.incr('count'))"
+    old.run("-c", program, store)
+    with gimmal.open(store) as db:
+        old.run("-c", program, store)  # now as a client of the new node
+        assert db.get("count") == 2
+        assert [message.payload for message in db.queue("jobs").consume_many(2, timeout=PATIENCE_S)] == [1, 2]
 
 
 @pytest.fixture(scope="module")

@@ -30,9 +30,8 @@ class PlaneNode(Node):
     """A node whose broadcaster belongs to a whole data plane."""
 
     def __init__(self, planes: DataPlanes, name: str) -> None:
-        super().__init__(planes.table, planes.incarnations[name].number)
+        super().__init__(planes.table, name, planes.incarnations[name].number)
         self.planes = planes
-        self.name = name
         self.broadcaster = planes[name].broadcaster
 
     def turn(self, now: float) -> list[tuple[bytes, Message]]:

@@ -232,7 +232,7 @@ def waits_for(report: "ClusterReport") -> str:
     if cluster is None or cluster.rebalancing != REBALANCE_ALL:  # `notes` names the setting
         return ""
     status = _status_of_leader(report)
-    reason = str(status.get("moves_wait_for", ""))  # a leader of 0.2.0 reports only this, so it gets no advice here
+    reason = str(status.get("moves_wait_for", ""))
     for node in cluster.nodes:
         if node.weight and not _is_alive(node) and node.name == status.get("moves_wait_for_node"):
             return f"{reason}; if it will not return, run gimmal forget {node.name}"

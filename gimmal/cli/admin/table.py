@@ -95,7 +95,7 @@ def _transactions(report: ClusterReport) -> list[str]:
 
 
 def _memory(node: NodeReport, *, wide: bool) -> list[str]:
-    """Return a line that divides the memory of a node with a limit. Nodes of 0.2.0 do not report the parts."""
+    """Return a line that divides the memory of a node with a limit, if the node has replied."""
     fields = node.as_fields()
     is_limited = fields["max_memory_bytes"] or node.status.get("max_entries")
     if fields["cache_bytes"] is None or not (wide or is_limited):

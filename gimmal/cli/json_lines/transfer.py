@@ -22,7 +22,6 @@ from gimmal.client.admin.progress import Progress
 from gimmal.client.aio.client import AsyncClient, connect_async
 from gimmal.client.collections import reads, writes
 from gimmal.client.commands import Commands, encode_key, new_ttl_to_ms
-from gimmal.client.keys.cache_writes import has_cache_marks
 from gimmal.client.numbers import score
 from gimmal.client.values import Values
 from gimmal.errors import CommandError, GimmalError, InvalidArgument, RemoteProtocolError, TooLarge, WrongType
@@ -65,7 +64,7 @@ async def _line_of(client: AsyncClient, key: str | bytes) -> str | GimmalError |
         found = await client._run_pages(reads.scanned_contents(client._commands, _VALUES, key), None)
     except (RemoteProtocolError, TooLarge, WrongType) as error:  # of this key; other errors concern the cluster
         return error
-    is_cache = has_cache_marks(client._current_core()) and await client.is_cache(key)
+    is_cache = await client.is_cache(key)
     ttl = await client.ttl(key)
     if found is None or not (ttl > 0 or ttl == -1):
         return None

@@ -6,7 +6,7 @@ from beginning to end, so its destination may be a pipe. The format has big-endi
     header      "GIMMALBK", format u16, cluster id (16 bytes), mark (4 bytes), CRC-32
     frames      as in the log of a node (`gimmal.wire.segments`), numbered from 1
                     a packed chunk of the state of a partition (`gimmal.store.engine`)
-                    the text "began at level 1", if the cluster did so and has a higher feature level now
+                    `_OLD_LAYOUTS`, only in some backups that 0.3.0 has written
                     at the end, the contents: (started_ms, ended_ms, partitions, is_consistent, offset_ms, level)
 
 The contents have (number, offsets of its frames) for each partition: the highest number that it has used, as a
@@ -39,7 +39,7 @@ from gimmal.client.sync.client import Client
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.hashing import check_partitions
-from gimmal.store.engine import READ_CHUNK, READ_STATE
+from gimmal.store.engine import READ_CHUNK
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import Queues
 from gimmal.store.queues.message import Message
@@ -48,7 +48,6 @@ from gimmal.store.snapshot import Frozen, SnapshotReader
 from gimmal.timing.calendar import OFFSET_MS
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
-from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Wire
 from gimmal.wire.schema import BOOL, LEVEL, NATURAL, Int, Many, Row
 from gimmal.wire.segments import MARK_BYTES, encode_frame, frame_at
@@ -65,8 +64,8 @@ _REFERENCE: Final = struct.Struct(">QQ48x")
 _TIME_MS: Final = Int(0, 2**47)  # a date that every platform can show
 _STATE: Final = Row(Int(0, limits.SKIPPED_NUMBER_MAX), Many(NATURAL, low=0, high=limits.INTEGER_MAX))
 _CONTENTS: Final = Row(_TIME_MS, _TIME_MS, Many(_STATE, high=limits.PARTITIONS_MAX), BOOL, OFFSET_MS, LEVEL)
-_BEGAN_AT_LEVEL_1: Final = pack_tree("began at level 1")
-"""A frame, because with one more field in the contents, 0.2.0 would report a malformed file instead of a newer one."""
+_OLD_LAYOUTS: Final = pack_tree("began at level 1")
+"""Marks the backup of a cluster that `Table.is_too_old`, if its feature level does not show that."""
 
 
 class Contents(NamedTuple):
@@ -163,8 +162,7 @@ class BackupWriter:
         *,
         is_consistent: bool = False,
         offset_ms: int = 0,
-        level: int = version.FIRST_LEVEL,
-        began_at_level_1: bool = False,
+        level: int = version.OLDEST_LEVEL,
     ) -> Contents:
         """Write the contents, and return them. Of a number of `partitions`, those without chunks are missing."""
         for partition, check in self._checks.items():
@@ -172,8 +170,6 @@ class BackupWriter:
                 check.finish()
         partitions = partitions or len(self._states)
         states = tuple(tuple(self._states.get(partition, _State(0, ()))) for partition in range(partitions))
-        if began_at_level_1 and level > version.FIRST_LEVEL:
-            self._append_frame(_BEGAN_AT_LEVEL_1)
         self._append_frame(pack_tree((self._started_ms, ended_ms, states, is_consistent, offset_ms, level)))
         times_ms = self._started_ms, ended_ms
         counts = {partition: check.counts for partition, check in self._checks.items()}
@@ -195,7 +191,7 @@ class Backup:
 
     `cluster` is the id of the cluster. The states were read between `started_ms` and `ended_ms`, in Unix milliseconds.
     `is_consistent` is as in `Contents`. A time in the states plus `offset_ms` is a date. `level` is the feature level
-    that the cluster had. If it `began_at_level_1`, its Redis databases have the default layouts of 0.2.0.
+    that the cluster had. If it `has_old_layouts`, its Redis database 0 is shared unless a key says otherwise.
 
     Raises:
         BackupError: the file is no backup, has a later format or feature level, or is incomplete, damaged or malformed.
@@ -209,7 +205,7 @@ class Backup:
             raise BackupError("it is incomplete or damaged: its header is not valid")
         _, number, self.cluster, self._mark = _HEADER.unpack_from(header)
         if number != _FORMAT:
-            raise BackupError(f"it has {version.unreadable_format(number, _FORMAT, retired=1)}")
+            raise BackupError(f"it has {version.unreadable_format(number, _FORMAT)}")
         self._data = data
         self._last_read: tuple[int, Wire] = -1, ()  # for `payload_of`: the offset of a frame, and its items
         before_last, last = self._last_payloads()
@@ -225,7 +221,7 @@ class Backup:
             raise BackupError(f"its contents are malformed: {reason}") from None
         if self.level > version.FEATURE_LEVEL:
             raise BackupError(f"it has {version.unsupported_level(self.level)}")
-        self.began_at_level_1 = self.level == version.FIRST_LEVEL or before_last == _BEGAN_AT_LEVEL_1
+        self.has_old_layouts = self.level < version.OLDEST_LEVEL or before_last == _OLD_LAYOUTS
         self._states = [_State(*state) for state in states]
 
     def _last_payloads(self) -> tuple[bytes, bytes]:
@@ -328,11 +324,10 @@ def read_states(core: ClientCore, reader: int, writer: BackupWriter, progress: P
         BackupError: a state is malformed, or the nodes have formed a new cluster meanwhile.
     """
     table = _table_of(core)
-    read_chunks = _read_chunks if table.level >= COMMANDS[READ_CHUNK].level else _read_chunks_at_level_1
     cursors = dict.fromkeys(range(len(table.partitions)), _Cursor())
     progress.begin("backup", BYTES)
     while cursors:
-        results = yield from read_chunks(core, reader, cursors)
+        results = yield from _read_chunks(core, reader, cursors)
         _check_cluster(_table_of(core), writer)
         for partition, result in results.items():
             if result is None:
@@ -352,31 +347,6 @@ def _read_chunks(core: ClientCore, reader: int, cursors: Mapping[int, _Cursor]) 
     asked = core.first_of_each_leader(cursors)
     results = yield Call([(partition, (READ_CHUNK, reader, *cursors[partition])) for partition in asked], list)
     return dict(zip(asked, results, strict=True))
-
-
-def _read_chunks_at_level_1(core: ClientCore, reader: int, cursors: Mapping[int, _Cursor]) -> Flow[dict[int, Any]]:
-    """Do the same as `_read_chunks` in a cluster that may have nodes of 0.2.0, which do not name their states.
-
-    A second state is frozen if a request for chunk 0 goes to a second node, or is repeated after one for another
-    partition. Both take a change of leaders during that call, so its first chunks are dropped then. Later chunks have
-    to come from the same leader, and have the same highest number.
-
-    That relies on the order of a connection, and on replies that take less than the 30 s for which a state is kept.
-    Otherwise only the number and the writer's check can tell two states apart. READ_CHUNK assumes neither.
-    """
-    before = _table_of(core).partitions
-    asked = core.first_of_each_leader(cursors)
-    results = yield Call([(one, (READ_STATE, reader, cursors[one].chunk_index)) for one in asked], list)
-    after = _table_of(core).partitions
-    has_same_leaders = all(before[partition].epoch == after[partition].epoch for partition in asked)
-    accepted: dict[int, Any] = dict.fromkeys(asked)
-    for partition, result in zip(asked, results, strict=True):
-        if result is not None:
-            number, is_last, chunk = result
-            cursor, state_id = cursors[partition], (after[partition].epoch, number)
-            if state_id == cursor.state_id or (cursor.chunk_index == 0 and has_same_leaders):
-                accepted[partition] = state_id, number, is_last, chunk
-    return accepted
 
 
 def _check_cluster(table: Table, writer: BackupWriter) -> None:
@@ -403,14 +373,16 @@ def back_up(
     With `consistent`, transactions over several partitions wait meanwhile. So the requests have no pauses between them.
 
     Raises:
-        BackupError: the file cannot be written, or would not be complete or consistent.
+        BackupError: the cluster is too old, or the file cannot be written, or would not be complete or consistent.
     """
     core = client._current_core()
-    assert core.table is not None, "a client has a table when it is connected"
+    table = _table_of(core)
+    if table.is_too_old:
+        raise BackupError(version.TOO_OLD)
     with destination(path) as write:
-        writer = new_writer(write, core.table.cluster)
+        writer = new_writer(write, table.cluster)
         reader = secrets.randbits(62) or 1
-        reading, partitions = read_states(core, reader, writer, progress), len(core.table.partitions)
+        reading, partitions = read_states(core, reader, writer, progress), len(table.partitions)
         if not consistent:
             is_consistent = client._run_flow(observed(_paced(reading), partitions), timeout, extra_s=math.inf)
         else:
@@ -422,11 +394,7 @@ def back_up(
         table = _table_of(core)
         _check_cluster(table, writer)
         return writer.finish(
-            now_ms(),
-            is_consistent=is_consistent,
-            offset_ms=table.calendar.offset_ms,
-            level=table.level,
-            began_at_level_1=table.first_level == version.FIRST_LEVEL,
+            now_ms(), is_consistent=is_consistent, offset_ms=table.calendar.offset_ms, level=table.level
         )
 
 

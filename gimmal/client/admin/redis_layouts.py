@@ -1,6 +1,6 @@
 """Restores the key layout of each database of the Redis gateway. With a wrong layout, a database would look empty.
 
-Loading the keys of the layouts (`gimmal.gateway.layouts`) is not enough. Release 0.2.0 did not store its defaults. And
+Loading the keys of the layouts (`gimmal.gateway.layouts`) is not enough. Old clusters did not store their defaults. And
 a gateway that runs during a restore stores its layout again, which the restore would keep as the write of a client.
 """
 
@@ -12,7 +12,6 @@ from typing import Final
 
 from gimmal.client.sync.client import Client
 from gimmal.store.keys import VERSION_BYTES
-from gimmal.version import FIRST_LEVEL
 from gimmal.wire.codec import pack_value
 
 LAYOUT_KEY: Final = re.compile(rb"redis-db:(\d+):")
@@ -33,10 +32,10 @@ _LAYOUT_BY_VALUE: Final = {pack_value(layout.value): layout for layout in Layout
 class BackupLayouts:
     """Collects the layouts in the partitions of a backup."""
 
-    def __init__(self, *, began_at_level_1: bool) -> None:
+    def __init__(self, *, has_old_layouts: bool) -> None:
         self._stored: dict[bytes, Layout] = {}
         self._key_counts = Counter[tuple[bytes, Layout]]()
-        self._defaults = {b"redis-db:0:": Layout.SHARED} if began_at_level_1 else {}
+        self._defaults = {b"redis-db:0:": Layout.SHARED} if has_old_layouts else {}
 
     def add(self, records: Mapping[bytes, bytes]) -> None:
         """Take note of the keys of a partition."""
@@ -48,10 +47,9 @@ class BackupLayouts:
             elif layout := _LAYOUT_BY_VALUE.get(records[key][VERSION_BYTES:]):
                 self._stored[key] = layout
 
-    def restore(self, client: Client, first_level: int, timeout: float) -> None:
-        """Store the layouts in a cluster. One that began with 0.2.0 has the defaults of that release anyway."""
+    def restore(self, client: Client, timeout: float) -> None:
+        """Store the layouts in a cluster."""
         by_most_keys = dict(sorted(self._key_counts, key=self._key_counts.__getitem__))
-        implied = {} if first_level == FIRST_LEVEL else self._defaults | by_most_keys
-        for key, layout in (implied | self._stored).items():
+        for key, layout in (self._defaults | by_most_keys | self._stored).items():
             if client.get(key, timeout=timeout) != layout:
                 client.set(key, layout.value, timeout=timeout)

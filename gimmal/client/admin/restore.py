@@ -51,7 +51,7 @@ from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_MESSAGES, LOAD_RETAINED, content_commands, queue_command
 from gimmal.store.snapshot import Frozen
 from gimmal.types import Command
-from gimmal.version import not_enabled
+from gimmal.version import TOO_OLD, not_enabled
 from gimmal.wire import commands, limits
 
 _NUMBERS_SKIPPED: Final = 2**36
@@ -120,10 +120,12 @@ def restore_backup(
         RestoreIncomplete: the cluster has only a part of the backup. After all other errors its data is unchanged.
     """
     core, deliveries = client._current_core(), client._current_network_client().deliveries
+    assert core.table is not None, "a client has a table when it is connected"
+    if core.table.is_too_old:
+        raise BackupError(TOO_OLD)
     with source(path) as data:
         backup = Backup(data)
         _, footprints, layouts = inspect(backup, now_ms(), progress)
-        assert core.table is not None, "a client has a table when it is connected"
         if backup.level > core.table.level:
             raise FeatureNotEnabled(f"restore: {not_enabled('the backup', backup.level, core.table.level)}")
         needs = needs_by_node(footprints, core.table)
@@ -140,7 +142,7 @@ def restore_backup(
             loading = with_moved_times(load_states(backup, deliveries, progress, with_cache=with_cache), ahead_ms)
             with as_worker():  # otherwise the items of lists would be refused early, like new messages
                 loaded = client._run_flow(loading, timeout, extra_s=math.inf)
-                layouts.restore(client, core.table.first_level, timeout)
+                layouts.restore(client, timeout)
             check_evictions(before, _statuses(client, limited, timeout))
         except GimmalError as error:
             raise RestoreIncomplete(
@@ -162,7 +164,7 @@ def inspect(backup: Backup, at_ms: int, progress: Progress = SILENT) -> Inspecti
         BackupError: a node would refuse or drop a part of it.
     """
     footprints: defaultdict[int, Footprint] = defaultdict(Footprint)
-    counts, layouts = {}, BackupLayouts(began_at_level_1=backup.began_at_level_1)
+    counts, layouts = {}, BackupLayouts(has_old_layouts=backup.has_old_layouts)
     at_ms -= backup.offset_ms
     progress.begin("check", BYTES)
     for state in backup.states(progress, with_payloads=False):
@@ -292,14 +294,14 @@ def check_room(needs: Mapping[str, Footprint], statuses: Statuses) -> None:
 
 def _room(status: Mapping[str, int], limit: str) -> int:
     """Return how much a node can load. That may exceed its limit, because workers may have done so before a backup."""
-    return status[limit] * status.get("restore_percent", 100) // 100  # nodes of 0.2.0 have no such headroom
+    return status[limit] * status["restore_percent"] // 100
 
 
 def check_evictions(before: Statuses, after: Statuses) -> None:
     """Raise `OutOfMemory` if nodes have evicted unmarked keys in between, because of other clients for example."""
 
     def unmarked(status: Mapping[str, int]) -> int:
-        return status["evicted"] - status.get("evicted_marked", 0)  # nodes of 0.2.0 have no marks
+        return status["evicted"] - status["evicted_marked"]
 
     evicted = sum(max(0, unmarked(status) - unmarked(before[name])) for name, status in after.items())
     if evicted:

@@ -23,7 +23,6 @@ from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Deadline, Flow
 from gimmal.client.hooks import HOOKS, observe
-from gimmal.client.keys.cache_writes import CacheWrites
 from gimmal.client.keys.identity import Names
 from gimmal.client.local.store import LocalStore
 from gimmal.client.net.diagnosis import FailedConnects
@@ -78,7 +77,6 @@ class AsyncClient(AsyncOperations, ProcessBound):
         self._values = Values(serializer)
         self._commands_of_cluster: Commands
         self._cached_names = Names()
-        self._cache_writes = CacheWrites()
         self._queue_cache = QueueCache(SystemRandom())
         self._producer = PerProcess(partial(AsyncProducer, self._timeout))
         self._large_commits = AsyncLargeCommits()
@@ -146,7 +144,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
             network_client.keepalive.on_close = self._store.record_close
             network_client.local_reads = self._store.reads
         self._commands_of_cluster = Commands(partitions, self._values)
-        self._queue_cache.attach(network_client.deliveries, network_client.core)
+        self._queue_cache.attach(network_client.deliveries)
         self._network_client = network_client
 
     def __await__(self) -> Generator[Any, None, Self]:

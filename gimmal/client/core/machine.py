@@ -23,15 +23,13 @@ from gimmal.client.core.routing import Link, Routes
 from gimmal.client.core.table_refresh import RefreshWaiters, TableRefresh
 from gimmal.cluster.table import NodeRow, Table
 from gimmal.compilation import mypyc_attr
-from gimmal.errors import ClientClosed, FeatureNotEnabled, GimmalError, RemoteProtocolError
-from gimmal.store.channels import PUBLISH, REPEATED_PUBLISH_LEVEL
+from gimmal.errors import ClientClosed, GimmalError, RemoteProtocolError
+from gimmal.store.channels import PUBLISH
 from gimmal.store.sessions import END_SESSION
 from gimmal.types import Operation
-from gimmal.version import FIRST_LEVEL, not_enabled
 from gimmal.wire import limits
-from gimmal.wire.commands import COMMANDS, excess_at_level_1
+from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import (
-    WORKER_REQUEST_LEVEL,
     Disconnect,
     ErrorCode,
     ErrorReply,
@@ -131,13 +129,8 @@ class ClientCore:
     # -- calls ------------------------------------------------------------------------------------------------
 
     def start(self, call: Call[Any], timeout: float, now: float) -> None:
-        """Start a call. Its operations leave with the next `drain`.
-
-        Raises:
-            FeatureNotEnabled: an operation exceeds a limit of a node of release 0.2.0. Nothing is sent.
-        """
+        """Start a call. Its operations leave with the next `drain`."""
         self._now = now
-        self._check_earlier_limits(call, now)
         if self.read_cache.is_used:
             self.read_cache.on_start(call)
         first = call.first = self._next_number
@@ -180,17 +173,6 @@ class ClientCore:
                 routes[partition][0].is_watched = True
         if not call.parts:
             self._wait_for_table(call, now)
-
-    def _check_earlier_limits(self, call: Call[Any], now: float) -> None:
-        """A node of 0.2.0 cannot refuse such an operation: it takes the whole request for malformed."""
-        table = self.table
-        if table is None or table.level > FIRST_LEVEL:
-            return
-        for _, command in call.parts:
-            excess = excess_at_level_1(command)
-            if excess and any(node.max_level == FIRST_LEVEL for node in table.nodes):
-                self._table_refresh.request_now(now)  # the nodes may have been upgraded since
-                raise FeatureNotEnabled(f"{call.name}: {not_enabled(excess, 2, table.level)}")
 
     def _wait_for_table(self, call: Call[Any], now: float) -> None:
         self._refresh_waiters.add(call, now)
@@ -244,8 +226,6 @@ class ClientCore:
         A session with a write in progress stays, because that write may still wait on its leader. Nodes close the
         sessions that remain after ten minutes.
         """
-        if not self._pending_operations.can_end_sessions:
-            return False
         operations_by_link: dict[Link, list[Operation]] = {}
         for partition, session in self._write_sessions.by_partition.items():
             link, epoch = self._routes.by_partition[partition]
@@ -350,7 +330,7 @@ class ClientCore:
         Operations keep their order. Those that need no memory, such as reads and acks, join either kind of request.
         """
         end = min(len(operations), start + limits.OPERATIONS_MAX)
-        if not self._has_workers or self.table is None or self.table.level < WORKER_REQUEST_LEVEL:
+        if not self._has_workers:
             return end, False
         first: Call[Any] | None = None
         for index in range(start, end):
@@ -407,8 +387,7 @@ class ClientCore:
         """Send the operations in flight again without waiting for their timeout: no reply can arrive."""
         link = self._routes.links.get(address)
         if link is not None:
-            if self.table is not None and self.table.level >= REPEATED_PUBLISH_LEVEL:
-                self._pending_operations.repeat_publishes(link)
+            self._pending_operations.repeat_publishes(link)
             self._pending_operations.on_disconnected(link, now, is_certain=True)
             self._check_at = min(self._check_at, now)
 

@@ -13,8 +13,8 @@ from typing import Final, Protocol, TypeAlias
 from gimmal.wire import limits
 from gimmal.wire.messages import Publication
 
-NodeId: TypeAlias = int | str
-"""The number by which a node marks its series; for a node of 0.2.0, its address."""
+NodeId: TypeAlias = int
+"""The number by which a node marks its series."""
 
 _EARLY_MAX: Final = 1_000
 """Publications of a new leader that wait for messages of the previous one."""

@@ -274,7 +274,7 @@ class Subscriber:
             if topic[:1] != topics.RECEIVER:
                 check = self._checks.get(topic)
                 if check is not None:
-                    self._pass(check, address, message)
+                    self._pass(check, message)
                 return None
             return self._on_confirmation(address, topic, message)
         subscription = self._subscription_by_token.get(topics.token_of(topic))
@@ -299,9 +299,9 @@ class Subscriber:
             subscription.error = NoRoute(f"subscribe {name!r}: {reason}")
         return subscriptions
 
-    def _pass(self, check: SequenceCheck, address: str, publication: Publication) -> None:
+    def _pass(self, check: SequenceCheck, publication: Publication) -> None:
         # While addresses change hands, the messages of one node may arrive over another connection, or over two.
-        check.receive(topics.node_of_series(publication.series) or address, publication)
+        check.receive(topics.node_of_series(publication.series), publication)
         if check.is_waiting:
             self._waiting.setdefault(check, self._now)
         elif self._waiting:
@@ -311,7 +311,7 @@ class Subscriber:
         subscription = self._subscription_by_token.get(topics.token_of(topic))
         if subscription is None:
             return None
-        self._pass(self._checks[subscription.topic], address, publication)
+        self._pass(self._checks[subscription.topic], publication)
         if subscription.is_confirmed:
             return None  # a repeated confirmation, after a reconnect
         subscription.unconfirmed.difference_update(partition for partition, _, _, _ in publication.groups)

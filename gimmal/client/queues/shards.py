@@ -22,19 +22,17 @@ from gimmal.client.core.calls import GatherCall
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow, with_role
 from gimmal.client.queues.commands import choose_command, create_group_command, declare_sibling_command
-from gimmal.errors import FeatureNotEnabled, GimmalError, GroupNotFound, QueueNotFound, QueueSettingsMismatch
+from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound, QueueSettingsMismatch
 from gimmal.started import STARTED_AT
 from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues.declaring import CHOOSE, LAYOUT, Chooser, Verdict
+from gimmal.store.queues.declaring import LAYOUT, Chooser, Verdict
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import COMMANDS
-from gimmal.wire.queue_settings import DEFAULTS, TABLE, Given, Settings, given_of, of_data, with_defaults
+from gimmal.wire.queue_settings import DEFAULTS, TABLE, Given, Settings, given_of
 
 if TYPE_CHECKING:
     from random import Random
 
-    from gimmal.client.core.machine import ClientCore
 
 logger = logging.getLogger("gimmal.client")
 
@@ -85,14 +83,13 @@ class QueueInfo:
     `next_turn` returns a number that selects the shard of the next message without a key. `starts` has the shard from
     which each group consumes next. `silent_until` has the time until which a shard that did not reply is skipped. After
     `fresh_until`, the client checks whether the settings have changed. `declared` has the settings that handles of this
-    client have given. `is_of_level_1`: the cluster did not have CHOOSE then.
+    client have given.
     """
 
     def __init__(self, settings: Settings, turn: int) -> None:
         self.settings = settings
         self.declared: set[Given] = {_NO_CHOICE}
         self.is_provisional = False
-        self.is_of_level_1 = False
         self.shards: set[int] = set()
         # A leader claims the default group for the first consume; with several shards, that reaches only some of them.
         self.groups: set[bytes] = {_DEFAULT_GROUP} if self.count == 1 else set()
@@ -126,7 +123,6 @@ class QueueCache:
     """
 
     deliveries: Deliveries  # of the current connection; there is none before `attach`
-    _core: "ClientCore"
 
     def __init__(self, rng: "Random", started_at: float = STARTED_AT) -> None:
         self.started_at = started_at
@@ -136,14 +132,9 @@ class QueueCache:
         self._client = b""
         self._sweep_at = _SWEEP_FROM
 
-    def attach(self, deliveries: Deliveries, core: "ClientCore") -> None:
+    def attach(self, deliveries: Deliveries) -> None:
         """Use a new connection: the first one, or that of a child process after a fork."""
-        self.deliveries, self._core = deliveries, core
-
-    def is_enabled(self, code: int) -> bool:
-        """Return whether the cluster has enabled the feature level of a command."""
-        table = self._core.table
-        return table is not None and table.level >= COMMANDS[code].level
+        self.deliveries = deliveries
 
     def chooser(self, *, is_complete: bool) -> Chooser:
         """Describe this process for a CHOOSE. The microsecond of its start serves as its id."""
@@ -155,19 +146,16 @@ class QueueCache:
         client = self.deliveries.client
         if client != self._client:
             self._client, self.info_by_name, self.lost_shards = client, {}, {}
-        info = self.info_by_name.get(name)
-        return None if info is not None and info.is_of_level_1 and self.is_enabled(CHOOSE) else info
+        return self.info_by_name.get(name)
 
-    def add(
-        self, name: bytes, settings: Settings, *, is_provisional: bool = False, is_of_level_1: bool = False
-    ) -> QueueInfo:
+    def add(self, name: bytes, settings: Settings, *, is_provisional: bool = False) -> QueueInfo:
         """Add a queue with the settings that shard 0 has replied to its declaration."""
         if len(self.info_by_name) >= self._sweep_at:
             self._forget_unused()
         info, before = QueueInfo(settings, self._rng.randrange(settings.shards)), self.info_by_name.get(name)
-        info.is_provisional, info.is_of_level_1 = is_provisional, is_of_level_1
+        info.is_provisional = is_provisional
         info.shards.add(0)
-        if before is not None and before.is_of_level_1 == is_of_level_1:
+        if before is not None:
             info.declared = before.declared
         self.info_by_name[name] = info
         return info
@@ -220,10 +208,6 @@ class QueueShards:
     def has_one_shard(self) -> bool:
         """Whether the queue was declared, and has a single shard."""
         return self._agreed is not None and self._agreed.count == 1
-
-    def is_enabled(self, code: int) -> bool:
-        """Return whether the cluster has enabled the feature level of a command."""
-        return self._cache.is_enabled(code)
 
     def part(self, shard: int, command: Command) -> tuple[int, Command]:
         """Return the (partition, command) that sends a command, given without its key, to a shard."""
@@ -336,23 +320,18 @@ class QueueShards:
         if info is not None and info.fresh_until <= self.deliveries.clock():
             info = yield from self._refresh(info)
         if info is None or len(info.shards) < info.count:
-            flow = self._declare(
-                info,
-                queue_commands.DECLARE_FOR_ACK if is_for_ack else queue_commands.DECLARE,
-                will_produce=will_produce,
-            )
+            flow = self._declare(info, will_produce=will_produce)
             info = yield from (with_role(flow, is_worker=True) if is_for_ack else flow)
         self._agreed = info
         return info
 
     def declare_completely(self) -> Flow[None]:
         """Declare the queue, and withdraw the settings that an earlier such call has given and this one omits."""
-        if self.is_enabled(CHOOSE):
-            info = yield from with_role(self._choose(self.given, will_produce=False, is_complete=True), is_worker=True)
-            info.declared.add(self.given)
+        info = yield from with_role(self._choose(self.given, will_produce=False, is_complete=True), is_worker=True)
+        info.declared.add(self.given)
         yield from with_role(self.ensure_declared(will_produce=False), is_worker=True)
 
-    def _declare(self, info: QueueInfo | None, level_1_code: int, *, will_produce: bool) -> Flow[QueueInfo]:
+    def _declare(self, info: QueueInfo | None, *, will_produce: bool) -> Flow[QueueInfo]:
         """Declare the shards that `info` does not have, or all of them."""
         name, cache = self.queue_name.name, self._cache
         if info is None:
@@ -360,19 +339,17 @@ class QueueShards:
                 yield from self._restore(cache.lost_shards[name])
                 cache.lost_shards.pop(name, None)
             try:
-                info = yield from self._declare_first(self.given, level_1_code, will_produce=will_produce)
+                info = yield from self._choose(self.given, will_produce=will_produce)
             except QueueSettingsMismatch as error:
                 if self._agreed is None:
                     raise
                 # The handle was in use before. Its consumers would fail until their application is restarted.
                 logger.warning("queue %r was created again with other settings, using these: %s", self.name, error)
-                info = yield from self._declare_first(_NO_CHOICE, level_1_code, will_produce=will_produce)
+                info = yield from self._choose(_NO_CHOICE, will_produce=will_produce)
             info.declared.add(self.given)
             info.fresh_until = self.deliveries.clock() + info.fresh_s
         if missing := [shard for shard in range(info.count) if shard not in info.shards]:
-            command: Command = level_1_code, tuple(info.settings)
-            if not info.is_of_level_1:
-                command = declare_sibling_command(info.settings, groups=(yield from self._groups_in_use()))
+            command = declare_sibling_command(info.settings, groups=(yield from self._groups_in_use()))
             yield from self.call([(shard, command) for shard in missing])
             info.shards.update(missing)
         return info
@@ -382,27 +359,6 @@ class QueueShards:
             return _description((yield from self.call_first((LAYOUT,)))).groups
         except QueueNotFound:
             return ()  # it was deleted meanwhile; the next command for shard 0 declares it again
-
-    def _declare_first(self, given: Given, level_1_code: int, *, will_produce: bool) -> Flow[QueueInfo]:
-        """Declare shard 0.
-
-        At feature level 1, stored settings stay: they may be an operator's, and a change would fail clients of 0.2.0.
-        """
-        if self.is_enabled(CHOOSE):
-            return (yield from self._choose(given, will_produce=will_produce))
-        try:
-            settings = Settings(*(yield from self.call_first((level_1_code, with_defaults(given)))))
-        except QueueSettingsMismatch:
-            settings = Settings(*(yield from self.call_first((level_1_code, _NO_CHOICE))))
-        if difference := settings.mismatch(given):
-            try:
-                return (yield from self._choose(given, will_produce=will_produce))  # a local store enables the level
-            except FeatureNotEnabled:
-                yield from self.call_first((level_1_code, of_data(given)))  # raises if the difference is in these
-                logger.warning(
-                    "queue %r keeps its settings until feature level 2 is enabled: %s", self.name, difference
-                )
-        return self._cache.add(self.queue_name.name, settings, is_of_level_1=True)
 
     def _choose(self, given: Given, *, will_produce: bool, is_complete: bool = False) -> Flow[QueueInfo]:
         """Send CHOOSE, and log each difference."""

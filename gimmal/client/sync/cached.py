@@ -10,9 +10,8 @@ from contextlib import AbstractContextManager, suppress
 from typing import Any, ParamSpec, Protocol, TypeVar, cast
 
 from gimmal.client.commands import Commands, Key
-from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
-from gimmal.client.flows import Flow, FlowRunner
+from gimmal.client.flows import FlowRunner
 from gimmal.client.keys.cached import Entries, Hit, Miss
 from gimmal.errors import CLUSTER_ERRORS, ClientClosed, GimmalError
 
@@ -57,8 +56,6 @@ class _Client(Protocol):
     def _commands(self) -> Commands: ...
 
     def _current_core(self, timeout: float | None) -> ClientCore: ...
-
-    def _write_as_cache(self, plain: Call[T]) -> Flow[T]: ...
 
     def _repeating(self, step: Callable[[], None], every_s: float) -> AbstractContextManager[None]: ...
 
@@ -110,7 +107,7 @@ def cache_results(client: Callable[[], _Client], function: Callable[P, T], entri
 
     def store(db: _Client, miss: Miss, stored: bytes) -> None:
         try:
-            db._run_flow(entries.store(db._commands, miss, stored, db._write_as_cache), timeout)
+            db._run_flow(entries.store(db._commands, miss, stored), timeout)
         except CLUSTER_ERRORS as error:
             entries.warn("cache not used", repr(error))
             give_up(db, miss, error)

@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 from gimmal.client.core.calls import Call, GatherCall
 from gimmal.client.flows import BackgroundStep, Flow
-from gimmal.errors import FeatureNotEnabled, OperationTimeout, PermissionDenied, Unavailable
+from gimmal.errors import OperationTimeout, PermissionDenied, Unavailable
 from gimmal.store import keys as kv
 from gimmal.store.queues.commands import ACK, produce_command
 from gimmal.store.transactions.advisory_locks import RESERVE, RESERVE_STEPS, TOKEN_BYTES
@@ -55,7 +55,7 @@ class AdvisoryLock:
 
     def __init__(self, new_id: Callable[[], bytes] = random_id, *, clock: Callable[[], float] | None = None) -> None:
         self.token = b""  # while it is held; a transaction whose id begins with it may write the reserved keys
-        self.is_refused = False  # whether the feature level or a permission has prevented it
+        self.is_refused = False  # whether a missing permission has prevented it
         self.attempt_s = 0.0  # how long the last attempt took; a shorter turn would end before the commit
         self._new_id = new_id
         self._clock = clock
@@ -97,8 +97,8 @@ class AdvisoryLock:
                 if (yield from self._wait()):
                     self._turns += 1
                     return
-        except (FeatureNotEnabled, PermissionDenied, OperationTimeout, Unavailable) as error:
-            self.is_refused = isinstance(error, FeatureNotEnabled | PermissionDenied)
+        except (PermissionDenied, OperationTimeout, Unavailable) as error:
+            self.is_refused = isinstance(error, PermissionDenied)
         yield from self.release()
 
     def _wait(self) -> Flow[bool]:
@@ -146,7 +146,7 @@ class AdvisoryLock:
             yield from self.release()
 
     def _command(self, steps: list[Command], hold_ms: int) -> Command:
-        if all(step[0] == kv.CHECK for step in steps):  # this form works at each feature level
+        if all(step[0] == kv.CHECK for step in steps):  # the shorter form
             return RESERVE, self.token, tuple([key for _, key, _ in steps]), hold_ms
         return RESERVE_STEPS, self.token, hold_ms, tuple(steps)
 

@@ -36,7 +36,7 @@ from gimmal.cluster.table import (
 from gimmal.hashing import SLOTS, WEIGHT_MAX, check_partitions
 from gimmal.timing.calendar import OFFSET_MS, TIME_MS
 from gimmal.types import Command, Incarnation
-from gimmal.version import FIRST_LEVEL
+from gimmal.version import OLDEST_LEVEL
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import rows_of
@@ -112,7 +112,7 @@ COMMANDS: Final[dict[int, Spec]] = {}
 
 
 def _define(
-    code: int, name: str, handler: Handler, proposer: Proposer, arguments: Shape, *, since: int = FIRST_LEVEL
+    code: int, name: str, handler: Handler, proposer: Proposer, arguments: Shape, *, since: int = OLDEST_LEVEL
 ) -> int:
     assert code not in COMMANDS, "each code has one command"
     COMMANDS[code] = Spec(name, handler, proposer, arguments, since)
@@ -157,7 +157,7 @@ class Registration(NamedTuple):
     peer: str
     networks: tuple[tuple[str, Addresses], ...]
     stores_replicas: bool = False
-    max_level: int = FIRST_LEVEL
+    max_level: int = OLDEST_LEVEL
 
 
 class Restored(NamedTuple):
@@ -172,10 +172,6 @@ class Restored(NamedTuple):
     starts: tuple[tuple[bytes, int], ...] = ()
     ends: tuple[tuple[int, int, int], ...] = ()
     incarnation: int = 0
-
-    def to_wire(self, level: int) -> tuple[Any, ...]:
-        """Return the fields that all nodes of a cluster with this feature level can read."""
-        return tuple(self) if level > FIRST_LEVEL else (self.starts, self.ends)
 
 
 def addresses_of(node: Registration | NodeRow) -> frozenset[tuple[str, str]]:
@@ -195,7 +191,6 @@ def read_registration(tree: Any) -> Registration:
     Raises:
         ValueError, TypeError: the tree is not a valid registration.
     """
-    # The last two fields may be missing in a converted journal: see `gimmal.cluster.raft.journal`.
     name, uuid, voter, zone, weight, peer, networks, stores_replicas, max_level = Registration(*tree)
     if not (BOOL.accepts(stores_replicas) and LEVEL.accepts(max_level)):
         raise ValueError("a node must say whether it stores its replicas, and which feature level it supports")
@@ -225,14 +220,6 @@ def read_restored(command: Command) -> Restored:
         case (_code, _registration, restored, *_):
             return Restored(*restored)
     return Restored()
-
-
-def at_level(command: Command, level: int) -> Command:
-    """Return a well-formed command without the fields that voters of this feature level cannot read."""
-    match command:
-        case (code, registration, _restored) if code == REGISTER and level == FIRST_LEVEL:
-            return code, registration, read_restored(command).to_wire(level)
-    return command
 
 
 def registration_conflict(nodes: Mapping[str, NodeRow], member: Registration, restored: Restored) -> str:
@@ -285,6 +272,7 @@ def _bootstrap(state: MetaState, index: int, command: Command) -> Result:
     members = [read_registration(tree) for tree in registrations]
     state.cluster, state.replication_factor, state.on_total_loss = cluster, replication_factor, on_total_loss
     state.level = min(member.max_level for member in members)  # a new cluster has no release to go back to
+    state.first_number = state.level - 1  # see `Table.is_too_old`; `genesis` adds the time
     for member in members:
         state.nodes[member.name] = _node_row(member, index)
     for indexes in assigned:
@@ -361,7 +349,6 @@ def _replace_replicas(state: MetaState, index: int, known: NodeRow, restored: Re
     """Replace the replicas of an earlier incarnation by those that the node has restored, if they continue them."""
     older = Incarnation(known.name, known.incarnation)
     restored_state = dict(restored.starts).get(known.uuid)
-    # A row from a converted journal may not say that its node had a disk. So the disk of the new process counts too.
     may_return = restored_state is None and (known.stores_replicas or state.nodes[known.name].stores_replicas)
     end_by_partition = {partition: (epoch, last) for partition, epoch, last in restored.ends}
     for partition, row in enumerate(state.partitions):
@@ -393,7 +380,7 @@ _RESTORED: Final = Row(STARTS, rows_of(NATURAL, NATURAL, NATURAL, high=limits.SE
 def _is_registration(arguments: tuple[Any, ...]) -> bool:
     read_registration(arguments[0])
     match arguments[1:]:
-        case (tuple((starts, ends)),):  # feature level 1 has no incarnation
+        case (tuple((starts, ends)),):  # from a node of 0.3.0 that has not seen a table yet
             return _RESTORED.accepts((starts, ends, 0))
         case (restored,):
             return _RESTORED.accepts(restored)

@@ -17,7 +17,6 @@ from gimmal.cluster.meta.commands import (
     Outcome,
     Result,
     apply,
-    at_level,
     is_well_formed,
     read_registration,
 )
@@ -41,7 +40,7 @@ from gimmal.cluster.raft import (
 from gimmal.cluster.raft import Event as RaftEvent
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
-from gimmal.version import FIRST_LEVEL, not_enabled
+from gimmal.version import not_enabled
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import AppendEntries, InstallSnapshot, RaftMessage
 
@@ -97,7 +96,7 @@ def genesis(configuration: Configuration, bootstrap: tuple[Any, ...], unix_ms: i
     if apply(state, GENESIS_INDEX, bootstrap).outcome != Outcome.DONE:
         raise ValueError("cannot bootstrap a cluster: malformed BOOTSTRAP command")
     first_ms = min(max(0, unix_ms), limits.FIRST_NUMBER_MAX // limits.NUMBERS_PER_MS)
-    state.first_number = first_ms * limits.NUMBERS_PER_MS + state.level - FIRST_LEVEL  # see `Table.first_level`
+    state.first_number += first_ms * limits.NUMBERS_PER_MS
     state.on_configuration(GENESIS_INDEX, configuration.voters)
     return Snapshot(GENESIS_INDEX, GENESIS_TERM, configuration, state.to_wire())
 
@@ -178,10 +177,6 @@ class MetaGroup:
         level = COMMANDS[command[0]].level
         if level > self.state.level:  # a voter of the earlier release would refuse the entry
             return Result(Outcome.REFUSED, 0, not_enabled(COMMANDS[command[0]].name, level, self.state.level))
-        if (readable := at_level(command, self.state.level)) != command:
-            if not self.raft.has_committed_in_term:
-                return Result(Outcome.UNDECIDED, 0, "the feature level is not known yet: retry")
-            command = readable
         if ticket is not None and any(waiting[1:] == (ticket, command) for waiting in self._waiting.values()):
             return None
         if len(self._waiting) >= _WAITING_MAX:

@@ -1,7 +1,7 @@
 """The capacity check of rebalancing: whether a node has the memory for another replica, by the sizes of partitions.
 
-Partitions can differ widely in size, because a queue lives in one. So from feature level 2 on, each node reports its
-limits, and the kept data of the partitions that it leads. Cache does not count, because a node can evict it.
+Partitions can differ widely in size, because a queue lives in one. So each node reports its limits, and the kept
+data of the partitions that it leads. Cache does not count, because a node can evict it.
 
 A node is charged for each replica from the moment at which it is assigned until it is removed. So moves that are
 in progress cannot claim the same room twice.
@@ -13,7 +13,7 @@ from math import inf
 from typing import Final
 
 from gimmal.cluster.table import Table
-from gimmal.wire.peer_messages import SIZE_REPORT_LEVEL, SizeReport
+from gimmal.wire.peer_messages import SizeReport
 
 _FULL_PERCENT: Final = 90
 _FULL_IF_NEEDED_PERCENT: Final = 95
@@ -74,8 +74,6 @@ class Room:
 
     def obstacle(self, partition: int, name: str, *, is_needed: bool) -> str:
         """Return why a node cannot get a replica now; else an empty text. A repair or a drain `is_needed`."""
-        if self._table.level < SIZE_REPORT_LEVEL:
-            return ""
         if name not in self._sizes.limits:
             return f"{name} has not reported its limits yet"
         if self._sizes.is_limited(name) and (name in self._unknown or self._is_awaited(partition)):

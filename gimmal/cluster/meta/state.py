@@ -15,7 +15,7 @@ from gimmal.cluster.meta.displaced import DISPLACED_MAX, DisplacedReplica, read_
 from gimmal.cluster.table import ALIVE, REBALANCE_ALL, NodeRow, PartitionRow, Table
 from gimmal.timing.calendar import Calendar
 from gimmal.types import Incarnation
-from gimmal.version import FIRST_LEVEL
+from gimmal.version import OLDEST_LEVEL
 from gimmal.wire import checks, limits
 from gimmal.wire.schema import NAME, NATURAL, OneOf
 
@@ -43,7 +43,7 @@ class MetaState:
         self.removed_at = 0
         self.calendar = Calendar()
         self.first_number = 0
-        self.level = FIRST_LEVEL
+        self.level = OLDEST_LEVEL
         self.on_total_loss = REFUSE
         self.voters: tuple[str, ...] = ()
         self.nodes: dict[str, NodeRow] = {}
@@ -122,11 +122,11 @@ class MetaState:
             if not (NAME.accepts(name) and checks.are_numbers((incarnation, number, result))):
                 raise ValueError("a node's last request must be a name and three numbers")
             state.last_request_by_leader[name] = (incarnation, number, result)
-        for partition, names in rest[0] if rest else ():  # a converted journal may have none
+        for partition, names in rest[0] if rest else ():  # missing if the table `is_too_old`
             if not (NATURAL.accepts(partition) and all(map(NAME.accepts, names)) and len(names) <= _DEPARTED_MAX):
                 raise ValueError("the departed nodes of a partition must be names")
             state.departed[partition] = frozenset(names)
-        for partition, trees in rest[1] if len(rest) > 1 else ():  # a converted journal may have none
+        for partition, trees in rest[1] if len(rest) > 1 else ():  # missing if the table `is_too_old`
             if not NATURAL.accepts(partition):
                 raise ValueError("displaced replicas must belong to a partition")
             state.displaced[partition] = read_displaced(trees)
@@ -172,9 +172,8 @@ class MetaState:
                     self.write(index, partition, self._with_leader(partition, row, may_lead))
 
     def _with_leader(self, partition: int, row: PartitionRow, may_lead: Collection[str]) -> PartitionRow:
-        # Voters of 0.2.0 do not wait. Nor does a cluster that would continue without any replica.
-        may_wait = self.level > FIRST_LEVEL and self.on_total_loss != START_EMPTY
-        awaits_displaced = may_wait and partition in self.displaced
+        # A cluster that would continue without any replica does not wait.
+        awaits_displaced = self.on_total_loss != START_EMPTY and partition in self.displaced
         return rows.with_leader(row, may_lead, self.least_busy, awaits_displaced=awaits_displaced)
 
     def may_start_empty(self, partition: int) -> bool:
@@ -210,9 +209,7 @@ class MetaState:
     def write(self, index: int, partition: int, row: PartitionRow, *, is_touched: bool = False) -> None:
         """Store a row with its next version, if it differs or `is_touched`. This may complete its reassignment."""
         before = self.partitions[partition]
-        row = rows.completed(row)
-        if self.level > FIRST_LEVEL:  # all voters have to compute the same row, also those of 0.2.0
-            row = rows.with_second_replica(row)
+        row = rows.with_second_replica(rows.completed(row))
         if row == before and not is_touched:
             return
         departed = self.departed.get(partition, frozenset()).union(before.assigned).difference(row.assigned)

@@ -4,7 +4,7 @@
 
 Voters are alive and preferably in different zones. A change is planned in steps of one voter, each of which leaves a
 majority that replies to the leader. The group takes all steps at once, with joint consensus, because two or four voters
-on the way would tolerate fewer failures than both the old and the new ones. At feature level 1, it takes them in turn.
+on the way would tolerate fewer failures than both the old and the new ones.
 
 A voter is lost if its node has registered with another voter id (it has lost its disk), or has been fenced for
 `replace_after_s`. It also has to leave if its node has weight 0: such a node does not count for the size of the cluster
@@ -19,7 +19,6 @@ from math import inf
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.raft import Configuration, Raft
 from gimmal.cluster.table import ALIVE, FENCED, NodeRow, Table
-from gimmal.wire.peer_messages import JOINT_CONSENSUS_LEVEL
 
 
 class Voters:
@@ -42,7 +41,7 @@ class Voters:
             return None
         if target.voters == present.voters:
             self._learns_since.update({learner: now for learner in target.learners if learner not in present.learners})
-        elif table.level >= JOINT_CONSENSUS_LEVEL and self._has_majority(raft, present.voters, now):
+        elif self._has_majority(raft, present.voters, now):
             # Without a majority of the present voters, only a single step could commit.
             while (step := self._step(raft, target, table, now)) is not None and step.voters != target.voters:
                 target = step

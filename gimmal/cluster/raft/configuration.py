@@ -54,7 +54,7 @@ class Configuration(NamedTuple):
         return Configuration(_without(self.voters, self.removing), self.learners)
 
     def to_wire(self) -> tuple[Any, ...]:
-        """Return the tree for a message or a journal. Nodes of 0.2.0 can read it unless it is joint."""
+        """Return the tree for a message or a journal. Only a joint configuration has all fields."""
         return tuple(self) if self.is_joint else (self.voters, self.learners)
 
 

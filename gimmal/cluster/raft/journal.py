@@ -10,10 +10,6 @@ A record is `length u32, CRC-32 u32, payload`, big-endian. The payload is a msgp
     ENTRY       index, term, kind, payload      replaces the entry at this index and all later ones
 
 FORMAT and SYNCED distinguish an incomplete write from damage: `docs/explanation/consensus.md`.
-
-When 0.2.0 converted a journal to this format, it copied the payloads of entries and the state of the snapshot
-unchanged, and it sends them to other voters as they are. So their readers accept the shorter tuples of such a
-*converted journal*.
 """
 
 import re
@@ -74,7 +70,7 @@ class Identity(NamedTuple):
     cluster: bytes
     voter: str
     starts: tuple[Any, ...] = ()
-    level: int = version.FIRST_LEVEL
+    level: int = version.OLDEST_LEVEL
 
 
 class Journal(NamedTuple):
@@ -235,7 +231,7 @@ class _Reader:
         if self._start or not NATURAL.accepts(number):
             raise ValueError("a format must be a number at the start of the file")
         if number != _NEWEST_FORMAT:
-            reason = version.unreadable_format(number, _NEWEST_FORMAT, retired=2)
+            reason = version.unreadable_format(number, _NEWEST_FORMAT)
             raise ConfigError(f"cannot read the journal: it has {reason}")
         (length,) = fields
         if not NATURAL.accepts(length):

@@ -41,8 +41,7 @@ leader sees that the follower has diverged, also if it has compacted that entry.
 class Entry(NamedTuple):
     """A log entry: the term of the leader that appended it, its kind, and its payload.
 
-    The payload of a `CONFIGURATION` entry is a `Configuration`, that of a `NOOP` is (mark,). In a converted
-    journal, that of a `NOOP` may be empty.
+    The payload of a `CONFIGURATION` entry is a `Configuration`, that of a `NOOP` is (mark,).
     """
 
     term: int

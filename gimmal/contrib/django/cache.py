@@ -16,7 +16,6 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, get_key_
 from django.core.exceptions import ImproperlyConfigured
 
 import gimmal
-from gimmal.client.keys.cache_writes import has_cache_marks
 from gimmal.contrib.django.lock import CacheLock
 from gimmal.contrib.django.options import (
     check_options,
@@ -103,7 +102,7 @@ class GimmalCache(LenientCache, BaseCache):
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return not self.client.exists(stored_key) if nx else self.client.delete(stored_key)
         stored = dump(value, self._serializer)
-        return self.client._set_entry(stored_key, stored, keep=nx or self._keeps(key), ttl=ttl, nx=nx, xx=xx)
+        return self.client.set(stored_key, stored, cache=not (nx or self._keeps(key)), ttl=ttl, nx=nx, xx=xx)
 
     def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool | None:
         """Store a value only if the key does not exist. Return whether it was stored. It is not marked as cache."""
@@ -127,7 +126,7 @@ class GimmalCache(LenientCache, BaseCache):
         """Store a missing entry, and return the value of the first writer. The base class uses `add`, which keeps."""
         if (ttl := self.get_backend_timeout(timeout)) != 0:
             stored_key, stored = self._key(key, version), dump(value, self._serializer)
-            self.attempt(lambda: self.client._set_entry(stored_key, stored, keep=self._keeps(key), ttl=ttl, nx=True))
+            self.attempt(lambda: self.client.set(stored_key, stored, cache=not self._keeps(key), ttl=ttl, nx=True))
         return self.get(key, value, version)
 
     @ignorable
@@ -174,7 +173,7 @@ class GimmalCache(LenientCache, BaseCache):
         stored, left_s = db.get(stored_key), db.ttl(stored_key)
         if stored is None or left_s in (0, -2):
             raise ValueError(f"Key '{key}' not found")
-        is_cache = has_cache_marks(db._current_core()) and db.is_cache(stored_key)
+        is_cache = db.is_cache(stored_key)
         db.set(self._key(key, version + delta), stored, cache=is_cache, ttl=None if left_s == -1 else left_s)
         db.delete(stored_key)
         return version + delta

@@ -63,7 +63,7 @@ async def rename(context: CommandContext, source: bytes, destination: bytes, *, 
     if source == destination or (nx and await exists(context, destination)):
         return 0 if nx else OK
     partitions = {context.commands.part(deletion(key))[0] for key in (source, destination)}
-    if len(partitions) == 1 and not context.is_at_level_1:
+    if len(partitions) == 1:
         # With the deletion, each written key is the first key of a write, where `CommandContext` looks for them.
         return then(1 if nx else OK, deletion(destination), (RENAME, source, destination))
     return then(1 if nx else OK, *await _copy_of(context, source, found, destination), deletion(source))

@@ -36,7 +36,6 @@ from gimmal.store.collection import LIST
 from gimmal.store.lists import push_command
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import COMMANDS
 
 _QUEUE_OF_RQ: Final = b"rq:queue:"
 _FINISHED_OF_RQ: Final = b"rq:finished:"
@@ -115,9 +114,6 @@ async def _await_room_for_result(context: CommandContext, keys: Sequence[bytes],
 
 async def _lacks_room(context: CommandContext, keys: Sequence[bytes]) -> bool:
     """Return whether a worker of these queues has to wait. If they keep no results, only working can make room."""
-    table = context.connection.db._current_core().table
-    if table is None or table.level < COMMANDS[KEPT_PERCENT].level:
-        return False
     try:
         percent: int = await context.connection.run(context.commands.one((KEPT_PERCENT, keys[0])))
         for key in keys if percent > _RQ_PAUSES_ABOVE_PERCENT else ():

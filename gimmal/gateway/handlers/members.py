@@ -12,7 +12,7 @@ from gimmal.gateway.arguments import batches
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.outcomes import Outcome, Writes
 from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, REPLY_BYTES_MAX, Reply, too_large
-from gimmal.store.collection import SCORE_BYTES, SORTED_SET
+from gimmal.store.collection import SORTED_SET
 from gimmal.store.transactions.bulk import REMOVE_RANGE_AT_ONCE
 from gimmal.wire import limits
 
@@ -60,7 +60,4 @@ async def remove_range(context: CommandContext, key: bytes, kind: int, member_ra
     """Remove the members in an ascending range and return their number."""
     if context.is_plain:
         return await context.connection.run(reads.remove_range(context.commands, key, member_range, kind))
-    if not context.is_at_level_1:
-        return Writes([(REMOVE_RANGE_AT_ONCE, encode_key(key), kind, tuple(member_range), limits.INTEGER_MAX)])
-    sort_keys, _ = await context.read(reads.stored_items(context.commands, key, kind, member_range))
-    return removing(key, kind, [sort_key[SCORE_BYTES if kind == SORTED_SET else 0 :] for sort_key in sort_keys])
+    return Writes([(REMOVE_RANGE_AT_ONCE, encode_key(key), kind, tuple(member_range), limits.INTEGER_MAX)])

@@ -376,10 +376,10 @@ class NodeLifecycle:
         """Apply a newer table: it may register this node, or another process under its name.
 
         Raises:
-            ConfigError: the cluster has enabled a feature level that this node does not support.
+            ConfigError: the cluster is too old, or has enabled a feature level that this node does not support.
         """
         self._table = table
-        self._accept_level(table.level)
+        self._accept_level(table)
         row = table.node(self.me.name)
         if row is not None and row.uuid == self.me.uuid:
             return self._on_registered(row.incarnation, now)
@@ -394,12 +394,14 @@ class NodeLifecycle:
         if level > self.me.max_level:
             raise ConfigError(f"node {self.me.name} stops: its cluster has {version.unsupported_level(level)}")
 
-    def _accept_level(self, level: int) -> None:
+    def _accept_level(self, table: Table) -> None:
         """Check the cluster's feature level, and save it."""
-        self._check_level(level)
-        if level > self._meta.level:
-            self._meta.level = level
-            self._event_log.log("info", f"feature level {level} is enabled")
+        if table.is_too_old:
+            raise ConfigError(f"node {self.me.name} stops: {version.TOO_OLD}")
+        self._check_level(table.level)
+        if table.level > self._meta.level:
+            self._meta.level = table.level
+            self._event_log.log("info", f"feature level {table.level} is enabled")
 
     def verify_registration(self, now: float) -> None:
         """Register again, after gossip about a later incarnation of this node. The meta group decides."""
@@ -490,7 +492,7 @@ class NodeLifecycle:
         command: tuple[Any, ...] = (commands.REGISTER, tuple(self.me))
         if (starts := self._meta.starts) is not None:
             earlier = starts.incarnation if len(starts.states) > 1 else 0  # with one start, it is this process's own
-            command = (*command, Restored(starts.states, self._ends, earlier).to_wire(self._meta.level))
+            command = (*command, tuple(Restored(starts.states, self._ends, earlier)))
         self.meta_client.request(command, now, persists=True)
 
     def _abandon_unreachable_cluster(self, now: float) -> list[Event]:
@@ -499,7 +501,7 @@ class NodeLifecycle:
             return []
         name = self.cluster.hex()
         self._event_log.log("warning", f"cluster {name} does not reply: looking for another cluster")
-        self._table, self._meta.level = None, version.FIRST_LEVEL
+        self._table, self._meta.level = None, version.OLDEST_LEVEL
         self._start_bootstrap(now)
         return [ClusterAbandoned()]
 
@@ -550,7 +552,7 @@ class NodeLifecycle:
     def _begin(self, origin: Snapshot, now: float) -> list[Event]:
         """Start as one of the first members. The elected leader registers the node later."""
         self._table = self._meta.begin(origin, now)
-        self._accept_level(self._table.level)
+        self._accept_level(self._table)
         self._enter(self._table.cluster, now)
         self.join_responder = JoinResponder(self.cluster, origin)
         return [ClusterCreated(self._table)]

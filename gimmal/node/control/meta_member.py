@@ -35,7 +35,6 @@ from gimmal.errors import RemoteProtocolError
 from gimmal.node.control.latency import KnownSlowNodes
 from gimmal.node.control.shut_out import ShutOutNodes
 from gimmal.types import Incarnation
-from gimmal.version import FIRST_LEVEL
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import (
     BLANK,
@@ -86,10 +85,6 @@ class ProcessStarts(NamedTuple):
     last_frame: int = 0
     has_stopped: bool = False
     incarnation: int = 0
-
-    def to_wire(self, level: int) -> tuple[Any, ...]:
-        """Return the fields for a journal of this feature level. Level 1 has no incarnation."""
-        return tuple(self) if level > FIRST_LEVEL else self[:-1]
 
     @classmethod
     def from_wire(cls, tree: tuple[Any, ...]) -> "ProcessStarts":
@@ -478,7 +473,7 @@ class MetaMember:
         return save
 
     def _identity(self) -> Identity:
-        starts = self.starts.to_wire(self.level) if self.starts is not None else ()
+        starts = tuple(self.starts) if self.starts is not None else ()
         return Identity(self.cluster or _NO_CLUSTER, self.voter, starts, self.level)
 
     def on_saved(self, now: float) -> list[Event]:

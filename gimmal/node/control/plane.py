@@ -45,7 +45,6 @@ from gimmal.node.event_log import EventLog, table_changes
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.types import Incarnation
-from gimmal.version import FIRST_LEVEL
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.component_messages import (
     CacheShare,
@@ -318,7 +317,7 @@ class ControlPlane:
     def announce_large_transaction(self, busy_s: float) -> None:
         """Tell the voters that replicas may be silent for so many seconds, so that none is fenced or deposed."""
         table = self.table
-        if busy_s >= _ANNOUNCED_FROM_S and table is not None and table.level > FIRST_LEVEL:
+        if busy_s >= _ANNOUNCED_FROM_S and table is not None:
             self.has_work = True
             message = LargeTransaction(*messages.BLANK, round(1000 * busy_s))
             self._outbox += [(self.addresses.of_voter(voter), message) for voter in table.voters]

@@ -39,8 +39,6 @@ _STEPS_PER_EVICTION: Final = 8
 _TELL_LEADERS_AFTER_S: Final = 0.2
 """How long an excess stays before a node sends the shares, and the interval at which it repeats them."""
 
-_CACHE_SHARE_LEVEL: Final = 2
-
 
 def share_of(leader: str, limit: int, sizes: Mapping[str, int], partitions: Mapping[str, int]) -> int:
     """Return how much of a limit a leader may use. `sizes` is what each uses now, `partitions` how many it leads.
@@ -218,7 +216,7 @@ class Eviction(Component):
     def _tell_leaders(self) -> None:
         """Send the other leaders their shares, if they have exceeded them for a while."""
         now_s, replica_manager = self.leadership.now.seconds, self.leadership.replica_manager
-        if now_s < self._tell_leaders_at_s < inf or self.leadership.level < _CACHE_SHARE_LEVEL:
+        if now_s < self._tell_leaders_at_s < inf:
             return
         above = [one for one in self._memory_usage.by_leader if one and one != self._me and self._exceeds_share(one)]
         is_due = self._tell_leaders_at_s <= now_s

@@ -42,10 +42,10 @@ from gimmal.store.footprint import Footprint, is_protected
 from gimmal.store.keys import VERSION_BYTES, Keys
 from gimmal.store.lists import MOVE, PUSH, PUT_BACK
 from gimmal.store.members import KEY_EXISTS, PUT_MEMBERS
-from gimmal.store.memory.growth import added_by, adds_nothing, growth_of_steps, is_pinned
+from gimmal.store.memory.growth import added_by, adds_nothing, growth_of_steps
 from gimmal.store.memory.usage import MemoryUsage
 from gimmal.store.queues import Queues
-from gimmal.store.queues.commands import DECLARE_FOR_ACK, PRODUCE
+from gimmal.store.queues.commands import PRODUCE
 from gimmal.store.queues.schedules import FIRE
 from gimmal.store.transactions.commands import ACK_MARK, COMMIT
 from gimmal.store.transactions.state import DECISION_BYTES
@@ -53,7 +53,6 @@ from gimmal.types import Command, Incarnation, Operation
 from gimmal.wire.commands import COMMANDS, steps_of
 from gimmal.wire.component_messages import KeptData
 from gimmal.wire.limits import INTEGER_MAX, PARTITIONS_MAX
-from gimmal.wire.messages import WORKER_REQUEST_LEVEL
 from gimmal.wire.peer_messages import BLANK
 from gimmal.wire.permissions import ADMIN
 
@@ -70,7 +69,7 @@ _LONG_MEMBERS_MIN: Final = 1_000  # shorter sorted sets have the usual ceiling, 
 _ADDING_MESSAGES: Final = frozenset([PRODUCE, FIRE, PUSH])
 """Lists count, because they are the job queues of packages for Redis."""
 
-_DRAINING: Final = frozenset([DECLARE_FOR_ACK, MOVE, PUT_BACK])
+_DRAINING: Final = frozenset([MOVE, PUT_BACK])
 """Writes that need a little memory on the way to freeing more. They count as a worker's, whoever sends them."""
 
 HELD_BYTES_MAX = 16 * 1024 * 1024
@@ -82,7 +81,6 @@ WAIT_S_MAX: Final = 0.5
 _SHARE_WAIT_S_MAX: Final = 5.0
 """Longest wait for a part of free memory, while the other leaders may use it. Only a very busy machine needs it."""
 
-_KEPT_DATA_LEVEL: Final = 2
 _REPORT_EVERY_S: Final = 1.0
 _REPORT_VALID_S: Final = 3.0
 
@@ -227,8 +225,7 @@ class MemoryLimiter(Component):
     @property
     def restore_percent(self) -> int:
         """The part of each limit that a backup may take. A restore writes as a worker, but `lru` would evict keys."""
-        has_headroom = self._limits.policy == "refuse" and self.leadership.level >= WORKER_REQUEST_LEVEL
-        return _RESTORE_PERCENT if has_headroom else 100
+        return _RESTORE_PERCENT if self._limits.policy == "refuse" else 100
 
     def parts_of(self, footprint: Footprint) -> dict[str, int]:
         """Return the three parts of the node's memory, and how close it is to refusing writes."""
@@ -274,8 +271,6 @@ class MemoryLimiter(Component):
         if added is None or command[0] == MARK_AS_CACHE:  # a mark takes memory, but leaves less kept data
             return None
         percent = ceiling_percent(engine.keys, command, is_worker=is_worker)
-        if percent < 100 and self.leadership.level < WORKER_REQUEST_LEVEL and not is_pinned(command):
-            percent = 100  # it may be a restore that loads a long collection, and cannot say so yet
         rejection = self._compare(added, percent, waited_s, 0)
         if rejection is not None and COMMANDS[command[0]].has_steps and self._may_hold_more(command):
             rejection = self._compare_steps(engine, command, added, percent, waited_s)
@@ -365,7 +360,7 @@ class MemoryLimiter(Component):
 
     def tick(self) -> None:
         """Report to the leaders of this node's replicas while it is nearly full, and once more when that ends."""
-        if not self.is_limited or self.leadership.level < _KEPT_DATA_LEVEL:
+        if not self.is_limited:
             return
         now_s, replica_manager, limits = self.leadership.now.seconds, self.leadership.replica_manager, self._limits
         entries, size_bytes = limits.kept(self._memory_usage.total)

@@ -54,7 +54,7 @@ from gimmal.wire.messages import (
     TableRows,
     WorkerRequest,
 )
-from gimmal.wire.peer_messages import BLANK, SIZE_REPORT_LEVEL, LogsCompared, PeerMessage, SizeReport
+from gimmal.wire.peer_messages import BLANK, LogsCompared, PeerMessage, SizeReport
 
 if TYPE_CHECKING:
     from random import Random
@@ -200,8 +200,8 @@ class DataPlane:
         return self.serving.components.memory.replicas_max(count)
 
     def size_report(self) -> SizeReport | None:
-        """Return the limits of this node and the sizes of the partitions that it leads; None below their level."""
-        if self.table is None or self.table.level < SIZE_REPORT_LEVEL:
+        """Return the limits of this node and the sizes of the partitions that it leads; None without a table."""
+        if self.table is None:
             return None
         memory_limits, sizes = self._memory_limits, []
         # Also those that it does not serve yet: they may need a repair first.

@@ -19,7 +19,7 @@ from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.refusals import TOO_MANY_SCANS
 from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
-from gimmal.store.engine import READ_CHUNK, READ_STATE, Digest, backup_chunks, highest_number
+from gimmal.store.engine import READ_CHUNK, Digest, backup_chunks, highest_number
 from gimmal.store.keys import Refused
 from gimmal.types import Command, Operation
 from gimmal.wire import limits
@@ -175,7 +175,7 @@ class StateReaders(Component):
 
     def __init__(self, leadership: Leadership) -> None:
         super().__init__(leadership)
-        self.executes = {READ_CHUNK: Runs.AS_READ, READ_STATE: Runs.AS_READ}
+        self.executes = {READ_CHUNK: Runs.AS_READ}
         self._states: dict[int, _FrozenState] = {}
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
@@ -183,10 +183,7 @@ class StateReaders(Component):
         self.leadership.reply(caller, number, self.read(replica, command, self.leadership.now.seconds))
 
     def read(self, replica: Replica, command: Command, now_s: float) -> Any:
-        """Return the result of a READ_CHUNK or a READ_STATE."""
-        if command[0] == READ_STATE:
-            _, reader, index = command
-            return self._chunk(replica, reader, index, now_s)
+        """Return the result of a READ_CHUNK."""
         _, reader, state_id, index = command
         if index and not self._keeps(reader, state_id):
             return None

@@ -27,7 +27,7 @@ from gimmal.store.queues import Queues
 from gimmal.system.shared_records import RecordWriter
 from gimmal.timing.calendar import Calendar
 from gimmal.types import Command, Incarnation, Instant, Operation
-from gimmal.version import FIRST_LEVEL
+from gimmal.version import OLDEST_LEVEL
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.peer_messages import PeerMessage
@@ -63,7 +63,7 @@ class Leadership:
         self.lease_until_s = -math.inf
         self.table: Table | None = None  # the last one that was applied
         self.calendar = Calendar()  # of that table
-        self.level = FIRST_LEVEL  # likewise
+        self.level = OLDEST_LEVEL  # likewise
         self.wanted_level = 0  # that a command in a local store waits for
         self.busy_s = 0.0  # how long a slow replica may need for the large transactions that this turn has proposed
         self.slots_per_partition = SLOTS

@@ -11,7 +11,6 @@ from gimmal.store.queues.replay import TRIM, TRIM_DEDUP_IDS
 from gimmal.store.queues.shard import Shard
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import COMMANDS
 
 _TRIM_AFTER_MS: Final = 250
 """Delay of TRIM, so that one entry covers many messages. In a busy queue, PRODUCE drops them before."""
@@ -24,7 +23,6 @@ class Retention(Component):
         super().__init__(leadership)
         self.follows = codes_of(PART)
         self._admit = admit
-        self._level = leadership.level
         self._checks: Timers[tuple[int, bytes, int]] = Timers()  # by (partition, shard, code), in Unix milliseconds
 
     def on_led(self, partition: int) -> None:
@@ -41,7 +39,7 @@ class Retention(Component):
         """Schedule a check for the oldest item of each kind, unless an earlier one is scheduled."""
         for code in (TRIM, TRIM_DEDUP_IDS):
             until_ms = _due_ms(shard, code)
-            if until_ms is not None and COMMANDS[code].level <= self.leadership.level:
+            if until_ms is not None:
                 self._checks.set_by((partition, key, code), until_ms + _TRIM_AFTER_MS)
 
     def next_deadline(self) -> float:
@@ -50,10 +48,6 @@ class Retention(Component):
     def tick(self) -> None:
         """Propose TRIM where it is due. The next check is set in any case, because the TRIM may have to wait."""
         leadership = self.leadership
-        if self._level != leadership.level:  # the dedup ids of an earlier level have no timers
-            self._level = leadership.level
-            for led in leadership.served:
-                self.on_led(led)
         now_ms = leadership.now.unix_ms
         if self._checks.next_at > now_ms:
             return

@@ -25,9 +25,10 @@ from gimmal.cluster.raft import JournalCorrupt, Save, Stored, read_journal, rewr
 from gimmal.errors import SEE_DISASTER_RECOVERY, ConfigError, GimmalError, RemoteProtocolError
 from gimmal.node.control.meta_member import ProcessStarts, node_name
 from gimmal.node.storage.files import DiskReserve, DurableFiles, LogError, LogFiles, write_all
+from gimmal.node.storage.wal import log_reader
 from gimmal.system.calls import sync_data, sync_file, sync_path
+from gimmal.version import OLDEST_LEVEL, TOO_OLD
 from gimmal.wire import limits
-from gimmal.wire.segments import HEADER_BYTES, read_header
 
 logger = logging.getLogger("gimmal.node")
 
@@ -196,12 +197,28 @@ def check_formats(directory: Path) -> None:
     A start rewrites the journal before it reads the log, so it has to check both first. Other faults of the files are
     left to their readers, which hold the lock.
     """
-    with contextlib.suppress(OSError, JournalCorrupt):
-        read_journal((directory / JOURNAL).read_bytes())
     files = LogFiles(directory)
     with contextlib.suppress(OSError, LogError):
-        for first in files.segments():
-            read_header(files.read(first, HEADER_BYTES))
+        check_levels((directory / JOURNAL).read_bytes(), files)
+    with contextlib.suppress(OSError, LogError):
+        log_reader(files)
+
+
+def check_levels(journal: bytes, files: LogFiles) -> None:
+    """Raise ConfigError if the log beside a journal may have unknown commands, which would be taken for damage."""
+    try:
+        identity, stored, _ = read_journal(journal)  # it refuses a later feature level
+        table = replayed(stored).table
+    except (JournalCorrupt, RemoteProtocolError):
+        return
+    is_too_old = table is not None and table.is_too_old
+    if table is None and identity is not None and identity.level < OLDEST_LEVEL:
+        # Only voters store the table. A node of 0.3.0 also has this level while it joins, but no replicas yet.
+        reader = log_reader(files)
+        has_replicas = any(any(reader.payloads(first, files.content(first))) for first in files.segments())
+        is_too_old = has_replicas and reader.cluster == identity.cluster
+    if is_too_old:
+        raise ConfigError(f"cannot use the data directory: {TOO_OLD}")
 
 
 def mark_outdated(directory: Path) -> None:
@@ -299,4 +316,4 @@ def confirm_sync(journal: JournalStorage, uuid: bytes, last_frame: int) -> None:
     starts = ProcessStarts.from_wire(identity.starts)
     if starts.states and starts.states[-1][0] == uuid:
         starts = starts._replace(is_synced=True, last_frame=last_frame, has_stopped=True)
-        journal.replace(rewritten(identity._replace(starts=starts.to_wire(identity.level)), stored).data)
+        journal.replace(rewritten(identity._replace(starts=tuple(starts)), stored).data)

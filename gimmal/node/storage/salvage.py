@@ -126,7 +126,7 @@ class StoredMembership(NamedTuple):
     position: tuple[int, int]
     table: Table | None
     has_stopped: bool = False
-    level: int = version.FIRST_LEVEL
+    level: int = version.OLDEST_LEVEL
     next_voters: tuple[str, ...] = ()
 
     @property

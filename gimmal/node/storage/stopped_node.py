@@ -8,21 +8,19 @@ import fcntl
 import os
 from collections import deque
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
-from gimmal.cluster.raft import JournalCorrupt, read_journal
 from gimmal.errors import ConfigError, GimmalError, without_advice
 from gimmal.node.storage.files import UNREADABLE, VOID, LogError, LogFiles
-from gimmal.node.storage.journal import JOURNAL, LOCK, last_frame_in
+from gimmal.node.storage.journal import JOURNAL, LOCK, check_levels, last_frame_in
 from gimmal.node.storage.salvage import Salvage, Survey, choose_replicas, survey
 from gimmal.node.storage.salvaged_transactions import Decisions, Outcomes, decisions_of
-from gimmal.node.storage.wal import WriteAheadLog
+from gimmal.node.storage.wal import WriteAheadLog, log_reader
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.store.engine import Engine
 from gimmal.system.calls import read_boot_id
-from gimmal.wire.segments import HEADER_BYTES, LogReader, read_header
 
 
 class _ReadOnlyFiles(LogFiles):
@@ -87,10 +85,8 @@ class StoppedNodes:
             journal, fault = b"", f"the journal cannot be read: {error.strerror}"
         files = _ReadOnlyFiles(directory)
         try:
-            with suppress(JournalCorrupt):
-                read_journal(journal)  # it refuses a later feature level, whose commands would be taken for damage
-            headers = {first: read_header(files.read(first, HEADER_BYTES)) for first in files.segments()}
-            cluster = LogReader(headers).cluster
+            check_levels(journal, files)
+            cluster = log_reader(files).cluster
             log = WriteAheadLog(files, cluster, last_frame=last_frame_in(journal))
             deque(log.read(), 0)
         except GimmalError as error:

@@ -82,6 +82,11 @@ class SegmentStorage(Protocol):
         """Sync and close the last segment."""
 
 
+def log_reader(files: SegmentStorage) -> LogReader:
+    """Return a reader for a log. Raises ConfigError if one of its segments has another format."""
+    return LogReader({first: read_header(files.read(first, HEADER_BYTES)) for first in files.segments()})
+
+
 class WriteAheadLog:
     """The log of a node in `cluster`, which is empty until the node has one. Use `restore` before `append`.
 
@@ -99,8 +104,7 @@ class WriteAheadLog:
 
     def __init__(self, files: SegmentStorage, cluster: bytes, *, is_deleted: bool = False, last_frame: int = 0) -> None:
         self._files = files
-        segments = files.segments()
-        reader = LogReader({first: read_header(files.read(first, HEADER_BYTES)) for first in segments})
+        reader = log_reader(files)
         if reader.cluster not in (b"", cluster):
             raise ConfigError(
                 f"the replicas in {files.directory} belong to cluster {reader.cluster.hex()}, and the journal of the "

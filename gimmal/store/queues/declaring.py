@@ -1,7 +1,5 @@
 """A partition's command handlers that create a queue and resolve conflicts over its settings (decision 0048).
 
-These commands need feature level 2.
-
 A *choice* is a value that code has given for a setting. Shard 0 remembers the latest choices beside its settings. So it
 can tell a default from a choice, and changed code from unchanged code whose setting an operator has updated.
 Among processes that disagree, the one that has started last wins, whenever they first use the queue.
@@ -30,7 +28,6 @@ from gimmal.store.queues.commands import (
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Queues, Shard
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import since
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import DEFAULTS, GIVEN, SHARDS, STORED, TABLE, VERSION, Given, Settings, of_data
 from gimmal.wire.schema import BOOL, NATURAL, Int, Many, Row
@@ -58,7 +55,7 @@ class Chooser(NamedTuple):
 class _Choice(NamedTuple):
     """A value for the setting at `place`, with the latest start of a process that has given it.
 
-    One for `VERSION` marks a queue that was updated before feature level 2, and has the time of its first CHOOSE.
+    One for `VERSION` marks a queue that was updated before its first CHOOSE, and has the time of that command.
     """
 
     place: int
@@ -111,7 +108,7 @@ def _is_outdated(shard: Shard, place: int, chooser: Chooser, now_ms: int) -> boo
 
 
 def _may_be_early_update(shard: Shard, place: int, chooser: Chooser, now_ms: int) -> bool:
-    """Return whether an operator may have set a value at feature level 1, where no choice of code was remembered.
+    """Return whether an operator may have set a value in a queue from an old backup, which has no choices.
 
     Code that is deployed later can still replace a default. An update to the default is safe from older processes.
     """
@@ -313,5 +310,3 @@ def _layout_steps(queues: Queues, command: Command) -> int:
 
 
 LAYOUT: Final = PART.scan(242, "queue layout", _layout, SHARD, permission=QUEUE_USER, steps=_layout_steps)
-
-since(2, CHOOSE, DECLARE_SIBLING, LAYOUT)

@@ -30,10 +30,10 @@ from gimmal.store.queues.schedules import LOAD_SCHEDULE
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Queues, Shard, dedup_bytes, message_bytes
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import ENTRY_BYTES, VALUE, since
+from gimmal.wire.commands import ENTRY_BYTES, VALUE
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import ADMIN
-from gimmal.wire.queue_settings import STORED, STORED_SHORT, Settings
+from gimmal.wire.queue_settings import STORED, Settings
 from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Row
 
 _COMMAND_BYTES: Final = 1024 * 1024
@@ -156,23 +156,9 @@ def _place(position: int, group: Group, message: Message) -> Place:
 
 
 def _load_queue(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
-    _, key, given, base, groups, expects_workers = command
-    result = _create_shard(queues, seq, key, Settings(*given), base, groups)
-    if result is True:
-        shard = queues.shards[key]
-        shard.expects_workers = expects_workers
-        if shard.settings.idle_ttl_ms:
-            shard.used_until_ms = min(now_ms + _IN_USE_FOR_MS, limits.INTEGER_MAX)
-    return result
-
-
-def _load_queue_short(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
-    _, key, given, base, groups = command
-    return _create_shard(queues, seq, key, Settings(*given), base, groups)
-
-
-def _create_shard(queues: Queues, seq: int, key: bytes, settings: Settings, base: int, groups: Any) -> bool | Refused:
     """Create a shard with its groups. Return False if it exists."""
+    _, key, given, base, groups, expects_workers = command
+    settings = Settings(*given)
     if key in queues.shards:
         return False
     if base > seq or settings.problem():
@@ -181,6 +167,9 @@ def _create_shard(queues: Queues, seq: int, key: bytes, settings: Settings, base
     shard.last = max(seq, queues.deleted_last)
     for name, is_claimed, totals in groups:
         shard.add_group(name, is_claimed=is_claimed).restore_totals(totals)
+    shard.expects_workers = expects_workers
+    if settings.idle_ttl_ms:
+        shard.used_until_ms = min(now_ms + _IN_USE_FOR_MS, limits.INTEGER_MAX)
     return True
 
 
@@ -209,19 +198,6 @@ LOAD_QUEUE: Final = PART.write(
     growth=_queue_growth,
     rule=_groups_differ,
 )
-LOAD_QUEUE_SHORT: Final = PART.write(
-    53,
-    "load queue",
-    _load_queue_short,
-    SHARD,
-    STORED_SHORT,
-    NATURAL,
-    _GROUPS,
-    permission=ADMIN,
-    growth=_queue_growth,
-    rule=_groups_differ,
-)
-"""A LOAD_QUEUE without `log_only`. No client sends it, but 0.2.0 accepts, stores and replicates it."""
 
 
 def _load_choices(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
@@ -259,7 +235,6 @@ _BLOCKS: Final = Many(NATURAL, Bytes(BLOCK_LENGTH, BLOCK_LENGTH), NATURAL, high=
 LOAD_ENDINGS: Final = PART.write(
     244, "load endings", _load_endings, SHARD, GROUP, _BLOCKS, permission=ADMIN, growth=_endings_growth
 )
-since(2, LOAD_CHOICES, LOAD_ENDINGS)
 
 
 def _load_cursor(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:

@@ -15,8 +15,7 @@ from gimmal.store.queues.message import Delivery
 from gimmal.store.queues.shard import Queues, Shard
 from gimmal.types import Command
 from gimmal.wire import limits, permissions
-from gimmal.wire.commands import TransactionList, since
-from gimmal.wire.schema import POSITIVE, Bytes, Int, Maybe
+from gimmal.wire.schema import POSITIVE, Bytes, Int, Many, Maybe
 
 PENDING: Final = 0
 DELAYED: Final = 1
@@ -161,8 +160,7 @@ def _find_steps(queues: Queues, command: Command) -> int:
     return len(dedup_ids)
 
 
-_DEDUP_IDS: Final = TransactionList(Bytes(1, limits.KEY_BYTES_MAX))
+_DEDUP_IDS: Final = Many(Bytes(1, limits.KEY_BYTES_MAX), high=limits.TRANSACTION_STEPS_MAX)
 FIND_MESSAGES: Final = PART.scan(
     246, "find messages", _find_messages, SHARD, _DEDUP_IDS, permission=permissions.PRODUCE, steps=_find_steps
 )
-since(2, GET_MESSAGE, FIND_MESSAGES)

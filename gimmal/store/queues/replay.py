@@ -12,7 +12,6 @@ from gimmal.store.queues.retained import RetainedMessages
 from gimmal.store.queues.shard import Queues
 from gimmal.types import Command
 from gimmal.wire import limits, permissions
-from gimmal.wire.commands import since
 from gimmal.wire.messages import Refusal
 from gimmal.wire.schema import NATURAL, Int
 
@@ -67,7 +66,6 @@ def _trim_dedup_ids(queues: Queues, seq: int, now_ms: int, command: Command) -> 
 
 
 TRIM_DEDUP_IDS: Final = PART.internal(75, "dedup ids expired (timer)", _trim_dedup_ids, SHARD)
-since(2, TRIM_DEDUP_IDS)
 
 
 def _read(queues: Queues, now_ms: int, command: Command) -> tuple[Any, ...] | Refused:

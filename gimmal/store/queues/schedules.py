@@ -242,42 +242,5 @@ def _list_steps(queues: Queues, command: Command) -> int:
 LIST_SCHEDULES: Final = PART.scan(144, "list schedules", _list, SHARD, permission=QUEUE_USER, steps=_list_steps)
 
 
-# -- without dates: nothing proposes these, but 0.2.0 stores and replicates them ----------------------------------
-
-
-def _load_without_dates(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
-    code, key, name, rule, template, last_ms, next_ms = command
-    return _load_schedule(queues, seq, now_ms, (code, key, name, rule, template, last_ms, next_ms, ()))
-
-
-_LOAD_WITHOUT_DATES: Final = PART.write(
-    141,
-    "load schedule",
-    _load_without_dates,
-    *_DEFINITION,
-    NATURAL,
-    NATURAL,
-    permission=permissions.ADMIN,
-    growth=_schedule_growth,
-    rule=_is_definition,
-)
-
-
-def _fire_without_dates(queues: Queues, seq: int, now_ms: int, command: Command) -> int:
-    schedule = _named_by(queues, command)
-    if schedule is None:
-        return int(Fired.STALE)
-    _, key, name, _, next_ms, is_node_full = command
-    shard, due_ms = queues.shards[key], schedule.next_ms
-    shard.put_schedule(name, schedule._replace(version=seq, last_ms=due_ms or schedule.last_ms, next_ms=next_ms))
-    if not due_ms:
-        return int(Fired.PLANNED)
-    return int(Fired.NODE_FULL) if is_node_full else _produce(shard, schedule, now_ms, due_ms, 0)
-
-
-PART.internal(
-    143, "fire schedule (timer)", _fire_without_dates, *_NAMED, POSITIVE, BOOL, may_free=False, growth=_fire_growth
-)
-
-PLANNING: Final = frozenset([SCHEDULE, LOAD_SCHEDULE, _LOAD_WITHOUT_DATES, FIRE])
+PLANNING: Final = frozenset([SCHEDULE, LOAD_SCHEDULE, FIRE])
 """After these commands, a schedule needs a new timer, unless their result is false."""

@@ -59,7 +59,7 @@ class Shard:
 
     The commands of `gimmal.store.queues.declaring` set three more fields. `choices` has the values that code has
     given for settings. `is_provisional`: no client relies on the number of shards yet. `records_endings`: each group
-    has `endings`. Before feature level 2 none has, because all replicas must stay equal.
+    has `endings`. A shard that DECLARE or the restore of an old backup has created begins without them.
 
     `used_until_ms` is the time from which a new leader counts the `idle_ttl`; 0 if it is unknown. No command depends on
     it, so digests and backups do not have it.

@@ -12,15 +12,15 @@ from gimmal.store.keys import PART
 from gimmal.store.transactions import commands
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import KEY, STEPS, Name, TransactionList, since
+from gimmal.wire.commands import KEY, STEPS, Name
 from gimmal.wire.permissions import ANY_WRITE, WRITE
-from gimmal.wire.schema import Int
+from gimmal.wire.schema import Int, Many
 
 TOKEN_BYTES: Final = 8
 """A token is random. The transactions whose ids begin with it may write the reserved keys."""
 
 _TOKEN: Final = Name(TOKEN_BYTES, TOKEN_BYTES)
-_KEYS: Final = TransactionList(KEY)
+_KEYS: Final = Many(KEY, high=limits.TRANSACTION_STEPS_MAX)
 _HOLD_MS: Final = Int(0, limits.TRANSACTION_HOLD_MS_MAX)
 
 RESERVE: Final = PART.on_leader(192, "reserve keys", _TOKEN, _KEYS, _HOLD_MS, permission=WRITE)
@@ -33,7 +33,6 @@ the wait for it.
 RESERVE_STEPS: Final = commands.PART.on_leader(199, "reserve steps", _TOKEN, _HOLD_MS, STEPS, permission=ANY_WRITE)
 """As RESERVE, for the locks that steps need. Those of messages are no keys. The steps are not executed."""
 
-since(2, RESERVE_STEPS)
 
 RESERVING: Final = RESERVE, RESERVE_STEPS
 

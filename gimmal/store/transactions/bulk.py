@@ -12,7 +12,7 @@ from gimmal.store.footprint import is_protected
 from gimmal.store.keys import PART, VERSION_BYTES, Keys, Refused
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import KEY, as_step, reveals, since
+from gimmal.wire.commands import KEY, as_step, reveals
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import WRITE
 from gimmal.wire.schema import POSITIVE, Int
@@ -151,6 +151,5 @@ TRIM_AT_ONCE: Final[int] = PART.write(
 
 REMOVALS: Final = frozenset([REMOVE_RANGE_AT_ONCE, TRIM_AT_ONCE])
 
-since(2, RENAME, *REMOVALS)
-as_step(RENAME, *REMOVALS, since=2)
+as_step(RENAME, *REMOVALS)
 reveals(RENAME)

@@ -21,10 +21,10 @@ from gimmal.store.transactions.state import PAUSED, Prepared, Transactions, deci
 from gimmal.store.transactions.steps import Steps, apply_steps, commit_steps, try_steps
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import STEPS, Name, Part, TransactionList, steps_of
+from gimmal.wire.commands import STEPS, Name, Part, steps_of
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import ANY_WRITE
-from gimmal.wire.schema import BOOL, NATURAL, Bytes, Int
+from gimmal.wire.schema import BOOL, NATURAL, Bytes, Int, Many
 
 Vote: TypeAlias = tuple[int, int, bytes]
 """The result of PREPARE and COMMIT: (0, deadline in Unix ms, `DryRun.results`), or (refusal, step, reason)."""
@@ -35,9 +35,7 @@ ID_BYTES: Final = 16
 ACK_MARK: Final = b"ack:"
 ID: Final = Name(ID_BYTES, ID_BYTES)
 PARTITION: Final = Int(0, limits.PARTITIONS_MAX - 1)
-PARTICIPANTS: Final = TransactionList(
-    PARTITION, low=0, high=limits.PARTITIONS_MAX, level_1_high=limits.LEVEL_1_PARTITIONS_MAX
-)
+PARTICIPANTS: Final = Many(PARTITION, low=0, high=limits.PARTITIONS_MAX)
 
 _ID_IN_USE: Final = Refused(Refusal.INVALID, "another transaction has the same id")
 _TOO_LATE: Final = Refused(Refusal.TOO_LATE, "the deadline of the transaction has passed")

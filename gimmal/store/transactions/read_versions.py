@@ -14,9 +14,10 @@ from gimmal.store import lists, members
 from gimmal.store.changes import Changes, RecentKeys
 from gimmal.store.keys import PART, Keys, Refused
 from gimmal.types import Command
-from gimmal.wire.commands import COMMANDS, KEY, TransactionList, as_step
+from gimmal.wire import limits
+from gimmal.wire.commands import COMMANDS, KEY, as_step
 from gimmal.wire.permissions import READ, WRITE
-from gimmal.wire.schema import NATURAL
+from gimmal.wire.schema import NATURAL, Many
 
 ReadVersion: TypeAlias = tuple[int, int]
 
@@ -78,7 +79,7 @@ def _validate(keys: Keys, now_ms: int, command: Command) -> bool:
     return all(is_unchanged(keys, now_ms, check) for check in checks)
 
 
-_READ_VERSIONS: Final = TransactionList(KEY, NATURAL, NATURAL)
+_READ_VERSIONS: Final = Many(KEY, NATURAL, NATURAL, high=limits.TRANSACTION_STEPS_MAX)
 VALIDATE: Final = PART.read(193, "validate stamps", _validate, _READ_VERSIONS, permission=READ)
 
 
@@ -97,7 +98,7 @@ def _add_versioned(code: int, plain_code: int) -> int:
             else (read_versions, 0, result)
         )
 
-    name = f"stamped {plain.name}"  # the name in release 0.2.0; names of commands are part of the formats
+    name = f"stamped {plain.name}"  # names of commands are part of the formats, so the earlier term stays
     if plain.steps is None:
         return PART.read(code, name, read_versioned, *plain.shapes, permission=plain.permissions)
     return PART.scan(code, name, read_versioned, *plain.shapes, permission=plain.permissions, steps=plain.steps)

@@ -12,7 +12,6 @@ from gimmal.cli import main
 from gimmal.client.admin import restore
 from gimmal.client.admin.backup import back_up
 from gimmal.client.admin.redis_layouts import Layout
-from gimmal.cluster.table import Table
 from gimmal.gateway import layouts
 from gimmal.gateway.databases import clear_all
 from gimmal.gateway.layouts import Layouts
@@ -52,16 +51,6 @@ def test_the_default_database_is_apart_from_python_clients(cluster: LocalCluster
             assert (client.setnx("a", 1), flush(), client.dbsize(), db.get("a")) == (True, True, 0, "of Python")
 
 
-def test_a_cluster_from_0_2_0_keeps_its_layouts(cluster: LocalCluster, db: gimmal.Client) -> None:
-    db.set("redis-db:2:", "one-partition")
-    with mock.patch.object(Table, "first_level", 1):
-        assert [layout_of(cluster, number) for number in range(3)] == ["shared", "spread", "one-partition"]
-        assert layout_of(cluster, 2, Layout.SPREAD) is Layout.SPREAD
-        assert list(db.scan()) == ["redis-db:0:"], "gateways of 0.2.0 refuse the value `spread`"
-        with mock.patch.object(gimmal.AsyncClient, "get", side_effect=gimmal.PermissionDenied("old credentials")):
-            assert layout_of(cluster, 0) is Layout.SHARED
-
-
 @pytest.mark.parametrize(
     ("names", "layout"),
     [("a", "spread"), ("a b {redis-db:7}late", "spread"), ("{redis-db:7}a {redis-db:7}b late", "one-partition")],
@@ -86,8 +75,8 @@ def test_a_layout_is_not_flushed_away(cluster: LocalCluster, db: gimmal.Client, 
     assert layout_of(cluster, 0) is layout
 
 
-def test_a_backup_of_0_2_0_shares_database_0_in_a_new_cluster(cluster: LocalCluster, db: gimmal.Client) -> None:
-    restore.restore_backup(db, data.DIRECTORY / "0.2.0/backup", 30, replace=True)
+def test_an_old_backup_shares_database_0_in_a_new_cluster(cluster: LocalCluster, db: gimmal.Client) -> None:
+    restore.restore_backup(db, data.TOO_OLD / "after_enabling.backup", 30, replace=True)
     assert layout_of(cluster, 0) is Layout.SHARED
 
 

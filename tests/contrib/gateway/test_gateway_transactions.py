@@ -372,11 +372,11 @@ def test_all_keys_of_a_cache_database_are_marked_and_no_others(
             assert [db.is_cache(key) for key in db.scan(f"redis-db:{number}:{{")] == [number == CACHE] * 17
 
 
-def test_a_cache_database_is_refused_if_it_cannot_be_marked() -> None:
-    db = mock.AsyncMock(is_cache=mock.AsyncMock(side_effect=gimmal.FeatureNotEnabled("level 2")))
+def test_no_gateway_starts_for_a_cluster_that_is_too_old() -> None:
+    db = mock.AsyncMock(_current_core=lambda: mock.Mock(table=mock.Mock(is_too_old=True)))
     type(db).__await__ = lambda _: iter(())
-    with pytest.raises(gimmal.ConfigError, match="cannot use --cache: level 2"):
-        asyncio.run(run_gateway(db, Settings(listen="127.0.0.1:6379", cache_databases=[1]), pytest.fail))
+    with pytest.raises(gimmal.ConfigError, match="cannot start the gateway: the cluster began with"):
+        asyncio.run(run_gateway(db, Settings(listen="127.0.0.1:6379"), pytest.fail))
 
 
 @pytest.mark.slow

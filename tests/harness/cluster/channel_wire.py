@@ -35,7 +35,8 @@ def table_of(*names: str, version: int = 1) -> Table:
 class Node:
     """A node with a lease, and the topics of the client if it is connected."""
 
-    def __init__(self, table: Table, incarnation: int) -> None:
+    def __init__(self, table: Table, name: str, incarnation: int) -> None:
+        self.name = name
         self.table = table
         self.incarnation = incarnation - 1
         self.start_again()
@@ -45,7 +46,7 @@ class Node:
     def start_again(self) -> None:
         """Start a new incarnation without the state of the one before."""
         self.incarnation += 1
-        self.broadcaster = Broadcaster()
+        self.broadcaster = Broadcaster(topics.first_series(self.name))
         self.broadcaster.slots_per_partition = SLOTS_PER_PARTITION
 
     def header(self) -> tuple[bytes, int, int, int]:
@@ -64,7 +65,7 @@ class Wire:
 
     def __init__(self, table: Table) -> None:
         self.now = 100.0
-        self.nodes = {row.networks[0][1].pubsub: Node(table, row.incarnation) for row in table.nodes}
+        self.nodes = {row.networks[0][1].pubsub: Node(table, row.name, row.incarnation) for row in table.nodes}
         self.subscriber = Subscriber(table, table.nodes[0].networks[0][0], Random(1), self.now)
         self.wanted: dict[str, dict[bytes, int]] = {}  # subscriptions of the client's sockets
         self.loses = False

@@ -44,6 +44,10 @@ class Meta:
         rows = tuple(tuple(names.index(name) for name in row) for row in holders)
         assert self.do(commands.BOOTSTRAP, CLUSTER, len(holders[0]), on_loss, members, rows).outcome == 0
 
+    def count_from_zero(self) -> None:
+        """Remove the first number of the cluster, so that no log of a partition begins with SKIP_NUMBERS."""
+        self.state.first_number, self.state._table = 0, None
+
     def do(self, *command: Any) -> Result:
         """Apply a command as the next log entry."""
         self.index += 1
@@ -66,7 +70,7 @@ class Meta:
         """Register the next process of a fenced node, which has restored replicas with these ends from its disk."""
         row = self.table.node(name)
         assert row is not None
-        restored = ((row.uuid, state),), tuple((partition, *end) for partition, end in enumerate(ends))
+        restored = ((row.uuid, state),), tuple((partition, *end) for partition, end in enumerate(ends)), 0
         return self.do(commands.REGISTER, tuple(registration(name, row.uuid[-1] + 1)), restored)
 
     def recover(self, version: int | None = None) -> Result:

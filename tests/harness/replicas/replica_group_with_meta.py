@@ -28,6 +28,7 @@ class ReplicaGroupWithMeta(ReplicaGroup):
         self.has_moved = False
         self._applied_tables: dict[ReplicaManager, Table] = {}
         self.meta = Meta((*names, *spare), (names,))
+        self.meta.count_from_zero()
         super().__init__(*names, *spare, log_bytes=log_bytes)
         self._processes = dict.fromkeys((*names, *spare), 1)
         self._last: tuple[Incarnation, AlterPartitionRequest] | None = None

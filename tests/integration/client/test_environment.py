@@ -29,7 +29,7 @@ def test_clients_without_an_address_read_the_environment(
 def test_two_variables_must_name_the_same_store(
     gimmal_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The commands of 0.2.0 read only GIMMAL_SEEDS. A script that sets it must not write to another store now."""
+    """A script that sets GIMMAL_SEEDS must not write to another store."""
     write = ["set", "key", "value", "--timeout=60"]
     monkeypatch.setenv("GIMMAL_URL", f"gimmal://{gimmal_cluster.seeds}/")
     monkeypatch.setenv("GIMMAL_SEEDS", "127.0.0.1:1")

@@ -200,12 +200,7 @@ class QueueWorkload:
         retention_ms = self._retention_ms[shard]
         log_only = int(retention_ms > _SHORT_RETENTION_MS)  # its group begins with a replay, and has the time for it
         given = given_of(retention=retention_ms, log_only=log_only, **self._settings[shard])
-        chooses = self._rng.random() < 0.5
-        self._start(
-            machine,
-            (CHOOSE, shard, given, True, tuple(Chooser())) if chooses else (queue_commands.DECLARE, shard, given),
-            on_ready,
-        )
+        self._start(machine, (CHOOSE, shard, given, True, tuple(Chooser())), on_ready)
 
     def _produce(self, machine: "ClientMachine", shard: bytes) -> None:
         rng = self._rng
@@ -255,7 +250,7 @@ class QueueWorkload:
             command = SCHEDULE, TICKS, b"tick", (_TICK_MS, b"", b""), (b"tick", b"", 0, 0)
             self._start(
                 machine,
-                (queue_commands.DECLARE, TICKS, given_of()),
+                (CHOOSE, TICKS, given_of(), True, tuple(Chooser())),
                 lambda *_: self._start(machine, command, on_scheduled),
             )
         self._world.plan_in(2 * _TIMEOUT_S, self._schedule_ticks)

@@ -10,7 +10,7 @@ from gimmal.client.core import pending
 from gimmal.client.core.retry import Attempts, ErrorBuilder
 from gimmal.client.queues.shards import QueueShards
 from gimmal.client.transactions import advisory_locks, buffer, commit
-from gimmal.node.data import admission, handler, memory
+from gimmal.node.data import admission, memory
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.data.reads import Reads
 from gimmal.node.leader.leadership import WriteTicket
@@ -323,13 +323,6 @@ TRANSACTIONS: Final = (
         "a large transaction is repeated as soon as a small one",
         (pending, "extra_time_s", always(0)),
         raised.test_a_client_does_not_repeat_a_large_commit_while_the_node_is_busy,
-    ),
-    of_test(
-        "a leader has the higher limits at feature level 1",
-        (handler, "excess_at_level_1", always("")),
-        raised.test_the_earlier_limits_hold_until_level_2,
-        write=raised.large_member,
-        max_level=2,
     ),
     of_test(
         "a transaction may remove any number of members",

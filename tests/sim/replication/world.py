@@ -82,6 +82,7 @@ class World:
         self.in_flight: list[Packet] = []
         self.names = schedule_plan.names
         self.meta = Meta(self.names, schedule_plan.holders)
+        self.meta.count_from_zero()
         self.tables = [self.meta.table]
         self.partitions = range(len(schedule_plan.holders))
         self.ops = Ops()
@@ -462,7 +463,7 @@ class World:
         if row.status == ALIVE:  # nodes that have failed together are fenced together
             failed = [row for row in self.meta.table.nodes if row.status == ALIVE and not self.nodes[row.name].is_up]
             self.do(commands.FENCE, *(field for row in failed for field in (row.name, row.incarnation)))
-        restored = ((((node.log.uuid, COMPLETE),), node.log.ends()),) if node.log is not None else ()
+        restored = ((((node.log.uuid, COMPLETE),), node.log.ends(), 0),) if node.log is not None else ()
         self.do(commands.REGISTER, request_hooks.registration(name, process_number), *restored)
         self.nodes[name] = self._new_node(name, process_number)
         self.note(f"{name} is back as {self.nodes[name].me}")

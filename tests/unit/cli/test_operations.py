@@ -458,7 +458,7 @@ def test_nodes_that_do_not_reply_count_as_lost(
     [
         ({"moves_wait_for_node": "n3"}, "; if it will not return, run gimmal forget n3"),
         ({"moves_wait_for_leader": 1}, "; run gimmal recover"),
-        pytest.param({}, "", id="a leader of 0.2.0"),
+        pytest.param({}, "", id="another cause"),
     ],
 )
 def test_moves_that_have_not_begun_are_shown_with_their_reason(cause: dict[str, int | str], advice: str) -> None:

@@ -60,7 +60,7 @@ def status_of(name: str, **changes: int | str) -> Facts:
         "slow_subscribers": 1,
         "clock_offset_ms": 2,
         "storage": "memory",
-        "version": "0.1.0",
+        "version": "1.2.3",
         "protocol": 3,
         **CLIENT_MEMORY,
     }
@@ -131,8 +131,8 @@ def test_each_node_is_a_line_with_its_state_and_role(nodes: Nodes, capsys: pytes
     wide_heading, *wide_rows, _, last = capsys.readouterr().out.splitlines()
     assert [wide.removeprefix(row) for wide, row in zip([wide_heading, *wide_rows], [heading, *rows], strict=True)] == [
         "  operations  connections  latency  meta group  incarnation  table  version  protocol",
-        "           5           12        -  leader                1      7    0.1.0         3",
-        "           5           12        -  voter                 2      6    0.1.0         3",
+        "           5           12        -  leader                1      7    1.2.3         3",
+        "           5           12        -  voter                 2      6    1.2.3         3",
         "           -            -        -  none                  3      -        -         -",
     ]
     assert last == f"cluster {CLUSTER.id}, table version 7, 3 nodes, 4 partitions"
@@ -168,13 +168,13 @@ def test_the_json_output_has_the_same_content(nodes: Nodes, capsys: pytest.Captu
         "addresses": {"default": {"client": "n1:1", "pubsub": "n1:3"}},
         "incarnation": 1,
         "role": "leader",
-        "version": "0.1.0",
+        "version": "1.2.3",
         "protocol": 3,
         "partitions_led": 2,
         "partitions_held": 4,
         "partitions_in_sync": 4,
         "weight": 1,
-        "max_feature_level": 1,
+        "max_feature_level": 2,
         "table_version": 7,
         "entries": 1_234,
         "memory_bytes": 2048,

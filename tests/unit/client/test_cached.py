@@ -7,7 +7,7 @@ import pickle
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from functools import partial, wraps
@@ -19,16 +19,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.client.commands import Commands
-from gimmal.client.keys.cache_writes import CacheWrites
 from gimmal.client.keys.cached import CacheSettings, Entries, Miss
 from gimmal.client.keys.identity import CallIds, Names
 from gimmal.client.keys.results import Results
 from gimmal.client.values import Values
 from gimmal.errors import TypeMismatch
-from gimmal.store.cache import SET_CACHE
 from gimmal.wire.messages import Reply
-from tests.harness.cluster.fake_network import DROP, only_towards, three_nodes
+from tests.harness.cluster.fake_network import DROP, only_towards
 from tests.harness.cluster.queue_world import VALUES, QueueWorld, RunningFlow
 
 
@@ -273,27 +270,6 @@ def test_a_plain_result_may_have_any_annotation_that_it_fits(result: Any, annota
 
 
 # -- the mark as cache --------------------------------------------------------------------------------------------
-
-
-@pytest.mark.slow
-def test_entries_are_kept_until_the_cluster_enables_the_marks(caplog: pytest.LogCaptureFixture) -> None:
-    world = QueueWorld(table=replace(three_nodes(), level=1))
-    client, writes = world.client(), CacheWrites()
-
-    def write(key: str) -> None:
-        running = RunningFlow(client, writes.write(world.commands.set(key, 1), lambda: client.core), 1.0, 0.0)
-        world.run(0.5)
-        assert running.result() is True
-
-    write("first")
-    write("second")
-    assert len(client.operations(SET_CACHE)) == caplog.text.count("stored as kept data") == 1
-    world.become(replace(world.table, version=world.table.version + 1, level=2))
-    write("learns of the new table")
-    write("last")
-    marks = [client.call(Commands.is_cache, key) for key in ("first", "second", "last")]
-    world.run(0.5)
-    assert [mark.result() for mark in marks] == [False, False, True]
 
 
 # -- interrupts ---------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from gimmal.cluster.table import ALIVE, FENCED, NodeRow, PartitionRow, Table
 from gimmal.node.control.latency import NO_VERDICT, KnownSlowNodes
 from gimmal.node.event_log import EventLog
 from gimmal.types import Incarnation
-from gimmal.wire.peer_messages import LATENCY_LEVEL, LatencyReport
+from gimmal.wire.peer_messages import LatencyReport
 
 FAST_MS = 2
 
@@ -33,7 +33,7 @@ class Cluster:
         """Let all round trips from and to some nodes take longer. Return the slow nodes at the end."""
         in_sync = tuple(Incarnation(name, 1) for name in self.names if name not in self.out)
         partitions = tuple(PartitionRow(name, 1, 1, self.names, in_sync) for name in self.names)
-        table = Table(b"", self.now + 1, (), tuple(self.rows.values()), partitions, level=LATENCY_LEVEL)
+        table = Table(b"", self.now + 1, (), tuple(self.rows.values()), partitions)
         for _ in range(int(seconds)):
             self.now += 1
             for name in self.names:
@@ -216,7 +216,7 @@ def test_a_follower_that_was_never_in_sync_does_not_drop_out_when_its_leader_ret
     own = PartitionRow("n2", 1, 1, cluster.names, (Incarnation("n1", 1), Incarnation("n2", 1)))
     for now, row in enumerate(5 * [led._replace(leader=None, in_sync=()), led], start=1):
         cluster.change("n3", status=ALIVE if row.leader else FENCED)
-        cluster.detector.tick(Table(b"", now, (), tuple(cluster.rows.values()), (row, own), level=LATENCY_LEVEL), now)
+        cluster.detector.tick(Table(b"", now, (), tuple(cluster.rows.values()), (row, own)), now)
         assert cluster.detector.slow_names(now) in ([], ["n3"])
 
 
@@ -227,6 +227,6 @@ def test_a_fencing_counts_although_the_node_was_in_sync_only_as_a_leader() -> No
     follows = PartitionRow("n3", 1, 1, cluster.names, (n1, n2, n3))
     for now, row in enumerate(3 * [follows, follows._replace(leader="n2"), without], start=1):
         cluster.change("n2", status=ALIVE if n2 in row.in_sync else FENCED)
-        table = Table(b"", now, (), tuple(cluster.rows.values()), (row, without), level=LATENCY_LEVEL)
+        table = Table(b"", now, (), tuple(cluster.rows.values()), (row, without))
         cluster.detector.tick(table, now)
     assert cluster.detector.slow_names(now) == ["n2"]

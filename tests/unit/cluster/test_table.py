@@ -370,8 +370,6 @@ def test_a_node_cannot_vanish_without_a_removal() -> None:
         LARGER.updated(replace(REMOVED, removed_at=0).to_wire())
 
 
-def test_a_journal_of_the_first_version_is_read() -> None:
+def test_a_table_without_the_later_fields_is_too_old_and_not_malformed() -> None:
     old = (*FIRST.to_wire()[:4], tuple(row[:10] for row in FIRST.nodes), FIRST.to_wire()[PARTITIONS])
-    assert Table.from_wire(old) == replace(
-        FIRST, level=1, nodes=tuple(row._replace(max_level=1) for row in FIRST.nodes)
-    )
+    assert Table.from_wire(old).is_too_old

@@ -1,11 +1,12 @@
 """A cluster uses the commands of a feature level only when it is enabled, and then has only nodes that support it.
 
-The tests declare some ordinary commands as level 2, and start nodes that support either level.
+The tests declare some ordinary commands as level 3, and start nodes that support either level.
 """
 
 import io
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
@@ -29,6 +30,7 @@ from gimmal.store import keys as kv
 from gimmal.store.transactions.commands import commit_command, prepare_command
 from gimmal.wire import codec
 from gimmal.wire.commands import CODES, COMMANDS
+from gimmal.wire.limits import NUMBERS_PER_MS
 from gimmal.wire.messages import AdminReply, AdminRequest, Refusal, Request
 from tests.harness.cluster.meta_states import Meta
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode
@@ -48,8 +50,8 @@ def release(level: int) -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def first_release() -> Iterator[None]:
-    with release(1):
+def earlier_release() -> Iterator[None]:
+    with release(2):
         yield
 
 
@@ -59,7 +61,7 @@ def first_release() -> Iterator[None]:
 def upgrade(meta: Meta, *names: str) -> None:
     for name in names:
         meta.fence(name)
-        assert meta.register(name, 2, max_level=2).outcome == Outcome.DONE
+        assert meta.register(name, 2, max_level=3).outcome == Outcome.DONE
 
 
 def test_a_level_is_enabled_only_when_all_nodes_support_it_also_the_failed_ones() -> None:
@@ -67,18 +69,18 @@ def test_a_level_is_enabled_only_when_all_nodes_support_it_also_the_failed_ones(
     *others, last = meta.state.nodes
     upgrade(meta, *others)
     meta.fence(last)
-    refusal = meta.do(ENABLE_LEVEL, 2)
-    assert (refusal.outcome, meta.table.level) == (Outcome.REFUSED, 1)
+    refusal = meta.do(ENABLE_LEVEL, 3)
+    assert (refusal.outcome, meta.table.level) == (Outcome.REFUSED, 2)
     assert f"not supported by {last}." in refusal.text
-    meta.register(last, 2, max_level=2)
-    assert meta.do(ENABLE_LEVEL, 3).outcome == Outcome.REFUSED
-    assert meta.table.level == 1, "an upgrade alone enables nothing"
-    assert [meta.do(ENABLE_LEVEL, level).outcome for level in (2, 2, 1)] == [
+    meta.register(last, 2, max_level=3)
+    assert meta.do(ENABLE_LEVEL, 4).outcome == Outcome.REFUSED
+    assert meta.table.level == 2, "an upgrade alone enables nothing"
+    assert [meta.do(ENABLE_LEVEL, level).outcome for level in (3, 3, 2)] == [
         Outcome.DONE,
         Outcome.DONE,
         Outcome.REFUSED,
     ]
-    assert meta.table.level == 2
+    assert meta.table.level == 3
     assert MetaState.from_wire(codec.unpack_tree(codec.pack_tree(meta.state.to_wire()))).table == meta.table
 
 
@@ -86,21 +88,21 @@ def test_a_level_is_enabled_only_when_all_nodes_support_it_also_the_failed_ones(
 def test_a_node_of_the_earlier_release_returns_or_joins_only_before_the_level_is_enabled(is_enabled: bool) -> None:
     meta = Meta()
     upgrade(meta, *list(meta.state.nodes))
-    meta.do(ENABLE_LEVEL, 2 if is_enabled else 1)
+    meta.do(ENABLE_LEVEL, 3 if is_enabled else 2)
     meta.fence("a")
     for result in (meta.register("a", 3), meta.register("new")):
         assert result.outcome == (Outcome.REFUSED if is_enabled else Outcome.DONE)
-        assert ("supports levels up to 1" in result.text) is is_enabled
+        assert ("supports levels up to 2" in result.text) is is_enabled
 
 
 def test_a_table_cannot_lower_the_level() -> None:
     meta = Meta()
     upgrade(meta, *list(meta.state.nodes))
-    meta.do(ENABLE_LEVEL, 2)
+    meta.do(ENABLE_LEVEL, 3)
     before = meta.table
-    meta.state.level = 1
+    meta.state.level = 2
     meta.fence("a")
-    with pytest.raises(RemoteProtocolError, match="feature level 1, after level 2"):
+    with pytest.raises(RemoteProtocolError, match="feature level 2, after level 3"):
         before.updated(codec.unpack_tree(codec.pack_tree(meta.table.to_wire())))
 
 
@@ -119,7 +121,7 @@ def operate(network: Network, *command: int) -> AdminReply:
 
 def upgraded_cluster(names: str) -> Network:
     network = Network(names)
-    with release(2):
+    with release(3):
         network.move({name: name for name in names}, names)
     network.run_until_serving()
     return network
@@ -131,20 +133,20 @@ def levels_in(network: Network) -> set[int]:
 
 @pytest.mark.slow
 def test_a_new_cluster_has_the_highest_level_of_its_nodes() -> None:
-    with release(2):
+    with release(3):
         network = Network("abc")
-        assert levels_in(network) == {2}
-        assert {read_journal(node.journal).identity[-1] for node in network.nodes.values()} == {2}  # type: ignore[index]
+        assert levels_in(network) == {3}
+        assert {read_journal(node.journal).identity[-1] for node in network.nodes.values()} == {3}  # type: ignore[index]
 
 
 @pytest.mark.slow
 def test_a_new_cluster_of_two_releases_has_the_level_of_the_earlier_one() -> None:
     network = Network("")
-    for name, level in (("a", 2), ("b", 1), ("c", 2)):
+    for name, level in (("a", 3), ("b", 2), ("c", 3)):
         with release(level):
             network.start(name, name, "abc", bootstrap=True, expect=3)
     network.run_until_serving()
-    assert levels_in(network) == {1}
+    assert levels_in(network) == {2}
 
 
 @pytest.mark.slow
@@ -152,10 +154,10 @@ def test_the_earlier_release_refuses_the_journal_of_each_node_after_the_step() -
     network = upgraded_cluster("abcd")  # one of them is no voter, so its journal has no table
     for node in network.nodes.values():
         read_journal(node.journal)
-    assert operate(network, ENABLE_LEVEL, 2).outcome == Outcome.DONE
-    assert levels_in(network) == {2}
+    assert operate(network, ENABLE_LEVEL, 3).outcome == Outcome.DONE
+    assert levels_in(network) == {3}
     for node in network.nodes.values():
-        with pytest.raises(ConfigError, match=r"feature level 2, and gimmal .* supports levels up to 1") as caught:
+        with pytest.raises(ConfigError, match=r"feature level 3, and gimmal .* supports levels up to 2") as caught:
             read_journal(node.journal)
         assert not isinstance(caught.value, JournalCorrupt)
 
@@ -165,9 +167,9 @@ def test_a_voter_that_went_back_while_the_level_was_enabled_stops() -> None:
     network = upgraded_cluster("abc")
     network.stop("c")
     network.run(3)
-    assert operate(network, ENABLE_LEVEL, 2).outcome == Outcome.DONE
+    assert operate(network, ENABLE_LEVEL, 3).outcome == Outcome.DONE
     network.start("c", "c", "abc")
-    with pytest.raises(ConfigError, match="node c stops: its cluster has feature level 2"):
+    with pytest.raises(ConfigError, match="node c stops: its cluster has feature level 3"):
         network.run(3)
     assert not network.nodes["c"].core.control.incarnation
 
@@ -178,19 +180,29 @@ def test_a_node_of_the_earlier_release_stops_also_at_an_address_that_the_cluster
     network = upgraded_cluster("abcd")
     network.stop("d")
     network.run(3)
-    assert operate(network, ENABLE_LEVEL, 2).outcome == Outcome.DONE
+    assert operate(network, ENABLE_LEVEL, 3).outcome == Outcome.DONE
     network.start(name, "x", "abc")
-    with pytest.raises(ConfigError, match=f"node {name} stops: its cluster has feature level 2"):
+    with pytest.raises(ConfigError, match=f"node {name} stops: its cluster has feature level 3"):
         network.run(3)
 
 
+def test_a_node_stops_in_a_cluster_that_is_too_old() -> None:
+    network = Network("a")
+    lifecycle, table = network.nodes["a"].core.control.lifecycle, network.nodes["a"].core.control.table
+    assert table is not None
+    whole_ms = table.first_number - table.first_number % NUMBERS_PER_MS
+    assert table.first_number == whole_ms + 1, "gateways of 0.3.0 choose their layouts by this digit"
+    with pytest.raises(ConfigError, match="node a stops: the cluster began with"):
+        lifecycle.on_table(replace(table, first_number=whole_ms), 0.0)
+
+
 def test_a_new_command_of_the_meta_group_is_not_logged_before_the_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(meta_commands.COMMANDS[SET_REPLICATION_FACTOR], "level", 2)
+    monkeypatch.setattr(meta_commands.COMMANDS[SET_REPLICATION_FACTOR], "level", 3)
     network = upgraded_cluster("a")
     last_index = network.nodes["a"].status()["meta_last_index"]
-    assert "gimmal features --enable 2" in operate(network, SET_REPLICATION_FACTOR, 2).text
+    assert "gimmal features --enable 3" in operate(network, SET_REPLICATION_FACTOR, 2).text
     assert network.nodes["a"].status()["meta_last_index"] == last_index
-    operate(network, ENABLE_LEVEL, 2)
+    operate(network, ENABLE_LEVEL, 3)
     assert operate(network, SET_REPLICATION_FACTOR, 2).outcome == Outcome.DONE
 
 
@@ -199,16 +211,16 @@ def test_a_new_command_of_the_meta_group_is_not_logged_before_the_step(monkeypat
 
 @pytest.fixture
 def node() -> Iterator[StoredNode]:
-    """The only node of a cluster with level 1, after its upgrade."""
+    """The only node of a cluster with level 2, after its upgrade."""
     node = StoredNode()
     node.kill()
-    with release(2):
+    with release(3):
         node.start()
         yield node
 
 
 def enable(node: StoredNode) -> None:
-    node.core.receive(b"operator", AdminRequest(b"", 0, 0, 0, (ENABLE_LEVEL, 2)), node.instant())
+    node.core.receive(b"operator", AdminRequest(b"", 0, 0, 0, (ENABLE_LEVEL, 3)), node.instant())
     node.wait(0.1)
 
 
@@ -221,7 +233,7 @@ def last_entry(node: StoredNode) -> int:
 def test_a_command_is_refused_until_its_level_is_enabled_and_not_after_a_restart(
     node: StoredNode, command: tuple[Any, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(COMMANDS[command[0]], "level", 2)
+    monkeypatch.setattr(COMMANDS[command[0]], "level", 3)
     before = last_entry(node)
     assert node.ask(command) is Refusal.NOT_ENABLED
     assert last_entry(node) == before
@@ -236,7 +248,7 @@ def test_a_command_is_refused_until_its_level_is_enabled_and_not_after_a_restart
 def test_a_transaction_is_refused_for_one_of_its_steps(
     node: StoredNode, what_is_new: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(COMMANDS[kv.INCR], what_is_new, 2)
+    monkeypatch.setattr(COMMANDS[kv.INCR], what_is_new, 3)
     steps, other = (kv.delete_command(b"k"), INCR), (HOME + 1) % PARTITIONS
     assert node.ask(prepare_command(TRANSACTION, steps, coordinator=other, hold_ms=1_000)) is Refusal.NOT_ENABLED
     assert node.ask(commit_command(TRANSACTION, steps)) is Refusal.NOT_ENABLED
@@ -254,18 +266,18 @@ def test_a_transaction_is_refused_for_one_of_its_steps(
 def test_a_leader_cannot_propose_a_new_command_before_the_step(
     node: StoredNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(COMMANDS[kv.INCR], "level", 2)
+    monkeypatch.setattr(COMMANDS[kv.INCR], "level", 3)
     with pytest.raises(AssertionError, match="checks `level`"):
         node.core.data.serving.leadership.propose(HOME, INCR)
 
 
 @pytest.mark.slow
 def test_a_local_store_enables_a_level_at_its_first_use(node: StoredNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(COMMANDS[kv.INCR], "level", 2)
+    monkeypatch.setattr(COMMANDS[kv.INCR], "level", 3)
     node.core.data.serving.leadership.closed_store = ClosedStore(lambda client: False)
     node.ask(kv.delete_command(b"k"))
     node.wait(1)
-    with release(1):
+    with release(2):
         read_journal(node.journal.read())  # the earlier release can still open the store
     assert node.ask(INCR) is Refusal.OVERLOADED  # which a client retries
     node.wait(0.1)
@@ -309,8 +321,8 @@ def test_a_client_says_that_a_key_has_a_kind_of_a_later_release() -> None:
 
 def test_a_backup_is_refused_by_a_release_that_lacks_its_level() -> None:
     file = io.BytesIO()
-    new_writer(file.write, bytes(16)).finish(now_ms(), 1, level=2)
-    with pytest.raises(BackupError, match="it has feature level 2"):
+    new_writer(file.write, bytes(16)).finish(now_ms(), 1, level=3)
+    with pytest.raises(BackupError, match="it has feature level 3"):
         Backup(file.getvalue())
-    with release(2):
-        assert Backup(file.getvalue()).level == 2
+    with release(3):
+        assert Backup(file.getvalue()).level == 3

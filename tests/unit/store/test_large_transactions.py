@@ -46,12 +46,10 @@ def test_a_removal_in_one_step_has_the_effect_of_the_plain_command() -> None:
         assert (one.engine.digest(), one.engine.keys.footprint) == (other.engine.digest(), other.engine.keys.footprint)
 
 
-@pytest.mark.parametrize("level_1_steps", [1, 1_000])
-def test_removals_count_for_the_size_unless_few_members_stay(
-    monkeypatch: pytest.MonkeyPatch, level_1_steps: int
-) -> None:
+@pytest.mark.parametrize("small_steps", [1, 1_000])
+def test_removals_count_for_the_size_unless_few_members_stay(monkeypatch: pytest.MonkeyPatch, small_steps: int) -> None:
     partition = filled(200)
-    monkeypatch.setattr(limits, "LEVEL_1_STEPS_MAX", level_1_steps)
+    monkeypatch.setattr(limits, "SMALL_STEPS_MAX", small_steps)
     monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", 50 * limits.MEMBER_BYTES_MIN)
     before, renaming = partition.engine.digest(), [(REPORT, b"k"), INCR, (RENAME, b"z", b"y")]
     refusal, _, _ = partition.commit(*renaming, removal(0, 30, b"y"), (TRIM_AT_ONCE, b"l", 30, -1))
@@ -63,7 +61,7 @@ def test_removals_count_for_the_size_unless_few_members_stay(
 
 
 def test_many_small_removals_from_a_list_fit_but_none_is_cut_short(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "LEVEL_1_STEPS_MAX", 2)
+    monkeypatch.setattr(limits, "SMALL_STEPS_MAX", 2)
     monkeypatch.setattr(limits, "REMOVAL_WORK_MAX", 4)
     pops = [(lists.TRIM, b"l", 1, -1)] * 9
     assert filled(20).commit(*pops)[0] == 0
@@ -71,7 +69,7 @@ def test_many_small_removals_from_a_list_fit_but_none_is_cut_short(monkeypatch: 
 
 
 def test_failed_takes_count_for_the_size_because_they_hash_their_items(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "LEVEL_1_STEPS_MAX", 2)
+    monkeypatch.setattr(limits, "SMALL_STEPS_MAX", 2)
     take = lists.TAKE, b"l", 20, True, bytes(16)
     assert filled(20).commit((REPORT, b"k"), take, take)[0] == 0
     assert filled(20).commit((REPORT, b"k"), *[take] * 100)[0] == Refusal.TOO_LARGE

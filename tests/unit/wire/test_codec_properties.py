@@ -13,7 +13,7 @@ from gimmal.errors import RemoteProtocolError
 from gimmal.store import cache
 from gimmal.store import keys as kv
 from gimmal.store.channels import PUBLISH
-from gimmal.store.engine import READ_CHUNK, READ_STATE
+from gimmal.store.engine import READ_CHUNK
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_QUEUE
@@ -83,7 +83,6 @@ SHAPES: dict[int, SearchStrategy[Command]] = {
         TTLS,
         st.sampled_from([0, kv.XX]),
     ),
-    READ_STATE: st.tuples(st.just(READ_STATE), st.integers(1, limits.INTEGER_MAX), NATURALS),
     READ_CHUNK: st.tuples(
         st.just(READ_CHUNK), st.integers(1, limits.INTEGER_MAX), st.none() | st.tuples(NATURALS, NATURALS), NATURALS
     ),

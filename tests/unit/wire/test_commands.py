@@ -6,7 +6,7 @@ import pytest
 
 from gimmal.store import keys as kv
 from gimmal.store.channels import PUBLISH
-from gimmal.store.engine import READ_STATE
+from gimmal.store.engine import READ_CHUNK
 from gimmal.store.numbers import NOOP, SKIP_NUMBERS
 from gimmal.store.queues.commands import Outcome
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
@@ -24,7 +24,7 @@ KEYS_OF: tuple[tuple[Command, tuple[bytes, ...]], ...] = (
     ((kv.TTL, K), (K,)),
     ((kv.SCAN, b"prefix", 0, 0), ()),
     ((kv.COUNT, b"prefix", 0, 0), ()),
-    ((READ_STATE, 7, 0), ()),
+    ((READ_CHUNK, 7, None, 0), ()),
     ((PUBLISH, K, (L,)), (K,)),
     ((kv.SET, K, L, 0, 0, None), (K,)),
     ((kv.SET_MANY, (K, b"v", L, b"w"), 0), (K, L)),
@@ -55,7 +55,6 @@ def test_codes_are_part_of_the_protocol() -> None:
         "scan": 5,
         "publish": 11,
         "count": 13,
-        "read state": 14,
         "set": 16,
         "set_many": 17,
         "delete": 18,
@@ -78,7 +77,6 @@ def test_codes_are_part_of_the_protocol() -> None:
         "consume": 9,
         "cancel consume": 10,
         "list queues": 12,
-        "declare": 40,
         "produce": 41,
         "ack": 42,
         "nack": 43,
@@ -88,10 +86,8 @@ def test_codes_are_part_of_the_protocol() -> None:
         "purge dead letters": 47,
         "create group": 48,
         "delete group": 49,
-        "update queue": 50,
         "delete queue": 51,
         "purge": 52,
-        "load queue": 53,
         "declare shard": 57,
         "update shard": 58,
         "load shard": 59,

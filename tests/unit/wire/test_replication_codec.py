@@ -7,7 +7,7 @@ import pytest
 from gimmal.errors import LocalProtocolError
 from gimmal.store import keys as kv
 from gimmal.store import numbers
-from gimmal.store.engine import READ_STATE
+from gimmal.store.engine import READ_CHUNK
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Entry
 from gimmal.wire import codec, commands, limits
@@ -45,7 +45,7 @@ CLIENTS_ONLY = (
     (kv.TTL, b"k"),
     (kv.SCAN, b"", 0, 0),
     (kv.COUNT, b"", 0, 0),
-    (READ_STATE, 1, 0),
+    (READ_CHUNK, 1, None, 0),
     (kv.DELETE_PREFIX, b"", 0, 0),
 )
 BAD_COMMANDS: tuple[Any, ...] = (

@@ -24,6 +24,7 @@ from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.client.values import Values
 from gimmal.errors import GimmalError, OutOfMemory
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.declaring import CHOOSE, Chooser
 from gimmal.store.queues.message import NACKED
 from gimmal.wire.queue_settings import given_of
 from tests.harness.commands import consume_command
@@ -112,7 +113,7 @@ class BacklogWorkload:
     # -- the producer -----------------------------------------------------------------------------------------
 
     def _declare(self, shard: bytes) -> Flow[None]:
-        yield queue_call(queue_commands.DECLARE, shard, given_of(lease=_LEASE_MS, max_retries=1))
+        yield queue_call(CHOOSE, shard, given_of(lease=_LEASE_MS, max_retries=1), True, tuple(Chooser()))
 
     def _fill(self) -> Application:
         numbers = count()

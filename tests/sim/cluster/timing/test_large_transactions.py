@@ -14,7 +14,7 @@ from tests.sim.cluster.workload import partition_of
 
 pytestmark = pytest.mark.slow
 
-_STEPS = limits.LEVEL_1_STEPS_MAX + 1
+_STEPS = limits.SMALL_STEPS_MAX + 1
 
 
 def after_large_commits(leader_count: int) -> Cluster:

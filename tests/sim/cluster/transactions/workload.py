@@ -36,6 +36,7 @@ from gimmal.errors import Conflict, GimmalError, OperationTimeout, OutOfMemory
 from gimmal.store.collection import HASH, SET, SORTED_SET, score_of
 from gimmal.store.engine import Engine
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.declaring import CHOOSE, Chooser
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.testing import ConsistencyViolation, TransactionLedger, TransactionResult
 from gimmal.wire.codec import integer_of
@@ -344,7 +345,7 @@ class TransactionWorkload:
 
     def _order(self) -> Flow[None]:
         for shard in (_ORDERS, _RECEIPTS):
-            yield queue_call(queue_commands.DECLARE, shard, given_of(lease=1_500, backoff=0, max_retries=100))
+            yield queue_call(CHOOSE, shard, given_of(lease=1_500, backoff=0, max_retries=100), True, tuple(Chooser()))
         order = self._name("paid:")
         yield queue_call(*queue_commands.produce_command(_ORDERS, ((order.encode(), b"", b""),)))
 

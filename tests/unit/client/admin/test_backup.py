@@ -2,6 +2,7 @@
 
 import tracemalloc
 from contextlib import suppress
+from dataclasses import replace
 from io import BytesIO
 from pathlib import Path
 from typing import Any, TypeVar
@@ -111,8 +112,12 @@ def load(client: FakeClient, data: bytes, *, replace: bool = False, calls_max: i
     return run_flow(client, restoring(client, data, replace=replace), calls_max)
 
 
+UNLIMITED = {"max_entries": 0, "max_memory_bytes": 0, "restore_percent": 100, "evicted": 0, "evicted_marked": 0}
+"""The status of a node."""
+
+
 def client_of(partitions: int) -> FakeClient:
-    return World(table=three_nodes(partitions)).connect()
+    return World(table=replace(three_nodes(partitions), first_number=1)).connect()
 
 
 @pytest.fixture
@@ -343,10 +348,10 @@ def test_the_need_of_each_node_is_what_it_has_after_the_restore(source: FakeClie
     [("max_entries", 10, OutOfMemory), ("max_memory_bytes", 500, OutOfMemory), ("disk_usable_bytes", 1_000, OutOfDisk)],
 )
 def test_a_backup_must_fit_each_limit_of_each_node(field: str, enough: int, error: type[Exception]) -> None:
-    needs, unlimited = dict.fromkeys(("n1", "n2"), Footprint(10, 500)), {"max_entries": 0, "max_memory_bytes": 0}
-    check_room(needs, {"n1": unlimited, "n2": unlimited | {field: enough}})
+    needs = dict.fromkeys(("n1", "n2"), Footprint(10, 500))
+    check_room(needs, {"n1": UNLIMITED, "n2": UNLIMITED | {field: enough}})
     with pytest.raises(error, match="nothing was changed: node n2 needs"):
-        check_room(needs, {"n1": unlimited, "n2": unlimited | {field: enough - 1}})
+        check_room(needs, {"n1": UNLIMITED, "n2": UNLIMITED | {field: enough - 1}})
 
 
 @pytest.mark.slow
@@ -358,7 +363,7 @@ def test_a_backup_that_fits_only_without_its_cache_is_restored_without_it(
     one(source, b"brief", kv.PERSIST)
     (tmp_path / "file").write_bytes(backup_of(source))
     other = client_of(1)
-    status = {"max_entries": room, "max_memory_bytes": 0, "evicted": 0}
+    status = UNLIMITED | {"max_entries": room}
     monkeypatch.setattr(restore, "_statuses", lambda *_: dict.fromkeys(("n1", "n2", "n3"), status))
     client = Mock(_current_core=lambda: other.core, _run_flow=lambda flow, *_, **__: run_flow(other, flow))
     client._current_network_client().deliveries = deliveries_of(other)
@@ -377,7 +382,7 @@ def test_a_restore_loads_nothing_until_the_deleted_data_is_freed(
     def statuses(*_: object) -> restore.Statuses:
         steps.append("full" if used_bytes else "free")
         memory_bytes = used_bytes.pop() if used_bytes else 0
-        return {"n1": {"max_entries": 0, "max_memory_bytes": 10**6, "memory_bytes": memory_bytes, "evicted": 0}}
+        return {"n1": UNLIMITED | {"max_memory_bytes": 10**6, "memory_bytes": memory_bytes}}
 
     client = Mock(_current_core=lambda: source.core, _run_flow=lambda flow, *_, **__: steps.append(flow.__name__))
     monkeypatch.setattr(restore, "_statuses", statuses)
@@ -387,10 +392,10 @@ def test_a_restore_loads_nothing_until_the_deleted_data_is_freed(
 
 
 def test_evictions_during_a_restore_are_an_error_unless_the_keys_were_marked() -> None:
-    check_evictions({"n1": {"evicted": 5}}, {"n1": {"evicted": 5}})
+    check_evictions({"n1": UNLIMITED | {"evicted": 5}}, {"n1": UNLIMITED | {"evicted": 5}})
     check_evictions({"n1": {"evicted": 5, "evicted_marked": 1}}, {"n1": {"evicted": 7, "evicted_marked": 3}})
     with pytest.raises(OutOfMemory, match="evicted 2 keys"):
-        check_evictions({"n1": {"evicted": 5}}, {"n1": {"evicted": 7}})
+        check_evictions({"n1": UNLIMITED | {"evicted": 5}}, {"n1": UNLIMITED | {"evicted": 7}})
 
 
 @pytest.mark.parametrize(

@@ -2,12 +2,10 @@
 
 import tracemalloc
 from collections.abc import Iterable
-from dataclasses import replace
 from io import BytesIO
 
 import pytest
 
-from gimmal import version
 from gimmal.client.admin.backup import Backup, BackupWriter, read_states
 from gimmal.client.admin.backup_consistency import observed
 from gimmal.client.admin.backup_files import BackupError
@@ -29,14 +27,12 @@ from tests.unit.client.admin.test_backup import MARK, READER, SETTINGS, SHARD, d
 
 pytestmark = pytest.mark.slow
 
-LEVELS = range(version.FIRST_LEVEL, version.FEATURE_LEVEL + 1)
-
 
 class Scene:
     """A backup of two partitions with different leaders. Partition 0 has `keys`, in several chunks."""
 
-    def __init__(self, level: int) -> None:
-        self.world = world = Trio(table=replace(three_replicas(2), level=level))
+    def __init__(self) -> None:
+        self.world = world = Trio(table=three_replicas(2))
         self.user, self.operator = world.connect(), world.connect()
         *self.keys, self._new_key = [key for key in map(str, range(40)) if world.partition(key) == 0]
         run(self.user, world.commands.set_many(dict.fromkeys(self.keys, 1), None))
@@ -94,11 +90,11 @@ class Scene:
         return set(self.keys) - {key.decode() for state in states for key in state.frozen.records}
 
 
-@pytest.fixture(params=LEVELS, ids="level {}".format)
-def scene(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Scene:
+@pytest.fixture
+def scene(monkeypatch: pytest.MonkeyPatch) -> Scene:
     """A backup whose first requests have frozen the states, and whose replies take 2 s. A key has changed since."""
     monkeypatch.setattr(scans, "CHUNK_ITEMS", 5)
-    scene = Scene(request.param)
+    scene = Scene()
     scene.run(0.01, reply_delay_s=2.0)
     scene.replace_first_key()
     return scene
@@ -123,8 +119,6 @@ def test_a_leader_that_returns_does_not_continue_with_the_state_that_it_has_kept
     name = scene.leader(0)
     scene.transfer(0, scene.idle_node())
     scene.next_call()
-    if scene.world.table.level == 1:  # it asks for chunk 0 once more
-        scene.next_call()
     scene.transfer(0, name)
     assert scene.missing_keys() == set()
 

@@ -1,7 +1,5 @@
 """Messages are published at most once: a publish is retried only after a refusal, or on a new connection."""
 
-from dataclasses import replace
-
 import pytest
 
 from gimmal.client.commands import Commands
@@ -123,8 +121,7 @@ def published(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     return found
 
 
-def interrupted(trio: Trio, lost: type[Message], level: int = 2) -> tuple[FakeClient, Outcome]:
-    trio.become(replace(trio.table, level=level, version=trio.table.version + 1))
+def interrupted(trio: Trio, lost: type[Message]) -> tuple[FakeClient, Outcome]:
     client = trio.connect()
     trio.fate = only_towards(lost, DROP)
     outcome = publish(client)
@@ -157,9 +154,3 @@ def test_another_leader_does_not_publish_it_again(trio: Trio, published: list[ob
     with pytest.raises(OperationTimeout, match="may have reached its subscribers"):
         outcome.result()
     assert len(published) == 1
-
-
-def test_a_node_of_the_first_level_gets_no_repetition(trio: Trio) -> None:
-    client, _ = interrupted(trio, Reply, level=1)
-    reconnect(trio, client)
-    assert attempts(client) == 1

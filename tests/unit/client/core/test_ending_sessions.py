@@ -1,7 +1,5 @@
 """Write sessions count as memory of the nodes, and a client that closes ends its own."""
 
-from dataclasses import replace
-
 import pytest
 
 from gimmal.client.commands import Commands
@@ -11,7 +9,7 @@ from gimmal.store.sessions import SESSION_BYTES
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import Request
 from tests.harness.cluster.fake_network import FakeClient, only_towards
-from tests.harness.cluster.replicated_network import Trio, three_replicas
+from tests.harness.cluster.replicated_network import Trio
 from tests.harness.commands import set_many_command
 
 pytestmark = pytest.mark.slow
@@ -86,7 +84,3 @@ def test_a_close_neither_cancels_a_sent_write_nor_sends_another() -> None:
     close(client)
     trio.run(1.0)
     assert (trio.value("key"), session_counts(trio)) == (1, {1})
-
-
-def test_nodes_at_the_first_feature_level_are_not_asked() -> None:
-    assert not Trio(table=replace(three_replicas(), level=1)).writer().core.end_sessions()

@@ -1,7 +1,6 @@
 """A client that writes to many partitions, one after the other, opens write sessions before it needs them."""
 
 import math
-from dataclasses import replace
 
 import pytest
 
@@ -49,12 +48,6 @@ def test_a_client_that_closes_also_ends_its_unused_sessions() -> None:
     close(client)
     trio.run(0.2)
     assert session_counts(trio) == {0}
-
-
-def test_a_client_that_cannot_end_sessions_opens_none_ahead() -> None:
-    client = client_with_few_sessions(World(table=replace(three_nodes(), level=1)))
-    increment_in_turn(client, [NEXT])
-    assert len(client.operations(OPEN_SESSION)) == 1
 
 
 def test_most_of_very_many_partitions_get_no_session() -> None:

@@ -1,21 +1,19 @@
 """Which writes count as those of a worker, and how they travel."""
 
-from dataclasses import replace
-
 import pytest
 
 from gimmal.client.core.workers import as_worker, is_worker
 from gimmal.store.queues.commands import CREATE_GROUP
 from gimmal.store.queues.declaring import CHOOSE
 from gimmal.wire.messages import Request, WorkerRequest
-from tests.harness.cluster.fake_network import World, three_nodes
+from tests.harness.cluster.fake_network import World
 from tests.harness.cluster.queue_world import QueueWorld
 
 pytestmark = pytest.mark.slow
 
 
-def requests_for_mixed_calls(level: int) -> list[tuple[type, int]]:
-    world = World(table=replace(three_nodes(), level=level))
+def test_writes_of_workers_travel_in_their_own_requests_and_keep_their_order() -> None:
+    world = World()
     client = world.writer()
     outcomes = [client.incr("key")]
     with as_worker():
@@ -26,15 +24,8 @@ def requests_for_mixed_calls(level: int) -> list[tuple[type, int]]:
     outcomes.append(client.incr("key"))
     world.run(0.1)
     assert [outcome.result() for outcome in outcomes] == [1, 2, 3, 4]
-    return [(type(message), len(message.operations)) for _, message in client.requests if isinstance(message, Request)]
-
-
-def test_writes_of_workers_travel_in_their_own_requests_and_keep_their_order() -> None:
-    assert requests_for_mixed_calls(level=2) == [(Request, 1), (WorkerRequest, 3), (Request, 1)]
-
-
-def test_a_cluster_at_the_first_level_gets_only_plain_requests() -> None:
-    assert requests_for_mixed_calls(level=1) == [(Request, 5)]
+    sent = [(type(message), len(message.operations)) for _, message in client.requests if isinstance(message, Request)]
+    assert sent == [(Request, 1), (WorkerRequest, 3), (Request, 1)]
 
 
 def test_a_write_that_is_sent_again_is_still_that_of_a_worker() -> None:

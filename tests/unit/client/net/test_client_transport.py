@@ -94,7 +94,7 @@ def test_an_asyncio_client_connects_when_descriptors_are_free_again(monkeypatch:
 
     async def scene() -> dict[int, str]:
         exchange = AsyncNetworkClient((NODE,), None)
-        table: Any = SimpleNamespace(level=1)
+        table: Any = SimpleNamespace()
         exchange.core.table = table
         monkeypatch.setattr(NodeSockets, "open", fail)
         monkeypatch.setattr(exchange.core, "tick", lambda _: [])

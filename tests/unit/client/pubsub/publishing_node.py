@@ -39,7 +39,7 @@ class PublishingNode:
         endpoint = self._socket._socket.getsockopt(zmq.LAST_ENDPOINT)
         assert isinstance(endpoint, bytes)
         self.address = endpoint.decode().rstrip("\0").removeprefix("tcp://")
-        self._node = Node(table_of("n0"), incarnation=1)
+        self._node = Node(table_of("n0"), "n0", incarnation=1)
         self.broadcaster, self.publish = self._node.broadcaster, self._node.publish
         for partition in range(4):
             self.broadcaster.lead(partition, epoch=1)

@@ -1,13 +1,11 @@
 """What a client learns by the id of a message, and the ids of the messages of transactions."""
 
-from dataclasses import replace
-
 import pytest
 
 from gimmal import GimmalError, GroupNotFound, InvalidArgument, MessageInfo, ProducedMessage
 from gimmal.client.queues.produce import encode_message
 from gimmal.store.queues.peek import FIND_MESSAGES
-from tests.harness.cluster.fake_network import three_nodes
+from gimmal.wire.commands import COMMANDS
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueWorld
 from tests.harness.cluster.transactions import Steps, keys_in
 
@@ -55,11 +53,12 @@ def test_an_id_that_nobody_wants_is_not_looked_up() -> None:
     assert not client.sent_operations(FIND_MESSAGES)
 
 
-def test_a_failed_lookup_does_not_fail_the_commit() -> None:
-    client = QueueWorld(table=replace(three_nodes(), level=1)).client()
+def test_a_failed_lookup_does_not_fail_the_commit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(COMMANDS[FIND_MESSAGES], "level", 99)  # so that the node refuses it
+    client = QueueWorld().client()
     queue, steps = client.queue("q"), Steps(client)
     result = produce(steps, queue, 1)
     queue.now(steps.commit())
     assert queue.now(queue.stats())["pending"] == 1
-    with pytest.raises(GimmalError, match=r"has committed.*level 2"):
+    with pytest.raises(GimmalError, match=r"has committed.*level 99"):
         _ = result.id

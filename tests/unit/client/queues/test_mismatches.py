@@ -1,11 +1,8 @@
 """A payload that does not fit its type waits for another consumer, and the consume continues."""
 
-from dataclasses import replace
-
 import pytest
 
 from gimmal.client.queues.consume import consume_any
-from tests.harness.cluster.fake_network import three_nodes
 from tests.harness.cluster.queue_world import VALUES, QueueWorld, payloads
 from tests.harness.counts import Counts
 
@@ -96,12 +93,10 @@ def test_a_consume_of_several_queues_delivers_the_other_message_once(*, is_waiti
     )
 
 
-@pytest.mark.parametrize("level", [1, 2])
-def test_the_mismatch_is_the_last_error_but_no_failure(level: int) -> None:
-    queue = QueueWorld(table=replace(three_nodes(), level=level)).client().queue("numbers", max_retries=1)
+def test_the_mismatch_is_the_last_error_but_no_failure() -> None:
+    queue = QueueWorld().client().queue("numbers", max_retries=1)
     queue.client.values = NUMBERS
     message_id = queue.now(queue.produce("x"))
     queue.now(queue.consume())
     assert queue.now(queue.stats())["delayed"] == 1
-    if level == 2:
-        assert "TypeMismatch" in queue.now(queue.get(message_id)).last_error
+    assert "TypeMismatch" in queue.now(queue.get(message_id)).last_error

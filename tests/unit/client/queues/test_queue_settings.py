@@ -1,6 +1,5 @@
 """Processes with different settings for one queue, in any order."""
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -10,7 +9,6 @@ from gimmal.client.queues import admin
 from gimmal.errors import QueueSettingsMismatch
 from gimmal.store.queues.commands import DESCRIBE
 from gimmal.wire.queue_settings import Settings
-from tests.harness.cluster.fake_network import three_nodes
 from tests.harness.cluster.queue_world import Handle, QueueWorld, payloads
 
 pytestmark = pytest.mark.slow
@@ -122,36 +120,6 @@ def test_a_setting_that_cannot_be_applied_is_logged(
     producer(world, **first)
     assert stored(producer(world, **{name: 4}), name) == kept
     assert f"keeps {name}={kept} in place of 4" in caplog.text
-
-
-def test_at_level_1_a_difference_waits_for_level_2(caplog: pytest.LogCaptureFixture) -> None:
-    world = QueueWorld(table=replace(three_nodes(), level=1))
-    worker(world, shards=2)
-    queue = producer(world, max_retries=3)
-    assert stored(queue, "max_retries") == 20
-    assert "until feature level 2 is enabled: max_retries is 20, not 3" in caplog.text
-    with pytest.raises(QueueSettingsMismatch):
-        producer(world, retention=60)
-    world.become(replace(world.table, version=world.table.version + 1, level=2))
-    for _ in range(2):  # the first reply tells the client of the new table
-        queue.now(queue.produce("job"))
-    assert stored(queue, "max_retries") == 3
-
-
-@pytest.mark.parametrize("updated", [0, 5])
-@pytest.mark.parametrize("restarts", [False, True])
-def test_an_update_at_level_1_lasts_until_the_code_changes(updated: int, *, restarts: bool) -> None:
-    world = QueueWorld(table=replace(three_nodes(), level=1))
-    queue = producer(world, rate=20)
-    update(queue, rate=updated)
-    world.become(replace(world.table, version=world.table.version + 1, level=2))
-    if updated or not restarts:
-        worker(world)
-    for _ in range(0 if restarts else 2):
-        queue.now(queue.produce("job"))
-    assert [stored(producer(world, rate=20), "rate") for _ in range(2)] == [updated or None] * 2
-    changed = producer(world, rate=30, lease=7)
-    assert (stored(changed, "rate"), stored(changed, "lease")) == (30, 7)
 
 
 def test_an_old_process_that_comes_late_changes_nothing(world: QueueWorld, caplog: pytest.LogCaptureFixture) -> None:

@@ -2,7 +2,6 @@
 
 import pickle
 from collections import OrderedDict
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -11,7 +10,6 @@ from gimmal.client.queues import settle
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
 from gimmal.errors import StaleLease
 from gimmal.store.queues import commands as queue_commands
-from tests.harness.cluster.fake_network import three_nodes
 from tests.harness.cluster.queue_world import VALUES, QueueClient, QueueWorld
 from tests.harness.counts import Counts
 from tests.unit.store.queues.queue_partition import ADA, BOB, DEFAULT, DONE, QUEUE, STALE, QueuePartition
@@ -177,9 +175,8 @@ def test_a_client_remembers_a_message_that_it_keeps_for_long(
     queue.now(queue.ack(message.id))
 
 
-@pytest.mark.parametrize("level", [1, 2])
-def test_the_node_refuses_an_ack_after_the_time_limit_from_level_2(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    world = QueueWorld(table=replace(three_nodes(), level=level))
+def test_the_node_refuses_an_ack_after_the_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = QueueWorld()
     queue = world.client().queue("q")
     queue.now(queue.produce("a"))
     (message,) = queue.now(queue.consume())
@@ -189,5 +186,5 @@ def test_the_node_refuses_an_ack_after_the_time_limit_from_level_2(level: int, m
         queue.now(queue.nack(message, delay_ms=0))
     late = queue.ack(message)
     world.run(0.1)
-    assert isinstance(late.failed, StaleLease) == (level == 2)
-    assert [again.retry_count for again in queue.now(queue.consume())] == [1] * (level == 2)
+    assert isinstance(late.failed, StaleLease)
+    assert [again.retry_count for again in queue.now(queue.consume())] == [1]

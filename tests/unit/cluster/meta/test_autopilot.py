@@ -2,7 +2,6 @@
 
 import random
 from collections.abc import Iterable
-from dataclasses import replace
 from itertools import permutations
 from math import inf
 
@@ -12,8 +11,6 @@ from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.autopilot import Autopilot, AutopilotParameters, FencingInput, voters_wanted
 from gimmal.cluster.raft import Configuration, Raft, RaftParameters, Snapshot, Stored, is_safe_change
 from gimmal.types import Incarnation
-from gimmal.version import FIRST_LEVEL
-from gimmal.wire.peer_messages import JOINT_CONSENSUS_LEVEL
 from tests.harness.cluster.meta_states import Meta
 
 PARAMETERS = AutopilotParameters()
@@ -204,9 +201,8 @@ def test_the_number_of_voters_follows_the_number_of_nodes() -> None:
 class Group:
     """The autopilot of node a, which leads the meta group. Followers in `lagging` are not caught up."""
 
-    def __init__(self, names: str, voters: str, level: int = JOINT_CONSENSUS_LEVEL) -> None:
+    def __init__(self, names: str, voters: str) -> None:
         self.meta = Meta(names, (names[:1],))
-        self.level = level
         self.autopilot = Autopilot(PARAMETERS)
         self.autopilot.start(0.0)
         self.configuration = Configuration(tuple(f"{name}/1" for name in voters), ())
@@ -219,10 +215,9 @@ class Group:
         self.autopilot.fencing_commands(
             FencingInput(Incarnation("a", 1), self.meta.table, is_settled=True), Suspicions(), now
         )
-        found = self.autopilot.next_configuration(raft, replace(self.meta.table, level=self.level), now)
+        found = self.autopilot.next_configuration(raft, self.meta.table, now)
         if found is not None:
             assert is_safe_change(self.configuration, found)
-            assert self.level > FIRST_LEVEL or not found.is_joint
             self.configuration = found.completed()
         return self.shown()
 
@@ -258,11 +253,11 @@ class _Leading(Raft):
         return 0 if member in self._lagging or member not in self.configuration.members else self.commit_index
 
 
-def test_a_third_node_makes_three_voters_step_by_step() -> None:
-    group = Group("ab", "a", FIRST_LEVEL)
+def test_a_third_node_makes_three_voters_after_two_have_learned() -> None:
+    group = Group("ab", "a")
     assert group.steps() == ["a/1"]
     group.meta.register("c")
-    assert group.steps() == ["a/1+b/1", "a/1+b/1 c/1", "a/1 b/1+c/1", "a/1 b/1 c/1"]
+    assert group.steps() == ["a/1+b/1", "a/1+b/1 c/1", "a/1 b/1 c/1"]
 
 
 def test_a_single_voter_adds_voters_only_if_two_can_follow() -> None:
@@ -279,9 +274,8 @@ def test_a_learner_becomes_a_voter_when_it_has_caught_up() -> None:
     assert group.steps() == ["a/1 b/1 c/1"]
 
 
-@pytest.mark.parametrize("level", [FIRST_LEVEL, JOINT_CONSENSUS_LEVEL])
-def test_three_voters_get_no_fourth_before_the_fifth_has_caught_up(level: int) -> None:
-    group = Group("abcde", "abc", level)
+def test_three_voters_get_no_fourth_before_the_fifth_has_caught_up() -> None:
+    group = Group("abcde", "abc")
     group.lagging = {"e/1"}
     assert group.steps()[-1] == "a/1 b/1 c/1+d/1 e/1"
 
@@ -320,13 +314,13 @@ def test_five_voters_give_up_a_lost_voter_before_a_drained_one() -> None:
     assert group.steps() == ["a/1 b/1 d/1", "a/1 b/1 d/1+e/2", "a/1 b/1 e/2"]
 
 
-def test_five_voters_give_up_a_voter_that_was_just_fenced_before_a_drained_one() -> None:
-    """Otherwise one of the four voters on the way is down, and an unnoticed failure of another ends the majority."""
-    group = Group("abcde", "abcde", FIRST_LEVEL)
+def test_five_voters_give_up_a_voter_that_was_just_fenced_together_with_a_drained_one() -> None:
+    """It need not have been fenced for long, because three other voters remain."""
+    group = Group("abcde", "abcde")
     group.meta.fence("e")
     group.silent = {"e/1"}
     group.drain("d")
-    assert group.steps(0.0) == ["a/1 b/1 c/1 d/1", "a/1 b/1 c/1"]
+    assert group.steps(0.0) == ["a/1 b/1 c/1"]
 
 
 def test_three_voters_wait_for_one_that_was_just_fenced_before_they_become_one() -> None:
@@ -373,12 +367,12 @@ def test_five_nodes_have_five_voters() -> None:
 
 
 def test_a_fenced_voter_is_replaced_after_a_timeout() -> None:
-    group = Group("abcd", "abc", FIRST_LEVEL)
+    group = Group("abcd", "abc")
     group.meta.fence("c")
     group.silent = {"c/1"}
     assert group.steps(0.0) == ["a/1 b/1 c/1"]
     assert group.steps(PARAMETERS.replace_after_s - 0.1) == ["a/1 b/1 c/1"]
-    assert group.steps(PARAMETERS.replace_after_s) == ["a/1 b/1 c/1+d/1", "a/1 b/1+d/1", "a/1 b/1 d/1"]
+    assert group.steps(PARAMETERS.replace_after_s) == ["a/1 b/1 c/1+d/1", "a/1 b/1 d/1"]
 
 
 def test_a_fenced_voter_stays_if_no_node_can_replace_it() -> None:
@@ -442,39 +436,39 @@ def test_the_group_keeps_its_majority_while_all_nodes_but_two_fail_one_after_the
 
 
 def test_five_voters_become_three_while_two_nodes_are_away() -> None:
-    group = Group("abcde", "abcde", FIRST_LEVEL)
+    group = Group("abcde", "abcde")
     group.meta.fence("b", "c")
     assert group.steps(0.0) == group.steps(PARAMETERS.replace_after_s - 0.1) == ["a/1 b/1 c/1 d/1 e/1"]
-    assert group.steps(PARAMETERS.replace_after_s) == ["a/1 c/1 d/1 e/1", "a/1 d/1 e/1"]
+    assert group.steps(PARAMETERS.replace_after_s) == ["a/1 d/1 e/1"]
     for name, voters in (("b", "a/1 d/1 e/1"), ("c", "a/1 d/1 e/1 b/1 c/1")):
         group.meta.do(commands.UNFENCE, name, group.meta.incarnation(name))
         assert group.steps(PARAMETERS.replace_after_s)[-1] == voters
 
 
 def test_a_voter_that_lost_its_disk_is_replaced_by_a_new_voter() -> None:
-    group = Group("abc", "abc", FIRST_LEVEL)
+    group = Group("abc", "abc")
     group.meta.fence("c")
     group.meta.register("c", process=2)
     group.silent = {"c/1"}
-    assert group.steps() == ["a/1 b/1 c/1+c/2", "a/1 b/1+c/2", "a/1 b/1 c/2"]
+    assert group.steps() == ["a/1 b/1 c/1+c/2", "a/1 b/1 c/2"]
 
 
-def test_a_live_voter_is_removed_after_its_successor_votes() -> None:
-    group = Group("abc", "abc", FIRST_LEVEL)
+def test_a_live_voter_is_exchanged_for_its_successor_in_one_step() -> None:
+    group = Group("abc", "abc")
     group.meta.fence("c")
     group.meta.register("c", process=2)
-    assert group.steps() == ["a/1 b/1 c/1+c/2", "a/1 b/1 c/1 c/2", "a/1 b/1 c/2"]
+    assert group.steps() == ["a/1 b/1 c/1+c/2", "a/1 b/1 c/2"]
 
 
 def test_a_voter_is_not_removed_if_the_others_do_not_reply() -> None:
-    group = Group("abcd", "abc", FIRST_LEVEL)
+    group = Group("abcd", "abc")
     group.silent = {"c/1"}
     group.meta.fence("c")
     group.meta.fence("b")
     group.meta.register("b", process=2)  # the earlier process of b still votes
     later = PARAMETERS.replace_after_s
-    assert group.steps(0.0) == ["a/1 b/1 c/1+b/2", "a/1 b/1 c/1 b/2", "a/1 c/1 b/2"]
-    assert group.steps(later) == ["a/1 c/1 b/2+d/1", "a/1 b/2+d/1", "a/1 b/2 d/1"]
+    assert group.steps(0.0) == ["a/1 b/1 c/1+b/2", "a/1 c/1 b/2"]
+    assert group.steps(later) == ["a/1 c/1 b/2+d/1", "a/1 b/2 d/1"]
 
 
 def test_four_voters_regain_their_majority_by_removing_a_silent_one() -> None:
@@ -547,26 +541,26 @@ def test_new_voters_come_from_other_zones_first() -> None:
 
 
 @pytest.mark.parametrize("leaving", ["b", "a"])
-def test_a_voter_with_weight_0_leaves_after_another_node_has_replaced_it(leaving: str) -> None:
-    group = Group("abcd", "abc", FIRST_LEVEL)
+def test_a_voter_with_weight_0_leaves_when_another_node_replaces_it(leaving: str) -> None:
+    group = Group("abcd", "abc")
     group.drain(leaving)
     remaining = " ".join(f"{name}/1" for name in "abcd" if name != leaving)
-    assert group.steps() == ["a/1 b/1 c/1+d/1", "a/1 b/1 c/1 d/1", remaining]
+    assert group.steps() == ["a/1 b/1 c/1+d/1", remaining]
 
 
-def test_a_leader_with_weight_0_removes_itself_after_the_others() -> None:
-    group = Group("abcde", "abc", FIRST_LEVEL)
+def test_a_leader_with_weight_0_removes_itself_with_the_others() -> None:
+    group = Group("abcde", "abc")
     group.drain("a", "b")
-    assert group.steps()[-3:] == ["a/1 c/1 d/1+e/1", "a/1 c/1 d/1 e/1", "c/1 d/1 e/1"]
+    assert group.steps()[-2:] == ["a/1 b/1 c/1+d/1 e/1", "c/1 d/1 e/1"]
     group = Group("abc", "abc")
     group.drain("a")
     assert group.steps() == ["b/1"], "of two nodes, one votes"
 
 
 def test_a_single_voter_with_weight_0_is_replaced_by_one_node() -> None:
-    group = Group("ab", "a", FIRST_LEVEL)
+    group = Group("ab", "a")
     group.drain("a")
-    assert group.steps() == ["a/1+b/1", "a/1 b/1", "b/1"]
+    assert group.steps() == ["a/1+b/1", "b/1"]
 
 
 def test_a_node_with_weight_0_does_not_become_a_voter() -> None:

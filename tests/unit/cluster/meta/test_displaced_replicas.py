@@ -15,7 +15,7 @@ def start(meta: Meta, name: str, *processes: int, last: int = 0, state: int = CO
         meta.fence(name)
     starts = tuple((registration(name, process).uuid, state) for process in processes)
     member = registration(name, processes[-1], stores_replicas=True)
-    assert meta.do(commands.REGISTER, tuple(member), (starts, ((0, 1, last),) if last else ())).value
+    assert meta.do(commands.REGISTER, tuple(member), (starts, ((0, 1, last),) if last else (), 0)).value
 
 
 def displaced_single_replica(on_loss: str = START_SINGLE_EMPTY) -> Meta:
@@ -108,12 +108,6 @@ def test_a_cluster_that_would_start_empty_does_not_wait_for_a_displaced_replica(
     assert last_candidate(Meta("abc", ("abc",), START_EMPTY)).row(0).leader == "a"
 
 
-def test_the_first_level_elects_the_last_candidate_as_the_first_release_does() -> None:
-    meta = Meta("abc", ("abc",))
-    meta.state.level = 1
-    assert last_candidate(meta).row(0).leader == "a"
-
-
 def test_a_displaced_replica_does_not_count_after_writes_have_committed_without_it() -> None:
     meta = Meta("abc", ("abc",))
     meta.fence("b", "c")
@@ -172,15 +166,6 @@ def test_a_complete_replica_comes_back_also_if_a_damaged_one_was_faster() -> Non
     start(meta, "a", 1, 3, last=3, state=DAMAGED)
     start(meta, "b", 1, 3, last=7)
     assert (meta.row(0).leader, meta.row(0).replicas, meta.row(0).reset_epoch) == ("b", ("a", "b", "f"), 0)
-
-
-def test_the_registrations_of_the_first_release_have_the_effect_that_they_had() -> None:
-    meta = Meta("ab", ("a",), START_SINGLE_EMPTY)
-    meta.fence("a")
-    meta.state.level = 1  # such a registration supports no other
-    member = registration("a", 2)
-    meta.do(commands.REGISTER, tuple(member)[:-1], (((member.uuid, COMPLETE),), ()))
-    assert (meta.row(0).leader, meta.row(0).reset_epoch) == ("a", 3)
 
 
 @pytest.mark.parametrize("displaced", [((0, ()),), ((0, ((b"short", True, 0, 0, 0),)),), (("0", ()),), (5,)])

@@ -24,8 +24,8 @@ VOTERS = tuple(node.voter for node in FOUNDERS[:3])
 class Leader(Node):
     """Node a, elected by b; the test sends the replies of b. Nodes c and d lead partitions."""
 
-    def __init__(self, level: int = FEATURE_LEVEL) -> None:
-        founders = tuple(tuple(node._replace(max_level=level)) for node in FOUNDERS)
+    def __init__(self) -> None:
+        founders = tuple(tuple(node._replace(max_level=FEATURE_LEVEL)) for node in FOUNDERS)
         founding = (commands.BOOTSTRAP, CLUSTER, 1, REFUSE, founders, ((0,), (3,)) * 4)
         origin = genesis_without_moves(Configuration(VOTERS, ()), founding)
         super().__init__("a", journal=rewritten(Identity(CLUSTER, VOTERS[0]), Stored(2, None, origin, ())).data)

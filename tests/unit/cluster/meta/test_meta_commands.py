@@ -139,10 +139,11 @@ ENDS = tuple((partition, 2**40, 2**50) for partition in range(limits.PARTITIONS_
 STARTS = ((bytes(16), 0), (b"x" * 16, 2))
 
 
-def test_a_node_may_report_restored_replicas_of_all_partitions() -> None:
-    command = (commands.REGISTER, A, (STARTS, ENDS))
+@pytest.mark.parametrize("incarnation", [(7,), ()], ids=["complete", "as 0.3.0 joins"])
+def test_a_node_may_report_restored_replicas_of_all_partitions(incarnation: tuple[int, ...]) -> None:
+    command = (commands.REGISTER, A, (STARTS, ENDS, *incarnation))
     assert is_well_formed(command)
-    assert commands.read_restored(command) == commands.Restored(STARTS, ENDS)
+    assert commands.read_restored(command) == commands.Restored(STARTS, ENDS, *incarnation)
     message = MetaRequest(*BLANK, 1, command)
     assert decode(encode(message)).command == command  # type: ignore[attr-defined]
 

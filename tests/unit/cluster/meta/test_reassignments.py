@@ -5,7 +5,6 @@ import pytest
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Outcome
 from gimmal.cluster.meta.state import MetaState
-from gimmal.version import FIRST_LEVEL
 from tests.harness.cluster.meta_states import Meta
 
 
@@ -104,17 +103,6 @@ def test_a_new_replica_that_commits_need_is_kept(meta: Meta) -> None:
     meta.alter(0, "ad")
     assert not reassign(meta, "abc")
     assert meta.shown(0) == "a/1 isr ad elr -"
-
-
-def test_a_partition_that_grows_keeps_its_second_replica_until_another_is_in_sync(meta: Meta) -> None:
-    meta.state.level = FIRST_LEVEL  # at later ones, b is a regular replica
-    reassign(meta, "a")
-    reassign(meta, "abc")
-    meta.alter(0, "ab")
-    assert not reassign(meta, "acd")
-    assert reassign(meta, "abd")
-    meta.fence("a")
-    assert meta.row(0).leader == "b"
 
 
 def test_a_partition_that_grows_survives_the_loss_of_a_disk_as_soon_as_it_has_a_second_replica(meta: Meta) -> None:

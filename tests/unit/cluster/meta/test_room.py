@@ -1,11 +1,9 @@
 """Moves of partitions that differ in size."""
 
-from dataclasses import replace
-
 import pytest
 
 from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.room import Room, Sizes
+from gimmal.cluster.meta.room import Room
 from tests.unit.cluster.meta.rebalanced_cluster import RebalancedCluster
 
 
@@ -61,11 +59,6 @@ def test_a_new_leader_of_the_meta_group_waits_for_the_reports(unreported: str, r
     cluster.unreported = ()
     cluster.wait(2)
     assert cluster.held()["d"] == 12
-
-
-def test_no_move_waits_for_reports_at_feature_level_1() -> None:
-    table = replace(limited("abc").table, level=1)
-    assert not Room(Sizes(), table).obstacle(0, "d", is_needed=False)
 
 
 @pytest.mark.parametrize(

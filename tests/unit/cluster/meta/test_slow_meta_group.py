@@ -6,7 +6,6 @@ import pytest
 
 from gimmal.cluster.meta import commands, group
 from gimmal.cluster.raft import COMMAND
-from gimmal.version import FIRST_LEVEL
 from gimmal.wire import peer_messages as messages
 from tests.harness.cluster.meta_states import registration
 from tests.harness.cluster.single_node import joined
@@ -44,15 +43,3 @@ def test_isr_changes_are_not_checked_to_find_an_address(monkeypatch: pytest.Monk
     monkeypatch.setattr(group, "is_well_formed", is_well_formed)
     assert node.core.control.addresses.of_voter("e/1") == "e:7701"
     assert checked == [commands.REGISTER]
-
-
-def test_a_new_leader_drops_no_field_before_it_knows_the_feature_level() -> None:
-    leader = Leader(level=FIRST_LEVEL)
-    meta_group = leader.meta.group
-    assert meta_group.state.level == FIRST_LEVEL, "an entry that is not applied yet may have raised it"
-    command = (commands.REGISTER, tuple(registration("e")), tuple(commands.Restored(incarnation=3)))
-    refusal = meta_group.request(None, command, leader.now)
-    assert refusal is not None
-    assert refusal.outcome == commands.Outcome.UNDECIDED
-    leader.settle()
-    assert meta_group.request(None, command, leader.now) is None

@@ -92,7 +92,7 @@ def test_a_joint_configuration_lies_only_between_its_own_sets_of_voters() -> Non
     assert not is_safe_change(JOINT, Configuration(JOINT.voters, ()))
 
 
-def test_other_configurations_keep_the_format_of_the_first_level() -> None:
+def test_other_configurations_have_the_short_format() -> None:
     group = Group(OLD.voters, OLD.learners)
     group.elect("n1")
     leader = group["n1"]

@@ -98,15 +98,6 @@ def test_an_operator_can_remove_a_node_while_the_run_of_another_is_forgotten() -
     assert "b" not in group.state.nodes
 
 
-def test_voters_of_level_1_get_a_registration_without_the_incarnation() -> None:
-    cluster = Cluster()
-    group = cluster.leader.core.control.meta.group
-    group.state.level = 1
-    index = cluster.register(registration("c"), incarnation=1).value
-    _code, _node, restored = group.raft.log.entry(index).payload
-    assert len(restored) == 2
-
-
 def test_removals_do_not_wait_forever_for_a_node_whose_run_is_forgotten() -> None:
     cluster = Cluster()
     cluster.register(registration("c"), ends=ENDS, incarnation=1000)

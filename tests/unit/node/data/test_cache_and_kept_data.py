@@ -1,6 +1,5 @@
 """Cache gives way to kept data, and a node that kept data has filled still lets workers empty it."""
 
-from dataclasses import replace
 from itertools import count
 from typing import Any
 
@@ -20,9 +19,8 @@ from gimmal.store.lists import push_command
 from gimmal.store.members import put_members_command
 from gimmal.store.queues.commands import produce_command
 from gimmal.types import Command
-from gimmal.wire.codec import decode, pack_value
-from gimmal.wire.component_messages import CacheShare, KeptData
-from tests.harness.cluster.fake_network import PEER_DELAY_S, FakeClient
+from gimmal.wire.codec import pack_value
+from tests.harness.cluster.fake_network import FakeClient
 from tests.harness.cluster.replicated_network import Trio, three_replicas
 from tests.unit.node.data.test_memory import ONE, Leader, lru, refuse
 
@@ -93,13 +91,6 @@ def test_a_backlog_in_a_collection_leaves_room_for_logins(kind: int) -> None:
     assert adds(b"jobs", is_worker=True)
     assert adds(b"rate limit")
     assert fill(leader) >= 2
-
-
-def test_a_restore_can_fill_a_node_with_a_list_at_level_1() -> None:
-    leader = refuse(size_bytes=LIMIT_BYTES)
-    leader.memory.leadership.level = 1
-    fill(leader, push(b"list"))
-    assert leader.footprint.size_bytes > LIMIT_BYTES * leader.memory.restore_percent // 100 - 2 * len(PAGE)
 
 
 def test_a_plain_set_of_a_cache_key_counts_as_new_kept_data() -> None:
@@ -258,27 +249,7 @@ def test_a_leader_refuses_what_a_follower_has_no_room_for_until_it_has() -> None
     assert run(add_job) == [1]
 
 
-@pytest.mark.slow
-def test_no_share_is_sent_to_nodes_that_may_not_know_that_message() -> None:
-    trio = Trio(table=replace(three_replicas(), level=1), memory={"n3": MemoryLimits(5, 100, "lru")})
-    kinds = set[type]()
-
-    def fate(address: str, frame: bytes) -> float:
-        kinds.add(type(decode(frame)))
-        return PEER_DELAY_S
-
-    trio.peer_fate = fate
-    client = trio.connect()
-    for number in range(30):
-        client.incr(f"lock:{number}" if number % 2 else f"key{number}")
-    trio.run(1.0)
-    assert of_each_node(trio, "entries")[2] > 5
-    assert kinds.isdisjoint([CacheShare, KeptData])
-
-
-@pytest.mark.parametrize(("policy", "level", "percent"), [("refuse", 2, 115), ("refuse", 1, 100), ("lru", 2, 100)])
-def test_a_restore_gets_the_headroom_only_if_nothing_is_refused_or_lost(
-    policy: Policy, level: int, percent: int
-) -> None:
-    trio = Trio(table=replace(three_replicas(), level=level), memory={"n1": MemoryLimits(5, None, policy)})
+@pytest.mark.parametrize(("policy", "percent"), [("refuse", 115), ("lru", 100)])
+def test_a_restore_gets_the_headroom_only_if_nothing_is_refused_or_lost(policy: Policy, percent: int) -> None:
+    trio = Trio(table=three_replicas(), memory={"n1": MemoryLimits(5, None, policy)})
     assert of_each_node(trio, "restore_percent")[0] == percent

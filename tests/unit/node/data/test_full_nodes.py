@@ -1,6 +1,5 @@
 """Nodes without room for more replicas, and how they are reported to the leader of the meta group."""
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -67,12 +66,9 @@ def test_a_node_reports_itself() -> None:
 
 
 @pytest.mark.parametrize(("policy", "kept"), [("refuse", 1), ("lru", 0)])
-def test_a_node_reports_only_kept_data_and_only_from_feature_level_2_on(policy: Policy, kept: int) -> None:
+def test_a_node_reports_only_kept_data(policy: Policy, kept: int) -> None:
     planes = DataPlanes(memory=MemoryLimits(max_entries=9, policy=policy))
     planes.call("n1", set_(b"k"))
-    planes["n1"].table = replace(planes.table, level=1)
-    assert planes["n1"].size_report() is None
-    planes["n1"].table = replace(planes.table, level=2)
     report = planes["n1"].size_report()
     assert report is not None
     assert sum(entries for _, entries, _ in report.partitions) == kept

@@ -38,7 +38,6 @@ class Leader:
         self.engines = {number: Engine(Footprint()) for number in range(partitions)}
         led = {number: engine.keys for number, engine in self.engines.items()}
         leadership = leadership_of(led)
-        leadership.level = 2
         self.memory = MemoryLimiter(leadership, limits, self.memory_usage)
         self.eviction = Eviction(leadership, self.memory, self.memory_usage)
         self.seq = 0

@@ -8,7 +8,7 @@ from gimmal.node.data import scans
 from gimmal.node.data.scans import KEPT_S, READERS_MAX, StateReaders
 from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
-from gimmal.store.engine import READ_CHUNK, READ_STATE, Engine
+from gimmal.store.engine import READ_CHUNK, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.types import Incarnation, Instant
@@ -31,7 +31,7 @@ def replica_of(keys: int) -> Replica:
 
 
 def read(readers: StateReaders, replica: Replica, index: int, reader: int = 1, now_s: float = 0.0) -> Any:
-    return readers.read(replica, (READ_STATE, reader, index), now_s)
+    return readers._chunk(replica, reader, index, now_s)
 
 
 def test_a_state_is_read_as_it_was_at_the_first_chunk() -> None:
@@ -96,13 +96,13 @@ def test_backups_that_have_ended_do_not_count() -> None:
 def test_only_a_leader_that_knows_that_it_leads_sends_its_state() -> None:
     planes = DataPlanes()
     planes.call("n1", kv.set_command(b"key", b"\1"))
-    request = READ_STATE, 1, 0
+    request = READ_CHUNK, 1, None, 0
     assert planes.call("n2", request) == [Refusal.MOVED]
-    ((number, is_last, _),) = planes.call("n1", request, epoch=1)
+    ((_, number, is_last, _),) = planes.call("n1", request, epoch=1)
     assert number > 0
     assert not is_last or number
     planes["n1"].on_lease(0.0)
-    ((_, _, chunk),) = planes.call("n1", request, epoch=1)
+    ((*_, chunk),) = planes.call("n1", request, epoch=1)
     assert chunk, "its followers have confirmed it"
     planes.cuts = {"n1"}
     assert planes.call("n1", request, epoch=1) == ["nothing"]

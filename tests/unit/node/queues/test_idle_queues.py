@@ -1,7 +1,6 @@
 """Queues with an idle TTL, and deleted state that is freed in steps."""
 
 import itertools
-from dataclasses import replace
 
 import pytest
 
@@ -39,21 +38,15 @@ def test_an_idle_queue_is_deleted_with_its_messages(queue: ReplicatedQueue) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("event", ["none", "failover", "upgrade"])
+@pytest.mark.parametrize("event", ["none", "failover"])
 def test_dedup_ids_are_freed_in_an_idle_queue_and_that_is_no_use(
     queue: ReplicatedQueue, event: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def enable(level: int) -> None:
-        queue.planes.table = replace(queue.planes.change(), level=level)
-        queue.planes.adopt()
-
     monkeypatch.setattr(limits, "DEDUP_MS", 7_000)
-    enable(1 if event == "upgrade" else 2)
     queue.call(queue_commands.PRODUCE, (0, 0, 0), ((b"one", b"", b"id"),))
     if event == "failover":
         queue.elect("n2")
     queue.wait(6.0)
-    enable(2)
     ids = queue.planes.replica("n3", SHARD).engine.queues.shards[SHARD].dedup
     assert b"id" in ids
     queue.wait(2.0)

@@ -1,4 +1,4 @@
-"""This version reads the data and the backups of all releases from 0.2.0 on, and speaks the previous protocol.
+"""This version reads the data and the backups of the previous release, and speaks its protocol.
 
 The files in `tests/data` never change. If a test fails, the code has broken the rule of `docs/how-to/upgrades.md`.
 """
@@ -10,25 +10,16 @@ import pytest
 import gimmal
 from gimmal.client.admin.backup import Backup
 from gimmal.client.admin.restore import check_backup
-from gimmal.cluster.meta.group import replayed
-from gimmal.cluster.raft import read_journal
-from gimmal.node.storage.journal import recover_journal
 from gimmal.store import keys as kv
 from gimmal.store import snapshot
-from gimmal.wire.codec import decode, decode_stored, encode, encode_stored
+from gimmal.wire.codec import decode, encode
 from gimmal.wire.peer_messages import Append, SnapshotChunk
 from tests import data, formats
 from tests.data import __main__ as command_line
 from tests.data.writer import TRANSFER, write_data, write_release
-from tests.sim.cluster.disk import Disk
 from tests.unit.test_conformance import contents_of, restored_from
 
 ALL = pytest.mark.parametrize("release", data.releases(), ids=lambda release: release.name)
-IN_ONE_CLUSTER = data.releases()[-2:]
-"""The releases whose nodes and clients work with this version. The newest folder may be that of this version.
-
-Of the other releases, only the messages and commands that a log may contain have to stay as they are.
-"""
 
 _PARTS = 6  # so that each takes less than a second
 
@@ -61,11 +52,13 @@ def test_a_restore_of_the_backup_gives_the_same_contents(release: Path) -> None:
     assert restored == {partition: contents_of(engine, now_ms) for partition, (_, engine) in states.items()}
 
 
-def test_a_backup_of_converted_data_is_restored() -> None:
-    """The error about a retired format recommends such a backup."""
-    file = data.DIRECTORY / "converted.backup"
+@pytest.mark.parametrize("name", ["before_enabling", "after_enabling", "converted"])
+def test_the_backup_of_a_cluster_that_is_too_old_is_restored(name: str) -> None:
+    """The refusal of its data directories recommends such a backup."""
+    file = data.TOO_OLD / f"{name}.backup"
     check_backup(file)
     backup = Backup(file.read_bytes())
+    assert backup.has_old_layouts
     states = list(backup.states())
     assert any(state.queues.shards for state in states)
     for state in states:
@@ -76,11 +69,6 @@ def test_a_backup_of_converted_data_is_restored() -> None:
             assert engine.queues.shards[key].messages.keys() == shard.messages.keys()
 
 
-def test_a_converted_journal_gives_its_table() -> None:
-    journal = recover_journal(Disk((data.DIRECTORY / "converted.journal").read_bytes()), "n1")
-    assert list(replayed(read_journal(journal).stored).nodes) == ["n1"]
-
-
 def declared(shapes: formats.Formats, name: str, what: str) -> set[int]:
     """Return the numbers of all items of a kind in a format, for example those of each "command" in the "log"."""
     (lines,) = (lines for title, lines in shapes.items() if title.startswith(name))
@@ -89,12 +77,8 @@ def declared(shapes: formats.Formats, name: str, what: str) -> set[int]:
 
 @ALL
 def test_each_message_is_read_and_written_as_before(release: Path) -> None:
-    stored = declared(formats.recorded(release / "formats.txt"), "log", "message")
     for name, frame in data.recorded_frames(release):
-        if release in IN_ONE_CLUSTER:
-            assert encode(decode(frame)) == frame, name
-        elif frame[1] in stored:
-            assert encode_stored(decode_stored(frame))[1:] == frame[1:], name
+        assert encode(decode(frame)) == frame, name
 
 
 @pytest.mark.slow
@@ -102,10 +86,7 @@ def test_each_message_is_read_and_written_as_before(release: Path) -> None:
 @ALL
 def test_each_command_has_the_same_reply_and_effect(release: Path, part: int) -> None:
     """A node that applies the entries of an earlier release must reach the state that this release has confirmed."""
-    shapes = formats.recorded(release / "formats.txt")
-    codes = declared(shapes, "protocol" if release in IN_ONE_CLUSTER else "log", "command")
-    exchanges = [one for one in data.recorded_exchanges(release) if one.command[0] in codes]
-    for recorded in exchanges[part::_PARTS]:
+    for recorded in data.recorded_exchanges(release)[part::_PARTS]:
         found = data.exchange(data.started(release), recorded.command)
         assert found.line() == recorded.line(), f"{found} was {recorded}"
 
@@ -144,7 +125,7 @@ def test_the_files_of_the_next_release_are_complete(tmp_path: Path) -> None:
     check_complete(tmp_path, formats.current())
 
 
-@pytest.mark.parametrize(("version", "reason"), [("0.2.0", "never change"), ("0.2.0.dev0", "three numbers")])
+@pytest.mark.parametrize(("version", "reason"), [("0.3.0", "never change"), ("0.3.0.dev0", "three numbers")])
 def test_only_a_new_release_is_written(version: str, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gimmal, "__version__", version)
     with pytest.raises(SystemExit, match=reason):

@@ -3,22 +3,23 @@
 import re
 import shutil
 import struct
+from collections.abc import Callable
 from pathlib import Path
 from zlib import crc32
 
 import pytest
 
 from gimmal import cli
-from gimmal.client.admin import backup
-from gimmal.client.admin.backup_files import BackupError
+from gimmal.cluster.raft import read_journal, rewritten
 from gimmal.errors import ConfigError
 from gimmal.node.config import NodeConfig
 from gimmal.node.run import run_node
+from gimmal.node.storage.journal import check_formats
 from gimmal.store import keys as kv
+from gimmal.version import OLDEST_LEVEL
 from gimmal.wire import codec
-from gimmal.wire.segments import FORMAT, HEADER_BYTES
-from tests import formats
-from tests.data import DIRECTORY, started
+from gimmal.wire.segments import HEADER_BYTES
+from tests import data, formats
 from tests.examples import KEYS
 
 
@@ -30,13 +31,13 @@ def test_no_shape_has_changed_without_a_new_version() -> None:
 
 
 def test_an_added_line_needs_the_next_feature_level_and_no_new_version() -> None:
-    before = {"feature level 1": [], "log 2": ["command 1 a: (Int)"]}
-    good = ["command 2 b: (Int), since level 2", "snapshot item 9: 1 fields", "step 1 a, since level 2"]
-    bad = ["command 3 c: (Int)", "command 4 d: (Int), since level 3", "meta command 1 e: (Int)", "step 3 c"]
+    before = {"feature level 2": [], "log 2": ["command 1 a: (Int)"]}
+    good = ["command 2 b: (Int), since level 3", "snapshot item 9: 1 fields", "step 1 a, since level 3"]
+    bad = ["command 3 c: (Int)", "command 4 d: (Int), since level 4", "meta command 1 e: (Int)", "step 3 c"]
     after = {"log 2": [*before["log 2"], *good, *bad]}
     assert formats.changed_without_a_version(before, after) == []
-    assert formats.added_without_a_level(before, {"feature level 2": [], **after}) == bad
-    assert formats.added_without_a_level(before, {"feature level 1": [], **after}) == sorted(good + bad)
+    assert formats.added_without_a_level(before, {"feature level 3": [], **after}) == bad
+    assert formats.added_without_a_level(before, {"feature level 2": [], **after}) == sorted(good + bad)
 
 
 def test_a_changed_shape_needs_a_new_version() -> None:
@@ -52,40 +53,70 @@ def test_a_new_version_may_add_a_command_but_not_change_a_stored_one() -> None:
 
 def test_another_protocol_version_reads_the_stored_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(codec, "VERSION", codec.VERSION + 1)
-    assert started(DIRECTORY / "0.2.0").ask((kv.GET, KEYS[0])).endswith(codec.pack_integer(7))
+    assert data.started(data.releases()[-1]).ask((kv.GET, KEYS[0])).endswith(codec.pack_integer(7))
 
 
 LATER = r"format 99, and this version of gimmal reads format \d"
-RETIRED = r"format of gimmal 0\.1\.0.* Load the data with gimmal 0\.2\.0, make a backup"
+TOO_OLD = r"began with gimmal 0\.2\.0 or earlier.* Make a backup with gimmal 0\.3\.0"
+
+
+def later_journal(directory: Path) -> None:
+    shutil.copytree(data.releases()[-1], directory)
+    record = codec.pack_tree((5, 99, 0))
+    (directory / "journal").write_bytes(struct.pack(">II", len(record), crc32(record)) + record + b"other records")
+
+
+def later_segment(directory: Path) -> None:
+    shutil.copytree(data.releases()[-1], directory)
+    file = max((directory / "log").iterdir())
+    content = file.read_bytes()
+    header = content[:8] + struct.pack(">H", 99) + content[10 : HEADER_BYTES - 4]
+    file.write_bytes(header + struct.pack(">I", crc32(header)) + b"frames that this version cannot read")
+
+
+def old_voter(directory: Path) -> None:
+    shutil.copytree(data.TOO_OLD / "node", directory)
+
+
+def old_voter_with_short_tuples(directory: Path) -> None:
+    old_voter(directory)
+    shutil.copy(data.TOO_OLD / "converted.journal", directory / "journal")
+
+
+def old_voter_after_an_upgrade(directory: Path) -> None:
+    old_voter(directory)
+    identity, stored, _ = read_journal((directory / "journal").read_bytes())
+    assert identity is not None
+    (directory / "journal").write_bytes(rewritten(identity._replace(level=OLDEST_LEVEL), stored).data)
+
+
+def old_node_without_a_table(directory: Path) -> None:
+    old_voter(directory)
+    identity = read_journal((directory / "journal").read_bytes()).identity
+    assert identity is not None
+    (directory / "journal").write_bytes(rewritten(identity, read_journal(b"").stored).data)
+
+
 UNSUPPORTED = pytest.mark.parametrize(
-    ("numbers", "error"),
+    ("create", "error"),
     [
-        pytest.param({"journal": 99}, LATER, id="later journal"),
-        pytest.param({"segment": 99}, LATER, id="later segment"),
-        pytest.param({"journal": 2}, RETIRED, id="retired journal"),
-        pytest.param({"segment": 1}, RETIRED, id="retired segment that 0.2.0 has kept"),
+        pytest.param(later_journal, LATER, id="later journal"),
+        pytest.param(later_segment, LATER, id="later segment"),
+        pytest.param(old_voter, TOO_OLD, id="old voter"),
+        pytest.param(old_voter_with_short_tuples, TOO_OLD, id="short tuples"),
+        pytest.param(old_voter_after_an_upgrade, TOO_OLD, id="upgraded"),
+        pytest.param(old_node_without_a_table, TOO_OLD, id="no voter"),
     ],
 )
 
 
-def set_format(file: Path, number: int, header_bytes: int) -> None:
-    """Change the format in the header of a segment or a backup."""
-    data = file.read_bytes()
-    header = data[:8] + struct.pack(">H", number) + data[10 : header_bytes - 4]
-    file.write_bytes(header + struct.pack(">I", crc32(header)) + b"frames that this version cannot read")
-
-
-def directory_with(directory: Path, *, journal: int = 0, segment: int = 0) -> Path:
-    """Create a data directory in which the journal or one of the segments has another format."""
-    shutil.copytree(DIRECTORY / "0.2.0", directory)
-    if journal:
-        record = codec.pack_tree((5, journal, 0))
-        (directory / "journal").write_bytes(struct.pack(">II", len(record), crc32(record)) + record + b"other records")
-    if segment:
-        first, *_, last = sorted((directory / "log").iterdir())
-        set_format(last if segment > FORMAT else first, segment, HEADER_BYTES)
-    (directory / "journal.new").write_bytes(b"of the other version")
-    return directory
+def test_a_node_of_the_previous_release_that_was_still_joining_is_not_too_old(tmp_path: Path) -> None:
+    """Its journal has the same level as that of an old cluster, but its log has no replicas."""
+    directory = tmp_path / "node"
+    old_node_without_a_table(directory)
+    for file in (directory / "log").iterdir():
+        file.write_bytes(file.read_bytes()[:HEADER_BYTES])
+    check_formats(directory)
 
 
 def content_of(directory: Path) -> dict[Path, bytes | None]:
@@ -95,9 +126,11 @@ def content_of(directory: Path) -> dict[Path, bytes | None]:
 @pytest.mark.parametrize("storage", ["disk", "memory"])
 @UNSUPPORTED
 def test_an_unsupported_format_is_named_and_the_directory_stays_as_it_is(
-    tmp_path: Path, numbers: dict[str, int], error: str, storage: str
+    tmp_path: Path, create: Callable[[Path], None], error: str, storage: str
 ) -> None:
-    directory = directory_with(tmp_path / "node", **numbers)
+    directory = tmp_path / "node"
+    create(directory)
+    (directory / "journal.new").write_bytes(b"of the other version")
     before = content_of(directory)
     with pytest.raises(ConfigError, match=error):
         run_node(NodeConfig(name="n1", data_dir=directory, storage=storage))
@@ -106,17 +139,12 @@ def test_an_unsupported_format_is_named_and_the_directory_stays_as_it_is(
 
 @UNSUPPORTED
 def test_no_backup_is_made_from_a_directory_of_an_unsupported_format(
-    tmp_path: Path, numbers: dict[str, int], error: str, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, create: Callable[[Path], None], error: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    directory = directory_with(tmp_path / "node", **numbers)
+    directory = tmp_path / "node"
+    create(directory)
+    (directory / "journal.new").write_bytes(b"of the other version")
     before = content_of(tmp_path)
     assert cli.main(["backup", str(tmp_path / "backup"), "--from-data-dir", str(directory)]) != 0
     assert re.search(error, capsys.readouterr().err)
     assert content_of(tmp_path) == before
-
-
-def test_a_backup_of_a_retired_format_names_the_way(tmp_path: Path) -> None:
-    file = shutil.copyfile(DIRECTORY / "0.2.0" / "backup", tmp_path / "backup")
-    set_format(file, 1, backup._HEADER_BYTES)
-    with pytest.raises(BackupError, match=RETIRED):
-        backup.Backup(file.read_bytes())

@@ -1,7 +1,6 @@
 """Advisory locks, the runner that takes them after a conflict, the results of steps, and checks without locks."""
 
 import asyncio
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -223,15 +222,6 @@ def test_a_late_copy_of_an_advisory_lock_gets_no_turn(world: QueueWorld, client:
     ((_, (*_, command)),) = client.sent_operations(RESERVE)
     start(client, Steps(client).incr("key").buffer.commit(random_id, advisory_lock))
     assert start(client, Call([(world.partition("key"), command)], all)).result() is False
-
-
-def test_transactions_with_messages_wait_for_each_other_at_feature_level_1() -> None:
-    world = QueueWorld(table=replace(three_replicas(8), level=1))
-    client, (low, middle, high) = world.client(), keys_in(world, 0, 3, 7)
-    running = [Steps(client).incr(middle, high).produce(f"{{{low}}}", number).commit() for number in range(8)]
-    world.run(0.5)
-    assert [one.result() for one in running] == [None] * 8
-    assert len(client.sent_operations(PREPARE)) <= 8 * 2 * 2, "none has polled"
 
 
 @pytest.mark.parametrize("kind", ["reads", "writes", "produces", "acknowledges"])

@@ -116,14 +116,14 @@ def test_a_work_queue_keeps_its_jobs_if_another_group_comes_before_its_first_con
 def test_a_retention_that_is_added_later_gives_an_unused_group_no_messages_beside_others(*, is_restored: bool) -> None:
     queue = QueuePartition()
     queue.group.is_claimed = False
-    queue.apply(queue_commands.UPDATE_SHORT, QUEUE, given_of(retention=500)[:14])
+    queue.apply(queue_commands.UPDATE, QUEUE, given_of(retention=500))
     queue.apply(queue_commands.CREATE_GROUP, QUEUE, AUDIT)
     if is_restored:
         queue, commands = restoring(queue)
         for command in commands:
             queue.apply(*command)
     fill(queue, 5)
-    assert drain(queue) == [], "a log of the first release keeps its effect"
+    assert drain(queue) == []
 
 
 def test_the_rules_of_a_work_queue_apply_before_its_first_consume() -> None:
@@ -156,14 +156,6 @@ def test_a_work_queue_that_becomes_a_log_keeps_the_messages_that_it_has() -> Non
 @pytest.mark.parametrize("given", [given_of(log_only=0), given_of(retention=0)])
 def test_a_log_ends_only_together_with_its_retention(given: Given) -> None:
     assert refusal_of(retaining().apply(queue_commands.UPDATE, QUEUE, given)) is Refusal.INVALID
-
-
-def test_a_declaration_in_a_log_of_the_first_release_keeps_its_effect() -> None:
-    queue = QueuePartition()
-    queue.apply(queue_commands.DELETE_QUEUE, QUEUE)
-    queue.apply(queue_commands.DECLARE_AS_LOG, QUEUE, given_of(retention=500, retention_length=2)[:14])
-    fill(queue, 5)
-    assert (queue.stats()["pending"], queue.stats()["expired"]) == (2, 3)
 
 
 def test_a_group_that_is_in_use_loses_no_message_to_retention() -> None:
