@@ -244,8 +244,8 @@ def list_keys(
     As in Redis, `*` matches any text, `?` one byte, and `[a-c]` one of several. Quote the pattern, or your shell may
     expand it. The nodes keep serving other requests meanwhile. To create key files, use `gimmal auth`.
     """
-    from gimmal.node.pubsub.patterns import Patterns  # noqa: PLC0415 - see gimmal.cli
     from gimmal.wire import limits, topics  # noqa: PLC0415
+    from gimmal.wire.patterns import Patterns  # noqa: PLC0415 - see gimmal.cli
 
     encoded, patterns = os.fsencode(pattern), Patterns[str]()
     if len(encoded) > limits.CHANNEL_BYTES_MAX:

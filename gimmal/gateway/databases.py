@@ -23,9 +23,9 @@ from gimmal.client.aio.client import AsyncClient
 from gimmal.client.prefixes import Sweep
 from gimmal.gateway.arguments import integer
 from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, ReplyError, Unsupported, shown
-from gimmal.node.pubsub.patterns import Patterns
 from gimmal.store.keys import SCAN
 from gimmal.wire import limits
+from gimmal.wire.patterns import Patterns
 
 DATABASES: Final = 256
 CURSORS_BYTES_MAX: Final = 64 * 2**20

@@ -26,8 +26,8 @@ from gimmal.contrib.django.options import (
 )
 from gimmal.contrib.entries import Namespace, dump, load
 from gimmal.contrib.outages import LenientCache, ignorable
-from gimmal.node.pubsub.patterns import Patterns
 from gimmal.wire.limits import CHANNEL_BYTES_MAX, TTL_MS_MAX
+from gimmal.wire.patterns import Patterns
 
 _DELETED_AT_ONCE: Final = 1_000
 _KEPT_NAMES: Final = re.compile(r"django\.contrib\.sessions\.cache(?!d_db)|throttle_")

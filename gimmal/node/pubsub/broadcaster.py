@@ -16,10 +16,10 @@ from itertools import count
 from typing import Final
 
 from gimmal.hashing import SLOTS, key_slot
-from gimmal.node.pubsub.patterns import Patterns
 from gimmal.wire import limits, topics
 from gimmal.wire.component_messages import ChannelsLastSent
 from gimmal.wire.messages import ErrorCode, ErrorReply, Group, LastSent, Message, Publication
+from gimmal.wire.patterns import Patterns
 from gimmal.wire.peer_messages import BLANK
 
 PAYLOAD_BYTES: Final = 5

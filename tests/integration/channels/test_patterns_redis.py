@@ -11,7 +11,7 @@ from typing import Any, BinaryIO
 
 import pytest
 
-from gimmal.node.pubsub.patterns import Patterns
+from gimmal.wire.patterns import Patterns
 from tests.integration.waiting import wait_until
 
 REDIS = shutil.which("redis-server")

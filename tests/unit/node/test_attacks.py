@@ -14,9 +14,9 @@ from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.messages import Reply
 from tests.harness.cluster.data_planes import START, home, incr, later, new_core, reply_to, request
-from tests.unit.node.pubsub.test_patterns import subscribed, turn
 from tests.unit.store.queues.queue_partition import ADA, BOB, DEFAULT, DONE, QUEUE, STALE, QueuePartition
 from tests.unit.wire.test_items import HOSTILE
+from tests.unit.wire.test_patterns import subscribed, turn
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,6 @@ from itertools import product
 
 import pytest
 
-from gimmal.node.pubsub.patterns import Patterns as Matcher
 from gimmal.security.access import CLUSTER_CLIENT, Access, Principal
 from gimmal.security.access_text import with_key
 from gimmal.security.key_pairs import SECRET_PREFIX, KeyPair, encode
@@ -19,6 +18,7 @@ from gimmal.store.transactions.steps import ORDER
 from gimmal.types import Command
 from gimmal.wire import permissions, topics
 from gimmal.wire.commands import COMMANDS
+from gimmal.wire.patterns import Patterns as Matcher
 from gimmal.wire.permissions import FOR_NAMES
 from tests.examples import command_of
 from tests.harness.commands import scan_command, set_many_command

@@ -11,11 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gimmal.node.data.plane import DataPlane
-from gimmal.node.pubsub.patterns import Patterns
 from gimmal.store.channels import PUBLISH
 from gimmal.types import Instant
 from gimmal.wire import limits, topics
 from gimmal.wire.messages import Publication, Reply
+from gimmal.wire.patterns import Patterns
 from tests.harness.cluster.data_planes import START, home, later, new_core, request
 
 TABLE: list[tuple[bytes, list[bytes], list[bytes]]] = [

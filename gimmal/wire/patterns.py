@@ -1,4 +1,4 @@
-"""Glob matching for pub/sub: finds all subscribed patterns that match a channel, by Redis's rules (`PSUBSCRIBE`).
+"""Glob matching: finds all patterns that match a channel or a key, by Redis's rules (`PSUBSCRIBE`, `KEYS`).
 
 `*` stands for any bytes, `?` for one, `[a-c]` for one of several, `[^a-c]` for any other. A backslash escapes the next
 byte. Every byte string is a pattern.
