@@ -198,8 +198,6 @@ def _run(arguments: Sequence[str] | None) -> int:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # print values that the terminal cannot show
     words = list(sys.argv[1:] if arguments is None else arguments) or ["--help"]
-    if any(one.callback and one.callback.__name__ == words[0] for one in collection_app.registered_commands):
-        words.insert(0, "collection")  # `gimmal hset` is short for `gimmal collection hset`
     options = words[: words.index("--")] if "--" in words else words
     as_json = "--json" in options
     narrowed = _narrowed_to(words[0])
