@@ -212,6 +212,12 @@ def command_indexes(tree: Tree) -> list[str]:
     return _lines_matching(_sources(tree), pattern, "unpack the command")
 
 
+def result_indexes(tree: Tree) -> list[str]:
+    """The package unpacks the result of a command into names too."""
+    pattern = re.compile(r"\b(result|outcome|vote)\[[-\d:]+\]|\bresults\[\w+\]\[[1-9]")
+    return _lines_matching(_sources(tree, "gimmal/"), pattern, "unpack the result")
+
+
 def error_texts(tree: Tree) -> list[str]:
     """The package does not take the text of an error apart: rewording it would break the reader. Use an attribute."""
     text = r"str\(\w*(error|failure|reason)\)"
@@ -272,6 +278,7 @@ RULES: dict[str, Rule] = {
         machine_paths,
         sleeps,
         command_indexes,
+        result_indexes,
         error_texts,
         benchmark_packages,
     )

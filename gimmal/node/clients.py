@@ -304,9 +304,11 @@ class Replies:
         elif code == GET_MANY:
             self._count_hits(result)
         elif code == VERSIONED[GET]:
-            self._count_hits(result[2:])
+            _, _, record = result
+            self._count_hits((record,))
         elif code == VERSIONED[GET_MANY]:
-            self._count_hits(result[2])
+            _, _, records = result
+            self._count_hits(records)
         self.add(peer, number, result, is_read=True)
 
     def _count_hits(self, records: tuple[Any, ...]) -> None:

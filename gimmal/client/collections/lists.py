@@ -116,10 +116,13 @@ def lindex(commands: Commands, values: Values, key: object, index: object, defau
 
 def first_items(commands: Commands, key: bytes, count: int, *, is_right: bool) -> Call[tuple[bytes, ...]]:
     """Return the call for up to `count` stored items from one end inwards: as many as fit into a page."""
+
+    def decode(results: list[Any]) -> tuple[bytes, ...]:
+        ((_, _, items),) = results
+        return tuple(items)
+
     member_range = MemberRange(stop=count, is_reverse=is_right)
-    return commands.one(
-        members.range_command(key, LIST, member_range, limit=count), lambda results: tuple(results[0][2])
-    )
+    return commands.one(members.range_command(key, LIST, member_range, limit=count), decode)
 
 
 def lpos(

@@ -110,9 +110,12 @@ def header(commands: Commands, key: object) -> Call[Contents | None]:
 
 def count(commands: Commands, key: object, kind: int, member_range: MemberRange = ALL) -> Call[int]:
     """Return the call for the number of members in a range."""
-    return commands.one(
-        members.range_command(encode_key(key), kind, member_range, limit=0), lambda results: results[0][0]
-    )
+
+    def decode(results: list[Any]) -> int:
+        ((total, _, _),) = results
+        return int(total)
+
+    return commands.one(members.range_command(encode_key(key), kind, member_range, limit=0), decode)
 
 
 def value_of(commands: Commands, key: object, kind: int, member: object, decode: Callable[[Any], T]) -> Call[T]:

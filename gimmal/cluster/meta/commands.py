@@ -263,8 +263,7 @@ def address_conflict(nodes: Mapping[str, NodeRow], member: Registration | NodeRo
 
 
 def _node_row(member: Registration, index: int) -> NodeRow:
-    name, uuid, voter, zone, weight, peer, networks, stores_replicas, max_level = member
-    return NodeRow(name, index, uuid, voter, zone, weight, ALIVE, peer, networks, index, -1, stores_replicas, max_level)
+    return NodeRow(**member._asdict(), incarnation=index, status=ALIVE, changed_at=index)
 
 
 def _bootstrap(state: MetaState, index: int, command: Command) -> Result:

@@ -287,7 +287,12 @@ async def lrem(context: CommandContext, key: bytes, count: bytes, element: bytes
     command = lists.lrem(context.values, key, max(integer(count), -limits.INTEGER_MAX), value_of(element))
     if context.is_plain:
         return await context.connection.run(lists.remove_all(context.commands, command))
-    return Writes([command], lambda results: results[0][1], may_remove_job=True)
+    return Writes([command], _removed_count, may_remove_job=True)
+
+
+def _removed_count(results: Sequence[Any]) -> int:
+    ((_work, count),) = results
+    return int(count)
 
 
 async def ltrim(context: CommandContext, key: bytes, first: bytes, last: bytes) -> Outcome:

@@ -43,19 +43,17 @@ def partition_state(row: PartitionRow, alive: dict[str, Incarnation], first_numb
     """Return the state for a row. `alive` has the incarnations of all nodes that are not fenced, by name."""
     assigned = tuple(alive[name] for name in row.assigned if name in alive)
     leader = next((member for member in row.in_sync if member.name == row.leader), None)
-    min_in_sync = len(row.replicas) // 2 + 1
-    is_under_replicated = len(row.in_sync) < len(row.replicas)
     needs_whole_target = len(row.removing) > len(row.adding) or (row.is_moving and len(row.target) <= 2)
     return PartitionState(
-        row.epoch,
-        row.version,
-        leader,
-        assigned,
-        row.in_sync,
-        min_in_sync,
-        row.reset_epoch,
-        row.survivor,
-        is_under_replicated,
-        first_number,
-        row.target if needs_whole_target else row.adding,
+        epoch=row.epoch,
+        version=row.version,
+        leader=leader,
+        assigned=assigned,
+        in_sync=row.in_sync,
+        min_in_sync=len(row.replicas) // 2 + 1,
+        reset_epoch=row.reset_epoch,
+        survivor=row.survivor,
+        is_under_replicated=len(row.in_sync) < len(row.replicas),
+        first_number=first_number,
+        awaited=row.target if needs_whole_target else row.adding,
     )

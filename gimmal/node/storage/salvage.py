@@ -286,8 +286,17 @@ def choose_replicas(surveys: Sequence[Survey]) -> Salvage:
         voters = min(voters, newest.next_voters, key=lambda some: len(intact.intersection(some)) / len(some))
     journals = intact.intersection(voters)
     calendar = table.calendar if table is not None else Calendar()
-    dates = calendar.date_of(last_write_ms), calendar.offset_ms
-    salvage = Salvage(cluster, sources, doubts, count, known == count, len(journals), len(voters), *dates)
+    salvage = Salvage(
+        cluster,
+        sources,
+        doubts,
+        partition_count=count,
+        is_count_known=known == count,
+        journals=len(journals),
+        voters=len(voters),
+        last_write_ms=calendar.date_of(last_write_ms),
+        offset_ms=calendar.offset_ms,
+    )
     if table is None:
         return salvage
     behind, is_comparable = _compare_moments([one for one in surveys if one.cluster == cluster], table, doubts)

@@ -19,7 +19,7 @@ from typing import Any, Final
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.leader.leadership import Leadership, WriteTicket
-from gimmal.store.transactions.commands import ABORT, COMMIT, FINISH, FORGET, PREPARE, RESOLVE
+from gimmal.store.transactions.commands import ABORT, COMMIT, FINISH, FORGET, PREPARE, RESOLVE, is_vote_for
 from gimmal.store.transactions.state import Prepared
 from gimmal.store.transactions.steps import Steps
 from gimmal.types import Command, Incarnation, Instant
@@ -82,7 +82,8 @@ class Coordinator:
         for place in [place for place in self._decided if place[0] == partition]:
             reply = self._decided.pop(place).reply
             if reply is not None:
-                self._leave_to_next_leader(partition, reply[0])
+                ticket, _ = reply
+                self._leave_to_next_leader(partition, ticket)
         for proposal in [proposal for proposal in self._seq_by_proposal if proposal[0] == partition]:
             del self._seq_by_proposal[proposal]
 
@@ -109,18 +110,23 @@ class Coordinator:
             if not refusal:
                 prepared = Prepared(coordinator, at_ms=deadline_ms - hold_ms, deadline_ms=deadline_ms, steps=steps)
                 self._waiting[place] = _Waiting(prepared)
-        elif code == COMMIT and not result[0]:
+        elif code == COMMIT:
             _, participants, steps = arguments
+            refusal, _, _ = result
+            if refusal:
+                return ()
             if participants:
                 decided = self._decided[place] = _Decided(participants, set(participants), now_s + RESEND_AFTER_S)
                 self._send_finish(place, decided)
             return tuple(steps)
         elif code == RESOLVE and result:
-            self.send(arguments[0], (ABORT, transaction))
+            participant, _ = arguments
+            self.send(participant, (ABORT, transaction))
         elif code == FORGET and result and place in self._decided:
             self._reply(self._decided.pop(place))
         elif code == FINISH:
-            self.send(arguments[0], (FORGET, transaction, (partition,)))
+            (coordinator,) = arguments
+            self.send(coordinator, (FORGET, transaction, (partition,)))
         if code in (FINISH, ABORT) and place in self._waiting:
             return self._waiting.pop(place).prepared.steps
         return ()
@@ -129,7 +135,7 @@ class Coordinator:
         """Return whether the reply to an executed COMMIT is sent later, when all partitions have finished."""
         _, transaction, deadline_ms, participants, _ = commit
         # The result need not be a vote: if the client has used the number before, it is that of the other command.
-        if not participants or type(result) is not tuple or result[:2] != (0, deadline_ms):
+        if not participants or not is_vote_for(result, deadline_ms):
             return False
         if partition not in self._served:
             self._leave_to_next_leader(partition, ticket)
@@ -215,7 +221,8 @@ class Coordinator:
                 decided.resend_at_s = now_s + RESEND_AFTER_S
                 self._send_finish(place, decided)
                 if not decided.unfinished:
-                    self._propose(place[0], (FORGET, place[1], decided.participants))
+                    partition, transaction = place
+                    self._propose(partition, (FORGET, transaction, decided.participants))
         self.check_at_s = now_s + _CHECK_EVERY_S if self._waiting or self._decided else math.inf
 
     def status(self, now_ms: int) -> dict[str, int]:

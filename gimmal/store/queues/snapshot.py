@@ -128,18 +128,18 @@ def freeze(queues: Queues) -> list[FrozenShard]:
     return [
         FrozenShard(
             key,
-            shard.settings,
-            shard.base,
-            shard.last,
-            shard.dedup.freeze(),
-            list(shard.messages.values()),
-            [] if shard.retained is None else shard.retained.ranges(),
-            shard.unfreed > 0,
-            [_freeze_group(name, group) for name, group in shard.groups.items()],
-            shard.schedules.copy(),
-            shard.used_until_ms,
-            shard.expects_workers,
-            (shard.choices, shard.is_provisional) if shard.records_endings else None,
+            settings=shard.settings,
+            base=shard.base,
+            last=shard.last,
+            dedup=shard.dedup.freeze(),
+            messages=list(shard.messages.values()),
+            retained=[] if shard.retained is None else shard.retained.ranges(),
+            has_unfreed=shard.unfreed > 0,
+            groups=[_freeze_group(name, group) for name, group in shard.groups.items()],
+            schedules=shard.schedules.copy(),
+            used_until_ms=shard.used_until_ms,
+            expects_workers=shard.expects_workers,
+            declared=(shard.choices, shard.is_provisional) if shard.records_endings else None,
         )
         for key, shard in queues.shards.items()
     ]
@@ -153,18 +153,18 @@ def without_uses(shards: list[FrozenShard]) -> list[FrozenShard]:
 def _freeze_group(name: bytes, group: Group) -> FrozenGroup:
     return FrozenGroup(
         name,
-        group.is_claimed,
-        group.cursor,
-        group.totals(),
-        group.unsettled_count + len(group.dead),
-        group.ready.freeze(),
-        group.delayed.freeze(),
-        group.message_groups.freeze(),
-        group.requeued.copy(),
-        _columns(group.in_flight),
-        _columns(group.dead),
-        group.finished.copy(),
-        [] if group.endings is None else group.endings.freeze(),
+        is_claimed=group.is_claimed,
+        cursor=group.cursor,
+        totals=group.totals(),
+        size=group.unsettled_count + len(group.dead),
+        ready=group.ready.freeze(),
+        delayed=group.delayed.freeze(),
+        message_groups=group.message_groups.freeze(),
+        requeued=group.requeued.copy(),
+        in_flight=_columns(group.in_flight),
+        dead=_columns(group.dead),
+        finished=group.finished.copy(),
+        endings=[] if group.endings is None else group.endings.freeze(),
     )
 
 

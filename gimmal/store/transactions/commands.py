@@ -46,6 +46,14 @@ def vote_against(index: int, refused: Refused) -> Vote:
     return int(refused.refusal), index, refused.text.encode()
 
 
+def is_vote_for(result: Any, deadline_ms: int) -> bool:
+    """Return whether the result of any command is that of a successful COMMIT with this deadline."""
+    if type(result) is not tuple or len(result) != 3:
+        return False
+    refusal, its_deadline_ms, _ = result
+    return (refusal, its_deadline_ms) == (0, deadline_ms)
+
+
 def named_partitions(command: Command) -> tuple[int, ...]:
     """Return the coordinator of a PREPARE, or the participants of a COMMIT."""
     if command[0] == PREPARE:

@@ -123,11 +123,11 @@ class CounterLedger:
             final,
             least,
             most,
-            max(0, least - final),
-            max(0, final - most),
-            tuple(dict.fromkeys(duplicates)),
-            tuple(dict.fromkeys(impossible)),
-            self._backwards(),
+            lost=max(0, least - final),
+            phantoms=max(0, final - most),
+            duplicates=tuple(dict.fromkeys(duplicates)),
+            impossible=tuple(dict.fromkeys(impossible)),
+            backwards=self._backwards(),
         )
 
     def _backwards(self) -> tuple[tuple[int, int], ...]:
