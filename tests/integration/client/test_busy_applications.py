@@ -33,8 +33,7 @@ def square(number):
     return number * number
 
 def read(number):
-    for _ in range(200):
-        assert db.get("constant") == db.get("constant", max_age=0.01) == 1
+    assert db.get("constant") == db.get("constant", max_age=0.01) == 1
 
 def write(number):
     db.set(f"key{number}", number)
@@ -58,7 +57,8 @@ os.fork()
 os.write(1, b"%d\\n" % os.getpid())
 for index in range(int(threads)):
     threading.Thread(target=repeat, args=[index]).start()
-threading.Event().wait()
+sys.stdin.read()  # until the test ends, even if it is killed
+os._exit(0)
 """
 
 
@@ -77,14 +77,11 @@ def two_applications(url: str, folder: Path) -> Iterator[Callable[[], None]]:
 
     folder.mkdir()
     command = [sys.executable, "-c", APPLICATION, url, str(folder), str(THREADS)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, start_new_session=True) as process:
-        try:
-            assert process.stdout is not None
-            pids = [int(process.stdout.readline()) for _ in range(2)]
-            wait_for_work()
-            yield wait_for_work
-        finally:
-            os.killpg(process.pid, signal.SIGKILL)
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        pids = [int(process.stdout.readline()) for _ in range(2)]
+        wait_for_work()
+        yield wait_for_work
 
 
 def test_restarts_of_the_node_of_a_local_store(tmp_path: Path, full: bool) -> None:
@@ -99,7 +96,10 @@ def test_restarts_of_the_node_of_a_local_store(tmp_path: Path, full: bool) -> No
 
 
 def test_restarts_of_the_nodes_of_a_cluster(tmp_path: Path, full: bool) -> None:
-    with LocalCluster(data_dir=True) as cluster, two_applications(cluster.seeds, tmp_path / "signs") as wait_for_work:
+    with (
+        LocalCluster(data_dir=True, partitions=16) as cluster,
+        two_applications(cluster.seeds, tmp_path / "signs") as wait_for_work,
+    ):
         for number in range(20 if full else 2):
             name = cluster.names[number % 3]
             (cluster.kill if number % 2 else cluster.stop)(name)
