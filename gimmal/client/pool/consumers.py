@@ -9,7 +9,7 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from contextvars import Context, copy_context
 from typing import Any, Final, NamedTuple
@@ -121,9 +121,13 @@ class PooledConsumer(AsyncConsumer):
 
     # -- handlers ---------------------------------------------------------------------------------------------
 
-    def _may_start(self, message: Message) -> bool:
-        with self._shared.lock:
-            return self._shared.turns.may_start(message, time.monotonic())
+    def _pauses_before(self, message: Message) -> Iterator[float]:
+        """Yield the seconds to sleep until a poison message is alone, or the consumer has stopped."""
+        while not self._feed.is_stopped:
+            with self._shared.lock:
+                if self._shared.turns.may_start(message, time.monotonic()):
+                    return
+            yield _POLL_S
 
     def _context_for(self, message: Message) -> Context:
         context = copy_context()
@@ -133,12 +137,15 @@ class PooledConsumer(AsyncConsumer):
 
     async def _handle(self, message: Message, worker: "asyncio.Task[None] | None") -> None:
         try:
-            while message._is_poison and not self._may_start(message):
-                await asyncio.sleep(_POLL_S)
+            for pause_s in self._pauses_before(message) if message._is_poison else ():
+                await asyncio.sleep(pause_s)
         except asyncio.CancelledError:
             self._end(message, UNSTARTED)
             raise
-        await super()._handle(message, worker)
+        if self._feed.is_stopped:
+            self._end(message, UNSTARTED)
+        else:
+            await super()._handle(message, worker)
 
     async def _call_handler(self, attempt: Attempt) -> None:
         check_outcome(await _InContext(self._context_for(attempt.message), self._handler(attempt.message)))
@@ -186,9 +193,9 @@ class PooledConsumer(AsyncConsumer):
             await asyncio.sleep(max(pauses_s))
 
     def _should_repeat(self, batch: Batch) -> bool:
-        """Return whether a batch needs only the queue's own partition. Then it holds up nobody, like a plain ack."""
+        """Return whether a batch needs only the queue's one partition. Then it holds up nobody, like a plain ack."""
         is_local = batch.partitions <= {self._core.shards.partition(batch.shard)} and not batch.buffer.has_messages
-        return is_local and not self._feed.is_stopped
+        return is_local and self._core.shards.has_one_shard and not self._feed.is_stopped
 
     def _end_commit(self, handling: Handling, error: GimmalError | None) -> float:
         """Treat an error as if the handler had raised it. Return the seconds to pause before the next commit."""
@@ -232,8 +239,11 @@ class ThreadedConsumer(PooledConsumer):
         return feed.wanted() is not None or feed.next_deadline() < self._settles_at
 
     def _run(self, message: Message) -> None:
-        while message._is_poison and not self._may_start(message):
-            time.sleep(_POLL_S)
+        for pause_s in self._pauses_before(message) if message._is_poison else ():
+            time.sleep(pause_s)
+        if self._feed.is_stopped:
+            self._end(message, UNSTARTED)
+            return
         error: BaseException | None = None
         attempt = self._watchdog.begin(message)
         try:
