@@ -41,7 +41,7 @@ class JobOptions(gimmal.QueueSettings, total=False):
             Plain jobs of all kinds together never exceed `--concurrency`.
         result_ttl: store the returned value for this many seconds, for `Job.result`.
         unique: while a job with the same arguments waits for its first attempt, `enqueue` adds none, and returns the
-            id of that one, which keeps its own options. Jobs with the same arguments run one after the other.
+            id of that one, which keeps its options and headers. Jobs with the same arguments run one after the other.
     """
 
     name: str
@@ -148,10 +148,11 @@ class Job(Generic[P, Result_co]):
         """Return the signature of `enqueue`. Raise TypeError at import for a mistake that would fail each attempt."""
         every = list(signature.parameters.values())
         given = every[1:] if self._is_transactional else every
+        numbers = {"concurrency": self._concurrency, "time_limit": self._time_limit_s, "result_ttl": self._result_ttl_s}
         if unknown := self._settings.keys() - gimmal.QueueSettings.__optional_keys__:
             problem = f"there is no option {min(unknown)!r}"
-        elif self._result_ttl_s is not None and not 0 < self._result_ttl_s < math.inf:
-            problem = "result_ttl must be a positive number of seconds"
+        elif wrong := [name for name, number in numbers.items() if number is not None and not 0 < number < math.inf]:
+            problem = f"{wrong[0]} must be a finite number above 0"
         elif inspect.isgeneratorfunction(self._function) or inspect.isasyncgenfunction(self._function):
             problem = "a generator function does not run when it is called. Use return instead of yield"
         elif self._is_transactional and (not every or every[0].kind > inspect.Parameter.POSITIONAL_OR_KEYWORD):
@@ -204,10 +205,11 @@ class Job(Generic[P, Result_co]):
         """Return this job with options for enqueueing, as in `send.using(delay=60).enqueue("ada@example.org")`.
 
         Raises:
-            InvalidArgument: a unique job got `expires` or `dedup_id`. Both could drop a request that has joined it.
+            InvalidArgument: a unique job got `expires`, `dedup_id` or `group_key`. A request that joins the waiting job
+                could be dropped by the first two, and would not keep its order.
         """
-        if self._is_unique and options.keys() & {"expires", "dedup_id"}:
-            raise gimmal.InvalidArgument(f"the job {self.name!r} is unique, so it cannot have expires or dedup_id")
+        if self._is_unique and (refused := options.keys() & {"expires", "dedup_id", "group_key"}):
+            raise gimmal.InvalidArgument(f"the job {self.name!r} is unique, so it cannot have {min(refused)}")
         job = copy.copy(self)
         job._enqueue_options = {**self._enqueue_options, **options}
         return job
@@ -222,8 +224,8 @@ class Job(Generic[P, Result_co]):
         request = self._request(args, kwargs)
         if not self._is_unique:
             return self.queue.produce(**request)
-        defaults = {name: one.default for name, one in self._signature.parameters.items()}
-        digest = digest_of(defaults | request["payload"])
+        parameters = self._signature.parameters
+        digest = digest_of({name: one for name, one in request["payload"].items() if one != parameters[name].default})
         return produce_unique(self._app.db, self.queue, digest, in_seconds(request.get("delay", 0)), request)
 
     async def enqueue_async(self, /, *args: P.args, **kwargs: P.kwargs) -> str:

@@ -129,7 +129,7 @@ def test_drain_raises_the_error_of_a_job_and_a_hook_cannot_hide_it(app: gimmal.A
 
 
 def test_concurrent_requests_make_one_unique_job(app: gimmal.App) -> None:
-    index = app.job(lambda document, deep=False: None, name="index", unique=True)
+    index = app.job(lambda document, deep=False, clock=lambda: 0: None, name="index", unique=True)
     with ThreadPoolExecutor(8) as threads:
         (job_id,) = set(threads.map(index.enqueue, [7] * 16))
     assert asyncio.run(index.enqueue_async(document=7, deep=False)) == job_id != index.enqueue(8)
@@ -138,6 +138,8 @@ def test_concurrent_requests_make_one_unique_job(app: gimmal.App) -> None:
         index.enqueue_in(tx, 7)
     with pytest.raises(gimmal.InvalidArgument, match="unique"):
         index.using(expires=5)
+    with pytest.raises(gimmal.InvalidArgument, match="group_key"):
+        index.using(group_key="ada")
 
 
 @pytest.mark.parametrize("event", ["start", "failure", "end", "cancel", "purge"])

@@ -44,6 +44,7 @@ def test_an_address_in_the_place_of_the_name_says_what_to_write(address: str) ->
         (lambda *, tx: 0, {"transaction": True}, "first parameter"),
         (lambda: 0, {"retries": 3}, "no option 'retries'"),
         (lambda: 0, {"result_ttl": 0}, "result_ttl"),
+        (lambda: 0, {"time_limit": -1}, "time_limit"),
     ],
 )
 def test_a_job_that_cannot_work_is_refused(
