@@ -2,13 +2,10 @@
 
 import asyncio
 import inspect
-import math
 import re
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import (
-    AbstractAsyncContextManager,
     AbstractContextManager,
-    AsyncExitStack,
     ExitStack,
     asynccontextmanager,
     contextmanager,
@@ -24,6 +21,7 @@ import gimmal
 from gimmal.timing.recurrence import recurrence_of
 from gimmal.wire.queue_settings import DEFAULTS
 from gimmal.worker.job import Job, JobOptions, Runner, in_seconds
+from gimmal.worker.lifespans import Lifespans
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -215,29 +213,6 @@ class App:
                 stack.enter_context(hook(message))
             return stack.pop_all()
 
-    async def _enter_lifespans(self) -> Callable[[], Coroutine[Any, Any, None]]:
-        """Enter the lifespans, and return what leaves them. One task does both, as a task group requires."""
-
-        async def hold() -> None:
-            async with AsyncExitStack() as stack:
-                for lifespan in self._lifespans:
-                    if isinstance(manager := lifespan(), AbstractAsyncContextManager):
-                        await stack.enter_async_context(manager)
-                    else:
-                        stack.enter_context(manager)
-                has_entered.set_result(None)
-                await asyncio.wait_for(may_leave.wait(), math.inf)  # by its timer, the loop keeps this task alive
-
-        async def leave() -> None:
-            may_leave.set()
-            await task
-
-        has_entered, may_leave, task = asyncio.Future[None](), asyncio.Event(), asyncio.create_task(hold())
-        await asyncio.wait([has_entered, task], return_when=asyncio.FIRST_COMPLETED)
-        if task.done():
-            task.result()
-        return leave
-
     def drain(self) -> int:
         """In a test, run the waiting jobs one by one, also those that they enqueue. Return how many have run.
 
@@ -254,12 +229,12 @@ class App:
         return await asyncio.to_thread(self._drain, lambda job: asyncio.run_coroutine_threadsafe(job, loop).result())
 
     def _drain(self, run: Runner) -> int:
-        leave_lifespans, total = run(self._enter_lifespans()), 0
+        lifespans, total = run(Lifespans.enter(self._lifespans)), 0
         try:
             while count := sum(_run_waiting(job, run) for job in self._jobs.values()):
                 total += count
         finally:
-            run(leave_lifespans())
+            run(lifespans.leave())
         return total
 
 

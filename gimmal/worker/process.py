@@ -32,6 +32,7 @@ import gimmal
 from gimmal.worker import django
 from gimmal.worker.app import App
 from gimmal.worker.job import TIME_LIMIT_S, Job
+from gimmal.worker.lifespans import Lifespans
 from gimmal.worker.running import RunningJobs
 from gimmal.worker.supervisor import EXIT_WITHIN_S, POLL_S, STARTED, STOPPING, Options, configure_logging, logger
 
@@ -41,6 +42,7 @@ _Job: TypeAlias = Job[..., Any]
 _RETRY_EVERY_S: Final = 2.0
 _DECLARE_EVERY_S: Final = 30.0
 _BLOCKED_WARNING_S: Final = 5.0
+_ISOLATED_MAX_S: Final = 5.0
 _CLOSE_WITHIN_S: Final = 2.0
 _ASYNC_LEASE_S: Final = 3 * TIME_LIMIT_S
 """A blocked event loop renews no lease, so the leases have to outlast it. Nodes notice a crash without them."""
@@ -106,13 +108,15 @@ class _Process:
         self._reports: set[bytes] = set()
         self._is_stopping = False
         self._exit_at = math.inf
+        self._isolated: gimmal.Message | None = None
+        self._isolated_at = 0.0
 
     def run(self) -> None:
         """Run jobs until SIGTERM, or until the process has to be replaced."""
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # no job runs yet, so there is nothing to wait for
         self._pool_loop.run(self._retry(self._connect))
         db = self._app.db
-        leave_lifespans = self._loop.run(self._app._enter_lifespans())
+        lifespans = self._loop.run(Lifespans.enter(self._app._lifespans))
         _enable_loggers()
         signal.signal(signal.SIGTERM, self._on_sigterm)
         # A job can block the event loop before the next consumer has started, so the main thread must not wait here.
@@ -120,12 +124,15 @@ class _Process:
         while not self._is_stopping:
             self._pause()
             _enable_loggers()
+            self._check_isolation()
+            if lifespans.task.done():  # as after an error in its task group; `_close` logs that
+                self._retire("its lifespan has ended")
             if not self._loop.check():
                 self._retire("its event loop does not run")
             if db.is_closed or any(other.is_closed for other in self._async_dbs.copy().values()):
                 self._retire("its client was closed")
         self._finish_jobs()
-        self._close(db, leave_lifespans)
+        self._close(db, lifespans)
 
     def _on_sigterm(self, *_: object) -> None:
         self._is_stopping = True
@@ -284,6 +291,18 @@ class _Process:
                 job.queue.nack(message, reason=f"the handler exceeded its time limit of {job._time_limit_s:g} s")
         self._attempts.pop(id(message), None)
 
+    def _check_isolation(self) -> None:
+        """If a job keeps this process for itself for long, have another one started, and exit after that job."""
+        message, now = self._pool.isolated, time.monotonic()
+        if message is not self._isolated:
+            self._isolated, self._isolated_at = message, now
+            if STOPPING in self._reports:
+                self._is_stopping = True
+        elif message is not None and now > self._isolated_at + _ISOLATED_MAX_S and STOPPING not in self._reports:
+            text = "job %s %s was in processes that died, and runs alone: another process takes over"
+            logger.warning(text, self._name_by_queue[message.queue], message.id)
+            self._report(STOPPING)
+
     def _pause(self) -> None:
         # A call that hangs while it holds the GIL stops this thread too. The timer of faulthandler needs no GIL.
         if self._longest_s < math.inf:
@@ -302,15 +321,15 @@ class _Process:
         while self._has_jobs_to_finish() and time.monotonic() < self._exit_at:
             self._pause()
 
-    def _close(self, db: gimmal.Client, leave_lifespans: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def _close(self, db: gimmal.Client, lifespans: Lifespans) -> None:
         """End the lifespans, and close the clients, which returns the unfinished jobs to their queues."""
         _exit_after(EXIT_WITHIN_S)
         # A job that still runs would fail without its connection pool, and that must not count as one of its attempts.
         if self._app._lifespans and not self._attempts:
             try:
-                self._loop.submit(leave_lifespans()).result(_CLOSE_WITHIN_S)
+                self._loop.submit(lifespans.leave()).result(_CLOSE_WITHIN_S)
             except Exception:  # noqa: BLE001 - the application's code may raise anything
-                logger.exception("lifespan has not ended properly within %g s", _CLOSE_WITHIN_S)
+                logger.exception("lifespan has failed, or has not ended within %g s", _CLOSE_WITHIN_S)
         closing = [loop.submit(other.close(_CLOSE_WITHIN_S)) for loop, other in self._async_dbs.copy().items()]
         wait(closing, _CLOSE_WITHIN_S + 1)
         db.close(_CLOSE_WITHIN_S)

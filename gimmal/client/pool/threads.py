@@ -89,6 +89,11 @@ class ConsumerPool(ProcessBound):
                 consumer._stop()
         return consumer
 
+    @property
+    def isolated(self) -> Message | None:
+        """The message that runs alone, or waits for the running ones to end. Meanwhile the pool starts no other."""
+        return self._turns.isolated
+
     def stop(self) -> None:
         """Stop all consumers, also those that start later, and let the threads exit. Any thread may call this.
 

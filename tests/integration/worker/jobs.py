@@ -122,6 +122,7 @@ async def report_async() -> None:
     await asyncio.sleep(_start_report("report_async"))
 
 
+BACKGROUND: list[asyncio.TaskGroup] = []
 USER = ContextVar("user", default="nobody")
 
 
@@ -151,5 +152,19 @@ def nap(seconds: float) -> None:
 @app.lifespan
 async def pool() -> AsyncIterator[None]:
     print("pool opened")
-    yield
+    async with asyncio.TaskGroup() as tasks:
+        BACKGROUND.append(tasks)
+        yield
     print("pool closed")
+
+
+@app.job
+async def break_pool() -> None:
+    BACKGROUND[0].create_task(asyncio.to_thread(int, "no number"))
+
+
+@app.job(max_lost_consumers=2, backoff=0)
+def crash_once() -> None:
+    if app.message.attempts == 1:
+        crash_once.queue.pause()
+        os._exit(9)

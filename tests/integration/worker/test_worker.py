@@ -313,3 +313,25 @@ def test_the_worker_exits_when_no_process_starts_any_more(url: str, tmp_path: Pa
     with Worker(tmp_path, url, "once", "--only=nap", "--max-jobs=1") as worker:
         assert worker.process.wait(3 * PATIENCE_S) == 1
         assert "worker cannot start" in worker.log
+
+
+def test_a_lifespan_that_fails_later_costs_its_process(start: Start) -> None:
+    jobs.break_pool.enqueue()
+    with start("--only=break_pool") as worker:
+        worker.wait_for("ValueError: .*no number")
+        worker.wait_for("pool opened", 2)
+
+
+def test_a_job_that_waits_to_run_alone_holds_up_no_other_and_no_stop(start: Start, tmp_path: Path) -> None:
+    suspect = jobs.crash_once.enqueue()
+    with start("--only=crash_once", "--only=wait", "--only=nap") as worker:
+        worker.wait_for("exited: status 9")
+        jobs.wait.enqueue(tmp_path / "go")
+        worker.wait_for("waiting for a file")
+        jobs.crash_once.queue.resume()
+        worker.wait_for(f"job crash_once {suspect} .* runs alone")
+        wait_for_state(jobs.nap, jobs.nap.enqueue(0), "completed")
+        jobs.crash_once.queue.pause()
+        worker.process.terminate()
+        wait_for_state(jobs.crash_once, suspect, "waiting")
+        (tmp_path / "go").touch()
