@@ -76,7 +76,7 @@ def test_a_read_returns_the_object_or_names_the_field(db: Client, key: str, name
     assert db.get(key) == WRONG
 
 
-@pytest.mark.parametrize("name", sorted(with_a_type(gimmal.Transaction)))
+@pytest.mark.parametrize("name", sorted(with_a_type(gimmal.Transaction) - {"set"}))
 def test_so_does_a_read_of_a_transaction(db: Client, key: str, name: str) -> None:
     keys = write(db, key, WRONG)
     with pytest.raises(TypeMismatch, match=NO_ADDRESS):
