@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
+from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Flow
 from gimmal.errors import GimmalError, RemoteProtocolError
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import FROM_CLIENTS, TO_CLIENTS, Message
@@ -129,6 +130,21 @@ class Clients:
         for call in calls:
             machine.core.start(call, timeout_s, self._world.now)
         self._flush(machine)
+
+    def next_call(self, machine: ClientMachine, flow: Flow[None], done: Call[Any] | None) -> Call[Any] | None:
+        """Resume a flow, and start its background steps. Return the call for which it waits; None at its end."""
+        try:
+            step = resume(flow, done)
+            while isinstance(step, BackgroundStep):
+                if step.ended is not None:
+                    machine.core.forget(step.ended)
+                step.call.waiter = lambda call, now: None
+                self.start(machine, [step.call], BACKGROUND_TIMEOUT_S)
+                step = flow.send(None)
+        except (StopIteration, GimmalError):
+            return None
+        assert isinstance(step, Call)
+        return step
 
     def send(self, machine: ClientMachine, address: str, message: Message) -> None:
         """Send a message that is not part of a call."""

@@ -26,7 +26,7 @@ _SEARCH_SCHEDULES: Final = 200
 _CANDIDATES: Final = range(1, 1_001)
 
 _ANY, _QUEUES, _CHANNELS, _TRANSACTIONS = "any", "queues", "channels", "transactions"
-_HALF_HEAL, _MAY_LOSE, _WORK_SET, _LISTS = "half heal", "may lose", "work set", "lists"
+_MAY_LOSE, _WORK_SET, _LISTS = "may lose", "work set", "lists"
 _EVICTIONS: Final = kinds.MARKED, kinds.LRU, kinds.LRU_BY_ENTRIES
 
 _EVENTS_BY_FEATURE: Final = {
@@ -71,7 +71,6 @@ _EVENTS_BY_FEATURE: Final = {
     kinds.EVICTION: ("cache_hits", *(f"cache_misses_{eviction}" for eviction in _EVICTIONS)),
     kinds.BACKLOG: ("full_backlogs_drained", "clients_ended_sessions"),
     kinds.FULL_DISKS: ("refused_OutOfDisk", "writes_without_space", "backlog_handlers_failed"),
-    _HALF_HEAL: ("half_heals",),
     _MAY_LOSE: ("partitions_lost",),
     kinds.LOSS: ("messages_lost",),
     kinds.DUPLICATION: ("messages_duplicated",),
@@ -96,7 +95,6 @@ _EVENTS_BY_FEATURE: Final = {
     kinds.ONLY_SENDS: ("peer_ports_blocked",),
     kinds.OUTAGE: ("outages_only_sends", "outages_only_receives", "outages_hangs"),
     kinds.SLOW_NODE: ("slow_nodes", "timed_slow_nodes"),
-    kinds.BROKEN_LINKS: ("broken_link_phases",),
     kinds.NEW_ADDRESS: ("some_addresses_changed", "all_addresses_changed"),
     kinds.DAMAGE: (
         *("journals_flipped", "journals_cut", "journals_older", "directories_older", "directories_emptied"),
@@ -213,13 +211,10 @@ def _likely_events(plan: kinds.Plan) -> frozenset[str]:
         _LISTS: plan.has_lists,
         kinds.REWRITES: kinds.REWRITES in plan.kinds and plan.has_logs,
         kinds.LATE_WRITES: kinds.LATE_WRITES in plan.kinds and plan.has_logs,
-        _HALF_HEAL: plan.half_heal_s > 0,
         _MAY_LOSE: plan.may_lose and kinds.CRASH in plan.kinds,
     }
     if len(plan.machines) == kinds.NODES_MIN:  # no other node could take the replicas
         has_feature |= dict.fromkeys((kinds.DRAIN, kinds.LOSE), False)
-    if any(kind in plan.kinds for kind in kinds.DISASTERS):  # the schedule ends early
-        has_feature |= dict.fromkeys((_HALF_HEAL, kinds.BROKEN_LINKS), False)
     return frozenset(event for name, events in _EVENTS_BY_FEATURE.items() if has_feature.get(name) for event in events)
 
 

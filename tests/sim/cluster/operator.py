@@ -13,7 +13,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cluster.meta import commands
-from gimmal.cluster.table import ALIVE, COMPLETE, PartitionRow, Table
+from gimmal.cluster.table import COMPLETE, PartitionRow, Table
 from gimmal.wire.messages import AdminRequest
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.budget import Budget, complete_names
@@ -39,10 +39,8 @@ class Operator:
         self._budget = budget
         self._rng = Random(f"operator {plan.seed}")
         self._weights: dict[str, int] = {}  # the last weight that was requested for each node
-        self._repeated: set[tuple[Any, ...]] = set()  # the commands that `_order` has not seen take effect
         self.recovered_without_loss: set[int] = set()  # `gimmal recover` has said that no loss is to be expected
         self.lost_at = -inf  # when a machine was lost for good
-        self.leader_lost_at = -inf  # the same, if it led the meta group
         self._is_loss_postponed = False
 
     def begin(self) -> None:
@@ -83,16 +81,6 @@ class Operator:
             delay_s = self._rng.choice((1.5, 4.0, 10.0))
             self._world.plan_in(delay_s, lambda: self._set_weight(name, _DEFAULT_WEIGHT))
 
-    def pending_drains(self) -> list[str]:
-        """Return the drains of live nodes that have not taken effect yet, although enough other nodes are left."""
-        table = self._world.checks.tables.newest(HOME)
-        if table is None:
-            return []
-        names = [row.name for row in table.nodes if row.status == ALIVE and row.effective_weight]
-        if len(names) <= table.replication_factor:
-            return []  # the cluster refuses them
-        return [f"{name} is not drained" for name in names if commands.set_weight_command(name, 0) in self._repeated]
-
     def _set_weight(self, name: str, weight: int) -> None:
         self._weights[name] = weight
         is_done = lambda table: _weight_of(table, name) in (weight, None) or self._weights[name] != weight  # noqa: E731
@@ -111,8 +99,6 @@ class Operator:
             return
         self._world.counts["machines_lost"] += 1
         self._world.note(f"{host.name} is lost for good")
-        if host.raft is not None and host.raft.is_leader:
-            self.leader_lost_at = self._world.now
         self._world.kill(host)
         host.retired = True
         self.lost_at = self._world.now
@@ -248,9 +234,7 @@ class Operator:
         """Send a command until it has taken effect."""
         table = self._world.checks.tables.newest(HOME)
         if table is not None and is_done(table):
-            self._repeated.discard(command)
             return
-        self._repeated.add(command)
         self._world.plan_in(_RETRY_AFTER_S, lambda: self._order(command, is_done))
         self._send(command)
 

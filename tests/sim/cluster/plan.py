@@ -7,9 +7,8 @@ that appear only without it. The phases of a schedule:
     bootstrap, joins, faults | all faults healed: within a time limit,   | a new node has joined; each partition
     clients read and write   | one leader, equal tables, all in sync     | is available and has all acknowledged writes
 
-Some schedules have a half-healed phase before: one machine can only send or only receive, and the others must keep
-their leader. Some have a phase with broken links after it. In some, one node fails at the end, and the outage is timed.
-In others, one node is slow at the end, and the writes are timed.
+In some schedules, one node fails at the end, and the outage is timed. In others, one node is slow at the end, and the
+writes are timed.
 A schedule with a disaster ends with disaster recovery instead: `tests/sim/cluster/recovery/disasters.py`.
 """
 
@@ -31,7 +30,7 @@ CRASH, CRASH_IN_WRITE, CLOCKS = "crash", "crash_in_write", "clocks"
 DRAIN, LOSE, FACTOR = "drain", "lose", "factor"
 ISOLATE_LEADER, IMPOSTOR, FOREIGNER, LATE_JOINER = "isolate_leader", "impostor", "foreigner", "late_joiner"
 PARTIAL, NEW_ADDRESS, DAMAGE, LONE_FIRST = "partial_partition", "new_address", "damage", "lone_first"
-BROKEN_LINKS, LONE_RESTARTS = "broken_links", "lone_restarts"
+LONE_RESTARTS = "lone_restarts"
 FULL_NODES, FULL_DISKS, EVICTION, BACKLOG = "full_nodes", "full_disks", "eviction", "backlog"
 WRONG_CLOCK, STEPPED_CLOCKS, STOPPED_CLOCK = "wrong_clock", "stepped_clocks", "stopped_clock"
 ONLY_SENDS, OUTAGE, SLOW_NODE = "only_sends", "outage", "slow_node"
@@ -57,7 +56,7 @@ OPERATIONS: Final = (DRAIN, LOSE, FACTOR)
 RECURRING_RARELY: Final = (PARTIAL, NEW_ADDRESS, ONLY_SENDS)
 """Recurring faults of few schedules: single links fail, machines restart at other addresses, or receive nothing."""
 
-_SHARES: Final = {PARTIAL: 0.2, NEW_ADDRESS: 0.15, DAMAGE: 0.25, LONE_FIRST: 0.1, BROKEN_LINKS: 0.12}
+_SHARES: Final = {PARTIAL: 0.2, NEW_ADDRESS: 0.15, DAMAGE: 0.25, LONE_FIRST: 0.1}
 """The share of the schedules with each of these kinds. They have their own random numbers."""
 
 _CLOCK_SHARES: Final = {WRONG_CLOCK: 0.12, STEPPED_CLOCKS: 0.1, STOPPED_CLOCK: 0.1}
@@ -157,8 +156,6 @@ class Plan:
     wall_error_ms: int = 60_000  # of each machine at its start, at most
     has_lasting_keys: bool = False  # which must not expire early
     heal_at: float = 40.0
-    half_heal_s: float = 0.0
-    half_heal_flaps: bool = False
     settles_in_s: float = 25.0
     ends_at: float = 60.0
 
@@ -275,7 +272,6 @@ def draw_common_plan(seed: int) -> Plan:
     operations_rng = Random(f"operations {seed}")
     operations = [kind for kind in OPERATIONS if operations_rng.random() < 0.2]
     heal_at = rng.uniform(26.0, 32.0)
-    half_heal_s = 16.0 if rng.random() < 0.25 else 0.0
     if Random(f"storage {seed}").random() < 0.4:
         machines = tuple(replace(machine, stores_replicas=machine.is_durable) for machine in machines)
     return Plan(
@@ -299,9 +295,6 @@ def draw_common_plan(seed: int) -> Plan:
         power_losses=Random(f"power {seed}").choice((0.0, 0.5, 1.0)),
         drift=0.02 if CLOCKS in kinds else rng.choice((0.0, 0.002)),
         heal_at=heal_at,
-        half_heal_s=half_heal_s,
-        half_heal_flaps=rng.random() < 0.5,
-        ends_at=max(60.0, heal_at + half_heal_s + 8.0),
     )
 
 

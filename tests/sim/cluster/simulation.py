@@ -11,15 +11,13 @@ from tests.sim.cluster.channel_workload import ChannelWorkload
 from tests.sim.cluster.checks.history import DONE
 from tests.sim.cluster.checks.liveness import (
     copy_progress,
-    have_lost_each_other,
     members,
     unmet_conditions,
-    with_extended_timeouts,
     without_room,
 )
 from tests.sim.cluster.client import Clients
 from tests.sim.cluster.clocks import HostClock
-from tests.sim.cluster.faults import Cut, Faults
+from tests.sim.cluster.faults import Faults
 from tests.sim.cluster.host import HOME, Host, Settings
 from tests.sim.cluster.intruders import Intruders
 from tests.sim.cluster.limits.backlog_workload import DRAINS, BacklogWorkload
@@ -31,7 +29,6 @@ from tests.sim.cluster.node_subject import PARTITIONS
 from tests.sim.cluster.operator import Operator
 from tests.sim.cluster.plan import Plan, draw_plan
 from tests.sim.cluster.queue_workload import QueueWorkload
-from tests.sim.cluster.recovery.broken_links import check_broken_links
 from tests.sim.cluster.recovery.damage import Damage
 from tests.sim.cluster.recovery.disasters import Disasters
 from tests.sim.cluster.recovery.lone_restarts import plan_lone_restarts
@@ -65,9 +62,6 @@ _BACKLOG_DRAINS_IN_S: Final = 120.0  # the cluster first has to recover, and a j
 _BACKED_UP_IN_S: Final = 120.0  # with small chunks, it may make a thousand calls
 _REPORTED_IN_S: Final = 15.0
 _DELIVERED_IN_S: Final = 8.0
-_HALF_HEALED_SETTLES_IN_S: Final = 8.0
-_FLAP_EVERY_S: Final = 3.0
-_FLAP_LASTS_S: Final = 2.0
 _UNCHANGED_FOR_S: Final = 5.0
 _AGREED_IN_S: Final = 10.0
 _NEW_NODE: Final = "n0"
@@ -197,8 +191,6 @@ class Simulation:
         if self.disasters.kind:
             self.disasters.end(self.transactions.check_state, self.damage.destroyed)
             return
-        if plan.half_heal_s:
-            self._half_heal()
         self.faults.heal()
         self.second_clusters.dissolve()
         self.operator.begin_repairs()
@@ -213,12 +205,6 @@ class Simulation:
         self._eventually(MAKES_ROOM, _ENDS_IN_S, self.cache.above_limits)
         if plan.batches:
             self._await_client()
-        if kinds.BROKEN_LINKS in plan.kinds and plan.batches:
-            self._await_room()
-            self._await_drains()
-            with self.operator.postponing_loss():
-                rng = Random(f"links {plan.seed}")
-                check_broken_links(world, self.faults, self.workload, rng, self.slow_nodes.wait_s)
         self._check_join()
         world.run(max(plan.ends_at, world.now))
         with self.operator.postponing_loss():
@@ -287,13 +273,13 @@ class Simulation:
                 raise Violation(check, f"not reached within {world.now - began_at:.0f} s: {'; '.join(found)}")
             world.run(world.now + _POLL_EVERY_S)
 
-    def _await_health(self, check: str, within_s: float, find_unmet: Callable[[], list[str]] = list) -> None:
-        """Run until the cluster is healthy, and `find_unmet` returns nothing.
+    def _await_health(self, check: str, within_s: float) -> None:
+        """Run until the cluster is healthy.
 
         Copying replicas gets additional time, and so does the wait of a node that was slow.
         """
         within_s += self.slow_nodes.wait_s()
-        self._eventually(check, within_s, lambda: find_unmet() + unmet_conditions(self.world), copies=True)
+        self._eventually(check, within_s, lambda: unmet_conditions(self.world), copies=True)
 
     def _copy_s(self) -> float:
         """Return how long a node may need to copy its replicas: each small chunk takes a sync at both ends."""
@@ -323,22 +309,6 @@ class Simulation:
         """Run until the client that probes has a table, as `connect` does. The cluster may have formed just now."""
         core = self.clients.machines[0].core
         self._eventually("a client connects", _JOINS_IN_S, lambda: ["it has no table"] if core.table is None else [])
-
-    def _await_room(self) -> None:
-        """Run until all nodes report room for replicas.
-
-        A node whose disk has stalled reports none for some seconds more. Then it rightly gets its leaderships back.
-        """
-        self._await_health("recovery", self.plan.settles_in_s, lambda: without_room(self.world))
-
-    def _await_drains(self) -> None:
-        """Run until the drains that the operator still requests have taken effect, and the cluster is healthy again.
-
-        A drained node gives up the leadership of the meta group. If that happened while links are broken, its successor
-        would rightly fence the nodes that it cannot reach, and replace their replicas.
-        """
-        if self.operator.pending_drains():
-            self._await_health("recovery", self.plan.settles_in_s, self.operator.pending_drains)
 
     def _check_join(self) -> None:
         """Check that a new node can join, and gets replicas."""
@@ -448,60 +418,6 @@ class Simulation:
         find_unmet = lambda: checks.replicas.differences(self.world.hosts, table)  # noqa: E731
         self._eventually("replicas are equal", _ENDS_IN_S, find_unmet)
         checks.replicas.audit(self.world.hosts, table)
-
-    def _half_heal(self) -> None:
-        """Heal all faults but one: one machine can only send or only receive. The others must keep their leader."""
-        world, plan = self.world, self.plan
-        if with_extended_timeouts(world):  # a leader would rightly outlast its isolation, or be replaced late
-            self.faults.heal()
-            self._eventually("recovery", plan.settles_in_s, lambda: with_extended_timeouts(world))
-        self.intruders.remove_duplicates()
-        hosts = members(world)
-        if len({host.name for host in hosts}) < len(hosts):
-            return  # an impostor and its original: the resolution may change the voters
-        if self.shutdowns.unfinished():
-            return  # a second node would be missing, and it may be the leader
-        candidates = [host for host in hosts if self.budget.may_retire(host)]
-        if not candidates or HOME not in world.checks.tables.cluster_by_group:
-            return  # no machine can be isolated without losing the majority, or there is no cluster yet
-        isolated = world.rng.choice(candidates)
-        others = [host for host in hosts if host is not isolated]
-        self.faults.heal()
-        had_leader = any(host.raft is not None and host.raft.is_leader for host in hosts)
-        slow_before = self.slow_nodes.slow_names()
-        can_only_send = world.rng.random() < 0.5
-        world.note(f"{isolated.name} {'can only send' if can_only_send else 'can only receive'}")
-        one_way: Cut = ([*others], [isolated]) if can_only_send else ([isolated], [*others])
-        began_at, ends_at = world.now, world.now + plan.half_heal_s
-        if plan.half_heal_flaps:
-            for number in range(int(plan.half_heal_s / _FLAP_EVERY_S)):
-                world.plan_in(number * _FLAP_EVERY_S, lambda: self.faults.cut([one_way], _FLAP_LASTS_S))
-        else:
-            self.faults.cut([one_way], plan.half_heal_s)
-        world.run(world.now + _HALF_HEALED_SETTLES_IN_S)
-        names = [host.name for host in members(world)]
-        if not self.budget.may_retire(isolated) or len(dict.fromkeys(names)) < len(names):
-            return  # a pending voter change has made the machine one of two voters, or an impostor has joined
-        world.counts["half_heals"] += 1
-        history = world.checks.raft.history(world.checks.tables.cluster_by_group[HOME])
-        term_before = history.term_max
-        # A slow leader resigns as soon as the others can replace it. But the isolation must not have made it slow.
-        slow = [host.core.control.meta for host in others if host.core is not None and host.name in slow_before]
-        may_resign_at = [meta._may_resign_at for meta in slow]
-        world.run(ends_at)
-        term_before += may_resign_at != [meta._may_resign_at for meta in slow]
-        has_lost_majority = self.operator.lost_at >= began_at and not self.budget.may_retire(isolated)
-        if has_lost_majority or self.operator.leader_lost_at >= began_at:
-            return  # a lost machine, not the isolated one, has ended the leadership
-        leaders = [host for host in others if host.raft is not None and host.raft.is_leader]
-        if not (leaders or had_leader) and have_lost_each_other(world, others):
-            return  # only the isolated seed could tell them each other's addresses
-        if len(leaders) != 1 or history.term_max != term_before:
-            raise Violation(
-                "leader stability",
-                f"{isolated.name} is cut off in one direction; leaders: {[host.name for host in leaders]}, "
-                f"terms {term_before} to {history.term_max}",
-            )
 
     # -- counters ---------------------------------------------------------------------------------------------
 

@@ -11,7 +11,6 @@ from gimmal.cluster.meta.commands import ALTER_ISR
 from gimmal.cluster.table import ALIVE
 from gimmal.replication.leader_state import LeaderState
 from tests.sim.cluster import plan as kinds
-from tests.sim.cluster.checks.liveness import have_lost_each_other
 from tests.sim.cluster.faults import both_ways
 from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.network import NetworkConditions
@@ -241,20 +240,18 @@ def test_recovery_need_not_return_the_writes_whose_only_disk_was_overwritten(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", [("n1",), ("n1", "n2")])
-def test_voters_at_new_addresses_need_a_seed_that_is_not_cut_off(
-    monkeypatch: pytest.MonkeyPatch, seeds: tuple[str, ...]
-) -> None:
+def test_voters_at_new_addresses_need_a_seed_that_is_not_cut_off(seeds: tuple[str, ...]) -> None:
     machines = tuple(replace(machine, is_durable=True) for machine in _calm(1).machines)
-    plan = replace(_calm(1), machines=machines, seeds=tuple(map(kinds.address_of, seeds)), half_heal_s=16.0)
+    plan = replace(_calm(1), machines=machines, seeds=tuple(map(kinds.address_of, seeds)))
     simulation = Simulation(plan, start_node)
     world = simulation.world
     world.run(5.0)
     for host in world.hosts:
         world.kill(host)
     world.readdress({host.address: kinds.address_of(f"{host.name}-new") for host in world.hosts})
-    monkeypatch.setattr(simulation.budget, "may_retire", lambda host: host.name == "n1")  # so it is the one cut off
-    assert have_lost_each_other(world, world.hosts[1:]) == ("n2" not in seeds)
-    simulation._half_heal()
+    simulation.faults.heal()
+    simulation.faults.cut([([world.hosts[0]], [*world.hosts])], 20.0)
+    world.run(21.0)
     assert any(host.raft is not None and host.raft.is_leader for host in world.hosts) == ("n2" in seeds)
 
 

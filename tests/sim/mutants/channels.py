@@ -67,7 +67,6 @@ def _subscriber_faults(plan: Plan) -> Plan:
         batches=20,
         may_lose=False,
         heal_at=20.0,
-        half_heal_s=0.0,
         ends_at=26.0,
     )
 

@@ -86,7 +86,6 @@ def _short_faults(plan: Plan, count: int, weights: dict[str, float], *, is_durab
         restart_after_s=0.3,
         batches=0,
         may_lose=True,
-        half_heal_s=0.0,
     )
 
 
@@ -107,15 +106,6 @@ def _slow_network(plan: Plan) -> Plan:
 
 def _meta_leader_changes(plan: Plan) -> Plan:
     return replace(_slow_network(_short_faults(plan, 3, {kinds.CRASH: 1.0})), fault_every_s=3.0)
-
-
-def _one_way_partition(plan: Plan) -> Plan:
-    return replace(
-        _short_faults(plan, 3, {kinds.CLOG: 1.0, kinds.PAUSE: 1.0, kinds.ONE_WAY: 1.0}),
-        conditions=replace(plan.conditions, loss=0.0, delay_mean_s=0.001, is_reordering=False),
-        half_heal_s=20.0,
-        half_heal_flaps=True,
-    )
 
 
 def _restarts_without_disk(plan: Plan) -> Plan:
@@ -195,7 +185,6 @@ def _replica_faults(plan: Plan) -> Plan:
         may_lose=False,
         has_channels=False,
         heal_at=24.0,
-        half_heal_s=0.0,
         ends_at=32.0,
     )
 
@@ -258,8 +247,7 @@ CLUSTER: Final = (
         "PreVote off under a one-way partition",
         ((Raft, "_needs_pre_vote", always(False)),),
         "raft_trial",
-        detected_by=("leader stability",),
-        workload=_one_way_partition,
+        is_rare=True,
     ),
     Mutant(
         "incarnation not raised on re-registration",

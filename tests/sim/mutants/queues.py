@@ -89,7 +89,6 @@ def _consumer_faults(plan: Plan) -> Plan:
         may_lose=False,
         has_channels=False,
         heal_at=24.0,
-        half_heal_s=0.0,
         ends_at=32.0,
     )
 

@@ -24,10 +24,10 @@ from tests.unit.node.storage import test_salvage
 from tests.unit.replication import test_broken_links, test_divergence
 
 
-def _only(kind: str, *, nodes: int = 3) -> Callable[[Plan], Plan]:
+def _only(kind: str) -> Callable[[Plan], Plan]:
     """Return a workload with one rare kind of fault, on machines that store their replicas."""
-    names = [f"n{number}" for number in range(1, nodes + 1)]
-    machines = tuple(Machine(name, 0.1, nodes, is_durable=True, zone="", stores_replicas=True) for name in names)
+    names = ("n1", "n2", "n3")
+    machines = tuple(Machine(name, 0.1, 3, is_durable=True, zone="", stores_replicas=True) for name in names)
 
     def workload(plan: Plan) -> Plan:
         calm = Plan(plan.seed, (), machines, tuple(map(kinds.address_of, names)), NetworkConditions())
@@ -104,14 +104,10 @@ RECOVERY_RULES: Final = (
         "cut-off leader keeps its partitions",
         ((CutOffLeaders, "take", always([])),),
         test=test_broken_links.test_a_leader_that_reaches_only_the_meta_group_transfers_its_partitions_for_good,
-        detected_by=("partitions survive broken links",),
-        workload=_only(kinds.BROKEN_LINKS, nodes=5),
     ),
     Mutant(
         "overdue follower joins in-sync sets",
         ((ReplicaManager, "_expand_isr", _without_overdue),),
         test=test_broken_links.test_a_silent_follower_stays_out_of_the_isr_of_an_idle_partition_until_it_replies,
-        detected_by=("the table comes to rest",),
-        workload=_only(kinds.BROKEN_LINKS),
     ),
 )

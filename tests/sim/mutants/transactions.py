@@ -75,7 +75,6 @@ def _transaction_faults(plan: Plan) -> Plan:
         restart_after_s=0.5,
         may_lose=False,
         heal_at=50.0,
-        half_heal_s=0.0,
         ends_at=55.0,
     )
 

@@ -23,18 +23,6 @@ def members(world: "World") -> list[Host]:
     return [host for host in world.hosts if host.group == HOME and host.generation and not host.retired]
 
 
-def have_lost_each_other(world: "World", hosts: list[Host]) -> bool:
-    """Return whether the voters among these machines have unregistered addresses, and no seed among the machines."""
-    table = world.checks.tables.newest(HOME)
-    assert table is not None
-    registered, addresses = {(row.name, row.peer) for row in table.nodes}, {host.address for host in hosts}
-    return all(
-        (host.name, host.address) not in registered and addresses.isdisjoint(host.settings.seeds)
-        for host in hosts
-        if host.voter in table.voters
-    )
-
-
 def unmet_conditions(world: "World") -> list[str]:
     """Return the conditions that are not met yet."""
     hosts = members(world)
@@ -67,12 +55,6 @@ def copy_progress(world: "World") -> list[object]:
     """Return figures that change whenever a node sends a new chunk of a snapshot, or stores one."""
     managers = [host.core.data.serving.replica_manager for host in members(world) if host.core is not None]
     return [(one.status()["snapshot_bytes_sent"], one.disk and one.disk._part_number) for one in managers]
-
-
-def with_extended_timeouts(world: "World") -> list[str]:
-    """Return a condition for each node that waits longer for the other voters, because its disk has stalled."""
-    slow = [host for host in members(world) if host.core is not None and host.core.control.meta.grace.seconds]
-    return [f"{host.name} has extended its timeouts" for host in slow]
 
 
 def _has_wanted_voters(table: Table) -> bool:

@@ -81,11 +81,6 @@ class SlowNodeFaults:
         known = [host.core.control.meta.slow_nodes for host in members(self._world) if host.core is not None]
         return max((record.wait_ms / 1000 for one in known for record in one.records if record.is_slow), default=0.0)
 
-    def slow_names(self) -> set[str]:
-        """Return the nodes that count as slow now."""
-        known = [host.core.control.meta.slow_nodes for host in members(self._world) if host.core is not None]
-        return {record.name for one in known for record in one.records if record.is_slow}
-
     # -- the latency of writes --------------------------------------------------------------------------------
 
     def check_any_node(self) -> None:

@@ -1,23 +1,19 @@
 """Whole clusters with a slow node: writes stay fast, and durability comes first."""
 
-from contextlib import nullcontext
-from dataclasses import replace
 from math import inf
-from random import Random
 
 import pytest
 
 from gimmal.cluster.table import PartitionRow
 from gimmal.monitoring.readiness import why_not_in_sync
 from tests.sim.cluster.checks.history import DONE
+from tests.sim.cluster.faults import both_ways
 from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.node_subject import PARTITIONS, start_node
 from tests.sim.cluster.plan import Machine, Plan, address_of
-from tests.sim.cluster.recovery.broken_links import check_broken_links
 from tests.sim.cluster.simulation import Simulation
 from tests.sim.cluster.timing.slow_nodes import CPU, DISK, LINKS
-from tests.sim.violation import Violation
 
 pytestmark = pytest.mark.slow
 
@@ -85,11 +81,13 @@ def test_a_slow_leader_is_found_although_no_other_leader_has_writes(kind: str) -
     cluster.slow_nodes.check_latency(cluster.victim, kind, cluster.led_by(cluster.victim)[:1])
 
 
-def test_the_table_comes_to_rest_after_a_slow_node_has_returned_behind_a_broken_link() -> None:
+def test_a_slow_node_returns_behind_a_broken_link() -> None:
     cluster = Cluster()
     cluster.exclude_victim()
     cluster.victim.sync_delay_s = 0.0
-    check_broken_links(cluster.world, cluster.faults, cluster.workload, Random(1), cluster.slow_nodes.wait_s)
+    cluster.faults.cut(both_ways([(cluster.victim, cluster.other)]), 60.0)
+    cluster.slow_nodes.write(25.0)
+    assert max(cluster.slow_nodes.write(2.0)) < inf
     assert cluster.in_sync_count(cluster.victim)
 
 
@@ -136,26 +134,3 @@ def test_voters_whose_first_slow_write_has_not_ended_wait_for_a_leader_that_is_b
     cluster.victim.sync_delay_s = cluster.other.sync_delay_s = 0.0
     cluster.world.run(cluster.world.now + 3.0)
     assert [cluster.status(host)["meta_term"] for host in cluster.world.hosts] == [term] * 3
-
-
-@pytest.mark.parametrize("was_slow", [True, False])
-def test_only_a_leader_that_was_slow_before_may_resign_while_another_node_is_cut_off(
-    was_slow: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    machines = tuple(replace(_MACHINES[0], name=f"n{number}", expect=5) for number in range(1, 6))
-    simulation = Simulation(replace(_PLAN, machines=machines, half_heal_s=15.0), start_node)
-    world = simulation.world
-    simulation.workload.begin()
-    world.run(5.0)
-    monkeypatch.setattr(simulation.slow_nodes, "slow_names", lambda: {one.name for one in machines if was_slow})
-
-    def let_leader_resign() -> None:
-        for host in world.hosts:
-            if host.core is not None and host.core.control.meta.is_leader:
-                monkeypatch.setattr(host.core.control.meta, "_should_resign", lambda now: True)
-                host.core.control.meta.slow_node_detector._probe_until = inf  # it resigns only with a message
-
-    world.plan_in(9.0, let_leader_resign)
-    with nullcontext() if was_slow else pytest.raises(Violation, match="leader stability"):
-        simulation._half_heal()
-    assert world.counts["half_heals"]

@@ -22,7 +22,7 @@ from gimmal.client.collections import reads, writes
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries, Message, Receipt
-from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Deadline, Flow
+from gimmal.client.flows import Deadline, Flow
 from gimmal.client.keys.watch import wait_for_records
 from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.client.transactions import commit
@@ -44,7 +44,6 @@ from gimmal.wire.queue_settings import given_of
 from tests.harness.commands import consume_command
 from tests.sim.cluster.checks.history import DONE, REFUSED, UNKNOWN
 from tests.sim.cluster.checks.liveness import members
-from tests.sim.cluster.client import resume
 from tests.sim.cluster.host import HOME
 from tests.sim.cluster.node_subject import PARTITIONS
 from tests.sim.cluster.workload import partition_of, queue_call
@@ -127,18 +126,10 @@ class TransactionWorkload:
 
     def _proceed(self, machine: "ClientMachine", flow: Flow[None], deadline: Deadline, done: Call[Any] | None) -> None:
         """Run a flow from the call that is `done` to its next one."""
-        try:
-            step = resume(flow, done)
-            while isinstance(step, BackgroundStep):
-                if step.ended is not None:
-                    machine.core.forget(step.ended)
-                step.call.waiter = lambda call, now: None
-                self._clients.start(machine, [step.call], BACKGROUND_TIMEOUT_S)
-                step = flow.send(None)
-        except (StopIteration, GimmalError):
+        step = self._clients.next_call(machine, flow, done)
+        if step is None:
             self._running -= 1
             return
-        assert isinstance(step, Call)
         timeout_s = deadline.timeout_of(step, self._world.now)
         if timeout_s is None:
             self._proceed(machine, flow, deadline, step)
