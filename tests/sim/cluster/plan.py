@@ -1,10 +1,13 @@
 """The plan of a schedule, drawn from its seed: machines, network conditions and faults.
 
+Each even seed has an *ordinary* cluster, as most users run it: three nodes with disks, default settings, and no mistake
+of an operator. The odd seeds have all other clusters and faults.
+
 Swarm testing: each schedule has its own few kinds of faults at its own rates, because a frequent fault can hide defects
 that appear only without it. The phases of a schedule:
 
     0 .................... heal_at .............. settle_by .................... ends_at
-    bootstrap, joins, faults | all faults healed: within a time limit,   | a new node has joined; each partition
+    bootstrap, joins, faults | all faults healed: within a time limit,   | a new node may join; each partition
     clients read and write   | one leader, equal tables, all in sync     | is available and has all acknowledged writes
 
 In some schedules, one node fails at the end, and the outage is timed. In others, one node is slow at the end, and the
@@ -84,6 +87,11 @@ _ROOMY: Final = MemoryLimits(max_memory_bytes=1 << 30)
 DISASTERS: Final = (DISKS_LOST, JOURNALS_DAMAGED, OLD_VOTER)
 """Faults that the meta group does not survive. A schedule has one at most, and ends with disaster recovery."""
 
+_UNUSUAL: Final = frozenset(
+    (IMPOSTOR, *ONCE, *OPERATIONS, *DISASTERS, DAMAGE, LONE_FIRST, LONE_RESTARTS, FULL_NODES, EVICTION, BACKLOG)
+)
+"""What an ordinary cluster does not meet: other members, other settings, and files that were changed from outside."""
+
 JOINS_LONE_NODE_S: Final = 3.0, 5.0
 """With `LONE_RESTARTS`, the other nodes start between these times, unless they are late anyway."""
 
@@ -158,6 +166,7 @@ class Plan:
     heal_at: float = 40.0
     settles_in_s: float = 25.0
     ends_at: float = 60.0
+    is_ordinary: bool = False
 
     @property
     def has_logs(self) -> bool:
@@ -195,6 +204,28 @@ def short_plan(seed: int) -> Plan:
 
 def draw_plan(seed: int) -> Plan:
     """Draw the plan of a seed."""
+    plan = _draw_any_plan(seed)
+    return plan if seed % 2 else _made_ordinary(plan)
+
+
+def _made_ordinary(plan: Plan) -> Plan:
+    """Move a plan to an ordinary cluster. Its small chunks and logs stay, because they stand for much more data."""
+    rng, names = Random(f"ordinary {plan.seed}"), ("n1", "n2", "n3")
+    machines = [Machine(name, rng.random(), expect=3, is_durable=True, zone="", stores_replicas=True) for name in names]
+    return replace(
+        plan,
+        is_ordinary=True,
+        kinds=tuple(kind for kind in plan.kinds if kind not in _UNUSUAL),
+        machines=tuple(machines),
+        seeds=tuple(map(address_of, names)),
+        limits=MemoryLimits(),
+        eviction=MARKED,
+        lost_after_s=LOST_AFTER_S,
+        may_lose=False,
+    )
+
+
+def _draw_any_plan(seed: int) -> Plan:
     rng = Random(f"recovery {seed}")
     drawn = [kind for kind, share in _SHARES.items() if rng.random() < share]
     if rng.random() < _DISASTER_SHARE:

@@ -205,7 +205,8 @@ class Simulation:
         self._eventually(MAKES_ROOM, _ENDS_IN_S, self.cache.above_limits)
         if plan.batches:
             self._await_client()
-        self._check_join()
+        if not plan.is_ordinary:  # it would no longer have three nodes
+            self._check_join()
         world.run(max(plan.ends_at, world.now))
         with self.operator.postponing_loss():
             self._check_end()

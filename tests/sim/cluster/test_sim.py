@@ -5,10 +5,11 @@ import re
 import pytest
 
 from gimmal.node.core import NodeCore
+from gimmal.node.data.memory import MemoryLimits
 from tests.sim.cluster import world
 from tests.sim.cluster.events import RARE_FAULTS, cover_common_events, cover_rare_fault
 from tests.sim.cluster.node_subject import start_node
-from tests.sim.cluster.plan import short_plan
+from tests.sim.cluster.plan import draw_plan, short_plan
 from tests.sim.cluster.runner import SCHEDULES
 from tests.sim.cluster.simulation import Simulation
 
@@ -16,6 +17,14 @@ from tests.sim.cluster.simulation import Simulation
 def test_a_short_schedule_holds() -> None:
     """This shows that the simulator still fits the product. `.ci/run` runs new schedules for each commit."""
     assert Simulation(short_plan(1), start_node).run()["operations_done"]
+
+
+def test_half_of_the_plans_have_three_nodes_with_disks_and_no_limits() -> None:
+    ordinary = [plan for plan in map(draw_plan, range(100)) if plan.is_ordinary]
+    assert len(ordinary) == 50
+    for plan in ordinary:
+        assert [machine.stores_replicas for machine in plan.machines] == [True] * 3
+        assert plan.limits == MemoryLimits()
 
 
 @pytest.mark.slow
