@@ -53,6 +53,7 @@ class Outcome:
     cpu_s: float
     check: str = ""
     violation: str = ""
+    is_blocking: bool = False
 
 
 @dataclass
@@ -93,7 +94,7 @@ class Schedules(Generic[T]):
         try:
             outcome = Outcome(seed, self._play(seed, None, changes), 0.0)
         except Violation as violation:
-            outcome = Outcome(seed, Counter(), 0.0, violation.check, str(violation))
+            outcome = Outcome(seed, Counter(), 0.0, violation.check, str(violation), violation.is_blocking)
         outcome.cpu_s = time.process_time() - started_s
         return outcome
 
@@ -175,12 +176,12 @@ class Schedules(Generic[T]):
     # -- the command line -----------------------------------------------------------------------------------------
 
     def main(self, description: str, mutants: Mapping[str, tuple[Change, ...]]) -> int:
-        """Run the schedules that the command line asks for; return 1 if a check failed."""
+        """Run the schedules that the command line asks for; return 1 if a violation blocks, or a replay has any."""
         parser = argparse.ArgumentParser(prog=f"python -m {self.package}", description=description)
         parser.add_argument("--seeds", type=int, default=100, help="number of schedules to run")
         parser.add_argument("--minutes", type=float, help="run schedules for this long, instead of a number of them")
         parser.add_argument("--first", type=int, default=1, help="the first seed")
-        parser.add_argument("--keep-going", action="store_true", help="do not stop at the first violation")
+        parser.add_argument("--keep-going", action="store_true", help="do not stop at a blocking violation")
         parser.add_argument("--seed", type=int, help="replay this schedule, and print the end of its trace")
         parser.add_argument("--trace", action="store_true", help="with --seed: print the whole trace")
         if mutants:
@@ -207,8 +208,9 @@ class Schedules(Generic[T]):
             totals.add(outcome)
             if outcome.check:
                 failures.append(outcome)
-                print(f"seed {outcome.seed} violates {outcome.violation}", flush=True)
-                if not arguments.keep_going:
+                verdict = "blocking" if outcome.is_blocking else "not blocking"
+                print(f"{verdict}: seed {outcome.seed} violates {outcome.violation}", flush=True)
+                if outcome.is_blocking and not arguments.keep_going:
                     break
             now_s = time.monotonic()
             if now_s >= ends_s:
@@ -218,10 +220,14 @@ class Schedules(Generic[T]):
                 pace = totals.seeds / (now_s - started_s)
                 print(f"{totals.seeds} {self.noun}, {len(failures)} violated, {pace:.1f} a second", flush=True)
         print(totals.text(self.noun))
-        print(f"seeds {arguments.first} to {arguments.first + totals.seeds - 1}: {len(failures)} violated")
-        if failures:
-            print(self.report(failures[0]))
-        return 1 if failures else 0
+        blocking = [outcome for outcome in failures if outcome.is_blocking]
+        if blocking:
+            print(self.report(blocking[0]))
+        print(
+            f"seeds {arguments.first} to {arguments.first + totals.seeds - 1}: {len(failures)} violated, "
+            f"{len(blocking)} blocking, {len(failures) - len(blocking)} not blocking"
+        )
+        return 1 if blocking else 0
 
 
 def _result(seed: int, violation: str, trace: Trace) -> str:

@@ -5,12 +5,16 @@ RECOVERY = "recovery"
 
 
 class Violation(Exception):
-    """A checked property does not hold. `check` is the name of the property; `text` describes the violation."""
+    """A checked property does not hold. `check` is the name of the property; `text` describes the violation.
+
+    It blocks a release, unless its simulator knows better: `tests/sim/cluster/checks/severity.py`.
+    """
 
     def __init__(self, check: str, text: str) -> None:
         super().__init__(f"{check}: {text}")
         self.check = check
         self.text = text
+        self.is_blocking = True
 
 
 def require(holds: bool, check: str, text: str) -> None:

@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from tests.sim.cluster.plan import Plan
     from tests.sim.cluster.world import World
 
+QUEUES_AVAILABLE: Final = "queues are available"
+
 GROUP: Final = b"default"
 JOBS: Final = b"{jobs/0}"
 ORDERED: Final = b"{lanes/0}"
@@ -257,7 +259,7 @@ class QueueWorkload:
 
     def _check_ticks(self, rows: Any, error: GimmalError | None) -> None:
         if error is not None:
-            raise Violation("queues are available", f"{TICKS.decode()}: {error}")
+            raise Violation(QUEUES_AVAILABLE, f"{TICKS.decode()}: {error}")
         times = [created_ms for *_, created_ms, _ in rows]
         self._counts["queue_fired"] += len(times)
         table = self._world.checks.tables.newest(HOME)
@@ -410,7 +412,7 @@ class QueueWorkload:
 
     def _check_ledger(self, shard: bytes, letters: Any, error: GimmalError | None) -> None:
         if error is not None:
-            raise Violation("queues are available", f"{shard.decode()}: {error}")
+            raise Violation(QUEUES_AVAILABLE, f"{shard.decode()}: {error}")
         self._counts["queue_dead"] += len(letters)
         self._counts["queue_redelivered_by_new_leader"] += self._deliveries[shard].redelivered_by_new_leader
         try:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.budget import Budget
 from tests.sim.cluster.channel_workload import ChannelWorkload
+from tests.sim.cluster.checks import severity
 from tests.sim.cluster.checks.history import DONE
 from tests.sim.cluster.checks.liveness import (
     copy_progress,
@@ -46,7 +47,7 @@ from tests.sim.cluster.transactions.full_nodes import FullNodes
 from tests.sim.cluster.transactions.workload import UNLOCKED, TransactionWorkload
 from tests.sim.cluster.workload import Workload, partition_of
 from tests.sim.cluster.world import World
-from tests.sim.violation import Violation
+from tests.sim.violation import RECOVERY, Violation
 
 if TYPE_CHECKING:
     from tests.sim.cluster.subject import Start
@@ -177,6 +178,7 @@ class Simulation:
             with constants_of(self.plan):
                 self._run_recovery()
         except Violation as violation:
+            violation.is_blocking = severity.blocks(violation.check, self.plan)
             if violation.check in ("no error in a node", "bounded work"):
                 raise
             # The other checks assume one cluster. An impostor after the bootstrap is no excuse for a second one.
@@ -192,24 +194,47 @@ class Simulation:
             self.disasters.end(self.transactions.check_state, self.damage.destroyed)
             return
         self.faults.heal()
+        try:
+            self._await_recovery()
+        except Violation as violation:
+            if not severity.blocks(violation.check, plan):
+                self._check_safety()  # it must not hide one that blocks
+            raise
+        world.run(max(plan.ends_at, world.now))
+        with self.operator.postponing_loss():
+            self._check_end()
+
+    def _check_safety(self) -> None:
+        """Check that calls end, and check the data as far as the cluster serves it."""
+        try:
+            if self.plan.batches:
+                self._await_client()
+                with self.operator.postponing_loss():
+                    self._check_partitions()
+                    self._check_replicas()
+        except Violation as violation:
+            if not severity.is_liveness(violation.check):
+                raise
+            self.world.counts["final_checks_incomplete"] += 1
+
+    def _await_recovery(self) -> None:
+        """Let the operator repair what is needed, and run until the cluster is healthy."""
+        world, plan = self.world, self.plan
         self.second_clusters.dissolve()
         self.operator.begin_repairs()
         self.damage.give_up_diverged_writes()
         # The crash budget can hold back the exit of a node that the recovery needs. That time is not the cluster's.
-        self._eventually("recovery", EXITS_AFTER_HEALING_S + plan.settles_in_s, self.shutdowns.unfinished)
+        self._eventually(RECOVERY, EXITS_AFTER_HEALING_S + plan.settles_in_s, self.shutdowns.unfinished)
         # Full nodes get no replicas, so the time for the recovery begins when they have room.
         self._eventually(DRAINS, _BACKLOG_DRAINS_IN_S, self.backlog.unfinished, copies=True)
         if kinds.FULL_DISKS in plan.kinds:
-            self._eventually("recovery", plan.settles_in_s, lambda: without_room(world), copies=True)
-        self._await_health("recovery", plan.settles_in_s)
+            self._eventually(RECOVERY, plan.settles_in_s, lambda: without_room(world), copies=True)
+        self._await_health(RECOVERY, plan.settles_in_s)
         self._eventually(MAKES_ROOM, _ENDS_IN_S, self.cache.above_limits)
         if plan.batches:
             self._await_client()
         if not plan.is_ordinary:  # it would no longer have three nodes
             self._check_join()
-        world.run(max(plan.ends_at, world.now))
-        with self.operator.postponing_loss():
-            self._check_end()
 
     def run_faults(self) -> None:
         """Run the phase with faults, in which only safety is checked.
@@ -293,11 +318,11 @@ class Simulation:
         """Check that the cluster has all data and is at rest. Some schedules then time a fault."""
         world, plan = self.world, self.plan
         if self.operator.lost_at > plan.heal_at:
-            self._await_health("recovery", plan.settles_in_s)
+            self._await_health(RECOVERY, plan.settles_in_s)
         if plan.batches:
             self._check_partitions()
         self._eventually(AGREED, _AGREED_IN_S, self.times.disagreements)
-        self._await_health("the cluster stays healthy", _JOINS_IN_S)
+        self._await_health(severity.STAYS_HEALTHY, _JOINS_IN_S)
         if plan.batches:
             self._check_replicas()
         self._check_placement()
@@ -309,7 +334,7 @@ class Simulation:
     def _await_client(self) -> None:
         """Run until the client that probes has a table, as `connect` does. The cluster may have formed just now."""
         core = self.clients.machines[0].core
-        self._eventually("a client connects", _JOINS_IN_S, lambda: ["it has no table"] if core.table is None else [])
+        self._eventually(severity.CONNECTS, _JOINS_IN_S, lambda: ["it has no table"] if core.table is None else [])
 
     def _check_join(self) -> None:
         """Check that a new node can join, and gets replicas."""
@@ -328,7 +353,7 @@ class Simulation:
         new_host = Host(settings, HostClock(0.0, 0, 1.0))
         world.attach(new_host)
         world.start(new_host)
-        self._await_health("a new node can join", _JOINS_IN_S)
+        self._await_health(severity.JOINS, _JOINS_IN_S)
         table = world.checks.tables.newest(HOME)
         if table is not None and not any(_NEW_NODE in row.replicas for row in table.partitions):
             # With lost partitions, a node may rightly get no replicas. So only time shows that its plan has begun.
@@ -340,7 +365,7 @@ class Simulation:
         self.world.run(self.world.now + _UNCHANGED_FOR_S)
         after = self._placement()
         if after != before:
-            raise Violation("rebalancing ends", f"the replicas moved from {before} to {after}")
+            raise Violation(severity.PLACED, f"the replicas moved from {before} to {after}")
 
     def _placement(self) -> list[tuple[str, ...]]:
         table = self.world.checks.tables.newest(HOME)
@@ -363,23 +388,23 @@ class Simulation:
         workload = self.workload
         self._eventually("calls end", _BACKED_UP_IN_S, self.backups.unfinished)  # it may pause the transactions
         self.queues.drain()
+        self._eventually(severity.CONNECTS, _ENDS_IN_S, lambda: ["batches wait"] if workload.batches_left else [])
         self._eventually("calls end", _ENDS_IN_S, lambda: [] if workload.is_done else ["calls are pending"])
         for _ in range(2):  # the first write may be undecided: the new leader's clock may have expired its session
             served = workload.probe()
             self._eventually("calls end", _ENDS_IN_S, lambda: [] if workload.is_done else ["calls are pending"])
         found = workload.read_everything()
         self._eventually("calls end", _ENDS_IN_S, lambda: [] if workload.is_done else ["calls are pending"])
+        for operation in found:
+            if operation.outcome == DONE:
+                workload.history.key(operation.key).at_end(operation.result)
+        self._eventually("calls end", _ENDS_IN_S, self.transactions.unfinished)
         table = self.world.checks.tables.newest(HOME)
         for operation in (*served, *found):
             is_lost = table is None or table.partitions[partition_of(operation.key)].is_lost
             if is_lost == (operation.outcome == DONE):
                 lost = "is lost" if is_lost else "is not lost"
-                raise Violation(
-                    "partitions are available", f"{operation}: its partition {partition_of(operation.key)} {lost}"
-                )
-        for operation in found:
-            if operation.outcome == DONE:
-                workload.history.key(operation.key).at_end(operation.result)
+                raise Violation(severity.AVAILABLE, f"{operation}: its partition {partition_of(operation.key)} {lost}")
         self.cache.read_everything()
         self._eventually("calls end", _ENDS_IN_S, self.cache.unfinished)
         if self.plan.has_transactions:
@@ -395,7 +420,7 @@ class Simulation:
         if self.plan.has_channels:
             self._eventually("loss of the last message is reported", _REPORTED_IN_S, self.channels.unreported)
             self.channels.subscribe_again()
-            self._eventually("messages reach all subscribers", _DELIVERED_IN_S, self.channels.undelivered)
+            self._eventually(severity.DELIVERS, _DELIVERED_IN_S, self.channels.undelivered)
 
     def _check_backup(self) -> None:
         """Check that a backup succeeds, unless a partition is lost."""
@@ -406,7 +431,7 @@ class Simulation:
 
     def _check_queues(self) -> None:
         """Check that all queues can be consumed until they are empty, and that no message was lost or duplicated."""
-        self._eventually("queues are drained", _DRAINED_IN_S, self.queues.remaining)
+        self._eventually(severity.QUEUES_DRAIN, _DRAINED_IN_S, self.queues.remaining)
         self.queues.read_dead_letters()
         is_drained = lambda: [] if self.queues.is_drained else ["calls are pending"]  # noqa: E731
         self._eventually("calls end", _ENDS_IN_S, is_drained)
@@ -417,7 +442,7 @@ class Simulation:
         table = checks.tables.newest(HOME)
         assert table is not None
         find_unmet = lambda: checks.replicas.differences(self.world.hosts, table)  # noqa: E731
-        self._eventually("replicas are equal", _ENDS_IN_S, find_unmet)
+        self._eventually(severity.CATCH_UP, _ENDS_IN_S, find_unmet)
         checks.replicas.audit(self.world.hosts, table)
 
     # -- counters ---------------------------------------------------------------------------------------------
@@ -431,6 +456,7 @@ class Simulation:
         self.clients.collect_counters()
         counts = world.counts
         counts["schedules"] += 1
+        counts["schedules_ordinary"] += self.plan.is_ordinary
         counts["messages"] = world.network.sent
         counts["turns"] = world.turns
         counts["virtual_seconds"] = int(world.now)

@@ -408,9 +408,13 @@ class TransactionWorkload:
                     if table.partitions[partition].leader == host.name:
                         yield partition, replica.engine
 
+    def unfinished(self) -> list[str]:
+        """Return the unmet condition if flows are running."""
+        return [f"{self._running} flows are running"] if self._running else []
+
     def left_behind(self) -> list[str]:
-        """Return the running flows, locks, decisions and expired keys. A lost partition lets transactions wait."""
-        found = [f"{self._running} flows are running"] if self._running else []
+        """Return the locks, decisions and expired keys. A lost partition lets transactions wait."""
+        found = []
         engines = dict(self._engines())
         for partition, engine in engines.items() if len(engines) == PARTITIONS else ():
             expired = [key for key in engine.keys.records if key.startswith(_BRIEF.encode())]
