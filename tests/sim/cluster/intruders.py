@@ -1,8 +1,8 @@
 """Processes that do not belong to the planned cluster: impostors and foreign nodes.
 
 An impostor uses the name of an existing node on another machine. It is refused while that node is alive. Once the node
-is fenced, the impostor may get the name, and the original is refused. Then the process that is not registered under the
-name is removed, as an operator would do; but it is the impostor if partitions may need the disk of the original.
+is fenced, the impostor may get the name, and the original is refused. Nobody resolves that, so such a schedule
+checks only safety.
 Both get the addresses of all nodes as seeds, because others may no longer reach a node under its name.
 
 Single replicas exist only for seconds, while a cluster grows from one node. So an impostor aims at that moment.
@@ -37,7 +37,7 @@ class Intruders:
         self._world = world
         self._plan = plan
         self._budget = budget
-        self._has_impostor = False
+        self.has_impostor = False
         self.has_preceded_bootstrap = False  # the impostor has started before there was a cluster
 
     def begin(self) -> None:
@@ -57,7 +57,7 @@ class Intruders:
 
     def _start_impostor(self) -> None:
         rng = self._world.rng
-        if self._has_impostor:
+        if self.has_impostor:
             return
         if not self._budget.may_join():
             self._world.plan_in(_RETRY_AFTER_S, self._start_impostor)
@@ -71,7 +71,7 @@ class Intruders:
     def _aim_at_single_replica(self) -> None:
         """Stop a node that has single replicas as soon as the others can fence it, and start its impostor."""
         world, budget = self._world, self._budget
-        if self._has_impostor or world.now > _AIMS_UNTIL_S:
+        if self.has_impostor or world.now > _AIMS_UNTIL_S:
             return
         world.plan_in(_AIM_EVERY_S, self._aim_at_single_replica)
         table = world.checks.tables.newest(HOME)
@@ -89,7 +89,7 @@ class Intruders:
             self._world.start(host)
 
     def _impersonate(self, victim: Host, seeds: tuple[str, ...]) -> None:
-        self._has_impostor = True
+        self.has_impostor = True
         self.has_preceded_bootstrap = HOME not in self._world.checks.tables.cluster_by_group
         settings = Settings(
             name=victim.name,
@@ -137,31 +137,6 @@ class Intruders:
         in_memory = {host.uuid for host in hosts if not host.is_impostor and host.stored_log is None}
         replaced = [node.name for node in before.nodes if node.name in taken and node.uuid in in_memory]
         return any([name] == list(row.replicas) == complete_names(row) for name in replaced)
-
-    def remove_duplicates(self) -> None:
-        """Stop one of two processes with one name, usually the unregistered one, if the cluster keeps its quorum."""
-        table = self._world.checks.tables.newest(HOME)
-        for impostor in self._world.hosts:
-            if not impostor.is_impostor or impostor.retired:
-                continue
-            for original in self._world.hosts:
-                if original.name == impostor.name and not original.is_impostor and not original.retired:
-                    row = table.node(impostor.name) if table is not None else None
-                    is_taken = row is not None and row.uuid == impostor.uuid and impostor.is_up
-                    self._retire(original if is_taken and not self._may_be_needed(original) else impostor)
-
-    def _may_be_needed(self, original: Host) -> bool:
-        """Return whether the disk of a node may have the only complete replica of a partition without a leader."""
-        table = self._world.checks.tables.newest(HOME)
-        rows = table.partitions if table is not None else ()
-        return original.stored_log is not None and any(row.leader is None for row in rows)
-
-    def _retire(self, host: Host) -> None:
-        if self._budget.may_retire(host):
-            self._world.note(f"{host.name} at {host.address} is removed")
-            if host.is_up:
-                self._world.kill(host)
-            host.retired = True
 
 
 def any_clock(world: "World") -> HostClock:

@@ -233,8 +233,9 @@ class ListWorkload:
             key: replica.engine
             for host in members(self._world)
             for key in _KEYS
-            if host.core is not None and table.partitions[partition_of(key)].leader == host.name
+            if host.core is not None
             if (replica := host.core.data.serving.served.get(partition_of(key))) is not None
+            if replica.epoch == table.partitions[partition_of(key)].epoch
         }
 
     def unfinished(self) -> list[str]:

@@ -16,7 +16,7 @@ from gimmal.cluster.meta import commands
 from gimmal.cluster.table import COMPLETE, PartitionRow, Table
 from gimmal.wire.messages import AdminRequest
 from tests.sim.cluster import plan as kinds
-from tests.sim.cluster.budget import Budget, complete_names
+from tests.sim.cluster.budget import Budget
 from tests.sim.cluster.checks.liveness import members
 from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.node_subject import COPIES
@@ -112,19 +112,17 @@ class Operator:
         """Give up a lost node as soon as the table has it: its registration may commit after its end."""
         table = self._world.checks.tables.newest(HOME)
         if table is not None and table.node(name) is None:
-            self._world.plan_in(_RETRY_AFTER_S, lambda: self._give_up_unless_replaced(name))
+            self._world.plan_in(_RETRY_AFTER_S, lambda: self._give_up(name))
         else:
             self._set_weight(name, 0)
-
-    def _give_up_unless_replaced(self, name: str) -> None:
-        if all(host.retired for host in self._world.hosts if host.name == name):
-            self._give_up(name)
 
     def _elect_replicas(self) -> None:
         """Elect a replica where the complete ones cannot return. Repeat this, because other machines may crash.
 
         `gimmal recover` also names a node as awaited that has returned with its replica, and has stopped again.
         """
+        if any(host.is_impostor for host in self._world.hosts):
+            return  # the node that has lost its name may have all data
         self._world.plan_in(_RETRY_AFTER_S, self._elect_replicas)
         table = self._world.checks.tables.newest(HOME)
         remaining = [host.name for host in self._world.hosts if not host.retired]
@@ -135,17 +133,9 @@ class Operator:
             names = [host.name for host in self._world.hosts if host.name in row.assigned and self._is_running(host)]
             returned = {replica.name: replica.end for replica in row.returned if replica.name in names}
             is_waiting = any(member.name in remaining for member in row.eligible) or (returned and not row.eligible)
-            if row.leader is None and names and not is_waiting and not self._awaits_displaced(number, row):
+            if row.leader is None and names and not is_waiting:
                 self._expect_no_loss(number, row, names)
                 self._send((commands.UNSAFE_ELECT, number, max(returned, key=returned.__getitem__, default=names[0])))
-
-    def _awaits_displaced(self, number: int, row: PartitionRow) -> bool:
-        """Return whether the last complete replica of a partition is on the disk of a node that has lost its name.
-
-        The operator brings that node back instead of accepting a loss, as docs/how-to/recovery.md says.
-        """
-        remaining = {host.name for host in self._world.hosts if not host.retired}
-        return number in self._world.checks.replicas.on_displaced_disk and remaining.isdisjoint(complete_names(row))
 
     def _replace_lost_seeds(self) -> None:
         """Restart each empty node that cannot find its cluster with live seeds: docs/explanation/bootstrap.md."""
@@ -200,7 +190,7 @@ class Operator:
         choices = []
         for number, row in enumerate(table.partitions):
             ends = {host.name: _end_of(host, number) for host in hosts if host.name in row.assigned}
-            if row.leader is None and row.returned and ends and not self._awaits_displaced(number, row):
+            if row.leader is None and row.returned and ends:
                 self._expect_no_loss(number, row, ends)
                 choices.append((number, tuple(name for name, end in ends.items() if end == max(ends.values()))))
         if choices:

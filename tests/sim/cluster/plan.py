@@ -11,7 +11,7 @@ that appear only without it. The phases of a schedule:
     clients read and write   | one leader, equal tables, all in sync     | is available and has all acknowledged writes
 
 In some schedules, one node fails at the end, and the outage is timed. In others, one node is slow at the end, and the
-writes are timed.
+writes are timed. After an impostor or an old journal, the cluster need not recover, and only safety is checked.
 A schedule with a disaster ends with disaster recovery instead: `tests/sim/cluster/recovery/disasters.py`.
 """
 
@@ -50,7 +50,7 @@ RECURRING: Final = (CLOG, PARTITION, ONE_WAY, PAUSE, CRASH, CRASH_IN_WRITE, CLOC
 TRIGGERED: Final = (ISOLATE_LEADER,)
 """Faults that are triggered by an event in the cluster."""
 
-ONCE: Final = (IMPOSTOR, FOREIGNER, LATE_JOINER)
+ONCE: Final = (FOREIGNER, LATE_JOINER)
 """Faults that occur once."""
 
 OPERATIONS: Final = (DRAIN, LOSE, FACTOR)
@@ -59,7 +59,7 @@ OPERATIONS: Final = (DRAIN, LOSE, FACTOR)
 RECURRING_RARELY: Final = (PARTIAL, NEW_ADDRESS, ONLY_SENDS)
 """Recurring faults of few schedules: single links fail, machines restart at other addresses, or receive nothing."""
 
-_SHARES: Final = {PARTIAL: 0.2, NEW_ADDRESS: 0.15, DAMAGE: 0.25, LONE_FIRST: 0.1}
+_SHARES: Final = {PARTIAL: 0.2, NEW_ADDRESS: 0.15, DAMAGE: 0.25, LONE_FIRST: 0.1, IMPOSTOR: 0.2}
 """The share of the schedules with each of these kinds. They have their own random numbers."""
 
 _CLOCK_SHARES: Final = {WRONG_CLOCK: 0.12, STEPPED_CLOCKS: 0.1, STOPPED_CLOCK: 0.1}

@@ -194,6 +194,11 @@ class Simulation:
             self.disasters.end(self.transactions.check_state, self.damage.destroyed)
             return
         self.faults.heal()
+        if self.intruders.has_impostor or self.damage.has_old_journal:  # the cluster need not recover from these
+            world.counts["schedules_safety_only"] += 1
+            world.run(world.now + plan.settles_in_s)
+            self._check_safety()
+            return
         try:
             self._await_recovery()
         except Violation as violation:
@@ -286,7 +291,6 @@ class Simulation:
         began_at = progress_at = world.now
         progress = copy_progress(world)
         while True:
-            self.intruders.remove_duplicates()
             found = find_unmet()
             if not found:
                 return

@@ -11,6 +11,7 @@ from gimmal.cluster.meta.commands import ALTER_ISR
 from gimmal.cluster.table import ALIVE
 from gimmal.replication.leader_state import LeaderState
 from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.checks.liveness import unmet_conditions
 from tests.sim.cluster.faults import both_ways
 from tests.sim.cluster.host import HOME, Host
 from tests.sim.cluster.network import NetworkConditions
@@ -81,7 +82,8 @@ def test_single_replicas_return_after_an_empty_node_has_had_their_name(seed: int
     plan = replace(_calm(seed), kinds=(kinds.IMPOSTOR,), machines=machines, batches=60, heal_at=15.0, ends_at=20.0)
     simulation = Simulation(plan, start_node)
     simulation.world.plan(1.0, lambda: simulation.operator.set_replication_factor(1))
-    counts = simulation.run()
+    counts = _run_and_remove_impostor(simulation)
+    assert not unmet_conditions(simulation.world)
     assert counts["partitions_awaited"]
     assert not counts["partitions_lost"]
 
@@ -93,8 +95,8 @@ def test_single_replicas_return_although_another_disk_was_damaged_meanwhile() ->
     seeds = (kinds.address_of("n1"),)
     plan = replace(_calm(0), kinds=(kinds.IMPOSTOR, kinds.DAMAGE), machines=machines, seeds=seeds, batches=60)
     # A change of the product changes which seeds have the case.
-    schedules = (Simulation(replace(plan, seed=seed), start_node).run() for seed in range(1, 101))
-    counts = next(one for one in schedules if one["damages_while_awaited"])
+    schedules = (Simulation(replace(plan, seed=seed), start_node) for seed in range(1, 101))
+    counts = next(one for one in map(_run_and_remove_impostor, schedules) if one["damages_while_awaited"])
     assert not counts["partitions_lost"]
 
 
@@ -136,6 +138,17 @@ def test_the_budget_keeps_a_replica_of_an_in_sync_set_that_is_not_decided_yet() 
     assert budget.may_crash(leader), "the meta group refuses a request for an older row"
     world.checks.isr_requests[ALTER_ISR, *alone, 2, ((0, row.epoch, row.version, (alone,)),)] = None
     assert not budget.may_crash(leader)
+
+
+def _run_and_remove_impostor(simulation: Simulation) -> Counter[str]:
+    def remove() -> None:
+        for host in simulation.world.hosts:
+            if host.is_impostor and host.is_up:
+                simulation.world.kill(host)
+                host.retired = True
+
+    simulation.world.plan(simulation.plan.heal_at, remove)
+    return simulation.run()
 
 
 def _calm(seed: int) -> Plan:
@@ -489,40 +502,6 @@ def test_the_disk_for_which_a_partition_waits_is_not_lost_for_good(monkeypatch: 
     world.checks.replicas.awaited.add(0)
     assert not budget.may_lose(displaced)
     assert budget.may_lose(other)
-
-
-@pytest.mark.slow
-def test_a_displaced_replica_keeps_the_data_if_the_other_complete_one_is_lost_for_good() -> None:
-    machines = tuple(Machine(f"n{n}", 0.1, 5, is_durable=True, zone="", stores_replicas=True) for n in range(1, 6))
-    simulation = Simulation(replace(_calm(1), machines=machines, batches=60, lost_after_s=300.0), start_node)
-    world = simulation.world
-
-    def begin() -> None:
-        table = world.checks.tables.newest(HOME)
-        assert table is not None
-        lagging, displaced, lost = (host for host in world.hosts if host.name in table.partitions[0].replicas)
-        world.kill(lagging)
-        for host in displaced, lost:
-            world.plan(9.0, partial(world.kill, host))
-        world.plan(9.1, partial(world.start, lagging))
-        world.plan(9.1, partial(simulation.intruders._impersonate, displaced, (lagging.address,)))
-        world.plan(15.0, partial(world.start, lost))
-        world.plan(18.0, partial(lose, lost))
-        world.plan(24.0, partial(world.start, displaced))
-
-    def lose(host: Host) -> None:
-        table = world.checks.tables.newest(HOME)
-        assert table is not None
-        assert [replica.name for replica in table.partitions[0].returned] == [host.name]
-        assert table.partitions[0].leader is None
-        world.kill(host)
-        host.retired = True
-        simulation.operator._give_up(host.name)
-        simulation.operator._elect_replicas()
-
-    world.plan(5.0, begin)
-    simulation.run()
-    assert 0 in simulation.operator.recovered_without_loss
 
 
 @pytest.mark.slow

@@ -62,7 +62,7 @@ class ReplicaChecks:
         self.on_lost: Callable[[int], None] = lambda partition: None
         self.may_return: Callable[[PartitionRow], bool] = lambda row: False
         self.awaited: set[int] = set()
-        self.on_displaced_disk: set[int] = set()  # also those that still have other complete replicas
+        self._on_displaced_disk: set[int] = set()  # also those that still have other complete replicas
 
     def history(self, partition: int) -> PartitionHistory:
         found = self._histories.get(partition)
@@ -89,10 +89,10 @@ class ReplicaChecks:
         history = self.history(number)
         is_reset = new.reset_epoch > old.reset_epoch
         if is_reset or len(new.in_sync) >= min_in_sync(new):
-            self.on_displaced_disk.discard(number)  # the partition can commit without that disk
+            self._on_displaced_disk.discard(number)  # the partition can commit without that disk
         elif self.may_return(old):
-            self.on_displaced_disk.add(number)
-        if new.is_lost and not history.is_lost and number in self.on_displaced_disk:
+            self._on_displaced_disk.add(number)
+        if new.is_lost and not history.is_lost and number in self._on_displaced_disk:
             self._counts["partitions_awaited"] += number not in self.awaited
             self.awaited.add(number)
             return

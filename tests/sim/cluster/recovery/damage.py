@@ -10,7 +10,6 @@ if it is cut off, or if all others have restarted too. It then elects itself, wh
 
 import copy
 from collections.abc import Callable
-from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -106,6 +105,12 @@ class Damage:
         self._copy: DirectoryCopy | None = None
         world.before_save, world.on_outdated_journal = self._notice_lone_election, self._on_outdated_journal
 
+    @property
+    def has_old_journal(self) -> bool:
+        """Whether an older copy of a journal was put back, or a cut has left one that makes its node the only voter."""
+        counts = self._world.counts
+        return bool(counts["journals_older"] or counts["directories_older"] or self._budget.former_only_voter)
+
     def begin(self) -> None:
         """Choose the machine, and schedule the first step; each one schedules the next."""
         hosts = [host for host in self._world.hosts if host.group == HOME and host.disk is not None]
@@ -171,19 +176,9 @@ class Damage:
         self._on_old_voter()
 
     def _on_outdated_journal(self, host: Host) -> None:
-        """Do what the error of a node says that has stopped because of its journal."""
-        world = self._world
-        if world.checks.is_suspended:
-            return  # disaster recovery needs its directory
-        if host.voter != self._budget.former_only_voter:
+        """Check that a node which has stopped because of its journal has an old one."""
+        if not self._world.checks.is_suspended and host.voter != self._budget.former_only_voter:
             raise Violation("no error in a node", f"{host.name} takes its intact journal for an old one")
-        world.counts["former_only_voters_emptied"] += 1
-        self.destroyed |= stored_keys(host, self._budget.single_replicas(host))
-        self._budget.former_only_voter = None
-        empty_directory(host, self._rng)
-        host.settings = replace(host.settings, expect=0, seeds=tuple(one.address for one in members(world)))
-        world.inspect(host)
-        self._faults.restart_later(host)
 
     def _record_unnoticed_losses(self, host: Host, singles: list[int]) -> None:
         """Tell the checks which single replicas lack committed entries. No table shows that loss."""

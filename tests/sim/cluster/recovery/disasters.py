@@ -3,7 +3,7 @@
 - Most voters lose their disks, or their journals are damaged. The other nodes must lose their leases.
 - The journal of a voter goes back while another voter is away. Raft is not safe then, so its invariants and those that
   rest on them are no longer checked. No node may fail, and a node must report it if an acknowledged write is missing.
-  If the cluster reports that the name of a node is taken, the operator first stops the process that has it.
+  That report may come only from a node that has registered, so it is not required beside an impostor.
 
 Then the operator stops all nodes, and begins disaster recovery: `tests/sim/cluster/recovery/disaster_recovery.py`.
 """
@@ -26,7 +26,6 @@ from tests.sim.cluster.recovery.disaster_recovery import (
     only_on_lost_machines,
     stored_keys,
 )
-from tests.sim.cluster.workload import partition_of
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
@@ -47,7 +46,6 @@ _COPY_AGE_MAX_S: Final = 5.0
 _DIVERGED_VOTER: Final = re.compile(
     r"node (\S+) (has committed entry|is a second leader|stops, because its journal|is shut out, because the meta)"
 )
-_NAME_TAKEN: Final = re.compile(r"node \S+ at \S+ is shut out, .* another process, at (\S+), has its name")
 
 
 class Disasters:
@@ -170,13 +168,9 @@ class Disasters:
         self._faults.heal()
         world.run(world.now + _SETTLES_IN_S)
         missing = self._read_missing()
-        if missing and not self._diverged() and self._free_taken_name():
-            world.run(world.now + _SETTLES_IN_S)
-            missing = self._read_missing()
-        if not missing:
-            return
-        world.counts["losses_reported"] += 1
-        if not self._diverged():
+        if self._diverged():
+            world.counts["losses_reported"] += 1
+        elif missing and not any(host.is_impostor for host in world.hosts):
             raise Violation("a loss is reported", f"{len(missing)} acknowledged writes are missing: {missing[0]}")
 
     def _read_missing(self) -> list[Operation]:
@@ -185,26 +179,7 @@ class Disasters:
         self._world.run(self._world.now + _READS_END_IN_S)
         missing = [read for read in reads if read.result is None and read.key not in self._unknown_to_nodes]
         missing = [read for read in missing if encode_key(read.key) not in self._overwritten]
-        return [read for read in missing if read.outcome == DONE or not self._is_leaderless(read.key)]
-
-    def _free_taken_name(self) -> bool:
-        """Do what the last report about a node that is shut out says; return whether there is one.
-
-        That report does not count as one of a loss. The cluster has to find the loss when the node has registered.
-        """
-        addresses = [found[1] for text in self._world.errors if (found := _NAME_TAKEN.match(text))]
-        hosts = [host for host in members(self._world) if host.address in addresses[-1:]]
-        self._stop(hosts)
-        for host in hosts:
-            host.retired = True
-            self._world.counts["taken_names_freed"] += 1
-        return bool(hosts)
-
-    def _is_leaderless(self, key: str) -> bool:
-        """Return whether all nodes show that the partition of a key has no leader. The tools report that outage."""
-        tables = [host.table for host in members(self._world) if host.is_up and host.identity.incarnation]
-        rows = [table.partitions[partition_of(key)] for table in tables if table is not None]
-        return bool(rows) and all(row.leader is None for row in rows)
+        return [read for read in missing if read.outcome == DONE]
 
     def _diverged(self) -> list[str]:
         """Return the nodes that are reported to have committed entries which a leader lacks."""

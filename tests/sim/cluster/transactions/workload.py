@@ -404,8 +404,8 @@ class TransactionWorkload:
         assert table is not None
         for host in members(self._world):
             if host.core is not None:
-                for partition, replica in host.core.data.serving.replica_manager.replicas.items():
-                    if table.partitions[partition].leader == host.name:
+                for partition, replica in host.core.data.serving.served.items():
+                    if table.partitions[partition].epoch == replica.epoch:
                         yield partition, replica.engine
 
     def unfinished(self) -> list[str]:
