@@ -158,7 +158,7 @@ class Simulation:
         self.workload.allow_loss(partition)
         self.times.allow_loss(partition)
         self.lists.allow_loss(partition)
-        self.transactions.is_suspended = True
+        self.transactions.allow_loss(partition)
 
     def _on_crash(self, host: Host) -> None:
         self.budget.record_crash(host)

@@ -9,10 +9,13 @@ Each transaction increments a mark of its own: its receipt in the `TransactionLe
 `_UNIT`, and plain calls add 1 to the same accounts. So a balance shows both kinds of writes apart.
 If the plan has collections, further accounts are fields of hashes and members of sorted sets.
 If it has a work set, transactions take the members of a set that is often empty. The ledger treats them as messages.
+
+A transaction with a step in a lost partition may be partial, unless its client has learnt its outcome. All other
+transactions, and the keys in the other partitions, are still checked.
 """
 
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
@@ -32,7 +35,7 @@ from gimmal.client.transactions.buffer import TransactionBuffer
 from gimmal.client.transactions.read_versions import versioned
 from gimmal.client.transactions.view import View
 from gimmal.client.values import Values
-from gimmal.errors import Conflict, GimmalError, OperationTimeout, OutOfMemory
+from gimmal.errors import Conflict, DataLost, GimmalError, OperationTimeout, OutOfMemory
 from gimmal.store.collection import HASH, SET, SORTED_SET, score_of
 from gimmal.store.engine import Engine
 from gimmal.store.queues import commands as queue_commands
@@ -80,11 +83,19 @@ _WATCH_S: Final = 2.0
 _AFTER_HEALING_S: Final = 3.0
 
 
+@dataclass
+class _Transaction:
+    amounts: Mapping[Any, int]
+    partitions: set[int]
+    order: bytes | None
+    outcome: str = UNKNOWN
+
+
 class TransactionWorkload:
     """The transactions of one schedule."""
 
     def __init__(self, world: "World", plan: "Plan", clients: "Clients") -> None:
-        self.is_suspended = False  # a partition was lost, so a transaction may be partial
+        self._lost: set[int] = set()
         self._ledger = TransactionLedger()
         self._world = world
         self._plan = plan
@@ -103,7 +114,7 @@ class TransactionWorkload:
         if plan.has_work_set:
             self._actions += [self._take, self._take, self._take_overtaken]
         self._weights = [rng.choice((1, 1, 3)) for _ in self._actions]
-        self._marks: list[str] = []
+        self._by_mark: dict[str, _Transaction] = {}
         self._numbers = 0
         self._running = 0
 
@@ -111,6 +122,10 @@ class TransactionWorkload:
         """Schedule the first step; each one schedules the next."""
         if self._plan.has_transactions and self._plan.batches:
             self._world.plan_in(2.0, self._step)
+
+    def allow_loss(self, partition: int) -> None:
+        """Allow the loss of all keys and decisions of a partition."""
+        self._lost.add(partition)
 
     def _step(self) -> None:
         world, rng = self._world, self._rng
@@ -157,30 +172,37 @@ class TransactionWorkload:
         send: Callable[..., Flow[Any]] = commit.commit,
     ) -> Flow[Any]:
         """Commit steps that add `amounts`, with a new mark. Record the outcome, and raise the error."""
-        mark, outcome = self._name("mark:"), UNKNOWN
-        self._marks.append(mark)
-        self._ledger.begin(mark, amounts, message=order)
+        mark = self._name("mark:")
         parts = [part for step in (*steps, self._commands.incr(mark, 1)) for part in step.parts]
+        self._begin(mark, _Transaction(amounts, {partition for partition, _ in parts}, order))
         try:
             results = yield from send(parts, self._new_id)
-            outcome = DONE
-            self._ledger.committed(mark)
-            self._require_finished(mark)
+            self._end(mark, DONE)
         except GimmalError as error:
-            outcome = _outcome_of(error)
+            self._end(mark, _outcome_of(error))
             if isinstance(error, OutOfMemory):
                 self._world.counts["transactions_without_memory"] += 1
-            if outcome == REFUSED:
-                self._ledger.failed(mark)
             raise
         finally:
-            self._world.counts[f"transactions_{outcome}"] += 1
+            self._world.counts[f"transactions_{self._by_mark[mark].outcome}"] += 1
         return results
+
+    def _begin(self, mark: str, transaction: _Transaction) -> None:
+        self._by_mark[mark] = transaction
+        self._ledger.begin(mark, transaction.amounts, message=transaction.order)
+
+    def _end(self, mark: str, outcome: str) -> None:
+        self._by_mark[mark].outcome = outcome
+        if outcome == DONE:
+            self._ledger.committed(mark)
+            self._require_finished(mark)
+        elif outcome == REFUSED:
+            self._ledger.failed(mark)
 
     def _require_finished(self, mark: str) -> None:
         """Raise Violation if the present leader of a mark serves it, and has not applied its transaction."""
         table, partition = self._world.checks.tables.newest(HOME), partition_of(mark)
-        if table is None or self.is_suspended:
+        if table is None or partition in self._lost:
             return
         epoch = table.partitions[partition].epoch
         for host in members(self._world):
@@ -232,8 +254,12 @@ class TransactionWorkload:
             steps.append(self._commands.check(key, version))
         yield from self._commit({}, *steps)
         self._world.counts["transaction_audits"] += 1
-        self._ledger.read_total([balance // _UNIT for balance in balances.values()], 0)
-        self._require(SERIALIZABLE, self._ledger.check_reads())
+        self._on_balances([balance // _UNIT for balance in balances.values()])
+
+    def _on_balances(self, units: list[int]) -> None:
+        if self._are_exact(_ACCOUNTS):
+            self._ledger.read_total(units, 0)
+            self._require(SERIALIZABLE, self._ledger.check_reads())
 
     def _in_turn(self, attempt: Callable[[View, AdvisoryLock], Flow[None]]) -> Flow[None]:
         """Repeat an attempt with an advisory lock after each conflict, as `transact` does. Some begin with one."""
@@ -262,7 +288,7 @@ class TransactionWorkload:
         send = partial(commit.commit_with_results, advisory_lock=advisory_lock)
         *results, _mark = yield from self._commit(amounts, Call(view.buffer.key_steps, list), send=send)
         self._world.counts["transactions_with_results"] += 1
-        if results != expected and not self.is_suspended:
+        if results != expected and self._are_exact(amounts):
             raise Violation(SERIALIZABLE, f"a commit has returned {results}, and its reads imply {expected}")
 
     def _validated_audit(self, view: View, advisory_lock: AdvisoryLock) -> Flow[None]:
@@ -272,8 +298,7 @@ class TransactionWorkload:
             balances.append(balance // _UNIT)
         yield from view.buffer.commit(self._new_id, advisory_lock)
         self._world.counts["transactions_validated"] += 1
-        self._ledger.read_total(balances, 0)
-        self._require(SERIALIZABLE, self._ledger.check_reads())
+        self._on_balances(balances)
 
     def _add(self, accounts: tuple[str, ...] = _ACCOUNTS) -> Flow[None]:
         key, outcome = self._rng.choice(accounts), UNKNOWN
@@ -299,8 +324,9 @@ class TransactionWorkload:
         self._on_rising(confirmed, *values)
 
     def _on_rising(self, confirmed: int, first: int, second: int) -> None:
-        self._ledger.read_rising(first, second, at_least=confirmed)
-        self._require(SERIALIZABLE, self._ledger.check_reads())
+        if self._are_exact(_RISING):
+            self._ledger.read_rising(first, second, at_least=confirmed)
+            self._require(SERIALIZABLE, self._ledger.check_reads())
 
     def _watch_both(self) -> Flow[None]:
         """Wait for a change of one counter, and read the other at once: its partition may not have finished."""
@@ -374,8 +400,9 @@ class TransactionWorkload:
     def _payment(self, shards: QueueShards, receipt: Receipt, order: bytes) -> Handling:
         """Return the transaction that a handler leaves. The payload of its message is its mark."""
         mark, amounts, buffer = self._name("mark:"), {**self._draw_amounts(), order.decode(): 1}, TransactionBuffer()
-        self._marks.append(mark)
-        self._ledger.begin(mark, {**amounts, _ORDERS: 1}, message=order)
+        # The orders coordinate each batch, so the partitions of its other members cannot make this one partial.
+        partitions = {*map(partition_of, (*amounts, mark, _ORDERS.decode()))}
+        self._begin(mark, _Transaction({**amounts, _ORDERS: 1}, partitions, order))
         for increment in self._increments({**amounts, mark: 1}):
             buffer.write(increment)
         buffer.ack(shards, receipt)
@@ -387,14 +414,39 @@ class TransactionWorkload:
         except GimmalError as error:
             ended = batches.end_commit(error)
             self._world.counts["transaction_batches_split"] += not ended
-            for handling in ended if _outcome_of(error) == REFUSED else ():
-                self._ledger.failed(handling.message.payload)
+            for handling in ended:
+                self._end(handling.message.payload, _outcome_of(error))
         else:
             ended = batches.end_commit(None)
             self._world.counts["transaction_batches"] += len(ended) > 1
             for handling in ended:
-                self._ledger.committed(handling.message.payload)
-                self._require_finished(handling.message.payload)
+                self._end(handling.message.payload, DONE)
+
+    # -- lost partitions --------------------------------------------------------------------------------------
+
+    def _is_lost(self, key: Any) -> bool:
+        """Return whether the partition of an account, a counter or a shard is lost."""
+        if key in _MEMBER_ACCOUNTS:
+            key, _, _ = _MEMBER_ACCOUNTS[key]
+        return partition_of(key.decode() if isinstance(key, bytes) else key) in self._lost
+
+    def _affected(self) -> dict[str, _Transaction]:
+        """Return the transactions with a step in a lost partition, by their marks."""
+        return {mark: one for mark, one in self._by_mark.items() if one.partitions & self._lost}
+
+    def _uncertain_amounts(self, key: Any) -> list[int]:
+        """Return what the transactions that may be partial add to a key."""
+        return [one.amounts[key] for one in self._affected().values() if one.outcome == UNKNOWN and key in one.amounts]
+
+    def _are_exact(self, keys: Iterable[str]) -> bool:
+        """Return whether no loss can have changed these keys."""
+        return not self._lost or not any(self._is_lost(key) or self._uncertain_amounts(key) for key in keys)
+
+    def _is_explained_by_loss(self, key: Any, value: int, least: int, most: int) -> bool:
+        amounts = self._uncertain_amounts(key)
+        least += sum(amount for amount in amounts if amount < 0)
+        most += sum(amount for amount in amounts if amount > 0)
+        return self._is_lost(key) or least <= value <= most
 
     # -- after healing ----------------------------------------------------------------------------------------
 
@@ -414,19 +466,24 @@ class TransactionWorkload:
 
     def left_behind(self) -> list[str]:
         """Return the locks, decisions and expired keys. A lost partition lets transactions wait."""
-        found = []
         engines = dict(self._engines())
-        for partition, engine in engines.items() if len(engines) == PARTITIONS else ():
-            expired = [key for key in engine.keys.records if key.startswith(_BRIEF.encode())]
-            left = [*engine.locks, *engine.transactions.prepared, *engine.transactions.decisions, *expired]
+        found = [
+            f"partition {number} is not served" for number in sorted({*range(PARTITIONS)} - {*engines} - self._lost)
+        ]
+        for partition, engine in engines.items():
+            prepared = engine.transactions.prepared
+            left: list[object] = [name for name, one in prepared.items() if one.coordinator in engines]
+            if len(engines) == PARTITIONS:
+                expired = [key for key in engine.keys.records if key.startswith(_BRIEF.encode())]
+                left += [*engine.locks, *engine.transactions.decisions, *expired]
             if left:
                 found.append(f"partition {partition} has {left}")
         return found
 
     def check_state(self, stopped: Mapping[int, Engine] | None = None) -> None:
         """Check the final states of the leaders, or those of a backup from `stopped` nodes. Raises Violation."""
-        if not self.is_suspended:
-            self._require(ATOMIC, self._compare(stopped or dict(self._engines())))
+        self._world.counts["transaction_checks_after_loss"] += 0 < len(self._lost) < PARTITIONS
+        self._require(ATOMIC, self._compare(stopped or dict(self._engines())))
 
     def check_backup(self, engines: Mapping[int, Engine]) -> None:
         """Check that a backup of the running cluster has all of each transaction or nothing. Raises Violation.
@@ -446,24 +503,34 @@ class TransactionWorkload:
         def value_of(key: str) -> int:
             call = self._balance(key)
             ((partition, command),) = call.parts
-            return int(call.decode([engines[partition].read(0, command)]))
+            return 0 if partition in self._lost else int(call.decode([engines[partition].read(0, command)]))
 
         def counts_of(shard: bytes) -> tuple[int, ...]:
+            if self._is_lost(shard):
+                return (0,) * 3
             counts = engines[partition_of(shard.decode())].read(0, (queue_commands.QUEUE_STATS, shard, _GROUP))
             return counts if type(counts) is tuple else (0,) * 3
 
         (_, _, acknowledged, *_), (receipts, *_) = counts_of(_ORDERS), counts_of(_RECEIPTS)
         values = {key: value_of(key) for key in self._ledger.keys if type(key) is str}
-        marks = [mark for mark in self._marks for _ in range(value_of(mark))]
-        return self._ledger.check({**values, _ORDERS: acknowledged, _RECEIPTS: receipts}, marks)
+        affected = self._affected()
+        marks = [mark for mark in self._by_mark if mark not in affected for _ in range(value_of(mark))]
+        marks += [mark for mark, one in affected.items() if one.outcome == DONE]
+        result = self._ledger.check({**values, _ORDERS: acknowledged, _RECEIPTS: receipts}, marks)
+        repeatable = {one.order for one in affected.values()}
+        return replace(
+            result,
+            acknowledged_twice=tuple(order for order in result.acknowledged_twice if order not in repeatable),
+            wrong_values=tuple(wrong for wrong in result.wrong_values if not self._is_explained_by_loss(*wrong)),
+        )
 
     def _require(self, check: str, result: TransactionResult) -> None:
         try:
             result.raise_if_wrong()
         except ConsistencyViolation as violation:
-            if not self.is_suspended:
-                raise Violation(check, str(violation)) from None
+            raise Violation(check, str(violation)) from None
 
 
 def _outcome_of(error: GimmalError) -> str:
-    return UNKNOWN if isinstance(error, OperationTimeout) and error.maybe_applied else REFUSED
+    is_unknown = isinstance(error, DataLost) or (isinstance(error, OperationTimeout) and error.maybe_applied)
+    return UNKNOWN if is_unknown else REFUSED
