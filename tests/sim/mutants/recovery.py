@@ -16,6 +16,7 @@ from gimmal.replication.replica_manager import ReplicaManager
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.plan import Machine, Plan, with_rare_faults
+from tests.sim.enumerations import test_lasting_faults
 from tests.sim.mutants.directed import with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
 from tests.sim.violation import RECOVERY
@@ -108,6 +109,6 @@ RECOVERY_RULES: Final = (
     Mutant(
         "overdue follower joins in-sync sets",
         ((ReplicaManager, "_expand_isr", _without_overdue),),
-        test=test_broken_links.test_a_silent_follower_stays_out_of_the_isr_of_an_idle_partition_until_it_replies,
+        test=test_lasting_faults.test_the_table_comes_to_rest_behind_a_broken_link,
     ),
 )

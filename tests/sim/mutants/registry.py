@@ -12,6 +12,7 @@ from tests.sim.cluster.simulation import Simulation
 from tests.sim.mutants.backups import BACKUPS
 from tests.sim.mutants.channels import CHANNELS
 from tests.sim.mutants.cluster import CLUSTER
+from tests.sim.mutants.enumerations import ENUMERATIONS
 from tests.sim.mutants.leases import LEASES
 from tests.sim.mutants.memory import MEMORY
 from tests.sim.mutants.mutant import Mutant
@@ -83,6 +84,7 @@ GROUPS: Final = (
     Group("Transactions", TRANSACTIONS, run_cluster),
     Group("Backups", BACKUPS, run_cluster),
     Group("Memory", MEMORY, run_cluster),
+    Group("Enumerations", ENUMERATIONS, run_cluster),
 )
 MUTANTS: Final = {mutant.name: mutant for group in GROUPS for mutant in group.mutants}
 GROUP_OF: Final = {mutant.name: group for group in GROUPS for mutant in group.mutants}
