@@ -327,7 +327,7 @@ TRANSACTIONS: Final = (
         "a transaction may remove any number of members",
         (_Budget, "_add", always(True)),
         large.test_removals_count_for_the_size_unless_few_members_stay,
-        level_1_steps=1,
+        small_steps=1,
     ),
     of_test(
         "apply ignores locks",

@@ -3,6 +3,7 @@
 import asyncio
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -222,6 +223,16 @@ def test_a_late_copy_of_an_advisory_lock_gets_no_turn(world: QueueWorld, client:
     ((_, (*_, command)),) = client.sent_operations(RESERVE)
     start(client, Steps(client).incr("key").buffer.commit(random_id, advisory_lock))
     assert start(client, Call([(world.partition("key"), command)], all)).result() is False
+
+
+def test_transactions_that_may_not_reserve_wait_with_their_prepares(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(AdvisoryLock, "_wait", Mock(side_effect=PermissionDenied("no permission")))
+    world = QueueWorld(table=three_replicas(8))
+    client, (low, middle, high) = world.client(), keys_in(world, 0, 3, 7)
+    running = [Steps(client).incr(middle, high).produce(f"{{{low}}}", number).commit() for number in range(8)]
+    world.run(0.5)
+    assert [one.result() for one in running] == [None] * 8
+    assert len(client.sent_operations(PREPARE)) <= 8 * 2 * 2, "none has polled"
 
 
 @pytest.mark.parametrize("kind", ["reads", "writes", "produces", "acknowledges"])
