@@ -141,7 +141,7 @@ faults-kubernetes: $(VENV)/.dev $(PACKAGE) ## run the guide for Kubernetes under
 	@$(if $(and $(CONTEXT),$(IMAGE)),,$(error name a context of kubectl, and an image that its cluster can run: CONTEXT=kind-kind IMAGE=gimmal:test))
 	@$(RUN) -m pytest tests/kubernetes --kube-context='$(CONTEXT)' --kube-image='$(IMAGE)' --exitfirst -rfEs -v $(ARGS)
 
-bench: $(VENV)/.bench $(PACKAGE) ## measure the speed, beside Redis, JetStream and RabbitMQ if they are installed
+bench: $(VENV)/.bench $(PACKAGE) ## measure the speed, beside Redis, PostgreSQL, JetStream and RabbitMQ if they are installed
 	@$(RUN) -m benchmarks $(ARGS)
 
 bench-failover: $(VENV)/.bench $(PACKAGE) ## measure the time without writes after a failure (needs Redis; TRIES=5)

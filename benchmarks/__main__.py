@@ -7,10 +7,12 @@ from benchmarks.channels import rows as channels
 from benchmarks.gateway import rows as gateway
 from benchmarks.harness.command import main
 from benchmarks.keys import rows as keys
+from benchmarks.payments import rows as payments
 from benchmarks.queues import rows as queues
 from benchmarks.workers import rows as workers
 from benchmarks.workers import runners as jobs
 
 if __name__ == "__main__":
     default = [jobs.SUITE, workers.SUITE, keys.SUITE, queues.SUITE, structures.SUITE, channels.SUITE, production.SUITE]
-    sys.exit(main([*default, local_store.SUITE], further=[storage.SUITE, security.SUITE, gateway.SUITE]))
+    default += [payments.SUITE, local_store.SUITE]
+    sys.exit(main(default, further=[storage.SUITE, security.SUITE, gateway.SUITE]))

@@ -53,7 +53,8 @@ class Deployment(Hashable, Protocol):
 
 def find_program(name: str) -> str:
     """Return the path of a program. Debian's scripts for RabbitMQ in /usr/sbin would change the user."""
-    found = shutil.which(name, path=os.pathsep.join(["/usr/lib/rabbitmq/bin", *os.get_exec_path(), "/usr/sbin"]))
+    of_debian = "/usr/lib/rabbitmq/bin", *map(str, sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True))
+    found = shutil.which(name, path=os.pathsep.join([*of_debian, *os.get_exec_path(), "/usr/sbin"]))
     if found is None:
         raise NotInstalledError(name)
     return found
@@ -138,6 +139,22 @@ class RedisServer:
 
 
 @dataclass(frozen=True)
+class ReplicatedRedis:
+    """A master and two replicas, each of which syncs every write."""
+
+    def start(self, stack: ExitStack) -> Servers:
+        """Start the servers, and wait until the replicas confirm a write."""
+        ports, settings = free_ports(NODES), {"repl-diskless-sync-delay": 0, **_append_only("always")}
+        pids = [spawn(stack, _redis_command(stack, port, settings)) for port in ports]
+        wait_for_ports(*ports)
+        master, *replicas = (stack.enter_context(redis.Redis(LOOPBACK, port)) for port in ports)
+        for replica in replicas:
+            replica.replicaof(LOOPBACK, ports[0])
+        wait_until(lambda: master.incr("ready") and master.wait(NODES - 1, 100) == NODES - 1, "Redis has its replicas")
+        return Servers(pids, ports, f"redis://{LOOPBACK}:{ports[0]}")
+
+
+@dataclass(frozen=True)
 class RedisCluster:
     """Three masters. As in gimmal, `replicas` includes the master. With `appendfsync` they use an append-only file."""
 
@@ -188,6 +205,40 @@ def is_redis_healthy(nodes: Sequence[Any]) -> bool:
         return are_in_sync and all(_knows_replicas(node, len(nodes) // NODES) for node in nodes)
     except redis.ConnectionError:
         return False
+
+
+@dataclass(frozen=True)
+class Postgres:
+    """A primary and two synchronous standbys, so a commit waits until all three have synced it."""
+
+    def start(self, stack: ExitStack) -> Servers:
+        """Start the servers. `pids` has their permanent processes, but not those for the connections of clients."""
+        home, ports = _directory(stack), free_ports(NODES)
+        urls = [f"postgresql://bench@{LOOPBACK}:{port}/postgres" for port in ports]
+        prefix = ["env", f"--chdir={home}"]
+        if os.getuid() == 0:  # PostgreSQL refuses to run as root
+            shutil.chown(home, "nobody")
+            prefix += [find_program("setpriv"), "--reuid=nobody", "--pdeathsig=keep"]
+
+        def run(program: str, *arguments: str) -> str:
+            return subprocess.check_output([*prefix, find_program(program), *arguments], text=True)
+
+        def serve(port: int) -> int:
+            settings = f"--synchronous_standby_names={NODES - 1} (*)", "--log_min_messages=panic"
+            address = "-h", LOOPBACK, "-p", str(port)
+            pid = spawn(stack, [*prefix, find_program("postgres"), "-D", str(port), "-k", "", *address, *settings])
+            wait_until(lambda: not subprocess.call([find_program("pg_isready"), "-q", *address]), "PostgreSQL is ready")
+            return pid
+
+        run("initdb", "--no-sync", "--auth=trust", "--username=bench", "--no-locale", "--encoding=UTF8", str(ports[0]))
+        pids = [serve(ports[0])]
+        for port in ports[1:]:
+            run("pg_basebackup", "-d", urls[0], "-D", str(port), "--write-recovery-conf", "--checkpoint=fast")
+            pids.append(serve(port))
+        run("psql", "-Xc", "CREATE TABLE ready ()", urls[0])  # waits for both standbys
+        query = "SELECT pid FROM pg_stat_activity WHERE backend_type NOT IN ('client backend', 'autovacuum worker')"
+        pids += [int(pid) for url in urls for pid in run("psql", "-Xtc", query, url).split()]
+        return Servers(pids, ports, urls[0])
 
 
 @dataclass(frozen=True)

@@ -75,12 +75,12 @@ async def run_round(load: Load, servers: Servers, seconds: float) -> Round:
     """Prepare, run and verify a load. Only the run is measured."""
     await load.prepare(seconds)
     gc.collect()
-    clients = [os.getpid(), *load.client_pids]
-    before_s = {pid: cpu_seconds(pid) for pid in (*clients, *servers.pids)}
+    clients, server_pids = [os.getpid(), *load.client_pids], [*servers.pids, *load.backend_pids]
+    before_s = {pid: cpu_seconds(pid) for pid in (*clients, *server_pids)}
     started = perf_counter()
     operations = await load.run(seconds)
     elapsed_s = perf_counter() - started
     used_s = {pid: cpu_seconds(pid) - before for pid, before in before_s.items()}
     await load.verify()
-    client_s, servers_s = sum(used_s[pid] for pid in clients), [used_s[pid] for pid in servers.pids]
+    client_s, servers_s = sum(used_s[pid] for pid in clients), [used_s[pid] for pid in server_pids]
     return Round(operations, elapsed_s, client_s, servers_s, load.latencies_us, load.gauge)

@@ -76,6 +76,7 @@ class Load:
 
     def __post_init__(self) -> None:
         self.client_pids: list[int] = []  # client processes besides this one
+        self.backend_pids: list[int] = []  # processes that the servers have started for these clients
         self.latencies_us: list[int] = []  # of the last run
         self.gauge = 0.0  # a figure of the last run that only the load can measure
 
