@@ -41,14 +41,17 @@ def uwsgi(descriptor: int) -> list[str]:
 
 @pytest.mark.parametrize("command", [gunicorn, uwsgi])
 def test_workers_use_the_cache_that_their_master_has_used(
-    gimmal_cluster: LocalCluster, command: Callable[[int], list[str]]
+    gimmal_cluster: LocalCluster, command: Callable[[int], list[str]], tmp_path: Path
 ) -> None:
     url = f"gimmal://{gimmal_cluster.seeds}/?timeout=20"
     environment = {**os.environ, "GIMMAL_URL": url, "PYTHONPATH": os.pathsep.join(map(str, PATHS))}
     browser = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
     with socket.create_server(("127.0.0.1", 0)) as listener:
         descriptor, (_, port) = listener.fileno(), listener.getsockname()
-        server = subprocess.Popen(command(descriptor), env=environment, pass_fds=[descriptor], start_new_session=True)
+        # Both servers import from their directory first. In the root, they would find the source instead of the wheel.
+        server = subprocess.Popen(
+            command(descriptor), cwd=tmp_path, env=environment, pass_fds=[descriptor], start_new_session=True
+        )
     try:
         pages = []
         for _ in range(REQUESTS):

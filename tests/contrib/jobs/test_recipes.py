@@ -61,7 +61,7 @@ def test_the_django_site_runs_its_job_and_its_task(project: Path, gimmal_store: 
         Worker(project, gimmal_store, "accounts", **variables),
         Worker(project, gimmal_store, "gimmal.contrib.django.tasks", "--only", "mail", **variables),
     ):
-        command = [sys.executable, "-m", "django", "shell", "--command", USE_THE_SITE]
+        command = [sys.executable, "-m", "django", "shell", "--pythonpath=.", "--command", USE_THE_SITE]
         subprocess.run(command, cwd=project, env={**os.environ, **variables}, check=True, timeout=90)
 
 

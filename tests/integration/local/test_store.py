@@ -297,7 +297,11 @@ def test_a_celery_task_runs_without_a_server(directory: Path, processes: ExitSta
     pytest.importorskip("celery")
     (tmp_path / "tasks.py").write_text(CELERY_APP.format(url=f"{url_of(directory)}?timeout=60"))
     worker = start(processes, "-m", "celery", f"--workdir={tmp_path}", "--app=tasks", "worker", "--concurrency=1")
-    caller = [sys.executable, "-c", "import tasks; print(tasks.add.delay(2, 3).get(90))"]
+    caller = [
+        sys.executable,
+        "-c",
+        "import sys; sys.path.append('.'); import tasks; print(tasks.add.delay(2, 3).get(90))",
+    ]
     try:
         assert subprocess.check_output(caller, cwd=tmp_path, text=True) == "5\n"
     finally:
