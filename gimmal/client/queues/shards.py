@@ -41,6 +41,8 @@ ATTEMPTS_MAX: Final = 5
 
 _FRESH_S: Final = limits.WAIT_MS_MAX / 1000
 _PROVISIONAL_FRESH_S: Final = 2.0
+_CHECKS_PER_S: Final = 10
+"""With more queues than this allows, each provisional one is checked less often, so that an idle worker stays idle."""
 _UNUSED_FOR_S: Final = 600.0
 _SWEEP_FROM: Final = 256
 """A client that knows so many queues forgets those that it has not used for `_UNUSED_FOR_S`."""
@@ -90,6 +92,7 @@ class QueueInfo:
         self.settings = settings
         self.declared: set[Given] = {_NO_CHOICE}
         self.is_provisional = False
+        self.check_every_s = _PROVISIONAL_FRESH_S  # while it is provisional
         self.shards: set[int] = set()
         # A leader claims the default group for the first consume; with several shards, that reaches only some of them.
         self.groups: set[bytes] = {_DEFAULT_GROUP} if self.count == 1 else set()
@@ -107,7 +110,7 @@ class QueueInfo:
     @property
     def fresh_s(self) -> float:
         """For how long the client relies on this information. No request waits longer for a message."""
-        return _PROVISIONAL_FRESH_S if self.is_provisional else _FRESH_S
+        return min(self.check_every_s, _FRESH_S) if self.is_provisional else _FRESH_S
 
     @property
     def lease_ms(self) -> int:
@@ -376,6 +379,7 @@ class QueueShards:
 
     def _refresh(self, info: QueueInfo) -> Flow[QueueInfo | None]:
         """Follow changes of the settings. Return None if the queue was deleted, or has other shards now."""
+        info.check_every_s = max(_PROVISIONAL_FRESH_S, len(self._cache.info_by_name) / _CHECKS_PER_S)
         info.fresh_until = self.deliveries.clock() + info.fresh_s
         code = LAYOUT if info.is_provisional else queue_commands.DESCRIBE
         (reply,) = yield from self.call_each([(0, (code,))], _REFRESH_TIMEOUT_S)
