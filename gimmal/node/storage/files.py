@@ -45,6 +45,14 @@ def write_all(write: Callable[[memoryview], int], data: bytes) -> None:
         rest = rest[write(rest) :]
 
 
+def leads_to(path: Path | str, file: os.stat_result, dir_fd: int | None = None) -> bool:
+    """Return whether a path leads to this very file. A copy of it would not get what the node writes."""
+    try:
+        return os.path.samestat(file, os.stat(path, dir_fd=dir_fd))
+    except OSError:
+        return False
+
+
 class DurableFiles:
     """Files whose first error is final. From then on `is_broken` is set, and every use of them raises `error_type`."""
 
@@ -190,7 +198,7 @@ class LogFiles(DurableFiles):
 
     def __init__(self, data_dir: Path, is_in_place: Callable[[], bool] = lambda: True) -> None:
         self.directory = data_dir / _FOLDER
-        self.expected: set[int] = set()  # the segments that this node has found or created, and not deleted
+        self._expected: dict[int, os.stat_result] = {}  # the segments that this node has found or created
         self._is_in_place = is_in_place
         self._failed = data_dir / "failed"
         self._last = -1  # the descriptor of the segment that was created last
@@ -210,9 +218,15 @@ class LogFiles(DurableFiles):
             names = os.listdir(self.directory) if self._is_in_place() and self.directory.exists() else []
         return sorted(int(name) for name in names if _NAME.fullmatch(name))
 
+    def expect_segments(self) -> None:
+        """Note the present segments for `missing`. Raises LogError if they cannot be read."""
+        with self._fatal("read"):
+            self._expected = {first: path.stat() for first, path in self.paths().items()}
+
     def missing(self) -> set[int]:
-        """Return the segments that somebody else has deleted. Another thread may create and delete some meanwhile."""
-        return self.expected.copy().difference(self.segments()) & self.expected
+        """Return the segments that somebody else has deleted or replaced."""
+        gone = [first for first, file in self._expected.copy().items() if not leads_to(self._path(first), file)]
+        return {first for first in gone if first in self._expected}  # the log's thread may have deleted some meanwhile
 
     def paths(self) -> dict[int, Path]:
         """Return the files of `segments`, by number."""
@@ -284,7 +298,7 @@ class LogFiles(DurableFiles):
                 self.create_folder()
                 self._last = os.open(self._path(first), _FLAGS, 0o600)
                 write_all(partial(os.write, self._last), data)
-            self.expected.add(first)
+            self._expected[first] = os.fstat(self._last)
             sync_data(self._last)
             with contextlib.suppress(FileNotFoundError):  # `missing` reports it
                 sync_path(self.directory)
@@ -336,7 +350,7 @@ class LogFiles(DurableFiles):
         """
         with self._fatal("delete"):
             for first in segments:
-                self.expected.discard(first)
+                self._expected.pop(first, None)
                 self._path(first).unlink(missing_ok=True)
 
     def set_aside(self, segments: Iterable[int], reason: str = UNREADABLE) -> Path:

@@ -24,7 +24,7 @@ from gimmal.cluster.meta.group import replayed
 from gimmal.cluster.raft import JournalCorrupt, Save, Stored, read_journal, rewritten
 from gimmal.errors import SEE_DISASTER_RECOVERY, ConfigError, GimmalError, RemoteProtocolError
 from gimmal.node.control.meta_member import ProcessStarts, node_name
-from gimmal.node.storage.files import DiskReserve, DurableFiles, LogError, LogFiles, write_all
+from gimmal.node.storage.files import DiskReserve, DurableFiles, LogError, LogFiles, leads_to, write_all
 from gimmal.node.storage.wal import log_reader
 from gimmal.system.calls import sync_data, sync_file, sync_path
 from gimmal.version import OLDEST_LEVEL, TOO_OLD
@@ -99,10 +99,11 @@ class JournalFile(DurableFiles):
 
     def is_in_place(self) -> bool:
         """Return whether the path still leads to the locked directory. Otherwise it may be that of another node."""
-        try:
-            return os.path.samestat(os.fstat(self._lock), (self.directory / LOCK).stat())
-        except OSError:
-            return False
+        return leads_to(self.directory / LOCK, os.fstat(self._lock))
+
+    def has_its_name(self) -> bool:
+        """Return whether the open file is still the journal of its directory."""
+        return leads_to(self.directory / JOURNAL, os.fstat(self._journal))
 
     def read(self) -> bytes:
         """Return the content of the journal.

@@ -11,7 +11,7 @@ from typing import Final
 
 from gimmal.errors import ConfigError
 from gimmal.node.storage.files import FileContent, LogError, LogFiles
-from gimmal.node.storage.journal import JOURNAL, JournalFile
+from gimmal.node.storage.journal import JournalFile
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.system.calls import bypass_cache
 from gimmal.wire.segments import HEADER_BYTES, LogReader, read_header
@@ -48,7 +48,7 @@ async def watch_files(
                 rewrite_log()
             except (OSError, ConfigError) as error:
                 logger.error("files not written anew: %s", error)
-        has_journal = journal.is_in_place() and os.path.exists(journal.directory / JOURNAL)
+        has_journal = journal.is_in_place() and journal.has_its_name()
         found = _MISSING if not has_journal or (log is not None and log.needs_any(files.missing())) else ""
         if found != problem:
             level = logging.ERROR if found else logging.INFO

@@ -64,6 +64,17 @@ def test_the_only_copy_is_saved(tmp_path: Path, pattern: str) -> None:
         assert db.get_many([*KEYS, "later"]) == dict.fromkeys(KEYS, "kept") | {"later": 1}
 
 
+@pytest.mark.parametrize("pattern", ["n1/log/*", "n1/journal"])
+def test_a_copy_does_not_pass_for_the_open_file(tmp_path: Path, pattern: str) -> None:
+    with LocalCluster(1, data_dir=tmp_path, partitions=8) as cluster, cluster.connect(timeout=30) as db:
+        assert writes_all(db, "kept")
+        path = max(tmp_path.glob(pattern))
+        shutil.copyfile(path, tmp_path / "copy").replace(path)
+        wait_until(lambda: refusing(cluster), "the node has noticed it")
+        rewrite_and_crash(cluster, tmp_path)
+        assert db.get_many([*KEYS, "later"]) == dict.fromkeys(KEYS, "kept") | {"later": 1}
+
+
 def test_writes_need_two_of_three_nodes_with_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with LocalCluster(data_dir=tmp_path, partitions=8) as cluster, cluster.connect(timeout=30) as db:
         assert writes_all(db, "old")
