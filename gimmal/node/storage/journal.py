@@ -17,6 +17,7 @@ import contextlib
 import fcntl
 import logging
 import os
+import tempfile
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -64,6 +65,8 @@ class JournalFile(DurableFiles):
                 directory.mkdir(mode=0o700, parents=True, exist_ok=True)
                 self._lock = self._take_lock()
                 undo.callback(os.close, self._lock)
+                self._folder = os.open(directory, os.O_RDONLY)  # follows the directory if that is renamed
+                undo.callback(os.close, self._folder)
                 self._reserve = DiskReserve(directory / "reserve", user="the journal", consequence="the node stops")
                 undo.callback(self._reserve.close)
                 (directory / _NEW_JOURNAL).unlink(missing_ok=True)  # left by a crash during `replace`
@@ -95,6 +98,8 @@ class JournalFile(DurableFiles):
         if not self.is_in_place():
             deleted, self._lock = self._lock, self._take_lock()
             os.close(deleted)
+        earlier, self._folder = self._folder, os.open(self.directory, os.O_RDONLY)
+        os.close(earlier)
         self.replace(self.read())
 
     def is_in_place(self) -> bool:
@@ -102,8 +107,8 @@ class JournalFile(DurableFiles):
         return leads_to(self.directory / LOCK, os.fstat(self._lock))
 
     def has_its_name(self) -> bool:
-        """Return whether the open file is still the journal of its directory."""
-        return leads_to(self.directory / JOURNAL, os.fstat(self._journal))
+        """Return whether the open file is still the journal of its directory, wherever that is now."""
+        return leads_to(JOURNAL, os.fstat(self._journal), self._folder)
 
     def read(self) -> bytes:
         """Return the content of the journal.
@@ -152,17 +157,22 @@ class JournalFile(DurableFiles):
             JournalError: the new content may not be on the disk.
         """
         with self._fatal("replace"):
-            if not self.is_in_place():  # only the open file is left, until `put_back`
+            if not (self.is_in_place() or self.has_its_name()):  # only the open file is left, until `put_back`
+                if os.fstat(self._journal).st_nlink:  # it was moved away, and a crash must not leave it empty
+                    with tempfile.TemporaryFile() as unnamed:
+                        os.dup2(unnamed.fileno(), self._journal, inheritable=False)
                 os.ftruncate(self._journal, 0)
+                os.lseek(self._journal, 0, os.SEEK_SET)
                 self.append(data)
                 return
-            path = self.directory / _NEW_JOURNAL
-            journal = self._reserve.spend(lambda: os.open(path, _FLAGS | os.O_TRUNC, 0o600))
+            journal = self._reserve.spend(
+                lambda: os.open(_NEW_JOURNAL, _FLAGS | os.O_TRUNC, 0o600, dir_fd=self._folder)
+            )
             try:
                 self._write(journal, data)
                 sync_file(journal)
-                path.rename(self.directory / JOURNAL)
-                sync_path(self.directory)
+                os.rename(_NEW_JOURNAL, JOURNAL, src_dir_fd=self._folder, dst_dir_fd=self._folder)
+                sync_file(self._folder)
             except OSError:
                 os.close(journal)
                 raise
@@ -174,6 +184,7 @@ class JournalFile(DurableFiles):
         """Close the files and release the lock."""
         os.close(self._journal)
         self._reserve.close()
+        os.close(self._folder)
         os.close(self._lock)
 
     def _write(self, descriptor: int, data: bytes) -> None:

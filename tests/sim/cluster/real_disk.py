@@ -119,8 +119,8 @@ class RealDisk:
         elif status.st_ino not in self._failed:
             self._synced_bytes[status.st_ino] = status.st_size
 
-    def _on_rename(self, source: Path, target: Path) -> None:
+    def _on_rename(self, source: str, target: str, **directories: int) -> None:
         if self._is_killed():
             raise OSError(errno.EINTR, "killed")
         self._replaced.append(self._state())
-        self._rename(source, target)
+        self._rename(source, target, **directories)

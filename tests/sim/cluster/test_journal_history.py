@@ -1,5 +1,6 @@
 """Voters keep what they have confirmed or read, whatever crashes and power losses do to their journals."""
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
@@ -79,6 +80,10 @@ def without_vote(encode: Any) -> Callable[[HardState], bytes]:
     return lambda hard_state: encode(hard_state._replace(vote=None))
 
 
+def except_directories(sync: Any) -> Callable[[int], None]:
+    return lambda descriptor: None if os.path.isdir(descriptor) else sync(descriptor)
+
+
 MUTANTS: list[tuple[Change, tuple[type[Exception], ...]]] = [
     ((journal_recovery, "recover_journal", only_if_incomplete), (Lost, JournalCorrupt)),
     ((journal_recovery, "recover_journal", by_another_sync), (Lost, JournalCorrupt)),
@@ -94,7 +99,7 @@ def test_each_rule_is_necessary(mutation: Change, error: tuple[type[Exception], 
 
 
 @pytest.mark.parametrize(
-    ("mutation", "error"), [*MUTANTS, ((journal_recovery, "sync_path", lambda _: lambda _path: None), (Lost,))]
+    ("mutation", "error"), [*MUTANTS, ((journal_recovery, "sync_file", except_directories), (Lost,))]
 )
 def test_each_rule_is_necessary_with_real_files(
     mutation: Change, error: tuple[type[Exception], ...], tmp_path: Path

@@ -91,16 +91,15 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     def watch(module: Any, name: str) -> None:
         original: Callable[..., Any] = getattr(module, name)
 
-        def recorded(*arguments: Any) -> Any:
+        def recorded(*arguments: Any, **options: Any) -> Any:
             is_directory = name == "fsync" and stat.S_ISDIR(os.fstat(arguments[0]).st_mode)
             seen.append("fsync of the directory" if is_directory else name)
-            return original(*arguments)
+            return original(*arguments, **options)
 
         monkeypatch.setattr(module, name, recorded)
 
-    for name in ("write", "fsync", "fdatasync"):
+    for name in ("write", "fsync", "fdatasync", "rename"):
         watch(os, name)
-    watch(Path, "rename")
     return seen
 
 
@@ -122,7 +121,7 @@ FAULTS: list[tuple[Any, str, str]] = [
     (os, "fdatasync", "append"),
     (os, "write", "replace"),
     (os, "fsync", "replace"),
-    (Path, "rename", "replace"),
+    (os, "rename", "replace"),
     (os, "pread", "read"),
 ]
 
@@ -135,7 +134,7 @@ def test_no_call_succeeds_after_the_first_error(
     arguments: dict[str, list[Any]] = {"append": [b"new"], "replace": [b"new"], "read": []}
     attempts = 0
 
-    def fail(*_arguments: Any) -> None:
+    def fail(*_arguments: Any, **_options: Any) -> None:
         nonlocal attempts
         attempts += 1
         raise OSError(errno.EIO, "Input/output error")
@@ -227,3 +226,22 @@ def test_a_node_keeps_its_journal_and_creates_nothing_while_its_directory_is_gon
         journal.put_back()
         files.create(2, b"segment")
         assert ((directory / "journal").read_bytes(), files.missing()) == (b"new", {1})
+
+
+@pytest.mark.parametrize(
+    ("moved", "place", "content"),
+    [
+        (["data/lock"], "data/journal", b"new vote"),
+        (["data"], "data.moved/journal", b"new vote"),
+        (["data/lock", "data/journal"], "data/journal.moved", b"old"),
+    ],
+)
+def test_a_journal_with_a_name_is_never_truncated(tmp_path: Path, moved: list[str], place: str, content: bytes) -> None:
+    with closing(JournalFile(tmp_path / "data")) as journal, (tmp_path / "data/journal").open("rb") as before:
+        journal.append(b"old")
+        for name in moved:
+            (tmp_path / name).rename(tmp_path / f"{name}.moved")
+        journal.replace(b"first")
+        journal.replace(b"new")
+        journal.append(b" vote")
+        assert (before.read(), journal.read(), (tmp_path / place).read_bytes()) == (b"old", b"new vote", content)
