@@ -37,7 +37,8 @@ def main(path: str) -> int:
             from gimmal.launcher import services, store_config  # noqa: PLC0415
 
             first_cluster = FirstCluster(directory)
-            services.launch(store_config.prepare(directory), lock=lock, first_cluster=first_cluster)
+            config = store_config.prepare(directory)
+            services.launch(config, lock=lock, first_cluster=first_cluster, store_file=directory.config_file)
     except (GimmalError, OSError) as error:
         sys.stderr.write(f"{type(error).__name__}: {error}\n")
         return _FAILED

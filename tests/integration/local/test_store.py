@@ -333,6 +333,17 @@ def test_a_store_whose_log_was_cut_says_so(directory: Path) -> None:
             db.get("key1", timeout=1.0)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["data/log", "data"])
+def test_a_node_writes_deleted_files_anew_before_it_exits_with_its_last_user(directory: Path, name: str) -> None:
+    with gimmal.open(directory, timeout=LONG_S) as db:
+        db.set("key", "kept")
+        shutil.rmtree(directory / name)
+    wait_until(lambda: not node_processes(directory), "the node has ended")
+    with gimmal.open(directory, timeout=LONG_S) as db:
+        assert db.get("key") == "kept"
+
+
 def test_the_clients_of_a_deleted_store_say_so_and_shared_opens_a_new_one(directory: Path) -> None:
     url = f"{url_of(directory)}?timeout=60"
 
