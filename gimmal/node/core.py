@@ -301,9 +301,9 @@ class NodeCore:
         if self.data.disk is not None:
             self.data.disk.missing_files = problem
 
-    def on_disk_time(self, took_s: float, now: Instant) -> None:
-        """Record how long a write or sync of the journal or the log took."""
-        self.control.meta.grace.on_written(took_s, now.seconds)
+    def on_disk_time(self, took_s: float, now: Instant, is_sync: bool = True) -> None:  # noqa: FBT001, FBT002
+        """Record how long a call to the journal or the log took, and whether it was a sync of new data."""
+        self.control.meta.grace.on_written(took_s, now.seconds, is_sync=is_sync)
         self.control.latency.on_disk_time(took_s)
 
     def log_lines(self) -> list[tuple[Level, str]]:

@@ -48,11 +48,11 @@ class Grace:
         if now + left_s > self._busy_until_s:
             self._busy_s, self._busy_until_s = left_s, now + left_s
 
-    def on_written(self, took_s: float, now: float) -> None:
+    def on_written(self, took_s: float, now: float, *, is_sync: bool = True) -> None:
         """Record the duration of a write or sync that has just ended."""
         grace_s = min(_SYNCS * took_s, _GRACE_MAX_S)
         if took_s < SLOW_S:
-            if self._disk_s:
+            if self._disk_s and is_sync:  # all but a sync of new data can be fast on a slow disk too
                 self._ends_at_s = min(self._ends_at_s, now + RECOVERED_AFTER_S)
         elif grace_s >= self._disk_s / 2:  # much shorter writes do not prolong a long grace
             self._disk_s = max(self._disk_s, grace_s)

@@ -40,6 +40,14 @@ def test_the_grace_ends_soon_after_the_disk_has_recovered(next_s: float, grace_s
     assert grace.seconds == grace_s
 
 
+def test_a_write_without_a_sync_can_begin_a_grace_but_not_shorten_it() -> None:
+    grace = Grace()
+    grace.on_written(1.0, 0.0, is_sync=False)
+    grace.on_written(0.0, 0.5, is_sync=False)
+    grace.tick(LASTS_S)
+    assert grace.seconds == 4.0
+
+
 def test_the_grace_ends_when_writes_are_much_faster() -> None:
     grace = after_a_sync_of(1.0)
     grace.on_written(0.3, LASTS_S)

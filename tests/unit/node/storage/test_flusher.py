@@ -248,3 +248,24 @@ def test_no_progress_is_reported_after_the_end_of_loading(tmp_path: Path, monkey
     with asyncio.Runner(loop_factory=NodeLoop) as runner:
         runner.run(run())
     assert events == [50, 100, "restored"]
+
+
+@pytest.mark.parametrize("syncs_writes", [True, False])
+def test_only_a_sync_of_new_data_is_reported_as_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, syncs_writes: bool
+) -> None:
+    monkeypatch.setattr(flusher, "SYNC_AFTER_S", 0.0)
+    monkeypatch.setattr(flusher, "CONFIRM_AFTER_S", 0.0)
+
+    async def run() -> None:
+        timed = asyncio.Queue[bool]()
+        log, schedule = WriteAheadLog(LogFiles(tmp_path), b""), LogSchedule(syncs_writes=syncs_writes)
+        worker = Flusher(log, schedule, lambda _: None, lambda took_s, now, is_sync: timed.put_nowait(is_sync))
+        found = []
+        for write in (ONE, TWO):  # the first one creates a file, and a sync follows each
+            worker.write(CLUSTER, write)
+            found += [await asyncio.wait_for(timed.get(), 60) for _ in range(2)]
+        worker.close()
+        assert found == [False, False, syncs_writes, not syncs_writes]
+
+    asyncio.run(run())
