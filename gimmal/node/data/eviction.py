@@ -9,6 +9,7 @@ Nodes with the same replicas and limits compute the same shares, and need no mes
 be fuller than the others, for example with a long queue. If its excess stays, it tells the leaders their shares.
 """
 
+import re
 from collections.abc import Iterator, Mapping
 from math import inf
 from typing import Any, Final
@@ -22,7 +23,7 @@ from gimmal.node.leader.leadership import Leadership
 from gimmal.store import keys as kv
 from gimmal.store.cache import EVICT_CACHE
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import version_of
+from gimmal.store.keys import VERSION_BYTES, version_of
 from gimmal.store.memory.growth import is_pinned
 from gimmal.store.memory.usage import MemoryUsage
 from gimmal.types import Command, Incarnation
@@ -38,6 +39,13 @@ _STEPS_PER_EVICTION: Final = 8
 
 _TELL_LEADERS_AFTER_S: Final = 0.2
 """How long an excess stays before a node sends the shares, and the interval at which it repeats them."""
+
+_DECLARATION: Final = re.compile(rb"(?s)\x94(\xc0|\xcb.{8}){2}[\xc2\xc3]{2}\Z")  # msgpack: two times, and two flags
+_BINDINGS: Final = re.compile(  # a list that begins with [queue, type of the exchange, routing key]
+    rb"(?s)([\x91-\x9f]|\xdc..)\x93[\xa0-\xbf\xd9\xda].{1,259}?(\xa6direct|\xa5topic|\xa6fanout)."
+)
+_SPARED_KEYS_MAX: Final = 1_000
+_SPARED_PART: Final = 0.1  # of each limit
 
 
 def share_of(leader: str, limit: int, sizes: Mapping[str, int], partitions: Mapping[str, int]) -> int:
@@ -90,6 +98,7 @@ class Eviction(Component):
         self.receives = [CacheShare]
         self._order = UseOrder(leadership.keys, memory.limits)
         self._excess_by_follower: dict[str, _Excess] = {}  # each has keys or bytes left
+        self._spared: list[tuple[int, bytes]] = []  # (partition, key)
         self._tell_leaders_at_s = inf
         self._steps = 0  # the work of this turn for keys that it has evicted or skipped
         self._has_stopped = False  # whether the last turn had too many of them
@@ -172,11 +181,25 @@ class Eviction(Component):
             keys = self._led.get(partition)  # None if this node does not lead it any more
             if keys is not None and self._memory.limits.is_cache(keys, key):
                 self._steps += _STEPS_PER_EVICTION
+                if key not in keys.cache and _looks_like_celery(key, keys.records[key]) and self._spare(partition, key):
+                    continue
                 if self._excess_by_follower:
                     self._relieve_followers(partition, keys.size_of(key))
                 return partition, (EVICT_CACHE if key in keys.cache else kv.EVICT, key, version_of(keys.records[key]))
             self._steps += 1
         return None
+
+    def _spare(self, partition: int, key: bytes) -> bool:
+        """Keep a record of Celery if there is room for it. The room is limited, because other keys may look alike."""
+        led, limits = self._led, self._memory.limits
+        self._steps += len(self._spared) // _STEPS_PER_EVICTION
+        self._spared = [(at, one) for at, one in self._spared if one != key and at in led and one in led[at].records]
+        size_bytes = led[partition].size_of(key) + sum([led[at].size_of(one) for at, one in self._spared])
+        keys_max = min(_SPARED_KEYS_MAX, _SPARED_PART * (limits.max_entries or INTEGER_MAX))
+        if len(self._spared) >= keys_max or size_bytes > _SPARED_PART * (limits.max_memory_bytes or INTEGER_MAX):
+            return False
+        self._spared.append((partition, key))
+        return True
 
     # -- shares ---------------------------------------------------------------------------------------------------
 
@@ -260,6 +283,12 @@ class Eviction(Component):
             self._excess_by_follower[follower] = excess
         else:
             self._excess_by_follower.pop(follower, None)
+
+
+def _looks_like_celery(key: bytes, record: bytes) -> bool:
+    """Return whether name and value fit a record of `gimmal.contrib.celery.topology`, behind any prefix."""
+    shape = _DECLARATION if b"kombu:queue:" in key else _BINDINGS if b"kombu:exchange:" in key else None
+    return shape is not None and shape.match(record, VERSION_BYTES) is not None
 
 
 def _keys_of(command: Command) -> tuple[bytes, ...]:

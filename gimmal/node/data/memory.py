@@ -26,7 +26,6 @@ In a larger cluster, nodes have different replicas. So a nearly full node report
 apply the ceilings to that too. If a node starts above all ceilings, its operator has to raise the limit.
 """
 
-import re
 from dataclasses import dataclass
 from math import ceil, inf
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
@@ -39,7 +38,7 @@ from gimmal.store.cache import KEPT_PERCENT, MARK_AS_CACHE
 from gimmal.store.collection import SORTED_SET, STREAM
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint, is_protected
-from gimmal.store.keys import VERSION_BYTES, Keys
+from gimmal.store.keys import Keys
 from gimmal.store.lists import MOVE, PUSH, PUT_BACK
 from gimmal.store.members import KEY_EXISTS, PUT_MEMBERS
 from gimmal.store.memory.growth import added_by, adds_nothing, growth_of_steps
@@ -111,8 +110,7 @@ class MemoryLimits:
 
     def is_cache(self, keys: Keys, key: bytes) -> bool:
         """Return whether a key exists and may be evicted."""
-        record = keys.records.get(key) if self.policy == "lru" else None
-        return key in keys.cache or (record is not None and not is_protected(key) and not _is_of_celery(key, record))
+        return key in keys.cache or (self.policy == "lru" and key in keys.records and not is_protected(key))
 
     def kept(self, footprint: Footprint) -> tuple[int, int]:
         """Return the keys and bytes of a footprint that must not be evicted."""
@@ -124,19 +122,6 @@ class MemoryLimits:
         """Return the keys and bytes of a footprint that may be evicted."""
         kept_entries, kept_bytes = self.kept(footprint)
         return footprint.entries - kept_entries, footprint.size_bytes - kept_bytes
-
-
-_DECLARATION: Final = re.compile(rb"(?s)\x94(\xc0|\xcb.{8}){2}[\xc2\xc3]{2}\Z")  # msgpack: two times, and two flags
-_BINDINGS: Final = re.compile(rb"(?s)([\x91-\x9f]|\xdc..)\x93.{2,260}?(\xa6direct|\xa5topic|\xa6fanout)")  # queue, type
-
-
-def _is_of_celery(key: bytes, record: bytes) -> bool:
-    """Return whether a key is a record of `gimmal.contrib.celery.topology`, behind the prefix of an application.
-
-    Any key may contain such a name, so the value decides. These few small keys count as cache, but are not evicted.
-    """
-    shape = _DECLARATION if b"kombu:queue:" in key else _BINDINGS if b"kombu:exchange:" in key else None
-    return shape is not None and shape.match(record, VERSION_BYTES) is not None
 
 
 class Rejection(NamedTuple):
