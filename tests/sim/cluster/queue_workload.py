@@ -259,7 +259,8 @@ class QueueWorkload:
 
     def _check_ticks(self, rows: Any, error: GimmalError | None) -> None:
         if error is not None:
-            raise Violation(QUEUES_AVAILABLE, f"{TICKS.decode()}: {error}")
+            self._world.report(Violation(QUEUES_AVAILABLE, f"{TICKS.decode()}: {error}"))
+            return
         times = [created_ms for *_, created_ms, _ in rows]
         self._counts["queue_fired"] += len(times)
         table = self._world.checks.tables.newest(HOME)
@@ -412,7 +413,8 @@ class QueueWorkload:
 
     def _check_ledger(self, shard: bytes, letters: Any, error: GimmalError | None) -> None:
         if error is not None:
-            raise Violation(QUEUES_AVAILABLE, f"{shard.decode()}: {error}")
+            self._world.report(Violation(QUEUES_AVAILABLE, f"{shard.decode()}: {error}"))
+            return
         self._counts["queue_dead"] += len(letters)
         self._counts["queue_redelivered_by_new_leader"] += self._deliveries[shard].redelivered_by_new_leader
         try:

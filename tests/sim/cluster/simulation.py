@@ -1,7 +1,8 @@
 """Runs one schedule: `run(seed)` returns its counters, or raises a `Violation`."""
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from random import Random
 from typing import TYPE_CHECKING, Final
 
@@ -167,16 +168,21 @@ class Simulation:
         self.late_writes.on_crash(host)
         self.full_disks.on_crash(host)
 
-    def run(self) -> Counter[str]:
-        """Run the whole schedule.
+    def run(self, *, ends_at_first: bool = False) -> Counter[str]:
+        """Run the whole schedule. With `ends_at_first`, any violation ends it.
 
         Raises:
-            Violation: a check failed.
+            Violation: a check failed. One that does not block is raised last, so that it hides none that does.
         """
+        if not ends_at_first:
+            self.world.tolerates = lambda violation: not severity.blocks(violation.check, self.plan)
         try:
             self.run_faults()
             with constants_of(self.plan):
                 self._run_recovery()
+            if self.world.tolerated:
+                self.world.checks.check_all_logs(self.world.hosts)
+                raise self.world.tolerated[0]
         except Violation as violation:
             violation.is_blocking = severity.blocks(violation.check, self.plan)
             if violation.check in ("no error in a node", "bounded work"):
@@ -196,31 +202,33 @@ class Simulation:
         self.faults.heal()
         if self.intruders.has_impostor or self.damage.has_old_journal:  # the cluster need not recover from these
             world.counts["schedules_safety_only"] += 1
-            world.run(world.now + plan.settles_in_s)
-            self._check_safety()
+            self._check_only_safety()
             return
-        try:
+        with self._step():
             self._await_recovery()
-        except Violation as violation:
-            if not severity.blocks(violation.check, plan):
-                self._check_safety()  # it must not hide one that blocks
-            raise
         world.run(max(plan.ends_at, world.now))
         with self.operator.postponing_loss():
             self._check_end()
 
-    def _check_safety(self) -> None:
-        """Check that calls end, and check the data as far as the cluster serves it."""
+    @contextmanager
+    def _step(self) -> Iterator[None]:
+        """Group checks that build on each other. A violation that does not block skips only the rest of them."""
         try:
-            if self.plan.batches:
-                self._await_client()
-                with self.operator.postponing_loss():
-                    self._check_partitions()
-                    self._check_replicas()
+            yield
         except Violation as violation:
-            if not severity.is_liveness(violation.check):
-                raise
-            self.world.counts["final_checks_incomplete"] += 1
+            self.world.report(violation)
+
+    def _check_only_safety(self) -> None:
+        """Check that calls end, and check the data as far as the cluster serves it."""
+        world, earlier = self.world, len(self.world.tolerated)
+        world.tolerates = lambda violation: severity.is_liveness(violation.check)
+        world.run(world.now + self.plan.settles_in_s)
+        if self.plan.batches:
+            with self.operator.postponing_loss():
+                self._check_data()
+                self._check_replicas()
+        world.counts["final_checks_incomplete"] += len(world.tolerated) > earlier
+        del world.tolerated[earlier:]
 
     def _await_recovery(self) -> None:
         """Let the operator repair what is needed, and run until the cluster is healthy."""
@@ -322,13 +330,23 @@ class Simulation:
         """Check that the cluster has all data and is at rest. Some schedules then time a fault."""
         world, plan = self.world, self.plan
         if self.operator.lost_at > plan.heal_at:
-            self._await_health(RECOVERY, plan.settles_in_s)
+            with self._step():
+                self._await_health(RECOVERY, plan.settles_in_s)
         if plan.batches:
-            self._check_partitions()
-        self._eventually(AGREED, _AGREED_IN_S, self.times.disagreements)
-        self._await_health(severity.STAYS_HEALTHY, _JOINS_IN_S)
+            self._check_data()
+        with self._step():
+            self._eventually(AGREED, _AGREED_IN_S, self.times.disagreements)
+        with self._step():
+            self._await_health(severity.STAYS_HEALTHY, _JOINS_IN_S)
         if plan.batches:
             self._check_replicas()
+        if not world.tolerated:
+            with self._step():
+                self._check_at_rest()
+
+    def _check_at_rest(self) -> None:
+        """Make the checks that need a cluster without any fault."""
+        world, plan = self.world, self.plan
         self._check_placement()
         if kinds.OUTAGE in plan.kinds and plan.batches:
             check_outage(world, self.faults, self.workload, Random(f"outage {plan.seed} at the end"))
@@ -387,6 +405,20 @@ class Simulation:
             checks.replicas.audit(self.world.hosts, checks.tables.newest(HOME))
             self.world.plan_in(_AUDIT_EVERY_S, self._audit)
 
+    def _check_data(self) -> None:
+        """Check the data of all workloads, once their clients have connected and finished."""
+        with self._step():
+            self._await_client()
+            earlier = len(self.world.tolerated)
+            self._check_partitions()
+            self._check_other_workloads(is_available=len(self.world.tolerated) == earlier)
+
+    def _lost_epochs(self) -> dict[int, int]:
+        """Return the epoch of each lost partition."""
+        table = self.world.checks.tables.newest(HOME)
+        assert table is not None, "a client has one"
+        return {number: row.epoch for number, row in enumerate(table.partitions) if row.is_lost}
+
     def _check_partitions(self) -> None:
         """Check that calls end, that partitions accept writes and reads, and that all keys have valid values."""
         workload = self.workload
@@ -394,6 +426,7 @@ class Simulation:
         self.queues.drain()
         self._eventually(severity.CONNECTS, _ENDS_IN_S, lambda: ["batches wait"] if workload.batches_left else [])
         self._eventually("calls end", _ENDS_IN_S, lambda: [] if workload.is_done else ["calls are pending"])
+        lost_before = self._lost_epochs()
         for _ in range(2):  # the first write may be undecided: the new leader's clock may have expired its session
             served = workload.probe()
             self._eventually("calls end", _ENDS_IN_S, lambda: [] if workload.is_done else ["calls are pending"])
@@ -403,25 +436,39 @@ class Simulation:
             if operation.outcome == DONE:
                 workload.history.key(operation.key).at_end(operation.result)
         self._eventually("calls end", _ENDS_IN_S, self.transactions.unfinished)
-        table = self.world.checks.tables.newest(HOME)
+        lost = self._lost_epochs()
         for operation in (*served, *found):
-            is_lost = table is None or table.partitions[partition_of(operation.key)].is_lost
-            if is_lost == (operation.outcome == DONE):
-                lost = "is lost" if is_lost else "is not lost"
-                raise Violation(severity.AVAILABLE, f"{operation}: its partition {partition_of(operation.key)} {lost}")
+            partition = partition_of(operation.key)
+            if (partition in lost) == (operation.outcome == DONE):
+                text = f"{operation}: its partition {partition} {'is lost' if partition in lost else 'is not lost'}"
+                if (
+                    partition in lost and lost_before.get(partition) == lost[partition]
+                ):  # else it may have served before
+                    raise Violation("a lost partition serves nothing", text)
+                self.world.report(Violation(severity.AVAILABLE, text))
+
+    def _check_other_workloads(self, *, is_available: bool) -> None:
+        """Check cache, transactions, lists, backups, queues and channels, each as far as the cluster serves it."""
         self.cache.read_everything()
         self._eventually("calls end", _ENDS_IN_S, self.cache.unfinished)
         if self.plan.has_transactions:
-            self._eventually(UNLOCKED, _ENDS_IN_S, self.transactions.left_behind)
-            self.transactions.check_state()
+            with self._step():
+                self._eventually(UNLOCKED, _ENDS_IN_S, self.transactions.left_behind)
+                self.transactions.check_state()
         if self.plan.has_lists:
-            self._eventually("calls on lists end", _ENDS_IN_S, self.lists.unfinished)
-            self.lists.check_state()
+            may_wait = not is_available or any(one.check == UNLOCKED for one in self.world.tolerated)
+            with self._step():
+                self._eventually(
+                    severity.AVAILABLE if may_wait else "calls on lists end", _ENDS_IN_S, self.lists.unfinished
+                )
+                self.lists.check_state()
         if kinds.BACKUPS in self.plan.kinds:
-            self._check_backup()
+            with self._step():
+                self._check_backup()
         if self.plan.has_queues:
-            self._check_queues()
-        if self.plan.has_channels:
+            with self._step():
+                self._check_queues()
+        if self.plan.has_channels and is_available:  # only a leader can report a gap
             self._eventually("loss of the last message is reported", _REPORTED_IN_S, self.channels.unreported)
             self.channels.subscribe_again()
             self._eventually(severity.DELIVERS, _DELIVERED_IN_S, self.channels.undelivered)
@@ -444,10 +491,12 @@ class Simulation:
         """Check that all replicas reach the same state, with all committed entries."""
         checks = self.world.checks
         table = checks.tables.newest(HOME)
-        assert table is not None
+        if table is None:  # no cluster has formed, which the wait for a client has reported
+            return
         find_unmet = lambda: checks.replicas.differences(self.world.hosts, table)  # noqa: E731
-        self._eventually(severity.CATCH_UP, _ENDS_IN_S, find_unmet)
-        checks.replicas.audit(self.world.hosts, table)
+        with self._step():
+            self._eventually(severity.CATCH_UP, _ENDS_IN_S, find_unmet)
+        checks.replicas.audit(self.world.hosts, checks.tables.newest(HOME))
 
     # -- counters ---------------------------------------------------------------------------------------------
 

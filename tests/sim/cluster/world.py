@@ -66,6 +66,8 @@ class World:
         self.now = 0.0
         self.rng = Random(f"world {seed}")
         self.counts: Counter[str] = Counter()
+        self.tolerates: Callable[[Violation], bool] = lambda _: False
+        self.tolerated: list[Violation] = []
         self.hosts: list[Host] = []
         self.errors: list[str] = []  # that nodes have logged
         self._host_by_client_address: dict[str, Host] = {}
@@ -218,6 +220,12 @@ class World:
         if host.core is not None and host.deadline_s < NEVER:
             host.deadline = host.clock.time_of(host.deadline_s)
             self._arm(host, host.deadline)
+
+    def report(self, violation: Violation) -> None:
+        """Raise a violation, or note it if the schedule continues after it."""
+        if not self.tolerates(violation):
+            raise violation
+        self.tolerated.append(violation)
 
     def run(self, until: float) -> None:
         """Process all events up to a time."""

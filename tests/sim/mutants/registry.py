@@ -56,7 +56,7 @@ def run_cluster(mutant: Mutant, seed: int) -> Outcome:
     with changed((*mutant.setup, *mutant.changes)):
         try:
             if mutant.has_recovery:
-                simulation.run()
+                simulation.run(ends_at_first=True)
             else:
                 simulation.run_faults()
         except Violation as violation:

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.sim.cluster.limits.cache_workload import MAKES_ROOM
 from tests.sim.cluster.node_subject import start_node
 from tests.sim.cluster.plan import short_plan
 from tests.sim.cluster.simulation import Simulation
@@ -56,3 +57,26 @@ def test_a_call_that_hangs_blocks_in_any_cluster(monkeypatch: pytest.MonkeyPatch
     with pytest.raises(Violation, match="calls end") as caught:
         simulation.run()
     assert caught.value.is_blocking
+
+
+@pytest.mark.slow
+def test_a_lost_partition_that_serves_blocks_in_any_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(short_plan(1), start_node)
+    monkeypatch.setattr(simulation, "_lost_epochs", lambda: {0: 1})
+    with pytest.raises(Violation, match="a lost partition serves nothing") as caught:
+        simulation.run()
+    assert caught.value.is_blocking
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("differs", [True, False])
+def test_violations_that_do_not_block_hide_no_other(monkeypatch: pytest.MonkeyPatch, differs: bool) -> None:
+    simulation = Simulation(short_plan(1), start_node)
+    world = simulation.world
+    world.plan(1.0, lambda: world.report(Violation(MAKES_ROOM, "injected")))
+    monkeypatch.setattr(simulation.times, "disagreements", lambda: ["injected"])
+    if differs:
+        monkeypatch.setattr(world.checks.replicas, "differences", lambda *_: require(False, "equal states", "injected"))
+    with pytest.raises(Violation, match="equal states" if differs else MAKES_ROOM) as caught:
+        simulation.run()
+    assert (caught.value.is_blocking, len(world.tolerated)) == (differs, 2)

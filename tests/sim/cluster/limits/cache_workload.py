@@ -93,7 +93,7 @@ class CacheWorkload:
             result, outcome = (yield call), DONE
         except GimmalError as error:
             if isinstance(error, OutOfMemory) and not self._may_be_full:
-                raise Violation(MAKES_ROOM, f"{operation}: {error}") from None
+                self._world.report(Violation(MAKES_ROOM, f"{operation}: {error}"))
             result, outcome = None, UNKNOWN if isinstance(error, OperationTimeout) and error.maybe_applied else REFUSED
         self._history.end(operation, outcome, unpadded(result) if isinstance(result, bytes) else None, self._world.now)
 

@@ -118,7 +118,7 @@ class Backups:
             is_consistent = yield from self._paused(reading, reader) if pauses else observed(reading, PARTITIONS)
         except GimmalError as error:
             if must_succeed:
-                raise Violation(SUCCEEDS, repr(error)) from None
+                world.report(Violation(SUCCEEDS, repr(error)))
             world.counts["backups_failed"] += 1
             world.note(f"the backup fails with {type(error).__name__}")
             return
