@@ -89,7 +89,7 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -
     if sys.version_info >= (3, 14):  # else it evaluates the annotations, whose names may not be defined yet
         from annotationlib import Format  # noqa: PLC0415
 
-        options["annotation_format"] = Format.STRING
+        options["annotation_format"] = Format.FORWARDREF
     try:
         return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
     except ValueError:
