@@ -20,7 +20,7 @@ _NUMBERS_MAX: Final = 8
 
 _SHORT_OF_MEMORY_PERCENT: Final = 75  # as in the alert GimmalMemoryNearlyFull
 
-_UNEVEN_PERCENT: Final = 20
+_EXCESS_PERCENT_MAX: Final = 20
 """By how much a node may exceed its share of the leaderships, before `doctor` asks for more partitions."""
 
 _FULL: Final = 0.9
@@ -196,12 +196,13 @@ def notes(report: "ClusterReport") -> list[str]:
 def too_few_partitions(cluster: "Cluster") -> list[str]:
     """Return a line if no assignment can balance the leaders, because a partition cannot be divided."""
     count, weights = len(cluster.partitions), [node.weight for node in cluster.nodes if node.weight]
-    led_max = [count * weight * (100 + _UNEVEN_PERCENT) // (100 * sum(weights)) for weight in weights]
+    led_max = [count * weight * (100 + _EXCESS_PERCENT_MAX) // (100 * sum(weights)) for weight in weights]
     if not weights or sum(led_max) >= count:
         return []
     return [
-        f"{counted(count, 'partition')} cannot be balanced on {len(weights)} nodes: one leads over {_UNEVEN_PERCENT} % "
-        "more than its share. If it is too busy, restore a backup into a cluster with a higher --partitions"
+        f"{counted(count, 'partition')} cannot be balanced on {len(weights)} nodes: one leads over "
+        f"{_EXCESS_PERCENT_MAX} % more than its share. If it is too busy, "
+        "restore a backup into a cluster with a higher --partitions"
     ]
 
 
