@@ -38,6 +38,8 @@ def is_struck(step: int, action: Callable[[], Any]) -> bool:
     steps = count()
 
     def strike(frame: FrameType, event: str, argument: Any) -> None:
+        if event == "c_return" and argument.__name__ == "__enter__" and sys.version_info >= (3, 14):
+            return  # there the interpreter itself leaves any lock held: docs/reference/systems.md
         if event != "c_call" and frame.f_code.co_name != FORGETTING and next(steps) == step:
             raise Strike
 
