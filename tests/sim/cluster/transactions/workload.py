@@ -116,6 +116,7 @@ class TransactionWorkload:
         self._weights = [rng.choice((1, 1, 3)) for _ in self._actions]
         self._by_mark: dict[str, _Transaction] = {}
         self._numbers = 0
+        self._adding: list[str] = []  # the key of each plain increment that has not returned
         self._running = 0
 
     def begin(self) -> None:
@@ -302,12 +303,14 @@ class TransactionWorkload:
 
     def _add(self, accounts: tuple[str, ...] = _ACCOUNTS) -> Flow[None]:
         key, outcome = self._rng.choice(accounts), UNKNOWN
+        self._adding.append(key)
         try:
             yield self._increment(key, 1)
             outcome = DONE
         except GimmalError as error:
             outcome = _outcome_of(error)
         finally:
+            self._adding.remove(key)
             if outcome != REFUSED:
                 self._ledger.incremented(key, is_certain=outcome == DONE)
 
@@ -483,6 +486,8 @@ class TransactionWorkload:
     def check_state(self, stopped: Mapping[int, Engine] | None = None) -> None:
         """Check the final states of the leaders, or those of a backup from `stopped` nodes. Raises Violation."""
         self._world.counts["transaction_checks_after_loss"] += 0 < len(self._lost) < PARTITIONS
+        for key in self._adding if stopped else ():  # the nodes may have applied it before they stopped
+            self._ledger.incremented(key, is_certain=False)
         self._require(ATOMIC, self._compare(stopped or dict(self._engines())))
 
     def check_backup(self, engines: Mapping[int, Engine]) -> None:
