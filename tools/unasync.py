@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 CLIENT = Path(__file__).resolve().parent.parent / "gimmal" / "client"
-_NAMES = "cached", "collections", "keys", "lock", "operations", "queue", "transaction"
+_NAMES = "cached", "collections", "keys", "lock", "operations", "queue", "queue_admin", "transaction"
 SOURCES = tuple(CLIENT / "aio" / f"{name}.py" for name in _NAMES)
 
 HEADER = "# Generated from aio/{name} by `python tools/unasync.py`. Change that file, not this one.\n"

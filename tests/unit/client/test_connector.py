@@ -8,8 +8,8 @@ import threading
 import pytest
 
 import gimmal
+from gimmal.client.net.connector import Connector
 from gimmal.client.net.diagnosis import FailedConnects
-from gimmal.client.sync.connector import Connector
 from gimmal.errors import AuthenticationFailed, NoRoute
 
 

@@ -1,0 +1,251 @@
+# Generated from aio/queue_admin.py by `python tools/unasync.py`. Change that file, not this one.
+"""The calls of a queue that inspect and administer it, for threads. `Queue` inherits them."""
+
+from typing import Any, Generic, Unpack
+
+from gimmal.client.arguments import (
+    DEFAULT_GROUP,
+    QueueSettings,
+    count_of,
+    name_bytes,
+    settings_of,
+)
+from gimmal.client.commands import Key
+from gimmal.client.deliveries import DeadLetter, Message, MessageInfo, MessageStatus, PeekedMessage
+from gimmal.client.flows import FlowRunner, QueueClient
+from gimmal.client.numbers import Duration
+from gimmal.client.queues import admin, peek, replay
+from gimmal.client.queues.payloads import with_type
+from gimmal.client.queues.shards import QueueShards
+from gimmal.client.typed import Value
+from gimmal.wire.limits import CONSUME_MAX
+from gimmal.wire.queue_settings import given_of
+
+_GROUP = "a group name"
+
+
+class QueueAdmin(Generic[Value]):
+    """The counts, dead letters, settings and consumer groups of a queue."""
+
+    _client: QueueClient[FlowRunner]
+    _shards: QueueShards
+    _type: Any
+
+    def stats(self, group: Key = DEFAULT_GROUP, *, timeout: Duration | None = None) -> dict[str, Any]:
+        """Return a dict with the message counts of a consumer group.
+
+        The counts are `pending`, `in_progress`, `delayed`, `completed`, `dead_letter`, `redelivered` and `expired`. The
+        dict also has `oldest_age`, the age in seconds of the oldest pending message (delayed ones do not count), and
+        `paused`, which is True between `pause` and `resume`.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            GroupNotFound: the group does not exist.
+        """
+        name = name_bytes(_GROUP, group)
+        return self._client.run(admin.stats(self._shards, name), timeout)
+
+    def get(
+        self, message: Message | str, group: Key = DEFAULT_GROUP, *, timeout: Duration | None = None
+    ) -> MessageInfo:
+        """Return the state of a message, given by its id, with its attempts and its last error.
+
+        A group remembers for an hour that a message was completed, was cancelled or has expired, but only for its
+        latest 65,536 messages in each shard. Then the state is "unknown", as for a purged message or a missing queue.
+
+        Raises:
+            InvalidArgument: this is not a message id.
+            GroupNotFound: the group does not exist.
+        """
+        return self._client.run(peek.get(self._shards, name_bytes(_GROUP, group), message), timeout)
+
+    def peek(
+        self,
+        limit: int = 100,
+        group: Key = DEFAULT_GROUP,
+        *,
+        status: MessageStatus | str | None = None,
+        timeout: Duration | None = None,
+    ) -> list[PeekedMessage[Value]]:
+        """Look at up to `limit` messages (at most 1,000) that a group has not finished, without consuming them.
+
+        Pending messages come first, by priority and age. Within a shard, those that wait for an earlier message with
+        their `group_key` come after the others. Next are the delayed messages by due time, and last those in flight. To
+        see only one kind, pass `status`: "pending", "delayed" or "in_progress", the same names as in `stats`.
+
+        Consumers keep working meanwhile, so a message may be gone when the call returns. As for `dead_letters`, the
+        client needs the `consume` permission.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            GroupNotFound: the group does not exist.
+            TypeMismatch: as for `read`.
+
+        Example:
+            ```python
+            emails = db.queue("emails")
+            emails.produce("reminder", delay=3600)
+            emails.produce("welcome")
+            assert [message.payload for message in emails.peek()] == ["welcome", "reminder"]
+            (reminder,) = emails.peek(status="delayed")
+            assert emails.cancel(reminder.id)
+            ```
+        """
+        name, limit = name_bytes(_GROUP, group), count_of("limit", limit, CONSUME_MAX)
+        flow = peek.peek(self._shards, name, peek.state_of(status), limit, self._client.values.decode)
+        return with_type(self._client.run(flow, timeout), self._type, self._shards.name)
+
+    def dead_letters(
+        self, limit: int = 100, group: Key = DEFAULT_GROUP, *, timeout: Duration | None = None
+    ) -> list[DeadLetter]:
+        """Return up to `limit` dead letters, in the order of their last failure.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            GroupNotFound: the group does not exist.
+        """
+        name, limit = name_bytes(_GROUP, group), count_of("limit", limit)
+        return self._client.run(admin.dead_letters(self._shards, name, limit, self._client.values.decode), timeout)
+
+    def redrive(self, limit: int | None = None, group: Key = DEFAULT_GROUP, *, timeout: Duration | None = None) -> int:
+        """Put dead letters back into the queue, with their failure counts reset. Return how many were moved.
+
+        With a `limit`, it moves exactly those that `dead_letters` returns for the same limit.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            GroupNotFound: the group does not exist.
+        """
+        name, limit = name_bytes(_GROUP, group), None if limit is None else count_of("limit", limit)
+        return self._client.run(admin.redrive(self._shards, name, limit), timeout)
+
+    def purge(self, group: Key = DEFAULT_GROUP, *, timeout: Duration | None = None) -> int:
+        """Delete a consumer group's pending and delayed messages, and return their number.
+
+        Messages in flight and dead letters stay, and other groups are not affected.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            GroupNotFound: the group does not exist.
+        """
+        name = name_bytes(_GROUP, group)
+        return self._client.run(admin.purge(self._shards, name), timeout)
+
+    def purge_dead_letters(self, group: Key = DEFAULT_GROUP, *, timeout: Duration | None = None) -> int:
+        """Delete all dead letters of a consumer group, and return their number.
+
+        They are deleted in batches of 1,000 per shard. After an error, some may be left, so repeat the call.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            GroupNotFound: the group does not exist.
+        """
+        name = name_bytes(_GROUP, group)
+        return self._client.run(admin.purge_dead_letters(self._shards, name), timeout)
+
+    def update(self, *, timeout: Duration | None = None, **settings: Unpack[QueueSettings]) -> None:
+        """Change the settings of an existing queue. Settings that you omit, or pass as None, stay as they are.
+
+        The change lasts until code passes a new value to `db.queue`: a restart of unchanged code does not undo it.
+        Running clients pick it up within a minute. Pass 0 to remove a limit such as `max_length` or `rate`. If a node
+        does not reply, repeat the call, because some shards may still have the old settings.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            InvalidArgument: you tried to change `shards`, a setting needs `shards=1` or a `retention`, or you turned
+                `log_only` off without also turning the retention off.
+
+        Example:
+            ```python
+            calls = db.queue("calls", rate=20)
+            calls.produce("https://example.org")
+            calls.update(rate=0, max_retries=5)
+            assert (db.queues())[0].settings["rate"] is None
+            ```
+        """
+        given = settings_of(self._shards.queue_name, **settings)
+        self._client.run(self._shards.update(given), timeout)
+
+    def pause(self, *, timeout: Duration | None = None) -> None:
+        """Stop delivering messages to all consumer groups, until you call `resume`.
+
+        The queue still accepts new messages, consumers can finish those that they hold, and messages still expire. To
+        `consume`, the queue looks empty. If a node does not reply, repeat the call: some shards may still deliver.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+
+        Example:
+            ```python
+            emails = db.queue("emails")
+            emails.produce("welcome")
+            emails.pause()
+            assert emails.consume(timeout=0) is None
+            emails.resume()
+            ```
+        """
+        self._client.run(self._shards.update(given_of(paused=1)), timeout)
+
+    def resume(self, *, timeout: Duration | None = None) -> None:
+        """Start delivering messages again after `pause`. Waiting consumers receive them at once.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+        """
+        self._client.run(self._shards.update(given_of(paused=0)), timeout)
+
+    def delete(self, *, timeout: Duration | None = None) -> None:
+        """Delete the queue with all its messages, consumer groups and schedules.
+
+        A waiting `consume` raises `QueueNotFound`, and settling one of the queue's messages raises `StaleLease`. The
+        next `produce` or `consume` creates the queue again. If a node does not reply, repeat the call, because some
+        shards may still exist. The call also looks for stray shards beyond the queue's `shards`, and deletes them. If a
+        partition does not answer that search within 2 s, the client logs a warning.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+        """
+        self._client.run(self._shards.delete(), timeout)
+
+    def create_group(self, name: Key, *, since: float | None = None, timeout: Duration | None = None) -> bool:
+        """Create a consumer group, which receives all messages produced from now on. Return False if it exists.
+
+        To replay the messages of a queue with a `retention`, pass `since`, a time in Unix seconds. The group then
+        starts with the retained messages from that time on, or with all of them for 0. `since` has no effect on an
+        existing group: to rewind a group, delete it and create it again.
+
+        Raises:
+            InvalidArgument: `since` is given but the queue has no `retention`, or the queue has 256 groups.
+            QueueNotFound: `since` is given, the queue does not exist, and no `retention` was given to `db.queue`.
+
+        Example:
+            ```python
+            events = db.queue("events", retention=86_400, log_only=True)
+            events.produce("signed up")
+            events.create_group("audit", since=0)
+            assert (events.consume(group="audit")).payload == "signed up"
+            ```
+        """
+        group = name_bytes(_GROUP, name)
+        if since is None:
+            return self._client.run(admin.create_group(self._shards, group), timeout)
+        return self._client.run(replay.create_group(self._shards, group, since), timeout)
+
+    def groups(self, *, timeout: Duration | None = None) -> list[str]:
+        """Return the names of the consumer groups.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+        """
+        return self._client.run(admin.groups(self._shards), timeout)
+
+    def delete_group(self, name: Key, *, timeout: Duration | None = None) -> bool:
+        """Delete a consumer group and the messages that it has not finished. Return False if it does not exist.
+
+        A `consume` that is waiting in this group raises `GroupNotFound`.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+        """
+        group = name_bytes(_GROUP, name)
+        return self._client.run(admin.delete_group(self._shards, group), timeout)
