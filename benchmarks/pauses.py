@@ -25,7 +25,7 @@ from gimmal.store.cache import as_cache
 from gimmal.store.collection import SORTED_SET, pack_score
 from gimmal.store.engine import Digest, Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.queues import commands
+from gimmal.store.queues import commands, peek
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.snapshot import SnapshotReader, chunks
@@ -293,6 +293,27 @@ def count_messages(count: int, step: Steps, *, per_key: int, batch: int = BATCH)
     leader.call(commands.QUEUE_STATS, QUEUE, GROUP)
 
 
+def show_jobs(count: int, step: Steps, *, batch: int = BATCH) -> None:
+    """Answer the requests of a dashboard, for a backlog with a tenth as many dead letters."""
+    leader = Leader(step, 1)
+    leader.call(commands.DECLARE, QUEUE, given_of())
+    group = leader.plane.serving.leadership.queues[0].shards[QUEUE].groups[GROUP]
+    for _ in range(0, count + count // 10, batch):
+        leader.call(commands.PRODUCE, QUEUE, (0, 0, 0), ((bytes(100), b"", b""),) * batch)
+    for request in range(1, count // 10 + 1, batch):
+        leader.call(commands.CONSUME, QUEUE, GROUP, (CLIENT, b"worker"), request, (batch, 0, 0, 0))
+        held = tuple((number, delivery.token) for number, delivery in group.in_flight.items())
+        leader.call(commands.NACK, QUEUE, GROUP, CLIENT, held, (False, None), b"x" * 1_000)
+    leader.phase = "show"
+    leader.send(0, [(peek.LIST_HEALTH, b"")])
+    for state in range(peek.DEAD + 1):
+        leader.call(peek.LIST_MESSAGES, QUEUE, GROUP, state, batch)
+    leader.send(0, [(peek.INSPECT, QUEUE, GROUP, number) for number in group.oldest_dead(25)])
+    leader.phase = "retry-all"
+    while group.dead:
+        leader.call(commands.REDRIVE, QUEUE, GROUP, batch)
+
+
 def close_sessions(count: int, step: Steps, *, batch: int = BATCH) -> None:
     """Let all write sessions become idle at once, as after an outage."""
     partitions = 1 if count <= SESSIONS_MAX else PARTITIONS_DEFAULT
@@ -342,6 +363,7 @@ OF_LEADERS: dict[str, Callable[..., None]] = {
     "leader-in-flight": hold_messages,
     "leader-stats-key-pairs": partial(count_messages, per_key=2),
     "leader-stats-long-keys": partial(count_messages, per_key=1_000),
+    "leader-dashboard": show_jobs,
     "leader-sessions": close_sessions,
 }
 

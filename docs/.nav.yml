@@ -14,6 +14,7 @@ nav:
           - how-to/jobs-with-frameworks.md
           - how-to/from-celery.md
           - how-to/workers.md
+          - how-to/dashboard.md
           - how-to/*.md
       - Operate:
           - how-to/deployment.md

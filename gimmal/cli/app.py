@@ -49,7 +49,7 @@ _PROBE_TIMEOUT_S: Final = 0.2
 # The base class of all usage errors, which typer does not export.
 _UsageError: Final[Any] = typer.BadParameter.__base__
 
-_NEED_A_STORE: Final = ("backup", "export", "verify", "status", "doctor", "health", "preflight")
+_NEED_A_STORE: Final = ("backup", "export", "verify", "status", "doctor", "health", "preflight", "dashboard")
 """After a wrong path, these commands would succeed with a new, empty store: a backup would replace a good one."""
 
 
@@ -76,6 +76,7 @@ def resolve_seeds(context: typer.Context, seeds: str) -> str:
             f"{context.command.name}: cannot find a store at {seeds}. Check the path, and that this account may read it"
         )
     store.open()
+    context.meta["store_url"] = seeds  # a client with this URL follows the node to a new address
     context.call_on_close(store.close)
     if store.key_source:
         context.with_resource(_variable("GIMMAL_KEY_FILE", str(store.key_source)))

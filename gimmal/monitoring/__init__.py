@@ -1,4 +1,4 @@
 """A node's HTTP monitoring: Prometheus metrics, health probes and the live status page. Start with `routes`.
 
-`docs/how-to/monitoring.md` describes the use.
+`dashboard` serves the same page from a user's machine. `docs/how-to/monitoring.md` describes the use.
 """

@@ -1,59 +1,56 @@
 """Collects the data on nodes and partitions for the live status page, from the cluster table and each node's status."""
 
 import asyncio
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from gimmal.client.admin.requests import ask_status
 from gimmal.client.options import KeySource
-from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow
+from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow, Table
 from gimmal.errors import GimmalError
 from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state
-from gimmal.node.clocks import read_clocks
-from gimmal.node.core import NodeCore
 
 _TIMEOUT_S: Final = 1.0
 _CONCURRENT_REQUESTS: Final = 8
 _SHOWN: Final = (
-    *("meta_role", "uptime_s", "operations", "queue_listings", "latency_us", "slow"),
+    *("address", "meta_role", "uptime_s", "operations", "queue_listings", "health_listings", "latency_us", "slow"),
     *("connections", "entries", "memory_bytes", "max_memory_bytes", "cache_bytes", "kept_key_bytes", "queue_bytes"),
 )
 
 
 class ClusterView:
-    """Describes the cluster of a node. `key` returns the key for requests to the other nodes."""
+    """Describes a cluster. `key` returns the key for requests to its nodes, at their addresses in `network`."""
 
-    def __init__(self, core: NodeCore, key: Callable[[], KeySource]) -> None:
-        self._core = core
+    def __init__(self, key: Callable[[], KeySource], network: str = "") -> None:
         self._key = key
+        self._network = network
         self._threads = ThreadPoolExecutor(_CONCURRENT_REQUESTS, "gimmal-http-status")
 
-    async def describe(self) -> dict[str, Any]:
-        """Return the cluster as JSON data. It has no nodes while this node has no table."""
-        core, now = self._core, read_clocks()
-        table = core.data.table
+    async def describe(self, table: Table | None, own: dict[str, int | str]) -> dict[str, Any]:
+        """Return the cluster as JSON data. `own` is the status of the node that serves the page, or empty."""
         nodes, partitions = (table.nodes, table.partitions) if table is not None else ((), ())
+        at_s = time.monotonic()
+        statuses = await asyncio.gather(*(self._status(row, own) for row in nodes))
         return {
-            "name": core.name,
-            "at_s": now.seconds,
-            "why": core.control.status_reason(),
-            "outage": outage([core.status(now)]),
+            "name": own.get("name"),
+            "at_s": at_s,
+            "outage": outage([own] if own else statuses),
             "partitions": [_partition(row) for row in partitions],
-            "nodes": await asyncio.gather(*map(self._node, nodes)),
+            "nodes": list(map(_node, nodes, statuses)),
         }
 
-    async def _node(self, row: NodeRow) -> dict[str, Any]:
-        (_, (address, _)), *_ = row.networks  # the address for clients in the default network
-        if row.name == self._core.name:
-            status = self._core.status(read_clocks())
+    async def _status(self, row: NodeRow, own: dict[str, int | str]) -> dict[str, int | str]:
+        (_, default), *_ = row.networks
+        address, _ = row.addresses(self._network) or default
+        if row.name == own.get("name"):
+            status = own
         elif row.status == ALIVE:
             status = await asyncio.wrap_future(self._threads.submit(self._fetch_status, row.name, address))
         else:
             status = {"state": DOWN}
-        shown = {key: status.get(key) for key in _SHOWN}
-        state = SLOW if status.get("slow") else shown_state(status)
-        return {"name": row.name, "address": address, "zone": row.zone, "state": state, **shown}
+        return status | {"address": address}
 
     def _fetch_status(self, name: str, address: str) -> dict[str, int | str]:
         try:
@@ -61,6 +58,11 @@ class ClusterView:
         except GimmalError:
             status = {}
         return status if status.get("name") == name else {"state": "unreachable"}
+
+
+def _node(row: NodeRow, status: dict[str, int | str]) -> dict[str, Any]:
+    state = SLOW if status.get("slow") else shown_state(status)
+    return {"name": row.name, "zone": row.zone, "state": state, **{key: status.get(key) for key in _SHOWN}}
 
 
 def _partition(row: PartitionRow) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""A small HTTP/1.1 server on the loop of the node: one request per connection, bounded in size, time and number.
+"""A small HTTP/1.1 server for nodes and the dashboard: one request per connection, bounded in size, time and number.
 
 At the limit of connections a new one replaces the oldest, so idle connections cannot keep a probe out. No error of a
 request reaches the loop, where it would stop the node.
@@ -33,6 +33,7 @@ _HEADERS: Final = (
     "Cache-Control: no-store",
     "Content-Security-Policy: default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
     "Cross-Origin-Resource-Policy: same-origin",
+    "Referrer-Policy: same-origin",
     "X-Content-Type-Options: nosniff",
 )
 
@@ -65,12 +66,12 @@ class HttpError(Exception):
 Handler: TypeAlias = Callable[[Request], Awaitable[Response]]
 
 
-def listen(address: str) -> socket.socket:
+def listen(address: str, setting: str = "'http'") -> socket.socket:
     """Return a socket that listens on a `host:port`; raise ConfigError if that is not possible."""
     try:
         listener = listen_on(address)
     except OSError as reason:
-        raise ConfigError(f"cannot listen on {address}: {reason.strerror}. Set 'http' to another address") from None
+        raise ConfigError(f"cannot listen on {address}: {reason.strerror}. Change {setting}") from None
     listener.settimeout(0)
     return listener
 
@@ -133,7 +134,7 @@ async def _respond(request: Request, handler: Handler) -> Response:
         raise
     except Exception:
         logger.exception("HTTP request failed: %s %s", request.method, request.path)
-        raise HttpError(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error: see the node's log") from None
+        raise HttpError(HTTPStatus.INTERNAL_SERVER_ERROR, "internal error: see the log of the server") from None
 
 
 async def _read_request(connection: socket.socket) -> Request:

@@ -96,8 +96,10 @@ _OF_GROUPS: Final = (
     ("queue_redelivered_total", "Deliveries after the first."),
     ("queue_expired_total", "Messages that have expired."),
     ("queue_oldest_age_seconds", "Age of the oldest pending message."),
+    ("queue_retrying", "The delayed messages that wait for another attempt."),
+    ("queue_consumers", "Live clients that have asked for messages."),
 )
-"""In the order of `Shard.counts`."""
+"""In the order of `Shard.counts` and `QueueHealth.figures`."""
 
 
 async def render(core: NodeCore, config: NodeConfig) -> bytes:
@@ -196,7 +198,8 @@ async def _queues(core: NodeCore) -> list[str]:
             if group_count <= GROUPS_MAX:
                 *counts, age_ms = shard.counts(group, _now_ms(core))
                 labels = _labels(queue=queue, group=shown_name(group_name), shard=number)
-                _add(families, _OF_GROUPS, labels, (*counts, age_ms / 1000))
+                health = core.data.serving.components.queue_health.figures(partition, key, group_name, _now_ms(core))
+                _add(families, _OF_GROUPS, labels, (*counts, age_ms / 1000, *health))
     text = f"Groups of shards without metrics, because the node leads more than {GROUPS_MAX}."
     omitted = _family("queue_groups_omitted", text, [("", max(group_count - GROUPS_MAX, 0))])
     return [*map("".join, families.values()), omitted]

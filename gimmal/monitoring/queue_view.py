@@ -1,65 +1,80 @@
-"""Collects the data on queues for the live status page, through an admin client. The caller checks permissions.
+"""Collects the data on queues for the live page, through a client. The caller checks who may see the page.
 
-The client connects at its first use. It runs in one thread, so a long reply does not block the loop of the node, and
-only one reply is in memory at a time.
+The client runs in threads, so a long reply does not block the loop of a node. Results are JSON data.
 """
 
 import asyncio
 import heapq
+import json
 import time
 import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from gimmal.client.admin.requests import ask_status
+from gimmal.client.arguments import count_of, name_bytes
 from gimmal.client.deliveries import QueueSummary
 from gimmal.client.options import KeySource
 from gimmal.client.queues import peek
-from gimmal.client.queues.admin import sample_dead_letters
+from gimmal.client.queues.headers import split_or_stored
 from gimmal.client.sync.client import Client
-from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound
-from gimmal.monitoring.http_server import HttpError
+from gimmal.client.sync.queue import Queue
+from gimmal.errors import GimmalError, GroupNotFound, InvalidArgument, PermissionDenied, QueueNotFound
+from gimmal.monitoring.http_server import HttpError, Request
 from gimmal.monitoring.metrics import shown_name
+from gimmal.store.queues.peek import DEAD, IN_FLIGHT, INSPECT, PENDING, RETRYING, SCHEDULED
 from gimmal.wire.codec import unpack_value
+from gimmal.wire.limits import CONSUME_MAX
 
 _TIMEOUT_S: Final = 4.0
 _GROUPS_MAX: Final = 500
-_MESSAGES_MAX: Final = 20
-_DECODED_BYTES_MAX: Final = 65_536
+_PAGE_SIZE: Final = 25
 _TEXT_MAX: Final = 500
+_STATES: Final = {"waiting": PENDING, "delayed": SCHEDULED, "retrying": RETRYING, "running": IN_FLIGHT, "dead": DEAD}
+_STATUS_BY_ERROR: Final[dict[type, HTTPStatus]] = {
+    InvalidArgument: HTTPStatus.BAD_REQUEST,
+    PermissionDenied: HTTPStatus.FORBIDDEN,
+    QueueNotFound: HTTPStatus.NOT_FOUND,
+    GroupNotFound: HTTPStatus.NOT_FOUND,
+}
 
 
-class QueueView:
-    """The queues of the cluster at a client address. Results are JSON data, and errors are `HttpError`."""
+class Selection(NamedTuple):
+    """What a request is about: in a consumer group, the job with an `id`, or else a page of those in a state."""
+
+    queue: bytes
+    group: bytes
+    id: str
+    state: int
+    page: int
+
+
+def selection_in(request: Request) -> Selection:
+    try:
+        fields = json.loads(request.body)
+        queue, group = (name_bytes(name, bytes.fromhex(fields[name])) for name in ("queue", "group"))
+        page = count_of("page", fields.get("page", 1), CONSUME_MAX // _PAGE_SIZE)
+        return Selection(queue, group, str(fields.get("id", "")), _STATES[fields.get("state", "waiting")], page)
+    except (ValueError, TypeError, KeyError, RecursionError, InvalidArgument):
+        text = (
+            "cannot read the request: send JSON with 'queue' and 'group' in hex digits, and a valid 'state' and 'page'"
+        )
+        raise HttpError(HTTPStatus.BAD_REQUEST, text) from None
+
+
+class NodeClient:
+    """The client through which a node reads its own cluster. It connects at its first use, and is for one thread."""
 
     def __init__(self, address: str, key: Callable[[], KeySource]) -> None:
         self._address = address
         self._current_key = key
         self._key: KeySource = None
         self._client: Client | None = None
-        self._thread = ThreadPoolExecutor(1, "gimmal-http-queues")
 
-    async def groups(self) -> Any:
-        """Return the counts of the consumer groups with the most dead letters and messages, and the number of all."""
-        return await self._run(_groups)
-
-    async def dead_letters(self, queue: bytes, group: bytes) -> Any:
-        """Return some dead letters of a group, with the start of their payloads."""
-        return await self._run(lambda db: _dead_letters(db, queue, group))
-
-    async def messages(self, queue: bytes, group: bytes, state: int | None) -> Any:
-        """Return some unsettled messages of a group, with the start of their payloads."""
-        return await self._run(lambda db: _messages(db, queue, group, state))
-
-    async def _run(self, call: Callable[[Client], Any]) -> Any:
-        status, result = await asyncio.wrap_future(self._thread.submit(self._call, call))
-        if status != HTTPStatus.OK:
-            raise HttpError(status, result)
-        return result
-
-    def _connected(self) -> Client:
+    def connected(self) -> Client:
         """Return a client with the current key of the cluster."""
         key = self._current_key()
         if self._client is None or key != self._key:
@@ -69,65 +84,65 @@ class QueueView:
                 before.close()
         return self._client
 
+
+class ClientThreads:
+    """Calls functions with a client, and turns their errors into `HttpError`."""
+
+    def __init__(self, connected: Callable[[], Client], count: int) -> None:
+        self._connected = connected
+        self._threads = ThreadPoolExecutor(count, "gimmal-http-queues")
+
+    async def run(self, call: Callable[[Client], Any]) -> Any:
+        status, result = await asyncio.wrap_future(self._threads.submit(self._call, call))
+        if status != HTTPStatus.OK:
+            raise HttpError(status, result)
+        return result
+
     def _call(self, call: Callable[[Client], Any]) -> tuple[HTTPStatus, Any]:
         try:
             return HTTPStatus.OK, call(self._connected())
         except GimmalError as error:
             traceback.clear_frames(error.__traceback__)
             error.__traceback__ = None  # its frames refer to it, and a node does not free old reference cycles
-            is_missing = isinstance(error, QueueNotFound | GroupNotFound)
-            return HTTPStatus.NOT_FOUND if is_missing else HTTPStatus.SERVICE_UNAVAILABLE, str(error)
+            return _STATUS_BY_ERROR.get(type(error), HTTPStatus.SERVICE_UNAVAILABLE), str(error)
 
 
-def _dead_letters(db: Client, queue: bytes, group: bytes) -> list[dict[str, Any]]:
-    """Return a sample. `Queue.dead_letters` reads all shards at once, which can take gigabytes."""
-    sample = sample_dead_letters(db.queue(queue)._shards, group, _MESSAGES_MAX)
-    return [
-        {
-            "id": letter.id,
-            "payload": _preview(letter.payload),
-            "error": _shortened(letter.error or letter.reason),
-            "attempts": letter.attempts,
-            "failed_at": letter.last_failure,
-        }
-        for letter in db._run_flow(sample, None)
-    ]
+def jobs(queue: Queue, wanted: Selection) -> dict[str, Any]:
+    """Return the selected jobs. In a list, they have only the start of their payloads."""
+    shards, run = queue._shards, queue._client.run
+    ids = [wanted.id]
+    if not wanted.id:
+        end = wanted.page * _PAGE_SIZE
+        ids = run(peek.list_ids(shards, wanted.group, wanted.state, end), None)[end - _PAGE_SIZE :]
+    found = []
+    for job_id, reply in zip(ids, run(peek.call_by_id(shards, INSPECT, wanted.group, ids), None), strict=True):
+        status, details = reply or (None, None)
+        job = asdict(peek.message_info(job_id, status))
+        if details:
+            data, consumer, job["age_ms"], job["failed_ms"], job["due_ms"] = details
+            text = _payload(data)
+            job["payload"] = text if wanted.id or len(text) <= _TEXT_MAX else f"{text[:_TEXT_MAX]}…"
+            job["consumer"] = shown_name(consumer)
+        found.append(job)
+    return {"jobs": found, "page_size": _PAGE_SIZE, "listed_max": CONSUME_MAX}
 
 
-def _messages(db: Client, queue: bytes, group: bytes, state: int | None) -> list[dict[str, Any]]:
-    sample = peek.sample(db.queue(queue)._shards, group, state, _MESSAGES_MAX)
-    return [
-        {
-            "id": message.id,
-            "payload": _preview(message.payload),
-            "consumer": message.consumer,
-            "attempts": message.attempts,
-            "created_at": message.created_at,
-            "due_at": message.due_at,
-        }
-        for message in db._run_flow(sample, None)
-    ]
-
-
-def _preview(data: bytes) -> str:
-    if len(data) > _DECODED_BYTES_MAX:
-        return f"({len(data):,} bytes)"
+def _payload(data: bytes | int) -> str:
+    if isinstance(data, int):
+        return f"({data:,} bytes)"
     try:
-        return _shortened(repr(unpack_value(data)))
-    except (GimmalError, RecursionError):
-        return _shortened(repr(data))
+        _, payload = split_or_stored(data, unpack_value)
+        return repr(payload)
+    except RecursionError:
+        return repr(data)
 
 
-def _shortened(text: str) -> str:
-    return text if len(text) <= _TEXT_MAX else f"{text[:_TEXT_MAX]}…"
-
-
-def _groups(db: Client) -> dict[str, Any]:
+def overview(db: Client) -> dict[str, Any]:
     """Return a row for each group, and one for a queue without groups: it may retain messages."""
     groups = [(queue, name) for queue in db.queues() for name in queue.groups or [""]]
     rows = [
         {"queue": _name(queue.name), "group": _name(name), **_rules(queue), **queue.groups.get(name, {})}
-        for queue, name in heapq.nlargest(_GROUPS_MAX, groups, key=_fullness)
+        for queue, name in heapq.nlargest(_GROUPS_MAX, groups, key=_urgency)
     ]
     return {"count": sum(name != "" for _, name in groups), "is_cut": len(rows) < len(groups), "groups": rows}
 
@@ -135,18 +150,21 @@ def _groups(db: Client) -> dict[str, Any]:
 def _rules(queue: QueueSummary) -> dict[str, Any]:
     """Return limits, retention and schedules. The next firing is relative: the clock of a browser may be wrong."""
     return {
-        **{name: queue.settings[name] for name in ("rate", "max_in_flight", "retention", "retention_length")},
+        **{
+            name: queue.settings[name]
+            for name in ("rate", "max_in_flight", "retention", "retention_length", "log_only")
+        },
         "retained": queue.retained,
         "schedules": queue.schedules,
         "next_firing_in": None if queue.next_firing is None else max(0.0, queue.next_firing - time.time()),
     }
 
 
-def _fullness(row: tuple[QueueSummary, Any]) -> tuple[int, int]:
-    """Order consumer groups by their dead letters, then by their pending messages."""
+def _urgency(row: tuple[QueueSummary, Any]) -> tuple[int, int]:
+    """Order consumer groups by their failed messages, then by their pending messages."""
     queue, name = row
     counts = queue.groups.get(name)
-    return (counts["dead_letter"], counts["pending"]) if counts else (0, queue.retained)
+    return (counts["dead_letter"] + (counts["retrying"] or 0), counts["pending"]) if counts else (0, queue.retained)
 
 
 def _name(name: str | bytes) -> dict[str, str]:

@@ -11,15 +11,13 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
 
-from gimmal.client.arguments import name_bytes
 from gimmal.client.options import NO_KEY, KeySource
-from gimmal.client.queues.peek import state_of
-from gimmal.errors import InvalidArgument
+from gimmal.client.sync.queue import Queue
 from gimmal.monitoring import metrics
 from gimmal.monitoring.cluster_view import ClusterView
 from gimmal.monitoring.http_server import Handler, HttpError, Request, Response, listen, serve
 from gimmal.monitoring.policy import Policy
-from gimmal.monitoring.queue_view import QueueView
+from gimmal.monitoring.queue_view import ClientThreads, NodeClient, Selection, jobs, overview, selection_in
 from gimmal.monitoring.readiness import why_not_in_sync, why_not_ready
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
@@ -56,21 +54,15 @@ class Routes:
         self._config = config
         self._core = core
         self._policy = Policy(config, access)
-        self._cluster = ClusterView(core, key)
-        self._queues = QueueView(config.advertise_client or config.client, key)
-        self._handlers: dict[tuple[str, str], Handler] = {
+        self._cluster = ClusterView(key)
+        # With one thread, only one reply is in the memory of the node at a time.
+        self._client = ClientThreads(NodeClient(config.advertise_client or config.client, key).connected, 1)
+        self._handlers = page_handlers(self._client, self._nodes, self._groups)
+        self._handlers |= {
             ("GET", "/healthz"): _constant(Response(b"alive\n")),
             ("GET", "/readyz"): partial(self._probe, why_not_ready),
             ("GET", "/syncz"): partial(self._probe, why_not_in_sync),
             ("GET", "/metrics"): _Shared(self._metrics),
-            ("GET", "/"): _file("index.html", "text/html"),
-            ("GET", "/page.css"): _file("page.css", "text/css"),
-            ("GET", "/page.js"): _file("page.js", "text/javascript"),
-            ("GET", "/icon.svg"): _file("icon.svg", "image/svg+xml"),
-            ("GET", "/api/cluster"): _Shared(self._nodes),
-            ("GET", "/api/queues"): _Shared(self._groups),
-            ("POST", "/api/dead-letters"): self._dead_letters,
-            ("POST", "/api/messages"): self._messages,
         }
 
     async def respond(self, request: Request) -> Response:
@@ -91,33 +83,42 @@ class Routes:
     async def _metrics(self) -> Response:
         return Response(await metrics.render(self._core, self._config), metrics.MEDIA_TYPE)
 
-    async def _nodes(self) -> Response:
-        return _json(await self._cluster.describe())
+    async def _nodes(self) -> Any:
+        core = self._core
+        return {"why": core.control.status_reason()} | await self._cluster.describe(
+            core.data.table, core.status(read_clocks())
+        )
 
-    async def _groups(self) -> Response:
+    async def _groups(self) -> Any:
         if self._core.data.table is None:
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, self._core.control.status_reason())
-        return _json(await self._queues.groups())
-
-    async def _dead_letters(self, request: Request) -> Response:
-        queue, group, _ = _selection_in(request)
-        return _json(await self._queues.dead_letters(queue, group))
-
-    async def _messages(self, request: Request) -> Response:
-        return _json(await self._queues.messages(*_selection_in(request)))
+        return await self._client.run(overview)
 
 
-def _selection_in(request: Request) -> tuple[bytes, bytes, int | None]:
-    """Return the queue, the group and the state of the messages that a request asks for."""
-    try:
-        fields = json.loads(request.body)
-        queue, group = (name_bytes(name, bytes.fromhex(fields[name])) for name in ("queue", "group"))
-        return queue, group, state_of(fields.get("status"))
-    except (ValueError, TypeError, KeyError, RecursionError, InvalidArgument):
-        text = (
-            "cannot read the request: send a JSON object with 'queue' and 'group' in hex digits, and a known 'status'"
-        )
-        raise HttpError(HTTPStatus.BAD_REQUEST, text) from None
+def page_handlers(
+    client: ClientThreads, cluster: Callable[[], Awaitable[Any]], queues: Callable[[], Awaitable[Any]]
+) -> dict[tuple[str, str], Handler]:
+    """Return the handlers of the live page by method and path, for a node or the dashboard. None changes anything."""
+    return {
+        ("GET", "/"): _file("index.html", "text/html"),
+        ("GET", "/page.css"): _file("page.css", "text/css"),
+        ("GET", "/page.js"): _file("page.js", "text/javascript"),
+        ("GET", "/icon.svg"): _file("icon.svg", "image/svg+xml"),
+        ("GET", "/api/cluster"): _Shared(lambda: _json(cluster())),
+        ("GET", "/api/queues"): _Shared(lambda: _json(queues())),
+        ("POST", "/api/counts"): on_queue(client, lambda queue, wanted: queue.stats(wanted.group)),
+        ("POST", "/api/jobs"): on_queue(client, jobs),
+    }
+
+
+def on_queue(client: ClientThreads, call: Callable[[Queue, Selection], Any]) -> Handler:
+    """Return a handler that responds with the result of a call on the queue that a request names."""
+
+    async def respond(request: Request) -> Response:
+        wanted = selection_in(request)
+        return await _json(client.run(lambda db: call(db.queue(wanted.queue), wanted)))
+
+    return respond
 
 
 class _Shared:
@@ -156,5 +157,5 @@ def _file(name: str, media_type: str) -> Handler:
     return _constant(Response((Path(__file__).parent / "page" / name).read_bytes(), media_type))
 
 
-def _json(data: Any) -> Response:
-    return Response(json.dumps(data, separators=(",", ":")).encode(), "application/json")
+async def _json(data: Awaitable[Any]) -> Response:
+    return Response(json.dumps(await data, separators=(",", ":")).encode(), "application/json")

@@ -261,6 +261,19 @@ class Upgrade:
         return f"{len(rounds)} rounds of all kinds of writes, no failed call"
 
 
+def check_unknown_counts(cluster: LocalCluster) -> None:
+    """Check that what needs feature level 3 is unknown or refused, whichever release leads a shard."""
+    with cluster.connect(timeout=PATIENCE_S) as db:
+        queue = db.queue("delayed", shards=8)
+        for job in [queue.produce(number, delay=600) for number in range(8)]:
+            with pytest.raises(gimmal.FeatureNotEnabled):
+                queue.retry(job)
+        (summary,) = (one for one in db.queues() if one.name == "delayed")
+        for counts in (queue.stats(), summary.groups["default"]):
+            assert (counts["delayed"], counts["retrying"], counts["consumers"]) == (8, None, None)
+        queue.delete()
+
+
 def check_backups(cluster: LocalCluster, old: Code, file: Path) -> None:
     """Check that each release backs up a cluster with nodes of both, and that the other one accepts the file."""
     for writer, reader in ((PRESENT, old), (old, PRESENT)):
@@ -282,6 +295,7 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, 
             old_gateway.rpush("restarted", name)
             if name == "n1":
                 check_backups(upgrade.cluster, old, tmp_path / "backup")
+                check_unknown_counts(upgrade.cluster)
         with upgrade.paused():
             check_replicas(upgrade.cluster)
         assert cli.main(["features", "--enable", str(version.FEATURE_LEVEL), "--seeds", upgrade.cluster.seeds]) == 0

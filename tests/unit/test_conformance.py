@@ -513,7 +513,7 @@ def test_a_client_needs_a_permission_for_all_that_it_changes(spec: Spec) -> None
         new_keys, new_shards = contents_of(target.engine, 0)
         changed = [key.decode() for key in {*keys, *new_keys} if keys.get(key) != new_keys.get(key)]
         everything = list(permissions.FOR_NAMES)
-        if spec.permissions == permissions.ANY_WRITE and not spec.has_steps:
+        if (spec.permissions == permissions.ANY_WRITE and not spec.has_steps) or spec.is_filtered:
             assert (keys, shards) == (new_keys, new_shards), "a permission for any name permits it"
             return
         needed = [*spec.permissions, permissions.WRITE] if spec.foreign_keys_index else list(spec.permissions)

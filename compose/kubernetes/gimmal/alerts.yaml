@@ -190,3 +190,28 @@ groups:
           description: >-
             Run gimmal queue peek, and check that the workers run and keep up.
             If the queue belongs to a periodic job that you have removed, run gimmal queue delete.
+
+      # A job is not counted as retrying while an attempt runs, so the rule looks back over such gaps.
+      - alert: GimmalJobsKeepFailing
+        expr: max by (job, queue, group) (max_over_time(gimmal_queue_retrying[2m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Jobs of queue {{ $labels.queue }} keep failing in group {{ $labels.group }}."
+          description: "Run gimmal dashboard, or gimmal queue peek --status delayed, and read their errors."
+
+      # The delay covers a deployment, and the time until a busy worker asks a new leader for jobs.
+      - alert: GimmalNoConsumers
+        expr: |
+          sum by (job, queue, group) (gimmal_queue_pending) > 0
+          and max by (job, queue, group) (gimmal_queue_consumers) == 0
+          unless on (job, queue) gimmal_queue_paused == 1
+          unless on (job, queue, group) (
+            sum by (job, queue, group) (gimmal_queue_completed_total{group="default"}) == 0
+            and on (job, queue) gimmal_queue_log_only == 1
+          )
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} jobs wait in queue {{ $labels.queue }}, and group {{ $labels.group }} has no consumer."
+          description: "Start a worker for this queue, or read the log of the one that should run."

@@ -17,6 +17,7 @@ from gimmal.client.queues import admin, peek, replay
 from gimmal.client.queues.payloads import with_type
 from gimmal.client.queues.shards import QueueShards
 from gimmal.client.typed import Value
+from gimmal.store.queues.peek import DELETE_DEAD_LETTER, RETRY
 from gimmal.wire.limits import CONSUME_MAX
 from gimmal.wire.queue_settings import given_of
 
@@ -36,6 +37,9 @@ class AsyncQueueAdmin(Generic[Value]):
         The counts are `pending`, `in_progress`, `delayed`, `completed`, `dead_letter`, `redelivered` and `expired`. The
         dict also has `oldest_age`, the age in seconds of the oldest pending message (delayed ones do not count), and
         `paused`, which is True between `pause` and `resume`.
+
+        `retrying` is the part of `delayed` that waits for another attempt. `consumers` counts the clients that have
+        asked for messages and are still connected. Both are None until the cluster has enabled feature level 3.
 
         Raises:
             QueueNotFound: the queue does not exist.
@@ -121,6 +125,42 @@ class AsyncQueueAdmin(Generic[Value]):
         """
         name, limit = name_bytes(_GROUP, group), None if limit is None else count_of("limit", limit)
         return await self._client.run(admin.redrive(self._shards, name, limit), timeout)
+
+    async def retry(
+        self, message: Message | str, group: Key = DEFAULT_GROUP, *, timeout: Duration | None = None
+    ) -> bool:
+        """Deliver a dead letter or a delayed message now, given by its id. Return False if it is neither.
+
+        A dead letter gets its retries back, as with `redrive`. No message overtakes an earlier one with its
+        `group_key`: for a delayed one that would, the result is False. The client needs the `admin` permission.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            GroupNotFound: the group does not exist.
+            FeatureNotEnabled: the cluster has not enabled feature level 3.
+
+        Example:
+            ```python
+            emails = db.queue("emails")
+            reminder = await emails.produce("reminder", delay=3600)
+            assert await emails.retry(reminder)
+            assert (await emails.consume()).id == reminder
+            ```
+        """
+        return await self._client.run(peek.change(self._shards, RETRY, name_bytes(_GROUP, group), message), timeout)
+
+    async def delete_dead_letter(
+        self, message: Message | str, group: Key = DEFAULT_GROUP, *, timeout: Duration | None = None
+    ) -> bool:
+        """Delete a dead letter, given by its id. Return False if it is none. The client needs the `admin` permission.
+
+        Raises:
+            QueueNotFound: the queue does not exist.
+            GroupNotFound: the group does not exist.
+            FeatureNotEnabled: the cluster has not enabled feature level 3.
+        """
+        flow = peek.change(self._shards, DELETE_DEAD_LETTER, name_bytes(_GROUP, group), message)
+        return await self._client.run(flow, timeout)
 
     async def purge(self, group: Key = DEFAULT_GROUP, *, timeout: Duration | None = None) -> int:
         """Delete a consumer group's pending and delayed messages, and return their number.

@@ -14,7 +14,7 @@ from gimmal.store.queues.commands import (
     REDRIVE,
 )
 from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING, Chooser
-from gimmal.store.queues.peek import GET_MESSAGE, PEEK
+from gimmal.store.queues.peek import LIST_MESSAGES, PEEK
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE, READ_RETAINED
 from gimmal.store.queues.schedules import SCHEDULE
 from gimmal.timing.recurrence import Recurrence
@@ -58,8 +58,8 @@ def peek_command(group: bytes, *, state: int | None, skip: int, limit: int) -> C
     return PEEK, group, state, skip, limit
 
 
-def get_message_command(group: bytes, *, number: int) -> Command:
-    return GET_MESSAGE, group, number
+def list_messages_command(group: bytes, *, state: int, limit: int) -> Command:
+    return LIST_MESSAGES, group, state, limit
 
 
 def read_retained_command(*, after: int, limit: int) -> Command:

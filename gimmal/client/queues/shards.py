@@ -28,10 +28,13 @@ from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.declaring import LAYOUT, Chooser, Verdict
 from gimmal.types import Command
 from gimmal.wire import limits
+from gimmal.wire.commands import COMMANDS
 from gimmal.wire.queue_settings import DEFAULTS, TABLE, Given, Settings, given_of
 
 if TYPE_CHECKING:
     from random import Random
+
+    from gimmal.client.core.machine import ClientCore
 
 
 logger = logging.getLogger("gimmal.client")
@@ -126,6 +129,7 @@ class QueueCache:
     """
 
     deliveries: Deliveries  # of the current connection; there is none before `attach`
+    _core: "ClientCore"
 
     def __init__(self, rng: "Random", started_at: float = STARTED_AT) -> None:
         self.started_at = started_at
@@ -135,9 +139,14 @@ class QueueCache:
         self._client = b""
         self._sweep_at = _SWEEP_FROM
 
-    def attach(self, deliveries: Deliveries) -> None:
+    def attach(self, deliveries: Deliveries, core: "ClientCore") -> None:
         """Use a new connection: the first one, or that of a child process after a fork."""
-        self.deliveries = deliveries
+        self.deliveries, self._core = deliveries, core
+
+    def is_enabled(self, code: int) -> bool:
+        """Return whether the cluster has enabled the feature level of a command."""
+        table = self._core.table
+        return table is not None and table.level >= COMMANDS[code].level
 
     def chooser(self, *, is_complete: bool) -> Chooser:
         """Describe this process for a CHOOSE. The microsecond of its start serves as its id."""
@@ -186,6 +195,9 @@ class QueueShards:
     def deliveries(self) -> Deliveries:
         """The deliveries of the client. Read them only within a flow: a fork replaces them."""
         return self._cache.deliveries
+
+    def is_enabled(self, code: int) -> bool:
+        return self._cache.is_enabled(code)
 
     def for_client(self, cache: QueueCache) -> "QueueShards":
         """Return the same queue as a handle of the client that has `cache`."""

@@ -1,7 +1,7 @@
 // The live page. Clients choose names and payloads, so data becomes text nodes and attributes, and never markup.
 
 const POLL_MS = 1000;
-const TIMEOUT_MS = 10000;
+const TIMEOUT_MS = 15000;
 const TREND_POINTS = 60;
 const MISSING = "–";
 const SECONDS = { s: 1, min: 60, h: 3600, d: 86400 };
@@ -19,16 +19,27 @@ function element(tag, attributes, ...children) {
 }
 
 // Replaces only the children that have changed, so that focus, selection and tooltips stay.
-function update(parent, children) {
+function patch(parent, children) {
   children.forEach((child, index) => {
     const old = parent.childNodes[index];
     if (!old) parent.append(child);
     else if (old.isEqualNode(child)) return;
-    else if (old.cloneNode().isEqualNode(child.cloneNode())) update(old, [...child.childNodes]);
+    else if (old.cloneNode().isEqualNode(child.cloneNode())) patch(old, [...child.childNodes]);
     else old.replaceWith(child);
   });
   while (parent.childNodes.length > children.length) parent.lastChild.remove();
 }
+
+// As `patch`, and the focus follows a link or button with an id to its new place.
+function update(parent, children) {
+  const focused = document.activeElement;
+  patch(parent, children.filter(Boolean));
+  if (!focused.isConnected) ($(focused.id) ?? heading()).focus({ preventScroll: true });
+}
+
+const say = (id, text) => patch($(id), text ? [new Text(text)] : []);
+const note = (text) => element("span", { class: "note" }, text);
+const badge = (text, title, level = "") => element("span", { class: `badge ${level}`, title }, text);
 
 function row(texts, figures) {
   const left = texts.map((text) => element("td", { class: "text" }, text));
@@ -61,45 +72,75 @@ async function request(path, body) {
   const post = body && { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
   const response = await fetch(url, { ...post, signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => null);
   if (!response) throw new Error(`no reply from ${location.host}`);
-  if (!response.ok) throw new Error((await response.text()).trim());
+  if (!response.ok) throw new Error((await response.text()).trim(), { cause: response.status });
   return response.json();
 }
 
-async function poll(name, show, showError) {
-  if (!document.hidden) {
-    try {
-      show(await request(`api/${name}`));
-      $(name).classList.remove("stale");
-    } catch (error) {
-      showError(error.message);
-      $(name).classList.add("stale");
-    }
+// Calls `refresh` again and again, while the page is visible.
+async function poll(refresh) {
+  if (!document.hidden) await refresh();
+  setTimeout(poll, POLL_MS, refresh);
+}
+
+async function load(name, show, showError) {
+  try {
+    show(await request(`api/${name}`));
+    $(name).classList.remove("stale");
+  } catch (error) {
+    showError(error);
+    $(name).classList.add("stale");
   }
-  setTimeout(poll, POLL_MS, name, show, showError);
+}
+
+// -- the URL ------------------------------------------------------------------------------------------------------
+
+// A view is named by the fragment: #queue=emails&group=default&state=dead&page=2, or with id=0-17 for one job.
+// Names are bytes, which requests have in hex digits, and the URL in percent-encoding.
+let view = {};
+
+const heading = () => $(view.queue ? "queue-title" : "overview-title");
+const hexOf = (text) => Array.from(new TextEncoder().encode(text), (byte) => byte.toString(16).padStart(2, "0")).join("");
+const bytesOf = (hex) => Uint8Array.from(hex.match(/../g) ?? [], (pair) => parseInt(pair, 16));
+const textOf = (hex) => new TextDecoder().decode(bytesOf(hex));
+const unquoted = (name) => name.replace(/%([0-9a-f]{2})|./gisu, (character, pair) => pair ?? hexOf(character));
+const quoted = (hex) => hex.replace(/../g, (pair) => (/[\w.-]/.test(textOf(pair)) ? textOf(pair) : `%${pair}`));
+
+function urlOf({ queue, group }, fields = {}) {
+  return [`#queue=${quoted(queue)}`, `group=${quoted(group)}`, `${new URLSearchParams(fields)}`].filter(Boolean).join("&");
+}
+
+function viewIn(fragment) {
+  const pairs = fragment.slice(1).split("&").map((pair) => pair.split("="));
+  const { queue = "", group = "default", id = "", state, page = 1 } = Object.fromEntries(pairs);
+  return { queue: unquoted(queue), group: unquoted(group), id: textOf(unquoted(id)), state, page: Number(page) };
 }
 
 // -- nodes and partitions -----------------------------------------------------------------------------------------
 
 let cluster = { nodes: [] };
 
+// A node names itself, and has no routes for the buttons.
+const isDashboard = () => cluster.name === null;
+
 function showCluster(next) {
   showHealth(...healthOf(next));
   if (next.at_s === cluster.at_s) return;
   const previous = cluster;
   cluster = next;
-  document.title = `${cluster.name} · gimmal`;
-  $("source").textContent = `live from node ${cluster.name}`;
+  document.title = `${cluster.name ?? "dashboard"} · gimmal`;
+  say("source", isDashboard() ? "dashboard" : `live from node ${cluster.name}, read-only`);
+  $("metrics").hidden = isDashboard();
   update($("nodes"), cluster.nodes.map((node) => nodeRow(node, previous)));
   update($("partitions"), cluster.nodes.flatMap(({ name }) => [element("b", {}, name), replicasOn(name)]));
 }
 
 function showHealth(level, text) {
   $("health").className = `banner ${level}`;
-  update($("health"), [new Text(text)]);
+  say("health", text);
 }
 
 function healthOf({ name, why, outage, nodes, partitions }) {
-  if (outage) return ["bad", `Unavailable on ${name}: ${outage}`];
+  if (outage) return ["bad", `Unavailable${name ? ` on ${name}` : ""}: ${outage}`];
   if (why) return ["bad", `Not serving: ${why}`];
   const problems = nodes.filter((node) => node.state !== "serving").map((node) => `${node.name} is ${node.state}`);
   const tests = {
@@ -119,7 +160,7 @@ function healthOf({ name, why, outage, nodes, partitions }) {
 }
 
 function nodeRow(node, previous) {
-  const operations = (one) => (one?.operations ?? NaN) - (one?.queue_listings ?? 0);
+  const operations = (one) => (one?.operations ?? NaN) - (one?.queue_listings ?? 0) - (one?.health_listings ?? 0);
   const before = previous.nodes.find(({ name }) => name === node.name);
   const rate = (operations(node) - operations(before)) / (cluster.at_s - previous.at_s);
   const held = cluster.partitions.filter((one) => roleIn(one, node.name) !== "absent");
@@ -162,13 +203,14 @@ function replicasOn(name) {
 let groups = new Map();
 
 function showQueues(reply) {
-  reply.groups.sort((a, b) => a.queue.text.localeCompare(b.queue.text) || a.group.text.localeCompare(b.group.text));
+  const byName = (a, b) => a.queue.text.localeCompare(b.queue.text) || a.group.text.localeCompare(b.group.text);
+  reply.groups.sort((a, b) => urgency(b) - urgency(a) || byName(a, b));
   groups = new Map(reply.groups.map((group) => {
     const id = `${group.queue.hex}/${group.group.hex}`;
     const trend = [...(groups.get(id)?.trend ?? [group.pending]), group.pending].slice(-TREND_POINTS);
     return [id, { ...group, id, trend }];
   }));
-  const all = reply.count ? counted(reply.count, "consumer group") : "None yet";
+  const all = reply.count ? counted(reply.count, "consumer group") : "None yet. A queue appears here with its first job or worker.";
   $("queues-note").textContent = reply.is_cut ? `The fullest ${groups.size} of ${all}` : all;
   showGroups();
 }
@@ -179,33 +221,57 @@ function showGroups() {
   update($("queues"), shown.map(groupRow));
 }
 
+const showQueuesError = ({ message, cause }) => say("queues-note", cause === 403 ? message : `Out of date: ${message}`);
+
+const LEVELS = { retrying: "warn", dead: "bad" };
+
+// Below feature level 3, `retrying` and `consumers` are null, and `delayed` includes the retries.
+function byState({ pending, delayed, retrying, in_progress, dead_letter }) {
+  return { waiting: pending, delayed: delayed && delayed - retrying, retrying, running: in_progress, dead: dead_letter };
+}
+
+const figure = (count) => (count === null ? "unknown" : number(count));
+const isFailing = (counts) => counts.retrying > 0 || counts.dead_letter > 0;
+const isUnattended = (counts) => counts.pending > 0 && counts.consumers === 0 && !counts.paused && !counts.log_only;
+const urgency = (counts) => [counts.paused, isUnattended(counts), isFailing(counts)].lastIndexOf(true);
+
+function warnings(counts) {
+  return [
+    isFailing(counts) && badge("failing", "Jobs wait for a retry, or are dead", "bad"),
+    isUnattended(counts) && badge("no consumer", "Jobs wait, and nobody consumes them", "warn"),
+    counts.paused && badge("paused", "No job is delivered", "warn"),
+  ];
+}
+
+const titleOf = (queue, group) => (group === "default" ? queue : `${queue}, group ${group}`);
+
 function groupRow(group) {
-  const count = (name) => {
-    const attributes = { class: "count", name, value: group.id, title: "Show these messages" };
-    return group[name] ? element("button", attributes, number(group[name])) : number(group[name]);
-  };
-  const letters = { class: "bad", name: "dead_letter", value: group.id };
+  const place = { queue: group.queue.hex, group: group.group.hex };
+  const [waiting, ...others] = Object.entries(byState(group)).map(([state, count]) => {
+    const link = { id: `${group.id}/${state}`, href: urlOf(place, { state }), class: LEVELS[state] ?? "", "data-state": state };
+    return count ? element("a", link, number(count)) : figure(count);
+  });
+  const name = element("a", { id: group.id, href: urlOf(place) }, titleOf(group.queue.text, group.group.text));
   return row(
-    [group.queue.text, group.group.text || MISSING, rules(group)],
+    [place.group ? name : group.queue.text, rules(group)],
     [
-      group.group.text ? sparkline(group.trend) : "",
-      count("pending"),
+      place.group ? sparkline(group.trend) : "",
+      waiting,
       group.pending ? duration(group.oldest_age) : MISSING,
-      count("in_progress"),
-      count("delayed"),
+      ...others,
+      figure(group.consumers),
       number(group.completed),
       group.retention ? number(group.retained) : MISSING,
-      group.dead_letter ? element("button", letters, `Show ${number(group.dead_letter)}`) : number(group.dead_letter),
     ],
   );
 }
 
-function rules({ paused, rate, max_in_flight, schedules, next_firing_in, retention, retention_length }) {
-  const badge = (text, title, level = "") => element("span", { class: `badge ${level}`, title }, text);
+function rules(group) {
+  const { rate, max_in_flight, schedules, next_firing_in, retention, retention_length } = group;
   const firing = next_firing_in == null ? "scheduled" : `fires in ${duration(next_firing_in)}`;
   const length = retention_length ? `, at most ${number(retention_length)}` : "";
   const badges = [
-    paused && badge("paused", "No message is delivered", "warn"),
+    ...warnings(group),
     rate && badge(frequency(rate), "rate"),
     max_in_flight && badge(`${number(max_in_flight)} at a time`, "max_in_flight"),
     schedules && badge(firing, counted(schedules, "schedule")),
@@ -220,55 +286,162 @@ function sparkline(values) {
   return element("svg", {}, element("polygon", { points: `0,24 ${points} 120,24` }), element("polyline", { points }));
 }
 
-// -- messages -----------------------------------------------------------------------------------------------------
+// -- one queue ----------------------------------------------------------------------------------------------------
 
-const date = (seconds) => new Date(seconds * 1000).toLocaleString();
+let latestLoad;
 
-// The lists that the dialog shows, by the name of their count. `text` and `time` are columns: heading and content.
-const CREATED = ["Created", (message) => date(message.created_at)];
-const PEEKED = { path: "api/messages", hint: 'The command "gimmal queue peek" lists more.' };
-const LISTS = {
-  pending: { ...PEEKED, title: "Pending messages", time: CREATED },
-  delayed: { ...PEEKED, title: "Delayed messages", time: ["Due", (message) => date(message.due_at)] },
-  in_progress: { ...PEEKED, title: "Messages in progress", text: ["Consumer", (one) => one.consumer], time: CREATED },
-  dead_letter: {
-    path: "api/dead-letters",
-    hint: 'The command "gimmal queue redrive" requeues dead letters.',
-    title: "Dead letters",
-    text: ["Error", (letter) => letter.error],
-    time: ["Failed", (letter) => date(letter.failed_at)],
-  },
-};
-
-let opened;
-
-async function openMessages(group, name) {
-  const { path, hint, title, text = ["", () => ""], time } = LISTS[name];
-  const body = { queue: group.queue.hex, group: group.group.hex, status: name === "dead_letter" ? null : name };
-  opened = body;
-  $("messages-title").textContent = `${title} of ${group.queue.text}, group ${group.group.text}`;
-  $("messages-text").textContent = text[0];
-  $("messages-time").textContent = time[0];
-  $("messages-note").textContent = "Waiting for the cluster…";
-  update($("messages"), []);
-  if (!$("dialog").open) $("dialog").showModal();
+async function loadQueue() {
+  const wanted = view;
+  const own = (latestLoad = Symbol());
+  let problem = "";
   try {
-    const messages = await request(path, body);
-    if (body !== opened) return;
-    const rowOf = (one) => row([one.id, element("code", {}, one.payload), text[1](one)], [number(one.attempts), time[1](one)]);
-    update($("messages"), messages.map(rowOf));
-    const shown = messages.length < group[name] ? `Showing ${messages.length} of ${number(group[name])}. ` : "";
-    $("messages-note").textContent = shown + hint;
+    const counts = await request("api/counts", wanted);
+    if (own !== latestLoad) return;
+    const states = byState(counts);
+    wanted.state ??= ["dead", "retrying", "waiting", "running", "delayed"].find((state) => states[state]) ?? "waiting";
+    showCounts(counts);
+    const reply = await request("api/jobs", wanted);
+    if (own !== latestLoad) return;
+    update($("jobs"), reply.jobs.map(jobArticle));
+    update($("pages"), wanted.id ? [] : pager(reply, states[wanted.state]));
   } catch (error) {
-    if (body === opened) $("messages-note").textContent = error.message;
+    if (own !== latestLoad) return;
+    problem = error.message;
   }
+  say("jobs-error", problem);
+  for (const id of ["states", "jobs", "pages"]) $(id).classList.toggle("stale", Boolean(problem));
 }
 
-$("filter").oninput = showGroups;
-$("queues").onclick = ({ target }) => {
-  if (target.matches("button")) openMessages(groups.get(target.value), target.name);
-};
-$("close").onclick = () => $("dialog").close();
+function showCounts(counts) {
+  const consumers = counts.consumers === null ? "consumers unknown" : counted(counts.consumers, "consumer");
+  update($("queue-badges"), [...warnings(counts), !isUnattended(counts) && note(consumers)]);
+  const forAll = counts.dead_letter && view.state === "dead" && !view.id ? ["retry-all", "delete-all"] : [];
+  update($("queue-actions"), buttons([...forAll, counts.paused ? "resume" : "pause"]));
+  update($("states"), Object.entries(byState(counts)).map(([state, count]) => {
+    const link = { id: state, href: urlOf(view, { state }), "aria-current": state === view.state && !view.id };
+    return element("a", link, `${state[0].toUpperCase()}${state.slice(1)} `, element("b", {}, figure(count)));
+  }));
+}
 
-poll("cluster", showCluster, (text) => showHealth("bad", `Out of date: ${text}`));
-poll("queues", showQueues, (text) => ($("queues-note").textContent = `Out of date: ${text}`));
+function pager({ jobs, page_size, listed_max }, count) {
+  const { state, page } = view;
+  const skipped = (page - 1) * page_size;
+  const last = skipped + jobs.length;
+  const hasNext = last < Math.min(count, listed_max) && jobs.length === page_size;
+  const link = (text, page) => element("a", { id: text.toLowerCase(), href: urlOf(view, { state, page }) }, text);
+  const range = `${number(skipped + 1)} to ${number(last)} of ${number(Math.max(last, count))}.`;
+  return [
+    note(jobs.length ? range : `No ${state} jobs${count ? " on this page" : ""}.`),
+    last < count && !hasNext && note("The list ends here. Find other jobs by their ids."),
+    element("nav", { "aria-label": "Pages" }, page > 1 ? link("Previous", page - 1) : "", hasNext ? link("Next", page + 1) : ""),
+  ];
+}
+
+const JOB_ACTIONS = { waiting: ["cancel"], delayed: ["run", "cancel"], retrying: ["retry", "cancel"], dead: ["retry", "delete"] };
+
+function jobArticle(job) {
+  const state = job.state === "delayed" && job.attempts ? "retrying" : job.state;
+  const facts = [
+    state === "unknown" && "This queue has no such job, or has forgotten it since it ended",
+    job.attempts !== null && counted(job.attempts, "attempt"),
+    job.due_ms > 0 && `next run in ${duration(job.due_ms / 1000)}`,
+    job.failed_ms != null && `failed ${duration(job.failed_ms / 1000)} ago`,
+    job.age_ms != null && `created ${duration(job.age_ms / 1000)} ago`,
+    job.consumer && `consumer ${job.consumer}`,
+  ];
+  const part = (title, text, level = "") =>
+    text ? [view.id && element("h3", {}, title), element("pre", { class: level }, text)] : [];
+  const header = element(
+    "header",
+    {},
+    element("a", { id: `job-${job.id}`, href: urlOf(view, { id: job.id }) }, job.id),
+    badge(state, "State", state === "completed" ? "good" : LEVELS[state]),
+    note(facts.filter(Boolean).join(" · ")),
+    element("span", { class: "actions" }, ...buttons(JOB_ACTIONS[state] ?? [], job.id)),
+  );
+  const traceback = view.id && job.last_error && (job.traceback || "None was stored. See the log of the worker.");
+  const parts = [part("Arguments", job.payload), part("Last error", job.last_error, "bad"), part("Traceback, innermost frame last", traceback)];
+  return element("article", {}, header, ...parts.flat());
+}
+
+// -- buttons ------------------------------------------------------------------------------------------------------
+
+// `asks` gets the id of the job, and `done` also the result of the request.
+const RETRY = { path: "retry", done: (id) => `Job ${id} was queued to run now.` };
+const DELETE = { label: "Delete", done: (id) => `Job ${id} was deleted.` };
+const ACTIONS = {
+  retry: { ...RETRY, label: "Retry" },
+  run: { ...RETRY, label: "Run now" },
+  delete: { ...DELETE, asks: (id) => `Delete the dead job ${id}?` },
+  cancel: { ...DELETE, asks: (id) => `Delete job ${id}, for all consumer groups in which it waits?` },
+  "retry-all": { label: "Retry all dead", done: (_, count) => `Queued ${counted(count, "dead job")} again.` },
+  "delete-all": {
+    label: "Delete all dead",
+    asks: () => `Delete all dead jobs of ${$("queue-title").textContent}?`,
+    done: (_, count) => `Deleted ${counted(count, "dead job")}.`,
+  },
+  pause: { label: "Pause", done: () => "The queue was paused." },
+  resume: { label: "Resume", done: () => "The queue was resumed." },
+};
+
+function buttons(names, value = "") {
+  const button = (name) =>
+    element("button", { id: `${name}-${value}`, name, value, class: ACTIONS[name].asks ? "bad" : "" }, ACTIONS[name].label);
+  return isDashboard() ? names.map(button) : [];
+}
+
+function showOutcome(level, text) {
+  $("outcome").className = `banner ${level}`;
+  say("outcome", text);
+  $("outcome").scrollIntoView({ block: "nearest" });
+}
+
+async function act({ name, value: id }) {
+  const { label, path = name, asks, done } = ACTIONS[name];
+  if ($("queue").classList.contains("busy") || (asks && !confirm(`${asks(id)} This cannot be undone.`))) return;
+  $("queue").classList.add("busy");
+  try {
+    const result = await request(`api/${path}`, { ...view, id });
+    if (result !== false) showOutcome("good", done(id, result));
+    else showOutcome("warn", `Nothing was changed: job ${id} is in another state by now, or waits behind another job.`);
+  } catch ({ message, cause }) {
+    showOutcome("bad", `${label} ${cause < 500 ? "was refused" : "was not confirmed"}: ${message}`);
+  }
+  await loadQueue();
+  $("queue").classList.remove("busy");
+}
+
+// -- start --------------------------------------------------------------------------------------------------------
+
+const loadView = () => (view.queue ? loadQueue() : load("queues", showQueues, showQueuesError));
+
+function openView() {
+  const before = view;
+  view = viewIn(location.hash);
+  latestLoad = null;
+  $("overview").hidden = Boolean(view.queue);
+  $("queue").hidden = !view.queue;
+  $("search").value = view.id;
+  say("queue-title", titleOf(textOf(view.queue), textOf(view.group)));
+  for (const id of ["outcome", "jobs-error", "jobs", "queue-actions"]) update($(id), []);
+  if (view.queue === before.queue && view.group === before.group) return;
+  for (const id of ["queue-badges", "states", "pages"]) update($(id), []);
+  heading().focus();
+}
+
+$("search").onkeydown = ({ key, target }) => {
+  if (key === "Enter") location.hash = urlOf(view, { id: target.value.trim() });
+};
+$("filter").oninput = showGroups;
+$("queue").onclick = ({ target, detail }) => {
+  // The second click of a double click might hit the button of the next job, which has moved up.
+  if (target.matches("button") && detail <= 1) act(target);
+};
+window.onhashchange = () => {
+  openView();
+  loadView();
+};
+
+openView();
+poll(() => load("cluster", showCluster, ({ message }) => showHealth("bad", `Out of date: ${message}`)));
+poll(loadView);

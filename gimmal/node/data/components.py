@@ -22,6 +22,7 @@ from gimmal.node.pubsub.publisher import Publisher
 from gimmal.node.queues.dates import Since
 from gimmal.node.queues.dispatcher import QueueDispatcher
 from gimmal.node.queues.failure_details import FailureDetails
+from gimmal.node.queues.health import QueueHealth
 from gimmal.node.queues.retention import Retention
 from gimmal.node.queues.scheduler import Scheduler
 from gimmal.node.transactions.leader import TransactionLeader
@@ -64,6 +65,7 @@ class Components:
         self.add(Retention(leadership, self.admission.admits_work))
         details = self.add(FailureDetails(leadership, self.memory.room_below))
         self.queue_dispatcher = self.add(QueueDispatcher(leadership, self.admission.admits_work, details.fits))
+        self.queue_health = self.add(QueueHealth(leadership, self.queue_dispatcher.liveness))
         self.add(Watches(leadership))
         self.scanner = self.add(Scanner(leadership))
         self.add(RangeReads(leadership, self.scanner, self.eviction))

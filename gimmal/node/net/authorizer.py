@@ -6,6 +6,7 @@ that was withdrawn: operations are checked when they arrive, and a consume reque
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from gimmal.node.net.authenticator import AccessControl
@@ -119,7 +120,9 @@ class Authorizer:
         """Refuse the operations that the client may not send; return a request with the others."""
         if client.is_admin:
             return request
-        permitted = tuple([_restricted(operation) for operation in request.operations if client.may(operation[-1])])
+        permitted = tuple(
+            [_restricted(operation, client) for operation in request.operations if client.may(operation[-1])]
+        )
         if permitted == request.operations:
             return request
         refused = [operation for operation in request.operations if not client.may(operation[-1])]
@@ -148,7 +151,10 @@ class Authorizer:
         return f"{client.explain(permissions)[:_TEXT_MAX]} (access file of node {self._core.name})"
 
 
-def _restricted(operation: Operation) -> Operation:
+def _restricted(operation: Operation, client: Principal) -> Operation:
     """Return an operation as it is executed for a client without the permission `admin`."""
-    restricted = COMMANDS[operation[-1][0]].restricted
-    return operation if restricted is None else (*operation[:-1], restricted(operation[-1]))
+    command = operation[-1]
+    spec = COMMANDS[command[0]]
+    if spec.is_filtered:
+        return (*operation[:-1], (*command, partial(client.has_any, spec.permissions)))
+    return operation if spec.restricted is None else (*operation[:-1], spec.restricted(command))

@@ -72,7 +72,7 @@ class QueueDispatcher(Component):
         self._fits = fits
         self._waiting = WaitQueue(leadership.replies.memory.consumes)
         self._leases = MessageLeases(led)
-        self._consumer_liveness = ConsumerLiveness(led)
+        self.liveness = ConsumerLiveness(led)
         self._poison = PoisonMessages(led)
         self._idle_queues = IdleQueues(led, self._waiting.is_shard_waited_for)
         # When delayed messages are due, and messages expire, in Unix ms. A group can have several of these times.
@@ -101,7 +101,7 @@ class QueueDispatcher(Component):
             if was_closed:
                 closed_store.catching_up[partition] = 0
             self._leases.on_led(partition, replica.commit + replica.engine.numbers.offset, self._now_s)
-            self._consumer_liveness.on_led(
+            self.liveness.on_led(
                 partition,
                 replica.epoch,
                 self._now_s,
@@ -124,15 +124,15 @@ class QueueDispatcher(Component):
     def on_transfer(self, transfer: LeadershipTransfer) -> PeerMessage | None:
         """Return for the next leader of a partition how long each of its consumers has been silent."""
         partition, epoch, _, _ = transfer
-        silences = self._consumer_liveness.silences(partition, self._now_s)
+        silences = self.liveness.silences(partition, self._now_s)
         # This node needs them too, because it stays the leader if the transfer fails.
-        self._consumer_liveness.on_last_seen(partition, epoch, silences, self._now_s)
+        self.liveness.on_last_seen(partition, epoch, silences, self._now_s)
         return ConsumersLastSeen(*BLANK, partition, epoch, silences) if silences else None
 
     def receive(self, message: Any) -> None:
         """Store how long each consumer has been silent, as the leader of a partition reports it. Ignore others."""
         if self.leadership.is_from_leader(message, message.partition, message.epoch):
-            self._consumer_liveness.on_last_seen(message.partition, message.epoch, message.silences, self._now_s)
+            self.liveness.on_last_seen(message.partition, message.epoch, message.silences, self._now_s)
 
     def on_not_led(self, partition: int) -> None:
         self._poison.on_not_led(partition)
@@ -145,14 +145,14 @@ class QueueDispatcher(Component):
 
     def on_keepalive(self, client: bytes, connection: bytes = b"") -> None:
         """Process a keepalive of a client. `connection` is given if its end will be reported."""
-        self._consumer_liveness.on_keepalive(client, self._now_s, connection)
+        self.liveness.on_keepalive(client, self._now_s, connection)
 
     def on_connection_ended(self, peer: bytes) -> None:
-        self._consumer_liveness.on_connection_ended(peer, self._now_s)
+        self.liveness.on_connection_ended(peer, self._now_s)
 
     def on_disconnect(self, client: bytes) -> None:
         """Process that a client has disconnected."""
-        self._consumer_liveness.on_disconnect(client, self._now_s)
+        self.liveness.on_disconnect(client, self._now_s)
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Process a CONSUME or CANCEL."""
@@ -174,7 +174,8 @@ class QueueDispatcher(Component):
             return  # a client that is alive sends the request again
         _, _, _, (client, consumer), request, (count, wait_ms, lease_ms, credit) = command
         max_messages = min(count + credit, limits.CONSUME_MAX) if shard.allows_prefetch else count
-        self._consumer_liveness.on_consumer(client, partition, group_ref.shard, self._now_s)
+        self.liveness.on_consumer(client, partition, group_ref.shard, self._now_s)
+        self.liveness.on_asked(client, partition, key, name)
         before = group.got(client, request)
         if before:  # a retry: the reply was lost
             self._reply(peer, number, shard, group, before)
@@ -398,7 +399,7 @@ class QueueDispatcher(Component):
             return
         if code == queue_commands.CONSUMER_LOST and result == limits.DELIVERIES_MAX:  # the rest follows in another turn
             _, key, client, is_counted = command
-            self._consumer_liveness.postpone(client, partition, key, self._now_s, is_counted=is_counted)
+            self.liveness.postpone(client, partition, key, self._now_s, is_counted=is_counted)
         self._watch_expiry(partition, command[1], shard)
         if not len(self._waiting):
             return
@@ -494,7 +495,7 @@ class QueueDispatcher(Component):
         at_s = min(at_s, self._waiting.next_deadline())
         at_s = min(at_s, self._leases.next_deadline())
         at_s = min(at_s, self._poison.next_deadline())
-        at_s = min(at_s, self._consumer_liveness.next_deadline())
+        at_s = min(at_s, self.liveness.next_deadline())
         return min(at_s, self._idle_queues.next_deadline())
 
     def tick(self) -> None:
@@ -543,7 +544,7 @@ class QueueDispatcher(Component):
                 self._leases.postpone(command, partition, self._now_s + _RETRY_AFTER_S)
 
     def _expire_consumers(self) -> None:
-        lost = self._consumer_liveness.take_expired(self._now_s)
+        lost = self.liveness.take_expired(self._now_s)
         for waiter in self._waiting.all_of({client for client, _, _ in lost}) if lost else ():
             waiter.until_s = self._now_s  # a client that was only slow gets an empty reply, and retries
             if not waiter.share:
@@ -557,7 +558,7 @@ class QueueDispatcher(Component):
                     self.leadership.propose(partition, (queue_commands.CONSUMER_LOST, shard, client, is_counted))
                 else:
                     again_at_s = self._now_s + _RETRY_AFTER_S
-                    self._consumer_liveness.postpone(client, partition, shard, again_at_s, is_counted=is_counted)
+                    self.liveness.postpone(client, partition, shard, again_at_s, is_counted=is_counted)
 
     def _take_due_groups(self) -> Iterable[GroupRef]:
         """Return the groups with due messages, or with a partition that refused writes `_RETRY_AFTER_S` ago."""

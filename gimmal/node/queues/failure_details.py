@@ -12,9 +12,10 @@ from gimmal.node.leader.component import Component, Write
 from gimmal.node.leader.leadership import Leadership
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import NACK, PASS_ON, REVOKE, group_of
-from gimmal.store.queues.message import DROPPED_TEXT
+from gimmal.store.queues.message import DROPPED_TEXT, FRAMES_HEADING
 
 _CEILING_PERCENT: Final = 95  # see the table in `gimmal.node.data.memory`
+_FRAMES_CEILING_PERCENT: Final = 50
 
 _SHARES: Final = 16
 """The messages in flight in one group get only a part of the room, because other groups may fail at the same time."""
@@ -28,16 +29,18 @@ class FailureDetails(Component):
         self.prepares = [NACK, REVOKE, PASS_ON]
         self._room_below = room_below
 
-    def fits(self, size_bytes: int) -> bool:
+    def fits(self, size_bytes: int, percent: int = _CEILING_PERCENT) -> bool:
         """Return whether there is room for details of this size."""
-        return size_bytes * _SHARES <= self._room_below(_CEILING_PERCENT)
+        return size_bytes * _SHARES <= self._room_below(percent)
 
     def prepare(self, write: Write) -> bool:
-        """Replace the text of a NACK unless it fits for all messages in flight: their NACKs may be in progress."""
+        """Shorten the text of a NACK unless it fits for all messages in flight: their NACKs may be in progress."""
         code, key, name, client, deliveries, retry, reason = write.command
         found = group_of(write.replica.engine.queues, key, name)
         if reason and not isinstance(found, Refused):
             _, group = found
-            if not self.fits(len(reason) * len(group.in_flight)):
-                write.command = code, key, name, client, deliveries, retry, DROPPED_TEXT
+            if not self.fits(len(reason) * len(group.in_flight), _FRAMES_CEILING_PERCENT):
+                error, _, _ = reason.partition(FRAMES_HEADING)
+                text = error if self.fits(len(error) * len(group.in_flight)) else DROPPED_TEXT
+                write.command = code, key, name, client, deliveries, retry, text
         return True

@@ -93,6 +93,8 @@ class ConsumerLiveness:
         self._led = led
         self._heard_at_s: dict[bytes, float] = {}
         self._watches: dict[bytes, dict[tuple[int, bytes], _Watch]] = {}  # by client, then (partition, shard)
+        # The watched clients that have asked for messages: by (partition, shard), each with its groups.
+        self._askers: dict[tuple[int, bytes], dict[bytes, set[bytes]]] = {}
         self._watches_until_sweep = SWEEP_FROM
         self._ended: dict[bytes, None] = {}
         self._connections: dict[bytes, bytes] = {}  # by client: the open connection of its latest keepalive
@@ -179,6 +181,14 @@ class ConsumerLiveness:
         if watches is None or place not in watches:
             self._watch(client, place, _Watch(now_s, now_s))
 
+    def on_asked(self, client: bytes, partition: int, shard: bytes, group: bytes) -> None:
+        """Count a watched client among the consumers of a group, until it is lost."""
+        self._askers.setdefault((partition, shard), {}).setdefault(client, set()).add(group)
+
+    def askers(self, partition: int, shard: bytes, group: bytes) -> list[bytes]:
+        """Return the clients that have asked for messages of a group, and are alive."""
+        return [client for client, groups in self._askers.get((partition, shard), {}).items() if group in groups]
+
     def _watch(self, client: bytes, place: tuple[int, bytes], watch: _Watch) -> None:
         self._watches.setdefault(client, {})[place] = watch
         silent_since_s = max(watch.since_s, self._heard_at_s.get(client, -math.inf))
@@ -196,6 +206,7 @@ class ConsumerLiveness:
             client: {place: watch for place, watch in watches.items() if self._exists(place)}
             for client, watches in self._watches.items()
         }
+        self._askers = {place: clients for place, clients in self._askers.items() if self._exists(place)}
         self._watches_until_sweep = max(SWEEP_FROM, len(self._watches), sum(map(len, self._watches.values())))
 
     # -- leaders --------------------------------------------------------------------------------------------------
@@ -313,6 +324,7 @@ class ConsumerLiveness:
             if max(heard_at_s, watch.since_s) + limits.CLIENT_SILENCE_S > now_s and not is_lost:
                 self._watch(client, place, watch)
             else:
+                self._askers.get(place, {}).pop(client, None)
                 has_failed = is_disconnected or heard_at_s >= watch.counts_from_s
                 places.setdefault(has_failed and not has_ended, []).append(place)
         if client not in self._watches:

@@ -53,6 +53,8 @@ class Group:
 
     - `delayed`: a GRANT makes messages ready that are due by the timestamp of its entry, at most as many as it
       requests: its duration does not depend on the number of due messages.
+    - `scheduled`: those of `delayed` that wait for the time that their producer has chosen. The others wait for a
+      retry. The index is of the former, because they leave the memory unused that is counted for a delivery.
     - `expiring`: the waiting messages with an expiry time. `expired` counts those that were dropped.
     - `in_flight`: the deliveries of messages in flight, in the order of their GRANTs. `by_client`: their numbers by
       client and consume.
@@ -88,6 +90,7 @@ class Group:
         "ready",
         "redelivered",
         "requeued",
+        "scheduled",
     )
 
     def __init__(self, messages: dict[int, Message], footprint: Footprint, *, is_claimed: bool = True) -> None:
@@ -96,7 +99,7 @@ class Group:
         self.is_claimed = is_claimed
         self.cursor = 0
         self.ready = ReadyMessages()
-        self.delayed = self.expiring = _NO_TIMES
+        self.delayed = self.scheduled = self.expiring = _NO_TIMES
         self.message_groups = MessageGroups()
         self.requeued: dict[int, bytes] = {}
         self.in_flight: dict[int, Delivery] = {}
@@ -131,6 +134,11 @@ class Group:
     def due_count(self, now_ms: int) -> int:
         """Return the number of delayed messages that are due."""
         return self.delayed.due_count(now_ms)
+
+    def retrying_count(self, now_ms: int) -> int:
+        """Return the number of messages that were delivered before, and whose next attempt is not due yet."""
+        scheduled = len(self.scheduled) - self.scheduled.due_count(now_ms)
+        return len(self.delayed) - self.due_count(now_ms) - scheduled
 
     def counts(self, now_ms: int) -> tuple[int, ...]:
         """Return the number of messages in each state, and the age of the oldest pending one in milliseconds.
@@ -220,6 +228,25 @@ class Group:
         if self.delayed is _NO_TIMES:
             self.delayed = TimeIndex()
         self.delayed.add(number, due_ms)
+        if due_ms == self._messages[number].due_ms:
+            if self.scheduled is _NO_TIMES:
+                self.scheduled = TimeIndex()
+            self.scheduled.add(number, due_ms)
+
+    def _end_delay(self, number: int) -> bool:
+        """Remove a message from the delayed ones. Return False if it is not among them."""
+        self.scheduled.remove(number)
+        return self.delayed.remove(number)
+
+    def retry(self, number: int) -> bool:
+        """Make a dead letter or a delayed message ready. Return False for any other message."""
+        if number in self.dead:
+            self.redrive([number])
+        elif self._end_delay(number):
+            self._put_back(self._messages[number], 0)
+        else:
+            return False
+        return True
 
     def expire_at(self, number: int, expires_ms: int) -> None:
         """Drop a message at a time, if it waits until then."""
@@ -234,7 +261,7 @@ class Group:
             return False
         if key and self.message_groups.waits(key, number):
             self.message_groups.remove(key, number)
-        elif self.delayed.remove(number) or self.ready.remove(number, message.priority):
+        elif self._end_delay(number) or self.ready.remove(number, message.priority):
             if key:
                 self._advance(message, now_ms)
         else:
@@ -275,6 +302,7 @@ class Group:
             return tuple(before)
         messages, requeued, in_flight = self._messages, self.requeued, self.in_flight
         for number in self.delayed.take(now_ms, max_count) if self.delayed else ():
+            self.scheduled.remove(number)
             self.ready.add(number, messages[number].priority)
         numbers = self._take_ready(max_count, isolates=isolates)
         for number in numbers:
@@ -445,13 +473,12 @@ class Group:
 
     # -- dead letters ---------------------------------------------------------------------------------------------
 
-    def redrive(self, count: int) -> list[int]:
-        """Make the oldest `count` dead letters ready again, without their failures, and return their numbers.
+    def redrive(self, numbers: list[int]) -> int:
+        """Make dead letters ready again, without their failures, and return how many they are.
 
         They do not expire any more. The number of GRANTs is kept: so an ACK with an old token is still refused after a
         new delivery was settled.
         """
-        numbers = self._oldest_dead(count)
         for number in numbers:
             delivery = Delivery()  # token 0: no earlier delivery can settle it
             before = self._take(self.dead, number)
@@ -461,19 +488,16 @@ class Group:
             message = self._messages[number]
             if not message.group_key or self.message_groups.add(message.group_key, number):
                 self._put_back(message, 0)
-        return numbers
+        return len(numbers)
 
-    def purge_dead_letters(self, count: int) -> list[int]:
-        """Drop the oldest `count` dead letters and return their numbers."""
-        numbers = self._oldest_dead(count)
+    def purge_dead_letters(self, numbers: list[int]) -> None:
         for number in numbers:
             self._take(self.dead, number)
             self._forget_token(number)
             self.finish(number, 0)
-        return numbers
 
-    def _oldest_dead(self, count: int) -> list[int]:
-        return [number for number, _ in zip(self.dead, range(count), strict=False)]
+    def oldest_dead(self, count: int) -> list[int]:
+        return list(islice(self.dead, count))
 
     def numbers(self) -> Iterator[int]:
         """Yield the numbers of all messages that the group needs, some twice: those not settled, and dead letters."""
@@ -487,7 +511,7 @@ class Group:
     def shrink(self) -> None:
         """Free the memory of empty containers: the shard has no messages left."""
         self.ready, self.message_groups = ReadyMessages(), MessageGroups()
-        self.delayed = self.expiring = _NO_TIMES
+        self.delayed = self.scheduled = self.expiring = _NO_TIMES
         for container in (self.requeued, self.in_flight, self.by_client, self.dead):
             container.clear()
 
@@ -513,7 +537,7 @@ class Group:
             yield number
         yield from self.delayed.free()
         yield from self.message_groups.free()
-        for _ in self.expiring.free():
+        for _ in chain(self.scheduled.free(), self.expiring.free()):
             yield 0
         while self.in_flight:
             number, delivery = self.in_flight.popitem()

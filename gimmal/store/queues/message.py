@@ -19,6 +19,9 @@ DROPPED_TEXT: Final = b"the error text was not stored, because the node was shor
 STANDARD_TEXTS: Final = (b"", LEASE_EXPIRED_TEXT, CONSUMER_LOST_TEXT, DROPPED_TEXT)
 """The texts of failures that take no memory."""
 
+FRAMES_HEADING: Final = b"\nTraceback (innermost frames):\n"
+"""Separates the two parts of a failure's text: the error, and the frames in which a handler has raised it."""
+
 _PACKED_BYTES: Final = 143
 """Size of a packed delivery with all failures, without texts. It is padded to that from the start: if a backlog grew a
 little with each failure, the allocator could not reuse the blocks of the smaller size."""

@@ -1,4 +1,4 @@
-"""The read-only commands that inspect a queue: PEEK lists the messages of a group, and the others find single ones.
+"""The commands that list the messages of a consumer group, such as PEEK, and that find, retry or delete a single one.
 
 Their work depends on the number of messages that they return, and not on the length of the queue. For PEEK, a message
 has the state in which `Shard.counts` counts it.
@@ -9,17 +9,26 @@ from typing import Any, Final
 
 from gimmal.store.keys import Refused
 from gimmal.store.queues import finished
-from gimmal.store.queues.commands import GROUP, NO_QUEUE, PART, QUEUE_USER, SHARD, group_of
+from gimmal.store.queues.commands import GROUP, LIST_QUEUES, NO_QUEUE, PART, QUEUE_USER, SHARD, group_of
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.message import Delivery
 from gimmal.store.queues.shard import Queues, Shard
 from gimmal.types import Command
 from gimmal.wire import limits, permissions
+from gimmal.wire.commands import COMMANDS, filtered, since
 from gimmal.wire.schema import POSITIVE, Bytes, Int, Many, Maybe
 
 PENDING: Final = 0
 DELAYED: Final = 1
 IN_FLIGHT: Final = 2
+SCHEDULED: Final = 3  # this state and the next are the two kinds of DELAYED
+RETRYING: Final = 4
+DEAD: Final = 5
+
+_EXAMINED_MAX: Final = 20_000
+"""Among how many of the latest requeued messages a list looks for those that are RETRYING."""
+
+_INSPECTED_BYTES_MAX: Final = 65_536
 
 _STATE_BY_ENDING: Final = {
     finished.UNKNOWN: "unknown",
@@ -45,7 +54,12 @@ def _numbers(shard: Shard, group: Group, state: int, now_ms: int, max_count: int
         return _pending(shard, group, now_ms, max_count)
     if state == DELAYED:
         return group.delayed.not_due(now_ms, max_count)
-    return list(islice(group.in_flight, max_count))
+    if state == SCHEDULED:
+        return group.scheduled.not_due(now_ms, max_count)
+    if state == RETRYING:
+        latest = islice(reversed(group.requeued), _EXAMINED_MAX)
+        return list(islice((number for number in latest if group.delayed.time_of(number) > now_ms), max_count))
+    return list(islice(reversed(group.dead) if state == DEAD else group.in_flight, max_count))
 
 
 def _row(shard: Shard, group: Group, state: int, number: int) -> tuple[Any, ...]:
@@ -115,6 +129,10 @@ def _due_ms(shard: Shard, group: Group, number: int) -> int | None:
     return group.delayed.time_of(number) or None
 
 
+def _delivery(group: Group, number: int) -> Delivery:
+    return Delivery.unpack(group.dead[number]) if number in group.dead else group.delivery_of(number) or Delivery()
+
+
 def _get_message(queues: Queues, now_ms: int, command: Command) -> tuple[str, int | None, bytes | None] | Refused:
     """Return the state of a message in a group, its attempts, and the text of its last failure.
 
@@ -125,11 +143,11 @@ def _get_message(queues: Queues, now_ms: int, command: Command) -> tuple[str, in
     if isinstance(found, Refused):
         return found
     shard, group = found
-    delivery = group.delivery_of(number) or Delivery()
+    delivery = _delivery(group, number)
     if number in group.in_flight:
         state = "running"
     elif number in group.dead:
-        state, delivery = "dead", Delivery.unpack(group.dead[number])
+        state = "dead"
     elif (due_ms := _due_ms(shard, group, number)) is not None:
         state = "delayed" if now_ms < due_ms else "waiting"
     else:
@@ -164,3 +182,88 @@ _DEDUP_IDS: Final = Many(Bytes(1, limits.KEY_BYTES_MAX), high=limits.TRANSACTION
 FIND_MESSAGES: Final = PART.scan(
     246, "find messages", _find_messages, SHARD, _DEDUP_IDS, permission=permissions.PRODUCE, steps=_find_steps
 )
+
+
+def _list_messages(queues: Queues, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
+    """Return the numbers of the first messages in a state. Those that are RETRYING or DEAD begin with the latest."""
+    _, key, name, state, limit = command
+    found = group_of(queues, key, name)
+    return found if isinstance(found, Refused) else tuple(_numbers(*found, state, now_ms, limit))
+
+
+def _list_steps(queues: Queues, command: Command) -> int:
+    return _EXAMINED_MAX
+
+
+LIST_MESSAGES: Final = PART.scan(
+    161,
+    "list messages",
+    _list_messages,
+    SHARD,
+    GROUP,
+    Int(PENDING, DEAD),
+    Int(1, limits.CONSUME_MAX),
+    permission=permissions.CONSUME,
+    steps=_list_steps,
+)
+
+
+def _inspect(queues: Queues, now_ms: int, command: Command) -> tuple[Any, ...] | Refused:
+    """Return the result of GET_MESSAGE, and the details of the message; None if the shard has dropped it.
+
+    The details are the payload, or the size of a large one, the last consumer, and the milliseconds since the message
+    was produced, since it has last failed (or None), and until it is due.
+    """
+    _, key, name, number = command
+    status = _get_message(queues, now_ms, command)
+    if isinstance(status, Refused):
+        return status
+    shard = queues.shards[key]
+    group, message = shard.groups[name], shard.messages.get(number)
+    if message is None:
+        return status, None
+    delivery = _delivery(group, number)
+    payload = message.payload if len(message.payload) <= _INSPECTED_BYTES_MAX else len(message.payload)
+    failed_ms = now_ms - delivery.failures[-1].at_ms if delivery.failures else None
+    due_ms = _due_ms(shard, group, number) or now_ms
+    return status, (payload, delivery.consumer, now_ms - message.created_ms, failed_ms, due_ms - now_ms)
+
+
+INSPECT: Final = PART.scan(
+    162, "inspect message", _inspect, SHARD, GROUP, POSITIVE, permission=permissions.CONSUME, steps=_get_steps
+)
+
+
+def _retry(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
+    """Return whether the message was a dead letter or delayed, and is ready now."""
+    _, key, name, number = command
+    found = group_of(queues, key, name)
+    return found if isinstance(found, Refused) else found[1].retry(number)
+
+
+RETRY: Final = PART.write(163, "retry", _retry, SHARD, GROUP, POSITIVE, permission=permissions.ADMIN, growth=None)
+
+
+def _delete_dead_letter(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
+    """Return whether the message was a dead letter."""
+    _, key, name, number = command
+    found = group_of(queues, key, name)
+    if isinstance(found, Refused):
+        return found
+    shard, group = found
+    return number in group.dead and shard.purge_dead_letters(group, [number]) > 0
+
+
+DELETE_DEAD_LETTER: Final = PART.write(
+    164, "delete dead letter", _delete_dead_letter, SHARD, GROUP, POSITIVE, permission=permissions.ADMIN, growth=None
+)
+
+# As QUEUE_STATS and LIST_QUEUES, with two more counts for each group: `gimmal.node.queues.health`.
+QUEUE_HEALTH: Final = PART.on_leader(165, "queue health", SHARD, GROUP, permission=QUEUE_USER, steps=_get_steps)
+_LISTING: Final = COMMANDS[LIST_QUEUES]
+LIST_HEALTH: Final = PART.on_leader(
+    166, "list queue health", *_LISTING.shapes, permission=QUEUE_USER, steps=_LISTING.steps
+)
+filtered(LIST_HEALTH)
+
+since(3, LIST_MESSAGES, INSPECT, RETRY, DELETE_DEAD_LETTER, QUEUE_HEALTH, LIST_HEALTH)

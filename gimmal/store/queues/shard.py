@@ -444,9 +444,9 @@ class Shard:
 
     # -- groups ---------------------------------------------------------------------------------------------------
 
-    def purge_dead_letters(self, group: Group, count: int) -> int:
-        """Drop the oldest `count` dead letters of a group. Return their number."""
-        numbers = group.purge_dead_letters(count)
+    def purge_dead_letters(self, group: Group, numbers: list[int]) -> int:
+        """Drop dead letters of a group, and return how many they are."""
+        group.purge_dead_letters(numbers)
         self.settled(numbers)
         return len(numbers)
 

@@ -11,6 +11,7 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.client.queues.settle import receipt_of, settle
 from gimmal.errors import OutOfMemory
 from gimmal.store.queues.commands import NACK
+from gimmal.store.queues.message import FRAMES_HEADING
 from tests.docker.containers import ContainerCluster
 from tests.docker.images import BUILD_S, Images
 from tests.integration.waiting import wait_until
@@ -33,11 +34,12 @@ def resident_mib(cluster: ContainerCluster) -> dict[str, float]:
 
 
 def fail_a_batch(client: gimmal.Client, number: int) -> int:
-    """Let the next messages fail with a new text, in one command, as a consumer does. Return their number."""
+    """Let the next messages fail with a new traceback, in one command, as a consumer does. Return their number."""
     queue = client.queue("jobs")
     messages = queue.consume_many(BATCH, f"worker-{number}-7f9c6d5b8-x2x4q")
     receipts = [receipt_of(queue._shards, message) for message in messages]
     text = f"ConnectionError: request {number} has failed".encode().ljust(250, b".")
+    text += FRAMES_HEADING + b'  File "jobs.py", line %d, in run\n'.ljust(110) % number * 6
     queue._client.run(settle(queue._shards, NACK, receipts, (True, None), text), None)
     return len(messages)
 

@@ -179,7 +179,7 @@ class QueueClient(FakeClient):
         self.values: Any = VALUES
         self.at = Deliveries(len(world.table.partitions), client, clock=lambda: world.now)
         self.book = QueueCache(random.Random(number), world.now)
-        self.book.attach(self.at)
+        self.book.attach(self.at, self.core)
         self.running_flows: dict[Call[Any] | None, RunningFlow] = {}
         self.keepalive_addresses: list[str] = []
         self.is_alive = True

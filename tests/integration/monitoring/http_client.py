@@ -5,6 +5,7 @@ from base64 import b64encode
 from contextlib import closing
 from http.client import HTTPConnection
 from typing import Any
+from urllib.parse import urlsplit
 
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -14,8 +15,11 @@ from gimmal import Queue
 def fetch(url: str, path: str, headers: dict[str, str] | None = None, body: Any = None) -> tuple[int, str]:
     """Return the status and the text of the response to a GET, or to a POST of `body` as JSON."""
     method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
-    with closing(HTTPConnection(url.removeprefix("http://"), timeout=30)) as connection:
-        connection.request(method, path, data, {"Content-Type": "application/json", **(headers or {})})
+    base = urlsplit(url)
+    with closing(HTTPConnection(base.netloc, timeout=30)) as connection:
+        connection.request(
+            method, base.path.rstrip("/") + path, data, {"Content-Type": "application/json", **(headers or {})}
+        )
         response = connection.getresponse()
         return response.status, response.read().decode()
 

@@ -59,15 +59,21 @@ def test_alerts_fire_also_if_no_node_reports(series: dict[str, int], expected: s
 
 
 @pytest.mark.slow
-def test_queue_alerts_fire_for_new_dead_letters_and_old_messages(tmp_path: Path) -> None:
+def test_queue_alerts_fire_for_jobs_that_fail_or_wait(tmp_path: Path) -> None:
     def series(metric: str, instance: str = "a") -> str:
         return f'gimmal_queue_{metric}{{job="gimmal",instance="{instance}",queue="q",group="default",shard="0"}}'
 
     old = {series("oldest_age_seconds"): "0+15x120", series("completed_total"): "0+0x120"}
+    waiting = {series("pending"): "5+0x120", series("consumers"): "0+0x120"}
     cases: list[tuple[dict[str, str], set[str]]] = [
         ({series("dead_letters"): "3+0x100 4+0x20"}, {"GimmalNewDeadLetters"}),
         ({series("dead_letters"): "_x100 1+0x20"}, {"GimmalNewDeadLetters"}),
         ({series("dead_letters"): "3+0x100 stale", series("dead_letters", "b"): "_x104 3+0x20"}, set()),
+        ({series("retrying"): "1 1 0 " * 41}, {"GimmalJobsKeepFailing"}),
+        ({series("retrying"): "1+0x100 0+0x20", series("delayed"): "9+0x120"}, set()),
+        (waiting, {"GimmalNoConsumers"}),
+        (waiting | {series("consumers", "b"): "1+0x120"}, set()),
+        (waiting | {series("paused"): "1+0x120"}, set()),
         (old, {"GimmalOldMessages"}),
         (old | {series("paused"): "1+0x120"}, set()),
         (old | {series("log_only"): "1+0x120"}, set()),

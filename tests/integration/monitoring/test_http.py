@@ -18,11 +18,10 @@ import pytest
 from gimmal import Client, CommandError
 from gimmal.monitoring.http_server import HttpError
 from gimmal.monitoring.metrics import GROUPS_MAX
-from gimmal.monitoring.queue_view import QueueView
+from gimmal.monitoring.queue_view import ClientThreads, NodeClient, Selection, jobs, overview
 from gimmal.node.meter import TIMED_ONE_IN
 from gimmal.testing import LocalCluster
 from gimmal.testing.local_cluster import HTTP_PASSWORD
-from gimmal.wire.limits import GRANT_BYTES_MAX
 from tests.doc_pages import ROOT
 from tests.integration.monitoring.http_client import add_dead_letter, fetch, login, metric
 from tests.integration.security.test_key_rotation import Operator
@@ -53,6 +52,10 @@ def wait_for_metric(url: str, name: str, value: float, **labels: str) -> None:
 
 def group_of(queue: bytes) -> dict[str, str]:
     return {"queue": queue.hex(), "group": b"default".hex()}
+
+
+def jobs_at(url: str, body: dict[str, Any]) -> Any:
+    return json.loads(fetch(url, "/api/jobs", body=body)[1])["jobs"]
 
 
 def test_commands_are_counted_and_timed(db: Client, url: str) -> None:
@@ -123,42 +126,59 @@ def test_dead_letters_are_shortened(db: Client, url: str) -> None:
     queue, group = db.queue(b"dead\xff"), group_of(b"dead\xff")
     for payload in ({"a": b"1"}, [Decimal("1.50")], "x" * 1_000, b"x" * 100_000):
         add_dead_letter(queue, payload)
-    letters = json.loads(fetch(url, "/api/dead-letters", body=group)[1])
+    letters = jobs_at(url, group | {"state": "dead"})[::-1]
     assert [letter["payload"] for letter in letters] == [
         "{'a': b'1'}",
         "[Decimal('1.50')]",
         f"'{'x' * 499}…",
         "(100,005 bytes)",
     ]
-    assert fetch(url, "/api/dead-letters", body=group_of(b"missing"))[0] == 404
+    assert fetch(url, "/api/jobs", body=group_of(b"missing"))[0] == 404
 
 
 def test_unsettled_messages_are_listed_by_status(db: Client, url: str) -> None:
     queue, group = db.queue("unsettled"), group_of(b"unsettled")
     queue.produce("x" * 1_000)
     queue.produce("later", delay=600)
-    for status, payloads in {"pending": [f"'{'x' * 499}…"], "delayed": ["'later'"], "in_progress": []}.items():
-        messages = json.loads(fetch(url, "/api/messages", body=group | {"status": status})[1])
+    for status, payloads in {"waiting": [f"'{'x' * 499}…"], "delayed": ["'later'"], "running": []}.items():
+        messages = jobs_at(url, group | {"state": status})
         assert [message["payload"] for message in messages] == payloads
-    assert fetch(url, "/api/messages", body=group | {"status": ["lost"]})[0] == 400
-    assert fetch(url, "/api/messages", body=group_of(b"missing"))[0] == 404
+    assert fetch(url, "/api/jobs", body=group | {"state": ["lost"]})[0] == 400
+    assert fetch(url, "/api/jobs", body=group_of(b"missing"))[0] == 404
 
 
-def test_a_node_reads_only_some_large_dead_letters(db: Client, url: str) -> None:
-    queue = db.queue("large", shards=4)
-    for _ in range(4):
-        add_dead_letter(queue, bytes(GRANT_BYTES_MAX))
-    assert len(json.loads(fetch(url, "/api/dead-letters", body=group_of(b"large"))[1])) == 1
+def test_pages_continue_from_one_shard_to_the_next(db: Client, url: str) -> None:
+    ids = [db.queue("paged", shards=4).produce(number) for number in range(60)]
+    pages = [jobs_at(url, group_of(b"paged") | {"page": page}) for page in (1, 2, 3, 40)]
+    assert list(map(len, pages)) == [25, 25, 10, 0]
+    assert {job["id"] for page in pages for job in page} == set(ids)
+    assert fetch(url, "/api/jobs", body=group_of(b"paged") | {"page": 41})[0] == 400
+
+
+def test_a_node_has_no_route_that_changes_a_queue(db: Client, url: str) -> None:
+    add_dead_letter(db.queue("kept"), 1)
+    for action in ("retry", "delete", "cancel", "retry-all", "delete-all", "pause", "resume"):
+        assert fetch(url, f"/api/{action}", body=group_of(b"kept"))[0] == 404
+
+
+def test_retries_and_consumers_have_metrics(node: LocalCluster, url: str) -> None:
+    with node.connect(timeout=30) as worker:
+        queue = worker.queue("failing")
+        queue.produce("scheduled", delay=600)
+        queue.produce("fails")
+        queue.nack(queue.consume_many(1)[0], delay=600)
+        for name, value in {"delayed": 2, "retrying": 1, "consumers": 1}.items():
+            wait_for_metric(url, f"queue_{name}", value, queue="failing")
 
 
 @pytest.mark.parametrize("body", [[], 5, {}, {"queue": 1, "group": 2}, {"queue": "x", "group": "61"}, group_of(b"")])
 def test_a_malformed_body_is_refused(url: str, body: Any) -> None:
-    assert fetch(url, "/api/dead-letters", body=body)[0] == 400
+    assert fetch(url, "/api/jobs", body=body)[0] == 400
 
 
 def test_other_sites_cannot_read(url: str) -> None:
     rebound = {"Host": "127.0.0.1.example.com:7703"}
-    assert fetch(url, "/api/dead-letters", rebound, group_of(b"guarded"))[0] == 403
+    assert fetch(url, "/api/jobs", rebound, group_of(b"guarded"))[0] == 403
     assert [fetch(url, path, rebound)[0] for path in ("/metrics", "/api/queues", "/healthz")] == [403, 403, 200]
 
 
@@ -170,7 +190,7 @@ def test_a_node_with_a_key_needs_the_password() -> None:
         wait_until(lambda: fetch(url, "/syncz")[0] == 200, "no probe needs the password")
         for path in ("/", "/metrics", "/api/cluster", "/api/queues"):
             assert [fetch(url, path, headers)[0] for headers in ({}, login("wrong"), viewer)] == [401, 401, 200]
-        for path in ("/api/dead-letters", "/api/messages"):
+        for path in ("/api/counts", "/api/jobs"):
             assert [fetch(url, path, headers, group_of(b"jobs"))[0] for headers in ({}, viewer)] == [401, 200]
 
 
@@ -217,23 +237,24 @@ def test_the_number_of_series_is_limited() -> None:
 
 @pytest.mark.slow
 def test_requests_for_queues_leave_no_reference_cycles() -> None:
-    async def cycles_of(view: QueueView) -> int:
+    async def cycles_of(client: NodeClient) -> int:
+        threads = ClientThreads(client.connected, 1)
         gc.collect()
         with suppress(HttpError):
-            await view.groups()
+            await threads.run(overview)
         with suppress(HttpError):
-            await view.dead_letters(b"missing", b"default")
+            await threads.run(lambda db: jobs(db.queue("missing"), Selection(b"missing", b"default", "", 0, 1)))
         return gc.collect()
 
     with LocalCluster(1, partitions=16) as cluster:
-        view = QueueView(cluster.seeds, lambda: "")
-        asyncio.run(view.groups())
+        view = NodeClient(cluster.seeds, lambda: "")
+        overview(view.connected())
         assert view._client is not None
         gc.disable()
         try:
             counts = [asyncio.run(cycles_of(view))]
             cluster.kill("n1")
-            counts += [asyncio.run(cycles_of(each)) for each in (view, QueueView(cluster.seeds, lambda: ""))]
+            counts += [asyncio.run(cycles_of(each)) for each in (view, NodeClient(cluster.seeds, lambda: ""))]
         finally:
             gc.enable()
             view._client.close()

@@ -1,49 +1,15 @@
 """The live page in a headless Chromium. With SCREENSHOTS=docs/images, the tests also write their images."""
 
-import os
-import shutil
-import subprocess
-from collections.abc import Iterator
-from pathlib import Path
-
-import pytest
-from selenium.webdriver import Chrome, ChromeOptions, ChromeService
+from selenium.webdriver import Chrome
 
 from gimmal import Client, Queue
 from gimmal.testing import LocalCluster
 from gimmal.testing.local_cluster import HTTP_PASSWORD
+from tests.integration.monitoring.browser import CSS, MARKS, click, screenshot, wait_for_text
 from tests.integration.monitoring.http_client import add_dead_letter
 from tests.integration.waiting import wait_until
 
-DRIVER = shutil.which("chromedriver")
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.timeout(300),
-    pytest.mark.skipif(DRIVER is None, reason="needs Chromium: apt-get install chromium-driver"),
-]
-CSS = "css selector"
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Chrome]:
-    """A browser that reaches only this machine."""
-    options = ChromeOptions()
-    for flag in ("headless", "no-sandbox", "no-proxy-server", "disable-dev-shm-usage", "window-size=1180,1100"):
-        options.add_argument(f"--{flag}")
-    options.add_argument("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1")
-    with Chrome(options, ChromeService(DRIVER)) as chrome:
-        yield chrome
-
-
-def wait_for_text(browser: Chrome, selector: str, text: str) -> None:
-    wait_until(lambda: text in browser.find_element(CSS, selector).text, f"{selector} shows {text!r}")
-
-
-def screenshot(browser: Chrome, selector: str, name: str) -> None:
-    if directory := os.environ.get("SCREENSHOTS"):
-        image = browser.find_element(CSS, selector).screenshot_as_png
-        small = subprocess.run(["pngquant", "--nofs", "128", "-"], input=image, capture_output=True, check=True)
-        Path(directory, f"{name}.png").write_bytes(small.stdout)
+pytestmark = MARKS
 
 
 def fill(browser: Chrome, queue: Queue, *counts: int) -> None:
@@ -85,11 +51,10 @@ def test_the_page_follows_a_killed_node_and_a_filling_queue(browser: Chrome) -> 
         wait_until(lambda: len(browser.find_elements(CSS, "#partitions .behind")) == 64, "n3 is out of sync")
         screenshot(browser, "body", "page-node-killed")
 
-        browser.find_element(CSS, "#queues button.bad").click()
-        wait_for_text(browser, "#messages", "ada@example.com")
-        screenshot(browser, "#dialog", "page-dead-letters")
-        wait_for_text(browser, "#messages-note", "gimmal queue redrive")
-        browser.find_element(CSS, "#close").click()
+        click(browser, "#queues a.bad")
+        wait_for_text(browser, "#jobs", "ada@example.com")
+        assert browser.find_elements(CSS, "button") == [], "the page of a node is read-only"
+        browser.back()
 
         cluster.start("n3")
         wait_for_text(browser, "#health", "Healthy")
@@ -109,14 +74,12 @@ def test_markup_stays_text(browser: Chrome) -> None:
         browser.get(cluster.urls["n1"].replace("//", f"//any:{HTTP_PASSWORD}@"))
         wait_for_text(browser, "#queues", markup)
         wait_for_text(browser, "#queues", "retains 0.5 s")
-        browser.find_element(CSS, "#queues button.bad").click()
-        wait_for_text(browser, "#messages", markup)
+        click(browser, "#queues a.bad")
+        wait_for_text(browser, "#jobs", markup)
         assert browser.find_elements(CSS, ".injected") == []
-        browser.find_element(CSS, "#close").click()
         db.queue(markup).produce(f"held {markup}")
         db.queue(markup).consume(f"worker {markup}")
-        wait_until(lambda: bool(browser.find_elements(CSS, "button[name=in_progress]")), "the page has the message")
-        browser.find_element(CSS, "button[name=in_progress]").click()
+        click(browser, "#running")
         for text in (f"held {markup}", f"worker {markup}"):
-            wait_for_text(browser, "#messages", text)
+            wait_for_text(browser, "#jobs", text)
         assert browser.find_elements(CSS, ".injected") == []

@@ -27,7 +27,7 @@ from gimmal.node.config import SETTINGS, NodeConfig, load_config
 COMMANDS = ["node", "demo", "status", "health", "recover", "unsafe-elect", "verify", "get"]
 COMMANDS += ["set", "del", "incr", "ttl", "watch", "type", "count", "publish"]
 COMMANDS += ["subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor", "preflight"]
-COMMANDS += ["features", "backup", "restore", "export", "import", "redis", "dev", "keys", "worker"]
+COMMANDS += ["features", "backup", "restore", "export", "import", "redis", "dev", "keys", "worker", "dashboard"]
 
 QUEUE_COMMANDS = [
     "produce",
@@ -39,6 +39,8 @@ QUEUE_COMMANDS = [
     "peek",
     "dead-letters",
     "redrive",
+    "retry",
+    "delete-dead-letter",
     "purge",
     "purge-dead-letters",
     "groups",

@@ -11,7 +11,7 @@ from gimmal.security.key_pairs import SECRET_PREFIX, KeyPair, encode
 from gimmal.store import keys as kv
 from gimmal.store.channels import PUBLISH
 from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues.peek import PEEK
+from gimmal.store.queues.peek import INSPECT, LIST_HEALTH, LIST_MESSAGES, PEEK, QUEUE_HEALTH
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.commands import prepare_command
 from gimmal.store.transactions.steps import ORDER
@@ -57,6 +57,9 @@ PERMITTED: dict[int, Command] = {
     queue_commands.RELEASE_UNSTARTED: (SHARD, b"g", CLIENT, ((1, 1),)),
     queue_commands.EXTEND: (SHARD, b"g", CLIENT, ((1, 1),), 1),
     queue_commands.DEAD_LETTERS: (SHARD, b"g", 0, 1),
+    INSPECT: (SHARD, b"g", 1),
+    LIST_MESSAGES: (SHARD, b"g", 0, 1),
+    QUEUE_HEALTH: (SHARD, b"g"),
     PEEK: (SHARD, b"g", None, 0, 1),
 }
 """Arguments that `page:*` and `emails` cover."""
@@ -104,6 +107,11 @@ def test_a_prefix_lies_within_a_granted_one() -> None:
 def test_only_permissions_for_all_queues_allow_to_list_them() -> None:
     assert not granting('consume = ["emails*"]').may((queue_commands.LIST_QUEUES, b""))
     assert granting('consume = ["*"]').may((queue_commands.LIST_QUEUES, b""))
+
+
+@pytest.mark.parametrize("permission", FOR_NAMES)
+def test_a_filtered_listing_needs_a_permission_for_some_queue(permission: str) -> None:
+    assert granting(f'{permission} = ["one"]').may((LIST_HEALTH, b"")) is (permission in ("produce", "consume"))
 
 
 @pytest.mark.parametrize("permission", FOR_NAMES)
@@ -241,5 +249,5 @@ def test_the_order_of_messages_locks_only_keys_that_the_client_may_write() -> No
 
 
 def test_a_producer_cannot_read_the_payloads_of_others() -> None:
-    for code in (PEEK, queue_commands.DEAD_LETTERS):
+    for code in (PEEK, INSPECT, queue_commands.DEAD_LETTERS):
         assert not granting('produce = ["*"]').may((code, *PERMITTED[code]))

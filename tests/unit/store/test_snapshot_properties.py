@@ -12,6 +12,7 @@ from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import NOOP
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.peek import DELETE_DEAD_LETTER, RETRY
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Entry
 from gimmal.wire import limits
@@ -90,6 +91,7 @@ QUEUE_COMMANDS = st.one_of(
     ),
     st.just((queue_commands.CONSUMER_LOST, b"q", WHO[0], False)),
     st.just((queue_commands.REDRIVE, b"q", b"default", 1)),
+    st.tuples(st.sampled_from([RETRY, DELETE_DEAD_LETTER]), st.just(b"q"), st.just(b"default"), st.integers(1, 8)),
     st.just((queue_commands.PURGE, b"q", b"default")),
 )
 QUEUE_LOGS = st.lists(QUEUE_COMMANDS, min_size=1, max_size=30).map(

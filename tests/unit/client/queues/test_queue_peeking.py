@@ -46,7 +46,6 @@ def test_large_payloads_take_several_replies(queue: Handle) -> None:
         queue.now(queue.produce(bytes([number]) * (limits.GRANT_BYTES_MAX // 2), group_key="one shard"))
     assert [message.payload[0] for message in peeked(queue)] == [0, 1, 2]
     assert len(queue.client.sent_operations(PEEK)) == 3 + 1
-    assert len(queue.now(queue.begin(peek.sample(queue.shards, b"default", None, 20)))) == 2
 
 
 def test_a_peek_creates_nothing(queue: Handle) -> None:
@@ -56,8 +55,6 @@ def test_a_peek_creates_nothing(queue: Handle) -> None:
     assert peeked(queue) == []
     with pytest.raises(GroupNotFound):
         peeked(queue, group=b"other")
-    with pytest.raises(GroupNotFound):
-        queue.now(queue.begin(peek.sample(queue.shards, b"other", None, 20)))
 
 
 @pytest.mark.parametrize("status", ["waiting", MessageStatus.FAILED, 0, []])

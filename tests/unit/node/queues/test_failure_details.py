@@ -3,7 +3,7 @@
 import pytest
 
 from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues.message import DROPPED_TEXT
+from gimmal.store.queues.message import DROPPED_TEXT, FRAMES_HEADING
 from gimmal.store.queues.peek import GET_MESSAGE
 from gimmal.wire import limits
 from tests.harness.cluster.data_planes import ONE
@@ -16,28 +16,40 @@ LIMIT_BYTES = 60_000
 FAILURES = limits.FAILURES_MAX + 2
 
 
-def fail_all(queue: ReplicatedQueue, batch: int, size_bytes: int) -> None:
+def fail_all(queue: ReplicatedQueue, batch: int, size_bytes: int, frames: int = 0) -> None:
     """Let all messages become dead letters, with other names and texts each time."""
     while queue.stats()["pending"]:
         text = (b"%d" % queue.requests).ljust(size_bytes)
         client, deliveries = queue.held(queue.consume(most=batch, consumer=b"worker " + text))
+        text += FRAMES_HEADING + text * frames if frames else b""
         queue.planes.call(
             "n1", *[nack_command(SHARD, b"default", client, (one,), delay_ms=0, reason=text) for one in deliveries]
         )
 
 
-def test_a_full_backlog_that_fails_leaves_room_for_writes() -> None:
+@pytest.mark.parametrize("frames", [0, 3])
+def test_a_full_backlog_that_fails_leaves_room_for_writes(frames: int) -> None:
     queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES, max_retries=FAILURES)
     while type(queue.produce(bytes(200))) is tuple:
         pass
     count = queue.stats()["pending"]
-    fail_all(queue, count, 200)
+    fail_all(queue, count, 200, frames)
     queue.wait(0.1)
     assert 0.85 * LIMIT_BYTES < int(queue.planes["n2"].status()["memory_bytes"]) < LIMIT_BYTES
     queue.planes.call("n1", set_many_command((b"result", ONE)))
     assert b"result" in queue.planes.replica("n1", b"result").engine.keys.records
     letters = queue.call(queue_commands.DEAD_LETTERS, b"default", 0, 1_000)
     assert [(retries, failures[-1][2]) for *_, retries, failures in letters] == [(FAILURES, DROPPED_TEXT)] * count
+
+
+def test_tracebacks_that_differ_leave_the_room_for_errors_and_new_messages() -> None:
+    queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES, max_retries=3)
+    queue.produce(*[b"job"] * 20)
+    fail_all(queue, 1, 10, frames=70)
+    letters = queue.call(queue_commands.DEAD_LETTERS, b"default", 0, 1_000)
+    texts = [text for *_, failures in letters for _, _, text, _ in failures]
+    assert (FRAMES_HEADING in texts[0], len(texts[-1]), DROPPED_TEXT in texts) == (True, 10, False)
+    assert int(queue.planes["n1"].status()["memory_bytes"]) < LIMIT_BYTES / 2
 
 
 def test_a_node_with_room_stores_all_details() -> None:

@@ -435,6 +435,8 @@ class QueuesAgainstModel(RuleBasedStateMachine):
                 seen = self.engine.queues.shards[name].groups[group]
                 assert len(seen.ready) + seen.due_count(self.now_ms) == len(ready)
                 assert seen.delayed.next_ms == min(delays, default=None)
+                delayed = seen.delayed.not_due(self.now_ms, len(first))
+                assert seen.retrying_count(self.now_ms) == len(seen.requeued.keys() & delayed)
 
     @invariant()
     def the_footprint_is_exact(self) -> None:
