@@ -9,13 +9,22 @@ from typing import Any, Final
 
 from gimmal.store.keys import Refused
 from gimmal.store.queues import finished
-from gimmal.store.queues.commands import GROUP, LIST_QUEUES, NO_QUEUE, PART, QUEUE_USER, SHARD, group_of
+from gimmal.store.queues.commands import (
+    AFTER,
+    GROUP,
+    NO_QUEUE,
+    PART,
+    QUEUE_USER,
+    SHARD,
+    group_of,
+    queue_listing_steps,
+)
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.message import Delivery
 from gimmal.store.queues.shard import Queues, Shard
 from gimmal.types import Command
 from gimmal.wire import limits, permissions
-from gimmal.wire.commands import COMMANDS, filtered, since
+from gimmal.wire.commands import filtered, since
 from gimmal.wire.schema import POSITIVE, Bytes, Int, Many, Maybe
 
 PENDING: Final = 0
@@ -260,10 +269,7 @@ DELETE_DEAD_LETTER: Final = PART.write(
 
 # As QUEUE_STATS and LIST_QUEUES, with two more counts for each group: `gimmal.node.queues.health`.
 QUEUE_HEALTH: Final = PART.on_leader(165, "queue health", SHARD, GROUP, permission=QUEUE_USER, steps=_get_steps)
-_LISTING: Final = COMMANDS[LIST_QUEUES]
-LIST_HEALTH: Final = PART.on_leader(
-    166, "list queue health", *_LISTING.shapes, permission=QUEUE_USER, steps=_LISTING.steps
-)
+LIST_HEALTH: Final = PART.on_leader(166, "list queue health", AFTER, permission=QUEUE_USER, steps=queue_listing_steps)
 filtered(LIST_HEALTH)
 
 since(3, LIST_MESSAGES, INSPECT, RETRY, DELETE_DEAD_LETTER, QUEUE_HEALTH, LIST_HEALTH)
