@@ -27,6 +27,7 @@ from gimmal.hashing import key_slot, partition_of
 from gimmal.node.leader.closed_store import ClosedStore
 from gimmal.store import collection
 from gimmal.store import keys as kv
+from gimmal.store.queues.peek import INSPECT, QUEUE_HEALTH
 from gimmal.store.transactions.commands import commit_command, prepare_command
 from gimmal.wire import codec
 from gimmal.wire.commands import CODES, COMMANDS
@@ -272,10 +273,12 @@ def test_a_leader_cannot_propose_a_new_command_before_the_step(
 
 
 @pytest.mark.slow
-def test_a_local_store_enables_a_level_at_its_first_use(node: StoredNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_local_store_enables_a_level_at_its_first_write(node: StoredNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(COMMANDS[kv.INCR], "level", 3)
     node.core.data.serving.leadership.closed_store = ClosedStore(lambda client: False)
     node.ask(kv.delete_command(b"k"))
+    for read in ((INSPECT, b"k", b"default", 1), (QUEUE_HEALTH, b"k", b"default")):
+        assert node.ask(read) is Refusal.NOT_ENABLED
     node.wait(1)
     with release(2):
         read_journal(node.journal.read())  # the earlier release can still open the store
