@@ -129,10 +129,10 @@ class QueueCache:
     """
 
     deliveries: Deliveries  # of the current connection; there is none before `attach`
-    _core: "ClientCore"
 
     def __init__(self, rng: "Random", started_at: float = STARTED_AT) -> None:
         self.started_at = started_at
+        self._core: ClientCore | None = None
         self.info_by_name: dict[bytes, QueueInfo] = {}
         self.lost_shards: dict[bytes, int] = {}
         self._rng = rng
@@ -144,8 +144,8 @@ class QueueCache:
         self.deliveries, self._core = deliveries, core
 
     def is_enabled(self, code: int) -> bool:
-        """Return whether the cluster has enabled the feature level of a command."""
-        table = self._core.table
+        """Return whether the cluster is known to have enabled the feature level of a command."""
+        table = None if self._core is None else self._core.table
         return table is not None and table.level >= COMMANDS[code].level
 
     def chooser(self, *, is_complete: bool) -> Chooser:

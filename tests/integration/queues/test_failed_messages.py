@@ -5,8 +5,10 @@ from collections.abc import Iterator
 import pytest
 
 import gimmal
-from gimmal import cli
+from gimmal import cli, version
+from gimmal.store.queues.peek import INSPECT
 from gimmal.testing import LocalCluster
+from gimmal.wire.commands import COMMANDS
 from tests.integration.waiting import PATIENCE_S, wait_until
 
 
@@ -41,6 +43,28 @@ def test_a_failure_keeps_its_innermost_frames_without_variables(queue: gimmal.Qu
     assert failed.traceback.endswith("in descend\n    raise error")
     assert 1 < failed.traceback.count(__file__) <= 6
     assert "hunter2" not in failed.traceback
+
+
+def test_a_wrapped_error_keeps_its_text_and_the_line_that_raised(queue: gimmal.Queue) -> None:
+    with pytest.raises(ZeroDivisionError) as inner:
+        divmod(1, 0)
+    outer = RuntimeError("no price")
+    outer.__cause__ = ExceptionGroup("tasks", [inner.value])
+    failed = fail_with(queue, outer)
+    assert failed.last_error == "RuntimeError: no price"
+    assert failed.traceback.endswith(f"divmod(1, 0)\nZeroDivisionError: {inner.value}")
+
+
+def test_an_error_may_be_its_own_cause(queue: gimmal.Queue) -> None:
+    error = KeyError("email")
+    error.__cause__ = error
+    assert fail_with(queue, error).traceback.endswith("raise error")
+
+
+def test_no_frames_are_sent_below_their_feature_level(queue: gimmal.Queue, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(COMMANDS[INSPECT], "level", version.FEATURE_LEVEL + 1)
+    failed = fail_with(queue, KeyError("email"))
+    assert (failed.last_error, failed.traceback) == ("KeyError: 'email'", "")
 
 
 def test_the_command_line_shows_retries_and_deletes_one_message(
