@@ -63,7 +63,7 @@ class Components:
         self.throttle = self.add(Throttle(leadership))
         self.add(Since(leadership))
         self.add(Retention(leadership, self.admission.admits_work))
-        details = self.add(FailureDetails(leadership, self.memory.room_below))
+        details = self.add(FailureDetails(leadership, self.memory.room_below, memory_limits.max_memory_bytes))
         self.queue_dispatcher = self.add(QueueDispatcher(leadership, self.admission.admits_work, details.fits))
         self.queue_health = self.add(QueueHealth(leadership, self.queue_dispatcher.liveness))
         self.add(Watches(leadership))

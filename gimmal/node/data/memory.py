@@ -4,7 +4,6 @@ Data is either *cache*, which `gimmal.node.data.eviction` removes to make room, 
 node, and there is one rule: **a write is accepted if it fits beside the kept data, below its ceiling.** The more a
 write helps to empty the node, the higher its ceiling is. These are all thresholds, as a part of each limit:
 
-     50 %  no tracebacks of failures *               they are larger than most jobs, and must leave room for these
      75 %  `status` and an alert warn *              the operator has time to act
      90 %  no new messages or list items             a backlog stops its producers while logins still work
      90 %  no further replicas *                     the node needs the rest for new data

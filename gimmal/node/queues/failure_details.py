@@ -3,6 +3,9 @@
 A leader refuses neither a delivery nor a failure, so each message has counted their memory in advance
 (`PER_GROUP_BYTES`). Only texts and names come on top. They end before they fill the node, so that the workers can still
 write when the cause of the failures is gone. The decision is in the log, so all replicas store the same.
+
+The frames of a traceback are larger than most jobs, and would take their room. So they end much earlier: when the texts
+of all failures on the node have reached a small share of its limit.
 """
 
 from collections.abc import Callable
@@ -15,7 +18,7 @@ from gimmal.store.queues.commands import NACK, PASS_ON, REVOKE, group_of
 from gimmal.store.queues.message import DROPPED_TEXT, FRAMES_HEADING
 
 _CEILING_PERCENT: Final = 95  # see the table in `gimmal.node.data.memory`
-_FRAMES_CEILING_PERCENT: Final = 50
+_FRAMES_SHARE: Final = 0.01
 
 _SHARES: Final = 16
 """The messages in flight in one group get only a part of the room, because other groups may fail at the same time."""
@@ -24,14 +27,22 @@ _SHARES: Final = 16
 class FailureDetails(Component):
     """Decides which details are stored. `room_below(percent)` returns the free bytes below a part of the limit."""
 
-    def __init__(self, leadership: Leadership, room_below: Callable[[int], int]) -> None:
+    def __init__(self, leadership: Leadership, room_below: Callable[[int], int], limit_bytes: int | None) -> None:
         super().__init__(leadership)
         self.prepares = [NACK, REVOKE, PASS_ON]
         self._room_below = room_below
+        self._limit_bytes = limit_bytes
 
-    def fits(self, size_bytes: int, percent: int = _CEILING_PERCENT) -> bool:
+    def fits(self, size_bytes: int) -> bool:
         """Return whether there is room for details of this size."""
-        return size_bytes * _SHARES <= self._room_below(percent)
+        return size_bytes * _SHARES <= self._room_below(_CEILING_PERCENT)
+
+    def _fits_with_frames(self, size_bytes: int) -> bool:
+        if self._limit_bytes is None:
+            return True
+        replicas = self.leadership.replica_manager.replicas.values()
+        stored_bytes = sum([replica.engine.queues.footprint.failure_bytes for replica in replicas])
+        return stored_bytes + size_bytes <= self._limit_bytes * _FRAMES_SHARE and self.fits(size_bytes)
 
     def prepare(self, write: Write) -> bool:
         """Shorten the text of a NACK unless it fits for all messages in flight: their NACKs may be in progress."""
@@ -39,8 +50,8 @@ class FailureDetails(Component):
         found = group_of(write.replica.engine.queues, key, name)
         if reason and not isinstance(found, Refused):
             _, group = found
-            if not self.fits(len(reason) * len(group.in_flight), _FRAMES_CEILING_PERCENT):
-                error, _, _ = reason.partition(FRAMES_HEADING)
+            error, _, frames = reason.partition(FRAMES_HEADING)
+            if not (frames and self._fits_with_frames(len(reason) * len(group.in_flight))):
                 text = error if self.fits(len(error) * len(group.in_flight)) else DROPPED_TEXT
                 write.command = code, key, name, client, deliveries, retry, text
         return True

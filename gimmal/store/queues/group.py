@@ -170,7 +170,8 @@ class Group:
     def store(self, table: dict[int, bytes], number: int, delivery: Delivery) -> None:
         """Add a delivery to `requeued` or `dead`."""
         table[self._messages[number].number] = delivery.pack()  # all tables share this integer object
-        self.footprint.pin(delivery.text_bytes + len(delivery.consumer))
+        self.footprint.pin(len(delivery.consumer))
+        self.footprint.pin_failures(delivery.text_bytes)
 
     def _take(self, table: dict[int, bytes], number: int) -> Delivery:
         """Remove a delivery from `requeued` or `dead`."""
@@ -180,7 +181,8 @@ class Group:
 
     def _on_removed(self, packed: bytes) -> Delivery:
         delivery = Delivery.unpack(packed)
-        self.footprint.pin(-delivery.text_bytes - len(delivery.consumer))
+        self.footprint.pin(-len(delivery.consumer))
+        self.footprint.pin_failures(-delivery.text_bytes)
         return delivery
 
     # -- waiting messages -----------------------------------------------------------------------------------------
@@ -310,7 +312,7 @@ class Group:
                 self.expiring.remove(number)
             if number in requeued:
                 delivery = self._take(requeued, number)
-                self.footprint.pin(delivery.text_bytes)
+                self.footprint.pin_failures(delivery.text_bytes)
                 self.redelivered += delivery.attempts > 0
             else:
                 delivery = Delivery()
@@ -415,7 +417,7 @@ class Group:
         """Remove a message from those in flight. Return its delivery, which a snapshot may share."""
         delivery = self.in_flight.pop(number)
         if delivery.text_bytes:
-            self.footprint.pin(-delivery.text_bytes)
+            self.footprint.pin_failures(-delivery.text_bytes)
         requests = self.by_client[delivery.client]
         numbers = requests[delivery.request]
         numbers.remove(number)
@@ -541,7 +543,7 @@ class Group:
             yield 0
         while self.in_flight:
             number, delivery = self.in_flight.popitem()
-            self.footprint.pin(-delivery.text_bytes)
+            self.footprint.pin_failures(-delivery.text_bytes)
             yield number
         while self.dead:
             number, packed = self.dead.popitem()

@@ -295,6 +295,7 @@ class SnapshotReader:
         """Return the complete queues, which the caller then owns, and count them in `footprint`."""
         _check(self._shard is None, "a shard without END")
         footprint.pin(self.queues.footprint.pinned_bytes)
+        footprint.failure_bytes += self.queues.footprint.failure_bytes
         self.queues.footprint = footprint
         for shard in self.queues.shards.values():
             shard.footprint = footprint
@@ -515,7 +516,7 @@ class SnapshotReader:
             is_in_flight = min(numbers) > 0 and len(delivery.client) > 0
             _check(is_in_flight, "a message in flight without a client")
             self._match(self._place(number))
-            group.footprint.pin(delivery.text_bytes)
+            group.footprint.pin_failures(delivery.text_bytes)
             group.in_flight[number] = delivery
             group.by_client.setdefault(delivery.client, {}).setdefault(delivery.request, []).append(number)
         else:

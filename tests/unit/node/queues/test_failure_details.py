@@ -23,7 +23,8 @@ def fail_all(queue: ReplicatedQueue, batch: int, size_bytes: int, frames: int = 
         client, deliveries = queue.held(queue.consume(most=batch, consumer=b"worker " + text))
         text += FRAMES_HEADING + text * frames if frames else b""
         queue.planes.call(
-            "n1", *[nack_command(SHARD, b"default", client, (one,), delay_ms=0, reason=text) for one in deliveries]
+            queue.leader,
+            *[nack_command(SHARD, b"default", client, (one,), delay_ms=0, reason=text) for one in deliveries],
         )
 
 
@@ -42,14 +43,33 @@ def test_a_full_backlog_that_fails_leaves_room_for_writes(frames: int) -> None:
     assert [(retries, failures[-1][2]) for *_, retries, failures in letters] == [(FAILURES, DROPPED_TEXT)] * count
 
 
-def test_tracebacks_that_differ_leave_the_room_for_errors_and_new_messages() -> None:
-    queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES, max_retries=3)
-    queue.produce(*[b"job"] * 20)
-    fail_all(queue, 1, 10, frames=70)
-    letters = queue.call(queue_commands.DEAD_LETTERS, b"default", 0, 1_000)
-    texts = [text for *_, failures in letters for _, _, text, _ in failures]
-    assert (FRAMES_HEADING in texts[0], len(texts[-1]), DROPPED_TEXT in texts) == (True, 10, False)
-    assert int(queue.planes["n1"].status()["memory_bytes"]) < LIMIT_BYTES / 2
+def test_jobs_that_fail_as_they_arrive_fit_also_with_tracebacks() -> None:
+    def capacity(frames: int) -> int:
+        queue = ReplicatedQueue("n1", max_memory_bytes=4 * LIMIT_BYTES, max_retries=2)
+        while type(queue.produce(bytes(100))) is tuple:
+            fail_all(queue, 1, 10, frames)
+        return queue.stats()["dead_letter"]
+
+    assert 0.985 < capacity(frames=66) / capacity(frames=0) < 1
+
+
+def test_tracebacks_have_their_share_beside_a_backlog_and_get_it_back() -> None:
+    def keeps_frames() -> bool:
+        (number,) = queue.produce(b"job")
+        fail_all(queue, 1, 10, frames=40)
+        *_, text = queue.call(GET_MESSAGE, b"default", number)
+        return FRAMES_HEADING in text
+
+    queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES, max_retries=1)
+    for _ in range(30):
+        queue.produce(bytes(600), delay_ms=600_000)
+    assert int(queue.planes["n1"].status()["memory_bytes"]) > LIMIT_BYTES / 2
+    assert keeps_frames()
+    queue.fail_over()
+    assert not keeps_frames()
+    queue.call(queue_commands.REDRIVE, b"default", 2)
+    queue.call(queue_commands.ACK, b"default", *queue.held(queue.consume(most=2)))
+    assert keeps_frames()
 
 
 def test_a_node_with_room_stores_all_details() -> None:

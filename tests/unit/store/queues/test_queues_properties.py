@@ -404,11 +404,11 @@ class QueuesAgainstModel(RuleBasedStateMachine):
         copy = engine_of(footprint, trees)
         assert copy.digest() == self.engine.digest()
         self.engine.deleted.free(10**6)
-        assert footprint == self.footprint
+        assert (footprint, footprint.failure_bytes) == (self.footprint, self.footprint.failure_bytes)
         assert copy.digest() == self.engine.digest()
         self.engine.discard()
         self.engine.deleted.free(10**6)
-        assert self.footprint == Footprint()
+        assert (self.footprint, self.footprint.failure_bytes) == (Footprint(), 0)
         self.engine, self.footprint = copy, footprint
 
     # invariants
