@@ -96,7 +96,7 @@ _OF_GROUPS: Final = (
     ("queue_redelivered_total", "Deliveries after the first."),
     ("queue_expired_total", "Messages that have expired."),
     ("queue_oldest_age_seconds", "Age of the oldest pending message."),
-    ("queue_retrying", "The delayed messages that wait for another attempt."),
+    ("queue_retrying", "The delayed messages that have failed before."),
     ("queue_consumers", "Live clients that have asked for messages."),
 )
 """In the order of `Shard.counts` and `QueueHealth.figures`."""

@@ -192,8 +192,13 @@ groups:
             If the queue belongs to a periodic job that you have removed, run gimmal queue delete.
 
       # A job is not counted as retrying while an attempt runs, so the rule looks back over such gaps.
+      # Attempts must go on, or further jobs fail: one failure with a long backoff is no reason for an alert.
       - alert: GimmalJobsKeepFailing
-        expr: max by (job, queue, group) (max_over_time(gimmal_queue_retrying[2m])) > 0
+        expr: |
+          max by (job, queue, group) (max_over_time(gimmal_queue_retrying[2m])) > 0
+          and on (job, queue, group) (
+            increase(gimmal_queue_redelivered_total[10m]) > 0 or delta(gimmal_queue_retrying[10m]) > 0
+          )
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -38,7 +38,7 @@ class AsyncQueueAdmin(Generic[Value]):
         dict also has `oldest_age`, the age in seconds of the oldest pending message (delayed ones do not count), and
         `paused`, which is True between `pause` and `resume`.
 
-        `retrying` is the part of `delayed` that waits for another attempt. `consumers` counts the clients that have
+        `retrying` is the part of `delayed` that has failed before. `consumers` counts the clients that have
         asked for messages and are still connected. Both are None until the cluster has enabled feature level 3.
 
         Raises:

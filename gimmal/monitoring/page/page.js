@@ -237,7 +237,8 @@ const urgency = (counts) => [counts.paused, isUnattended(counts), isFailing(coun
 
 function warnings(counts) {
   return [
-    isFailing(counts) && badge("failing", "Jobs wait for a retry, or are dead", "bad"),
+    counts.dead_letter > 0 && badge("failing", "Jobs are dead", "bad"),
+    counts.retrying > 0 && !counts.dead_letter && badge("retrying", "Jobs have failed, and wait for a retry", "warn"),
     isUnattended(counts) && badge("no consumer", "Jobs wait, and nobody consumes them", "warn"),
     counts.paused && badge("paused", "No job is delivered", "warn"),
   ];
@@ -340,7 +341,7 @@ function pager({ jobs, page_size, listed_max }, count) {
 const JOB_ACTIONS = { waiting: ["cancel"], delayed: ["run", "cancel"], retrying: ["retry", "cancel"], dead: ["retry", "delete"] };
 
 function jobArticle(job) {
-  const state = job.state === "delayed" && job.attempts ? "retrying" : job.state;
+  const state = job.state === "delayed" && job.last_error !== null ? "retrying" : job.state;
   const facts = [
     state === "unknown" && "This queue has no such job, or has forgotten it since it ended",
     job.attempts !== null && counted(job.attempts, "attempt"),

@@ -53,8 +53,8 @@ class Group:
 
     - `delayed`: a GRANT makes messages ready that are due by the timestamp of its entry, at most as many as it
       requests: its duration does not depend on the number of due messages.
-    - `scheduled`: those of `delayed` that wait for the time that their producer has chosen. The others wait for a
-      retry. The index is of the former, because they leave the memory unused that is counted for a delivery.
+    - `scheduled`: those of `delayed` that have not failed: a producer or a consumer has put them off. The others wait
+      for a retry. The index is of the former, because a backlog that fails must not need more memory.
     - `expiring`: the waiting messages with an expiry time. `expired` counts those that were dropped.
     - `in_flight`: the deliveries of messages in flight, in the order of their GRANTs. `by_client`: their numbers by
       client and consume.
@@ -136,7 +136,7 @@ class Group:
         return self.delayed.due_count(now_ms)
 
     def retrying_count(self, now_ms: int) -> int:
-        """Return the number of messages that were delivered before, and whose next attempt is not due yet."""
+        """Return the number of messages that have failed, and whose next attempt is not due yet."""
         scheduled = len(self.scheduled) - self.scheduled.due_count(now_ms)
         return len(self.delayed) - self.due_count(now_ms) - scheduled
 
@@ -230,7 +230,7 @@ class Group:
         if self.delayed is _NO_TIMES:
             self.delayed = TimeIndex()
         self.delayed.add(number, due_ms)
-        if due_ms == self._messages[number].due_ms:
+        if number not in self.requeued or not Delivery.unpack(self.requeued[number]).has_failed:
             if self.scheduled is _NO_TIMES:
                 self.scheduled = TimeIndex()
             self.scheduled.add(number, due_ms)
@@ -288,7 +288,15 @@ class Group:
         number = self.message_groups.remove(message.group_key, message.number)
         if number:
             after = self._messages[number]
-            self._put_back(after, after.due_ms if after.due_ms > now_ms else 0)
+            due_ms = self.first_due_ms(after)
+            self._put_back(after, due_ms if due_ms > now_ms else 0)
+
+    def first_due_ms(self, message: Message) -> int:
+        """Return the time that the producer of a waiting message has chosen; 0 once the message was delivered.
+
+        Only `retry` delivers a message before that time. So below its feature level, older replicas act the same.
+        """
+        return 0 if message.number in self.requeued else message.due_ms
 
     # -- deliveries -----------------------------------------------------------------------------------------------
 
@@ -431,8 +439,8 @@ class Group:
     def _requeue(self, number: int, delivery: Delivery, due_ms: int) -> None:
         """Let a message wait again that was in flight."""
         message = self._messages[number]
-        self._put_back(message, due_ms)
         self.store(self.requeued, number, delivery)
+        self._put_back(message, due_ms)
         if message.expires_ms and not delivery.is_redriven:
             self.expire_at(number, message.expires_ms)
 

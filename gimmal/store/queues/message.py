@@ -182,6 +182,11 @@ class Delivery:
         return new
 
     @property
+    def has_failed(self) -> bool:
+        """Whether there are `failures`."""
+        return bool(self._history)
+
+    @property
     def failures(self) -> list[Failure]:
         """The failures that have details, the oldest first."""
         return [Failure(*fields) for fields in self._failure_fields()]

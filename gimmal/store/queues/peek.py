@@ -67,7 +67,8 @@ def _numbers(shard: Shard, group: Group, state: int, now_ms: int, max_count: int
         return group.scheduled.not_due(now_ms, max_count)
     if state == RETRYING:
         latest = islice(reversed(group.requeued), _EXAMINED_MAX)
-        return list(islice((number for number in latest if group.delayed.time_of(number) > now_ms), max_count))
+        delayed = (number for number in latest if group.delayed.time_of(number) > now_ms)
+        return list(islice((number for number in delayed if not group.scheduled.time_of(number)), max_count))
     return list(islice(reversed(group.dead) if state == DEAD else group.in_flight, max_count))
 
 
@@ -134,7 +135,7 @@ def _due_ms(shard: Shard, group: Group, number: int) -> int | None:
         group.will_replay(number) and shard.retained is not None and message in shard.retained.read(number, 1)
     )
     if is_to_replay or group.message_groups.waits(message.group_key, number):
-        return message.due_ms
+        return group.first_due_ms(message)
     return group.delayed.time_of(number) or None
 
 

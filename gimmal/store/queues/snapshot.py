@@ -510,6 +510,8 @@ class SnapshotReader:
             _check(not (is_behind and delivery.token), "a delivered message behind another one in its message group")
             if delivery.is_redriven:
                 group.expiring.remove(number)
+            if delivery.has_failed:
+                group.scheduled.remove(number)
             group.store(group.requeued, number, delivery)
         elif place == _IS_IN_FLIGHT:
             numbers = delivery.token, delivery.attempts, delivery.lease, delivery.request

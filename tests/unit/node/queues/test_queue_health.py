@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.store.queues.commands import ACK, CANCEL_MESSAGE, CREATE_GROUP, NACK, PURGE
+from gimmal.store.queues.commands import ACK, CANCEL_MESSAGE, CREATE_GROUP, NACK, PURGE, RELEASE_LATER
 from gimmal.store.queues.peek import DEAD, DELETE_DEAD_LETTER, LIST_MESSAGES, QUEUE_HEALTH, RETRY, RETRYING, SCHEDULED
 from tests.harness.cluster.replicated_queue import ANNA, BEN, ReplicatedQueue
 
@@ -45,6 +45,12 @@ def test_retries_are_counted_apart_from_scheduled_messages(queue: ReplicatedQueu
     assert (health(queue)["retrying"], listed(queue, SCHEDULED)) == (0, ())
 
 
+def test_a_postponed_message_is_not_retrying(queue: ReplicatedQueue) -> None:
+    numbers = queue.produce(b"job")
+    queue.call(RELEASE_LATER, GROUP, *queue.held(queue.consume()), 2_000)
+    assert (health(queue)["retrying"], listed(queue, RETRYING), listed(queue, SCHEDULED)) == (0, (), numbers)
+
+
 def test_a_consumer_counts_without_a_request_until_it_is_lost(queue: ReplicatedQueue) -> None:
     queue.call(CREATE_GROUP, b"other")
     for client in (ANNA, ANNA, BEN):
@@ -77,6 +83,17 @@ def test_a_retry_keeps_the_order_of_a_message_group(queue: ReplicatedQueue) -> N
     first, second = queue.produce(b"a", b"b", delay_ms=60_000, group_key=b"key")
     assert [queue.call(RETRY, GROUP, number) for number in (second, first)] == [False, True]
     assert (queue.got(queue.consume(most=2)), health(queue)["retrying"]) == ([b"a"], 0)
+
+
+def test_a_message_that_was_run_early_does_not_get_its_delay_back(queue: ReplicatedQueue) -> None:
+    (number,) = queue.produce(b"early", delay_ms=60_000, group_key=b"key")
+    queue.call(RETRY, GROUP, number)
+    queue.call(NACK, GROUP, *queue.held(queue.consume()), (False, 0), b"no")
+    queue.produce(b"other", group_key=b"key")
+    other = queue.consume()
+    queue.call(RETRY, GROUP, number)
+    queue.call(ACK, GROUP, *queue.held(other))
+    assert queue.got(queue.consume()) == [b"early"]
 
 
 def test_only_the_named_dead_letter_is_deleted(queue: ReplicatedQueue) -> None:

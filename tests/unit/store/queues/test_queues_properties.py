@@ -436,7 +436,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
                 assert len(seen.ready) + seen.due_count(self.now_ms) == len(ready)
                 assert seen.delayed.next_ms == min(delays, default=None)
                 delayed = seen.delayed.not_due(self.now_ms, len(first))
-                assert seen.retrying_count(self.now_ms) == len(seen.requeued.keys() & delayed)
+                assert seen.retrying_count(self.now_ms) == sum(bool(there.places[one].failures) for one in delayed)
 
     @invariant()
     def the_footprint_is_exact(self) -> None:
