@@ -160,11 +160,15 @@ def _rules(queue: QueueSummary) -> dict[str, Any]:
     }
 
 
-def _urgency(row: tuple[QueueSummary, Any]) -> tuple[int, int]:
-    """Order consumer groups by their failed messages, then by their pending messages."""
+def _urgency(row: tuple[QueueSummary, Any]) -> tuple[int, bool, bool, int]:
+    """Order consumer groups as the page does: failed messages, no consumer, paused. Then by pending messages."""
     queue, name = row
     counts = queue.groups.get(name)
-    return (counts["dead_letter"] + (counts["retrying"] or 0), counts["pending"]) if counts else (0, queue.retained)
+    if not counts:
+        return 0, False, False, queue.retained
+    needs_consumer = counts["pending"] > 0 and not counts["paused"] and not queue.settings["log_only"]
+    failed = counts["dead_letter"] + (counts["retrying"] or 0)
+    return failed, needs_consumer and counts["consumers"] == 0, counts["paused"], counts["pending"]
 
 
 def _name(name: str | bytes) -> dict[str, str]:

@@ -294,23 +294,30 @@ let latestLoad;
 async function loadQueue() {
   const wanted = view;
   const own = (latestLoad = Symbol());
+  const outdated = new Set(["states", "jobs", "pages"]);
+  const loadJobs = async (count) => {
+    const reply = await request("api/jobs", wanted);
+    if (own !== latestLoad) return;
+    update($("jobs"), reply.jobs.map(jobArticle));
+    update($("pages"), wanted.id ? [] : pager(reply, count));
+    outdated.delete("jobs");
+  };
   let problem = "";
   try {
+    if (wanted.id) await loadJobs(); // first, because it needs only one shard, and the counts need all
     const counts = await request("api/counts", wanted);
     if (own !== latestLoad) return;
     const states = byState(counts);
     wanted.state ??= ["dead", "retrying", "waiting", "running", "delayed"].find((state) => states[state]) ?? "waiting";
     showCounts(counts);
-    const reply = await request("api/jobs", wanted);
-    if (own !== latestLoad) return;
-    update($("jobs"), reply.jobs.map(jobArticle));
-    update($("pages"), wanted.id ? [] : pager(reply, states[wanted.state]));
+    if (!wanted.id) await loadJobs(states[wanted.state]);
+    outdated.clear();
   } catch (error) {
-    if (own !== latestLoad) return;
     problem = error.message;
   }
+  if (own !== latestLoad) return;
   say("jobs-error", problem);
-  for (const id of ["states", "jobs", "pages"]) $(id).classList.toggle("stale", Boolean(problem));
+  for (const id of ["states", "jobs", "pages"]) $(id).classList.toggle("stale", outdated.has(id));
 }
 
 function showCounts(counts) {

@@ -19,6 +19,7 @@ import gimmal
 from benchmarks.processes import cpu_seconds
 from gimmal.client.local.directory import StoreDirectory
 from gimmal.client.queues.settle import receipt_of, settle
+from gimmal.monitoring import queue_view
 from gimmal.store.queues.commands import NACK
 from gimmal.store.queues.message import FRAMES_HEADING
 from gimmal.testing import LocalCluster
@@ -271,6 +272,29 @@ def test_the_page_says_when_the_store_is_unreachable_and_recovers(browser: Chrom
             os.kill(record.pid, signal.SIGKILL)
         wait_for_text(browser, "#health", "Healthy")
         wait_for(browser, "#jobs:not(.stale)")
+
+
+def test_a_job_is_shown_while_the_counts_are_unavailable(browser: Chrome, db: gimmal.Client, url: str) -> None:
+    fail(db.queue("jobs"), 1, b"KeyError", requeue=True)
+    (job,) = db.queue("jobs").peek()
+    browser.get(url)
+    wait_for_text(browser, "#queues", "retrying")
+    browser.execute_script(
+        "const real = fetch, refusal = async () => new Response('no leader', {status: 503});"
+        "window.fetch = (url, options) => url.pathname.endsWith('counts') ? refusal() : real(url, options);"
+        f"location.hash = 'queue=jobs&id={job.id}'"
+    )
+    wait_for_text(browser, "#jobs-error", "no leader")
+    wait_for_text(browser, "#jobs:not(.stale)", "KeyError")
+
+
+def test_a_cut_list_keeps_the_queues_that_need_attention(db: gimmal.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queue_view, "_GROUPS_MAX", 2)
+    for name, count in {"busy": 9, "paused": 2, "unattended": 1}.items():
+        db.queue(name).produce_many(range(count))
+    db.queue("busy").consume()
+    db.queue("paused").pause()
+    assert [row["queue"]["text"] for row in queue_view.overview(db)["groups"]] == ["unattended", "paused"]
 
 
 def test_a_large_backlog_gets_no_node_fenced(browser: Chrome, report: Callable[[str], None], *, full: bool) -> None:
