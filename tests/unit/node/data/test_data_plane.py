@@ -342,7 +342,7 @@ def test_the_status_has_all_facts(core: DataPlane) -> None:
         "policy": "refuse",
         **dict.fromkeys(("cache_bytes", "queue_bytes", "kept_percent", "evicted_marked"), 0),
         "hits": 1,
-        **dict.fromkeys(("misses", "consumes_waiting", "watches_waiting"), 0),
+        **dict.fromkeys(("misses", "consumes_waiting", "watches_waiting", "health_listings"), 0),
         **dict.fromkeys(("transactions_prepared", "transactions_oldest_s"), 0),
         "max_entries": 0,
         **dict.fromkeys(("max_memory_bytes", "subscriptions", "slow_subscribers", "consume_bytes", "delayed_bytes"), 0),
