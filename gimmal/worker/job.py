@@ -9,15 +9,15 @@ import copy
 import functools
 import inspect
 import math
-import sys
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
-from types import NoneType, SimpleNamespace
-from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, get_type_hints, overload
+from types import NoneType
+from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, overload
 
 import gimmal
+from gimmal.system.signatures import evaluate, signature_of
 from gimmal.worker.unique import digest_of, produce_unique
 
 P = ParamSpec("P")
@@ -139,7 +139,7 @@ class Job(Generic[P, Result_co]):
         self._is_transactional = bool(settings.pop("transaction", False))
         self._is_async = inspect.iscoroutinefunction(function)
         self._enqueue_options: dict[str, Any] = {}
-        self._signature = self._checked(_signature_of(function))
+        self._signature = self._checked(signature_of(function))
         # Annotations are evaluated at their first use, because a class may be defined below the function.
         self._payload_type = functools.cache(self._evaluate_parameters)
         self._result_type = functools.cache(lambda: self._evaluate(self._signature.return_annotation))
@@ -168,9 +168,8 @@ class Job(Generic[P, Result_co]):
     def _evaluate(self, annotation: Any) -> Any:
         if annotation is inspect.Parameter.empty:
             return Any
-        names = getattr(inspect.unwrap(self._function), "__globals__", {})
         try:
-            hint = get_type_hints(SimpleNamespace(__annotations__={"it": annotation}), names, include_extras=True)["it"]
+            hint = evaluate(annotation, self._function)
         except NameError as error:
             raise TypeError(f"the job {self.name!r} needs its annotations at run time: {error}") from None
         return Any if hint is NoneType else hint
@@ -380,12 +379,3 @@ class Job(Generic[P, Result_co]):
                 raise gimmal.Reject(f"the result cannot be stored: {error}") from error
         tx.ack(message, batch=batch)
         return value
-
-
-def _signature_of(function: Callable[..., Any]) -> inspect.Signature:
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):  # else it evaluates the annotations, whose names may not be defined yet
-        from annotationlib import Format  # noqa: PLC0415
-
-        options["annotation_format"] = Format.FORWARDREF
-    return inspect.signature(function, **options)

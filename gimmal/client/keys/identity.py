@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 from gimmal.client.commands import encode_key
 from gimmal.client.values import Values
 from gimmal.errors import CommandError
+from gimmal.system.signatures import signature_of
 from gimmal.wire.extensions import EXTENSION_TYPES
 
 _HASH_BYTES: Final = 16
@@ -81,19 +82,6 @@ def _script_name(variables: Mapping[str, Any]) -> str | None:
         return None
     path = Path(file).resolve()
     return f"{path.stem}@{blake2b(os.fsencode(path), digest_size=8).hexdigest()}"
-
-
-def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Return the signature of a function; that of `(*arguments, **options)` if it has none, as some built-ins."""
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):  # else it evaluates the annotations, whose names may not be defined yet
-        from annotationlib import Format  # noqa: PLC0415
-
-        options["annotation_format"] = Format.FORWARDREF
-    try:
-        return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
-    except ValueError:
-        return inspect.signature(lambda *arguments, **options: None)
 
 
 class CallIds:

@@ -17,14 +17,13 @@ import inspect
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property
-from types import SimpleNamespace
-from typing import Any, Final, get_type_hints
+from typing import Any, Final
 
 from gimmal.client.keys.annotations import Check, check_for
-from gimmal.client.keys.identity import signature_of
 from gimmal.client.typed import ValueType, check_unchanged, field_names, value_type
 from gimmal.client.values import Values
 from gimmal.errors import TooLarge, TypeMismatch
+from gimmal.system.signatures import evaluate, signature_of
 from gimmal.wire import limits
 
 _LIST_OF_ONE: Final = b"\x91"  # in msgpack; no serializer sees it, so no result looks like a placeholder
@@ -109,10 +108,8 @@ class Results:
         """Return the annotation with its names resolved. Not before a call: it may name a class defined later."""
         if self._annotation is inspect.Signature.empty:
             raise TypeError("it would not return as it is. Return plain values, or annotate the type of the result")
-        variables = getattr(inspect.unwrap(getattr(self._function, "func", self._function)), "__globals__", {})
-        only_result = SimpleNamespace(__annotations__={"return": self._annotation})  # the others need not exist
         try:
-            return get_type_hints(only_result, variables, include_extras=include_extras)["return"]
+            return evaluate(self._annotation, self._function, include_extras=include_extras)
         except (NameError, AttributeError, SyntaxError) as reason:
             raise TypeError(f"its annotation cannot be resolved: {reason}") from None
 
