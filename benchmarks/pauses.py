@@ -308,7 +308,7 @@ def show_jobs(count: int, step: Steps, *, batch: int = BATCH) -> None:
     leader.send(0, [(peek.LIST_HEALTH, b"")])
     for state in range(peek.DEAD + 1):
         leader.call(peek.LIST_MESSAGES, QUEUE, GROUP, state, batch)
-    leader.send(0, [(peek.INSPECT, QUEUE, GROUP, number) for number in group.oldest_dead(25)])
+    leader.send(0, [(peek.INSPECT, QUEUE, GROUP, number) for number in group.oldest_dead(min(25, batch))])
     leader.phase = "retry-all"
     while group.dead:
         leader.call(commands.REDRIVE, QUEUE, GROUP, batch)
