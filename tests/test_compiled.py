@@ -33,7 +33,15 @@ def unsafe_constructs(source: str) -> list[str]:
             found.append(f"line {node.lineno}: a native exception corrupts memory; use `native_class=False`")
         elif isinstance(node, ast.AsyncFunctionDef):
             found.append(f"line {node.lineno}: an error in a coroutine causes a DeprecationWarning from Python 3.12 on")
+        elif isinstance(node, ast.FunctionDef) and _reuses_the_name_of_an_error(node):
+            found.append(f"line {node.lineno}: the name in `except ... as` keeps its first type; use one for each type")
     return found
+
+
+def _reuses_the_name_of_an_error(function: ast.FunctionDef) -> bool:
+    handlers = [node for node in ast.walk(function) if isinstance(node, ast.ExceptHandler)]
+    bound = {(handler.name, ast.unparse(handler.type)) for handler in handlers if handler.name and handler.type}
+    return len(bound) > len(dict(bound))
 
 
 def _is_native_exception(node: ast.ClassDef) -> bool:
@@ -43,7 +51,13 @@ def _is_native_exception(node: ast.ClassDef) -> bool:
 
 @pytest.mark.parametrize(
     "source",
-    ["x: int | None | bool", "x = n if n else True", "class Late(NoRoute): ...", "async def f(): ..."],
+    [
+        "x: int | None | bool",
+        "x = n if n else True",
+        "class Late(NoRoute): ...",
+        "async def f(): ...",
+        "def f():\n try: ...\n except KeyError as error: ...\n except LookupError as error: ...",
+    ],
 )
 def test_an_unsafe_construct_is_found(source: str) -> None:
     assert unsafe_constructs(source)
