@@ -70,7 +70,7 @@ def node(folder: Path, *flags: str, file_blocks_max: str = "unlimited") -> Itera
 
 @pytest.mark.slow
 def test_a_node_that_cannot_keep_its_promises_any_more_ends(tmp_path: Path) -> None:
-    with node(tmp_path, f"--data-dir={tmp_path / 'data'}", file_blocks_max="8") as one:
+    with node(tmp_path, f"--data-dir={tmp_path / 'data'}", "--partitions=256", file_blocks_max="8") as one:
         assert one.end() == 1
         assert (
             f"JournalError: cannot replace {tmp_path / 'data' / 'journal'}: File too large. The node stops" in one.log()

@@ -7,10 +7,12 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 import gimmal
+from gimmal.client.deliveries import Deliveries
 from gimmal.errors import ClientClosed
 from gimmal.testing import LocalCluster
 from tests.harness.counts import Counts, counts
@@ -136,7 +138,8 @@ def test_an_ack_that_comes_too_late_is_logged(
 
     def handle(message: gimmal.Message) -> None:
         with gimmal_cluster.connect() as other:
-            other.queue(name).release(message)  # as if its lease had run out
+            with patch.object(Deliveries, "remove"):  # as if its lease had run out, which the consumer is not told
+                other.queue(name).release(message)
             theirs = other.queue(name).consume()
             assert theirs is not None
             taken.set()

@@ -14,6 +14,7 @@ import gimmal
 from gimmal.client.admin.requests import ask_digests
 from gimmal.client.options import find_key
 from gimmal.security.curve import connecting_options
+from gimmal.store.queues.peek import LIST_HEALTH
 from gimmal.store.sessions import END_SESSION, OPEN_SESSION
 from gimmal.store.transactions.backups import RESUMED
 from gimmal.store.transactions.commands import ABORT
@@ -146,7 +147,8 @@ def test_a_removed_client_cannot_begin_to_subscribe_on_an_open_connection(cluste
 def test_forbidden_commands_reach_no_log() -> None:
     # Any right that writes permits the commands without names, and this key has such permissions for other names.
     # ABORT needs the secret id of its transaction, and END_SESSION that of its session.
-    without_names = OPEN_SESSION, END_SESSION, ABORT, RESUMED
+    # LIST_HEALTH is a read that leaves out the queues of others.
+    without_names = OPEN_SESSION, END_SESSION, ABORT, RESUMED, LIST_HEALTH
     forbidden = [command_of(spec) for spec in specs() if spec.permissions and spec.code not in without_names]
     operations = tuple((number, home(command), 0, 0, 0, command) for number, command in enumerate(forbidden, 1))
     with (

@@ -111,7 +111,7 @@ def test_a_malformed_state_is_found_before_anything_is_deleted(tmp_path: Path, m
         assert db.get("key") == 1
 
 
-@pytest.mark.parametrize(("policy", "count"), [("lru", 101), pytest.param("refuse", 106, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("policy", "count"), [("lru", 101), pytest.param("refuse", 116, marks=pytest.mark.slow)])
 def test_a_backup_that_does_not_fit_deletes_nothing(tmp_path: Path, policy: Any, count: int) -> None:
     with (tmp_path / "backup").open("wb") as file:
         writer = BackupWriter(file.write, bytes(16), b"mark", 0)
