@@ -34,7 +34,8 @@ class Node:
         self._log = folder / "node.log"
         limited = ["/bin/sh", "-c", f'ulimit -f {file_blocks_max}; exec "$@"', "gimmal"]
         addresses = [f"--client={self.client}", f"--peer={self.peer}", f"--pubsub={pubsub}"]
-        command = [sys.executable, "-m", "gimmal", "node", *addresses, *flags]  # of two flags the later one counts
+        # Without -B, the limit would cut the bytecode files that the node writes, and later processes could not import.
+        command = [sys.executable, "-B", "-m", "gimmal", "node", *addresses, *flags]  # the later of two flags counts
         with self._log.open("ab") as output:
             self.process = subprocess.Popen([*limited, *command], stdout=output, stderr=output)
 
