@@ -25,7 +25,8 @@ def left_behind(core: NodeCore) -> list[object]:
     if not data.has_work:
         serving, replica_manager = data.serving, data.serving.replica_manager
         found += [data._outbox, data._log_lines, data._table_responder.waiting, data.broadcaster.drain(data.header)]
-        if data._now.seconds < data.next_deadline():  # else the plane has asked for the next turn at once
+        # Else the plane has asked for the next turn at once, or within the drift that `too_late` bounds.
+        if data._now.seconds < min(data.next_deadline(), data._next_deadline()):
             found.append(serving.is_open and replica_manager.alter_queue.is_due)
             replica_manager._is_touched = True
             serving.tick()
