@@ -25,8 +25,8 @@ def left_behind(core: NodeCore) -> list[object]:
     if not data.has_work:
         serving, replica_manager = data.serving, data.serving.replica_manager
         found += [data._outbox, data._log_lines, data._table_responder.waiting, data.broadcaster.drain(data.header)]
-        # Else the plane has asked for the next turn at once, or within the drift that `too_late` bounds.
-        if data._now.seconds < min(data.next_deadline(), data._next_deadline()):
+        drift_s = DRIFT_S if data._next_deadline() <= data._now.seconds else 0.0
+        if data._now.seconds + drift_s < data.next_deadline():  # else the plane has asked for the next turn at once
             found.append(serving.is_open and replica_manager.alter_queue.is_due)
             replica_manager._is_touched = True
             serving.tick()
