@@ -61,6 +61,7 @@ def test_an_error_may_be_its_own_cause(queue: gimmal.Queue) -> None:
     assert fail_with(queue, error).traceback.endswith("raise error")
 
 
+@pytest.mark.source_only
 def test_no_frames_are_sent_below_their_feature_level(queue: gimmal.Queue, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(COMMANDS[INSPECT], "level", version.FEATURE_LEVEL + 1)
     failed = fail_with(queue, KeyError("email"))
