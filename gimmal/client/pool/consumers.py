@@ -87,12 +87,23 @@ class PooledConsumer(AsyncConsumer):
     def _wake(self) -> None:
         """Wake the tasks that have something to do. Any thread may call this."""
         with self._shared.lock:
-            if threading.get_ident() == self._loop_thread:
-                self._wake_tasks()
-            elif not self._is_waking and self._needs_loop():
-                self._is_waking = True
-                with suppress(RuntimeError):  # the event loop is closed
-                    self._loop.call_soon_threadsafe(self._wake)
+            needs_loop = self._on_changed()
+        if needs_loop:
+            self._wake_loop()
+
+    def _on_changed(self) -> bool:
+        """React to a change of the feed, with the lock. Return whether the caller has to call `_wake_loop`."""
+        if threading.get_ident() == self._loop_thread:
+            self._wake_tasks()
+        elif not self._is_waking and self._needs_loop():
+            self._is_waking = True
+            return True
+        return False
+
+    def _wake_loop(self) -> None:
+        """Avoid holding the lock here: the system call lets other threads run, and they would form a lock convoy."""
+        with suppress(RuntimeError):  # the event loop is closed
+            self._loop.call_soon_threadsafe(self._wake)
 
     def _needs_loop(self) -> bool:
         """Other threads change the feed of coroutines only for a poison message or a stop."""
@@ -155,15 +166,16 @@ class PooledConsumer(AsyncConsumer):
         handling = self._handlings.pop(receipt_in(message), None)
         if handling is not None:
             handling.has_ended = True
-        if handling is None or settlement is not ACK:
-            super()._end(message, settlement)
-        elif handling.buffer is None:
-            self._report_completed(handling)
-            super()._end(message, ACK)
-        else:
-            with self._shared.lock:
+            if settlement is ACK and handling.buffer is None:
+                self._report_completed(handling)
+        with self._shared.lock:
+            if handling is not None and settlement is ACK and handling.buffer is not None:
                 self._batches.add(handling)
-                super()._end(message, UNCOMMITTED)
+                settlement = UNCOMMITTED
+            self._feed.end(message, settlement, time.monotonic())
+            needs_loop = self._on_changed()
+        if needs_loop:
+            self._wake_loop()
 
     def _report_completed(self, handling: Handling) -> None:
         try:
@@ -223,13 +235,12 @@ class ThreadedConsumer(PooledConsumer):
     def _new_workers(self) -> "set[asyncio.Task[None]]":
         return set()
 
-    def _wake(self) -> None:
-        shared = self._shared
-        with shared.lock:
-            shared.turns.on_changed(self._feed)
-            if shared.turns.has_work:
-                shared.has_work.notify()
-            super()._wake()
+    def _on_changed(self) -> bool:
+        turns = self._shared.turns
+        turns.on_changed(self._feed)
+        if turns.has_work:
+            self._shared.has_work.notify()
+        return super()._on_changed()
 
     def _needs_loop(self) -> bool:
         """While a request or a commit is in progress, most handlers that end give the tasks nothing new to do."""

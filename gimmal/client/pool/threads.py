@@ -48,7 +48,7 @@ class ConsumerPool(ProcessBound):
 
     def __init__(self, threads: int, *, on_completed: Callable[[Message, float], object] = lambda *_: None) -> None:
         self._size = count_of("threads", threads, CONCURRENCY_MAX)
-        self._turns, self._lock = Turns(threads), threading.RLock()
+        self._turns, self._lock = Turns(0), threading.RLock()  # each thread counts itself whenever it is free
         self._has_work = threading.Condition(self._lock)
         self._shared = Shared(self._turns, self._lock, self._has_work, on_completed)
         self._consumers: dict[SharedFeed, PooledConsumer] = {}
@@ -110,12 +110,12 @@ class ConsumerPool(ProcessBound):
     def _work(self) -> None:
         become_worker()
         while self._run_next():
-            with self._lock:
-                self._turns.idle_count += 1
+            pass
 
     def _run_next(self) -> bool:
         """Wait for a message and run it. Return False instead when the pool has stopped."""
         with self._lock:
+            self._turns.idle_count += 1
             while (taken := self._turns.take(time.monotonic())) is None:
                 if self._is_stopped:
                     return False
