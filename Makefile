@@ -90,7 +90,7 @@ down: ## stop that cluster, and remove its containers, volumes and network
 test: $(VENV)/.test $(PACKAGE) ## run the tests for each commit, in about two minutes (ARGS="-k queue" selects tests)
 	@$(RUN) -m pytest $(TESTS) --stage=quick --numprocesses=auto --maxprocesses=4 --dist=worksteal $(ARGS)
 
-test-all: $(VENV)/.dev $(if $(TESTS),$(PACKAGE),$(INSTALLED)/.installed .base-image) ## run the other tests, in 25 minutes (TESTS=tests/contrib runs all of these, one by one; ARGS=--full at full size)
+test-all: $(VENV)/.dev $(if $(TESTS),$(PACKAGE),$(INSTALLED)/.installed .base-image) ## run the other tests, in 25 to 40 minutes (TESTS=tests/contrib runs all of these, one by one; ARGS=--full at full size)
 ifdef TESTS
 	@$(RUN) -m pytest $(TESTS) --timeout 1800 -v $(ARGS)
 else
