@@ -1,4 +1,7 @@
-"""Support for the modules that mypyc compiles in a wheel (decision 0020). This module itself is never compiled."""
+"""Support for the modules that mypyc compiles in a wheel. This module itself is never compiled.
+
+Their rules are in `docs/contributing/style.md#compiled-modules`.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -82,7 +82,7 @@ def test_no_reader_finds_shared_records_that_are_being_freed() -> None:
 
 
 def test_what_threads_of_a_client_read_without_a_lock_is_plain_data() -> None:
-    """No other thread can run while such data is freed: see decision 0020."""
+    """No other thread can run while such data is freed: see `docs/contributing/style.md#threads`."""
     db = SerialClient(SerialCluster())
     db.set("key", 1)
     db.get("key", max_age=1)

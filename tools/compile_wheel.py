@@ -1,7 +1,8 @@
 """A build hook for hatchling that adds compiled modules to the wheel: `make wheel`.
 
 mypyc compiles the `modules` that `pyproject.toml` lists for this hook into one library. Each of them also gets a small
-extension module, which Python imports instead of the source file beside it. Reasons: decision 0020.
+extension module, which Python imports instead of the source file beside it. Reasons:
+`docs/explanation/decisions.md#compiled-wheels`.
 """
 
 import os

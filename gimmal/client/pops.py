@@ -1,9 +1,11 @@
-"""The client side of list pops and moves, also blocking ones. Decision 0042 has the reasons for the design.
+"""The client side of list pops and moves, also blocking ones.
 
 Each item goes to one caller, also if a write is sent again. Small items take one write. Large ones are read first, and
 then removed if they are still there, so their callers take turns with an `AdvisoryLock`. Items that a caller does not
 get are put back: after an error or an interrupt by the pop itself, and after a timeout by its compensation
 (`gimmal.client.core.compensations`).
+
+Reasons: `docs/explanation/decisions.md#lists`.
 """
 
 import logging

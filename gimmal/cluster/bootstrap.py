@@ -7,7 +7,8 @@ without a cluster, itself included, becomes the coordinator of an attempt, as in
 
 A node is locked by one coordinator at a time, so two clusters cannot share a node. Of two coordinators, the one with
 the smaller name continues. A node that finds a cluster joins it. `expect` must be more than half of the started nodes,
-and should be their number. Reasons and limits: `docs/explanation/consensus.md`, decision 0008.
+and should be their number. Reasons and limits: `docs/explanation/consensus.md`,
+`docs/explanation/decisions.md#bootstrap`.
 
 `Bootstrapper` is the side of a node without a cluster. `JoinResponder` is the side of a member:
 

@@ -16,7 +16,7 @@ and gets `SlowNodes` in return. The leaders of the partitions act on that, and k
 - **It returns** when it has been well for a time, which doubles whenever it is slow again. A restart clears its record.
   It is taken to be healthy while its peers are idle or were given up, because it cannot be compared then.
 
-Nothing here is stored, and safety depends on none of it. Reasons: decision 0051.
+Nothing here is stored, and safety depends on none of it. Reasons: `docs/explanation/decisions.md#slow-nodes`.
 """
 
 from collections import defaultdict, deque

@@ -4,8 +4,8 @@ A table is immutable and has a version. Nodes and clients only move to later ver
 increases with each change of leader, and `version` with each change; decisions under a lower one are void.
 
 Updates contain only the rows that have changed: `changed_at` is the table version that wrote a row. So any node can
-send the changes since any version without keeping a history (decision 0007). Changes do not show that the row of a
-node was removed: a table older than the last removal (`removed_at`) is replaced as a whole.
+send the changes since any version without keeping a history (`docs/explanation/decisions.md#table-updates`). Changes do
+not show that the row of a node was removed: a table older than the last removal (`removed_at`) is replaced as a whole.
 
 `from_wire` and `updated` check all data: an update must continue the present table, and no row may go back.
 """
@@ -203,7 +203,10 @@ class Table:
 
     @property
     def is_too_old(self) -> bool:
-        """Whether the cluster began below `OLDEST_LEVEL`. Decision 0054 says why `first_number` holds that fact."""
+        """Whether the cluster began below `OLDEST_LEVEL`.
+
+        `docs/explanation/decisions.md#feature-levels` says why `first_number` holds that fact.
+        """
         first_level = 1 + self.first_number % limits.NUMBERS_PER_MS
         return first_level < OLDEST_LEVEL
 

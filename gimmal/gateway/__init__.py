@@ -9,5 +9,6 @@ A request travels through these modules:
     execution    repeats a transaction that has lost a conflict, and lets blocking commands wait
 
 `databases` maps the keys of Redis clients to those of the cluster, and `layouts` keeps that the same in all gateways.
-Decision 0044 has the reasons, and `docs/how-to/integrations/redis.md` the differences from Redis.
+`docs/explanation/decisions.md#blocks-and-scripts` has the reasons, and `docs/how-to/integrations/redis.md` the
+differences from Redis.
 """

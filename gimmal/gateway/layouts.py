@@ -1,4 +1,4 @@
-"""Makes all gateways agree on the *layout* of each Redis database: how its keys map to partitions (decision 0054).
+"""Makes all gateways agree on the *layout* of each Redis database: how its keys map to partitions.
 
 The first gateway that uses a database stores its layout in the key `Database.layout_key`, which no Redis client can
 name, and no node evicts. A gateway uses what it has read for `LEASE_S`, and checks that again after each command. To
@@ -9,6 +9,8 @@ found an item skips the check, because withholding its reply would lose that ite
 A database can have keys but no stored layout, for example after a Python client has deleted that. A gateway then
 recognises the layout by most keys. A few may be in the other layout: those of writes that arrived after a change, and
 were not acknowledged.
+
+Reasons: `docs/explanation/decisions.md#redis-databases`.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Clock synchronization: gives all nodes a common time for expiry, and a common date for schedules (decision 0035).
+"""Clock synchronization: gives all nodes a common time for expiry, and a common date for schedules.
 
 The *time* measures durations, and leaders stamp log entries with it. It advances with the monotonic clocks. Heartbeats
 carry it to the leader of the meta group, and its replies carry it back. A clock that was paused is behind, never ahead,
@@ -12,6 +12,8 @@ After a restart of all nodes, none knows the time. The leader then takes it from
 that the time without a running node counts. It is never before the end of a log.
 
 A node serves no partition before it has the time, because its own clock may be wrong.
+
+Reasons: `docs/explanation/decisions.md#durations-and-dates`.
 """
 
 from math import inf

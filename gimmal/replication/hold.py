@@ -2,7 +2,7 @@
 
 Each batch costs every replica a message, a turn and a sync, however few entries it has. Under load, the writes that
 arrive during one round trip therefore wait, and form the next batch. Kafka has the same effect with one fetch in
-flight, and TCP with Nagle's algorithm. Reasons: decision 0041.
+flight, and TCP with Nagle's algorithm. Reasons: `docs/explanation/decisions.md#replication-batches`.
 
 A batch is in flight until the writes in it for which a caller waits have committed. So a call waits only for other
 calls that are in progress, and never for entries that the leader has added, such as evictions.

@@ -505,7 +505,8 @@ class ClientCore:
         if len(table.partitions) != len(self.table.partitions):
             self._pending_operations.is_cut_off = True
             return []
-        # `before` also keeps the calls alive while `read_cache` is replaced under other threads (decision 0020).
+        # `before` also keeps the calls alive while `read_cache` is replaced under other threads:
+        # see `docs/contributing/style.md#threads`.
         before, in_flight = self._pending_operations, self._pending_operations.in_flight()
         self.on_new_cluster()
         self._enter_cluster()

@@ -12,8 +12,8 @@ returns. So it also returns what the open request brings, and requests nothing u
 
 A *poison message* is a message that has lost so many consumers that it may end this process too; the leader marks it.
 While the feed holds one, it holds no message without a slot. It starts one only when all earlier settlements are
-answered. So only the messages in other slots can be lost with it. Why: `docs/explanation/decisions/`, 0025. Times are
-monotonic seconds.
+answered. So only the messages in other slots can be lost with it. Why: `docs/explanation/decisions.md#prefetching`.
+Times are monotonic seconds.
 """
 
 import math

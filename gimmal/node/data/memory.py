@@ -20,7 +20,8 @@ write helps to empty the node, the higher its ceiling is. These are all threshol
 Other modules apply those with a star. A write that adds nothing, such as a delete or an ACK, is always accepted.
 
 The limits apply to all replicas on the node, also to those of other leaders. Pending writes count too. If the
-decision depends on them, a write waits for their end. Decisions 0016 and 0045 have the reasons.
+decision depends on them, a write waits for their end. `docs/explanation/decisions.md#cache-and-eviction` has the
+reasons.
 
 In a larger cluster, nodes have different replicas. So a nearly full node reports its kept data to its leaders, which
 apply the ceilings to that too. If a node starts above all ceilings, its operator has to raise the limit.

@@ -1,6 +1,6 @@
 """Tells a node that `gimmal.open` has restarted which earlier clients have exited, so that it need not await them.
 
-Decision 0038 has the reasons.
+`docs/explanation/decisions.md#timers-after-a-failover` has the reasons.
 
 A new leader gives the clients of its predecessor some time to come back. The node of a local store may end before that
 time has passed, again and again. But it knows which clients cannot come back: those from before the store closed.

@@ -1,7 +1,7 @@
 """The node's side of a read cache in shared memory, from which the clients of `gimmal.open` read without a request.
 
 One rule keeps their reads linearizable: a key is in the table only while this node would answer a GET of it at once,
-and with that record. Decision 0055 has the reasons.
+and with that record. `docs/explanation/local-reads.md` explains the protocol.
 
 - A commit drops its keys before any reply leaves. So does a PREPARE, because a GET waits for a locked key.
 - A key is added only when all commits were reported. Else a reader could see one write, and then miss an earlier one.

@@ -1,10 +1,12 @@
-"""A partition's command handlers that create a queue and resolve conflicts over its settings (decision 0048).
+"""A partition's command handlers that create a queue and resolve conflicts over its settings.
 
 A *choice* is a value that code has given for a setting. Shard 0 remembers the latest choices beside its settings. So it
 can tell a default from a choice, and changed code from unchanged code whose setting an operator has updated.
 Among processes that disagree, the one that has started last wins, whenever they first use the queue.
 
 CHOOSE goes to shard 0. DECLARE_SIBLING then brings the settings and the consumer groups of that shard to the others.
+
+Reasons: `docs/explanation/decisions.md#queue-settings`.
 """
 
 from enum import IntEnum

@@ -1,10 +1,12 @@
-"""Read versions, with which a commit detects any change of a key since the transaction read it (decision 0039).
+"""Read versions, with which a commit detects any change of a key since the transaction read it.
 
 A read version is `(version, position)`: the version of a key, 0 if it is missing, and the position that the partition's
 recent changes (`gimmal.store.changes`) had at the read. Each read of keys has a versioned form, which returns the read
 versions of its keys together with its result. The step EXACT_CHECK requires that a read version is still valid.
 
 A partition records changes only after TRACK_CHANGES, which its leader logs before it answers the first versioned read.
+
+Reasons: `docs/explanation/decisions.md#conflicts`.
 """
 
 from typing import Final, TypeAlias

@@ -33,7 +33,7 @@ def test_three_nodes_serve_with_a_faulty_link(
     fault(cluster, cluster.nodes[one], cluster.nodes[other])
     cluster.check_service(
         rounds=3 if fault is Cluster.flap_link else 1,  # each flap delays a write or two, so it needs a larger sample
-        may_be_slow=fault is Cluster.slow_link,  # neither end is to blame: decision 0051
+        may_be_slow=fault is Cluster.slow_link,  # neither end is to blame: both are fast for the others
     )
 
 

@@ -1,7 +1,7 @@
 """Checks that nothing expires early, and that all nodes have the same time and the right date in the end.
 
 Clients write keys with a time to live, and read them again. A key may be missing early only by as much as the rules of
-decision 0035 allow:
+`docs/explanation/time.md` allow:
 
 - Clocks drift, and a node takes the time from a message that has travelled.
 - A node whose clock has stopped is behind until it hears from the others. A time to live that it sets until then is too
