@@ -56,5 +56,5 @@ nav:
       - explanation/time.md
       - explanation/durability.md
       - explanation/*.md
-      - Decisions: explanation/decisions
+      - explanation/decisions.md
   - Contributing: contributing
