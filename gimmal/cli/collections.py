@@ -1,7 +1,7 @@
 """The `gimmal` subcommands for hashes, sets and sorted sets, and `gimmal type`. Most are named as in Redis."""
 
 import math
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -18,10 +18,12 @@ from gimmal.cli.app import (
     print_problem,
     print_value,
 )
-from gimmal.cli.keys import Key, TakesNegativeNumbers, connected, given, value_of
+from gimmal.cli.keys import TIMEOUT_S, Key, TakesNegativeNumbers, connected, given, value_of, with_client
 from gimmal.errors import InvalidArgument
 
-_TIMEOUT_S: Final = 5.0
+if TYPE_CHECKING:
+    from gimmal.client.sync.client import Client
+
 _ABSENT: Final = object()
 
 Field = Annotated[str, typer.Argument(metavar="FIELD")]
@@ -86,10 +88,10 @@ def _rank(word: str) -> int:
 
 
 @app.command("type")
-def type_(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
+@with_client
+def type_(client: "Client", key: Key, *, as_json: Json = False) -> None:
     """Print what a key holds: hash, set, zset, list, string (any plain value), or none (no such key)."""
-    with connected(seeds, timeout) as client:
-        print_result(key, "type", client.type(given(key)), as_json=as_json)
+    print_result(key, "type", client.type(given(key)), as_json=as_json)
 
 
 # -- hashes -----------------------------------------------------------------------------------------------------
@@ -103,7 +105,7 @@ def hset(
     nx: Annotated[bool, typer.Option("--nx", help="Set only fields that do not exist.")] = False,
     ttl: NewTtl = None,
     seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
+    timeout: Timeout = TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
     """Set fields of a hash and print how many are new.
@@ -116,118 +118,98 @@ def hset(
 
 
 @collection_app.command(cls=TakesNegativeNumbers)
-def hget(
-    key: Key, field: Field, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False
-) -> int:
+@with_client
+def hget(client: "Client", key: Key, field: Field, *, as_json: Json = False) -> int:
     """Print the value of a field.
 
     Exits with status 1 if the field does not exist.
     """
-    with connected(seeds, timeout) as client:
-        return _print_found(key, field, "value", client.hget(given(key), given(field), _ABSENT), as_json=as_json)
+    return _print_found(key, field, "value", client.hget(given(key), given(field), _ABSENT), as_json=as_json)
 
 
 @collection_app.command()
-def hgetall(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
+@with_client
+def hgetall(client: "Client", key: Key, *, as_json: Json = False) -> None:
     """Print each field of a hash with its value."""
-    with connected(seeds, timeout) as client:
-        _print_pairs(key, "fields", list(client.hgetall(given(key)).items()), as_json=as_json)
+    _print_pairs(key, "fields", list(client.hgetall(given(key)).items()), as_json=as_json)
 
 
 @collection_app.command(cls=TakesNegativeNumbers)
+@with_client
 def hdel(
-    key: Key,
-    fields: Annotated[list[str], typer.Argument(metavar="FIELD")],
-    *,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
-    as_json: Json = False,
+    client: "Client", key: Key, fields: Annotated[list[str], typer.Argument(metavar="FIELD")], *, as_json: Json = False
 ) -> None:
     """Remove fields of a hash and print how many existed."""
-    with connected(seeds, timeout) as client:
-        print_result(key, "removed", client.hdel(given(key), *map(given, fields)), as_json=as_json)
+    print_result(key, "removed", client.hdel(given(key), *map(given, fields)), as_json=as_json)
 
 
 @collection_app.command(cls=TakesNegativeNumbers)
+@with_client
 def hincrby(
+    client: "Client",
     key: Key,
     field: Field,
     amount: Annotated[int, typer.Argument(metavar="AMOUNT")] = 1,
     *,
     ttl: NewTtl = None,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
     """Add AMOUNT to the integer in a field and print the new value."""
-    with connected(seeds, timeout) as client:
-        print_result(key, "value", client.hincrby(given(key), given(field), amount, ttl=ttl), as_json=as_json)
+    print_result(key, "value", client.hincrby(given(key), given(field), amount, ttl=ttl), as_json=as_json)
 
 
 @collection_app.command()
-def hlen(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
+@with_client
+def hlen(client: "Client", key: Key, *, as_json: Json = False) -> None:
     """Print the number of fields of a hash."""
-    with connected(seeds, timeout) as client:
-        print_result(key, "count", client.hlen(given(key)), as_json=as_json)
+    print_result(key, "count", client.hlen(given(key)), as_json=as_json)
 
 
 # -- sets -------------------------------------------------------------------------------------------------------
 
 
 @collection_app.command(cls=TakesNegativeNumbers)
-def sadd(
-    key: Key,
-    members: Members,
-    *,
-    ttl: NewTtl = None,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
-    as_json: Json = False,
-) -> None:
+@with_client
+def sadd(client: "Client", key: Key, members: Members, *, ttl: NewTtl = None, as_json: Json = False) -> None:
     """Add members to a set and print how many are new."""
-    with connected(seeds, timeout) as client:
-        print_result(key, "added", client.sadd(given(key), *map(given, members), ttl=ttl), as_json=as_json)
+    print_result(key, "added", client.sadd(given(key), *map(given, members), ttl=ttl), as_json=as_json)
 
 
 @collection_app.command(cls=TakesNegativeNumbers)
-def srem(
-    key: Key, members: Members, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False
-) -> None:
+@with_client
+def srem(client: "Client", key: Key, members: Members, *, as_json: Json = False) -> None:
     """Remove members of a set and print how many existed."""
-    with connected(seeds, timeout) as client:
-        print_result(key, "removed", client.srem(given(key), *map(given, members)), as_json=as_json)
+    print_result(key, "removed", client.srem(given(key), *map(given, members)), as_json=as_json)
 
 
 @collection_app.command(cls=TakesNegativeNumbers)
-def sismember(
-    key: Key, member: Member, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False
-) -> int:
+@with_client
+def sismember(client: "Client", key: Key, member: Member, *, as_json: Json = False) -> int:
     """Print whether a set has a member.
 
     Exits with status 1 if it does not.
     """
-    with connected(seeds, timeout) as client:
-        is_member = client.sismember(given(key), given(member))
+    is_member = client.sismember(given(key), given(member))
     print_result(key, "found", is_member, as_json=as_json)
     return DONE if is_member else FAILED
 
 
 @collection_app.command()
-def smembers(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
+@with_client
+def smembers(client: "Client", key: Key, *, as_json: Json = False) -> None:
     """Print the members of a set, sorted."""
     from gimmal.client.collections.writes import encode_member  # noqa: PLC0415 - see gimmal.cli
 
-    with connected(seeds, timeout) as client:
-        members = sorted(client.smembers(given(key)), key=encode_member)
+    members = sorted(client.smembers(given(key)), key=encode_member)
     for result in [members] if as_json else members:
         print_result(key, "members", result, as_json=as_json)
 
 
 @collection_app.command()
-def scard(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
+@with_client
+def scard(client: "Client", key: Key, *, as_json: Json = False) -> None:
     """Print the number of members of a set."""
-    with connected(seeds, timeout) as client:
-        print_result(key, "count", client.scard(given(key)), as_json=as_json)
+    print_result(key, "count", client.scard(given(key)), as_json=as_json)
 
 
 # -- sorted sets ------------------------------------------------------------------------------------------------
@@ -242,7 +224,7 @@ def zadd(
     xx: Annotated[bool, typer.Option("--xx", help="Only change existing members.")] = False,
     ttl: NewTtl = None,
     seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
+    timeout: Timeout = TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
     """Set scores in a sorted set and print the number of new members."""
@@ -252,118 +234,96 @@ def zadd(
 
 
 @collection_app.command(cls=TakesNegativeNumbers)
+@with_client
 def zincrby(
+    client: "Client",
     key: Key,
     amount: Annotated[float, typer.Argument(metavar="AMOUNT")],
     member: Member,
     *,
     ttl: NewTtl = None,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
     """Add AMOUNT to the score of a member and print the new score."""
-    with connected(seeds, timeout) as client:
-        score = client.zincrby(given(key), amount, given(member), ttl=ttl)
+    score = client.zincrby(given(key), amount, given(member), ttl=ttl)
     print_result(key, "score", score if as_json else str(score), as_json=as_json)
 
 
 @collection_app.command(cls=TakesNegativeNumbers)
-def zrem(
-    key: Key, members: Members, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False
-) -> None:
+@with_client
+def zrem(client: "Client", key: Key, members: Members, *, as_json: Json = False) -> None:
     """Remove members of a sorted set and print how many existed."""
-    with connected(seeds, timeout) as client:
-        print_result(key, "removed", client.zrem(given(key), *map(given, members)), as_json=as_json)
+    print_result(key, "removed", client.zrem(given(key), *map(given, members)), as_json=as_json)
 
 
 @collection_app.command(cls=TakesNegativeNumbers)
-def zscore(
-    key: Key, member: Member, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False
-) -> int:
+@with_client
+def zscore(client: "Client", key: Key, member: Member, *, as_json: Json = False) -> int:
     """Print the score of a member.
 
     Exits with status 1 if the member does not exist.
     """
-    with connected(seeds, timeout) as client:
-        score = client.zscore(given(key), given(member))
+    score = client.zscore(given(key), given(member))
     result = _ABSENT if score is None else score if as_json else str(score)
     return _print_found(key, member, "score", result, as_json=as_json)
 
 
 @collection_app.command(cls=TakesNegativeNumbers)
-def zrank(
-    key: Key,
-    member: Member,
-    *,
-    desc: Desc = False,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
-    as_json: Json = False,
-) -> int:
+@with_client
+def zrank(client: "Client", key: Key, member: Member, *, desc: Desc = False, as_json: Json = False) -> int:
     """Print the rank of a member; the first has 0.
 
     Exits with status 1 if the member does not exist.
     """
-    with connected(seeds, timeout) as client:
-        rank = client.zrank(given(key), given(member), desc=desc)
+    rank = client.zrank(given(key), given(member), desc=desc)
     return _print_found(key, member, "rank", _ABSENT if rank is None else rank, as_json=as_json)
 
 
 @collection_app.command(cls=TakesNegativeNumbers)
+@with_client
 def zcount(
+    client: "Client",
     key: Key,
     low: Annotated[float, typer.Argument(metavar="MIN")] = -math.inf,
     high: Annotated[float, typer.Argument(metavar="MAX")] = math.inf,
     *,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
     """Print the number of members of a sorted set, or of those with scores from MIN to MAX."""
-    with connected(seeds, timeout) as client:
-        print_result(key, "count", client.zcount(given(key), low, high), as_json=as_json)
+    print_result(key, "count", client.zcount(given(key), low, high), as_json=as_json)
 
 
 @collection_app.command(cls=TakesNegativeNumbers)
+@with_client
 def zrange(
+    client: "Client",
     key: Key,
     first: First,
     last: Last,
     *,
     by_score: ByScore = False,
     desc: Desc = False,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
     """Print the members with ranks from FIRST to LAST, with their scores.
 
     Rank 0 is the first member and -1 the last.
     """
-    with connected(seeds, timeout) as client:
-        if by_score:
-            found = client.zrangebyscore(given(key), _score(first), _score(last), desc=desc, withscores=True)
-        else:
-            found = client.zrange(given(key), _rank(first), _rank(last), desc=desc, withscores=True)
+    if by_score:
+        found = client.zrangebyscore(given(key), _score(first), _score(last), desc=desc, withscores=True)
+    else:
+        found = client.zrange(given(key), _rank(first), _rank(last), desc=desc, withscores=True)
     _print_pairs(key, "members", found if as_json else [(one, str(score)) for one, score in found], as_json=as_json)
 
 
 @collection_app.command(cls=TakesNegativeNumbers)
+@with_client
 def zremrange(
-    key: Key,
-    first: First,
-    last: Last,
-    *,
-    by_score: ByScore = False,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
-    as_json: Json = False,
+    client: "Client", key: Key, first: First, last: Last, *, by_score: ByScore = False, as_json: Json = False
 ) -> None:
     """Remove the members with ranks from FIRST to LAST and print how many there were."""
-    with connected(seeds, timeout) as client:
-        if by_score:
-            removed = client.zremrangebyscore(given(key), _score(first), _score(last))
-        else:
-            removed = client.zremrangebyrank(given(key), _rank(first), _rank(last))
+    if by_score:
+        removed = client.zremrangebyscore(given(key), _score(first), _score(last))
+    else:
+        removed = client.zremrangebyrank(given(key), _rank(first), _rank(last))
     print_result(key, "removed", removed, as_json=as_json)

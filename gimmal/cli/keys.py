@@ -1,8 +1,10 @@
 """`gimmal get`, `set`, `del`, `incr`, `ttl`, `keys`, `count` and `watch`: operations on keys."""
 
+import inspect
 import os
 import re
 from contextlib import contextmanager, suppress
+from functools import update_wrapper
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
 
     from gimmal.client.sync.client import Client
 
-_TIMEOUT_S: Final = 5.0
+TIMEOUT_S: Final = 5.0
 _INTEGER = re.compile(r"0|-?[1-9][0-9]*")
 _NEGATIVE = re.compile(r"-([0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?|inf)")
 
@@ -75,6 +77,23 @@ def connected(seeds: str, timeout: float) -> "Iterator[Client]":
         yield client
 
 
+def with_client(command: "Callable[..., int | None]") -> Any:
+    """Give a command the options --seeds and --timeout, and a connected client as its first argument.
+
+    A command that can refuse its arguments without a cluster calls `connected` itself, after it has checked them.
+    """
+
+    def run(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = TIMEOUT_S, **arguments: Any) -> int | None:
+        with connected(seeds, timeout) as client:
+            return command(client, **arguments)
+
+    _client, *own, as_json = inspect.signature(command).parameters.values()
+    *connection, _arguments = inspect.signature(run).parameters.values()
+    run.__signature__ = inspect.Signature([*own, *connection, as_json])  # type: ignore[attr-defined]
+    # Without the annotations, because typer would evaluate that of the client, which is imported only when needed.
+    return update_wrapper(run, command, assigned=("__name__", "__doc__"))
+
+
 def given(word: str) -> str | bytes:
     """Return an argument as text, or as bytes if it is not valid UTF-8."""
     raw = os.fsencode(word)
@@ -110,14 +129,14 @@ def _read_any_kind(client: "Client", key: str | bytes) -> dict[str, Any] | None:
 
 
 @app.command()
-def get(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> int:
+@with_client
+def get(client: "Client", key: Key, *, as_json: Json = False) -> int:
     """Print the value of a key, or the members of a collection.
 
     Text and bytes are printed unchanged, but a terminal gets no control characters. Other types are printed as JSON.
     Exits with status 1 if the key does not exist.
     """
-    with connected(seeds, timeout) as client:
-        found = _read_any_kind(client, given(key))
+    found = _read_any_kind(client, given(key))
     if found is None:
         if as_json:
             print_json({"key": given(key), "found": False})
@@ -135,7 +154,9 @@ def get(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S
 
 
 @app.command("set", cls=TakesNegativeNumbers)
+@with_client
 def set_(
+    client: "Client",
     key: Key,
     value: Annotated[str, typer.Argument(metavar="VALUE")],
     *,
@@ -150,8 +171,6 @@ def set_(
             metavar="VERSION", help="Set only if the key has this version. Version 0 means that it does not exist."
         ),
     ] = None,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> int:
     """Set a key.
@@ -159,10 +178,9 @@ def set_(
     A decimal VALUE such as 42 or -7 is stored as an integer of up to 64 bits, any other as text. Exits with status 1 if
     a condition was not met.
     """
-    with connected(seeds, timeout) as client:
-        is_set = client.set(
-            given(key), value_of(value), ttl=ttl, nx=nx, xx=xx, keep_ttl=keep_ttl, if_version=if_version, cache=cache
-        )
+    is_set = client.set(
+        given(key), value_of(value), ttl=ttl, nx=nx, xx=xx, keep_ttl=keep_ttl, if_version=if_version, cache=cache
+    )
     if as_json:
         print_json({"key": given(key), "set": is_set})
     elif is_set:
@@ -173,20 +191,19 @@ def set_(
 
 
 @app.command("del")
+@with_client
 def delete(
+    client: "Client",
     keys: Annotated[list[str], typer.Argument(metavar="KEY")],
     *,
     prefix: Annotated[bool, typer.Option("--prefix", help="Delete all keys that start with KEY.")] = False,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
     """Delete keys and print the number of keys that existed."""
-    with connected(seeds, timeout) as client:
-        names = [given(key) for key in keys]
-        if prefix and not all(names):  # an unset variable of a shell must not delete everything
-            raise InvalidArgument("del --prefix: the prefix is empty, which would delete all keys; name a prefix")
-        deleted = sum(map(client.delete_prefix, names)) if prefix else client.delete_many(names)
+    names = [given(key) for key in keys]
+    if prefix and not all(names):  # an unset variable of a shell must not delete everything
+        raise InvalidArgument("del --prefix: the prefix is empty, which would delete all keys; name a prefix")
+    deleted = sum(map(client.delete_prefix, names)) if prefix else client.delete_many(names)
     if as_json:
         print_json({"deleted": deleted})
     else:
@@ -194,23 +211,22 @@ def delete(
 
 
 @app.command(cls=TakesNegativeNumbers)
+@with_client
 def incr(
+    client: "Client",
     key: Key,
     amount: Annotated[int, typer.Argument(metavar="AMOUNT")] = 1,
     *,
     ttl: Annotated[
         float | None, typer.Option(metavar="SECONDS", help="If this creates the counter, expire it after this time.")
     ] = None,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
     """Add AMOUNT to a counter and print the new value.
 
     AMOUNT may be negative. A key that does not exist counts as 0. The expiry of the key is kept.
     """
-    with connected(seeds, timeout) as client:
-        counter = client.incr(given(key), amount, ttl=ttl)
+    counter = client.incr(given(key), amount, ttl=ttl)
     if as_json:
         print_json({"key": given(key), "value": counter})
     else:
@@ -218,13 +234,13 @@ def incr(
 
 
 @app.command()
-def ttl(key: Key, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
+@with_client
+def ttl(client: "Client", key: Key, *, as_json: Json = False) -> None:
     """Print the remaining time to live of a key in seconds.
 
     It is -1 if the key does not expire, and -2 if the key does not exist.
     """
-    with connected(seeds, timeout) as client:
-        left = client.ttl(given(key))
+    left = client.ttl(given(key))
     if as_json:
         print_json({"key": given(key), "ttl": left})
     else:
@@ -236,7 +252,7 @@ def list_keys(
     pattern: Annotated[str, typer.Argument(metavar="PATTERN", help="For example 'user:*'. Default: all keys.")] = "*",
     *,
     seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
+    timeout: Timeout = TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
     """Print the keys that match a pattern, one per line and in no order.
@@ -262,16 +278,12 @@ def list_keys(
 
 
 @app.command()
+@with_client
 def count(
-    prefix: Annotated[str, typer.Argument(metavar="PREFIX")] = "",
-    *,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
-    as_json: Json = False,
+    client: "Client", prefix: Annotated[str, typer.Argument(metavar="PREFIX")] = "", *, as_json: Json = False
 ) -> None:
     """Print the number of keys that start with PREFIX, or of all keys."""
-    with connected(seeds, timeout) as client:
-        found = client.count(given(prefix))
+    found = client.count(given(prefix))
     if as_json:
         print_json({"prefix": given(prefix), "count": found})
     else:
@@ -279,7 +291,9 @@ def count(
 
 
 @app.command()
+@with_client
 def watch(
+    client: "Client",
     key: Key,
     *,
     after: Annotated[
@@ -293,8 +307,6 @@ def watch(
         int | None, typer.Option("--count", "-n", min=1, metavar="NUMBER", help="Exit after this number of states.")
     ] = None,
     wait: Annotated[float | None, typer.Option(min=0.0, metavar="SECONDS", help="Exit after this time.")] = None,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> int:
     """Print the version and the value of a key, and again after each change, until Ctrl-C.
@@ -303,7 +315,7 @@ def watch(
     --json, each line is as for `get`. Exits with status 1 if it printed fewer states than --count.
     """
     printed = 0
-    with connected(seeds, timeout) as client, suppress(KeyboardInterrupt):
+    with suppress(KeyboardInterrupt):
         for value, version in islice(client.watch(given(key), after=after, timeout=wait), count):
             printed += 1
             if as_json:
