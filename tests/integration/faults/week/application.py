@@ -46,12 +46,19 @@ class Order:
         currency: str = "EUR"
 
 
-@app.job(transaction=True)
-def charge(tx: gimmal.Transaction, order: Order) -> None:
+@app.job(result_ttl=60)
+def write_offer(customer: str, number: int) -> bytes:
+    return payload_of(f"{customer}-{number}")
+
+
+@app.job(transaction=True, result_ttl=86_400)
+def charge(tx: gimmal.Transaction, order: Order) -> str:
+    """Return a receipt, which is the name of the order."""
     assert order.basket == payload_of(order.name)
     call_bank(order)
     tx.incr(f"applied:{order.name}")
     journal.add("charged", order.name, VERSION)
+    return order.name
 
 
 if VERSION > 1:

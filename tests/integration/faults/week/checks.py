@@ -5,10 +5,10 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 from typing import NamedTuple
 
-from tests.integration.faults.week.journal import FULL, OK, UNAVAILABLE, UNKNOWN, Entry, select
+from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, UNKNOWN, Entry, select
 from tests.integration.faults.week.plan import WORKERS_AWAY, Event
 
-STEADY_CALLS = ("browse", "login", "order", "mail", "restock", "announce")
+STEADY_CALLS = ("browse", "login", "order", "inquire", "mail", "restock", "announce")
 CALLS = (*STEADY_CALLS, "crawl")
 FAILED_PART_MAX = 0.05
 MISSED_PART_MAX = 0.75
@@ -19,9 +19,10 @@ _LOOKS_BACK_S = {"GimmalWritesRefused": 300.0}
 
 
 class Contents(NamedTuple):
-    """What a cluster holds: how often each job has taken effect, the intact sessions, and the jobs of RQ."""
+    """What a cluster holds: how often each job has taken effect, results, intact sessions, and the jobs of RQ."""
 
     applied: dict[str, int]
+    receipt_by_id: dict[str, str]
     sessions: set[str]
     mails: set[str]
 
@@ -61,6 +62,10 @@ def jobs_take_effect_once(journal: list[Entry], contents: Contents) -> Iterator[
     yield from _listed("accepted jobs have had no effect", accepted - applied.keys())
     yield from _listed("refused jobs have had an effect", refused & applied.keys())
     yield from _listed("jobs have had their effect more than once", (name for name in applied if applied[name] > 1))
+    yield from _listed(
+        "jobs have no result, or that of another job",
+        (one.name for one in select(journal, "id of charge") if contents.receipt_by_id.get(one.detail) != one.name),
+    )
 
 
 def sessions_stay(journal: list[Entry], contents: Contents) -> Iterator[str]:
@@ -103,13 +108,14 @@ def news_arrive_or_leave_a_gap(journal: list[Entry]) -> Iterator[str]:
 
 
 def calls_fail_only_for_a_reason(journal: list[Entry], events: list[Event]) -> Iterator[str]:
-    """A backlog may refuse jobs, but no login or lock. A failover may outlast the timeout of a few calls."""
+    """A backlog may refuse or delay jobs, but no login or lock. A failover may outlast a few timeouts."""
     for call in CALLS:
         outcomes = Counter(one.detail for one in select(journal, call))
-        if outcomes[UNAVAILABLE] + outcomes[UNKNOWN] > FAILED_PART_MAX * outcomes.total():
-            yield f"too many calls of {call} have failed: {dict(outcomes)}"
-        yield from _listed(f"unexpected errors of {call}", outcomes.keys() - {OK, FULL, UNAVAILABLE, UNKNOWN})
         backlogs = _backlogs_that_stop(call, events)
+        late = [one for one in select(journal, call, LATE) if not any(_is_in(one, each) for each in backlogs)]
+        if outcomes[UNAVAILABLE] + outcomes[UNKNOWN] + len(late) > FAILED_PART_MAX * outcomes.total():
+            yield f"too many calls of {call} have failed: {dict(outcomes)}"
+        yield from _listed(f"unexpected errors of {call}", outcomes.keys() - {OK, FULL, UNAVAILABLE, UNKNOWN, LATE})
         refused = [one.name for one in select(journal, call, FULL) if not any(_is_in(one, each) for each in backlogs)]
         yield from _listed("calls were refused although there should be room", refused)
 
@@ -144,7 +150,9 @@ def nodes_fit_their_machines(journal: list[Entry]) -> Iterator[str]:
 
 
 def _backlogs_that_stop(kind: str, events: list[Event]) -> list[Event]:
-    return [event for event in events if event.kind == WORKERS_AWAY and kind in ("order", "mail", "schedule")]
+    return [
+        event for event in events if event.kind == WORKERS_AWAY and kind in ("order", "inquire", "mail", "schedule")
+    ]
 
 
 def _is_in(entry: Entry, event: Event, extra_s: float = 0.0) -> bool:

@@ -117,7 +117,7 @@ def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
             wait_for(lambda: not elsewhere.backlog(), "the restored jobs have run")
         elsewhere.run_jobs_of_rq(NEWSLETTERS)
         assert select(elsewhere.journal.read(), "mailed"), "RQ has lost a job"
-        violations = violations_of_backup(before, elsewhere.contents())
+        violations = violations_of_backup(before, elsewhere.contents(before))
     assert not violations, "; ".join(violations)
     file.unlink()
 

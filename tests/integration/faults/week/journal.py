@@ -14,6 +14,7 @@ OK = "ok"
 FULL = "refused for lack of memory"
 UNAVAILABLE = "not carried out"
 UNKNOWN = "perhaps carried out"
+LATE = "without a result in time"
 
 
 class Entry(NamedTuple):

@@ -22,7 +22,7 @@ from tests.integration.faults.gauges import MIB, resident_mib, status_of
 from tests.integration.faults.week import application
 from tests.integration.faults.week.application import PERMISSIONS, payload_of
 from tests.integration.faults.week.checks import Contents
-from tests.integration.faults.week.journal import Journal, select
+from tests.integration.faults.week.journal import Entry, Journal, select
 from tests.integration.monitoring.prometheus import prometheus, query, write_targets
 from tests.integration.waiting import PATIENCE_S, wait_until
 from tests.integration.worker.workers import Worker
@@ -134,12 +134,26 @@ class Site:
         statuses = [status_of(self.cluster, name) for name in self.cluster.pids]
         return not any(why_not_ready(status) or risk_of_stopping(status) for status in statuses)
 
-    def contents(self) -> Contents:
+    def _receipts(self, journal: list[Entry]) -> Iterator[tuple[str, str]]:
+        """Yield (id, result) for each job of a journal that has a result here."""
+        app = gimmal.App("shop", self.shop_url)
+
+        @app.job(result_ttl=86_400)
+        def charge() -> str:
+            raise NotImplementedError
+
+        with app.db:
+            for one in select(journal, "id of charge"):
+                with suppress(gimmal.JobFailed, TimeoutError):
+                    yield one.detail, charge.result(one.detail, timeout=0)
+
+    def contents(self, journal: list[Entry]) -> Contents:
         def below(prefix: str) -> dict[str, Any]:
             return {key.removeprefix(prefix): value for key, value in self.db.get_many(self.db.scan(prefix)).items()}
 
         return Contents(
             applied=below("applied:"),
+            receipt_by_id=dict(self._receipts(journal)),
             sessions={name for name, value in below("session:").items() if value == payload_of(name)},
             mails={key.removeprefix(_JOBS_OF_RQ) for key in self.db.scan(_JOBS_OF_RQ)},
         )

@@ -5,7 +5,7 @@ from itertools import combinations
 import pytest
 
 from tests.integration.faults.week.checks import STEADY_CALLS, Contents, violations_of_backup, violations_of_week
-from tests.integration.faults.week.journal import FULL, OK, UNAVAILABLE, UNKNOWN, Entry
+from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, UNKNOWN, Entry
 from tests.integration.faults.week.plan import (
     CRASH,
     KINDS,
@@ -21,9 +21,11 @@ from tests.integration.faults.week.plan import (
 
 EVENTS = [Event(0, 20, WORKERS_AWAY), Event(10, 100, SLOW_DISK, "n2")]
 NAMES = [str(second) for second in range(100)]
-CONTENTS = Contents(applied=dict.fromkeys(NAMES, 1), sessions=set(NAMES), mails=set())
+CONTENTS = Contents(applied=dict.fromkeys(NAMES, 1), receipt_by_id={"0-1": "7"}, sessions=set(NAMES), mails=set())
 JOURNAL = [
     *(Entry(kind, name, OK, int(name)) for name in NAMES for kind in (*STEADY_CALLS, "schedule", "heard", "mailed")),
+    Entry("id of charge", "7", "0-1"),
+    *[Entry("inquire", "during the backlog", LATE, 15)] * 10,
     Entry("order", "refused", FULL, 15),
     Entry("order", "timed out", UNKNOWN, 30),
     Entry("holds lock", "first", 1),
@@ -60,6 +62,9 @@ def test_a_good_week_has_no_violation() -> None:
         ([Entry("order", "new")], "no effect"),
         ([Entry("schedule", "new")], "no effect"),
         ([Entry("order", "7", UNAVAILABLE)], "refused jobs have had an effect"),
+        ([Entry("id of charge", "8", "0-2")], "no result"),
+        ([Entry("id of charge", "8", "0-1")], "that of another job"),
+        ([Entry("inquire", "new", LATE, 50)] * 10, "too many"),
         ([Entry("mail", "new")], "RQ have not run"),
         ([Entry("login", "new")], "sessions are lost"),
         ([Entry("holds lock", "second", 2), Entry("holds lock", "first", 1)], "shared the lock"),
@@ -89,7 +94,7 @@ def test_silence_is_a_violation(kind: str, expected: str) -> None:
 
 
 def test_all_violations_of_a_backup_are_reported() -> None:
-    restored = Contents(applied=CONTENTS.applied | {"7": 2}, sessions=set(), mails=set())
+    restored = CONTENTS._replace(applied=CONTENTS.applied | {"7": 2}, sessions=set())
     twice, sessions, mails = violations_of_backup([*JOURNAL, Entry("mail", "new")], restored)
     assert "more than once" in twice
     assert "100 sessions" in sessions

@@ -86,7 +86,8 @@ class Week:
         with self._checking("stopping the shop"):
             production.stop_shop()
         with self._checking("reading the data"):
-            self.violations += violations_of_week(production.journal.read(), self._happened, production.contents())
+            journal = production.journal.read()
+            self.violations += violations_of_week(journal, self._happened, production.contents(journal))
         with self._checking("the replicas"):
             cluster.wait_healthy()
             cluster.wait_balanced(LONG_PATIENCE_S)

@@ -16,7 +16,7 @@ import rq
 import gimmal
 from tests.integration.faults.week import application
 from tests.integration.faults.week.application import CRAWLER, SALE, VERSION, Order, app, journal, payload_of
-from tests.integration.faults.week.journal import FULL, OK, UNAVAILABLE, UNKNOWN
+from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, UNKNOWN
 
 RUSH_THREADS = 3
 
@@ -46,8 +46,16 @@ def login(name: str) -> None:
 
 
 def order(name: str) -> None:
-    is_gift = VERSION > 1 and random.random() < 0.1
-    (application.wrap_gift if is_gift else application.charge).enqueue(Order(name, payload_of(name)))
+    ordered = Order(name, payload_of(name))
+    if VERSION > 1 and random.random() < 0.1:
+        application.wrap_gift.enqueue(ordered)
+    else:
+        journal.add("id of charge", name, application.charge.enqueue(ordered))
+
+
+def inquire(name: str) -> None:
+    offer = application.write_offer.result(application.write_offer.enqueue(name, number=VERSION), timeout=10)
+    assert offer == payload_of(f"{name}-{VERSION}"), "the job has another result"
 
 
 def mail(name: str) -> None:
@@ -76,6 +84,8 @@ def outcome_of(call: Callable[[str], None], name: str) -> str:
         return UNKNOWN if error.maybe_applied else UNAVAILABLE
     except (redis.TimeoutError, redis.ConnectionError):
         return UNKNOWN
+    except TimeoutError:
+        return LATE
     except Exception as error:  # noqa: BLE001 - the checks report it
         return repr(error)
     return OK
@@ -92,7 +102,7 @@ def repeat(call: Callable[[str], None], every_s: float, during: Path | None = No
 
 def main() -> None:
     logging.basicConfig(format="%(asctime)s [%(process)d] %(message)s")
-    steady = [(browse, 1), (order, 2), (announce, 1), (restock, 2.5), (login, 8), (mail, 8)]
+    steady = [(browse, 1), (order, 2), (inquire, 4), (announce, 1), (restock, 2.5), (login, 8), (mail, 8)]
     rushes = [(order, 0.2, SALE), (crawl, 0.2, CRAWLER)] * RUSH_THREADS
     threads = [threading.Thread(target=repeat, args=load) for load in (*steady, *rushes)]
     for thread in threads:
