@@ -81,7 +81,9 @@ up: $(VENV)/.cli ## start a cluster of three containers (compose/README.md; need
 	    done; \
 	done
 	@$(BIN)/gimmal status --seeds 127.0.0.1:$${NODE1_CLIENT_PORT:-7700}
-	@echo "Clients on this machine need credentials: export GIMMAL_KEY_FILE='$(ADMIN_KEY)'"
+	@echo "To use this cluster from this machine:"
+	@echo "  export GIMMAL_URL=127.0.0.1:$${NODE1_CLIENT_PORT:-7700},127.0.0.1:$${NODE2_CLIENT_PORT:-7710},127.0.0.1:$${NODE3_CLIENT_PORT:-7720}"
+	@echo "  export GIMMAL_KEY_FILE='$(ADMIN_KEY)'"
 
 down: ## stop that cluster, and remove its containers, volumes and network
 	@$(COMPOSE) --profile redis down --volumes --remove-orphans
