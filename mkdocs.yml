@@ -38,7 +38,7 @@ plugins:
       render_by_default: false
       force_render_paths: |
         reference/
-        explanation/mutants.md
+        contributing/simulators.md
         how-to/containers.md
         tutorial/examples.md
       on_error_fail: true

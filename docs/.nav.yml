@@ -42,7 +42,6 @@ nav:
       - reference/settings.md
       - reference/limits.md
       - reference/protocol.md
-      - reference/commands.md
       - reference/systems.md
       - reference/glossary.md
   - Explanation:

@@ -336,7 +336,7 @@ def wire_commands() -> str:
             row = (code, f"`{spec.name}`", spec.kind.value, permissions, arguments)
             rows_by_part.setdefault(spec.part.name, []).append(row)
     header = ("code", "name", "kind", "permission", "arguments")
-    return "\n".join(f"## {part.capitalize()}\n\n{_table(header, rows)}" for part, rows in rows_by_part.items())
+    return "\n".join(f"### {part.capitalize()}\n\n{_table(header, rows)}" for part, rows in rows_by_part.items())
 
 
 # --- the tests
@@ -355,7 +355,7 @@ def mutants() -> str:
             tests += [f"`{mutant.transcript}`"] if mutant.transcript else []
             tests += ["schedules"] if mutant.is_simulated else []
             rows.append((mutant.name, ", ".join(tests)))
-        sections.append(f"## {group.title}\n\n{_table(('removed rule', 'detected by'), rows)}")
+        sections.append(f"### {group.title}\n\n{_table(('removed rule', 'detected by'), rows)}")
     return "\n".join(sections)
 
 

@@ -1,4 +1,4 @@
-"""A backend for aiocache: `docs/how-to/integrations/aiocache.md`.
+"""A backend for aiocache: `docs/how-to/integrations/caches.md`.
 
 The serializers of aiocache return text or bytes. The text of an integer is stored as an integer, so that the nodes can
 add to it. All caches of an event loop use its shared client, which `close` leaves open.

@@ -1,4 +1,4 @@
-"""A cache for cachelib, and so for Flask-Caching and Flask-Session: `docs/how-to/integrations/cachelib.md`."""
+"""A cache for cachelib, and so for Flask-Caching and Flask-Session: `docs/how-to/integrations/caches.md`."""
 
 import pickle
 from datetime import timedelta

@@ -1,4 +1,4 @@
-"""A backend for dogpile.cache, which an entry point registers as `gimmal`: `docs/how-to/integrations/dogpile.md`."""
+"""A backend for dogpile.cache, which an entry point registers as `gimmal`: `docs/how-to/integrations/caches.md`."""
 
 import logging
 import threading

@@ -1,4 +1,4 @@
-"""Rate-limit storage for the package `limits`, Flask-Limiter and SlowAPI: `docs/how-to/integrations/limits.md`.
+"""Rate-limit storage for the package `limits`, Flask-Limiter and SlowAPI: `docs/how-to/integrations/caches.md`.
 
 Importing this module registers the schemes `gimmal://` and `async+gimmal://`. A fixed window is a counter, and a
 sliding window two counters. A moving window is a sorted set of hits by their time; a hit is added in a
