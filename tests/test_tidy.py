@@ -183,6 +183,22 @@ def _lines_matching(tree: Tree, pattern: re.Pattern[str], what: str) -> list[str
     ]
 
 
+def named_pages(tree: Tree) -> list[str]:
+    """A page that a comment, a docstring or an error names exists, and has the heading of its anchor."""
+    pattern = re.compile(r"(?<![\w/])((?:docs|compose|examples)/[\w/-]+\.md|[A-Z]+\.md(?=#))(?:#([\w-]+))?")
+    return [
+        f"{path}: names {match[0]}, which does not exist"
+        for path, text in _sources(tree).items()
+        for match in pattern.finditer(text)
+        if match[1] not in tree or (match[2] and match[2] not in _anchors(tree[match[1]]))
+    ]
+
+
+def _anchors(page: str) -> set[str]:
+    prose = re.sub(r"(?ms)^```.*?^```", "", page)
+    return {re.sub(r"[^\w -]", "", title).lower().replace(" ", "-") for title in re.findall(r"(?m)^#+ (.+)", prose)}
+
+
 def sleeps(tree: Tree) -> list[str]:
     """Tests use virtual time; only those with real processes may wait for them."""
     found = []
@@ -276,6 +292,7 @@ RULES: dict[str, Rule] = {
         module_docstring_size,
         type_checking_blocks,
         machine_paths,
+        named_pages,
         sleeps,
         command_indexes,
         result_indexes,
@@ -303,3 +320,11 @@ def test_only_code_and_key_of_a_command_may_be_indexed(command: str) -> None:
         assert command_indexes({"a.py": command + index})
     for index in ("[0]", "[1]", "[1:]", "[place]", "[2]  # measured: twice as fast"):
         assert not command_indexes({"a.py": command + index})
+
+
+def test_a_missing_page_or_heading_is_reported() -> None:
+    page = "docs/index.md"
+    source = {"a.py": f"# See {page}#errors-of-connect."}
+    assert not named_pages(source | {page: "## Errors of `connect`"})
+    assert named_pages(source | {page: "## Errors\n```python\n# Errors of connect\n```"})
+    assert named_pages({"a.py": f"# See {page}."})
