@@ -150,8 +150,8 @@ bench-failover: $(VENV)/.bench $(PACKAGE) ## measure the time without writes aft
 	@$(needs_redis)
 	@$(RUN) -m benchmarks.failover $(if $(TRIES),--tries $(TRIES)) $(ARGS)
 
-bench-placement: $(VENV)/.bench $(PACKAGE) ## measure the balance and the moves of replicas, and write their page
-	@$(RUN) -m benchmarks.placement --write $(ARGS)
+bench-placement: $(VENV)/.bench $(PACKAGE) ## measure the balance and the moves of replicas
+	@$(RUN) -m benchmarks.placement
 
 bench-scale: $(VENV)/.bench $(PACKAGE) ## measure clusters of up to 30 nodes, and write their page
 	@$(RUN) -m benchmarks.scale --write $(ARGS)

@@ -1,6 +1,5 @@
 """Measures balance and data movement of the placement. Only the seconds depend on the machine."""
 
-import argparse
 import platform
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
@@ -8,7 +7,6 @@ from math import ceil, floor
 from time import perf_counter
 
 from benchmarks.harness.report import table, table_of
-from benchmarks.pages import DOCS, replace_section
 from gimmal.hashing import Assignment, Member, Plans, Ring, plan, planning
 from gimmal.hashing.replicas import replica_quotas
 from gimmal.hashing.steps import run
@@ -26,6 +24,21 @@ SCENARIOS = {
     "5 zones and weights": ("aaaabbcde", (1, 4, 2, 1)),
 }
 """The zones and the weights that members get in turn."""
+
+LEGEND = """\
+All clusters have three replicas and 256 partitions, except that those with 100 nodes have 1,024. A ratio such as 3:2:1
+gives the relative sizes of the zones. The first table compares the plan for a new cluster with a plain ring. The second
+shows what moves when one node joins or leaves. A ratio of 1 there can mean that the move into copysets was left to a
+later plan, so the third table adds up all plans of a cluster that grows one node at a time.
+
+| column | meaning |
+| --- | --- |
+| allowed | the range that the quotas allow |
+| off quota | how many nodes hold or lead more or less than their rounded quota |
+| busiest leader | how many partitions the busiest node leads, relative to its fair share |
+| followers | how many different followers a leader has across all its partitions, on average |
+| minimum | how many replicas the nearest balanced assignment would move |
+| seconds | the time needed to compute the plan |"""
 
 
 def partitions_for(size: int) -> int:
@@ -102,9 +115,6 @@ def growth(members: Sequence[Member]) -> list[object]:
 
 def main() -> None:
     """Print the tables."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.placement", description=__doc__)
-    parser.add_argument("--write", action="store_true", help="update docs/explanation/placement.md")
-    options = parser.parse_args()
     balances, moves, growths = [], [], []
     for scenario, (zones, weights) in SCENARIOS.items():
         everyone = [
@@ -120,14 +130,13 @@ def main() -> None:
         growths.append([scenario, *growth(everyone[:GROWS_TO])])
     change = ["ratio", "followers", "seconds"]
     parts = (
+        LEGEND,
         table_of(balances),
         table(["scenario", "nodes", "join: moved / minimum", *change, "leave: moved / minimum", *change], moves),
         table(["scenario", f"growing to {GROWS_TO}: moved / minimum", "ratio", "followers at the end"], growths),
         f"CPython {platform.python_version()}, {platform.system()} {platform.machine()}, one core.",
     )
     print(*parts, sep="\n\n")
-    if options.write:
-        replace_section(DOCS / "explanation" / "placement.md", "tables", *parts)
 
 
 if __name__ == "__main__":
