@@ -57,7 +57,7 @@ endef
 .PHONY: help demo up down test test-all check docs wheel lock clean .base-image
 .PHONY: sim sim-replication sim-leases mutants
 .PHONY: faults faults-moves faults-soak faults-week faults-docker faults-kubernetes
-.PHONY: bench bench-failover bench-placement bench-scale bench-membership
+.PHONY: bench bench-summary bench-failover bench-placement bench-scale bench-membership
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -145,6 +145,9 @@ faults-kubernetes: $(VENV)/.dev $(PACKAGE) ## run the guide for Kubernetes under
 
 bench: $(VENV)/.bench $(PACKAGE) ## measure the speed, beside Redis, PostgreSQL, JetStream and RabbitMQ if they are installed
 	@$(RUN) -m benchmarks $(ARGS)
+
+bench-summary: $(VENV)/.bench $(INSTALLED)/.installed ## measure the table of the README, and write it (needs Redis, PostgreSQL and NATS)
+	@$(BIN)/python -m benchmarks.summary $(INSTALLED) --write $(ARGS)
 
 bench-failover: $(VENV)/.bench $(PACKAGE) ## measure the time without writes after a failure (needs Redis; TRIES=5)
 	@$(needs_redis)

@@ -78,14 +78,13 @@ def serve(fsync: str, access: str) -> None:
 
 
 class Build:
-    """The process of one build. It ends with its input."""
+    """The process of one build, whose command behaves like `serve`. It ends with its input."""
 
-    def __init__(self, stack: ExitStack, directory: Path, fsync: str, access: str) -> None:
+    def __init__(self, stack: ExitStack, directory: Path, command: Sequence[str]) -> None:
         alone = Path(stack.enter_context(tempfile.TemporaryDirectory()))  # a checkout also has its own benchmarks
         (alone / "gimmal").symlink_to(directory.resolve() / "gimmal")
         search_path = os.pathsep.join(map(str, [alone, Path(__file__).parent.parent]))
         environment = {**os.environ, "PYTHONPATH": search_path, "PYTHONSAFEPATH": "1"}
-        command = python_call("benchmarks.builds", "serve", fsync, access)
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, text=True)
         stack.enter_context(process)
         assert process.stdin is not None
@@ -94,7 +93,7 @@ class Build:
         self._output: IO[str] = process.stdout
 
     def wait(self) -> str:
-        """Wait until the nodes serve, and return where the package is and whether it is compiled."""
+        """Wait until the process is ready for rounds, and return what it says about itself."""
         return str(json.loads(self._line()))
 
     def run(self, row: Row, seconds: float) -> Round:
@@ -104,7 +103,7 @@ class Build:
 
     def _line(self) -> str:
         if not (line := self._output.readline()):
-            raise SystemExit("the process of a build has failed: see its error above")
+            raise ChildProcessError("the process of a build has failed: see its error above")
         return line
 
 
@@ -141,10 +140,8 @@ def main() -> None:
     del head["gimmal"]
     results: dict[str, tuple[list[Round], list[Round]]] = {name: ([], []) for name in options.only}
     with ExitStack() as stack:
-        builds = [
-            Build(stack, each, options.fsync, "permissions" if options.permissions else "")
-            for each in options.directories
-        ]
+        command = python_call("benchmarks.builds", "serve", options.fsync, "permissions" if options.permissions else "")
+        builds = [Build(stack, each, command) for each in options.directories]
         head |= {"before": builds[0].wait(), "after": builds[1].wait()}
         for name, rounds in results.items():
             for number in range(options.rounds):

@@ -37,23 +37,28 @@ LIBRARIES = (
 def facts() -> dict[str, str]:
     """Return the command, the machine and the versions. Call it before the run."""
     is_compiled = codec.__file__.endswith(tuple(EXTENSION_SUFFIXES))
-    processors = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text()) or [platform.machine()]
     versions = [f"Python {platform.python_version()}", f"libzmq {zmq.zmq_version()}"]
     for library in LIBRARIES:
         with suppress(PackageNotFoundError):
             versions.append(f"{library} {version(library)}")
-    for program in ("redis-server", "nats-server"):
+    for program in ("redis-server", "nats-server", "postgres"):
         with suppress(NotInstalledError):
             output = subprocess.check_output([find_program(program), "--version"], text=True)
-            versions.append(f"{program} {re.findall(r'v=?([0-9.]+)', output)[0]}")
+            versions.append(f"{program} {re.findall(r'[0-9][0-9.]+', output)[0]}")
     versions += [path.name.replace("-", " ") for path in Path("/usr/lib/rabbitmq/lib").glob("rabbitmq_server-*")]
     return {
         "gimmal": f"{version('gimmal')}, {'compiled' if is_compiled else 'not compiled'}",
         "command": f"`python {' '.join(sys.orig_argv[1:])}` at {datetime.now(UTC):%Y-%m-%d %H:%M} UTC",
-        "machine": f"{os.cpu_count()} x {processors[0]}, Linux {platform.release()}, load {os.getloadavg()[0]:.1f}",
+        "machine": f"{processors()}, Linux {platform.release()}, load {os.getloadavg()[0]:.1f}",
         "disk": f"syncs an appended page in {_sync_ms():.2f} ms",
         "versions": ", ".join(versions),
     }
+
+
+def processors() -> str:
+    """Return the number of cores and their model."""
+    models = re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text()) or [platform.machine()]
+    return f"{os.cpu_count()} cores ({models[0].replace('(R)', '')})"
 
 
 def _sync_ms() -> float:

@@ -1,0 +1,78 @@
+"""The rows of the summary, which come from the suites, and the process that measures one cell of its table."""
+
+import asyncio
+import gc
+import json
+import os
+import sys
+from collections.abc import Iterable
+from contextlib import AsyncExitStack, ExitStack
+from pathlib import Path
+
+from benchmarks import production, structures
+from benchmarks.channels import rows as channels
+from benchmarks.harness.rounds import run_round
+from benchmarks.harness.rows import Session
+from benchmarks.keys import rows as keys
+from benchmarks.payments import rows as payments
+from benchmarks.queues import rows as queues
+from benchmarks.servers import Servers
+from benchmarks.workers import rows as workers
+from benchmarks.workers import runners as jobs
+
+PEER, SOURCE, COMPILED = COLUMNS = "compared with", "from source", "compiled"
+WORKLOADS = {
+    "worker": ("`gimmal worker` with a backlog", "dramatiq"),
+    "pay-distinct": ("exactly-once jobs, on disk", "postgres"),
+    "pay-read": ("exactly-once jobs that read, on disk", "postgres"),
+    "consumer": ("a queue consumer", "jetstream"),
+    "stored-consumer": ("a queue consumer, on disk", "jetstream"),
+    "celery-backlog": ("a Celery worker with a backlog", "redis-single"),
+    "celery-results": ("Celery with one sender and results", "redis-single"),
+    "produce": ("one enqueue at a time", "jetstream"),
+    "get-200": ("reads from 200 asyncio tasks", "glide"),
+    "set-200": ("writes from 200 asyncio tasks", "glide"),
+    "get": ("one read at a time", "redis-single"),
+    "set": ("one replicated write at a time", "redis"),
+    "processes-mix": ("90 % reads from 24 processes", "redis"),
+    "set-many": ("writes in batches of 100", "redis-single"),
+    "transaction-3": ("a transaction on three partitions", "redis-single"),
+    "channel-200": ("publishing from 200 asyncio tasks", "redis-single"),
+}
+"""The title and the other system, by the name of the row."""
+
+ROWS = {
+    row.name: row
+    for module in (jobs, payments, workers, queues, keys, production, structures, channels)
+    for row in module.SUITE.rows
+}
+
+
+def check_build(pids: Iterable[int], column: str) -> None:
+    """Fail unless all these processes run the build of a column. The kernel lists the libraries of each."""
+    for pid in pids:
+        found = COMPILED if "/gimmal/compiled__mypyc" in Path(f"/proc/{pid}/maps").read_text() else SOURCE
+        if found != column:
+            raise ChildProcessError(f"process {pid} runs gimmal {found}, but should run it {column}")
+
+
+def serve(name: str, column: str) -> None:
+    """Start the servers and clients of a cell, and run a round for each line of the input, as `Build` expects."""
+    _, peer = WORKLOADS[name]
+    system = next(each for each in ROWS[name].systems if each.name == (peer if column == PEER else "gimmal"))
+    load = ROWS[name].load
+
+    async def run_rounds(servers: Servers) -> None:
+        async with AsyncExitStack() as clients:
+            await load.open(Session(name, system, servers, clients, is_blocking=not load.tasks))
+            print(json.dumps("ready"), flush=True)
+            while line := await asyncio.to_thread(sys.stdin.readline):  # an asyncio client needs its loop meanwhile
+                _, seconds = line.split()
+                result = await run_round(load, servers, load.length * float(seconds))
+                if column != PEER:
+                    check_build([os.getpid(), *load.client_pids, *servers.pids], column)
+                print(json.dumps(result), flush=True)
+
+    gc.freeze()  # or each full collection in a client walks the libraries of all systems
+    with ExitStack() as stack:
+        asyncio.run(run_rounds(system.deployment.start(stack)))

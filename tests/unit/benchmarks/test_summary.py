@@ -1,0 +1,30 @@
+"""The table of the README names the right winner, and its columns run the builds that they claim."""
+
+import os
+
+import pytest
+
+from benchmarks.harness.metrics import Round
+from benchmarks.summary.__main__ import cells
+from benchmarks.summary.rows import COMPILED, PEER, ROWS, SOURCE, WORKLOADS, check_build
+from gimmal.wire import codec
+
+
+@pytest.mark.parametrize("name", WORKLOADS)
+def test_a_loss_is_bold_for_rates_and_for_times(name: str) -> None:
+    operations = {PEER: 100, SOURCE: 50, COMPILED: 300}
+    *_, source, compiled = cells(name, {column: [Round(each, 1.0, 0.0, [])] for column, each in operations.items()})
+    assert source.endswith(", 2.0\N{MULTIPLICATION SIGN} slower**")
+    assert compiled.endswith(", 3.0\N{MULTIPLICATION SIGN} faster")
+
+
+def test_each_row_has_its_peer() -> None:
+    for name, (_, peer) in WORKLOADS.items():
+        assert peer in [system.name for system in ROWS[name].systems]
+
+
+def test_a_process_with_the_other_build_is_refused() -> None:
+    own, other = (SOURCE, COMPILED) if codec.__file__.endswith(".py") else (COMPILED, SOURCE)
+    check_build([os.getpid()], own)
+    with pytest.raises(ChildProcessError):
+        check_build([os.getpid()], other)
