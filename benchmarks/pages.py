@@ -15,9 +15,9 @@ BLUE, GREY, GREEN, RED = "#2f6db3", "#7a8794", "#3b7a57", "#b5443b"
 def without_targets(text: str) -> str:
     """Return a report without its targets. They guide the work on gimmal, while users need only the measurements.
 
-    This drops the tables of targets, their columns in other tables, and the paragraphs that begin with "Target".
+    This drops their columns in tables, and the paragraphs that begin with "Target".
     """
-    parts = [part for part in text.split("\n\n") if not part.startswith(("| row | figure | result |", "Target"))]
+    parts = [part for part in text.split("\n\n") if not part.startswith("Target")]
     return "\n\n".join(_without_target_columns(part) if part.startswith("|") else part for part in parts)
 
 

@@ -115,13 +115,18 @@ def test_the_example_of_the_settings_of_a_node_is_valid(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow  # imports matplotlib
-def test_the_charts_show_the_present_tables() -> None:
-    from benchmarks import charts
+def test_the_chart_on_failover_shows_the_present_table() -> None:
+    from benchmarks.failover import page
 
-    for section in charts.SECTIONS:
-        image = charts.image_of(section).read_text(encoding="utf-8")
-        assert charts.stamp_of(charts.table_of(section)) in image, "run: python -m benchmarks.charts"
-    assert charts.summary() in charts.SUMMARY_PAGE.read_text(encoding="utf-8"), "run: python -m benchmarks.charts"
+    image = page.IMAGE.read_text(encoding="utf-8")
+    assert page.stamp_of(page.read_table()) in image, "run: python -m benchmarks.failover.page"
+
+
+def test_the_readme_has_the_table_of_the_page_on_performance() -> None:
+    between_markers = re.compile(r"<!-- summary: begin -->(.+)<!-- summary: end -->", re.DOTALL)
+    (in_readme,) = between_markers.findall((ROOT / "README.md").read_text(encoding="utf-8"))
+    (on_page,) = between_markers.findall((ROOT / "docs/explanation/performance.md").read_text(encoding="utf-8"))
+    assert in_readme == on_page, "run: make bench-summary"
 
 
 def test_what_a_source_distribution_includes_is_there() -> None:

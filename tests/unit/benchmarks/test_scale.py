@@ -98,8 +98,7 @@ def test_a_page_gets_the_measurements_of_a_report_without_its_targets() -> None:
     assert "2.50 times" in text
     assert "target" not in text.lower()
     faults = "| fault | target | met? | lost |\n| --- | ---: | ---: | ---: |\n| kill | < 2 s | met | 0 |"
-    targets = "| row | figure | result | target | met? |\n| --- | ---: | ---: | ---: | ---: |"
-    assert without_targets(f"{faults}\n\n{targets}") == "| fault | lost |\n| --- | ---: |\n| kill | 0 |"
+    assert without_targets(faults) == "| fault | lost |\n| --- | ---: |\n| kill | 0 |"
 
 
 @pytest.mark.slow
