@@ -11,7 +11,9 @@ FROM ${BASE_IMAGE} AS build
 WORKDIR /source
 RUN python3 -m venv /opt/gimmal
 # The dependencies have a layer of their own, so that a change of the source does not install them again.
-COPY pyproject.toml .
+COPY pyproject.toml constraints.txt ./
+# The locked versions, so that a release of another project cannot change the image. An older pip uses the first for builds too.
+ENV PIP_CONSTRAINT=/source/constraints.txt PIP_BUILD_CONSTRAINT=/source/constraints.txt
 RUN /opt/gimmal/bin/python -c 'import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
     extras = project["optional-dependencies"]; names = project["dependencies"] + extras["cli"] + extras["redis"]; \
     print(*(name for name in names if not name.startswith("gimmal[")), sep="\n")' > /tmp/dependencies \
