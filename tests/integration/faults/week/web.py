@@ -84,10 +84,8 @@ def outcome_of(call: Callable[[str], None], name: str) -> str:
         return UNKNOWN if error.maybe_applied else UNAVAILABLE
     except (redis.TimeoutError, redis.ConnectionError):
         return UNKNOWN
-    except TimeoutError:
-        return LATE
     except Exception as error:  # noqa: BLE001 - the checks report it
-        return repr(error)
+        return LATE if call is inquire and isinstance(error, TimeoutError) else repr(error)
     return OK
 
 
