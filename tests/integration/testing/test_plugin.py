@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+import gimmal
 from gimmal.testing import LocalCluster
 
 pytest_plugins = ["pytester"]
@@ -72,3 +73,13 @@ def test_loading_the_plugin_loads_nothing_heavy() -> None:
 def test_prefixes_have_no_hash_tag(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
     assert "{" not in gimmal_prefix
     assert len({gimmal_cluster.leader_of(f"{gimmal_prefix}{number}") for number in range(100)}) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("variable", ["GIMMAL_URL", "GIMMAL_SEEDS"])
+def test_the_store_of_a_test_replaces_that_of_the_shell(
+    variable: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(variable, "127.0.0.1:1")
+    url = request.getfixturevalue("gimmal_store")
+    assert gimmal.shared() is gimmal.shared(url)
