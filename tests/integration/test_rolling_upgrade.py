@@ -225,6 +225,7 @@ class Upgrade:
             stack.enter_context(load_of(code, self.cluster.seeds, directory / f"{name} client"))
             for name, code in (("old", old), ("new", new))
         ]
+        self.rounds: list[dict[str, Any]] = []  # of all clients, after `finish`
         self._versions = dict.fromkeys(self.cluster.names, old.version)
         self.run_load()
 
@@ -251,7 +252,7 @@ class Upgrade:
     def finish(self) -> str:
         """End the load, check the data and the nodes, and return a summary."""
         cluster = self.cluster
-        rounds = [one for load in self._loads for one in load.finish()]
+        rounds = self.rounds = [one for load in self._loads for one in load.finish()]
         cluster.wait_balanced()
         with cluster.connect(timeout=PATIENCE_S) as db:
             check_data(db, rounds)
@@ -281,6 +282,14 @@ def check_backups(cluster: LocalCluster, old: Code, file: Path) -> None:
         reader.run("-m", "gimmal", "backup", file, "--check")
 
 
+@contextmanager
+def restored_from(backup: Path) -> Iterator[LocalCluster]:
+    """Yield a new cluster of this code, with another number of partitions and the data of a backup."""
+    with LocalCluster(1, partitions=4) as cluster:
+        assert cli.main(["restore", str(backup), "--seeds", cluster.seeds]) == 0
+        yield cluster
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, report: Callable[[str], None]) -> None:
@@ -304,10 +313,15 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, 
         with upgrade.cluster.connect(timeout=PATIENCE_S) as db:
             wait_until(lambda: any(map(db.is_cache, db.scan("cached:"))), "the clients mark results as cache")
         summary = upgrade.finish()
+        assert cli.main(["backup", str(tmp_path / "new backup"), "--seeds", upgrade.cluster.seeds]) == 0
         check_resting_data(upgrade.cluster)
-    with LocalCluster(1, partitions=4) as restored:
-        assert cli.main(["restore", str(tmp_path / "old backup"), "--seeds", restored.seeds]) == 0
+    with restored_from(tmp_path / "old backup") as restored:
         check_resting_data(restored)
+    with restored_from(tmp_path / "new backup") as restored, restored.connect(timeout=PATIENCE_S) as db:
+        check_resting_data(restored)
+        check_data(db, upgrade.rounds)
+        counts = db.queue("jobs").stats()
+        assert (counts["pending"], counts["completed"]) == (0, len(upgrade.rounds))
     report(f"upgrade from {old.version} to {PRESENT.version}: {summary}")
 
 
