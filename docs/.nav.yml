@@ -41,6 +41,7 @@ nav:
       - reference/cli.md
       - reference/settings.md
       - reference/limits.md
+      - reference/known-limits.md
       - reference/protocol.md
       - reference/systems.md
       - reference/glossary.md
