@@ -215,6 +215,7 @@ def test_two_lost_volumes(namespace: Namespace, load: Load) -> None:
     load.stop()
     namespace.run(stop)
     namespace.run(rescue, status=3)
+    namespace.run("kubectl exec gimmal-0 -- getent ahosts gimmal")  # now the DNS cache has the old pods
     namespace.run(recreate)
     namespace.run(restore)
     load.start()
