@@ -40,6 +40,12 @@ class _PausingBoard(Board):
         (run.queue.pause if is_closed else run.queue.resume)()
 
 
+class _LongBacklog(WorkOff):
+    """These workers would finish the backlog of Celery before their prefetching has grown."""
+
+    length, count_max = 2.0, 20_000
+
+
 def set_up_dramatiq(url: str | None = None) -> "dramatiq.Actor[[str], None]":
     """Create the broker, and return the actor."""
     dramatiq.set_broker(RedisBroker(url=url or os.environ["BENCHMARK_URL"]))
@@ -73,4 +79,4 @@ SYSTEMS = [
     System("rq", RedisServer(), partial(connect_rq, workers=PROCESSES)),
     System("dramatiq", RedisServer(), connect_dramatiq),
 ]
-SUITE = Suite("jobs", (Row("worker", "worker with a backlog", WorkOff(), SYSTEMS),), NOTES)
+SUITE = Suite("jobs", (Row("worker", "worker with a backlog", _LongBacklog(), SYSTEMS),), NOTES)
