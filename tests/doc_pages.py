@@ -277,7 +277,7 @@ COMMANDS: dict[str, Callable[[list[str]], str | None]] = {
     "docker": _docker,
     "git": _git,
     "gimmal": _gimmal,
-    **dict.fromkeys(("helm", "install", "journalctl", "mkdir", "systemctl", "useradd"), _no_complaint),
+    **dict.fromkeys(("helm", "install", "journalctl", "mkdir", "sleep", "systemctl", "useradd"), _no_complaint),
     **dict.fromkeys(
         ("apt-get", "cd", "export", "kill", "kubectl", "lint-imports", "mypy", "ruff", "source", "wait", "."),
         _no_complaint,
