@@ -178,7 +178,8 @@ endif
 
 lock: $(VENV)/.created ## write constraints.txt after a change of the dependencies (ARGS=--upgrade renews all versions)
 	@$(PIP) install --constraint constraints.txt uv
-	@echo . | $(BIN)/uv pip compile - --quiet --universal --python $(BIN)/python --python-version 3.11 --no-annotate \
+	@# uv gives precedence to the packages that it sees first. It would take an older Celery to get a newer python-dateutil.
+	@printf 'celery\n.\n' | $(BIN)/uv pip compile - --quiet --universal --python $(BIN)/python --python-version 3.11 --no-annotate \
 	    --custom-compile-command 'make lock' --no-emit-package gimmal --output-file constraints.txt \
 	    $(GROUPS:%=--group %) --group installers $(ARGS)
 
