@@ -27,7 +27,7 @@ _JOB_NOTICE = re.compile(r"^bash: line \d+: +\d+ Killed .*\n", re.MULTILINE)  # 
 _IN_BACKGROUND = re.compile(r" &(\s|$)")
 _KILL = re.compile(r"kill -9 \d+")
 _DEFAULT_SEEDS = ("7700", "7710", "7720")
-_REPEATED = ("gimmal status", "gimmal health", "gimmal doctor", "gimmal queue stats")
+_REPEATED = ("gimmal status", "gimmal health", "gimmal doctor", "gimmal queue stats", "gimmal get owes:")
 """A reader repeats these commands until they print what the page shows."""
 _PARTITIONS = "64"  # fewer than a reader has, so that replicas move within seconds
 
@@ -102,8 +102,13 @@ class Reader:
                     if doc_pages.runs_for_real(command) or doc_pages.runs_a_file(command, files):
                         self._run_command(command)
             elif block.tag == "bash" and _RUNS.search(block.text):
-                status, output = self.run(_KILL.sub(lambda _: self._printed_kill(), block.text))
-                assert status == 0, f"line {block.line}: the commands end with {status}\n{output}"
+                self._run_bash(block)
+
+    def _run_bash(self, block: Block) -> None:
+        """Each command must succeed, not only the last. `set -e` would end the shell before it can report that."""
+        commands = _KILL.sub(lambda _: self._printed_kill(), block.text)
+        status, output = self.run(f"failed=0; trap 'failed=$?' ERR\n{commands}\n(exit $((failed ? failed : $?)))")
+        assert status == 0, f"line {block.line}: a command ends with {status}\n{output}"
 
     def _printed_kill(self) -> str:
         def printed() -> list[str]:

@@ -98,6 +98,12 @@ def test_an_example_that_fails_is_reported_with_its_line_in_the_page(tmp_path: P
         doc_pages.run_page(page, "127.0.0.1:7700", tmp_path)
 
 
+def test_a_command_that_fails_is_reported_although_the_next_one_succeeds(tmp_path: Path) -> None:
+    page = "```bash\nfalse\nexport GIMMAL_URL=127.0.0.1:7700\n```\n"
+    with doc_reader.Reader(page, tmp_path) as reader, pytest.raises(AssertionError, match="a command ends with 1"):
+        reader.read()
+
+
 @pytest.mark.parametrize("path", sorted((ROOT / "docs" / "reference").glob("*.md")), ids=_name)
 def test_the_macros_of_a_page_run(path: Path) -> None:
     """`make docs` runs them too, but needs packages that the tests do not install."""
