@@ -48,6 +48,7 @@ class Order:
 
 @app.job(result_ttl=60)
 def write_offer(customer: str, number: int) -> bytes:
+    journal.add("offered", customer)
     return payload_of(f"{customer}-{number}")
 
 

@@ -32,6 +32,7 @@ def violations_of_week(journal: list[Entry], events: list[Event], contents: Cont
         *jobs_take_effect_once(journal, contents),
         *sessions_stay(journal, contents),
         *_listed("accepted jobs of RQ have not run", unsent_mails(journal)),
+        *late_jobs_run(journal),
         *the_cache_saves_work(journal),
         *the_lock_has_one_holder(journal),
         *news_arrive_or_leave_a_gap(journal),
@@ -66,6 +67,11 @@ def jobs_take_effect_once(journal: list[Entry], contents: Contents) -> Iterator[
         "jobs have no result, or that of another job",
         (one.name for one in select(journal, "id of charge") if contents.receipt_by_id.get(one.detail) != one.name),
     )
+
+
+def late_jobs_run(journal: list[Entry]) -> Iterator[str]:
+    """The caller has stopped waiting for the result, so no other check would notice that such a job is lost."""
+    yield from _listed("late jobs have never run", _names(journal, "inquire", LATE) - _names(journal, "offered", OK))
 
 
 def sessions_stay(journal: list[Entry], contents: Contents) -> Iterator[str]:
