@@ -62,8 +62,8 @@ endef
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
-demo: $(VENV)/.cli ## start three nodes on this machine and demonstrate their features
-	@$(BIN)/gimmal demo $(ARGS)
+demo: $(VENV)/.cli $(PACKAGE) ## start three nodes on this machine and demonstrate their features
+	@$(RUN) -m gimmal demo $(ARGS)
 
 up: export GIMMAL_KEY_FILE = $(ADMIN_KEY)
 up: $(VENV)/.cli ## start a cluster of three containers (compose/README.md; needs Docker; COMPILED= skips compiling; ARGS="--scale extra=2")
@@ -121,6 +121,7 @@ sim-leases: $(VENV)/.test $(PACKAGE) ## the same for leases
 	@$(RUN) -m tests.sim.cluster.leases $(call schedules,1000) $(ARGS)
 
 mutants: $(VENV)/.test ## check that the tests notice when a rule is taken out of the code
+	@$(if $(COMPILED),$(error mutants change the source, so they cannot run with COMPILED=1))
 	@$(BIN)/python -m tests.sim.mutants $(ARGS)
 
 faults: $(VENV)/.dev $(PACKAGE) ## inject faults into real nodes under load (MINUTES=10; SEED=7 repeats a plan)
