@@ -113,10 +113,10 @@ class Shard:
     def is_poison(self, lost: int) -> bool:
         """Return whether a message that has lost so many consumers, at least one, may be what ends their processes.
 
-        One loss can happen to any message, so it takes two. With a limit of two, one is enough, so that the loss that
-        makes a dead letter is not shared with other messages. Only leaders ask this, so it is not replicated.
+        The loss that makes a dead letter must not be shared with other messages. Earlier ones may be: the messages of
+        one crash often share the next, and would all run alone. Only leaders ask this, so it is not replicated.
         """
-        return lost >= 2 or self.settings.max_lost_consumers <= 2
+        return lost + 1 >= self.settings.max_lost_consumers
 
     def configure(self, settings: Settings, now_ms: int, deleted: Deleted) -> None:
         """Change the settings. A new retention begins with the next message."""

@@ -47,8 +47,8 @@ def test_a_waiting_request_gets_them_as_soon_as_the_consumer_is_lost() -> None:
     assert len(queue.got(request)) == 500
 
 
-@pytest.mark.parametrize(("limit", "together"), [(2, 1), (3, 2), (4, 2), (10, 2)])
-def test_a_message_is_a_poison_message_from_its_second_loss_on_and_before_its_last(limit: int, together: int) -> None:
+@pytest.mark.parametrize(("limit", "together"), [(2, 1), (3, 2), (4, 3), (10, 9)])
+def test_a_message_is_a_poison_message_only_before_its_last_loss(limit: int, together: int) -> None:
     queue = queue_with(3, max_lost_consumers=limit)
     got = [take_and_vanish(queue) for _ in range(limit)]
     assert got == [[0, 0, 0]] * together + [[lost] for lost in range(together, limit)]
@@ -56,7 +56,7 @@ def test_a_message_is_a_poison_message_from_its_second_loss_on_and_before_its_la
 
 
 def test_messages_are_together_again_when_the_poison_message_is_settled() -> None:
-    queue = queue_with(4, max_lost_consumers=4)
+    queue = queue_with(4, max_lost_consumers=3)
     take_and_vanish(queue, 1)
     take_and_vanish(queue)
     assert drain(queue) == [1, 3]
@@ -71,7 +71,7 @@ def test_a_lower_limit_makes_poison_messages_at_once() -> None:
 
 @pytest.mark.parametrize(("losses", "counts"), [(1, [3]), (2, [1, 1, 1])])
 def test_a_new_leader_knows_the_poison_messages(losses: int, counts: list[int]) -> None:
-    queue = queue_with(3, max_lost_consumers=4)
+    queue = queue_with(3, max_lost_consumers=3)
     for _ in range(losses):
         take_and_vanish(queue)
     queue.fail_over()
