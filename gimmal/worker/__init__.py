@@ -1,5 +1,5 @@
-"""The background job framework: `@app.job` and `gimmal worker`. It uses the client only through the public API.
+"""The background job framework: `@app.job` and `gimmal worker`.
 
-`app` has the decorators, and `job` enqueues and calls one function. `supervisor` starts and replaces processes, and
-`process` runs the jobs in one of them.
+`app` has the decorators, which make a `definition` of each function, and a `job` that enqueues it. `supervisor` starts
+and replaces processes, `process` consumes the jobs in one of them, and `attempt` calls a function and commits.
 """

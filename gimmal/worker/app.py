@@ -4,23 +4,19 @@ import asyncio
 import inspect
 import re
 from collections.abc import Callable, Mapping
-from contextlib import (
-    AbstractContextManager,
-    ExitStack,
-    asynccontextmanager,
-    contextmanager,
-    nullcontext,
-    suppress,
-)
-from contextvars import ContextVar, copy_context
+from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import copy_context
 from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar, Concatenate, Final, Literal, ParamSpec, TypeVar, Unpack, overload
 
 import gimmal
+from gimmal.client.transactions.batches import Handling
 from gimmal.timing.recurrence import recurrence_of
 from gimmal.wire.queue_settings import DEFAULTS
-from gimmal.worker.job import Job, JobOptions, Runner, in_seconds
+from gimmal.worker.attempt import MESSAGE, Attempt, Runner
+from gimmal.worker.definition import Around, Definition, JobOptions, in_seconds
+from gimmal.worker.job import Job
 from gimmal.worker.lifespans import Lifespans
 
 P = ParamSpec("P")
@@ -29,7 +25,6 @@ Hook = TypeVar("Hook", bound=Callable[[gimmal.Message], Any])
 Lifespan = TypeVar("Lifespan", bound=Callable[[], Any])
 
 _NAME: Final = re.compile(r"[\w-]+")  # no dot, so that the prefix of one app never covers another
-_MESSAGE: Final = ContextVar[gimmal.Message]("gimmal_message")
 
 
 class App:
@@ -71,7 +66,7 @@ class App:
             )
         self.name, self.url, self.headers = name, url, headers
         self._jobs: dict[str, Job[..., Any]] = {}
-        self._hooks: list[Callable[[gimmal.Message], Any]] = []
+        self._hooks: list[Around] = []
         self._lifespans: list[Callable[[], Any]] = []
 
     def _current_url(self) -> str | None:
@@ -89,7 +84,7 @@ class App:
     @property
     def message(self) -> gimmal.Message[dict[str, Any]]:
         """The `Message` of the running job, with its `id`, `attempts` and `headers`. Raises LookupError elsewhere."""
-        if (message := _MESSAGE.get(None)) is None:
+        if (message := MESSAGE.get(None)) is None:
             raise LookupError("app.message exists only in a job that a worker or app.drain() runs")
         return message
 
@@ -111,7 +106,7 @@ class App:
 
         With `transaction=True`, the first parameter receives a `Transaction`, or an `AsyncTransaction` in an `async`
         function. Its steps commit together with the completion of the job, so they are applied exactly once. As in
-        `Client.transact`, the function runs again if a key that it has read has changed.
+        `Client.transact`, the function runs again if a key that it has read has changed, with fresh arguments.
 
         Raises:
             TypeError: the function has `*args`, `**kwargs` or positional-only parameters, or an option is unknown.
@@ -165,7 +160,7 @@ class App:
         return partial(self._register, defaults | options, {"every": every, "cron": cron, "timezone": timezone})
 
     def _register(self, options: dict[str, Any], schedule: dict[str, Any] | None, function: Any) -> Job[..., Any]:
-        job: Job[..., Any] = Job(self, function, options, schedule)
+        job: Job[..., Any] = Job(Definition(self, self._hooks, function, options, schedule))
         if self._jobs.setdefault(job.name, job) is not job:
             raise gimmal.InvalidArgument(f"cannot register a second job {job.name!r}: choose another name with name=")
         return job
@@ -203,16 +198,6 @@ class App:
 
     # -- running ----------------------------------------------------------------------------------------------
 
-    def _enter_attempt(self, message: gimmal.Message) -> AbstractContextManager[Any]:
-        """Enter the hooks, and return what leaves them. The caller has given the attempt a context of its own."""
-        _MESSAGE.set(message)
-        if not self._hooks:
-            return nullcontext()
-        with ExitStack() as stack:
-            for hook in self._hooks:
-                stack.enter_context(hook(message))
-            return stack.pop_all()
-
     def drain(self) -> int:
         """In a test, run the waiting jobs one by one, also those that they enqueue. Return how many have run.
 
@@ -231,7 +216,7 @@ class App:
     def _drain(self, run: Runner) -> int:
         lifespans, total = run(Lifespans.enter(self._lifespans)), 0
         try:
-            while count := sum(_run_waiting(job, run) for job in self._jobs.values()):
+            while count := sum(_run_waiting(job._definition, run) for job in self._jobs.values()):
                 total += count
         finally:
             run(lifespans.leave())
@@ -244,15 +229,16 @@ def _returning_context_manager(function: Callable[..., Any]) -> Callable[..., An
     return contextmanager(function) if inspect.isgeneratorfunction(function) else function
 
 
-def _run_waiting(job: Job[..., Any], run: Runner) -> int:
+def _run_waiting(job: Definition, run: Runner) -> int:
     """Run the waiting jobs of one kind, and count them."""
-    queue, rate, count = job.queue, job._settings.get("rate"), 0
+    queue, rate, count = job.queue(), job.settings.get("rate"), 0
     while message := queue.consume(0) or (rate and queue.stats()["pending"] and queue.consume(1 + 1 / rate)):
+        attempt = Attempt(job, Handling(message, 0.0), run, in_worker=False)
         try:
-            if job._is_async:
-                run(job._run_async(message, batch=False))
+            if job.is_async:
+                run(attempt.make_async())
             else:
-                copy_context().run(job._run, message, run=run, batch=False)
+                attempt.make()
         except BaseException as error:
             with suppress(gimmal.StaleLease):  # the job has settled its message itself
                 queue.nack(message, requeue=False, reason=f"{type(error).__name__}: {error}")

@@ -26,26 +26,30 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from importlib import import_module
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeVar
 
 import gimmal
+from gimmal.client.arguments import DEFAULT_GROUP
+from gimmal.client.pool.threads import ConsumerPool
+from gimmal.client.queues.consumer_core import ConsumerOptions
+from gimmal.client.transactions.batches import Handling
 from gimmal.worker import django
 from gimmal.worker.app import App
-from gimmal.worker.job import TIME_LIMIT_S, Job
+from gimmal.worker.attempt import Attempt
+from gimmal.worker.definition import TIME_LIMIT_S, Definition
 from gimmal.worker.lifespans import Lifespans
 from gimmal.worker.running import RunningJobs
 from gimmal.worker.supervisor import EXIT_WITHIN_S, POLL_S, STARTED, STOPPING, Options, configure_logging, logger
 
 T = TypeVar("T")
-_Job: TypeAlias = Job[..., Any]
 
 _RETRY_EVERY_S: Final = 2.0
 _DECLARE_EVERY_S: Final = 30.0
 _BLOCKED_WARNING_S: Final = 5.0
 _ISOLATED_MAX_S: Final = 5.0
 _CLOSE_WITHIN_S: Final = 2.0
-_ASYNC_LEASE_S: Final = 3 * TIME_LIMIT_S
-"""A blocked event loop renews no lease, so the leases have to outlast it. Nodes notice a crash without them."""
+_LEASE_S: Final = 3 * TIME_LIMIT_S
+"""No lease is renewed while a job blocks the event loop or holds the GIL. Nodes notice a crash without leases."""
 
 _THREAD_CALLS: Final = ContextVar[set[Future[Any]]]("thread_calls")
 """The unfinished calls that the current attempt of an `async` job has passed to `_Executor`."""
@@ -97,13 +101,13 @@ class _Process:
 
     def __init__(self, app: App, options: Options, supervisor: socket.socket, running: RunningJobs) -> None:
         self._app, self._options, self._supervisor, self._running = app, options, supervisor, running
-        self._jobs = [job for job in app._jobs.values() if job.name in options.only or not options.only]
-        self._name_by_queue = {job._queue_name: job.name for job in self._jobs}
-        self._longest_s = max(job._time_limit_s or math.inf for job in self._jobs)
-        self._pool = gimmal.ConsumerPool(options.concurrency, on_completed=self._log_completed)
+        self._jobs = [job._definition for job in app._jobs.values() if job.name in options.only or not options.only]
+        self._name_by_queue = {job.queue_name: job.name for job in self._jobs}
+        self._longest_s = max(job.time_limit_s or math.inf for job in self._jobs)
+        self._pool = ConsumerPool(options.concurrency, logging.DEBUG if options.is_quiet else logging.INFO)
         self._loop, self._pool_loop = _EventLoop(), _EventLoop()
         self._async_dbs: dict[_EventLoop, gimmal.AsyncClient] = {}
-        self._attempts: dict[int, _Job] = {}  # within their time limits, by the `id` of their message
+        self._attempts: dict[int, Definition] = {}  # within their time limits, by the `id` of their message
         self._finished_counter = itertools.count(1)
         self._reports: set[bytes] = set()
         self._is_stopping = False
@@ -132,6 +136,7 @@ class _Process:
             if db.is_closed or any(other.is_closed for other in self._async_dbs.copy().values()):
                 self._retire("its client was closed")
         self._finish_jobs()
+        self._finish_commits()
         self._close(db, lifespans)
 
     def _on_sigterm(self, *_: object) -> None:
@@ -179,15 +184,14 @@ class _Process:
             return
         self._report(STARTED)
         logger.info("process ready: %s", ", ".join(job.name for job in self._jobs))
-        await asyncio.gather(*map(self._warn_of_old_queue, self._jobs))
         while True:
             await asyncio.sleep(_DECLARE_EVERY_S)
             with suppress(gimmal.GimmalError):  # the consumers log an outage
                 await self._retry(self._declare_schedules)
 
-    async def _start_job(self, job: _Job) -> None:
+    async def _start_job(self, job: Definition) -> None:
         """If the store has no room for the queue of a new job, wait until the other jobs have made some."""
-        loop = self._loop if job._is_async else self._pool_loop
+        loop = self._loop if job.is_async else self._pool_loop
         while True:
             try:
                 return await asyncio.wrap_future(loop.submit(self._retry(partial(self._start_consumer, job, loop))))
@@ -198,60 +202,46 @@ class _Process:
     async def _declare_schedules(self) -> None:
         for job in self._jobs:
             try:
-                if job._schedule and await (await job.queue_async()).schedule(job.name, {}, **job._schedule):
+                if job.schedule and await (await job.queue_async()).schedule(job.name, {}, **job.schedule):
                     logger.info("schedule set: %s", job.name)
             except (gimmal.OutOfMemory, gimmal.OutOfDisk) as error:  # a full store needs its workers to make room
                 logger.warning("schedule of %s not set, retrying later: %s", job.name, error)
 
-    async def _warn_of_old_queue(self, job: _Job) -> None:
-        """Release 0.3.0 named a queue after the function alone, and no worker of this release reads it."""
-        name = job._queue_name.removeprefix(f"{self._app.name}.")
-        with suppress(gimmal.GimmalError):  # usually there is no such queue, or no permission for it
-            counts = await self._async_dbs[self._pool_loop].queue(name).stats()
-            if count := counts["pending"] + counts["delayed"]:
-                advice = "if they are from gimmal 0.3.0, let a worker with the old code run them, then delete the queue"
-                logger.warning("%d jobs wait in the queue %r, which this worker does not read: %s", count, name, advice)
-
-    async def _start_consumer(self, job: _Job, loop: _EventLoop) -> None:
+    async def _start_consumer(self, job: Definition, loop: _EventLoop) -> None:
         db = self._async_dbs[loop] = await self._app.db_async()
-        await db.declare_queue(job._queue_name, **job._settings)
-        if job._result_ttl_s is not None:  # without the permission or with a bad type, each job would run in vain
-            await db.get(job._result_key("0"), type=job._result_type())
-            await db.delete(job._result_key("0"))
-        concurrency = self._options.concurrency if job._concurrency is None else job._concurrency
-        # Jobs that run one at a time have to see the writes of those before them.
-        batch = concurrency > 1 or not job._is_transactional
-        if job._is_async:
-            handler: Any = partial(
-                self._handle_async, job, django.cleaning_up_async(partial(job._run_async, batch=batch))
-            )
-        else:
-            handler = partial(self._handle, job, django.cleaning_up(partial(job._run, run=self._await, batch=batch)))
-        await self._pool.start_consumer(
-            await job.queue_async(),
-            handler,
-            name=f"{socket.gethostname()}-{os.getpid()}",
-            concurrency=concurrency,
-            lease=_ASYNC_LEASE_S if job._is_async and not job._settings.get("lease") else None,
-            time_limit=job._time_limit_s,
-            on_time_limit=None if job._time_limit_s is None else partial(self._give_up, job),
+        await db.declare_queue(job.queue_name, **job.settings)
+        if job.result_ttl_s is not None:  # without the permission or with a bad type, each job would run in vain
+            await db.get(job.result_key("0"), type=job.result_type)
+            await db.delete(job.result_key("0"))
+        options = ConsumerOptions(
+            f"{socket.gethostname()}-{os.getpid()}",
+            DEFAULT_GROUP,
+            job.concurrency or self._options.concurrency,
+            None if job.settings.get("lease") else _LEASE_S,
+            pass_message=True,
+            time_limit=job.time_limit_s,
+            on_time_limit=None if job.time_limit_s is None else partial(self._give_up, job),
         )
+        options.job = job.name
+        handler = partial(self._handle_async if job.is_async else self._handle, job)
+        await self._pool.start_consumer(await job.queue_async(), handler, options)
 
     # -- running ----------------------------------------------------------------------------------------------
 
-    def _handle(self, job: _Job, run: Callable[[gimmal.Message], Any], message: gimmal.Message) -> object:
-        row = self._begin(job, message)
+    def _handle(self, job: Definition, handling: Handling) -> None:
+        row = self._begin(job, handling.message)
         try:
-            return run(message)
+            Attempt(job, handling, self._await, in_worker=True).make()
         finally:
-            self._end(message, row)
+            self._end(handling.message, row)
 
-    async def _handle_async(self, job: _Job, run: Callable[[gimmal.Message], Any], message: gimmal.Message) -> object:
+    async def _handle_async(self, job: Definition, handling: Handling) -> None:
         calls: set[Future[Any]] = set()
         _THREAD_CALLS.set(calls)
+        message = handling.message
         row = self._begin(job, message)
         try:
-            return await run(message)
+            await Attempt(job, handling, self._await, in_worker=True).make_async()
         except asyncio.CancelledError:
             if any(call.running() for call in calls.copy()):
                 self._retire(f"job {job.name} {message.id} hangs in a thread")
@@ -263,7 +253,7 @@ class _Process:
         """Run the coroutine that a plain job has returned."""
         return self._loop.run(django.cleaning_up_async(lambda: coroutine)())
 
-    def _begin(self, job: _Job, message: gimmal.Message) -> slice | None:
+    def _begin(self, job: Definition, message: gimmal.Message) -> slice | None:
         self._report(STARTED)  # if this job kills the process, that is no failure to start
         self._attempts[id(message)] = job
         return self._running.add(f"{job.name} {message.id}")
@@ -275,20 +265,13 @@ class _Process:
             self._pool.stop()  # now, because this thread would take its next job before the main thread reacts
             self._is_stopping = True
 
-    def _log_completed(self, message: gimmal.Message, took_s: float) -> None:
-        """The consumers log each other outcome."""
-        level = logging.DEBUG if self._options.is_quiet else logging.INFO
-        if logger.isEnabledFor(level):
-            name = self._name_by_queue[message.queue]
-            logger.log(level, "job %s %s completed: attempt %d, %.3f s", name, message.id, message.attempts, took_s)
-
-    def _give_up(self, job: _Job, message: gimmal.Message) -> None:
+    def _give_up(self, job: Definition, message: gimmal.Message) -> None:
         """Stop waiting for an attempt that its time limit could not stop."""
         self._retire(f"job {job.name} {message.id} hangs")
-        if job._is_async:  # its consumer cannot fail the attempt while the event loop is blocked
+        if job.is_async:  # its consumer cannot fail the attempt while the event loop is blocked
             self._loop.patience_s = _BLOCKED_WARNING_S
             with suppress(gimmal.GimmalError):
-                job.queue.nack(message, reason=f"the handler exceeded its time limit of {job._time_limit_s:g} s")
+                job.queue().nack(message, reason=f"the handler exceeded its time limit of {job.time_limit_s:g} s")
         self._attempts.pop(id(message), None)
 
     def _check_isolation(self) -> None:
@@ -302,6 +285,8 @@ class _Process:
             text = "job %s %s was in processes that died, and runs alone: another process takes over"
             logger.warning(text, self._name_by_queue[message.queue], message.id)
             self._report(STOPPING)
+            if id(message) not in self._attempts:  # it still waits for a long job, so the other process gets it too
+                self._is_stopping = True
 
     def _pause(self) -> None:
         # A call that hangs while it holds the GIL stops this thread too. The timer of faulthandler needs no GIL.
@@ -310,7 +295,7 @@ class _Process:
         time.sleep(POLL_S)
 
     def _has_jobs_to_finish(self) -> bool:
-        return any(not job._is_async or self._loop.check() for job in self._attempts.copy().values())
+        return any(not job.is_async or self._loop.check() for job in self._attempts.copy().values())
 
     def _finish_jobs(self) -> None:
         self._pool.stop()
@@ -319,6 +304,17 @@ class _Process:
             self._report(STOPPING)
         self._pause()  # lets the jobs begin that the consumers have already taken
         while self._has_jobs_to_finish() and time.monotonic() < self._exit_at:
+            self._pause()
+
+    def _finish_commits(self) -> None:
+        """Wait until the store has the outcomes of the jobs that have returned, because they would run again.
+
+        Without SIGTERM, a process waits for room as long as it takes: its successor would find none either.
+        """
+        give_up_at = time.monotonic() + self._options.shutdown_timeout_s
+        while not self._pool.is_flushed and self._loop.check() and time.monotonic() < self._exit_at:
+            if time.monotonic() > give_up_at and not self._pool.waits_for_room:
+                return
             self._pause()
 
     def _close(self, db: gimmal.Client, lifespans: Lifespans) -> None:

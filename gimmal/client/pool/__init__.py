@@ -1,4 +1,4 @@
 """Consumers of many queues that share the threads of one process. `gimmal worker` is built on them.
 
-`turns` decides whose message runs next, `consumers` runs the messages of one queue, and `threads` has the public class.
+`turns` decides whose message runs next, `consumers` runs the messages of one queue, and `threads` has the pool itself.
 """

@@ -9,14 +9,14 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
-from contextvars import Context, copy_context
-from typing import Any, Final, NamedTuple
+from functools import partial
+from typing import Final, NamedTuple
 
 from gimmal.client.aio.consumer import AsyncConsumer
 from gimmal.client.aio.queue import AsyncQueue
-from gimmal.client.arguments import check_outcome
+from gimmal.client.arguments import error_text
 from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.flows import Flow
 from gimmal.client.pool.turns import UNCOMMITTED, SharedFeed, Turns
@@ -25,12 +25,11 @@ from gimmal.client.queues.feed import ACK, UNSTARTED, receipt_in
 from gimmal.client.queues.settle import Settlement
 from gimmal.client.queues.watchdog import Attempt
 from gimmal.client.transactions.advisory_locks import random_id
-from gimmal.client.transactions.batches import HANDLING, Batch, Batches, Handling
-from gimmal.errors import ClientClosed, GimmalError, OperationTimeout, StaleLease, Unavailable
-
-logger = logging.getLogger("gimmal.client")
+from gimmal.client.transactions.batches import NO_ROOM, Batch, Batches, Handling, fits_batch
+from gimmal.errors import ClientClosed, GimmalError, OperationTimeout, Overloaded, StaleLease, Unavailable
 
 _POLL_S: Final = 0.005
+_ROOM_EVERY_S: Final = 1.0
 _LOCK_WAIT_S: Final = 15.0
 """How long a batch may wait for locks, besides its timeout. If it gave up, all its handlers would run again."""
 
@@ -41,29 +40,7 @@ class Shared(NamedTuple):
     turns: Turns
     lock: "threading.RLock"
     has_work: threading.Condition
-    on_completed: Callable[[Message, float], object]
-
-
-class _InContext:
-    """Awaits a coroutine in another context than that of its task. A new task would cost a turn of the event loop."""
-
-    def __init__(self, context: Context, coroutine: Coroutine[Any, Any, None]) -> None:
-        self._context = context
-        self._coroutine = coroutine
-
-    def __await__(self) -> Any:
-        return self
-
-    def send(self, value: object = None) -> Any:
-        return self._context.run(self._coroutine.send, value)
-
-    __next__ = send
-
-    def throw(self, *error: Any) -> Any:
-        return self._context.run(self._coroutine.throw, *error)
-
-    def __getattr__(self, name: str) -> Any:  # the watchdog follows `cr_await` to show the handler's stack
-        return getattr(self._coroutine, name)
+    completed_level: int
 
 
 class PooledConsumer(AsyncConsumer):
@@ -76,6 +53,7 @@ class PooledConsumer(AsyncConsumer):
             shared.turns, options.concurrency, options.prefetch, self._wake, lambda: shards.settings.rate > 0
         )
         self._core.feed, self._core.lock = self._feed, shared.lock
+        self._core.gives_up_when_stopped = False  # the worker decides for how long it waits
         self._shared = shared
         self._loop, self._loop_thread = asyncio.get_running_loop(), threading.get_ident()
         self._is_waking = False  # another thread has asked the event loop to call `_wake`
@@ -140,11 +118,15 @@ class PooledConsumer(AsyncConsumer):
                     return
             yield _POLL_S
 
-    def _context_for(self, message: Message) -> Context:
-        context = copy_context()
-        handling = self._handlings[receipt_in(message)] = Handling(message, time.monotonic())
-        context.run(HANDLING.set, handling)
-        return context
+    def _begin(self, attempt: Attempt) -> Handling:
+        handling = self._handlings[receipt_in(attempt.message)] = Handling(
+            attempt.message,
+            attempt.started_at,
+            is_sequential=self._concurrency == 1,
+            suspend_time_limit=partial(self._watchdog.end, attempt),
+            restart_time_limit=partial(self._watchdog.restart, attempt),
+        )
+        return handling
 
     async def _handle(self, message: Message, worker: "asyncio.Task[None] | None") -> None:
         try:
@@ -159,29 +141,25 @@ class PooledConsumer(AsyncConsumer):
             await super()._handle(message, worker)
 
     async def _call_handler(self, attempt: Attempt) -> None:
-        check_outcome(await _InContext(self._context_for(attempt.message), self._handler(attempt.message)))
+        await self._handler(self._begin(attempt))
 
     def _end(self, message: Message, settlement: Settlement) -> None:
         """If the handler has returned and left a transaction, commit that in place of the ack."""
         handling = self._handlings.pop(receipt_in(message), None)
-        if handling is not None:
-            handling.has_ended = True
-            if settlement is ACK and handling.buffer is None:
-                self._report_completed(handling)
+        if handling is not None and settlement is ACK and handling.buffer is None:
+            self._log_completed(handling)
         with self._shared.lock:
             if handling is not None and settlement is ACK and handling.buffer is not None:
-                self._batches.add(handling)
+                self._batches.add(handling, alone=not fits_batch(message, handling.buffer))
                 settlement = UNCOMMITTED
             self._feed.end(message, settlement, time.monotonic())
             needs_loop = self._on_changed()
         if needs_loop:
             self._wake_loop()
 
-    def _report_completed(self, handling: Handling) -> None:
-        try:
-            self._shared.on_completed(handling.message, time.monotonic() - handling.started_at)
-        except Exception:
-            logger.exception("consumer of queue %r: on_completed failed", self._queue)
+    def _log_completed(self, handling: Handling) -> None:
+        took = f"took {time.monotonic() - handling.started_at:.3f} s"
+        self._core.outcomes.log(self._shared.completed_level, handling.message, "completed", took)
 
     # -- commits ----------------------------------------------------------------------------------------------
 
@@ -194,7 +172,7 @@ class PooledConsumer(AsyncConsumer):
             await self._client.run(flow, None, extra_s=_LOCK_WAIT_S)
         except GimmalError as raised:
             error = raised
-        if isinstance(error, Unavailable | OperationTimeout) and self._should_repeat(self._batches.waiting[0]):
+        if isinstance(error, Unavailable | OperationTimeout) and self._should_repeat(self._batches.waiting[0], error):
             await asyncio.sleep(self._core.backoff.next_pause_s("commit", error))
             return
         with self._shared.lock:
@@ -204,18 +182,38 @@ class PooledConsumer(AsyncConsumer):
             self._wake()
             await asyncio.sleep(max(pauses_s))
 
-    def _should_repeat(self, batch: Batch) -> bool:
-        """Return whether a batch needs only the queue's one partition. Then it holds up nobody, like a plain ack."""
+    def _should_repeat(self, batch: Batch, error: GimmalError) -> bool:
+        """Return whether waiting for the store holds up no job that could commit.
+
+        That is so if the batch needs only the queue's one partition, during a backup, and when no more jobs start.
+        """
         is_local = batch.partitions <= {self._core.shards.partition(batch.shard)} and not batch.buffer.has_messages
-        return is_local and self._core.shards.has_one_shard and not self._feed.is_stopped
+        return (is_local and self._core.shards.has_one_shard) or isinstance(error, Overloaded) or self._feed.is_stopped
+
+    def _wait_for_room(self, handling: Handling, error: GimmalError) -> None:
+        """Repeat a commit later, and by itself. The others go on meanwhile, because they may fit."""
+
+        def repeat() -> None:
+            with self._shared.lock:
+                self._batches.add(handling, alone=True)
+            self._wake()
+
+        if (receipt := receipt_in(handling.message)) not in self._feed.without_room:
+            self._feed.without_room.add(receipt)
+            cause = f"has returned, and only its commit is repeated: {error_text(error)}"
+            self._core.outcomes.log(logging.WARNING, handling.message, "waits for room in the store", cause)
+        self._loop.call_later(_ROOM_EVERY_S, repeat)
 
     def _end_commit(self, handling: Handling, error: GimmalError | None) -> float:
-        """Treat an error as if the handler had raised it. Return the seconds to pause before the next commit."""
+        """Treat a final error as if the handler had raised it. Return the seconds to pause before the next commit."""
+        if isinstance(error, NO_ROOM):
+            self._wait_for_room(handling, error)
+            return 0.0
         receipt, settlement, pause_s = receipt_in(handling.message), None, 0.0
         if error is None:
-            self._report_completed(handling)
+            self._log_completed(handling)
         elif isinstance(error, StaleLease | ClientClosed):
-            logger.warning("consumer of queue %r: message %s: %s", self._queue, handling.message.id, error)
+            self._core.outcomes.log(logging.WARNING, handling.message, "has lost its lease", f"ended with: {error}")
         else:
             settlement, pause_s = self._core.end_handler(handling.message, error, time.monotonic())
         if settlement is None:
@@ -258,7 +256,7 @@ class ThreadedConsumer(PooledConsumer):
         error: BaseException | None = None
         attempt = self._watchdog.begin(message)
         try:
-            check_outcome(self._context_for(message).run(self._handler, message))
+            self._handler(self._begin(attempt))
         except BaseException as raised:  # noqa: BLE001 - whatever a handler raises is the failure of its message
             error = raised
         if not self._watchdog.end(attempt):

@@ -4,53 +4,36 @@ import inspect
 import threading
 import time
 from collections.abc import Callable
-from typing import Unpack
 
-from gimmal.client.aio.consumer import AsyncConsumer
 from gimmal.client.aio.queue import AsyncQueue
-from gimmal.client.arguments import DEFAULT_GROUP, ProcessBound, check_function, count_of
+from gimmal.client.arguments import count_of
 from gimmal.client.core.workers import become_worker
 from gimmal.client.deliveries import Message
 from gimmal.client.pool.consumers import PooledConsumer, Shared, ThreadedConsumer
 from gimmal.client.pool.turns import TICK_S, SharedFeed, Turns
-from gimmal.client.queues.consumer_core import CONCURRENCY_MAX, ConsumerKeywords, ConsumerOptions, create_group
-from gimmal.client.typed import Value
+from gimmal.client.queues.consumer_core import CONCURRENCY_MAX, ConsumerOptions, create_group
+from gimmal.client.transactions.batches import Handling
 
 
-class ConsumerPool(ProcessBound):
+class ConsumerPool:
     """A fixed number of threads for the consumers of any number of queues. `gimmal worker` runs its jobs in one.
 
     The queues take turns, so a backlog in one of them starves no other. A message that finds no free thread within
-    0.2 s goes back to its queue, where other processes can get it. A message that has lost two consumers may be what
+    0.2 s goes back to its queue, where other processes can get it. A message that has lost many consumers may be what
     crashes them, so the pool finishes or returns all other messages, and runs it alone.
 
-    Each call of a handler has its own context for `contextvars`. With `tx.ack(message, batch=True)`, a handler leaves
-    its transaction to the pool, which commits many of them as one.
+    A handler gets a `Handling`, in which it can leave its transaction to the pool. That commits many of them as one.
 
     Args:
         threads: how many plain handlers run at a time, 1 to 1,000. Coroutines do not count.
-        on_completed: is called with a message and the seconds that it took, when its handler has returned and its
-            transaction, if it has one, has committed. It must not block.
-
-    Example:
-        ```python
-        import asyncio
-        from queue import SimpleQueue
-
-        pool, handled = gimmal.ConsumerPool(4), SimpleQueue()
-        for name in ("emails", "invoices"):
-            await pool.start_consumer(db.queue(name), handled.put)
-        await db.queue("invoices").produce(7)
-        assert (await asyncio.to_thread(handled.get)).payload == 7
-        pool.stop()
-        ```
+        completed_level: the level of the log line for a message that is completed.
     """
 
-    def __init__(self, threads: int, *, on_completed: Callable[[Message, float], object] = lambda *_: None) -> None:
+    def __init__(self, threads: int, completed_level: int) -> None:
         self._size = count_of("threads", threads, CONCURRENCY_MAX)
         self._turns, self._lock = Turns(0), threading.RLock()  # each thread counts itself whenever it is free
         self._has_work = threading.Condition(self._lock)
-        self._shared = Shared(self._turns, self._lock, self._has_work, on_completed)
+        self._shared = Shared(self._turns, self._lock, self._has_work, completed_level)
         self._consumers: dict[SharedFeed, PooledConsumer] = {}
         self._is_stopped = False
         threading.Thread(target=self._watch, name="gimmal-pool-clock", daemon=True).start()
@@ -58,47 +41,46 @@ class ConsumerPool(ProcessBound):
             threading.Thread(target=self._work, name=f"gimmal-pool-{index + 1}", daemon=True).start()
 
     async def start_consumer(
-        self, queue: AsyncQueue[Value], handler: Callable[[Message[Value]], object], **options: Unpack[ConsumerKeywords]
-    ) -> AsyncConsumer:
-        """Start a consumer that calls `handler(message)`. Options and errors are as in `AsyncQueue.start_consumer`.
+        self, queue: AsyncQueue, handler: Callable[[Handling], object], options: ConsumerOptions
+    ) -> None:
+        """Start a consumer, which sends its requests from the current event loop.
 
-        A plain handler runs in the pool's threads, and a coroutine function in the current event loop. `concurrency`
-        limits this queue alone, and is by default the number of threads. The consumer sends its requests from the
-        current event loop. Different consumers can use different loops.
+        A plain handler runs in the pool's threads, and a coroutine function in that loop. `options.concurrency` limits
+        this queue alone. Different consumers can use different loops.
         """
-        check_function("handler", handler, awaits=True)
-        timeout = options.pop("timeout", None)
-        checked = ConsumerOptions(
-            options.pop("name", None),
-            options.pop("group", DEFAULT_GROUP),
-            options.pop("concurrency", self._size),
-            options.pop("lease", None),
-            pass_message=True,
-            **options,  # type: ignore[misc]  # mypy does not follow `pop`
-        )
         is_async = inspect.iscoroutinefunction(handler)
         if not is_async:
-            checked.concurrency = min(checked.concurrency, self._size)
-        await queue._client.run(create_group(queue._shards, checked), timeout)
-        consumer = (PooledConsumer if is_async else ThreadedConsumer)(self._shared, queue, checked, handler)
+            options.concurrency = min(options.concurrency, self._size)
+        await queue._client.run(create_group(queue._shards, options), None)
+        consumer = (PooledConsumer if is_async else ThreadedConsumer)(self._shared, queue, options, handler)
         with self._lock:
             self._consumers[consumer._feed] = consumer
             self._turns.add(consumer._feed, time.monotonic())
             consumer._start_tasks()
             if self._is_stopped:
                 consumer._stop()
-        return consumer
 
     @property
     def isolated(self) -> Message | None:
         """The message that runs alone, or waits for the running ones to end. Meanwhile the pool starts no other."""
         return self._turns.isolated
 
+    @property
+    def is_flushed(self) -> bool:
+        """Whether the store has answered the acks and commits of all handlers that have ended."""
+        with self._lock:
+            return all(feed.is_flushed for feed in self._consumers)
+
+    @property
+    def waits_for_room(self) -> bool:
+        """Whether some of these commits have found the store full."""
+        with self._lock:
+            return any(feed.without_room for feed in self._consumers)
+
     def stop(self) -> None:
         """Stop all consumers, also those that start later, and let the threads exit. Any thread may call this.
 
-        No further message is taken after this call. It does not wait for running handlers: use `AsyncConsumer.join`
-        for that, or close the client.
+        No further message is taken after this call. It does not wait for running handlers.
         """
         with self._lock:
             self._is_stopped = True

@@ -25,6 +25,10 @@ TICK_S: Final = 0.1
 PATIENCE_S: Final = 5.0
 """How long a thread or a poison message waits for the store. A partition that is down must not stop other queues."""
 
+WITHOUT_ROOM_MAX: Final = 32
+"""While so many commits of a queue wait for room in the store, its feed fetches nothing. A few must not stop it,
+because they may never fit, and the other messages free memory."""
+
 UNCOMMITTED: Final[Settlement] = ()
 """Ends a message whose ack is part of a transaction. The feed counts it as unanswered until `end_commit`."""
 
@@ -41,6 +45,7 @@ class SharedFeed(Feed):
         super().__init__(slots, prefetch)
         self.concurrency = slots  # the slots that it has without a quota
         self.quota: int | None = None  # a feed with a quota above 0 is in the line, or has a reserved thread
+        self.without_room: set[Receipt] = set()  # of the `UNCOMMITTED` messages
         self._turns = turns
         self._wake = wake
         self._has_rate = has_rate
@@ -85,7 +90,7 @@ class SharedFeed(Feed):
     def wanted(self) -> Wanted | None:
         if self.quota is not None and self._is_returning():  # until they are back, the queue may look empty
             return None
-        return super().wanted()
+        return super().wanted() if len(self.without_room) < WITHOUT_ROOM_MAX else None
 
     def start_request(self) -> Wanted | None:
         if (wanted := super().start_request()) is not None:
@@ -115,6 +120,7 @@ class SharedFeed(Feed):
     def end_commit(self, receipt: Receipt, settlement: Settlement | None) -> None:
         """Finish a message that has ended as `UNCOMMITTED`. If its commit has failed, it may need a settlement."""
         self._unanswered -= 1
+        self.without_room.discard(receipt)
         if settlement is not None:
             self._add_ended(receipt, settlement)
 

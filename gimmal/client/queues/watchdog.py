@@ -12,13 +12,16 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.client.deliveries import Message
 from gimmal.client.queues import settle
 from gimmal.client.queues.consumer_core import ConsumerOptions
 from gimmal.client.queues.feed import receipt_in
+from gimmal.client.queues.outcomes import OutcomeLog, is_of_gimmal
 from gimmal.client.queues.shards import QueueShards
+from gimmal.errors import StaleLease
 
 if TYPE_CHECKING:
     import asyncio
@@ -65,16 +68,17 @@ class Attempt:
         return context is not None and context.get(settle.HANDLED) != self.message._receipt
 
     def stack(self) -> str:
-        """Return where the handler is now, in the format of a traceback."""
-        awaited = self.coroutine
-        if awaited is None or awaited.cr_running:
-            frame = sys._current_frames().get(self.thread)
-            return "" if frame is None else "".join(traceback.format_stack(frame))
-        frames = []
-        while (frame := getattr(awaited, "cr_frame", None)) is not None:  # `Task.get_stack` has only the outermost
-            frames.append((frame, frame.f_lineno))
-            awaited = awaited.cr_await
-        return "".join(traceback.StackSummary.extract(frames).format())
+        """Return where the handler is now, as a traceback from the application's first frame on."""
+        awaited, frames = self.coroutine, []
+        if awaited is not None and not awaited.cr_running:
+            while (frame := getattr(awaited, "cr_frame", None)) is not None:  # `Task.get_stack` has only the outermost
+                frames.append((frame, frame.f_lineno))
+                awaited = awaited.cr_await
+        elif (frame := sys._current_frames().get(self.thread)) is not None:
+            frames = list(traceback.walk_stack(frame))[::-1]
+        below_thread = dropwhile(lambda entry: not is_of_gimmal(entry[0]), frames)
+        summary = traceback.StackSummary.extract(dropwhile(lambda entry: is_of_gimmal(entry[0]), below_thread))
+        return "Stack (most recent call last):\n" + "".join(summary.format()).rstrip()
 
 
 class Watchdog:
@@ -89,6 +93,7 @@ class Watchdog:
 
     def __init__(self, shards: QueueShards, options: ConsumerOptions, interrupt: Callable[[Attempt], None]) -> None:
         self._shards = shards
+        self._outcomes = OutcomeLog(shards, options.job)
         self._has_limit = options.time_limit_s is not None
         self._limit_s = options.time_limit_s or _WARN_AFTER_S
         self._on_time_limit = options.on_time_limit
@@ -123,6 +128,14 @@ class Watchdog:
             self._attempts.pop(attempt, None)
             return not attempt.is_overdue
 
+    def restart(self, attempt: Attempt) -> None:
+        """Give a handler its whole time limit again, also after `end`. Raises StaleLease if it was interrupted."""
+        with self._lock:
+            if attempt.is_overdue:
+                raise StaleLease(f"the handler of message {attempt.message.id!r} has exceeded its time limit")
+            self._attempts.pop(attempt, None)
+            self._restart(attempt)
+
     def _watch(self) -> None:
         while not self._is_closed.wait(min(self.check(time.monotonic()), threading.TIMEOUT_MAX)):
             pass
@@ -136,7 +149,7 @@ class Watchdog:
                     return left_s
                 del self._attempts[attempt]
                 if not self._has_limit:
-                    self._log(logging.WARNING, attempt, "has no time_limit, and is still running after")
+                    self._warn(attempt, "has no time_limit, and is still running after")
                 elif attempt.task is not None and not attempt.was_held_up and attempt.is_held_up():
                     attempt.was_held_up = True
                     self._held_up.add(attempt)
@@ -163,26 +176,22 @@ class Watchdog:
             if time.monotonic() - held_up_at < _BLOCKED_FROM_S:
                 self._fail(attempt)
             else:
-                self._log(logging.WARNING, attempt, "was held up by a blocked event loop, and gets another")
+                self._warn(attempt, "was held up by a blocked event loop, and gets another")
                 self._restart(attempt)
 
     def _fail(self, attempt: Attempt) -> None:
         attempt.is_overdue = True
         settle.revoke(receipt_in(attempt.message))
-        self._log(logging.ERROR, attempt, "exceeded its time limit of")
+        self._outcomes.failed(attempt.message, f"exceeded its time limit of {self._limit_s:g} s", stack=attempt.stack())
         grace_s = 0.0 if attempt.coroutine is None else CANCELLED_WITHIN_S
         self._interrupt(attempt)
         if self._on_time_limit is not None:  # it may wait for other handlers, whose limits must still apply
             arguments = self._on_time_limit, attempt, grace_s
             threading.Thread(target=self._report, args=arguments, name="gimmal-time-limit", daemon=True).start()
 
-    def _log(self, level: int, attempt: Attempt, event: str) -> None:
-        """Log an event with the handler's stack as `stack_info`: in the text, its line breaks would be escaped."""
-        if logger.isEnabledFor(level):
-            text = "consumer of queue %r: message %s, attempt %d: handler %s %g s"
-            arguments = self._shards.name, attempt.message.id, attempt.message.attempts, event, self._limit_s
-            stack = f"Stack (most recent call last):\n{attempt.stack().rstrip()}"
-            logger.handle(logger.makeRecord(logger.name, level, __file__, 0, text, arguments, None, sinfo=stack))
+    def _warn(self, attempt: Attempt, event: str) -> None:
+        cause = f"{event} {self._limit_s:g} s"
+        self._outcomes.log(logging.WARNING, attempt.message, "is running", cause, stack=attempt.stack())
 
     def _report(self, on_time_limit: Callable[[Message], object], attempt: Attempt, grace_s: float) -> None:
         """Call `on_time_limit` unless the handler stops. It may exit the process, so wait for the nack first."""

@@ -9,7 +9,6 @@ ack of its delivery, so it cannot be applied twice.
 """
 
 from collections.abc import Callable
-from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final
 
@@ -17,39 +16,38 @@ from gimmal.client.deliveries import Message
 from gimmal.client.flows import Flow, with_role
 from gimmal.client.queues.feed import receipt_in
 from gimmal.client.transactions.buffer import TransactionBuffer
-from gimmal.errors import CommandError, DataLost, GimmalError
+from gimmal.errors import CommandError, DataLost, GimmalError, OutOfDisk, OutOfMemory, Overloaded
 from gimmal.wire import limits
 
 _MEMBER_BYTES_MAX: Final = 32 * limits.STEP_BYTES_MIN  # a consumer holds hundreds of them
 _BATCH_BYTES_MAX: Final = limits.DELIVERIES_MAX * limits.STEP_BYTES_MIN
 _PARTITIONS_MAX: Final = 64  # if keys are contended, each one may cost a round trip
 _ATTEMPTS_MAX: Final = 2
-"""A later delivery commits by itself. It may need a partition that is down, and would hold up each of its batches."""
+"""A later delivery commits by itself. It may need a partition that is down, and would hold up each of its batches.
+Deliveries that have ended with a failure of the handler do not count, because they say nothing about the store."""
+
+NO_ROOM: Final = OutOfMemory, OutOfDisk
+POSTPONED: Final = *NO_ROOM, Overloaded
+"""After these errors the same commit can succeed later: when there is room, or when a backup has ended."""
 
 
 @dataclass(slots=True, eq=False)
 class Handling:
-    """One call of a handler, from the monotonic time `started_at` on, and the transaction that it leaves behind."""
+    """One call of a handler in a pool, from the monotonic time `started_at` on."""
 
     message: Message
     started_at: float
-    buffer: TransactionBuffer | None = None
-    has_ended: bool = False  # a task that the handler has started may outlive it
+    buffer: TransactionBuffer | None = None  # the transaction, with the ack, that the handler leaves to its consumer
+    is_sequential: bool = False  # the consumer runs one handler at a time
+    suspend_time_limit: Callable[[], object] = lambda: None
+    restart_time_limit: Callable[[], None] = lambda: None  # raises StaleLease if the limit was exceeded before
 
 
-HANDLING: Final[ContextVar[Handling | None]] = ContextVar("gimmal_handling", default=None)
-"""Set within the handlers of those consumers that commit in batches."""
-
-
-def leave_to_consumer(buffer: TransactionBuffer) -> bool:
-    """Pass a transaction to the consumer of the current handler. Return False if it has to commit by itself."""
-    handling = HANDLING.get()
-    if handling is None or handling.has_ended or handling.buffer or handling.message.attempts > _ATTEMPTS_MAX:
+def fits_batch(message: Message, buffer: TransactionBuffer) -> bool:
+    """Return whether the transaction that acknowledges a message may commit together with others."""
+    if buffer.has_checks or message.attempts - message.retry_count > _ATTEMPTS_MAX:
         return False
-    if buffer.has_checks or buffer.size_bytes > _MEMBER_BYTES_MAX or buffer.acks != [receipt_in(handling.message)]:
-        return False
-    handling.buffer = buffer
-    return True
+    return buffer.size_bytes <= _MEMBER_BYTES_MAX and buffer.acks == [receipt_in(message)]
 
 
 class Batch:
@@ -66,7 +64,8 @@ class Batch:
         """Add a transaction, unless the batch would become too large. An empty batch takes any."""
         assert member.buffer is not None, "the handler has left a transaction"
         partitions = self.partitions.union([partition for partition, _ in member.buffer.key_steps])
-        if self.buffer.size_bytes + member.buffer.size_bytes > _BATCH_BYTES_MAX or len(partitions) > _PARTITIONS_MAX:
+        size_bytes = self.buffer.size_bytes + member.buffer.size_bytes
+        if self.members and (size_bytes > _BATCH_BYTES_MAX or len(partitions) > _PARTITIONS_MAX):
             return False
         self.members.append(member)
         self.buffer.extend(member.buffer)
@@ -80,11 +79,11 @@ class Batches:
     def __init__(self) -> None:
         self.waiting: list[Batch] = []  # the first one may be in progress
 
-    def add(self, member: Handling) -> None:
+    def add(self, member: Handling, *, alone: bool = False) -> None:
         shard = receipt_in(member.message).shard
         last = next((batch for batch in reversed(self.waiting) if batch.shard == shard), None)
-        if last is None or not (last.is_open and last.add(member)):
-            self.waiting.append(_batch_of([member], shard, is_open=True))
+        if alone or last is None or not (last.is_open and last.add(member)):
+            self.waiting.append(_batch_of([member], shard, is_open=not alone))
 
     def start_commit(self, new_id: Callable[[], bytes]) -> Flow[None]:
         """Return the commit of the oldest batch. Without an `end_commit` in between, the next call repeats it."""

@@ -144,7 +144,8 @@ class TransactionBuffer:
 
     def extend(self, other: "TransactionBuffer") -> None:
         """Append the steps of a transaction whose acks are for the same shard. The caller limits the size."""
-        assert not other.has_checks, "its reads have not seen the earlier writes"
+        assert not (other.has_checks and self._writes), "its reads have not seen the earlier writes"
+        self._checks |= other._checks
         self._writes += other._writes
         self._messages += other._messages
         self._acks |= other._acks

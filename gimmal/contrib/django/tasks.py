@@ -23,7 +23,7 @@ from django.utils.module_loading import import_string
 
 import gimmal
 from gimmal.client.queues.consumer_core import store_fault_in
-from gimmal.worker.job import in_seconds
+from gimmal.worker.definition import in_seconds
 
 _tasks = import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks")
 _signals = import_module(".signals", _tasks.__name__)

@@ -94,7 +94,7 @@ def test_what_a_handler_raises_is_the_error_of_its_message(
         "exit": "SystemExit: 3",
         "interrupt": "KeyboardInterrupt: ",
     }
-    logged = Counter(record.message.split()[-1] for record in caplog.records if "handler raised" in record.message)
+    logged = Counter(record.message.split()[-1] for record in caplog.records if " raised " in record.message)
     assert logged == {"ValueError": 2, "SystemExit": 2, "KeyboardInterrupt": 2}
 
 

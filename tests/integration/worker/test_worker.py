@@ -47,8 +47,8 @@ def test_jobs_get_typed_payloads_and_are_logged(start: Start) -> None:
         rejected = jobs.deposit.enqueue(jobs.Payment(-1))
         forwarded = asyncio.run(jobs.forward.enqueue_async(jobs.Payment(30)))
         worker.wait_for("process ready: deposit, forward\n", 2)
-        worker.wait_for(r"job deposit \S+ completed: attempt 1, [\d.]+ s")
-        worker.wait_for(f"ERROR .* message {rejected}, attempt 1: handler raised Reject")
+        worker.wait_for(r"job deposit \S+ completed: attempt 1 of \d+ took [\d.]+ s")
+        worker.wait_for(f"ERROR .* job deposit {rejected} is dead: attempt 1 of .* raised Reject: negative")
         wait_for_state(jobs.deposit, rejected, "dead")
         assert asyncio.run(jobs.forward.status_async(forwarded)).state == "completed"
         assert jobs.app.db.get("balance") == 30
@@ -99,7 +99,9 @@ def test_a_hung_thread_costs_its_process_but_no_other_job(start: Start, tmp_path
         wait_for_state(jobs.hang, jobs.hang.enqueue(tmp_path / "pid"), "dead")
         worker.wait_for("process ready", 2)
         (tmp_path / "go").touch()
-        worker.wait_for(f"job wait {other} completed: attempt 1,")
+        worker.wait_for(f"job wait {other} completed")
+        assert jobs.wait.status(other).attempts == 1
+        worker.wait_for(r"job hang \S+ is dead: attempt 1 of 1 exceeded its time limit of 0.2 s\nStack.*\n.* in hang")
         worker.wait_for(r"process \d+ exited: status 0")
         wait_until(lambda: not state_of(int((tmp_path / "pid").read_text())), "the job's command is killed")
 
@@ -232,7 +234,7 @@ def test_concurrency_counts_all_kinds_and_the_rest_is_left_to_other_workers(url:
         assert threads <= 20
         assert worker.log.count("waiting for a file") == 4
         (tmp_path / "go").touch()
-        worker.wait_for("completed: attempt 1,", 30)
+        worker.wait_for("completed: attempt 1 of", 30)
 
 
 @pytest.mark.on_request
@@ -273,14 +275,12 @@ def test_each_attempt_has_its_context_and_max_jobs_replaces_the_process(job: Any
     assert list(Counter(re.findall(r"follows nobody in process (\d+)", worker.log)).values()) == [2, 2]
     assert worker.log.count("pool closed") >= 2
     assert worker.log.index("pool opened") < worker.log.index("follows")
-    assert worker.log.count("completed: attempt 1,") == job.queue.stats()["completed"] == 4
+    assert worker.log.count("completed: attempt 1 of") == job.queue.stats()["completed"] == 4
 
 
-def test_the_worker_does_not_undo_a_nack_and_warns_of_jobs_under_their_bare_name(start: Start) -> None:
+def test_the_worker_does_not_undo_a_nack(start: Start) -> None:
     job_id = jobs.put_off.enqueue()
-    jobs.app.db.queue("put_off").produce_many([1, 2])
     with start("--only=put_off") as worker:
-        worker.wait_for("2 jobs wait in the queue 'put_off'")
         wait_for_state(jobs.put_off, job_id, "delayed")
         assert worker.stop() == 0
     assert jobs.put_off.status(job_id).state == "delayed"
@@ -305,6 +305,7 @@ def test_a_failure_is_logged_once_as_an_error(setup: str, error: str, url: str, 
         worker.wait_for("in fail")
         assert worker.stop() == 0
     assert [worker.log.count(text) for text in ("own line", "ERROR", "Traceback")] == [1, 1, 1]
+    assert re.search(r"job fail \S+ is dead: attempt 1 of 1 raised .*\n.*Traceback.*\n.*loud.py.* in fail", worker.log)
 
 
 def test_the_worker_exits_when_no_process_starts_any_more(url: str, tmp_path: Path) -> None:
@@ -322,7 +323,7 @@ def test_a_lifespan_that_fails_later_costs_its_process(start: Start) -> None:
         worker.wait_for("pool opened", 2)
 
 
-def test_a_job_that_waits_to_run_alone_holds_up_no_other_and_no_stop(start: Start, tmp_path: Path) -> None:
+def test_a_job_that_waits_to_run_alone_goes_to_another_process(start: Start, tmp_path: Path) -> None:
     suspect = jobs.crash_once.enqueue()
     with start("--only=crash_once", "--only=wait", "--only=nap") as worker:
         worker.wait_for("exited: status 9")
@@ -331,7 +332,5 @@ def test_a_job_that_waits_to_run_alone_holds_up_no_other_and_no_stop(start: Star
         jobs.crash_once.queue.resume()
         worker.wait_for(f"job crash_once {suspect} .* runs alone")
         wait_for_state(jobs.nap, jobs.nap.enqueue(0), "completed")
-        jobs.crash_once.queue.pause()
-        worker.process.terminate()
-        wait_for_state(jobs.crash_once, suspect, "waiting")
+        wait_for_state(jobs.crash_once, suspect, "completed")
         (tmp_path / "go").touch()

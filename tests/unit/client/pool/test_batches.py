@@ -1,7 +1,6 @@
 """The transactions of many handlers commit as one, on three nodes in simulated time."""
 
 from collections.abc import Callable
-from contextvars import copy_context
 from dataclasses import replace
 from typing import Any
 
@@ -9,7 +8,7 @@ import pytest
 
 import gimmal
 from gimmal.client.transactions.advisory_locks import random_id
-from gimmal.client.transactions.batches import HANDLING, Batches, Handling
+from gimmal.client.transactions.batches import Batches, Handling, fits_batch
 from gimmal.store.transactions.advisory_locks import RESERVE, RESERVE_STEPS
 from gimmal.store.transactions.commands import COMMIT
 from tests.harness.cluster.awaited import SimulatedClient, Task, finish, run
@@ -28,19 +27,20 @@ class Scene:
         self.messages = self.queue.now(self.queue.consume(most=count))
         self.batches = Batches()
 
-    def handle(self, message: gimmal.Message, steps: Callable[[Any], Any] = lambda tx: None, **state: Any) -> bool:
+    def handle(self, message: gimmal.Message, steps: Callable[[Any], Any] = lambda tx: None) -> bool:
         """Run a handler that also counts in "paid". Return whether it has left its transaction to the consumer."""
 
         async def handler() -> None:
-            HANDLING.set(handling)
             async with self.db.transaction() as tx:
                 if (read := steps(tx)) is not None:
                     await read
                 tx.incr("paid")
-                tx.ack(message, batch=True)
+                tx.ack(message)
+                if fits_batch(message, tx._view.buffer):
+                    handling.buffer, tx._is_committed_elsewhere = tx._view.buffer, True
 
-        handling = Handling(message, 0.0, **state)
-        copy_context().run(run, self.world, handler())
+        handling = Handling(message, 0.0)
+        run(self.world, handler())
         if handling.buffer is not None:
             self.batches.add(handling)
         return handling.buffer is not None
@@ -99,13 +99,30 @@ def test_a_batch_whose_reply_was_lost_is_not_applied_again_and_takes_no_later_me
 
 def test_what_cannot_join_a_batch_commits_at_once() -> None:
     scene = Scene(6)
-    reads, large, redelivered, late, first, second = scene.messages
+    reads, large, redelivered, retried, first, second = scene.messages
     assert not scene.handle(reads, lambda tx: tx.get("limit"))
     assert not scene.handle(large, setting("large", bytes(50_000)))
     assert not scene.handle(replace(redelivered, attempts=3))
-    assert not scene.handle(late, has_ended=True)
+    assert scene.handle(replace(retried, attempts=9, retry_count=8)), "its own failures do not count"
     assert not scene.handle(first, lambda tx: tx.ack(second))
-    assert (scene.get("paid"), scene.queue.counts().completed) == (5, 6)
+    assert (scene.get("paid"), scene.queue.counts().completed) == (4, 5)
+
+
+def test_a_postponed_commit_still_checks_what_it_has_read() -> None:
+    async def read_and_leave() -> None:
+        async with scene.db.transaction() as tx:
+            tx.set("paid", await tx.get("paid", 0) + 1)
+            tx.ack(reader)
+            tx._is_committed_elsewhere = True
+            scene.batches.add(Handling(reader, 0.0, tx._view.buffer), alone=True)
+
+    scene = Scene(3)
+    earlier, reader, later = scene.messages
+    scene.handle(earlier)
+    run(scene.world, read_and_leave())
+    scene.handle(later)
+    assert scene.commit() == {1: gimmal.Conflict}
+    assert scene.get("paid") == 2
 
 
 @pytest.mark.slow

@@ -344,7 +344,7 @@ def test_only_new_messages_slow_a_consumer_down_on_a_full_store(caplog: pytest.L
 
 def test_the_traceback_of_a_handler_is_logged(run: Any, caplog: pytest.LogCaptureFixture) -> None:
     run(Script([[message(1)]], [None]), lambda _: 1 / 0)
-    assert f"message {message(1).id}, attempt 1: handler raised ZeroDivisionError" in caplog.text
+    assert f"{message(1).id} is retrying in about 0.5 s: attempt 1 of 3 raised ZeroDivisionError" in caplog.text
     assert "lambda _: 1 / 0" in caplog.text
 
 

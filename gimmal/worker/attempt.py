@@ -1,0 +1,169 @@
+"""`Attempt`: the one way from a delivered message to its commit, in a worker and in `App.drain`.
+
+An attempt usually has one *run* of the function, and a transactional job has another after each conflict. No run sees
+anything of an earlier one: each has its own arguments, headers and context, its hooks, Django's cleanup, and the whole
+time limit. The commit follows the hooks, so that an error in one of them also prevents it.
+"""
+
+import inspect
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextvars import ContextVar, copy_context
+from dataclasses import replace
+from typing import Any, Final
+
+import gimmal
+from gimmal.client.arguments import check_outcome
+from gimmal.client.queues.headers import split
+from gimmal.client.transactions.batches import POSTPONED, Handling, fits_batch
+from gimmal.client.transactions.buffer import TransactionBuffer
+from gimmal.worker import django
+from gimmal.worker.definition import Definition
+
+Runner = Callable[[Coroutine[Any, Any, Any]], Any]
+"""Runs a coroutine in the event loop of the jobs, and returns its result."""
+
+MESSAGE: Final = ContextVar[gimmal.Message]("gimmal_message")
+_SUPPRESSED: Final = "a hook of `app.around` has suppressed the error of the job: let it raise the error again"
+
+
+class _InNewContext:
+    """Awaits a coroutine in a copy of the current context. A new task would cost a turn of the event loop."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, object]) -> None:
+        self._context = copy_context()
+        self._coroutine = coroutine
+
+    def __await__(self) -> Any:
+        return self
+
+    def send(self, value: object = None) -> Any:
+        return self._context.run(self._coroutine.send, value)
+
+    __next__ = send
+
+    def throw(self, *error: Any) -> Any:
+        return self._context.run(self._coroutine.throw, *error)
+
+    def __getattr__(self, name: str) -> Any:  # the watchdog follows `cr_await` to show the function's stack
+        return getattr(self._coroutine, name)
+
+
+class Attempt:
+    """One delivery of a job. Call `make` for a plain function, or `make_async`.
+
+    When that returns, the caller completes the job: by committing `handling.buffer` if there is one, or else by an ack.
+
+    Args:
+        run_coroutine: is for the coroutine that a plain function returns if its decorator hides an `async`.
+        in_worker: is False in `App.drain`. That commits nothing later, and Django's connections belong to the test.
+    """
+
+    def __init__(self, job: Definition, handling: Handling, run_coroutine: Runner, *, in_worker: bool) -> None:
+        self._job = job
+        self._handling = handling
+        self._run_coroutine = run_coroutine
+        self._in_worker = in_worker
+        self._has_run = False
+        self._completion: TransactionBuffer | None = None  # set if the latest run has returned; it has the ack
+
+    def make(self) -> None:
+        job = self._job
+        try:
+            if job.is_transactional:
+                job.app.db.transact(lambda tx: self._complete(tx, self._run(tx)))
+                return
+            value = self._run()
+            if job.result_ttl_s is not None:
+                with job.app.db.transaction() as tx:
+                    self._complete(tx, value)
+        except POSTPONED:
+            if not self._leave_commit():
+                raise
+
+    async def make_async(self) -> None:
+        async def run_and_complete(tx: gimmal.AsyncTransaction) -> None:
+            self._complete(tx, await self._run_async(tx))
+
+        job = self._job
+        try:
+            if job.is_transactional:
+                await (await job.app.db_async()).transact(run_and_complete)
+                return
+            value = await self._run_async()
+            if job.result_ttl_s is not None:
+                async with (await job.app.db_async()).transaction() as tx:
+                    self._complete(tx, value)
+        except POSTPONED:
+            if not self._leave_commit():
+                raise
+
+    # -- one run ----------------------------------------------------------------------------------------------
+
+    def _run(self, *tx: gimmal.Transaction) -> object:
+        def call() -> object:
+            with self._enter_hooks(message):
+                value = self._job.function(*tx, **message.payload)
+                return _checked(self._run_coroutine(value) if inspect.iscoroutine(value) else value)
+            raise RuntimeError(_SUPPRESSED)
+
+        message = self._begin_run()
+        return copy_context().run(django.cleaning_up(call) if self._in_worker else call)
+
+    async def _run_async(self, *tx: gimmal.AsyncTransaction) -> object:
+        async def call() -> object:
+            with self._enter_hooks(message):
+                return _checked(await self._job.function(*tx, **message.payload))
+            raise RuntimeError(_SUPPRESSED)
+
+        message = self._begin_run()
+        return await _InNewContext(django.cleaning_up_async(call)() if self._in_worker else call())
+
+    def _begin_run(self) -> gimmal.Message:
+        """Return the message for a run. A later run decodes it anew, because an earlier one may have changed it."""
+        handling = self._handling
+        if not self._has_run:
+            self._has_run = True
+            return handling.message
+        self._completion = None
+        handling.restart_time_limit()
+        headers, payload = split(handling.message._stored)
+        return replace(handling.message, headers=headers, payload=self._job.queue()._values.decode(payload))
+
+    def _enter_hooks(self, message: gimmal.Message) -> AbstractContextManager[object]:
+        """Enter the hooks, and return what leaves them."""
+        MESSAGE.set(message)
+        if not self._job.hooks:
+            return nullcontext()
+        with ExitStack() as stack:
+            for hook in self._job.hooks:
+                stack.enter_context(hook(message))
+            return stack.pop_all()
+
+    # -- the commit -------------------------------------------------------------------------------------------
+
+    def _complete(self, tx: gimmal.Transaction | gimmal.AsyncTransaction, value: object) -> None:
+        """Add the result and the ack to a transaction, and leave it to a batch if it may join one."""
+        job, handling = self._job, self._handling
+        handling.suspend_time_limit()  # a slow store is not the job's failure
+        if job.result_ttl_s is not None:
+            try:
+                tx.set(job.result_key(handling.message.id), value, ttl=job.result_ttl_s, type=job.result_type)
+            except Exception as error:  # nothing was sent, so each retry would end in the same way
+                raise gimmal.Reject(f"the result cannot be stored: {error}") from error
+        tx.ack(handling.message)
+        self._completion = tx._view.buffer
+        # Jobs that run one at a time have to see the writes of those before them.
+        if fits_batch(handling.message, self._completion) and not (job.is_transactional and handling.is_sequential):
+            tx._is_committed_elsewhere = self._leave_commit()
+
+    def _leave_commit(self) -> bool:
+        """Let the consumer commit what the function has returned, however long that takes. Return whether it will."""
+        if self._in_worker:
+            self._handling.buffer = self._completion
+        return self._handling.buffer is not None
+
+
+def _checked(value: object) -> object:
+    check_outcome(value, "job", "await it, or use return instead of yield")
+    return value

@@ -1,0 +1,139 @@
+"""What a decorator has said about a job, checked at import. Both the producer's `Job` and the worker read it.
+
+Each job has its own queue, so a worker never receives a job that its code does not know. The names of the queue and of
+all keys begin with that of the app.
+"""
+
+import inspect
+import math
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from datetime import timedelta
+from functools import cached_property
+from types import NoneType
+from typing import Any, Final, Protocol, TypeVar
+
+import gimmal
+from gimmal.system.signatures import evaluate, signature_of
+
+T = TypeVar("T")
+Around = Callable[[gimmal.Message], AbstractContextManager[object]]
+
+TIME_LIMIT_S: Final = 600.0
+
+
+class JobOptions(gimmal.QueueSettings, total=False):
+    """The options of `App.job` and `App.periodic`: those below, and all `QueueSettings`, such as `max_retries`.
+
+    Attributes:
+        name: the name of the job. The default is the name of the function, without its module.
+        time_limit: an attempt fails after this many seconds. The default is ten minutes, and None means no limit.
+        concurrency: the maximum number of these jobs that one process runs at a time, by default `--concurrency`.
+            Plain jobs of all kinds together never exceed `--concurrency`.
+        result_ttl: store the returned value for this many seconds, for `Job.result`.
+        unique: while a job with the same arguments waits for its first attempt, `enqueue` adds none, and returns the
+            id of that one, which keeps its options and headers. Jobs with the same arguments run one after the other.
+    """
+
+    name: str
+    time_limit: float | timedelta | None
+    concurrency: int
+    result_ttl: float | timedelta
+    unique: bool
+
+
+class _App(Protocol):
+    """What a job needs of its `App`."""
+
+    name: str
+    headers: Callable[[], Mapping[str, str]]
+
+    @property
+    def db(self) -> gimmal.Client: ...
+
+    async def db_async(self) -> gimmal.AsyncClient: ...
+
+
+def in_seconds(duration: T | timedelta) -> T | float:
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+class Definition:
+    """A function with its `JobOptions`. `schedule` has the rule of a periodic job, as keywords of `Queue.schedule`."""
+
+    def __init__(
+        self,
+        app: _App,
+        hooks: Sequence[Around],
+        function: Callable[..., Any],
+        options: Mapping[str, Any],
+        schedule: Mapping[str, Any] | None,
+    ) -> None:
+        self.app = app
+        self.hooks = hooks  # the app's own list, to which it may still add
+        self.function = function
+        self.schedule = schedule
+        self.settings = settings = dict(options)  # what remains are those of the queue
+        self.name: str = settings.pop("name", None) or function.__name__
+        # A function may stop being periodic. It must then inherit neither the schedule nor the limit of one message.
+        self.queue_name = f"{app.name}.{self.name}{'.periodic' if schedule else ''}"
+        self.concurrency: int | None = settings.pop("concurrency", None)
+        self.time_limit_s: float | None = in_seconds(settings.pop("time_limit", TIME_LIMIT_S))
+        self.result_ttl_s: float | None = in_seconds(settings.pop("result_ttl", None))
+        self.is_unique = bool(settings.pop("unique", False))
+        self.is_transactional = bool(settings.pop("transaction", False))
+        self.is_async = inspect.iscoroutinefunction(function)
+        self.signature = self._checked(signature_of(function))
+
+    def _checked(self, signature: inspect.Signature) -> inspect.Signature:
+        """Return the signature of `enqueue`. Raise TypeError at import for a mistake that would fail each attempt."""
+        every = list(signature.parameters.values())
+        given = every[1:] if self.is_transactional else every
+        numbers = {"concurrency": self.concurrency, "time_limit": self.time_limit_s, "result_ttl": self.result_ttl_s}
+        if unknown := self.settings.keys() - gimmal.QueueSettings.__optional_keys__:
+            problem = f"there is no option {min(unknown)!r}"
+        elif wrong := [name for name, number in numbers.items() if number is not None and not 0 < number < math.inf]:
+            problem = f"{wrong[0]} must be a finite number above 0"
+        elif inspect.isgeneratorfunction(self.function) or inspect.isasyncgenfunction(self.function):
+            problem = "a generator function does not run when it is called. Use return instead of yield"
+        elif self.is_transactional and (not every or every[0].kind > inspect.Parameter.POSITIONAL_OR_KEYWORD):
+            problem = "with transaction=True, it needs a first parameter for the transaction"
+        elif any(one.kind not in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY) for one in given):
+            problem = "arguments are stored by name, so it cannot have *args, **kwargs or /. Pass a list or a dict"
+        elif self.schedule and any(one.default is one.empty for one in given):
+            problem = "each parameter of a periodic job needs a default"
+        else:
+            return signature.replace(parameters=given)
+        raise TypeError(f"cannot register the job {self.name!r}: {problem}")
+
+    def _evaluate(self, annotation: Any) -> Any:
+        if annotation is inspect.Parameter.empty:
+            return Any
+        try:
+            hint = evaluate(annotation, self.function)
+        except NameError as error:
+            raise TypeError(f"the job {self.name!r} needs its annotations at run time: {error}") from None
+        return Any if hint is NoneType else hint
+
+    @cached_property
+    def result_type(self) -> Any:
+        """Annotations are evaluated at their first use, because a class may be defined below the function."""
+        return self._evaluate(self.signature.return_annotation)
+
+    @cached_property
+    def payload_type(self) -> Any:
+        parameters = self.signature.parameters.values()
+        return inspect.Signature([one.replace(annotation=self._evaluate(one.annotation)) for one in parameters])
+
+    def queue(self) -> gimmal.Queue[dict[str, Any]]:
+        return self.app.db.queue(self.queue_name, type=self.payload_type, **self.settings)
+
+    async def queue_async(self) -> gimmal.AsyncQueue[dict[str, Any]]:
+        return (await self.app.db_async()).queue(self.queue_name, type=self.payload_type, **self.settings)
+
+    def result_key(self, job_id: str) -> str:
+        """The hash tag is that of the job's shard, so that the result and the ack commit in a single partition."""
+        if self.result_ttl_s is None:
+            raise gimmal.InvalidArgument(f"the job {self.name!r} stores no results: give its decorator a result_ttl")
+        shard, _, number = job_id[:64].partition("-")  # a longer one is malformed, and must still give a valid key
+        return f"{self.app.name}.result:{{{self.queue_name}/{shard}}}:{number}"
