@@ -57,7 +57,7 @@ class Intruders:
 
     def _start_impostor(self) -> None:
         rng = self._world.rng
-        if self.has_impostor:
+        if self.has_impostor or self._world.now >= self._plan.heal_at:  # the check of recovery expects no new one
             return
         if not self._budget.may_join():
             self._world.plan_in(_RETRY_AFTER_S, self._start_impostor)
