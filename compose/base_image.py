@@ -4,7 +4,7 @@
 
 The name is `BASE_IMAGE` if it is set, else the official slim Python image if the engine has it or can pull it. Without
 access to a registry, the script builds a small Debian image with Python from the Debian mirror, once for each set of
-dependencies. Its pip finds the wheels of all dependencies in the image only, so the Dockerfile is the same in both
+locked dependencies. Its pip finds their wheels in the image only, so the Dockerfile is the same in both
 cases; its compiler comes from the mirror. Building needs root, `mmdebstrap` and about a minute. Progress goes to
 standard error.
 """
@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parent.parent
+_LOCK = ROOT / "constraints.txt"
 OFFICIAL: Final = "python:3.13-slim"
 _SUITE: Final = "trixie"
 _PYTHON: Final = "3.13"
@@ -53,7 +54,7 @@ def _check_engine() -> None:
 
 def _find_or_build() -> str:
     requirements = _requirements()
-    recipe = f"{Path(__file__).read_text(encoding='utf-8')}{requirements}"
+    recipe = f"{Path(__file__).read_text(encoding='utf-8')}{requirements}{_LOCK.read_text(encoding='utf-8')}"
     own = f"gimmal-base:{hashlib.sha256(recipe.encode()).hexdigest()[:12]}"
     for name in (OFFICIAL, own):
         if _has(name):
@@ -108,8 +109,8 @@ def _requirements() -> list[str]:
 
 
 def _get_wheels(tree: Path, requirements: list[str]) -> None:
-    """Download wheels for the image's Python, and configure its pip to find them."""
-    wanted = ["--only-binary=:all:", f"--python-version={_PYTHON}", f"--dest={tree / _WHEELS}"]
+    """Download the locked wheels, which the Dockerfile demands, and configure the image's pip to find them."""
+    wanted = [f"--constraint={_LOCK}", "--only-binary=:all:", f"--python-version={_PYTHON}", f"--dest={tree / _WHEELS}"]
     _run(sys.executable, "-m", "pip", "download", "--disable-pip-version-check", *wanted, *requirements)
     (tree / "etc").mkdir()
     (tree / "etc/pip.conf").write_text(f"[global]\nno-index = true\nfind-links = /{_WHEELS}\n", encoding="utf-8")
