@@ -82,7 +82,7 @@ def deliver(email: Email, *, delay: int = 0) -> int:
 async def fetch(url: str) -> bytes:
     return b""
 
-@app.job(transaction=True, max_retries=5)
+@app.job(transaction=True, max_attempts=5)
 def pay(tx: gimmal.Transaction, cents: int) -> bool:
     return True
 
@@ -122,7 +122,7 @@ async def jobs(tx: gimmal.Transaction, email: Email) -> None:
     pay_interest.enqueue("2")  # refused
     price(7)  # refused
     await stock(7)  # refused
-    app.job(max_retries="many")  # refused
+    app.job(max_attempts="many")  # refused
 """
 
 Errors = list[tuple[str, int, str]]

@@ -9,7 +9,7 @@ import gimmal
 app, web = gimmal.App("reports"), FastAPI()
 
 
-@app.job(result_ttl=3600, max_retries=3, max_lost_consumers=3)
+@app.job(result_ttl=3600, max_attempts=3, max_lost_consumers=3)
 def build(pages: int) -> float:
     for page in range(pages):
         time.sleep(0.1)

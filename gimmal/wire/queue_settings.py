@@ -71,10 +71,10 @@ def _limit(
 class Settings(NamedTuple):
     """The settings of a queue, which each of its shards stores. A new queue begins with `DEFAULTS`."""
 
-    max_retries: Annotated[
+    max_attempts: Annotated[
         int,
         Setting(
-            "max_retries",
+            "max_attempts",
             Unit.NUMBER,
             0,
             limits.RETRIES_MAX,
@@ -256,7 +256,7 @@ TABLE: Final[tuple[Setting, ...]] = tuple(
 ARGUMENTS: Final = {setting.name: setting for setting in TABLE if setting.is_argument}
 """The settings that users give, by name."""
 
-DEFAULTS: Final = Settings(max_retries=20)
+DEFAULTS: Final = Settings(max_attempts=20)
 """The settings of a new queue. The defaults of the fields cannot change, because stored DECLAREs depend on them."""
 
 SHARDS: Final = Settings._fields.index("shards")

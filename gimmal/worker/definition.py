@@ -23,7 +23,7 @@ TIME_LIMIT_S: Final = 600.0
 
 
 class JobOptions(gimmal.QueueSettings, total=False):
-    """The options of `App.job` and `App.periodic`: those below, and all `QueueSettings`, such as `max_retries`.
+    """The options of `App.job` and `App.periodic`: those below, and all `QueueSettings`, such as `max_attempts`.
 
     Attributes:
         name: the name of the job. The default is the name of the function, without its module.

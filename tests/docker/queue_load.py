@@ -12,7 +12,7 @@ from gimmal.errors import GimmalError, OperationTimeout, StaleLease
 from gimmal.testing import QueueLedger
 from tests.docker.containers import ContainerCluster
 
-SETTINGS: Final[dict[str, Any]] = {"shards": 4, "lease": 20.0, "backoff": 0.1, "backoff_max": 1.0, "max_retries": 50}
+SETTINGS: Final[dict[str, Any]] = {"shards": 4, "lease": 20.0, "backoff": 0.1, "backoff_max": 1.0, "max_attempts": 50}
 _PRODUCERS: Final = 2
 _CONSUMERS: Final = 3
 _BATCH: Final = 10

@@ -42,7 +42,7 @@ class Group(NamedTuple):
 
 KEYS: dict[str, object] = {"a": 1, "b": Expiring(2, 1)}
 GROUPS = {"default": Group("xy", dead="d"), "other": Group("dxy")}
-SETTINGS: dict[str, Any] = {"lease": HOUR_S, "backoff": 0.0, "max_retries": 3}
+SETTINGS: dict[str, Any] = {"lease": HOUR_S, "backoff": 0.0, "max_attempts": 3}
 HELD = Expiring("held", 1)
 
 
@@ -469,7 +469,7 @@ QUEUE_SCENARIOS = [
     Scenario("Queue.purge_dead_letters", lambda c: c.queue.purge_dead_letters(), 1, groups=default("xy", dead="")),
     Scenario("Queue.create_group", lambda c: c.queue.create_group("new"), True, groups={"new": Group()}),
     Scenario("Queue.delete_group", lambda c: c.queue.delete_group("other"), True, groups={"other": None}),
-    Scenario("Queue.update", lambda c: c.queue.update(max_retries=9), None, settings={"max_retries": 9}),
+    Scenario("Queue.update", lambda c: c.queue.update(max_attempts=9), None, settings={"max_attempts": 9}),
     Scenario("Client.declare_queue", lambda c: c.db.declare_queue(c.prefix, backoff=9), None, settings={"backoff": 9}),
     Scenario("Queue.delete", lambda c: c.queue.delete(), None, groups=dict.fromkeys(GROUPS), settings=None),
     Scenario("Queue.stats", lambda c: c.queue.stats()["pending"], 2),

@@ -1,6 +1,6 @@
 """The stage of queues: one queue of one shard, three nodes that hold it, and consumers; n1 leads at first.
 
-queue [max_retries 2] ...       declare it, with settings of its own (times in ms)
+queue [max_attempts 2] ...       declare it, with settings of its own (times in ms)
 produce a b [key k] [delay 2] [dedup d] [expires 9] [priority 5]     messages a and b, with the options of `produce`
 drop 1                          message 1 is cancelled
 consume ada [most 3] [wait 9]   ada asks for a message, and waits for up to 5 s unless said otherwise

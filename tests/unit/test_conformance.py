@@ -116,7 +116,7 @@ class Target:
         default, audit, _ = GROUPS
         self.plane.serving.leadership.propose(HOME, (TRACK_CHANGES,))
         *_, version = [self.send(command) for command in KEY_WRITES]
-        self.send((CHOOSE, SHARD, given_of(max_retries=3), True, tuple(Chooser())))
+        self.send((CHOOSE, SHARD, given_of(max_attempts=3), True, tuple(Chooser())))
         for group in (default, audit):
             self.send((queue_commands.CREATE_GROUP, SHARD, group))
         messages = (b"dead", b"", b""), (b"held", b"lane", b""), (b"behind", b"lane", b""), (b"ready", b"", b"id")

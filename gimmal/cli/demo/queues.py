@@ -17,7 +17,7 @@ from gimmal.testing.checkers.queue_ledger import QueueLedger
 _TIMEOUT_S: Final = 30.0
 _POLL_INTERVAL_S: Final = 0.005
 _TASKS_OF_EACH_KIND: Final = 20
-_MAX_RETRIES: Final = 4
+_MAX_ATTEMPTS: Final = 4
 _BACKOFF_S: Final = 0.2
 _CLOCK_TOLERANCE_S: Final = 0.01
 _TASK_DURATION_S: Final = 0.01
@@ -106,7 +106,7 @@ class QueueDemo:
     def consumers(self) -> None:
         """Consume emails and payments with two consumers, and let one task fail until it is a dead letter."""
         say, check = self._report.say, self._report.check
-        queue = self._client.queue("tasks", max_retries=_MAX_RETRIES, backoff=_BACKOFF_S)
+        queue = self._client.queue("tasks", max_attempts=_MAX_ATTEMPTS, backoff=_BACKOFF_S)
         handled: list[tuple[str, Any]] = []
         failed_at_s: list[float] = []
 
@@ -134,8 +134,8 @@ class QueueDemo:
         shares = Counter(name for name, _ in handled)
         check(f"both consumers took part: {_listed(shares)}", _CLIENTS, len(shares))
         self._report.check_becomes(
-            f"the report failed {_MAX_RETRIES} times and is a dead letter",
-            (_MAX_RETRIES, len(tasks), 1, 0),
+            f"the report failed {_MAX_ATTEMPTS} times and is a dead letter",
+            (_MAX_ATTEMPTS, len(tasks), 1, 0),
             lambda: (len(failed_at_s), *_stats(queue, "completed", "dead_letter", "in_progress")),
         )
         for consumer in consumers:
@@ -151,7 +151,7 @@ class QueueDemo:
         letters = queue.dead_letters()
         check(
             "the dead letter has the error: RuntimeError: " + _ERROR,
-            [("report", "nack", f"RuntimeError: {_ERROR}", _MAX_RETRIES)],
+            [("report", "nack", f"RuntimeError: {_ERROR}", _MAX_ATTEMPTS)],
             [(letter.payload["kind"], letter.reason, letter.error, letter.attempts) for letter in letters],
         )
 

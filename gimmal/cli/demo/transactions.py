@@ -21,7 +21,7 @@ from gimmal.testing.processes import ProcessGroup
 
 _TIMEOUT_S: Final = 30.0
 _LEASE_S: Final = 1.0
-_RETRIES: Final = 100
+_MAX_ATTEMPTS: Final = 100
 _ACCOUNTS: Final = tuple(f"account:{number}" for number in range(20))
 _BALANCE: Final = 1_000
 _TRANSFERS: Final = 120
@@ -49,7 +49,7 @@ def transfers(report: Report, cluster: LocalCluster) -> None:
     """Let worker processes execute transfers, kill one of them and a node, and check every balance."""
     say, check, check_becomes = report.say, report.check, report.check_becomes
     with cluster.connect(timeout=_TIMEOUT_S) as db, closing(ProcessGroup(Path(tempfile.mkdtemp()))) as group:
-        queue = db.queue("transfers", lease=_LEASE_S, backoff=0, max_retries=_RETRIES)
+        queue = db.queue("transfers", lease=_LEASE_S, backoff=0, max_attempts=_MAX_ATTEMPTS)
         ledger = _order_transfers(db)
         say(f"{len(_ACCOUNTS)} accounts have {_BALANCE:,} each; produced {_TRANSFERS} transfers between them")
         say("each is one transaction: change two accounts, produce a receipt, acknowledge the message")

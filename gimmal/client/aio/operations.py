@@ -78,13 +78,12 @@ class AsyncOperations(AsyncCollections):
         """Return the queue with this name. Nothing is sent yet: the first `produce` or `consume` creates the queue.
 
         The keyword arguments are the queue's settings, which the cluster stores for all clients. The defaults are
-        `max_retries=20`, `lease=30.0`, `backoff=0.5`, `backoff_max=300.0` (all times in seconds), `shards=1`,
+        `max_attempts=20`, `lease=30.0`, `backoff=0.5`, `backoff_max=300.0` (all times in seconds), `shards=1`,
         `max_lost_consumers=10`, and no limits. A setting that you omit stays as it is. A value that you change in your
         code is applied and logged at the first use. Only if `shards`, `retention`, `retention_length` or `log_only`
         differ from an earlier explicit choice, calls raise `QueueSettingsMismatch`.
 
-        `max_retries=3` means three attempts in all, after which a message becomes a dead letter. This is one fewer than
-        in Celery, which does not count the first attempt.
+        After `max_attempts` failed attempts, a message becomes a dead letter.
 
         Pass a `type`, such as a dataclass, to produce and consume objects of that type. This needs `gimmal[pydantic]`.
         The cluster stores plain values and does not know the type, so a payload that does not fit is noticed when it is
@@ -130,8 +129,8 @@ class AsyncOperations(AsyncCollections):
 
         Example:
             ```python
-            await db.declare_queue("calls", max_retries=5, rate=20)
-            await db.declare_queue("calls", max_retries=5)
+            await db.declare_queue("calls", max_attempts=5, rate=20)
+            await db.declare_queue("calls", max_attempts=5)
             assert (await db.queues())[0].settings["rate"] is None
             ```
         """

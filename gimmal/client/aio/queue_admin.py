@@ -202,7 +202,7 @@ class AsyncQueueAdmin(Generic[Value]):
             ```python
             calls = db.queue("calls", rate=20)
             await calls.produce("https://example.org")
-            await calls.update(rate=0, max_retries=5)
+            await calls.update(rate=0, max_attempts=5)
             assert (await db.queues())[0].settings["rate"] is None
             ```
         """

@@ -34,7 +34,7 @@ class OutcomeLog:
     ) -> None:
         """Log an attempt that counts as a failure. This predicts the decision of `Shard.fail`."""
         settings, failures = self._shards.settings, message.retry_count + 1
-        if isinstance(error, Reject) or failures >= settings.max_retries:
+        if isinstance(error, Reject) or failures >= settings.max_attempts:
             self.log(logging.ERROR, message, "is dead", cause, error, stack)
             return
         level = logging.ERROR
@@ -63,7 +63,7 @@ class OutcomeLog:
                 trace = trace.tb_next
             exc_info = type(error), error, trace
         text = f"{self._subject.replace('%', '%%')} %s %s: attempt %d of %d %s"  # Sentry groups by this template
-        arguments = message.id, outcome, message.retry_count + 1, self._shards.settings.max_retries, cause
+        arguments = message.id, outcome, message.retry_count + 1, self._shards.settings.max_attempts, cause
         record = self._logger.makeRecord(self._logger.name, level, __file__, 0, text, arguments, exc_info, sinfo=stack)
         escape_record(record)
         self._logger.handle(record)

@@ -197,7 +197,7 @@ class QueueAdmin(Generic[Value]):
             ```python
             calls = db.queue("calls", rate=20)
             calls.produce("https://example.org")
-            calls.update(rate=0, max_retries=5)
+            calls.update(rate=0, max_attempts=5)
             assert (db.queues())[0].settings["rate"] is None
             ```
         """

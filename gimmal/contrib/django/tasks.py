@@ -50,8 +50,8 @@ class GimmalBackend(_Backend):
             raise ImproperlyConfigured("TASKS needs a queue, and OPTIONS with NAME. The other options are URL and JOB")
         if given.keys() & {"name", "unique", "transaction"}:
             raise ImproperlyConfigured("in TASKS, JOB cannot have name, unique or transaction: use a gimmal.App")
-        self._retries_all = "max_retries" in given
-        self._job_options = {"max_retries": 20, "result_ttl": _DAY_S, **given}
+        self._retries_all = "max_attempts" in given
+        self._job_options = {"max_attempts": 20, "result_ttl": _DAY_S, **given}
         if (key := f"{alias} {params}") not in _apps:
             app = gimmal.App(self.options["NAME"], self.options.get("URL"))
             _apps[key] = app, {name: app.job(self._run, name=name, **self._job_options) for name in self.queues}
@@ -125,7 +125,7 @@ class GimmalBackend(_Backend):
     def _fail(self, record: _Record, error: BaseException) -> None:
         """Store the error of an attempt. Raise `Reject` unless the task gets another one."""
         record["errors"].append((f"{type(error).__module__}.{type(error).__qualname__}", traceback.format_exc()))
-        is_last = record.pop("retry_count") + 1 >= self._job_options["max_retries"] or isinstance(error, gimmal.Reject)
+        is_last = record.pop("retry_count") + 1 >= self._job_options["max_attempts"] or isinstance(error, gimmal.Reject)
         if not is_last and (self._retries_all or isinstance(error, gimmal.Retry) or _is_connection_error(error)):
             self._save(record)
             return

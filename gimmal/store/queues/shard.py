@@ -433,7 +433,7 @@ class Shard:
         if failure.cause == CONSUMER_LOST:
             is_last = delivery.lost + 1 >= settings.max_lost_consumers
         else:
-            is_last = failure.cause == REJECTED or delivery.retries + 1 >= settings.max_retries
+            is_last = failure.cause == REJECTED or delivery.retries + 1 >= settings.max_attempts
         if is_last:
             group.fail(number, failure, None)
             return

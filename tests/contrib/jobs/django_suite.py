@@ -220,7 +220,7 @@ class TestTasks:
                 result = finished(shop.fail_once.enqueue(SafeString(how)))
                 assert result.return_value == [2, result.id]
 
-    def test_max_retries_applies_to_all_errors(self, url: str, tmp_path: Path) -> None:
+    def test_max_attempts_applies_to_all_errors(self, url: str, tmp_path: Path) -> None:
         with Worker(tmp_path, url, f"{backend.__name__}:patient"):
             result = finished(shop.divide.using(backend="patient").enqueue(1, 0))
         assert [error.exception_class for error in result.errors] == [ZeroDivisionError] * 3

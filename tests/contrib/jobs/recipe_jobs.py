@@ -41,7 +41,7 @@ recipes["flask"].web.teardown_appcontext(lambda _: note("teardown", flask.g.user
 sqlalchemy.event.listen(recipes["sqlalchemy"].engine.sync_engine, "engine_disposed", lambda _: note("pool", "closed"))
 
 
-@app.job(max_retries=1)
+@app.job(max_attempts=1)
 def serve(user: str | None) -> None:
     """Fail for a user, after telling each library about them."""
     if user:
@@ -56,7 +56,7 @@ def serve(user: str | None) -> None:
     sentry_sdk.capture_message("served")
 
 
-@app.job(max_retries=1)
+@app.job(max_attempts=1)
 async def serve_async(user: str | None) -> None:
     serve(user)
 

@@ -56,7 +56,7 @@ JOBS, TASKS = zip(*map(_define, range(30)), strict=True)
 # -- special jobs -------------------------------------------------------------------------------------------------
 
 probes = gimmal.App("probes")
-OPTIONS: gimmal.JobOptions = {"result_ttl": 600, "max_retries": 1}
+OPTIONS: gimmal.JobOptions = {"result_ttl": 600, "max_attempts": 1}
 
 
 @probes.job(**OPTIONS)
@@ -91,7 +91,7 @@ async def iterate(file: str) -> list[int]:
     return [first.id, *[order.id async for order in orders]]
 
 
-@probes.job(time_limit=0.5, max_retries=1)
+@probes.job(time_limit=0.5, max_attempts=1)
 async def hang() -> None:
     await sync_to_async(threading.Event().wait)()
 

@@ -12,6 +12,6 @@ DATABASES = {
 }
 TASKS = {
     "default": {"BACKEND": BACKEND, "OPTIONS": {"NAME": "tasks"}},
-    "patient": {"BACKEND": BACKEND, "OPTIONS": {"NAME": "patient", "JOB": {"max_retries": 3, "backoff": 0.01}}},
+    "patient": {"BACKEND": BACKEND, "OPTIONS": {"NAME": "patient", "JOB": {"max_attempts": 3, "backoff": 0.01}}},
     "hasty": {"BACKEND": BACKEND, "OPTIONS": {"NAME": "hasty", "JOB": {"time_limit": 1, "backoff": 0.01}}},
 }

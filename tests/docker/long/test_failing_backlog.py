@@ -68,7 +68,7 @@ def test_a_full_backlog_fails_restarts_and_drains_within_the_limit(
             report(f"{event}, MiB grown/counted: " + ", ".join(f"{grown[one]:.1f}/{counted[one]:.1f}" for one in grown))
 
         # The backoff is long enough for much of the backlog to be delayed, which takes the most memory.
-        queue = client.queue("jobs", max_retries=20 if full else 2, backoff=8.0, backoff_max=8.0)
+        queue = client.queue("jobs", max_attempts=20 if full else 2, backoff=8.0, backoff_max=8.0)
         with suppress(OutOfMemory):
             while True:
                 queue.produce_many([bytes(200)] * BATCH)

@@ -1,6 +1,6 @@
 """A queue of one shard with replicas on a few nodes, and consumers that send requests to its leader.
 
-queue = ReplicatedQueue(max_retries=2)   n1 leads; n2 and n3 follow
+queue = ReplicatedQueue(max_attempts=2)   n1 leads; n2 and n3 follow
 number = queue.consume(ANNA)             send CONSUME; `got(number)` returns its result, NOTHING while it waits
 queue.wait(3.0, ANNA)                    advance the time by 3 s; Anna's client sends keepalives to all nodes
 queue.fail_over()                        n1 fails, and n2 leads

@@ -94,10 +94,10 @@ def test_peek_shows_messages_and_leaves_them(gimmal: Shell, key: str) -> None:
 
 def test_a_queue_is_listed_changed_and_deleted(gimmal: Shell, key: str) -> None:
     assert gimmal("queue", "produce", key, "a")[0] == 0
-    assert gimmal("queue", "update", key, "--max-retries", "7") == (0, "", "")
+    assert gimmal("queue", "update", key, "--max-attempts", "7") == (0, "", "")
     status, found = gimmal.json("queues")
     (queue,) = [each for each in found["queues"] if each["queue"] == key]
-    assert (status, queue["settings"]["max_retries"], queue["groups"]["default"]["pending"]) == (0, 7, 1)
+    assert (status, queue["settings"]["max_attempts"], queue["groups"]["default"]["pending"]) == (0, 7, 1)
     assert [key, "default", "1"] in [line.split()[:3] for line in gimmal("queue", "list")[1].splitlines()]
     assert [gimmal("queue", "delete", key)[0] for _ in range(2)] == [0, 1]
 

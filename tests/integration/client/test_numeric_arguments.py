@@ -54,6 +54,7 @@ WRONG: dict[str, tuple[Any, ...]] = {
     "limit": (*NO_INTEGERS, 0),
     "concurrency": (*NO_INTEGERS, 0),
     "prefetch": (*NO_INTEGERS, -1, 1_001),
+    "max_attempts": (*NO_INTEGERS, -1, 0),
     "max_retries": (*NO_INTEGERS, -1),
     "max_lost_consumers": (*NO_INTEGERS, -1),
     "priority": (*NO_INTEGERS, -1, 10),

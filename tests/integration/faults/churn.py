@@ -18,7 +18,7 @@ from tests.integration.waiting import PATIENCE_S
 TTL_S = 5.0
 _LASTING = 4  # collections and queues of each kind, so that each node leads some
 _SHARDS = 2  # of each of these queues
-_JOB_SETTINGS: dict[str, Any] = {"shards": _SHARDS, "max_retries": 1, "backoff": 0.1}
+_JOB_SETTINGS: dict[str, Any] = {"shards": _SHARDS, "max_attempts": 1, "backoff": 0.1}
 _MEMBERS = 100  # in each of those collections
 _LARGE_BYTES = 128 * 1024  # four in each round fill the log, so that nodes rewrite it every 90 s
 _BATCH = 20

@@ -21,13 +21,13 @@ UPDATE, RECREATE = "update", "recreate"
 ADMINS: Final = (UPDATE, RECREATE, RECREATE)
 
 _CHANGES: Final[tuple[dict[str, Any], ...]] = (
-    {"lease": LEASE_S + 3, "backoff": 0.2, "max_retries": 12, "max_length": 0},
-    {name: SETTINGS[name] for name in ("lease", "backoff", "max_retries", "max_length")},
+    {"lease": LEASE_S + 3, "backoff": 0.2, "max_attempts": 12, "max_length": 0},
+    {name: SETTINGS[name] for name in ("lease", "backoff", "max_attempts", "max_length")},
 )
 _UPDATE_EVERY_S: Final = 1.0
 _RETRY_S: Final = 0.2
 _GROUPS: Final = ("default", "audit")
-_RECREATED_SETTINGS: Final[dict[str, Any]] = {"lease": 5.0, "backoff": 0.1, "backoff_max": 1.0, "max_retries": 1_000}
+_RECREATED_SETTINGS: Final[dict[str, Any]] = {"lease": 5.0, "backoff": 0.1, "backoff_max": 1.0, "max_attempts": 1_000}
 _SHARDS: Final = (1, 3)
 _MESSAGES: Final = 20
 _CONSUME_S: Final = 0.3

@@ -33,7 +33,7 @@ _EVERY_S: Final = {_OFTEN: 0.1, _SELDOM: 2.0}
 """A busy machine misses times of the first schedule also without faults."""
 
 _RETAINED_COUNT, _REPLAYED_COUNT, _BATCH = 2_000, 1_300, 20
-_SETTINGS: Final[dict[str, Any]] = {"lease": 10.0, "backoff": 0.0, "max_retries": 1_000, "max_lost_consumers": 1_000}
+_SETTINGS: Final[dict[str, Any]] = {"lease": 10.0, "backoff": 0.0, "max_attempts": 1_000, "max_lost_consumers": 1_000}
 _RETRY_S: Final = 0.2
 _ENDS_WITHIN_S: Final = 90.0
 

@@ -37,7 +37,7 @@ SETTINGS: Final[dict[str, Any]] = {
     "lease": LEASE_S,
     "backoff": 0.1,
     "backoff_max": 1.0,
-    "max_retries": 8,
+    "max_attempts": 8,
     "max_length": 40_000,
 }
 ELEMENTS_EACH: Final = 100_000_000

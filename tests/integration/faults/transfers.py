@@ -92,7 +92,7 @@ class Transfers:
             self._errors_file.touch()
             self.db.set_many(dict.fromkeys(ACCOUNTS, BALANCE))
             self.queue = self.db.queue(
-                "transfers", shards=2, lease=5.0, backoff=0.05, backoff_max=1.0, max_retries=999, max_lost_consumers=99
+                "transfers", shards=2, lease=5.0, backoff=0.05, backoff_max=1.0, max_attempts=999, max_lost_consumers=99
             )
             self.queue.create_group("default")
             self._workers = [self._start_worker() for _ in range(_WORKERS)]

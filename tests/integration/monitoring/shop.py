@@ -9,7 +9,7 @@ def address_of(customer: dict[str, str]) -> str:
     return customer["email"]
 
 
-@app.job(max_retries=2, backoff=0.01)
+@app.job(max_attempts=2, backoff=0.01)
 def send_receipt(customer: str, order: int) -> None:
     address = address_of(app.db.get(f"shop.customer:{customer}"))
     app.db.incr(f"shop.sent:{address}:{order}")

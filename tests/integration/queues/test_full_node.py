@@ -15,7 +15,7 @@ from tests.integration.waiting import PATIENCE_S, wait_until
 def url() -> Iterator[str]:
     with small_node() as url:
         for name in ("threads", "tasks", "by hand"):
-            gimmal.shared(url).queue(name, max_retries=1).produce_many([MEMORY_BYTES, len(RESULT)])
+            gimmal.shared(url).queue(name, max_attempts=1).produce_many([MEMORY_BYTES, len(RESULT)])
         fill(url)
         yield url
 

@@ -91,7 +91,7 @@ def test_a_late_ack_by_id_does_not_settle_the_next_delivery(db: Client, gimmal_p
 
 
 def test_a_delivery_can_still_be_nacked_after_its_limit(db: Client, gimmal_prefix: str) -> None:
-    jobs = db.queue(gimmal_prefix, max_retries=1)
+    jobs = db.queue(gimmal_prefix, max_attempts=1)
     jobs.produce("hangs")
     (message,) = jobs.consume_many(1)
     revoke(receipt_in(message))
@@ -154,7 +154,7 @@ def test_a_consumer_for_asyncio_goes_on_after_the_limit(
 
     async def run() -> None:
         async with gimmal_cluster.connect_async(timeout=PATIENCE_S) as db:
-            jobs = db.queue(gimmal_prefix, max_retries=1)
+            jobs = db.queue(gimmal_prefix, max_attempts=1)
             await jobs.produce_many(["hangs", "next"])
             handler = block if kind == "thread" else handle
             consumer = await jobs.start_consumer(handler, time_limit=HOUR_S, on_time_limit=reported.put)
@@ -191,7 +191,7 @@ with gimmal.connect(seeds, timeout=60) as db:
 
 @pytest.mark.slow
 def test_a_process_with_hung_threads_exits(gimmal_cluster: LocalCluster, db: Client, gimmal_prefix: str) -> None:
-    jobs = db.queue(gimmal_prefix, max_retries=1)
+    jobs = db.queue(gimmal_prefix, max_attempts=1)
     jobs.produce_many(["one", "two"])
     command = [sys.executable, "-c", CLOSES_WHILE_THREADS_HANG, gimmal_prefix, gimmal_cluster.seeds]
     subprocess.run(command, check=True, timeout=PATIENCE_S)

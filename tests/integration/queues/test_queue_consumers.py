@@ -75,7 +75,7 @@ def test_a_consumer_continues_in_the_cluster_that_replaces_its_own() -> None:
 def test_what_a_handler_raises_is_the_error_of_its_message(
     db: gimmal.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    queue = db.queue(name, backoff=0.0, max_retries=2)
+    queue = db.queue(name, backoff=0.0, max_attempts=2)
 
     def handle(message: gimmal.Message) -> None:
         if message.payload == "exit":
@@ -307,7 +307,7 @@ def test_an_async_consumer_takes_any_handler(gimmal_cluster: LocalCluster, name:
 
         handler: Any = {"coroutine": handle, "function": plain}.get(kind, Indirect(handle))
         async with gimmal_cluster.connect_async(timeout=LONG_S) as db:
-            queue = db.queue(name, shards=2, max_retries=1)
+            queue = db.queue(name, shards=2, max_attempts=1)
             consumer = await queue.start_consumer("me", handler, concurrency=3)
             await queue.produce_many(range(50))
             async with asyncio.timeout(30.0):
@@ -328,7 +328,7 @@ def test_a_message_is_not_acknowledged_for_work_that_nobody_did(
     gimmal_cluster: LocalCluster, db: gimmal.Client, name: str, kind: str
 ) -> None:
     """The coroutine that a handler returned never ran: that is an error, told of the message."""
-    queue = db.queue(name, max_retries=1)
+    queue = db.queue(name, max_attempts=1)
     queue.produce("a")
 
     def has_died() -> bool:

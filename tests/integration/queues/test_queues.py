@@ -84,7 +84,7 @@ def test_operations_that_only_look_never_create_a_queue(db: gimmal.Client, name:
     for look in looks:
         with pytest.raises(QueueNotFound, match="does not exist"):
             look()
-    assert db.queue(name, max_retries=10).produce("a")
+    assert db.queue(name, max_attempts=10).produce("a")
 
 
 @pytest.mark.parametrize("shards", [1, 5])

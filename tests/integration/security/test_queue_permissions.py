@@ -24,18 +24,18 @@ def test_a_producer_cannot_replace_settings_with_a_declaration(caplog: pytest.Lo
         cluster.connect(key_file=cluster.new_key_file("web", produce=["jobs"]), timeout=CALL_S) as web,
     ):
         ops.queue("jobs").consume(timeout=0)  # it chooses nothing
-        web.queue("jobs", shards=2, max_retries=5).produce("kept")
+        web.queue("jobs", shards=2, max_attempts=5).produce("kept")
         shards, before = (b"{jobs/0}", b"{jobs/1}"), ops.queues()[0].settings
-        assert (before["shards"], before["max_retries"]) == (2, 5)
+        assert (before["shards"], before["max_attempts"]) == (2, 5)
         deleting = tuple(Settings(shards=2, idle_ttl_ms=1, version=limits.INTEGER_MAX))
         web._run(Call([(0, (DECLARE, shard, deleting)) for shard in shards], list), None)
         web._run(Call([(0, (DECLARE_SIBLING, shard, deleting, ())) for shard in shards], list), None)
-        web.queue("jobs", max_retries=6, max_length=1).produce("accepted")
+        web.queue("jobs", max_attempts=6, max_length=1).produce("accepted")
         assert caplog.text.count("a change needs the permission admin") == 2
         assert [queue.settings for queue in ops.queues()] == [before]
-        ops.queue("jobs").update(max_retries=7)
+        ops.queue("jobs").update(max_attempts=7)
         found = ops._run(Call([(0, (DESCRIBE, shard)) for shard in shards], list), None)
-        assert [Settings(*settings).max_retries for settings, _ in found] == [7, 7]
+        assert [Settings(*settings).max_attempts for settings, _ in found] == [7, 7]
 
 
 @pytest.mark.slow

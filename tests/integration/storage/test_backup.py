@@ -29,7 +29,7 @@ def fill(client: Client) -> None:
     """Write keys, and messages of all kinds."""
     assert client.set_many(KEYS) == len(KEYS)
     client.set("brief", "Ada", ttl=1_000.0)
-    queue = client.queue("emails", shards=3, max_retries=1)
+    queue = client.queue("emails", shards=3, max_attempts=1)
     queue.create_group("default")
     queue.create_group("archive")
     queue.produce_many(list(range(100)))

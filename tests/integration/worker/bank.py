@@ -8,7 +8,7 @@ ACCOUNTS = [f"bank.account:{number}" for number in range(10)]
 FROZEN = "bank.frozen"  # holds a text, so that `incr` is refused
 
 
-@app.job(transaction=True, max_retries=1, result_ttl=3600)
+@app.job(transaction=True, max_attempts=1, result_ttl=3600)
 def transfer(tx: gimmal.Transaction, number: int, source: str, target: str, reads: bool = False) -> int:
     if reads:
         tx.set(source, tx.get(source, 0) - 1)
@@ -19,13 +19,13 @@ def transfer(tx: gimmal.Transaction, number: int, source: str, target: str, read
     return number
 
 
-@app.job(transaction=True, max_retries=1, lease=2)
+@app.job(transaction=True, max_attempts=1, lease=2)
 def add(tx: gimmal.Transaction, key: str) -> None:
     tx.incr(key)
     print("added", app.message.id)
 
 
-@app.job(transaction=True, max_retries=1)
+@app.job(transaction=True, max_attempts=1)
 async def order(tx: gimmal.AsyncTransaction, key: str) -> None:
     tx.incr(key)
     add.enqueue_in(tx, "bank.receipts")

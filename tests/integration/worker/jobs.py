@@ -61,13 +61,13 @@ def crash(status: int) -> None:
     os._exit(status)
 
 
-@app.job(time_limit=0.2, max_retries=1)
+@app.job(time_limit=0.2, max_attempts=1)
 def hang(file: Path) -> None:
     with subprocess.Popen(["sleep", "600"]) as command:
         file.write_text(str(command.pid))
 
 
-@app.job(time_limit=0.2, max_retries=1)
+@app.job(time_limit=0.2, max_attempts=1)
 async def block_loop(seconds: int) -> None:
     time.sleep(seconds)
 
@@ -88,7 +88,7 @@ async def hang_in_thread(file: Path) -> None:
     await asyncio.to_thread(wait, file)
 
 
-@app.job(max_retries=1)
+@app.job(max_attempts=1)
 def decorated(payment: Payment) -> object:
     """Return a coroutine, as the wrapper of a plain decorator does."""
     return forward(payment)

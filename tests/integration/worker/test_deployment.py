@@ -70,7 +70,7 @@ def test_each_job_is_applied_once(tmp_path: Path) -> None:
         print(f"{len(enqueued)} jobs, {total('redelivered')} redeliveries")
         assert total("dead_letter") == 0
         assert db.get("hangs") > 1
-        retries = {queue.name: queue.settings["max_retries"] for queue in db.queues()}
+        retries = {queue.name: queue.settings["max_attempts"] for queue in db.queues()}
         assert retries == {"shop.book": 25, "shop.notify": 20}
         expected = {f"applied:{order}": 1 for order in enqueued}
         assert db.get_many(list(expected)) == expected

@@ -58,9 +58,9 @@ def test_arguments_arrive_by_name_and_with_their_types(app: gimmal.App) -> None:
 
 def test_old_code_leaves_a_new_argument_to_new_code_and_other_apps_see_nothing(app: gimmal.App) -> None:
     newer, other = gimmal.App(app.name, app.url), gimmal.App(f"{app.name}-blog", app.url)
-    app.job(lambda user: None, name="purge", max_retries=1)
+    app.job(lambda user: None, name="purge", max_attempts=1)
     other.job(lambda user: None, name="purge")
-    purge = newer.job(lambda user, dry_run=False: None, name="purge", max_retries=1)
+    purge = newer.job(lambda user, dry_run=False: None, name="purge", max_attempts=1)
     purge.enqueue(1)
     job_id = purge.enqueue(2, dry_run=True)
     assert (other.drain(), app.drain()) == (0, 1)

@@ -297,7 +297,7 @@ def test_the_worker_does_not_undo_a_nack(start: Start) -> None:
 )
 def test_a_failure_is_logged_once_as_an_error(setup: str, error: str, url: str, tmp_path: Path) -> None:
     (tmp_path / "loud.py").write_text(
-        f"import gimmal, logging.config\n{setup}\napp = gimmal.App('loud')\n@app.job(max_retries=1)\n"
+        f"import gimmal, logging.config\n{setup}\napp = gimmal.App('loud')\n@app.job(max_attempts=1)\n"
         f"def fail():\n    logging.getLogger('shop').info('own line')\n    raise {error}"
     )
     jobs.app.db.queue("loud.fail").produce({})

@@ -35,7 +35,7 @@ def apply(tx: gimmal.Transaction, order: Order) -> None:
 
 if IS_NEW:
 
-    @app.job(transaction=True, max_retries=25, time_limit=10)
+    @app.job(transaction=True, max_attempts=25, time_limit=10)
     def book(tx: gimmal.Transaction, order: Order, *, is_gift: bool = False) -> None:
         apply(tx, order)
         if is_gift:
@@ -47,7 +47,7 @@ if IS_NEW:
         tx.incr(f"applied:{order.id}")
 
 else:
-    book = app.job(name="book", transaction=True, max_retries=20, time_limit=10)(apply)
+    book = app.job(name="book", transaction=True, max_attempts=20, time_limit=10)(apply)
 
 
 if __name__ == "__main__":

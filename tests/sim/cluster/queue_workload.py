@@ -48,7 +48,7 @@ JOBS: Final = b"{jobs/0}"
 ORDERED: Final = b"{lanes/0}"
 TICKS: Final = b"{ticks/0}"
 _LEASE_S: Final = 6.0  # longer than the keepalive timeout, so that some clients are lost before their leases expire
-_SETTINGS: Final = {"max_retries": 3, "lease": int(_LEASE_S * 1000), "backoff": 100, "backoff_max": 1_000}
+_SETTINGS: Final = {"max_attempts": 3, "lease": int(_LEASE_S * 1000), "backoff": 100, "backoff_max": 1_000}
 _SHORT_RETENTION_MS: Final = 2_000
 _RETENTIONS_MS: Final = (0, 0, _SHORT_RETENTION_MS, 10 * 365 * 86_400_000)
 """With the short one, messages are dropped during the faults. With the long one, the group begins with a cursor.

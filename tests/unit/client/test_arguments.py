@@ -94,7 +94,7 @@ def test_settings_are_encoded_in_milliseconds_and_none_stays_none() -> None:
 def test_the_typed_settings_are_those_of_the_table() -> None:
     by_unit: dict[Unit, Any] = {Unit.NUMBER: int, Unit.PER_SECOND: float, Unit.SECONDS: float | timedelta}
     types = {name: by_unit[row.unit] | None for name, row in ARGUMENTS.items()}
-    assert get_type_hints(QueueSettings) == types | {"log_only": bool | None}
+    assert get_type_hints(QueueSettings) == types | {"log_only": bool | None, "max_retries": int | None}
     with pytest.raises(TypeError, match="log_only must be True or False, not str"):
         settings_of(parse_queue_name("q"), log_only="no")  # type: ignore[arg-type]
     for name in ("paused", "version", "leas"):
@@ -117,7 +117,8 @@ def test_some_settings_need_one_shard(name: str) -> None:
     ("name", "value"),
     [
         ("max_retries", -1),
-        ("max_retries", 1_000_001),
+        ("max_attempts", 0),
+        ("max_attempts", 1_000_001),
         ("shards", 0),
         ("shards", 1_025),
         ("max_length", -1),
@@ -139,7 +140,7 @@ def test_a_setting_that_is_out_of_range_is_refused(name: str, value: Any) -> Non
 @pytest.mark.parametrize("wrong", ["3", 1.5, True, [3]])
 def test_a_setting_of_the_wrong_type_is_a_type_error(wrong: Any) -> None:
     times = ("lease", "backoff", "backoff_max") if wrong != 1.5 else ()
-    for name in ("max_retries", "shards", "max_length", *times):
+    for name in ("max_attempts", "shards", "max_length", *times):
         with pytest.raises(TypeError, match=f"^{name} "):
             settings_of(parse_queue_name("q"), **{name: wrong})
 
@@ -273,6 +274,13 @@ def test_messages_are_immutable_and_equal_by_their_ids() -> None:
             setattr(one, name, 1)
     assert not hasattr(one, "__dict__")
     assert DeadLetter.__dataclass_fields__["status"].default is MessageStatus.FAILED
+
+
+def test_a_queue_accepts_the_former_name_of_max_attempts() -> None:
+    name = parse_queue_name("q")
+    assert settings_of(name, max_retries=3) == settings_of(name, max_attempts=3) != settings_of(name)
+    with pytest.raises(TypeError, match="give only max_attempts"):
+        settings_of(name, max_retries=3, max_attempts=4)
 
 
 def test_a_message_status_is_a_string() -> None:

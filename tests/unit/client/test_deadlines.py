@@ -133,7 +133,7 @@ def test_each_method_ends_within_its_timeout(network: SlowNetwork, db: Any) -> N
         arguments = {parameter: known[parameter] for parameter in names}
         arguments |= {"field": "a", "value": 1} if name == "hset" else {}
         positional = [arguments.pop("key"), "a"] if name in ("hdel", "sadd", "srem", "zrem", "lpush", "rpush") else []
-        arguments |= {"max_retries": 1} if name == "update" else {}
+        arguments |= {"max_attempts": 1} if name == "update" else {}
         wait_s, started_at = (
             0.1 if {"consume", "watch", "blpop", "brpop", "blmove"} & set(name.split("_")) else 0.0,
             network.world.now,

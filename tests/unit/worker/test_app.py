@@ -16,7 +16,7 @@ def app() -> gimmal.App:
 
 
 def test_a_job_is_defined_and_called_without_a_store(app: gimmal.App) -> None:
-    @app.job(max_retries=3)
+    @app.job(max_attempts=3)
     def add(a: int, *, message: int = 1) -> int:
         """Its text."""
         return a + message

@@ -113,7 +113,7 @@ class BacklogWorkload:
     # -- the producer -----------------------------------------------------------------------------------------
 
     def _declare(self, shard: bytes) -> Flow[None]:
-        yield queue_call(CHOOSE, shard, given_of(lease=_LEASE_MS, max_retries=1), True, tuple(Chooser()))
+        yield queue_call(CHOOSE, shard, given_of(lease=_LEASE_MS, max_attempts=1), True, tuple(Chooser()))
 
     def _fill(self) -> Application:
         numbers = count()

@@ -365,7 +365,7 @@ class TransactionWorkload:
 
     def _order(self) -> Flow[None]:
         for shard in (_ORDERS, _RECEIPTS):
-            yield queue_call(CHOOSE, shard, given_of(lease=1_500, backoff=0, max_retries=100), True, tuple(Chooser()))
+            yield queue_call(CHOOSE, shard, given_of(lease=1_500, backoff=0, max_attempts=100), True, tuple(Chooser()))
         order = self._name("paid:")
         yield queue_call(*queue_commands.produce_command(_ORDERS, ((order.encode(), b"", b""),)))
 

@@ -29,7 +29,7 @@ def test_a_consume_returns_the_messages_behind_them(shards: int, most: int) -> N
 
 def test_an_old_consumer_leaves_all_retries_and_the_order_of_a_group_key_to_a_new_one() -> None:
     world = QueueWorld()
-    old, new = (world.client().queue("numbers", max_retries=1, backoff=0) for _ in range(2))
+    old, new = (world.client().queue("numbers", max_attempts=1, backoff=0) for _ in range(2))
     old.client.values = NUMBERS
     new.now(new.produce_many(["x", [7]], group_key="same"))
     running = old.consume(timeout=10.0)
@@ -42,7 +42,7 @@ def test_an_old_consumer_leaves_all_retries_and_the_order_of_a_group_key_to_a_ne
 def test_a_payload_that_fits_no_consumer_becomes_a_dead_letter_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gimmal.client.queues.consume._MISMATCH_PAUSE_MAX_MS", 10)
     world = QueueWorld()
-    queue = world.client().queue("numbers", max_retries=2, backoff=0)
+    queue = world.client().queue("numbers", max_attempts=2, backoff=0)
     queue.client.values = NUMBERS
     queue.now(queue.produce("x"))
     queue.consume(timeout=5.0)
@@ -94,7 +94,7 @@ def test_a_consume_of_several_queues_delivers_the_other_message_once(*, is_waiti
 
 
 def test_the_mismatch_is_the_last_error_but_no_failure() -> None:
-    queue = QueueWorld().client().queue("numbers", max_retries=1)
+    queue = QueueWorld().client().queue("numbers", max_attempts=1)
     queue.client.values = NUMBERS
     message_id = queue.now(queue.produce("x"))
     queue.now(queue.consume())

@@ -319,7 +319,7 @@ def test_closing_the_client_returns_its_messages_and_cancels_new_requests(
 def test_an_unreadable_payload_is_nacked_and_the_other_messages_are_returned(
     world: QueueWorld, client: QueueClient
 ) -> None:
-    queue = client.queue("q", backoff=0.0, max_retries=3)
+    queue = client.queue("q", backoff=0.0, max_attempts=3)
     queue.now(queue.produce_many(["good", "bad", "better"]))
 
     picky: Any = SimpleNamespace(decode=lambda data: 1 // 0 if unpack_value(data) == "bad" else unpack_value(data))

@@ -69,7 +69,7 @@ def test_all_shards_are_declared_at_once_with_the_full_settings(client: QueueCli
 
 
 def test_another_shape_of_the_data_is_refused_and_an_omitted_one_is_not(world: QueueWorld, client: QueueClient) -> None:
-    queue = client.queue("q", shards=4, max_retries=7, retention=60)
+    queue = client.queue("q", shards=4, max_attempts=7, retention=60)
     queue.now(queue.produce("a"))
     for end in (client, world.client()):
         for wrong in (end.queue("q", shards=2), end.queue("q", retention=1)):
@@ -77,7 +77,7 @@ def test_another_shape_of_the_data_is_refused_and_an_omitted_one_is_not(world: Q
             world.run(0.1)
             assert isinstance(trip.error(), QueueSettingsMismatch)
             assert ", not " in str(trip.error())
-        fine = end.queue("q", max_retries=7)
+        fine = end.queue("q", max_attempts=7)
         fine.now(fine.produce("b"))
 
 
@@ -91,7 +91,7 @@ def test_a_queue_name_with_a_hash_tag_is_in_the_partition_of_that_key(world: Que
 def test_a_lost_queue_that_was_declared_again_with_other_settings_is_a_mismatch_once(
     world: QueueWorld, client: QueueClient
 ) -> None:
-    queue, other = client.queue("q"), world.client().queue("q", max_retries=9)
+    queue, other = client.queue("q"), world.client().queue("q", max_attempts=9)
     queue.now(queue.produce("a"))
     world.lose(b"{q/0}")
     other.now(other.produce("b"))
@@ -279,7 +279,7 @@ def test_a_message_of_a_shard_that_does_not_exist_cannot_be_cancelled(client: Qu
 
 @pytest.mark.slow
 def test_a_nack_counts_and_the_third_makes_a_dead_letter(world: QueueWorld, client: QueueClient) -> None:
-    queue = client.queue("q", backoff=0.0, max_retries=3)
+    queue = client.queue("q", backoff=0.0, max_attempts=3)
     queue.now(queue.produce({"n": 1}))
     for count in range(3):
         (message,) = queue.now(queue.consume())

@@ -51,7 +51,7 @@ def test_reading_never_creates_a_queue(world: QueueWorld, client: QueueClient) -
         assert type(error) is QueueNotFound
         assert "queue 'q' does not exist" in str(error)
     assert client.sent_operations(queue_commands.DECLARE, CHOOSE) == []
-    first = world.client().queue("q", max_retries=10)
+    first = world.client().queue("q", max_attempts=10)
     assert first.now(first.produce("a"))
 
 
@@ -70,7 +70,7 @@ def test_a_waiting_consume_ends_when_its_group_is_deleted(world: QueueWorld, cli
 
 
 def test_lost_shards_are_declared_again_with_the_same_settings(world: QueueWorld, client: QueueClient) -> None:
-    maker, queue = client.queue("q", shards=4, max_retries=9), client.queue("q")
+    maker, queue = client.queue("q", shards=4, max_attempts=9), client.queue("q")
     maker.now(maker.produce("a"))
     for lost in ([b"{q/0}"], [b"{q/1}", b"{q/2}", b"{q/3}"]):
         world.lose(*lost)
@@ -83,7 +83,7 @@ def test_lost_shards_are_declared_again_with_the_same_settings(world: QueueWorld
 
 
 def test_a_lost_queue_is_created_again_like_a_new_one(world: QueueWorld, client: QueueClient) -> None:
-    maker, queue = client.queue("q", shards=4, max_retries=9), client.queue("q")
+    maker, queue = client.queue("q", shards=4, max_attempts=9), client.queue("q")
     maker.now(maker.produce("a"))
     world.lose(*(b"{q/%d}" % shard for shard in range(4)))
     ids = queue.now(queue.produce_many(["b"] * 4))
@@ -105,7 +105,7 @@ def do(world: QueueWorld, queue: Handle, plan: Flow[Any]) -> Any:
 def test_the_next_produce_to_a_deleted_queue_creates_a_new_one(
     world: QueueWorld, client: QueueClient, shards: int
 ) -> None:
-    queue, plain = client.queue("q", shards=shards, max_retries=9), world.client().queue("q")
+    queue, plain = client.queue("q", shards=shards, max_attempts=9), world.client().queue("q")
     queue.now(queue.produce_many(range(8)))
     old = plain.now(plain.consume())[0]
     waiting = plain.consume(timeout=60.0, group="other")
@@ -119,7 +119,7 @@ def test_the_next_produce_to_a_deleted_queue_creates_a_new_one(
     assert do(world, queue, admin.queues(client.book)) == []
     message_id = plain.now(plain.produce("new"))
     (found,) = do(world, queue, admin.queues(client.book))
-    assert (found.settings["max_retries"], found.settings["shards"]) == (20, 1), "like a new queue"
+    assert (found.settings["max_attempts"], found.settings["shards"]) == (20, 1), "like a new queue"
     assert int(message_id.split("-")[1]) > int(old.id.split("-")[1])
     trip = plain.settle(queue_commands.ACK, old)
     world.run(0.1)
@@ -140,7 +140,7 @@ def test_a_client_finds_a_new_queue_with_another_number_of_shards(world: QueueWo
 def test_a_handle_in_use_follows_a_queue_that_was_created_again_with_other_settings(
     world: QueueWorld, client: QueueClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    queue, other = client.queue("q", shards=4, max_retries=10), world.client().queue("q", shards=1)
+    queue, other = client.queue("q", shards=4, max_attempts=10), world.client().queue("q", shards=1)
     queue.now(queue.produce("old"))
     world.lose(*(b"{q/%d}" % shard for shard in range(4)))
     other.now(other.produce("new"))
@@ -172,18 +172,18 @@ def test_a_client_with_an_outdated_number_of_shards_does_not_declare_more(
 def test_an_update_changes_all_shards_and_other_clients_use_it(
     world: QueueWorld, client: QueueClient, shards: int
 ) -> None:
-    queue, other = client.queue("q", shards=shards, max_retries=5), world.client()
+    queue, other = client.queue("q", shards=shards, max_attempts=5), world.client()
     queue.now(queue.produce("a"))
     plain = other.queue("q")
     assert do(world, plain, plain.shards.update((7, 9_000, *(None,) * 7))) is None
     (found,) = do(world, plain, admin.queues(other.book))
-    assert (found.settings["max_retries"], found.settings["lease"]) == (7, 9.0)
+    assert (found.settings["max_attempts"], found.settings["lease"]) == (7, 9.0)
     world.run(61.0)
     assert queue.now(queue.produce("b")), "an existing handle uses it"
     assert queue.shards.lease_s == 9.0
-    fresh = world.client().queue("q", max_retries=5)
+    fresh = world.client().queue("q", max_attempts=5)
     fresh.now(fresh.produce("c"))
-    assert do(world, fresh, fresh.shards.find()).settings.max_retries == 7
+    assert do(world, fresh, fresh.shards.find()).settings.max_attempts == 7
     refused = do(world, plain, plain.shards.update((None, None, None, None, 9, None, None, None, None)))
     assert type(refused) is InvalidArgument
     assert "cannot be changed" in str(refused)

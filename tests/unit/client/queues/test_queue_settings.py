@@ -44,7 +44,7 @@ def update(queue: Handle, **settings: Any) -> None:
     queue.now(queue.begin(queue.shards.update(settings_of(queue.shards.queue_name, **settings))))
 
 
-@pytest.mark.parametrize(("name", "value"), [("max_retries", 3), ("rate", 5), ("shards", 4), ("retention", 60)])
+@pytest.mark.parametrize(("name", "value"), [("max_attempts", 3), ("rate", 5), ("shards", 4), ("retention", 60)])
 def test_a_worker_that_starts_first_chooses_nothing(world: QueueWorld, name: str, value: int) -> None:
     worker(world)
     producer(world, **{name: value})
@@ -84,13 +84,13 @@ def test_a_worker_stops_checking_for_shards_when_the_queue_has_a_producer(world:
 def test_a_deployment_and_its_rollback_each_apply_their_value_once(
     world: QueueWorld, shards: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    old, new = (producer(world, shards=shards, max_retries=value) for value in (3, 10))
+    old, new = (producer(world, shards=shards, max_attempts=value) for value in (3, 10))
     world.run(61.0)
-    for handle in (old, old.client.queue("q", shards=shards, max_retries=3)):
+    for handle in (old, old.client.queue("q", shards=shards, max_attempts=3)):
         handle.now(handle.produce("job"))
-    assert stored(new, "max_retries") == 10
-    assert stored(producer(world, max_retries=3), "max_retries") == 3
-    assert caplog.messages == [f"queue 'q': changed max_retries from {text}" for text in ("3 to 10", "10 to 3")]
+    assert stored(new, "max_attempts") == 10
+    assert stored(producer(world, max_attempts=3), "max_attempts") == 3
+    assert caplog.messages == [f"queue 'q': changed max_attempts from {text}" for text in ("3 to 10", "10 to 3")]
 
 
 @pytest.mark.parametrize("updated", [0, 5])
@@ -104,8 +104,8 @@ def test_an_update_lasts_until_the_code_changes_that_setting(world: QueueWorld, 
 def test_two_choices_about_the_data_conflict_and_change_nothing(world: QueueWorld, name: str) -> None:
     first = worker(world, **{name: 1})
     with pytest.raises(QueueSettingsMismatch, match=f"{name} is 1"):
-        producer(world, max_retries=5, **{name: 2})
-    assert stored(first, "max_retries") == 20
+        producer(world, max_attempts=5, **{name: 2})
+    assert stored(first, "max_attempts") == 20
 
 
 def test_old_and_new_code_run_after_an_update_of_the_retention(world: QueueWorld) -> None:
@@ -123,11 +123,11 @@ def test_a_setting_that_cannot_be_applied_is_logged(
 
 
 def test_an_old_process_that_comes_late_changes_nothing(world: QueueWorld, caplog: pytest.LogCaptureFixture) -> None:
-    producer(world, max_retries=10)
-    old = world.client().queue("q", max_retries=3)
-    producer(world, max_retries=10)
+    producer(world, max_attempts=10)
+    old = world.client().queue("q", max_attempts=3)
+    producer(world, max_attempts=10)
     old.now(old.produce("job"))
-    assert stored(old, "max_retries") == 10
+    assert stored(old, "max_attempts") == 10
     assert "has started later" in caplog.text
 
 
@@ -181,6 +181,6 @@ def test_a_rollback_removes_the_setting_that_was_added(world: QueueWorld, shards
 
 def test_a_rollback_leaves_data_updates_and_the_choices_of_others(world: QueueWorld) -> None:
     update(declare(world, retention=60, rate=20), rate=5)
-    producer(world, max_retries=3)
+    producer(world, max_attempts=3)
     queue = declare(world)
-    assert [stored(queue, name) for name in ("retention", "rate", "max_retries")] == [60, 5, 3]
+    assert [stored(queue, name) for name in ("retention", "rate", "max_attempts")] == [60, 5, 3]

@@ -30,7 +30,7 @@ def fail_all(queue: ReplicatedQueue, batch: int, size_bytes: int, frames: int = 
 
 @pytest.mark.parametrize("frames", [0, 3])
 def test_a_full_backlog_that_fails_leaves_room_for_writes(frames: int) -> None:
-    queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES, max_retries=FAILURES)
+    queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES, max_attempts=FAILURES)
     while type(queue.produce(bytes(200))) is tuple:
         pass
     count = queue.stats()["pending"]
@@ -45,7 +45,7 @@ def test_a_full_backlog_that_fails_leaves_room_for_writes(frames: int) -> None:
 
 def test_jobs_that_fail_as_they_arrive_fit_also_with_tracebacks() -> None:
     def capacity(frames: int) -> int:
-        queue = ReplicatedQueue("n1", max_memory_bytes=4 * LIMIT_BYTES, max_retries=2)
+        queue = ReplicatedQueue("n1", max_memory_bytes=4 * LIMIT_BYTES, max_attempts=2)
         while type(queue.produce(bytes(100))) is tuple:
             fail_all(queue, 1, 10, frames)
         return queue.stats()["dead_letter"]
@@ -60,7 +60,7 @@ def test_tracebacks_have_their_share_beside_a_backlog_and_get_it_back() -> None:
         *_, text = queue.call(GET_MESSAGE, b"default", number)
         return FRAMES_HEADING in text
 
-    queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES, max_retries=1)
+    queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES, max_attempts=1)
     for _ in range(30):
         queue.produce(bytes(600), delay_ms=600_000)
     assert int(queue.planes["n1"].status()["memory_bytes"]) > LIMIT_BYTES / 2
@@ -73,7 +73,7 @@ def test_tracebacks_have_their_share_beside_a_backlog_and_get_it_back() -> None:
 
 
 def test_a_node_with_room_stores_all_details() -> None:
-    queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES, max_retries=2)
+    queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES, max_attempts=2)
     queue.produce(b"job")
     fail_all(queue, 1_000, 1)
     ((*_, failures),) = queue.call(queue_commands.DEAD_LETTERS, b"default", 0, 1)
@@ -93,7 +93,7 @@ def test_the_other_commands_with_a_text_drop_it_too(code: int, retry: object) ->
 
 def test_a_failing_replay_pauses_on_a_full_node_and_one_that_succeeds_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REPLAYED_MAX", 4)
-    queue = ReplicatedQueue("n1", max_memory_bytes=LIMIT_BYTES, max_retries=1, retention_ms=3_600_000, log_only=1)
+    queue = ReplicatedQueue("n1", max_memory_bytes=LIMIT_BYTES, max_attempts=1, retention_ms=3_600_000, log_only=1)
     while type(queue.produce(bytes(300))) is tuple:
         pass
     count = queue.stats()["pending"]

@@ -81,7 +81,7 @@ class Shard:
         self.dedup: dict[bytes, tuple[int, int]] = {}
 
     def update(self, settings: tuple[int, ...]) -> None:
-        self.max_retries, _, self.backoff_ms, self.backoff_max_ms, shards, max_length, _, self.max_lost = settings
+        self.max_attempts, _, self.backoff_ms, self.backoff_max_ms, shards, max_length, _, self.max_lost = settings
         self.most = -(-max_length // shards)
 
     # what there is
@@ -273,7 +273,7 @@ class Shard:
         place.failures.append((place.who[1], cause, text, now_ms))
         if len(place.failures) > limits.FAILURES_MAX:
             del place.failures[1]
-        is_last = place.lost >= self.max_lost if cause == "vanished" else place.retries >= self.max_retries
+        is_last = place.lost >= self.max_lost if cause == "vanished" else place.retries >= self.max_attempts
         if cause == "rejected" or is_last:
             self.settle(group, number, DEAD, now_ms)
             group.dead.append(number)

@@ -93,9 +93,9 @@ def test_three_failures_make_a_dead_letter(queue: QueuePartition) -> None:
     assert queue.stats() | {"pending": 0, "dead_letter": 1, "redelivered": 2, "completed": 0} == queue.stats()
 
 
-@pytest.mark.parametrize("max_retries", [0, 1])
-def test_without_retries_the_first_failure_is_the_last(max_retries: int) -> None:
-    queue = QueuePartition(max_retries)
+@pytest.mark.parametrize("max_attempts", [0, 1])
+def test_without_retries_the_first_failure_is_the_last(max_attempts: int) -> None:
+    queue = QueuePartition(max_attempts)
     queue.produce(b"a")
     queue.grant()
     queue.nack(1)

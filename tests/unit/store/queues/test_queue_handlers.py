@@ -26,7 +26,7 @@ def queue() -> QueuePartition:
 
 def test_a_new_queue_has_the_given_settings_and_defaults(queue: QueuePartition) -> None:
     given = (5, None, None, None, 2, None, None, None, None)
-    settings = Settings(max_retries=5, shards=2, version=2).to_wire()
+    settings = Settings(max_attempts=5, shards=2, version=2).to_wire()
     assert queue.apply(queue_commands.DECLARE, OTHER, given) == settings
     assert queue.apply(queue_commands.DECLARE, OTHER, NONE) == settings, "none given: the stored ones apply"
     assert queue.apply(queue_commands.DECLARE, OTHER, settings) == settings

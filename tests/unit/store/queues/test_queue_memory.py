@@ -30,10 +30,10 @@ def allocated_bytes() -> int:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("traced")
-@pytest.mark.parametrize(("text_bytes", "max_retries"), [(0, 100), (250, limits.FAILURES_MAX)])
-def test_failed_messages_take_what_they_count(text_bytes: int, max_retries: int) -> None:
+@pytest.mark.parametrize(("text_bytes", "max_attempts"), [(0, 100), (250, limits.FAILURES_MAX)])
+def test_failed_messages_take_what_they_count(text_bytes: int, max_attempts: int) -> None:
     count, before = 200, allocated_bytes()
-    queue = QueuePartition(max_retries)
+    queue = QueuePartition(max_attempts)
     queue.produce(*(bytes(200) for _ in range(count)))
     for failure in range(limits.FAILURES_MAX):
         queue.now_ms += 3_600_000

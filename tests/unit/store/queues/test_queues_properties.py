@@ -51,7 +51,7 @@ DELIVERY_OPTIONS = st.tuples(
     st.sampled_from([0, 0, 0, 2, 9]),  # priority
 )
 SETTINGS = st.tuples(
-    st.sampled_from([3, 3, 2, 1, 0]),  # max_retries
+    st.sampled_from([3, 3, 2, 1, 0]),  # max_attempts
     st.just(30_000),
     st.sampled_from([0, 2, 8]),  # backoff
     st.sampled_from([8, 10]),  # backoff_max
