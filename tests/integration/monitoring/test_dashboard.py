@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -23,19 +22,21 @@ from gimmal.monitoring import queue_view
 from gimmal.store.queues.commands import NACK
 from gimmal.store.queues.message import FRAMES_HEADING
 from gimmal.testing import LocalCluster
+from tests.doc_pages import ROOT, blocks_of
 from tests.integration.monitoring.browser import CSS, MARKS, click, screenshot, wait_for, wait_for_text
 from tests.integration.monitoring.http_client import add_dead_letter, fetch
 from tests.integration.waiting import PATIENCE_S, wait_until
 
 pytestmark = MARKS
 RECEIPTS = "shop.send_receipt"
+SHOP = Path(__file__).with_name("shop.py").read_text()
 
 
 @contextmanager
-def running(store: str, *words: str) -> Iterator["subprocess.Popen[bytes]"]:
+def running(store: str, *words: str, shop: str = SHOP) -> Iterator["subprocess.Popen[bytes]"]:
     command, environment = [sys.executable, "-m", "gimmal", *words], os.environ | {"GIMMAL_URL": store}
     with TemporaryDirectory(prefix="shop-") as directory:  # its name is in the pictures
-        shutil.copy(Path(__file__).with_name("shop.py"), directory)
+        Path(directory, "shop.py").write_text(shop)
         with subprocess.Popen(command, env=environment, cwd=directory, stdout=subprocess.PIPE) as process:
             try:
                 yield process
@@ -113,7 +114,7 @@ def find_and_retry(browser: Chrome, store: str, before_the_click: Callable[[], o
             wait_for_text(browser, "#jobs", text)
         assert browser.find_element(CSS, "#jobs").text.count("File ") == 2, "no frame of gimmal"
         button = wait_for(browser, "button[name=retry]")
-        look(browser, "job")
+        look(browser, "receipt")
         db.set("shop.customer:alan", {"email": "alan@example.org"})
         before_the_click()
         ActionChains(browser, duration=0).double_click(button).perform()
@@ -123,8 +124,26 @@ def find_and_retry(browser: Chrome, store: str, before_the_click: Callable[[], o
         assert (db.get("shop.sent:alan@example.org:1042"), queue.get(job).attempts) == (1, attempts + 1)
 
 
-def test_a_failing_job_of_a_local_store_is_found_and_retried(browser: Chrome, tmp_path: Path) -> None:
-    find_and_retry(browser, f"gimmal://{tmp_path}/store", lambda: None)
+def test_the_job_of_the_readme_fails_three_times_and_is_retried(browser: Chrome, tmp_path: Path) -> None:
+    readme, store = (ROOT / "README.md").read_text(encoding="utf-8"), f"gimmal://{tmp_path}/store"
+    shop = blocks_of(readme)[0].text
+    assert "Bob's job fails three times" in readme
+    with gimmal.connect(store, timeout=PATIENCE_S) as db, dashboard(store) as url:
+        bills = db.queue("shop.bill")
+        job = bills.produce({"customer": "bob", "item": "cake"})
+        with running(store, "worker", "shop", shop=shop):
+            wait_until(lambda: bills.get(job).state == "dead", "Bob's job is dead")
+            assert [letter.retry_count for letter in bills.dead_letters()] == [3]
+            browser.get(url)
+            click(browser, "#queues tr:first-child a")
+            click(browser, "#jobs a")
+            for text in ("in price", "KeyError: 'cake'", "'bob'"):
+                wait_for_text(browser, "#jobs", text)
+            look(browser, "job")
+        with running(store, "worker", "shop", shop=shop.replace('"tea": 3', '"tea": 3, "cake": 5')):
+            click(browser, "button[name=retry]")
+            wait_for_text(browser, "#jobs", "completed")
+        assert db.get("owes:bob") == 5
 
 
 def test_a_failing_job_is_retried_once_during_a_failover(browser: Chrome) -> None:
