@@ -36,4 +36,4 @@ def show(job_id: str) -> dict[str, object]:
     except gimmal.JobFailed as error:
         if error.status.state != "dead":
             raise HTTPException(404) from None
-        return {"state": "failed", "error": error.status.last_error}
+        return {"state": "dead", "error": error.status.last_error}

@@ -231,7 +231,7 @@ class Job(Generic[P, Result_co]):
         text = f"job {self.name} {status.id} is {status.state}"
         if status.state == "completed":
             raise JobFailed(f"{text}, but its result has expired, or it was acknowledged without one", status)
-        if status.state not in ("waiting", "delayed", "running"):
+        if status.state not in ("waiting", "delayed", "retrying", "running"):
             raise JobFailed(f"{text}: {status.last_error or 'it has no result'}", status)
         if (left_s := give_up_at - time.monotonic()) <= 0:
             raise TimeoutError(f"{text}, and has no result yet")

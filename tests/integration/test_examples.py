@@ -114,15 +114,15 @@ def test_a_report_shows_its_result_or_that_it_has_failed(environment: dict[str, 
         return f"/reports/{json.loads(browser.open(f'/reports?pages={pages}', '')[1])}"
 
     def kill_its_process() -> bool:
-        for message in db.queue("reports.build").peek(status="in_progress"):
+        for message in db.queue("reports.build").peek(status="running"):
             with suppress(ProcessLookupError):
                 os.kill(int(str(message.consumer).rpartition("-")[2]), signal.SIGKILL)
-        return "failed" in browser.open(deadly)[1]
+        return "dead" in browser.open(deadly)[1]
 
     with serving("reports", environment, tmp_path) as browser:
         good, bad = start(2), start(0)
         assert browser.wait_for(good, "completed")["result"] == 50
-        assert "ZeroDivisionError" in browser.wait_for(bad, "failed")["error"]
+        assert "ZeroDivisionError" in browser.wait_for(bad, "dead")["error"]
         assert browser.open("/reports/nonsense")[0] == 404
         if "GIMMAL_URL" not in environment:  # once is enough
             with gimmal.open(tmp_path / "state", timeout=30) as db:

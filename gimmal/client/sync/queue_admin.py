@@ -35,9 +35,9 @@ class QueueAdmin(Generic[Value]):
     def stats(self, group: Key = DEFAULT_GROUP, *, timeout: Duration | None = None) -> dict[str, Any]:
         """Return a dict with the message counts of a consumer group.
 
-        The counts are `pending`, `in_progress`, `delayed`, `completed`, `dead_letter`, `redelivered` and `expired`. The
-        dict also has `oldest_age`, the age in seconds of the oldest pending message (delayed ones do not count), and
-        `paused`, which is True between `pause` and `resume`.
+        The counts are `pending` (waiting), `in_progress` (running), `delayed`, `completed`, `dead_letter` (dead),
+        `redelivered` and `expired`. The dict also has `oldest_age`, the age in seconds of the oldest waiting message,
+        and `paused`, which is True between `pause` and `resume`.
 
         `retrying` is the part of `delayed` that has failed before. `consumers` counts the clients that have
         asked for messages and are still connected. Both are None until the cluster has enabled feature level 3.
@@ -73,9 +73,9 @@ class QueueAdmin(Generic[Value]):
     ) -> list[PeekedMessage[Value]]:
         """Look at up to `limit` messages (at most 1,000) that a group has not finished, without consuming them.
 
-        Pending messages come first, by priority and age. Within a shard, those that wait for an earlier message with
-        their `group_key` come after the others. Next are the delayed messages by due time, and last those in flight. To
-        see only one kind, pass `status`: "pending", "delayed" or "in_progress", the same names as in `stats`.
+        Waiting messages come first, by priority and age. Within a shard, those that wait for an earlier message with
+        their `group_key` come after the others. Next are the delayed and retrying ones by due time, and last the
+        running ones. To see only one kind, pass `status`: "waiting", "delayed", "retrying" or "running".
 
         Consumers keep working meanwhile, so a message may be gone when the call returns. As for `dead_letters`, the
         client needs the `consume` permission.
@@ -124,7 +124,7 @@ class QueueAdmin(Generic[Value]):
         return self._client.run(admin.redrive(self._shards, name, limit), timeout)
 
     def retry(self, message: Message | str, group: Key = DEFAULT_GROUP, *, timeout: Duration | None = None) -> bool:
-        """Deliver a dead letter or a delayed message now, given by its id. Return False if it is neither.
+        """Deliver a dead, delayed or retrying message now, given by its id. Return False for any other.
 
         A dead letter gets its retries back, as with `redrive`. No message overtakes an earlier one with its
         `group_key`: for a delayed one that would, the result is False. The client needs the `admin` permission.
@@ -158,7 +158,7 @@ class QueueAdmin(Generic[Value]):
         return self._client.run(flow, timeout)
 
     def purge(self, group: Key = DEFAULT_GROUP, *, timeout: Duration | None = None) -> int:
-        """Delete a consumer group's pending and delayed messages, and return their number.
+        """Delete a consumer group's waiting, delayed and retrying messages, and return their number.
 
         Messages in flight and dead letters stay, and other groups are not affected.
 

@@ -32,7 +32,7 @@ _Record = dict[str, Any]
 
 _DAY_S: Final = 86_400
 _PRIORITY_STEPS: Final = (-50, -10, -1, 0, 1, 2, 3, 11, 51)  # Django has 201 priorities, and a queue has 10
-_STATUS_BY_STATE: Final = {"waiting": "READY", "delayed": "READY", "running": "RUNNING"}
+_STATUS_BY_STATE: Final = {"waiting": "READY", "delayed": "READY", "retrying": "READY", "running": "RUNNING"}
 _FIELDS: Final = ("args", "kwargs", "worker_ids", "enqueued_at", "started_at", "last_attempted_at", "finished_at")
 
 _apps: dict[str, Any] = {}  # Django creates a backend for each thread and context, but hooks need one app

@@ -348,7 +348,7 @@ function pager({ jobs, page_size, listed_max }, count) {
 const JOB_ACTIONS = { waiting: ["cancel"], delayed: ["run", "cancel"], retrying: ["retry", "cancel"], dead: ["retry", "delete"] };
 
 function jobArticle(job) {
-  const state = job.state === "delayed" && job.last_error !== null ? "retrying" : job.state;
+  const { state } = job;
   const facts = [
     state === "unknown" && "This queue has no such job, or has forgotten it since it ended",
     job.attempts !== null && counted(job.attempts, "attempt"),

@@ -13,8 +13,8 @@ def test_a_message_goes_through_a_queue(gimmal: Shell, key: str) -> None:
     assert gimmal("queue", "consume", key) == (0, "two words\n", "")
     assert gimmal("queue", "consume", key, "--wait", "0.1") == (1, "", f"queue {key!r} has no ready messages\n")
     assert gimmal("queue", "stats", key)[1].splitlines()[:3] == [
-        "pending      0",
-        "in_progress  0",
+        "waiting      0",
+        "running      0",
         "completed    4",
     ]
     assert gimmal("queue", "groups", key) == (0, "default\n", "")
@@ -78,7 +78,7 @@ def test_dead_letters_are_shown_redriven_and_purged(gimmal: Shell, gimmal_cluste
 def test_peek_shows_messages_and_leaves_them(gimmal: Shell, key: str) -> None:
     later = gimmal("queue", "produce", key, "later", "--delay", "600")[1].strip()
     now = gimmal("queue", "produce", key, "now")[1].strip()
-    assert gimmal("queue", "peek", key) == (0, f'{now}  pending  0  "now"\n{later}  delayed  0  "later"\n', "")
+    assert gimmal("queue", "peek", key) == (0, f'{now}  waiting  0  "now"\n{later}  delayed  0  "later"\n', "")
     assert gimmal("queue", "get", key, later) == (0, "delayed  0\n", "")
     assert gimmal("queue", "get", key, "0-1") == (1, "unknown\n", "")
     assert gimmal.json("queue", "get", key, now)[1]["state"] == "waiting"

@@ -84,3 +84,25 @@ def test_the_command_line_shows_retries_and_deletes_one_message(
     for command, job in {"retry": delayed, "delete-dead-letter": dead}.items():
         assert (run(command, job), run(command, job, status=1)) == ("1\n", "0\n")
     assert (queue.get(delayed).state, queue.dead_letters()) == ("waiting", [])
+
+
+def test_each_state_has_one_word(
+    queue: gimmal.Queue, gimmal_cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def table(*words: str) -> list[list[str]]:
+        cli.main([*words, "--seeds", gimmal_cluster.seeds])
+        return [line.split() for line in capsys.readouterr().out.splitlines()]
+
+    dead = fail_with(queue, gimmal.Reject("no"))
+    assert dead.state == queue.dead_letters()[0].status == gimmal.MessageStatus.FAILED
+    ids = {"retrying": fail_with(queue, KeyError()).id, "running": queue.produce(1)}
+    queue.consume()
+    ids |= {"waiting": queue.produce(2), "delayed": queue.produce(3, delay=7_200)}
+    for state, message_id in ids.items():
+        assert queue.get(message_id).state == state
+        assert [(one.id, one.status) for one in queue.peek(status=state)] == [(message_id, state)]
+    assert {state: message_id for message_id, state, *_ in table("queue", "peek", queue.name)} == ids
+    heading, *rows = table("queues")
+    (row,) = (row for row in rows if queue.name in row)
+    for counts in dict(zip(heading, row, strict=True)), dict(table("queue", "stats", queue.name)):
+        assert counts.items() >= dict.fromkeys([*ids, "dead"], "1").items()

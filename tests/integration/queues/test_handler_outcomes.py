@@ -63,7 +63,7 @@ def test_a_hung_thread_fails_its_attempt_and_has_no_slot_until_it_returns(
     with pytest.raises(StaleLease, match="time limit"):
         jobs.ack(seen.get(timeout=PATIENCE_S))
     assert consumer._feed.flush(PATIENCE_S)
-    assert [(one.status, one.retry_count) for one in jobs.peek()] == [("pending", 0), ("delayed", 1)]
+    assert [(one.status, one.retry_count) for one in jobs.peek()] == [("waiting", 0), ("retrying", 1)]
     assert "in wait_for_the_socket\n" in caplog.text
     hang.may_end.set()
     assert [seen.get(timeout=PATIENCE_S) for _ in range(2)] == ["refused", "next"]

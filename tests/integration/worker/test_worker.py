@@ -281,9 +281,9 @@ def test_each_attempt_has_its_context_and_max_jobs_replaces_the_process(job: Any
 def test_the_worker_does_not_undo_a_nack(start: Start) -> None:
     job_id = jobs.put_off.enqueue()
     with start("--only=put_off") as worker:
-        wait_for_state(jobs.put_off, job_id, "delayed")
+        wait_for_state(jobs.put_off, job_id, "retrying")
         assert worker.stop() == 0
-    assert jobs.put_off.status(job_id).state == "delayed"
+    assert jobs.put_off.status(job_id).state == "retrying"
 
 
 @pytest.mark.parametrize(

@@ -285,14 +285,15 @@ def test_a_queue_accepts_the_former_name_of_max_attempts() -> None:
 
 def test_a_message_status_is_a_string() -> None:
     assert [str(status) for status in MessageStatus] == [
-        "pending",
+        "waiting",
         "delayed",
-        "in_progress",
+        "retrying",
+        "running",
         "completed",
-        "failed",
+        "dead",
         "retained",
     ]
-    assert MessageStatus("failed") is MessageStatus.FAILED
+    assert MessageStatus("dead") is MessageStatus.FAILED
 
 
 # -- deliveries

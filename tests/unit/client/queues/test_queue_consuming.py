@@ -45,7 +45,7 @@ def test_a_consume_from_one_shard_takes_one_request(world: QueueWorld, client: Q
     assert client.names() == ["consume"]
     assert trip.ended_at is not None
     assert trip.ended_at - started_at < 0.01
-    assert (message.payload, message.attempts, message.retry_count, message.status) == ("a", 1, 0, "in_progress")
+    assert (message.payload, message.attempts, message.retry_count, message.status) == ("a", 1, 0, "running")
     assert client.at.partitions() == {world.home(b"{q/0}")}
 
 

@@ -57,7 +57,7 @@ def test_a_peek_creates_nothing(queue: Handle) -> None:
         peeked(queue, group=b"other")
 
 
-@pytest.mark.parametrize("status", ["waiting", MessageStatus.FAILED, 0, []])
+@pytest.mark.parametrize("status", ["pending", MessageStatus.FAILED, 0, []])
 def test_another_status_is_refused(status: object) -> None:
-    with pytest.raises(InvalidArgument, match="pending, delayed, in_progress"):
+    with pytest.raises(InvalidArgument, match="waiting, delayed, retrying, running"):
         peek.state_of(status)
