@@ -27,7 +27,7 @@ _MISSING: Final = (
 )
 
 
-def lacks_files(journal: JournalFile, files: LogFiles, log: WriteAheadLog | None) -> bool:
+def _lacks_files(journal: JournalFile, files: LogFiles, log: WriteAheadLog | None) -> bool:
     """Return whether a file that the node needs was deleted, moved or replaced."""
     has_journal = journal.is_in_place() and journal.has_its_name()
     return not has_journal or (log is not None and log.needs_any(files.missing()))
@@ -54,7 +54,7 @@ async def watch_files(
                 rewrite_log()
             except (OSError, ConfigError) as error:
                 logger.error("files not written anew: %s", error)
-        found = _MISSING if lacks_files(journal, files, log) else ""
+        found = _MISSING if _lacks_files(journal, files, log) else ""
         if found != problem:
             level = logging.ERROR if found else logging.INFO
             logger.log(level, "data directory %s: %s", journal.directory, found or "all files are in place again")

@@ -334,14 +334,18 @@ def test_a_store_whose_log_was_cut_says_so(directory: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["data/log", "data"])
-def test_a_node_writes_deleted_files_anew_before_it_exits_with_its_last_user(directory: Path, name: str) -> None:
+def test_a_node_does_not_overwrite_a_copy_that_was_put_back_under_it(directory: Path, tmp_path: Path) -> None:
     with gimmal.open(directory, timeout=LONG_S) as db:
-        db.set("key", "kept")
-        shutil.rmtree(directory / name)
+        db.set("key", "saved")
+    wait_until(lambda: not node_processes(directory), "the node has ended")
+    shutil.copytree(directory / "data", tmp_path / "copy")
+    with gimmal.open(directory, timeout=LONG_S) as db:
+        db.set("key", "deleted")
+        shutil.rmtree(directory / "data")
+        (tmp_path / "copy").rename(directory / "data")
     wait_until(lambda: not node_processes(directory), "the node has ended")
     with gimmal.open(directory, timeout=LONG_S) as db:
-        assert db.get("key") == "kept"
+        assert db.get("key") == "saved"
 
 
 def test_the_clients_of_a_deleted_store_say_so_and_shared_opens_a_new_one(directory: Path) -> None:
