@@ -7,6 +7,9 @@ After damage or an error of the disk, it writes a copy of all replicas instead. 
 ones when a later header says that those are not needed any more. Until then, a start that is interrupted leaves the
 earlier ones valid, and the next start deletes its incomplete copy. Segments that the node could not read are never
 deleted: it sets them aside. So it does with the whole log before it replaces a replica that has become void.
+
+A start also writes a copy if the log is far larger than its data, because the node of a local store may never run long
+enough for a rewrite. Without space for that copy, it continues the long log.
 """
 
 import contextlib
@@ -19,7 +22,7 @@ from typing import Final, Protocol
 from gimmal.errors import ConfigError, GimmalError
 from gimmal.node.event_log import named_partitions
 from gimmal.node.storage.files import UNREADABLE, VOID, DiskFull
-from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts
+from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts, tolerated_bytes
 from gimmal.replication.stored_replicas import NEXT_PROCESS, StoredReplica, StoredReplicas
 from gimmal.wire.segments import HEADER_BYTES, MARK_BYTES, Content, LogReader, LogWriter, Tail, read_header
 
@@ -140,8 +143,24 @@ class WriteAheadLog:
         if not (self.is_damaged or self.has_failed):  # else a start may have registered the replicas in its copy
             has_deleted, tail = self._delete_incomplete_copies(), self._reader.tail
             if self.replicas and tail is not None and not has_deleted:
+                if self._should_shorten():
+                    try:
+                        yield from self._replace_with_copy(cluster)
+                    except DiskFull as error:
+                        logger.warning("log not shortened: %s", error)
+                    else:
+                        return
                 self._continue(tail)
                 return
+        yield from self._replace_with_copy(cluster)
+
+    def _should_shorten(self) -> bool:
+        """Return whether the log is far larger than its data, and the disk seems to have space for a copy."""
+        data_bytes = sum(replica.engine.keys.footprint.size_bytes for replica in self.replicas.values())
+        free_bytes, _ = self.space()
+        return free_bytes > data_bytes and self.size_bytes() > data_bytes + tolerated_bytes(data_bytes)
+
+    def _replace_with_copy(self, cluster: bytes) -> Iterator[int]:
         if self.replicas:
             for percent in self._write_replicas(cluster):
                 yield _READING_PERCENT + percent * (100 - _READING_PERCENT) // 100
@@ -269,7 +288,9 @@ class WriteAheadLog:
     def _continue(self, tail: Tail) -> None:
         """Sync the log that was read, and append to its last segment from now on."""
         files, reader = self._files, self._reader
-        files.delete([first for first in files.segments() if first > tail.header.first])  # they have no frame
+        files.close()  # a copy that did not fit would keep its space
+        self._delete_from(tail.header.first + 1)  # that copy, or segments without a frame
+        self._must_drop = False
         files.reopen(tail)
         files.delete([first for first in files.segments() if first < reader.oldest])
         self._writer = LogWriter(reader.next, reader.next - 1, reader.oldest)
@@ -327,8 +348,12 @@ class WriteAheadLog:
         # The header after a complete copy says that it was synced.
         incomplete = [first for first in self._copies if first > self._reader.synced]
         if incomplete:
-            self._files.delete([first for first in reversed(self._files.segments()) if first >= incomplete[0]])
+            self._delete_from(incomplete[0])
         return bool(incomplete)
+
+    def _delete_from(self, segment: int) -> None:
+        """Delete the last segments, backwards, so that an interruption leaves no gap."""
+        self._files.delete([first for first in reversed(self._files.segments()) if first >= segment])
 
     def _write_replicas(self, cluster: bytes) -> Iterator[int]:
         """Write and sync the state of all replicas. It repeats what was read. Yield the finished part in percent."""
@@ -346,5 +371,5 @@ class WriteAheadLog:
             self._files.sync()
         except GimmalError:  # such as a full disk: the next start needs the space
             with contextlib.suppress(GimmalError):
-                self._files.delete([segment for segment in self._files.segments() if segment >= self._rewritten_from])
+                self._delete_from(self._rewritten_from)
             raise

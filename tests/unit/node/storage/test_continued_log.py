@@ -1,15 +1,18 @@
-"""A node continues the log of its last process, and needs neither space nor memory for a copy."""
+"""A node continues the log of its last process, without space or memory for a copy. It shortens a long one."""
 
 import os
 import tracemalloc
 from collections.abc import Callable
-from itertools import islice
+from contextlib import suppress
+from itertools import count, islice
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from gimmal.node.storage import files as log_files
-from gimmal.node.storage.files import LogFiles
+from gimmal.node.storage import wal
+from gimmal.node.storage.files import DiskFull, LogFiles
 from gimmal.replication import disk_stream
 from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts
 from gimmal.replication.stored_replicas import StoredReplica
@@ -19,7 +22,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.wire.messages import Refusal
 from gimmal.wire.segments import HEADER_BYTES, encode_header, read_header
 from tests.harness.cluster.stored_node import StoredNode, read_log, restore_log
-from tests.sim.cluster.disk import NEVER, Killed
+from tests.sim.cluster.disk import NEVER, Killed, SegmentDisk
 from tests.unit.node.storage.test_stored_node import incr, set_large
 
 CLUSTER = bytes(16)
@@ -151,3 +154,61 @@ def test_a_start_has_only_a_part_of_a_segment_in_memory(tmp_path: Path) -> None:
         tracemalloc.stop()
     log.close()
     assert peak_bytes - kept_bytes < 4 * 1024 * 1024 < kept_bytes / 4
+
+
+def write_long_log(files: wal.SegmentStorage, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 16_000)
+    monkeypatch.setattr(wal, "_WRITE_BYTES", 1)
+    log = restore_log(files, CLUSTER)
+    log.append(CLUSTER, DiskWrite(1, 10 * frames_of(replica_with(2, 5_000))))
+    log.close()
+
+
+def start_and_write(files: wal.SegmentStorage) -> None:
+    """Check that a start succeeds, and that its log then has both the old data and a new write."""
+    log = restore_log(files, CLUSTER)
+    assert not log.is_damaged
+    log.append(CLUSTER, DiskWrite(1, [append_frame([(0, 1, 1, 1, 2, ((1, 0, 0, 0, 0, incr()),))])]))
+    log.close()
+    log = wal.WriteAheadLog(files, CLUSTER)
+    list(log.read())
+    assert (len(log.replicas[0].engine.keys.records), log.is_damaged) == (3, False)
+
+
+@pytest.mark.parametrize("calls", [*range(8), NEVER])
+def test_a_start_shortens_a_long_log_also_after_a_power_loss(calls: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = SegmentDisk(Random(calls))
+    write_long_log(disk, monkeypatch)
+    disk.calls_left = calls
+    with suppress(Killed):
+        restore_log(disk, CLUSTER)
+    disk.calls_left = NEVER
+    disk.lose_power()
+    start_and_write(disk)
+    assert disk.size_bytes() < 20_000
+
+
+def test_a_start_does_not_try_a_copy_that_cannot_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+    disk = SegmentDisk(Random(1))
+    write_long_log(disk, monkeypatch)
+    disk.disk_bytes = disk.size_bytes() + 5_000
+    monkeypatch.delattr(SegmentDisk, "create")
+    start_and_write(disk)
+
+
+@pytest.mark.parametrize(("method", "failing_call"), [("create", 1), ("append", 1), ("create", 2)])
+def test_a_start_continues_a_long_log_if_the_copy_fills_the_disk(
+    method: str, failing_call: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_long_log(LogFiles(tmp_path), monkeypatch)
+    files, calls = LogFiles(tmp_path), count(1)
+    segments, write = files.segments(), getattr(files, method)
+
+    def write_or_fail(*arguments: object) -> None:
+        if next(calls) == failing_call:
+            raise DiskFull("another process has taken the space")
+        write(*arguments)
+
+    monkeypatch.setattr(files, method, write_or_fail)
+    start_and_write(files)
+    assert files.segments() == segments
