@@ -114,10 +114,6 @@ class Caller:
         self.lock = db.lock(prefix, lease=HOUR_S)
         self.holds_messages = False
 
-    @property
-    def map(self) -> Any:
-        return self.db.map(self.prefix)
-
     def version(self) -> int:
         _, version = self.db.get_versioned(self.a)
         return int(version)
@@ -414,20 +410,6 @@ COLLECTION_SCENARIOS = [
     ),
     Scenario("Client.set: replaces a collection", lambda c: on_board(c).set(c.c, 3), True, keys={"c": 3}),
 ]
-MAP_SCENARIOS = [
-    Scenario("Client.map, KeyMap.__setitem__", lambda c: c.map.__setitem__("c", 3), None, keys={"c": 3}),
-    Scenario("KeyMap.__delitem__", lambda c: c.map.__delitem__("a"), None, keys={"a": None}),
-    Scenario("KeyMap.setdefault", lambda c: c.map.setdefault("c", 3), 3, keys={"c": 3}),
-    Scenario("KeyMap.update", lambda c: c.map.update(a=2, c=3), None, keys={"a": 2, "c": 3}),
-    Scenario("KeyMap.pop", lambda c: c.map.pop("a"), 1, keys={"a": None}),
-    Scenario("KeyMap.popitem", lambda c: dict(c.map.popitem() for _ in KEYS), {"a": 1, "b": 2}, keys=NO_KEYS),
-    Scenario("KeyMap.clear", lambda c: c.map.clear(), None, keys=NO_KEYS),
-    Scenario("KeyMap.__getitem__, KeyMap.get", lambda c: (c.map["a"], c.map.get("c")), (1, None)),
-    Scenario("KeyMap.__contains__, KeyMap.__len__", lambda c: ("a" in c.map, len(c.map)), (True, 2)),
-    Scenario("KeyMap.__iter__, KeyMap.keys", lambda c: sorted(c.map.keys()), ["a", "b"]),
-    Scenario("KeyMap.items", lambda c: dict(c.map.items()), {"a": 1, "b": 2}),
-    Scenario("KeyMap.values", lambda c: sorted(c.map.values()), [1, 2]),
-]
 QUEUE_SCENARIOS = [
     Scenario("Client.queue, Queue.produce", lambda c: c.queue.produce("z"), groups=added("z")),
     Scenario("Queue.produce: delay", lambda c: c.queue.produce("z", delay=DAY_S), groups=added(delayed=1)),
@@ -554,7 +536,6 @@ CHANNEL_SCENARIOS = [
 SCENARIOS = [
     *KEY_SCENARIOS,
     *COLLECTION_SCENARIOS,
-    *MAP_SCENARIOS,
     *QUEUE_SCENARIOS,
     *TRANSACTION_SCENARIOS,
     *CHANNEL_SCENARIOS,

@@ -23,7 +23,6 @@ import gimmal
 from gimmal import Client, Message
 from gimmal.client.admin.backup import back_up
 from gimmal.client.admin.restore import restore_backup
-from gimmal.client.sync.mapping import KeyMap
 from gimmal.hashing import key_slot, partition_of
 from gimmal.testing import LocalCluster
 from tests.integration.scenarios import (
@@ -31,7 +30,6 @@ from tests.integration.scenarios import (
     GROUPS,
     HOUR_S,
     KEYS,
-    MAP_SCENARIOS,
     PARTITIONS,
     SCENARIOS,
     SETTINGS,
@@ -67,7 +65,7 @@ def public_methods(kind: type) -> Iterator[str]:
 
 def test_each_public_method_has_a_scenario() -> None:
     names = "Client", "Queue", "Consumer", "Lock", "Subscription", "Transaction", "CachedFunction"
-    kinds = [Message, KeyMap, *(getattr(gimmal, form + name) for name in names for form in ("", "Async"))]
+    kinds = [Message, *(getattr(gimmal, form + name) for name in names for form in ("", "Async"))]
     public = {method for kind in kinds for method in public_methods(kind)}
     covered = {method for scenario in SCENARIOS for method in scenario.name.partition(":")[0].split(", ")}
     assert not (missing := sorted(public - covered - EXEMPT.keys())), f"add a scenario, or a reason, for {missing}"
@@ -92,8 +90,7 @@ def make_cases() -> list[Case]:
     for partition, scenario in enumerate(SCENARIOS):
         tag = next(tag for tag in count() if partition_of(key_slot(b"%d" % tag), PARTITIONS) == partition)
         cases.append(Case(scenario, False, partition, f"{{{tag}}}sync:"))
-        if scenario not in MAP_SCENARIOS:
-            cases.append(Case(scenario, True, partition, f"{{{tag}}}async:"))
+        cases.append(Case(scenario, True, partition, f"{{{tag}}}async:"))
     return cases
 
 

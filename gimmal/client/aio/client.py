@@ -46,7 +46,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
     """A connection to a cluster, for one event loop. Create it with `gimmal.connect_async`.
 
     It has the same methods and raises the same errors as `Client`, but its methods are coroutines. `scan` returns an
-    asynchronous iterator, and there is no `map`.
+    asynchronous iterator.
 
     You need no pipeline to be fast: the client collects the operations that start in the same turn of the event loop,
     and sends them to each node in one message.

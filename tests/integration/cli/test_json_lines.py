@@ -8,6 +8,7 @@ import pytest
 
 from gimmal.store import keys as kv
 from gimmal.testing import LocalCluster
+from tests.integration.keys.contents import contents_of
 from tests.integration.shell import Shell
 
 pytestmark = pytest.mark.quick
@@ -77,7 +78,7 @@ def test_exported_collections_replace_their_keys(
         client.zadd(board, {"last": float("inf")})
         client.rpush(gimmal_prefix + "items", *range(1_000))
         client.rpush(gimmal_prefix + "items", VALUES, None, 0)
-        before = dict(client.map(gimmal_prefix))
+        before = contents_of(client, gimmal_prefix)
         status, lines, errors = gimmal("export", gimmal_prefix)
         assert (status, errors) == (0, "")
         client.set(fields, 1)
@@ -86,7 +87,7 @@ def test_exported_collections_replace_their_keys(
 
         monkeypatch.setattr(sys, "stdin", input_of(lines))
         assert gimmal.json("import") == (0, {"imported": 4})
-        assert dict(client.map(gimmal_prefix)) == before
+        assert contents_of(client, gimmal_prefix) == before
         assert (client.type(fields), client.ttl(tags), 0 < client.ttl(board) <= 100) == ("hash", -1, True)
 
 

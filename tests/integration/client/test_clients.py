@@ -130,30 +130,6 @@ def test_a_scan_finds_what_is_there_throughout(db: gimmal.Client, gimmal_prefix:
     assert asyncio.run(scan()) == {key.encode() for key in stays}
 
 
-def test_a_map_is_a_mapping(db: gimmal.Client, gimmal_prefix: str) -> None:
-    view = db.map(gimmal_prefix)
-    assert dict(view) == {}
-    view["a"] = 1
-    view.update(b=[2], c=None)
-    assert dict(view) == {"a": 1, "b": [2], "c": None}
-    assert len(view) == 3
-    assert view["c"] is None
-    assert "c" in view
-    assert "d" not in view
-    assert [5 in view] == [False]  # type: ignore[comparison-overlap]
-    assert view.get("d", 7) == 7
-    assert view.pop("a") == 1
-    assert view.setdefault("b", 9) == [2]
-    with pytest.raises(KeyError, match="'a'"):
-        view["a"]
-    with pytest.raises(KeyError, match="'a'"):
-        del view["a"]
-    assert db.get(f"{gimmal_prefix}b") == [2]
-    assert gimmal_prefix in repr(view)
-    view.clear()
-    assert list(view) == []
-
-
 # -- large values -------------------------------------------------------------------------------------------
 
 
@@ -203,7 +179,6 @@ def test_a_client_ends_with_its_block(gimmal_cluster: LocalCluster) -> None:
         lambda: db.get_many([]),
         lambda: db.set("a", 1),
         lambda: list(db.scan()),
-        lambda: db.map()["a"],
         db.cluster,
         db.counters,
     ]

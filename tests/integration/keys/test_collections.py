@@ -19,6 +19,7 @@ from gimmal.client.admin.backup import back_up
 from gimmal.client.admin.requests import ask_status
 from gimmal.client.admin.restore import restore_backup
 from gimmal.testing import LocalCluster
+from tests.integration.keys.contents import contents_of
 from tests.integration.waiting import PATIENCE_S, wait_until
 
 MIB = 2**20
@@ -52,19 +53,12 @@ def test_a_read_does_not_see_an_expired_collection(gimmal_cluster: LocalCluster,
         assert db.type(key) == "none"
 
 
-def test_a_map_reads_and_pops_copies(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
+def test_pop_leaves_a_collection_alone(gimmal_cluster: LocalCluster, key: str) -> None:
     with gimmal_cluster.connect() as db:
-        items = db.map(gimmal_prefix)
-        items["value"] = 1
-        db.hset(f"{gimmal_prefix}hash", "a", [1])
-        db.sadd(f"{gimmal_prefix}set", "a", b"\xff")
-        db.zadd(f"{gimmal_prefix}board", {"a": 2})
-        expected = {"value": 1, "hash": {"a": [1]}, "set": {"a", b"\xff"}, "board": {"a": 2.0}}
-        assert dict(items) == expected
+        db.sadd(key, "a")
         with pytest.raises(gimmal.WrongType):
-            db.pop(f"{gimmal_prefix}set")
-        assert dict(items.popitem() for _ in expected) == expected
-        assert not items
+            db.pop(key)
+        assert db.smembers(key) == {"a"}
 
 
 def test_a_cancelled_pop_loses_no_item(gimmal_cluster: LocalCluster, key: str) -> None:
@@ -182,12 +176,12 @@ def test_backups_keep_members_and_ttl_with_another_number_of_partitions(tmp_path
             for number in range(50):
                 db.sadd(f"tags:{number}", "red", str(number))
             db.set("plain", 1)
-            expected = dict(db.map(""))
+            expected = contents_of(db)
             back_up(db, live, PATIENCE_S)
         cluster.kill("n1")
         assert main(["backup", str(stopped), "--from-data-dir", str(tmp_path / "data" / "n1")]) == 0
     with LocalCluster(1, partitions=64) as cluster, cluster.connect(timeout=PATIENCE_S) as db:
         for path in (live, stopped):
             assert restore_backup(db, path, PATIENCE_S, replace=True) == (len(expected), 0, 0)
-            assert dict(db.map("")) == expected
+            assert contents_of(db) == expected
             assert [round(db.ttl(key), -3) for key in ("board", "files", "tags:0")] == [4_000, 7_000, 0]

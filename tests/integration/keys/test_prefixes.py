@@ -45,18 +45,11 @@ def test_an_async_client_has_the_same(gimmal_cluster: LocalCluster, gimmal_prefi
 
 
 def test_one_client_gets_what_many_pop(db: gimmal.Client, gimmal_prefix: str) -> None:
-    view = db.map(gimmal_prefix)
     with ThreadPoolExecutor(8) as pool:
         for number in range(20):
-            view["job"] = number
+            db.set(f"{gimmal_prefix}job", number)
             taken = list(pool.map(lambda _: db.pop(f"{gimmal_prefix}job"), range(8)))
             assert sorted(taken, key=repr) == [number, *[None] * 7]
-    view["last"] = None
-    assert view.popitem() == ("last", None)
-    with pytest.raises(KeyError, match="empty"):
-        view.popitem()
-    with pytest.raises(KeyError, match="absent"):
-        view.pop("absent")
 
 
 def test_the_command_line_has_the_same(

@@ -29,7 +29,7 @@ def parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
 
 
 def test_both_clients_have_the_same_methods_except_map() -> None:
-    assert set(public_names(Client)) == {*public_names(AsyncClient), "map"}
+    assert set(public_names(Client)) == set(public_names(AsyncClient))
     assert inspect.signature(Client.close) == inspect.signature(AsyncClient.close)
 
 

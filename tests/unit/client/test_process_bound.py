@@ -3,7 +3,7 @@
 import copy
 import pickle
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -16,14 +16,12 @@ from gimmal.client.arguments import ProcessBound
 from gimmal.client.sync.client import Client
 from gimmal.client.sync.consumer import Consumer
 from gimmal.client.sync.lock import Lock
-from gimmal.client.sync.mapping import KeyMap
 from gimmal.client.sync.queue import Queue
 from gimmal.client.sync.subscription import Subscription
 
 TYPES = [
     Client,
     AsyncClient,
-    KeyMap,
     Lock,
     AsyncLock,
     Queue,
@@ -37,9 +35,8 @@ TYPES = [
 
 @pytest.mark.parametrize("copied", [pickle.dumps, copy.copy, copy.deepcopy])
 def test_the_error_names_an_alternative(copied: Callable[[Any], object]) -> None:
-    settings = KeyMap(cast("Client", None), "settings:")
-    with pytest.raises(TypeError, match=r"'KeyMap' object.* connect there"):
-        copied(settings)
+    with pytest.raises(TypeError, match=r"'Lock' object.* connect there"):
+        copied(object.__new__(Lock))
 
 
 @pytest.mark.parametrize("kind", TYPES)
