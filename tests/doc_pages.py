@@ -39,7 +39,7 @@ ASKS_A_CLUSTER = frozenset(("get", "set", "del", "incr", "ttl", "count", "queue"
 ASKS_A_CLUSTER |= {"keys", "drain", "forget", "weight", "replicas", "rebalance", "doctor"}
 ASKS_A_CLUSTER |= {"backup", "restore", "export", "import"}
 STANDS_FOR = {"make demo": "gimmal demo"}
-GROUPS = frozenset(("queue", "collection", "auth"))
+GROUPS = frozenset(("queue", "auth"))
 """Subcommands of gimmal that have subcommands."""
 
 

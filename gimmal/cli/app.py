@@ -31,11 +31,6 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
 )
 
-collection_app = typer.Typer(
-    name="collection", help="Read and change hashes, sets, sorted sets and lists.", rich_markup_mode=None
-)
-app.add_typer(collection_app)
-
 DONE: Final = 0
 FAILED: Final = 1
 MISUSED: Final = 2

@@ -13,7 +13,7 @@ GENERAL: Final = "General"
 
 COMMANDS_BY_SUBJECT: Final = {
     "Run": ("worker", "dev", "node", "redis", "demo"),
-    "Keys and values": ("get", "set", "del", "incr", "ttl", "keys", "count", "watch", "type", "collection"),
+    "Keys and values": ("get", "set", "del", "incr", "ttl", "keys", "count", "watch"),
     "Queues and channels": ("queue", "queues", "dashboard", "publish", "subscribe"),
     "Inspect a cluster": ("status", "health", "doctor", "preflight", "verify"),
     "Change a cluster": ("drain", "forget", "weight", "replicas", "rebalance", "features"),

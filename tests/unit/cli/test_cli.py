@@ -25,7 +25,7 @@ from gimmal.errors import NoRoute
 from gimmal.node.config import SETTINGS, NodeConfig, load_config
 
 COMMANDS = ["node", "demo", "status", "health", "recover", "unsafe-elect", "verify", "get"]
-COMMANDS += ["set", "del", "incr", "ttl", "watch", "type", "count", "publish"]
+COMMANDS += ["set", "del", "incr", "ttl", "watch", "count", "publish"]
 COMMANDS += ["subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor", "preflight"]
 COMMANDS += ["features", "backup", "restore", "export", "import", "redis", "dev", "keys", "worker", "dashboard"]
 
@@ -62,7 +62,6 @@ QUEUE_COMMANDS = [
     [
         *COMMANDS,
         *(f"queue {command}" for command in QUEUE_COMMANDS),
-        "collection hset",
         "auth new",
         "auth rotate",
         "auth push",
@@ -83,10 +82,10 @@ def test_the_help_of_gimmal_lists_the_commands(words: list[str], capsys: pytest.
     assert main(words) == 0
     sections = sections_in(capsys.readouterr().out)
     assert sections == {**COMMANDS_BY_SUBJECT, "General": ("--version", "--help")}, "each command has a subject"
-    assert sorted(chain(*COMMANDS_BY_SUBJECT.values())) == sorted([*COMMANDS, "queue", "collection", "auth"])
+    assert sorted(chain(*COMMANDS_BY_SUBJECT.values())) == sorted([*COMMANDS, "queue", "auth"])
 
 
-@pytest.mark.parametrize("name", [*COMMANDS, "queue", "collection", "auth"])
+@pytest.mark.parametrize("name", [*COMMANDS, "queue", "auth"])
 def test_only_the_parser_of_the_named_command_is_built(name: str) -> None:
     application()
     group: Any = typer.main.get_command(app._narrowed_to(name))
