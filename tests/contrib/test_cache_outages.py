@@ -6,10 +6,9 @@ import sys
 from typing import NoReturn
 
 import pytest
-from dogpile.cache import make_region
 
 import gimmal
-from gimmal.contrib import aiocache, cachelib, django
+from gimmal.contrib import cachelib, django
 
 URL = "gimmal://127.0.0.1:1/?timeout=0.05"
 
@@ -27,8 +26,6 @@ def test_errors_are_raised_by_default() -> None:
     for get in (
         django.GimmalCache(URL, {}).get,
         cachelib.GimmalCache(URL).get,
-        make_region().configure("gimmal", arguments={"url": URL}).get,
-        lambda key: asyncio.run(aiocache.GimmalCache(URL).get(key)),
     ):
         with pytest.raises(gimmal.NoRoute):
             get("key")
@@ -54,26 +51,6 @@ def test_cachelib_reports_misses_and_failed_writes() -> None:
     cache = cachelib.GimmalCache(URL, ignore_errors=True)
     assert (cache.get("a"), cache.get_many("a", "b"), cache.inc("a")) == (None, [None, None], None)
     assert not any([cache.has("a"), cache.set("a", 1), cache.add("a", 1), cache.delete_many("a"), cache.clear()])
-
-
-def test_dogpile_creates_a_value_without_its_lock() -> None:
-    region = make_region().configure("gimmal", arguments={"url": URL, "distributed_lock": True, "ignore_errors": True})
-    assert region.get_or_create("key", lambda: 7) == 7
-
-
-def test_aiocache_also_ignores_its_own_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    cache = aiocache.GimmalCache(URL, ignore_errors=True, timeout=0.01)
-
-    async def use() -> None:
-        assert (await cache.get("a", 7), await cache.multi_get("ab"), await cache.set("a", 1)) == (
-            7,
-            [None, None],
-            False,
-        )
-
-    asyncio.run(use())
-    monkeypatch.setattr(gimmal, "shared_async", lambda url: asyncio.Event().wait())
-    asyncio.run(use())
 
 
 SITE = f"""

@@ -11,9 +11,9 @@ from tests.contrib.sources import source_of
 
 pytestmark = [pytest.mark.on_request, pytest.mark.slow, pytest.mark.timeout(900)]
 
-PASSED_MIN = {"django": 248, "cachelib": 21, "aiocache": 110, "dogpile": 56, "limits": 54}
-IMPORT_ROOT = {"django": "tests", "cachelib": "tests", "aiocache": ".", "limits": "."}
-"""Directories in the source distributions. The tests of dogpile.cache are installed with it."""
+PASSED_MIN = {"django": 248, "cachelib": 21, "limits": 54}
+IMPORT_ROOT = {"django": "tests", "cachelib": "tests", "limits": "."}
+"""Directories in the source distributions."""
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +24,7 @@ def url() -> Iterator[str]:
 
 @pytest.mark.parametrize("name", PASSED_MIN)
 def test_the_suite_of_a_framework_passes(name: str, url: str, tmp_path: Path, report: Callable[[str], None]) -> None:
-    source = source_of(name) / IMPORT_ROOT[name] if name in IMPORT_ROOT else tmp_path
+    source = source_of(name) / IMPORT_ROOT[name]
     counts = run_suite([SUITES / f"{name}_suite.py"], source, url, tmp_path)
     report(f"{name}: {dict(+counts)}")
     assert counts["passed"] >= PASSED_MIN[name]

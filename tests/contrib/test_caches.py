@@ -8,10 +8,8 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from aiocache.lock import RedLock
 from django.contrib.sessions.backends.cache import KEY_PREFIX as SESSION_PREFIX
 from django.core.exceptions import ImproperlyConfigured
-from dogpile.cache import make_region
 from flask import Flask
 from flask_caching import Cache
 from limits import parse
@@ -21,7 +19,7 @@ from limits.storage import storage_from_string
 from limits.strategies import STRATEGIES
 
 import gimmal
-from gimmal.contrib import aiocache, cachelib, django, dogpile, limits
+from gimmal.contrib import cachelib, django, limits
 from gimmal.contrib.entries import ENDLESS_LEASE_S, Namespace
 from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
@@ -48,7 +46,6 @@ def test_clearing_a_cache_keeps_other_keys(url: str) -> None:
     django.GimmalCache(url, {}).clear()
     cachelib.GimmalCache(url).clear()
     limits.GimmalStorage(url).reset()
-    asyncio.run(aiocache.GimmalCache(url, timeout=None).clear())
     assert gimmal.shared(url).exists("other")
     with pytest.raises(gimmal.ConfigError, match="prefix"):
         cachelib.GimmalCache(url, key_prefix="")
@@ -85,28 +82,6 @@ def test_cachelib_marks_entries_as_cache_but_no_sessions_claims_or_counters(url:
     cache.add("claim", 1)
     cache.inc("count")
     check_marks(url, f"cachelib-{keep}", {"page"}, {"session:7", "claim", "count"}, keep=keep)
-
-
-@pytest.mark.parametrize("keep", [False, True])
-def test_aiocache_marks_entries_as_cache_but_no_locks_or_counters(url: str, keep: bool) -> None:
-    async def use() -> None:
-        cache = aiocache.GimmalCache(url, key_prefix=f"aiocache-{keep}", keep=keep, timeout=None)
-        await cache.set("page", 1)
-        await cache.multi_set([("many", 1)])
-        await cache.increment("count")
-        async with RedLock(cache, "page", 600):
-            marks = {"page", "many"}, {"count", "page-lock"}
-            await asyncio.to_thread(check_marks, url, f"aiocache-{keep}", *marks, keep=keep)
-
-    asyncio.run(use())
-
-
-@pytest.mark.parametrize("keep", [False, True])
-def test_dogpile_marks_values_as_cache(url: str, keep: bool) -> None:
-    region = make_region().configure("gimmal", arguments={"url": url, "key_prefix": f"dogpile-{keep}", "keep": keep})
-    region.get_or_create("page", lambda: 1)
-    region.set_multi({"many": 1})
-    check_marks(url, f"dogpile-{keep}", {"page", "many"}, set(), keep=keep)
 
 
 @pytest.mark.parametrize("serializer", [json, "django.core.signing.JSONSerializer"])
@@ -237,8 +212,6 @@ def test_wrong_settings_are_named(url: str) -> None:
         django.GimmalCache("", {})
     with pytest.raises(ImproperlyConfigured, match="pool_class"):
         django.GimmalCache(url, {"OPTIONS": {"pool_class": ""}})
-    with pytest.raises(gimmal.ConfigError, match="url"):
-        dogpile.GimmalBackend({"host": "a"})
 
 
 def test_cachelib_memoizes_for_flask(url: str) -> None:
@@ -251,33 +224,6 @@ def test_cachelib_memoizes_for_flask(url: str) -> None:
     assert [number(), number()] == [0, 0]
     cache.delete_memoized(number)
     assert number() == 1
-
-
-def test_aiocache_reads_counters_and_clears_one_namespace(url: str) -> None:
-    async def check() -> None:
-        user, users = (aiocache.GimmalCache(url, namespace=name, timeout=None) for name in ("user", "users"))
-        await user.set("a", 1)
-        await users.multi_set([("a", 1), ("b", 2**63), ("c", "1")])
-        await users.increment("a")
-        await user.clear("user")
-        assert await users.multi_get("abc") == [2, 2**63, "1"]
-        assert not await user.exists("a")
-
-    asyncio.run(check())
-
-
-def test_dogpile_returns_a_value_whose_lock_expired(url: str, caplog: pytest.LogCaptureFixture) -> None:
-    region = make_region().configure("gimmal", arguments={"url": url, "distributed_lock": True, "ttl": 600})
-    assert region.get_or_create("slow", lambda: gimmal.shared(url).delete("lock:dogpile:slow")) is True
-    assert "lock expired" in caplog.text
-    assert gimmal.shared(url).ttl("dogpile:slow") > 0
-
-
-def test_dogpile_honours_the_times_of_its_backend_for_redis(url: str) -> None:
-    arguments = {"url": url, "redis_expiration_time": 600, "distributed_lock": True, "lock_timeout": None}
-    region, db = make_region().configure("gimmal", arguments=arguments), gimmal.shared(url)
-    assert region.get_or_create("times", lambda: db.ttl("lock:dogpile:times")) > 10**9
-    assert 0 < db.ttl("dogpile:times") <= 600
 
 
 def test_limits_reset_only_their_own_prefix(url: str) -> None:

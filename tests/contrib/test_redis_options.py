@@ -5,7 +5,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from aiocache.backends.redis import RedisBackend as AiocacheRedis
 from cachelib import RedisCache as CachelibRedis
 from django.core.exceptions import ImproperlyConfigured
 from dramatiq.brokers.redis import RedisBroker
@@ -16,7 +15,7 @@ from limits.aio.storage import RedisStorage as AsyncLimitsRedis
 from limits.storage import RedisStorage as LimitsRedis
 
 import gimmal
-from gimmal.contrib import aiocache, cachelib, django, dogpile, dramatiq, limits, taskiq
+from gimmal.contrib import cachelib, django, dramatiq, limits, taskiq
 
 URL = "gimmal://127.0.0.1:1"
 
@@ -30,7 +29,6 @@ def options_of(backend: type) -> set[str]:
 @pytest.mark.parametrize(
     ("adapter", "options"),
     [
-        (aiocache.GimmalCache, options_of(AiocacheRedis)),
         (cachelib.GimmalCache, options_of(CachelibRedis) - {"default_timeout", "ignore_delete_many_errors"}),
         (dramatiq.GimmalBroker, options_of(RedisBroker) - {"url", "middleware", "namespace"}),
         (dramatiq.GimmalResultBackend, options_of(DramatiqRedis) - {"url", "namespace", "encoder"}),
@@ -63,12 +61,6 @@ def test_django_refuses_an_option_without_its_value(name: str) -> None:
 
 def test_django_accepts_the_default_client_of_django_redis() -> None:
     django.GimmalCache(URL, {"OPTIONS": {"CLIENT_CLASS": "django_redis.client.DefaultClient"}})
-
-
-@pytest.mark.parametrize("name", ["db", "password", "socket_timeout", "lock_prefix", "lock_blocking_timeout"])
-def test_dogpile_refuses_an_argument_for_redis(name: str) -> None:
-    with pytest.raises(gimmal.ConfigError, match=f"does not support {name}"):
-        dogpile.GimmalBackend({"url": URL, name: 1})
 
 
 def test_flask_caching_cannot_drop_the_key_prefix() -> None:
