@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, ClassVar, Concatenate, Final, Literal, ParamSpec, TypeVar, Unpack, overload
 
 import gimmal
+from gimmal.client.deliveries import id_suffix
 from gimmal.client.transactions.batches import Handling
 from gimmal.timing.recurrence import recurrence_of
 from gimmal.wire.queue_settings import DEFAULTS
@@ -87,6 +88,17 @@ class App:
         if (message := MESSAGE.get(None)) is None:
             raise LookupError("app.message exists only in a job that a worker or app.drain() runs")
         return message
+
+    def job_of(self, job_id: str) -> Job[..., Any]:
+        """Return the job to which an id belongs, as in `app.job_of(job_id).status(job_id)`. This does not connect.
+
+        Raises:
+            LookupError: the id belongs to no job of this app, or is from 0.4.0, whose ids do not name their queue.
+        """
+        for job in self._jobs.values():
+            if job_id.endswith(id_suffix(job._definition.queue_name.encode())):
+                return job
+        raise LookupError(f"the id {job_id!r} names no job of the app {self.name!r}")
 
     # -- decorators -------------------------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from types import NoneType
 from typing import Any, Final, Protocol, TypeVar
 
 import gimmal
+from gimmal.client.deliveries import parse_id
 from gimmal.system.signatures import evaluate, signature_of
 
 T = TypeVar("T")
@@ -135,5 +136,8 @@ class Definition:
         """The hash tag is that of the job's shard, so that the result and the ack commit in a single partition."""
         if self.result_ttl_s is None:
             raise gimmal.InvalidArgument(f"the job {self.name!r} stores no results: give its decorator a result_ttl")
-        shard, _, number = job_id[:64].partition("-")  # a longer one is malformed, and must still give a valid key
+        try:
+            shard, number = parse_id(self.queue_name.encode(), job_id)
+        except gimmal.InvalidArgument:
+            shard = number = 0  # no job has this number, so a malformed or foreign id finds nothing
         return f"{self.app.name}.result:{{{self.queue_name}/{shard}}}:{number}"

@@ -176,7 +176,7 @@ class Job(Generic[P, Result_co]):
     def status(self, job_id: str) -> gimmal.MessageInfo:
         """Return the state of a job, with its attempts and its last error, as `Queue.get` does.
 
-        An id often comes from a URL, so a malformed one is no error: its state is "unknown".
+        An id often comes from a URL, so one that is malformed or of another kind is no error: its state is "unknown".
         """
         queue = self.queue
         with suppress(gimmal.InvalidArgument):

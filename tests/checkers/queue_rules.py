@@ -305,4 +305,4 @@ class RetentionLedger:
 
 
 def _number_of(message_id: str) -> int:
-    return int(message_id.rpartition("-")[2])
+    return int(message_id.split("-")[1])

@@ -196,6 +196,11 @@ def check_data(db: Client, rounds: list[dict[str, Any]]) -> None:
     transfers.check(db.get_many(transfers.keys), receipts).raise_if_wrong()
 
 
+def without_suffix(message_id: str) -> str:
+    """Return an id as a client of 0.4.0 reports it."""
+    return "-".join(message_id.split("-")[:2])
+
+
 def check_queue(db: Client, rounds: list[dict[str, Any]]) -> None:
     """Consume the remaining messages, and check that each message was delivered once."""
     ledger, queue = QueueLedger(), db.queue("jobs")
@@ -205,9 +210,9 @@ def check_queue(db: Client, rounds: list[dict[str, Any]]) -> None:
         queue.ack_many(messages)
         consumed += [(message.payload, message.id, message.token) for message in messages]
     for one in rounds:
-        ledger.produced(one["element"], one["produced"])
+        ledger.produced(one["element"], without_suffix(one["produced"]))
     for element, message_id, token in consumed:
-        ledger.delivered(element, message_id, token, "client")
+        ledger.delivered(element, without_suffix(message_id), token, "client")
         ledger.acknowledged(element, token)
     ledger.check().raise_if_wrong()
     assert queue.stats()["completed"] == len(consumed) == len(rounds)

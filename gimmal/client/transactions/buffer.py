@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from gimmal.client.core.calls import Call, GatherCall
-from gimmal.client.deliveries import ProducedMessage, Receipt
+from gimmal.client.deliveries import ProducedMessage, Receipt, format_id
 from gimmal.client.flows import Flow
 from gimmal.client.queues.commands import messages_command
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, shard_of
@@ -53,6 +53,7 @@ class _Lookup(NamedTuple):
     """
 
     result: ProducedMessage
+    queue: bytes
     shard: int
     dedup_id: bytes
 
@@ -222,7 +223,7 @@ class TransactionBuffer:
             if (result := find_result()) is not None:
                 dedup_id = dedup_id or new_id()
                 place = shards.partition(shard), shards.queue_name.key(shard)
-                lookups.setdefault(place, []).append(_Lookup(result, shard, dedup_id))
+                lookups.setdefault(place, []).append(_Lookup(result, shards.queue_name.name, shard, dedup_id))
             steps.append(shards.part(shard, messages_command(((payload, group_key, dedup_id),), options=options)))
         return steps, lookups
 
@@ -238,11 +239,11 @@ def _find_ids(lookups: _Lookups) -> Flow[None]:
     except GimmalError as error:
         replies = [error] * len(parts)
     for of_shard, reply in zip(lookups.values(), replies, strict=True):
-        for index, (result, shard, _) in enumerate(of_shard):
+        for index, (result, queue, shard, _) in enumerate(of_shard):
             if isinstance(reply, GimmalError):
                 result._outcome = reply
             elif reply[index]:
-                result._outcome = f"{shard}-{reply[index]}"
+                result._outcome = format_id(queue, shard, reply[index])
             else:
                 result._outcome = GimmalError("its queue does not remember it any more")
 

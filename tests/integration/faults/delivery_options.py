@@ -48,4 +48,4 @@ def _grant(message: ReceivedMessage) -> tuple[str, int]:
 
 
 def _rank(message: ReceivedMessage) -> tuple[int, int]:
-    return -priority_of(message.element), int(message.message_id.partition("-")[2])
+    return -priority_of(message.element), int(message.message_id.split("-")[1])

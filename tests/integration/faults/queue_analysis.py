@@ -145,7 +145,7 @@ class QueueAnalysis:
             if key == NO_GROUP_KEY:
                 self.ledger.produced(element, message_id)
             else:  # sorted by message id: replies may arrive in another order
-                self._keyed[key].append((int(message_id.partition("-")[2]), element, message_id))
+                self._keyed[key].append((int(message_id.split("-")[1]), element, message_id))
 
     def _on_cancelled(self, event: Event, at: float, element: int) -> None:
         self.cancels[event] += 1

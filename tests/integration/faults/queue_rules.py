@@ -215,7 +215,7 @@ class RuleQueues:
             received += [message for message in messages if message.attempts == 1 or message.id not in known]
             self._ack(queue, messages)
         # The messages of a consume that has failed arrive after later ones.
-        received.sort(key=lambda message: int(message.id.partition("-")[2]))
+        received.sort(key=lambda message: int(message.id.split("-")[1]))
         self._retention.replayed(_pairs(received), first.id, self._last_id)
         self._retry(lambda: queue.delete_group(group))
         self._is_stopping.wait(3.0)

@@ -173,6 +173,20 @@ def test_a_result_has_the_type_of_the_function(app: gimmal.App) -> None:
     assert asyncio.run(bills.result_async(none, timeout=0)) is None
 
 
+def test_an_id_belongs_to_one_kind_of_job(app: gimmal.App) -> None:
+    own, other = (app.job(lambda user: user, name=name, result_ttl=60) for name in ("own", "other"))
+    job_id, other_id = own.enqueue("ada"), other.enqueue("bob")
+    app.drain()
+    assert (app.job_of(job_id), app.job_of(other_id)) == (own, other)
+    shard, number, _ = job_id.split("-")
+    with pytest.raises(gimmal.JobFailed, match="unknown"):
+        own.result(f"{shard}-{number}-{other_id.rpartition('-')[2]}")
+    old_id, old_key = f"{shard}-{number}", f"{app.name}.result:{{{app.name}.own/{shard}}}:{number}"  # as in 0.4.0
+    assert own.result(job_id) == own.result(old_id) == app.db.get(old_key) == "ada"
+    with pytest.raises(LookupError, match="no job"):
+        app.job_of(old_id)
+
+
 def test_a_job_without_a_result_says_why(app: gimmal.App) -> None:
     @app.job(result_ttl=60)
     def count(value: Any) -> int:

@@ -19,7 +19,7 @@ from gimmal.client.arguments import (
     wait_seconds,
 )
 from gimmal.client.core.calls import GatherCall
-from gimmal.client.deliveries import Deliveries, Receipt
+from gimmal.client.deliveries import Deliveries, Receipt, parse_id
 from gimmal.client.flows import CancelToken
 from gimmal.client.queues import produce
 from gimmal.client.queues.consume import consume_request
@@ -224,14 +224,14 @@ def test_a_message_that_would_never_be_delivered_is_refused() -> None:
 
 
 def test_message_ids_are_checked_before_a_request_is_sent() -> None:
-    assert produce.parse_message_id("3-17") == (3, 17)
-    assert produce.parse_message_id(message(5)) == (0, 5)
-    for wrong in ("", "17", "0-0", "-1-5", "0-5 ", "0-5\n", "a-b", "0-" + "9" * 19, "1024-5", "0-\u0665"):
+    assert parse_id(b"q", "3-17") == (3, 17)
+    assert parse_id(b"q", message(5)) == (0, 5)
+    for wrong in ("", "17", "0-0", "-1-5", "0-5 ", "0-5-", "0-5\n", "a-b", "0-" + "9" * 19, "1024-5", "0-\u0665"):
         with pytest.raises(InvalidArgument, match="is not a message id"):
-            produce.parse_message_id(wrong)
+            parse_id(b"q", wrong)
     no_id: Any = 5
     with pytest.raises(TypeError):
-        produce.parse_message_id(no_id)
+        parse_id(b"q", no_id)
 
 
 def test_a_consumer_without_a_name_gets_the_default_id_of_its_client() -> None:

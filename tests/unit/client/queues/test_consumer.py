@@ -257,7 +257,7 @@ def test_a_consumer_logs_unsettled_messages_when_it_stops(caplog: pytest.LogCapt
     consumer._start()
     assert consumer.join(PATIENCE_S)
     assert script.settled_count == 2
-    assert "consumer of queue 'q': ack of message 0-1 failed: b" in caplog.text
+    assert "consumer of queue 'q': ack of message 0-1-f500ae27 failed: b" in caplog.text
 
 
 class Mute(Exception):

@@ -29,6 +29,27 @@ def test_each_shard_tells_the_state_of_its_messages() -> None:
         queue.now(queue.get(failed.id, "missing"))
 
 
+def test_another_queue_refuses_an_id() -> None:
+    client = QueueWorld().client()
+    own, other = client.queue("q"), client.queue("other")
+    message_id = own.now(own.produce("a"))
+    assert message_id.endswith("-f500ae27"), "applications store ids, so the suffix of a queue must never change"
+    assert other.now(other.produce("b")) != message_id
+    other.now(other.consume())
+    for call in (other.get, other.cancel, other.ack):
+        with pytest.raises(InvalidArgument, match="belongs to another queue than 'other'"):
+            other.now(call(message_id))
+
+
+def test_an_id_without_a_suffix_still_names_its_message() -> None:
+    queue = QueueWorld().client().queue("q")
+    first, second = (one.rpartition("-")[0] for one in queue.now(queue.produce_many(range(2))))
+    assert queue.now(queue.cancel(first))
+    queue.now(queue.consume())
+    queue.now(queue.ack(second))
+    assert [queue.now(queue.get(one)).state for one in (first, second)] == ["cancelled", "completed"]
+
+
 def test_a_queue_with_a_tag_knows_no_message_of_another_shard() -> None:
     queue = QueueWorld().client().queue("q{tag}")
     assert queue.now(queue.get("1" + queue.now(queue.produce("a"))[1:])).state == "unknown"

@@ -45,7 +45,7 @@ def test_only_the_first_operation_declares_the_queue(client: QueueClient) -> Non
     second = queue.now(queue.produce("b"))
     assert client.names() == ["declare queue", "produce", "produce"]
     assert first.startswith("0-")
-    assert int(second[2:]) == int(first[2:]) + 1
+    assert int(second.split("-")[1]) == int(first.split("-")[1]) + 1
 
 
 @pytest.mark.slow
@@ -155,7 +155,8 @@ def test_more_than_1000_messages_take_several_commands(world: QueueWorld, client
     world.run(1.0)
     ids = trip.result()
     assert [len(messages) for *_, messages in client.sent_commands(queue_commands.PRODUCE)] == [1_000, 1_000, 500]
-    assert [int(message_id[2:]) for message_id in ids] == list(range(int(ids[0][2:]), int(ids[0][2:]) + 2_500))
+    numbers = [int(message_id.split("-")[1]) for message_id in ids]
+    assert numbers == list(range(numbers[0], numbers[0] + 2_500))
     trip = queue.consume(most=2_500)
     world.run(1.0)
     assert [message.payload for message in trip.result()] == list(range(2_500))
@@ -262,11 +263,11 @@ def test_a_message_of_another_queue_is_refused(client: QueueClient) -> None:
     queue.now(queue.produce("a"))
     (message,) = queue.now(queue.consume())
     other.now(other.produce("b"))
-    with pytest.raises(InvalidArgument, match="to queue 'q', not to 'other'"):
+    with pytest.raises(InvalidArgument, match="another queue than 'other'"):
         other.now(other.ack(message))
-    with pytest.raises(InvalidArgument, match="to queue 'q', not to 'other'"):
+    with pytest.raises(InvalidArgument, match="another queue than 'other'"):
         other.now(other.cancel(message))
-    assert other.now(other.cancel(message.id)), "both queues have a message with this id"
+    assert other.now(other.cancel(message.id.rpartition("-")[0])), "both queues have a message with this number"
 
 
 def test_a_message_of_a_shard_that_does_not_exist_cannot_be_cancelled(client: QueueClient) -> None:
