@@ -46,8 +46,8 @@ def backup(
         bool, typer.Option("--check", help="Verify an existing backup and show its contents, instead of making one.")
     ] = False,
     consistent: Annotated[
-        bool, typer.Option("--consistent", help="Pause transactions that span partitions until the backup is complete.")
-    ] = False,
+        bool, typer.Option(help="Pause transactions that span partitions until the backup is complete.")
+    ] = True,
     from_data_dir: Annotated[
         bool, typer.Option("--from-data-dir", help="Read the data directories of stopped nodes instead of a cluster.")
     ] = False,
@@ -61,8 +61,8 @@ def backup(
     other. The command checks that each partition is complete, and only then replaces an earlier FILE. To verify a
     backup later, without contacting a cluster, use --check.
 
-    If a transaction that spans partitions commits during the backup, FILE may contain only part of it, and the output
-    says so. --consistent prevents that by pausing such transactions. If the command is killed, they resume within 10 s.
+    Transactions that span partitions wait meanwhile, so that FILE has all of each or nothing. If the command is killed,
+    they resume within 10 s. With --no-consistent they do not wait, and the output says if FILE may have a part of one.
 
     After a disaster, --from-data-dir reads the data directories of stopped nodes and leaves them unchanged. It needs
     neither a majority nor an intact journal. It exits with status 3 if it wrote FILE but cannot prove that FILE has
@@ -99,7 +99,7 @@ def backup(
 def _refuse_cluster_options(context: typer.Context) -> None:
     for name in ("seeds", "timeout", "consistent"):
         if getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE":
-            raise InvalidArgument(f"backup: --check and --from-data-dir contact no cluster. Omit --{name}")
+            raise InvalidArgument(f"backup: --check and --from-data-dir contact no cluster. Omit the option {name}")
 
 
 @contextmanager
@@ -170,7 +170,8 @@ def restore(
 ) -> None:
     """Load a backup into an empty cluster.
 
-    The cluster may have any number of nodes and partitions. Stop your producers and consumers first.
+    The cluster may have any number of nodes and partitions. Stop your producers and consumers first. The command warns
+    if FILE may have only a part of a transaction.
 
     Nothing is changed if FILE is incomplete or damaged, if it does not fit into the nodes' memory or disks, or if the
     cluster is not empty. If the restore is interrupted or fails with RestoreIncomplete, start again with --replace.

@@ -230,3 +230,9 @@ def test_each_procedure_of_the_guide_has_a_test() -> None:
     source = "".join(file.read_text(encoding="utf-8") for file in (ROOT / "tests" / "kubernetes").glob("*.py"))
     procedures = {heading for heading, blocks in GUIDE.items() if blocks} - {"Build the image", "Test this guide"}
     assert set(re.findall(r'GUIDE\["(.+?)"\]', source)) == procedures
+
+
+@pytest.mark.parametrize(("value", "option"), [("true", "--consistent"), ("false", "--no-consistent")])
+def test_the_backup_is_as_consistent_as_its_value_says(value: str, option: str) -> None:
+    resources = rendered(f"backup.enabled=true,backup.consistent={value}")
+    assert container_of(resources, "CronJob/store-backup")["command"][-1] == option

@@ -37,7 +37,7 @@ from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import Flow, intercepted
 from gimmal.client.sync.client import Client
 from gimmal.cluster.table import Table
-from gimmal.errors import RemoteProtocolError
+from gimmal.errors import NotEnoughReplicas, OutOfDisk, RemoteProtocolError
 from gimmal.hashing import check_partitions
 from gimmal.store.engine import READ_CHUNK
 from gimmal.store.footprint import Footprint
@@ -366,7 +366,7 @@ _PAUSE_MAX_S: Final = 1.0
 
 
 def back_up(
-    client: Client, path: Path, timeout: float, progress: Progress = SILENT, *, consistent: bool = False
+    client: Client, path: Path, timeout: float, progress: Progress = SILENT, *, consistent: bool = True
 ) -> Contents:
     """Write all keys and queues of a cluster to a `destination`. `timeout` is that of each request, in seconds.
 
@@ -389,6 +389,8 @@ def back_up(
             pause, is_consistent = Pause(partitions, reader, time.monotonic), True
             try:
                 client._run_flow(pause.around(reading, timeout), timeout, extra_s=math.inf)
+            except (OutOfDisk, NotEnoughReplicas) as error:
+                raise BackupError(f"{error}. If the cluster accepts no writes, pass --no-consistent") from error
             finally:
                 client._run_flow(pause.end(), timeout)
         table = _table_of(core)

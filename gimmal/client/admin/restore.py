@@ -11,6 +11,7 @@ Each key and queue shard goes to the partition that it belongs to now. The comma
 in-sync replicas have them when the flow ends. Keys that clients write meanwhile are kept.
 """
 
+import logging
 import math
 import time
 from collections import defaultdict, deque
@@ -53,6 +54,8 @@ from gimmal.store.snapshot import Frozen
 from gimmal.types import Command
 from gimmal.version import TOO_OLD, not_enabled
 from gimmal.wire import commands, limits
+
+logger = logging.getLogger("gimmal.client")
 
 _NUMBERS_SKIPPED: Final = 2**36
 """More writes than a partition had since the backup: their numbers are not used again."""
@@ -125,6 +128,11 @@ def restore_backup(
         raise BackupError(TOO_OLD)
     with source(path) as data:
         backup = Backup(data)
+        if not backup.is_consistent:
+            logger.warning(
+                "warning: the backup is not consistent. It may have only a part of a transaction, so the writes of an "
+                "exactly-once job may be missing, or be applied twice"
+            )
         _, footprints, layouts = inspect(backup, now_ms(), progress)
         if backup.level > core.table.level:
             raise FeatureNotEnabled(f"restore: {not_enabled('the backup', backup.level, core.table.level)}")

@@ -165,8 +165,8 @@ def test_consistent_backups_restore_to_the_exact_sum(tmp_path: Path, seed: int, 
         completed, reported = [0], 0
         for file in files:
             until("further transfers", lambda: transfers.queue.stats()["completed"] > completed[-1] + 20)
-            reported += not back_up(transfers.db, tmp_path / "plain", TIMEOUT_S).is_consistent
-            assert main(["backup", str(file), "--consistent", "--seeds", cluster.seeds]) == 0
+            reported += not back_up(transfers.db, tmp_path / "plain", TIMEOUT_S, consistent=False).is_consistent
+            assert main(["backup", str(file), "--seeds", cluster.seeds]) == 0
             assert check_backup(file).is_consistent
             restore_backup(restored, file, TIMEOUT_S, replace=True)
             completed.append(check_state(restored, transfers.ledger))

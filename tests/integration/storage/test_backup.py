@@ -165,7 +165,9 @@ def test_many_keys_are_backed_up_under_load(tmp_path: Path, full: bool, report: 
         for batch in batches:
             db.set_many(batch)
         before = writes_per_s(db, lambda took_s: took_s > 5)
-        with subprocess.Popen([sys.executable, "-m", "gimmal", "backup", file, "--seeds", cluster.seeds]) as backup:
+        with subprocess.Popen(
+            [sys.executable, "-m", "gimmal", "backup", file, "--no-consistent", "--seeds", cluster.seeds]
+        ) as backup:
             during = writes_per_s(db, lambda _: backup.poll() is not None)
         after = writes_per_s(db, lambda took_s: took_s > 5)
     with LocalCluster(5) as other, other.connect(timeout=60.0) as db:

@@ -81,7 +81,7 @@ def test_each_backup_that_succeeds_is_restored(
         changes = pool.submit(change_nodes, cluster, request.config.getoption("--tries"))
         try:
             while not changes.done():
-                file, options = tmp_path / str(len(statuses)), ["--consistent"] if len(statuses) % 2 else []
+                file, options = tmp_path / str(len(statuses)), [] if len(statuses) % 2 else ["--no-consistent"]
                 command = sys.executable, "-m", "gimmal", "backup", str(file), "--seeds", cluster.seeds, *options
                 statuses[file] = subprocess.run(command, check=False).returncode
         finally:

@@ -213,6 +213,7 @@ def test_an_error_of_the_disk_names_the_directory_and_leaves_no_file(capsys: pyt
         "file --from-data-dir absent",
         "file --from-data-dir n1 --check",
         "file --from-data-dir n1 --seeds 127.0.0.1:1",
+        "file --from-data-dir n1 --no-consistent",
         "- --from-data-dir n1 --json",
     ],
 )

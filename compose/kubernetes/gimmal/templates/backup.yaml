@@ -74,6 +74,8 @@ spec:
                 - {{ quote .Values.backup.keep }}
                 {{- if .Values.backup.consistent }}
                 - --consistent
+                {{- else }}
+                - --no-consistent
                 {{- end }}
           volumes:
             - {{- include "gimmal.credentials" . | nindent 14 }}

@@ -108,7 +108,7 @@ def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
     directory = Path(tempfile.mkdtemp(prefix="elsewhere-", dir=production.directory))
     file = directory / "backup.gimmal"
     before = production.journal.read()
-    production.run("backup", "--consistent", str(file))
+    production.run("backup", str(file))
     with ExitStack() as stack:
         elsewhere = Site(stack, directory, nodes=1)
         elsewhere.run("restore", str(file))
