@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import copy_context
 from datetime import timedelta
+from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any, ClassVar, Concatenate, Final, Literal, ParamSpec, TypeVar, Unpack, overload
 
@@ -233,6 +234,21 @@ class App:
         finally:
             run(lifespans.leave())
         return total
+
+
+def select_jobs(app: App, only: list[str], excluded: list[str]) -> list[Definition]:
+    """Return the jobs for `--only` and `--except`. Each pattern must match, or a typo would misroute jobs unnoticed."""
+
+    def matches(job: Definition, *patterns: str) -> bool:
+        return any(fnmatchcase(job.name, one) or fnmatchcase(job.route, one) for one in patterns)
+
+    jobs = [job._definition for job in app._jobs.values()]
+    for pattern in only + excluded:
+        if not any(matches(job, pattern) for job in jobs):
+            raise gimmal.InvalidArgument(f"no job or route matches {pattern!r}: the jobs are {', '.join(app._jobs)}")
+    if selected := [job for job in jobs if matches(job, *only) and not matches(job, *excluded)]:
+        return selected
+    raise gimmal.InvalidArgument("--except leaves no job to run")
 
 
 def _returning_context_manager(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -28,6 +28,8 @@ class JobOptions(gimmal.QueueSettings, total=False):
 
     Attributes:
         name: the name of the job. The default is the name of the function, without its module.
+        route: a label, such as "gpu", that `--only` and `--except` match besides the name. It is no part of the
+            queue's name, so you can change it while jobs wait.
         time_limit: an attempt fails after this many seconds. The default is ten minutes, and None means no limit.
         concurrency: the maximum number of these jobs that one process runs at a time, by default `--concurrency`.
             Plain jobs of all kinds together never exceed `--concurrency`.
@@ -37,6 +39,7 @@ class JobOptions(gimmal.QueueSettings, total=False):
     """
 
     name: str
+    route: str
     time_limit: float | timedelta | None
     concurrency: int
     result_ttl: float | timedelta
@@ -76,6 +79,7 @@ class Definition:
         self.schedule = schedule
         self.settings = settings = dict(options)  # what remains are those of the queue
         self.name: str = settings.pop("name", None) or function.__name__
+        self.route = str(settings.pop("route", self.name))
         # A function may stop being periodic. It must then inherit neither the schedule nor the limit of one message.
         self.queue_name = f"{app.name}.{self.name}{'.periodic' if schedule else ''}"
         self.concurrency: int | None = settings.pop("concurrency", None)

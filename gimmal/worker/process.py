@@ -34,7 +34,7 @@ from gimmal.client.pool.threads import ConsumerPool
 from gimmal.client.queues.consumer_core import ConsumerOptions
 from gimmal.client.transactions.batches import Handling
 from gimmal.worker import django
-from gimmal.worker.app import App
+from gimmal.worker.app import App, select_jobs
 from gimmal.worker.attempt import Attempt
 from gimmal.worker.definition import TIME_LIMIT_S, Definition
 from gimmal.worker.lifespans import Lifespans
@@ -101,7 +101,7 @@ class _Process:
 
     def __init__(self, app: App, options: Options, supervisor: socket.socket, running: RunningJobs) -> None:
         self._app, self._options, self._supervisor, self._running = app, options, supervisor, running
-        self._jobs = [job._definition for job in app._jobs.values() if job.name in options.only or not options.only]
+        self._jobs = select_jobs(app, options.only, options.excluded)
         self._name_by_queue = {job.queue_name: job.name for job in self._jobs}
         self._longest_s = max(job.time_limit_s or math.inf for job in self._jobs)
         self._pool = ConsumerPool(options.concurrency, logging.DEBUG if options.is_quiet else logging.INFO)
@@ -361,8 +361,6 @@ def _load(options: Options) -> App:
         sys.exit(f"the module {module} has no gimmal.App with the name {name or 'app'!r}")
     if not app._jobs:
         sys.exit(f"{options.target} has no jobs: import the modules that define them in {module}")
-    if unknown := set(options.only) - app._jobs.keys():
-        sys.exit(f"{options.target} has no job {min(unknown)!r}: its jobs are {', '.join(app._jobs)}")
     django.close_connections()
     return app
 

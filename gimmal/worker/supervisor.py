@@ -41,6 +41,7 @@ class Options(NamedTuple):
     concurrency: int
     max_jobs: int | None
     only: list[str]
+    excluded: list[str]
     shutdown_timeout_s: float
     is_quiet: bool
 

@@ -58,7 +58,8 @@ def test_jobs_get_typed_payloads_and_are_logged(start: Start) -> None:
 @pytest.mark.parametrize("how", ["terminate", "kill"])
 def test_running_jobs_finish_when_the_supervisor_is_stopped(how: str, start: Start, tmp_path: Path) -> None:
     ids = {job: job.enqueue(tmp_path / "go") for job in (jobs.wait, jobs.wait_async)}
-    with start("--only=wait", "--only=wait_async") as worker:
+    with start("--only=wait*", "--except=*_thread") as worker:
+        worker.wait_for("process ready: wait, wait_async\n")
         worker.wait_for("waiting for a file|process ready", 3)
         getattr(worker.process, how)()
         worker.wait_for("process stopping")
