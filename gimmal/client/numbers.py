@@ -8,11 +8,14 @@
 
 import math
 import operator
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, Final, TypeAlias
 
 from gimmal.errors import InvalidArgument
 from gimmal.wire import limits
+
+Delay: TypeAlias = float | timedelta | datetime
+"""A duration, or the time at which it ends."""
 
 Duration: TypeAlias = float | timedelta
 """Seconds, or a `timedelta`."""

@@ -10,10 +10,11 @@ import math
 import time
 from collections.abc import Coroutine, Mapping
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, Final, Generic, ParamSpec, Self, TypedDict, TypeVar, Unpack, cast, overload
 
 import gimmal
+from gimmal.client.arguments import delay_to_ms
 from gimmal.worker.definition import Definition, in_seconds
 from gimmal.worker.unique import digest_of, produce_unique
 
@@ -27,7 +28,7 @@ _STATUS_EVERY_S: Final = 1.0  # a result wakes its caller at once, but a failure
 class EnqueueOptions(TypedDict, total=False):
     """The options of `Job.using`, which are those of `Queue.produce`."""
 
-    delay: float | timedelta
+    delay: float | timedelta | datetime
     expires: float | timedelta | None
     priority: int
     group_key: str | bytes | None
@@ -138,7 +139,7 @@ class Job(Generic[P, Result_co]):
             return self.queue.produce(**request)
         parameters = self._definition.signature.parameters
         digest = digest_of({name: one for name, one in request["payload"].items() if one != parameters[name].default})
-        return produce_unique(self._app.db, self.queue, digest, in_seconds(request.get("delay", 0)), request)
+        return produce_unique(self._app.db, self.queue, digest, delay_to_ms(request.get("delay", 0)) / 1000, request)
 
     async def enqueue_async(self, /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Do the same as `enqueue` in asyncio. Both work for plain and for `async` functions."""

@@ -7,8 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from typing import Any
 from uuid import uuid4
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -34,6 +36,19 @@ def app(gimmal_cluster: LocalCluster) -> Iterator[gimmal.App]:
         for queue in db.queues():
             if str(queue.name).startswith(app.name):
                 db.queue(queue.name).delete()
+
+
+@pytest.mark.parametrize("unique", [False, True])
+def test_a_delay_may_be_a_time_in_any_season(app: gimmal.App, unique: bool) -> None:
+    remind = app.job(lambda day: None, name="remind", unique=unique)
+    now = datetime.now(ZoneInfo("Europe/Berlin"))
+    times = [now + timedelta(days=days) for days in (120, 240, 360)]
+    for when in (now - timedelta(seconds=1), *times):
+        remind.using(delay=when).enqueue(str(when))
+    assert app.drain() == 1
+    assert [one.due_at for one in remind.queue.peek()] == pytest.approx([one.timestamp() for one in times], abs=600)
+    with pytest.raises(gimmal.InvalidArgument, match="time zone"):
+        remind.using(delay=now.replace(tzinfo=None)).enqueue("today")
 
 
 def test_arguments_arrive_by_name_and_with_their_types(app: gimmal.App) -> None:
