@@ -111,6 +111,9 @@ async def jobs(tx: gimmal.Transaction, email: Email) -> None:
     assert_type(price("tea"), int)
     assert_type(await stock("tea"), int)
     pay.enqueue_in(tx, cents=30)
+    assert_type(pay.enqueue_many({"cents": cents} for cents in range(3)), list[str])
+    assert_type(await fetch.enqueue_many_async([{"url": "a"}]), list[str])
+    pay.enqueue_many([30])  # refused
     clean_up.enqueue()
     clean_up(7)  # refused
     deliver.enqueue("ada")  # refused

@@ -8,7 +8,7 @@ import copy
 import functools
 import math
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Final, Generic, ParamSpec, Self, TypedDict, TypeVar, Unpack, cast, overload
@@ -147,6 +147,23 @@ class Job(Generic[P, Result_co]):
             return await asyncio.to_thread(self.enqueue, *args, **kwargs)
         return await (await self.queue_async()).produce(**self._request(args, kwargs))
 
+    def enqueue_many(self, calls: Iterable[Mapping[str, object]]) -> list[str]:
+        """Enqueue a job for each dict of arguments, and return the ids in order. This is far cheaper than a loop.
+
+        All calls are checked before the first is sent. They share the app's headers and the options of `using`.
+
+        Raises:
+            TypeError: as for `enqueue`. Nothing was enqueued.
+            InvalidArgument: the job is unique, or has a `dedup_id` from `using`.
+            GimmalError: as for `Queue.produce_many`. Its `done` maps the positions of the enqueued calls to their ids.
+                Another call may have been enqueued only if its error in `failed` has `maybe_applied`.
+        """
+        return self.queue.produce_many(self._payloads(calls), **self._options())
+
+    async def enqueue_many_async(self, calls: Iterable[Mapping[str, object]]) -> list[str]:
+        """Do the same as `enqueue_many` in asyncio."""
+        return await (await self.queue_async()).produce_many(self._payloads(calls), **self._options())
+
     def enqueue_in(
         self, tx: gimmal.Transaction | gimmal.AsyncTransaction, /, *args: P.args, **kwargs: P.kwargs
     ) -> gimmal.ProducedMessage:
@@ -163,14 +180,30 @@ class Job(Generic[P, Result_co]):
         return tx.produce(queue, **self._request(args, kwargs))
 
     def _request(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-        """Return the arguments for `produce`. Defaults are left out, because an older worker may lack the parameter."""
+        """Return the arguments for `produce`."""
+        return {"payload": self._payload(args, kwargs), **self._options()}
+
+    def _payloads(self, calls: Iterable[object]) -> list[dict[str, Any]]:
+        if self._definition.is_unique or "dedup_id" in self._enqueue_options:
+            raise gimmal.InvalidArgument("enqueue_many supports neither unique=True nor dedup_id: enqueue in a loop")
+        payloads = []
+        for call in calls:
+            if not isinstance(call, Mapping):
+                raise TypeError("enqueue_many needs a dict of arguments for each job, as in [{'user': 1}, {'user': 2}]")
+            payloads.append(self._payload((), call))
+        return payloads
+
+    def _payload(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the arguments by name. Defaults are left out, because an older worker may lack the parameter."""
         try:
-            payload = self._definition.signature.bind(*args, **kwargs).arguments
+            return self._definition.signature.bind(*args, **kwargs).arguments
         except TypeError as error:
             advice = "; options go to using(...)" if kwargs.keys() & EnqueueOptions.__optional_keys__ else ""
             raise TypeError(f"cannot enqueue {self.name}{self._definition.signature}: {error}{advice}") from None
+
+    def _options(self) -> dict[str, Any]:
         headers = {**self._app.headers(), **(self._enqueue_options.get("headers") or {})}
-        return {**self._enqueue_options, "payload": payload, "headers": headers or None}
+        return {**self._enqueue_options, "headers": headers or None}
 
     # -- status and result ------------------------------------------------------------------------------------
 

@@ -51,6 +51,38 @@ def test_a_delay_may_be_a_time_in_any_season(app: gimmal.App, unique: bool) -> N
         remind.using(delay=now.replace(tzinfo=None)).enqueue("today")
 
 
+def test_many_jobs_get_the_headers_and_the_options(app: gimmal.App) -> None:
+    @app.job
+    def pay(bill: Bill, note: str = "") -> None: ...
+
+    app.headers = lambda: {"trace": "1"}
+    urgent = pay.using(priority=7, headers={"user": "ada"})
+    ids = urgent.enqueue_many({"bill": Bill(cents)} for cents in range(2))
+    ids += asyncio.run(urgent.enqueue_many_async([{"bill": Bill(2)}]))
+    assert [(one.id, one.payload, one.priority, one.headers) for one in pay.queue.peek()] == [
+        (ids[cents], {"bill": Bill(cents)}, 7, {"trace": "1", "user": "ada"}) for cents in range(3)
+    ]
+    mistakes: list[Any] = [{}, {"bill": "seven"}, {"bill": Bill(1), "cc": 1}, (Bill(1),)]
+    for mistake in mistakes:
+        with pytest.raises(TypeError):
+            pay.enqueue_many([{"bill": Bill(1)}, mistake])
+    for job in (pay.using(dedup_id="a"), app.job(lambda bill: None, unique=True)):
+        with pytest.raises(gimmal.InvalidArgument, match="in a loop"):
+            job.enqueue_many([{"bill": 1}])
+    assert (pay.enqueue_many([]), app.drain()) == ([], 3)
+
+
+def test_the_error_of_many_jobs_says_which_were_enqueued(app: gimmal.App) -> None:
+    mail = app.job(lambda user: None, name="mail", max_length=1_000, shards=1)
+    with pytest.raises(gimmal.QueueFull) as full:
+        mail.enqueue_many({"user": user} for user in range(1_002))
+    assert full.value.done == {one.payload["user"]: one.id for one in mail.queue.peek(1_000)}
+    assert list(full.value.failed) == [1_000, 1_001]
+    with pytest.raises(gimmal.QueueSettingsMismatch) as refused:
+        gimmal.App(app.name, app.url).job(lambda: None, name="mail", shards=2).enqueue_many([{}, {}])
+    assert (refused.value.done, list(refused.value.failed)) == ({}, [0, 1])
+
+
 def test_arguments_arrive_by_name_and_with_their_types(app: gimmal.App) -> None:
     calls = []
 
