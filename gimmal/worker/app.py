@@ -4,7 +4,7 @@ import asyncio
 import inspect
 import re
 from collections.abc import Callable, Mapping
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import copy_context
 from datetime import timedelta
 from fnmatch import fnmatchcase
@@ -13,7 +13,10 @@ from typing import Any, ClassVar, Concatenate, Final, Literal, ParamSpec, TypeVa
 
 import gimmal
 from gimmal.client.deliveries import id_suffix
+from gimmal.client.queues.consumer_core import choice_in
+from gimmal.client.queues.settle import settle_message
 from gimmal.client.transactions.batches import Handling
+from gimmal.store.queues.commands import RELEASE_LATER
 from gimmal.timing.recurrence import recurrence_of
 from gimmal.wire.queue_settings import DEFAULTS
 from gimmal.worker.attempt import MESSAGE, Attempt, Runner
@@ -217,6 +220,8 @@ class App:
         Plain jobs run in this thread, and `async` ones in a new event loop, with all hooks and lifespans. Delayed jobs
         stay, and no schedule is set. If a job raises an error, it becomes a dead letter, and this call raises that
         error. The pytest fixture `gimmal_store` gives the app an empty store. In an `async` test, use `drain_async`.
+
+        A job that raises `Snooze` is delayed. A later call runs it when it is due, or after `job.queue.retry(id)`.
         """
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
             return self._drain(lambda coroutine: runner.run(coroutine, context=copy_context()))
@@ -227,9 +232,10 @@ class App:
         return await asyncio.to_thread(self._drain, lambda job: asyncio.run_coroutine_threadsafe(job, loop).result())
 
     def _drain(self, run: Runner) -> int:
+        snoozed: set[gimmal.Message] = set()
         lifespans, total = run(Lifespans.enter(self._lifespans)), 0
         try:
-            while count := sum(_run_waiting(job._definition, run) for job in self._jobs.values()):
+            while count := sum(_run_waiting(job._definition, run, snoozed) for job in self._jobs.values()):
                 total += count
         finally:
             run(lifespans.leave())
@@ -257,20 +263,28 @@ def _returning_context_manager(function: Callable[..., Any]) -> Callable[..., An
     return contextmanager(function) if inspect.isgeneratorfunction(function) else function
 
 
-def _run_waiting(job: Definition, run: Runner) -> int:
-    """Run the waiting jobs of one kind, and count them."""
+def _run_waiting(job: Definition, run: Runner, snoozed: set[gimmal.Message]) -> int:
+    """Run the waiting jobs of one kind, and count them. Skip the `snoozed` ones, which might never let `drain` end."""
     queue, rate, count = job.queue(), job.settings.get("rate"), 0
-    while message := queue.consume(0) or (rate and queue.stats()["pending"] and queue.consume(1 + 1 / rate)):
-        attempt = Attempt(job, Handling(message, 0.0), run, in_worker=False)
-        try:
-            if job.is_async:
-                run(attempt.make_async())
-            else:
-                attempt.make()
-        except BaseException as error:
-            with suppress(gimmal.StaleLease):  # the job has settled its message itself
-                queue.nack(message, requeue=False, reason=f"{type(error).__name__}: {error}")
-            raise
-        queue.ack(message)
-        count += 1
+    with ExitStack() as skipped:
+        while message := queue.consume(0) or (rate and queue.stats()["pending"] and queue.consume(1 + 1 / rate)):
+            if message in snoozed:
+                skipped.callback(queue.release, message)
+                continue
+            count += 1
+            attempt = Attempt(job, Handling(message, 0.0), run, in_worker=False)
+            try:
+                if job.is_async:
+                    run(attempt.make_async())
+                else:
+                    attempt.make()
+            except BaseException as error:
+                if isinstance(choice := choice_in(error), gimmal.Snooze):
+                    snoozed.add(message)
+                    queue._client.run(settle_message(queue._shards, RELEASE_LATER, message, choice._delay_ms), None)
+                    continue
+                with suppress(gimmal.StaleLease):  # the job has settled its message itself
+                    queue.nack(message, requeue=False, reason=f"{type(error).__name__}: {error}")
+                raise
+            queue.ack(message)
     return count

@@ -22,7 +22,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 import gimmal
-from gimmal.client.queues.consumer_core import store_fault_in
+from gimmal.client.queues.consumer_core import choice_in, store_fault_in
 from gimmal.worker.definition import in_seconds
 
 _tasks = import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks")
@@ -115,7 +115,7 @@ class GimmalBackend(_Backend):
         try:
             record["value"] = _as_json(result.task.call(*context, *result.args, **result.kwargs))
         except BaseException as error:
-            if store_fault_in(error) is None:
+            if store_fault_in(error) is None and not isinstance(choice_in(error), gimmal.Snooze):
                 self._fail(record, error)
             raise
         record["finished_at"] = timezone.now()

@@ -216,7 +216,7 @@ class TestTasks:
                 assert (finished(result).status, result.attempts) == ("FAILED", 1)
                 (error,) = result.errors
                 assert text in error.traceback
-            for how in ("store", "retry", "crash"):
+            for how in ("store", "retry", "snooze", "crash"):
                 result = finished(shop.fail_once.enqueue(SafeString(how)))
                 assert result.return_value == [2, result.id]
 

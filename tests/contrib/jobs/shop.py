@@ -116,5 +116,7 @@ async def fail_once(context: Any, how: str) -> Any:
             os._exit(1)
         if how == "hang":
             await asyncio.Event().wait()
+        if how == "snooze":
+            raise gimmal.Snooze(0)
         raise {"store": gimmal.Unavailable("no leader"), "retry": gimmal.Retry(0), "exit": SystemExit()}[how]
     return context.attempt, context.task_result.id

@@ -139,6 +139,18 @@ async def log_in_async(user: str) -> None:
     assert USER.get() == user
 
 
+@app.job(transaction=True, max_attempts=1)
+def poll(tx: gimmal.Transaction) -> None:
+    tx.incr("polled")
+    if app.message.attempts < 3:
+        raise gimmal.Snooze(0.01)
+
+
+@app.job(max_attempts=1)
+async def poll_async() -> None:
+    raise gimmal.Snooze(0.01 if app.message.attempts < 3 else 600)
+
+
 @app.job
 def put_off() -> None:
     put_off.queue.nack(app.message, delay=600)

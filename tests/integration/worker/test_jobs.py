@@ -83,6 +83,31 @@ def test_the_error_of_many_jobs_says_which_were_enqueued(app: gimmal.App) -> Non
     assert (refused.value.done, list(refused.value.failed)) == ({}, [0, 1])
 
 
+def test_drain_leaves_a_snoozed_job_for_a_later_call(app: gimmal.App) -> None:
+    @app.job(transaction=True, max_attempts=1)
+    def poll(tx: gimmal.Transaction, seconds: int) -> None:
+        tx.incr(f"{app.name}.done")
+        with suppress(Exception):
+            if not app.db.exists(f"{app.name}.ready"):
+                raise gimmal.Snooze(seconds)
+
+    async def snooze() -> None:
+        raise gimmal.Snooze(3_600)
+
+    @app.job
+    async def poll_in_a_task() -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(snooze())
+
+    soon, late, other = poll.enqueue(0), poll.enqueue(3_600), poll_in_a_task.enqueue()
+    assert asyncio.run(app.drain_async()) == 3
+    assert (poll.status(soon).state, poll.status(late).state) == ("waiting", "delayed")
+    assert poll_in_a_task.status(other).state == "delayed"
+    app.db.set(f"{app.name}.ready", True)
+    poll.queue.retry(late)
+    assert (app.drain(), app.db.get(f"{app.name}.done")) == (2, 2)
+
+
 def test_arguments_arrive_by_name_and_with_their_types(app: gimmal.App) -> None:
     calls = []
 

@@ -167,6 +167,7 @@ def test_work_that_grows_with_the_data_has_no_deadline_by_default(network: SlowN
     done(db.set("k", 1))
     network.step_s = STEP_S
     assert done(db.delete_prefix("k")) == 1
+    assert len(done(db.queue("q").produce_many(range(1_001)))) == 1_001
 
 
 def test_a_call_after_the_deadline_is_not_sent() -> None:
