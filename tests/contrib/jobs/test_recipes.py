@@ -33,6 +33,22 @@ while not (result.is_finished and accounts.User.objects.get().is_active):
     result.refresh()
 assert result.return_value == 5
 """
+SIGN_UP_AND_DIE = """
+import os, psycopg, with_outbox
+
+sql = psycopg.connect(autocommit=True)
+sql.execute(f"create table users (name text); {with_outbox.SCHEMA}")
+with_outbox.sign_up(sql, "ada")
+with sql.transaction():
+    with_outbox.sign_up(sql, "never committed")
+    os._exit(0)
+"""
+FAIL_THE_FIRST_COMMIT = """
+create sequence commits minvalue 0;
+create function fail_once() returns trigger language plpgsql as $$
+    begin perform 1 / nextval('commits'); return null; end $$;
+create constraint trigger fail after delete on outbox initially deferred for each row execute function fail_once();
+"""
 
 
 @pytest.fixture
@@ -90,6 +106,21 @@ def test_the_recipes_work_together(project: Path, gimmal_store: str) -> None:
         assert postgres.value_of("select array_agg(page order by page) from visits") == ["/", "/cart"]
         assert worker.stop() == 0
         assert take_notes(project, "pool") == ["closed"]
+
+
+def test_the_outbox_neither_loses_nor_doubles_a_job(project: Path, gimmal_store: str) -> None:
+    welcome = gimmal.shared().queue("shop.welcome", max_length=1)
+    welcome.produce({"name": "fills the queue"})
+    with running_postgres() as postgres, postgres.connect() as connection:
+        command = [sys.executable, "-c", f"import sys; sys.path.insert(0, '.'){SIGN_UP_AND_DIE}"]
+        subprocess.run(command, cwd=project, env=os.environ | postgres.variables, check=True)
+        connection.execute(FAIL_THE_FIRST_COMMIT)
+        with Worker(project, gimmal_store, "with_outbox", "--only=relay", **postgres.variables) as worker:
+            worker.wait_for("raised QueueFull")
+            welcome.update(max_length=0)
+            worker.wait_for("raised DivisionByZero")
+            wait_until(lambda: not postgres.value_of("select count(*) from outbox"), "the outbox is empty", every_s=0.2)
+    assert [one.payload["name"] for one in welcome.peek()] == ["fills the queue", "ada"]
 
 
 def check_notes(project: Path, job: str) -> None:

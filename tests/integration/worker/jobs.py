@@ -5,6 +5,7 @@ import ctypes
 import os
 import signal
 import subprocess
+import threading
 import time
 from collections.abc import AsyncIterator
 from contextvars import ContextVar
@@ -141,6 +142,7 @@ async def log_in_async(user: str) -> None:
 
 @app.job(transaction=True, max_attempts=1)
 def poll(tx: gimmal.Transaction) -> None:
+    assert threading.current_thread() is not threading.main_thread(), "as the guide says"
     tx.incr("polled")
     if app.message.attempts < 3:
         raise gimmal.Snooze(0.01)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import wraps
 from typing import Any
 from uuid import uuid4
 from zoneinfo import ZoneInfo
@@ -106,6 +107,32 @@ def test_drain_leaves_a_snoozed_job_for_a_later_call(app: gimmal.App) -> None:
     app.db.set(f"{app.name}.ready", True)
     poll.queue.retry(late)
     assert (app.drain(), app.db.get(f"{app.name}.done")) == (2, 2)
+
+
+def test_a_stub_and_the_schedule_of_a_user_reach_a_job(app: gimmal.App) -> None:
+    sums: list[int] = []
+    add = app.job(lambda a, b: sums.append(a + b), name="add")
+    gimmal.App(app.name, app.url).job(lambda a, b: None, name="add").enqueue(1, 2)
+    add.queue.schedule("ada", {"a": 2, "b": 3}, every=0.1)
+    wait_until(lambda: len(add.queue.peek()) > 1, "the schedule has fired")
+    add.queue.unschedule("ada")
+    app.drain()
+    assert set(sums) == {3, 5}
+
+
+def test_a_group_key_keeps_one_tenant_from_filling_the_workers(app: gimmal.App) -> None:
+    export = app.job(lambda tenant: None, name="export")
+    for tenant in ("ada", "bob"):
+        export.using(group_key=tenant).enqueue_many([{"tenant": tenant}] * 10)
+    assert [one.payload["tenant"] for one in export.queue.consume_many(4)] == ["ada", "bob"]
+
+
+def test_an_argument_that_a_decorator_injects_is_missed_by_enqueue(app: gimmal.App) -> None:
+    def save(session: str, user: int) -> None: ...
+
+    job = app.job(wraps(save)(lambda user: save("session", user)))
+    with pytest.raises(TypeError, match=r"missing .* 'session'"):
+        job.enqueue(user=7)
 
 
 def test_arguments_arrive_by_name_and_with_their_types(app: gimmal.App) -> None:
