@@ -15,13 +15,16 @@ from benchmarks.gateway.jobs import connect_rq, count, gate
 from benchmarks.harness.rows import Row, Session, Suite, System
 from benchmarks.processes import spawn
 from benchmarks.servers import Gimmal, RedisServer
+from benchmarks.workers import fan_out
 from benchmarks.workers.tasks import PROCESSES, Board, Sender, WorkOff
 
 NOTES = """\
 Each worker has two processes, which count as clients, and its default number of threads. Jobs do nothing, and are not
 logged. gimmal has three replicas in memory. RQ and dramatiq use one Redis server without persistence. Two settings
 favour them: RQ runs `SimpleWorker`, which does not fork for each job, and dramatiq polls within 10 ms, not 1 s.
-While the backlog is sent, their first jobs wait, and the queue of gimmal is paused."""
+While the backlog is sent, their first jobs wait, and the queue of gimmal is paused.
+
+For the chord, each worker has one process, and Celery uses such a Redis server. CPU counts all processes."""
 
 app = gimmal.App("benchmark", url=os.environ.get("BENCHMARK_URL"))
 
@@ -79,4 +82,4 @@ SYSTEMS = [
     System("rq", RedisServer(), partial(connect_rq, workers=PROCESSES)),
     System("dramatiq", RedisServer(), connect_dramatiq),
 ]
-SUITE = Suite("jobs", (Row("worker", "worker with a backlog", _LongBacklog(), SYSTEMS),), NOTES)
+SUITE = Suite("jobs", (Row("worker", "worker with a backlog", _LongBacklog(), SYSTEMS), *fan_out.ROWS), NOTES)
