@@ -12,13 +12,18 @@ from tests.doc_pages import ROOT
 from tests.integration.waiting import PATIENCE_S, state_of, wait_until
 
 
+def environment_for(url: str) -> dict[str, str]:
+    """Return the variables of a process that uses a store, and imports modules of the tests."""
+    path = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(ROOT))))
+    return {**os.environ, "PYTHONPATH": path, "GIMMAL_URL": url}
+
+
 class Worker:
     """The command with its log. Leaving the `with` block kills the supervisor, and checks that no process stays."""
 
     def __init__(self, directory: Path, url: str, *arguments: str, **variables: str) -> None:
         self._log = directory / f"worker-{uuid4().hex}.log"
-        path = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(ROOT))))
-        environment = {**os.environ, "PYTHONPATH": path, "GIMMAL_URL": url, **variables}
+        environment = environment_for(url) | variables
         with self._log.open("wb") as log:
             command = [sys.executable, "-m", "gimmal", "worker", *arguments]
             self.process = subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
