@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import Any, Final, Never, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from gimmal.client.aio import cached as for_asyncio
 from gimmal.client.aio.cached import AsyncCachedFunction
@@ -48,7 +48,10 @@ class CacheDecorator(Protocol):
 
 
 def cached(
-    *, url: str | Callable[[], str | None] | None = None, prefix: str = "", **options: Unpack[CacheOptions]
+    *positional: Never,
+    url: str | Callable[[], str | None] | None = None,
+    prefix: str = "",
+    **options: Unpack[CacheOptions],
 ) -> CacheDecorator:
     """Return a decorator like `Client.cached` that needs no client, and connects only when the function is called.
 
@@ -56,10 +59,13 @@ def cached(
     function runs without the cache, and logs one warning a minute.
 
     Args:
+        *positional: are refused, because they mean that the parentheses of the decorator are missing.
         url: the store, or a function that returns it at each call. The default is the environment variable GIMMAL_URL.
         prefix: goes in front of the key of each result, for example to fit a permission.
         **options: see `CacheOptions`.
     """
+    if positional:
+        raise TypeError("the decorator needs parentheses, and options by name: write cached() or cached(ttl=60)")
     if not (callable(url) or isinstance(url, str | None)):
         raise TypeError(f"url must be a str or a function that returns one, not {type(url).__name__}")
     if not isinstance(prefix, str):

@@ -9,7 +9,7 @@ from contextvars import copy_context
 from datetime import timedelta
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import Any, ClassVar, Concatenate, Final, Literal, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, ClassVar, Concatenate, Final, Literal, Never, ParamSpec, TypeVar, Unpack, overload
 
 import gimmal
 from gimmal.client.deliveries import id_suffix
@@ -19,6 +19,7 @@ from gimmal.client.transactions.batches import Handling
 from gimmal.store.queues.commands import RELEASE_LATER
 from gimmal.timing.recurrence import recurrence_of
 from gimmal.wire.queue_settings import DEFAULTS
+from gimmal.worker.advice import Advising
 from gimmal.worker.attempt import MESSAGE, Attempt, Runner
 from gimmal.worker.definition import Around, Definition, JobOptions, in_seconds
 from gimmal.worker.job import Job
@@ -32,7 +33,7 @@ Lifespan = TypeVar("Lifespan", bound=Callable[[], Any])
 _NAME: Final = re.compile(r"[\w-]+")  # no dot, so that the prefix of one app never covers another
 
 
-class App:
+class App(Advising):
     """The jobs of an application, which `gimmal worker module:name` runs.
 
     Nothing connects before the first call that needs the store, so you can create the app, its jobs and its cached
@@ -126,7 +127,7 @@ class App:
 
         Raises:
             TypeError: the function has `*args`, `**kwargs` or positional-only parameters, or an option is unknown.
-            InvalidArgument: the app already has a job with this name.
+            InvalidArgument: the app already has a job with this name, or an option is out of its range.
         """
         register = partial(self._register, options, None)
         return register if function is None else register(function)
@@ -176,17 +177,19 @@ class App:
         return partial(self._register, defaults | options, {"every": every, "cron": cron, "timezone": timezone})
 
     def _register(self, options: dict[str, Any], schedule: dict[str, Any] | None, function: Any) -> Job[..., Any]:
+        if not callable(function):
+            raise TypeError(f"app.job takes a function, and options by name, as in @app.job(name={function!r})")
         job: Job[..., Any] = Job(Definition(self, self._hooks, function, options, schedule))
         if self._jobs.setdefault(job.name, job) is not job:
             raise gimmal.InvalidArgument(f"cannot register a second job {job.name!r}: choose another name with name=")
         return job
 
-    def cached(self, **options: "Unpack[gimmal.CacheOptions]") -> "gimmal.CacheDecorator":
+    def cached(self, *positional: Never, **options: "Unpack[gimmal.CacheOptions]") -> "gimmal.CacheDecorator":
         """Return a decorator that caches the results of a plain or `async` function, as `gimmal.cached` does.
 
         It connects only when the function is called. While the store is down, the function runs without its cache.
         """
-        return gimmal.cached(url=self._current_url, prefix=f"{self.name}.", **options)
+        return gimmal.cached(*positional, url=self._current_url, prefix=f"{self.name}.", **options)
 
     def around(self, hook: Hook) -> Hook:
         """Run each attempt of each job within `with hook(message):`. The first hook is the outermost.

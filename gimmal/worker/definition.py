@@ -5,7 +5,6 @@ all keys begin with that of the app.
 """
 
 import inspect
-import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
@@ -14,8 +13,13 @@ from types import NoneType
 from typing import Any, Final, Protocol, TypeVar
 
 import gimmal
+from gimmal.client.arguments import check_declaration, count_of, parse_queue_name, settings_of
 from gimmal.client.deliveries import parse_id
+from gimmal.client.numbers import milliseconds
+from gimmal.client.queues.consumer_core import CONCURRENCY_MAX
 from gimmal.system.signatures import evaluate, signature_of
+from gimmal.wire.limits import RETRIES_MAX, TTL_MS_MAX
+from gimmal.worker.advice import advice_for
 
 T = TypeVar("T")
 Around = Callable[[gimmal.Message], AbstractContextManager[object]]
@@ -88,17 +92,37 @@ class Definition:
         self.is_unique = bool(settings.pop("unique", False))
         self.is_transactional = bool(settings.pop("transaction", False))
         self.is_async = inspect.iscoroutinefunction(function)
-        self.signature = self._checked(signature_of(function))
+        try:
+            self._check_options()
+            self.signature = self._checked(signature_of(function))
+        except (TypeError, gimmal.InvalidArgument) as error:
+            raise type(error)(f"cannot register the job {self.name!r}: {error}") from None
+
+    def _check_options(self) -> None:
+        if unknown := self.settings.keys() - gimmal.QueueSettings.__optional_keys__:
+            known = ", ".join(sorted(JobOptions.__optional_keys__ - {"max_retries"}))
+            raise TypeError(f"there is no option {min(unknown)!r}{advice_for(unknown, f'. Use transaction, {known}')}")
+        if "max_retries" in self.settings:
+            retries = self.settings["max_retries"]
+            attempts = retries + 1 if isinstance(retries, int) else RETRIES_MAX  # in Celery, None means no limit
+            raise TypeError(
+                f"instead of max_retries={retries}, write max_attempts={attempts}, which includes the first attempt. "
+                "In code for gimmal 0.4.0, keep the number"
+            )
+        if self.concurrency is not None:
+            count_of("concurrency", self.concurrency, CONCURRENCY_MAX)
+        for name, duration_s in ("time_limit", self.time_limit_s), ("result_ttl", self.result_ttl_s):
+            if duration_s is not None:
+                milliseconds(name, duration_s, TTL_MS_MAX, above_zero=True)
+        queue_name = parse_queue_name(self.queue_name)
+        check_declaration(queue_name, settings_of(queue_name, **self.settings))
 
     def _checked(self, signature: inspect.Signature) -> inspect.Signature:
         """Return the signature of `enqueue`. Raise TypeError at import for a mistake that would fail each attempt."""
         every = list(signature.parameters.values())
         given = every[1:] if self.is_transactional else every
-        numbers = {"concurrency": self.concurrency, "time_limit": self.time_limit_s, "result_ttl": self.result_ttl_s}
-        if unknown := self.settings.keys() - gimmal.QueueSettings.__optional_keys__:
-            problem = f"there is no option {min(unknown)!r}"
-        elif wrong := [name for name, number in numbers.items() if number is not None and not 0 < number < math.inf]:
-            problem = f"{wrong[0]} must be a finite number above 0"
+        if every and every[0].name in ("self", "cls"):
+            problem = "a worker has no object for a method. Write a function without self, which can use app.message"
         elif inspect.isgeneratorfunction(self.function) or inspect.isasyncgenfunction(self.function):
             problem = "a generator function does not run when it is called. Use return instead of yield"
         elif self.is_transactional and (not every or every[0].kind > inspect.Parameter.POSITIONAL_OR_KEYWORD):
@@ -109,7 +133,7 @@ class Definition:
             problem = "each parameter of a periodic job needs a default"
         else:
             return signature.replace(parameters=given)
-        raise TypeError(f"cannot register the job {self.name!r}: {problem}")
+        raise TypeError(problem)
 
     def _evaluate(self, annotation: Any) -> Any:
         if annotation is inspect.Parameter.empty:

@@ -15,6 +15,7 @@ from typing import Any, Final, Generic, ParamSpec, Self, TypedDict, TypeVar, Unp
 
 import gimmal
 from gimmal.client.arguments import delay_to_ms
+from gimmal.worker.advice import Advising, advice_for
 from gimmal.worker.definition import Definition, in_seconds
 from gimmal.worker.unique import digest_of, produce_unique
 
@@ -59,7 +60,7 @@ class JobFailed(gimmal.GimmalError):
         self.status = status
 
 
-class Job(Generic[P, Result_co]):
+class Job(Advising, Generic[P, Result_co]):
     """A function that `gimmal worker` runs with the arguments that you enqueue. Create it with `App.job`.
 
     Calling the job runs the function directly. A transactional job then gets a transaction of its own, and
@@ -118,9 +119,13 @@ class Job(Generic[P, Result_co]):
         """Return this job with options for enqueueing, as in `send.using(delay=60).enqueue("ada@example.org")`.
 
         Raises:
+            TypeError: an option is unknown.
             InvalidArgument: a unique job got `expires`, `dedup_id` or `group_key`. A request that joins the waiting job
                 could be dropped by the first two, and would not keep its order.
         """
+        if unknown := options.keys() - EnqueueOptions.__optional_keys__:
+            known = ", ".join(EnqueueOptions.__annotations__)
+            raise TypeError(f"using has no option {min(unknown)!r}{advice_for(unknown, f'. Its options are {known}')}")
         if self._definition.is_unique and (refused := options.keys() & {"expires", "dedup_id", "group_key"}):
             raise gimmal.InvalidArgument(f"the job {self.name!r} is unique, so it cannot have {min(refused)}")
         job = copy.copy(self)
@@ -173,6 +178,8 @@ class Job(Generic[P, Result_co]):
             TypeError: as for `enqueue`.
             InvalidArgument: the job is unique, or has a `timeout` from `using`. A transaction can honour neither.
         """
+        if not hasattr(tx, "produce"):
+            raise TypeError("enqueue_in takes a transaction first. For a delay, write job.using(delay=60).enqueue(...)")
         if self._definition.is_unique or "timeout" in self._enqueue_options:
             raise gimmal.InvalidArgument(f"a transaction cannot enqueue {self.name!r} with unique=True or a timeout")
         job = self._definition
@@ -198,7 +205,9 @@ class Job(Generic[P, Result_co]):
         try:
             return self._definition.signature.bind(*args, **kwargs).arguments
         except TypeError as error:
-            advice = "; options go to using(...)" if kwargs.keys() & EnqueueOptions.__optional_keys__ else ""
+            unknown = kwargs.keys() - self._definition.signature.parameters.keys()
+            advice = "; options go to using(...)" if unknown & EnqueueOptions.__optional_keys__ else ""
+            advice += advice_for(unknown - EnqueueOptions.__optional_keys__)
             raise TypeError(f"cannot enqueue {self.name}{self._definition.signature}: {error}{advice}") from None
 
     def _options(self) -> dict[str, Any]:

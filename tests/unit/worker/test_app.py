@@ -1,5 +1,6 @@
 """The decorators of `gimmal.App` need no store, and refuse mistakes at import."""
 
+import re
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -45,12 +46,20 @@ def test_an_address_in_the_place_of_the_name_says_what_to_write(address: str) ->
         (lambda: 0, {"retries": 3}, "no option 'retries'"),
         (lambda: 0, {"result_ttl": 0}, "result_ttl"),
         (lambda: 0, {"time_limit": -1}, "time_limit"),
+        (lambda: 0, {"lease": "x"}, "lease"),
+        (lambda: 0, {"max_attempts": -1}, "max_attempts"),
+        (lambda: 0, {"concurrency": 1.5}, "concurrency"),
+        (lambda: 0, {"rate": 5, "shards": 2}, "shards"),
+        (lambda: 0, {"max_retries": 2}, "write max_attempts=3"),
+        (lambda: 0, {"queue": "high"}, "--only"),
+        (lambda self: 0, {"bind": True}, "app.message"),
+        (lambda self, to="everyone": 0, {}, "method"),
     ],
 )
 def test_a_job_that_cannot_work_is_refused(
     app: gimmal.App, function: Callable[..., Any], options: Any, text: str
 ) -> None:
-    with pytest.raises(TypeError, match=f"cannot register the job.*{text}"):
+    with pytest.raises((TypeError, gimmal.InvalidArgument), match=f"cannot register the job.*{text}"):
         app.job(function, **options)
 
 
@@ -72,6 +81,25 @@ def test_two_jobs_cannot_share_a_name(app: gimmal.App) -> None:
 def test_an_option_among_the_arguments_points_to_using(app: gimmal.App) -> None:
     with pytest.raises(TypeError, match=r"'delay'; options go to using"):
         app.job(lambda: 0).enqueue(delay=5)  # type: ignore[call-arg]
+
+
+@pytest.mark.parametrize(
+    ("guess", "advice"),
+    [
+        (lambda app, job: job.delay(), "job.enqueue("),
+        (lambda app, job: job.apply_async(), "job.enqueue("),
+        (lambda app, job: job.using(countdown=5), "using(delay=seconds)"),
+        (lambda app, job: job.using(dealy=5), "options are delay"),
+        (lambda app, job: job.enqueue(eta=5), "using(delay="),
+        (lambda app, job: job.enqueue_in(5), "using(delay="),
+        (lambda app, job: app.task, "@app.job"),
+        (lambda app, job: app.job("send"), "name='send'"),
+        (lambda app, job: app.cached(len), "cached()"),
+    ],
+)
+def test_a_guess_gets_what_to_write(app: gimmal.App, guess: Callable[[Any, Any], object], advice: str) -> None:
+    with pytest.raises((TypeError, AttributeError), match=re.escape(advice)):
+        guess(app, app.job(lambda: 0))
 
 
 def test_an_async_hook_is_refused(app: gimmal.App) -> None:
