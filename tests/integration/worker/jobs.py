@@ -182,3 +182,17 @@ def crash_once() -> None:
     if app.message.attempts == 1:
         crash_once.queue.pause()
         os._exit(9)
+
+
+@app.job(transaction=True, time_limit=3, max_attempts=1)
+def hang_after_conflict(tx: gimmal.Transaction) -> None:
+    if tx.exists("contended"):
+        wait(Path("never"))
+    app.db.set("contended", 1)
+
+
+@app.job(result_ttl=600)
+def too_large() -> bytes:
+    print("returning")
+    time.sleep(0.1)  # so none is prefetched
+    return bytes(300_000)

@@ -227,6 +227,17 @@ def test_drain_raises_the_error_of_a_job_and_a_hook_cannot_hide_it(app: gimmal.A
     assert app.db.get(app.name) == 6
 
 
+def test_a_direct_call_gets_fresh_arguments_after_a_conflict(app: gimmal.App) -> None:
+    @app.job(transaction=True)
+    def ship(tx: gimmal.Transaction, items: list[str]) -> None:
+        if tx.get(app.name) is None:
+            app.db.set(app.name, "changed")
+        tx.set(app.name, items.pop())
+
+    ship(["tea", "cake"])
+    assert app.db.get(app.name) == "cake"
+
+
 def test_concurrent_requests_make_one_unique_job(app: gimmal.App) -> None:
     index = app.job(lambda document, deep=False, clock=lambda: 0: None, name="index", unique=True)
     with ThreadPoolExecutor(8) as threads:

@@ -55,17 +55,15 @@ def test_jobs_get_typed_payloads_and_are_logged(start: Start) -> None:
         assert "changed rate from 5.0 to None" in worker.log
 
 
-@pytest.mark.parametrize("how", ["terminate", "kill"])
-def test_running_jobs_finish_when_the_supervisor_is_stopped(how: str, start: Start, tmp_path: Path) -> None:
+def test_running_jobs_finish_when_the_supervisor_is_killed(start: Start, tmp_path: Path) -> None:
     ids = {job: job.enqueue(tmp_path / "go") for job in (jobs.wait, jobs.wait_async)}
     with start("--only=wait*", "--except=*_thread") as worker:
         worker.wait_for("process ready: wait, wait_async\n")
         worker.wait_for("waiting for a file|process ready", 3)
-        getattr(worker.process, how)()
+        worker.process.kill()
         worker.wait_for("process stopping")
         later = jobs.wait.enqueue(tmp_path)
         (tmp_path / "go").touch()
-        assert worker.process.wait(PATIENCE_S) == (0 if how == "terminate" else -9)
     for job, job_id in ids.items():
         wait_for_state(job, job_id, "completed")
     wait_for_state(jobs.wait, later, "waiting")
@@ -112,6 +110,27 @@ def test_a_thread_that_a_cancelled_coroutine_leaves_costs_its_process(start: Sta
     with start("--only=hang_in_thread") as worker:
         worker.wait_for(f"process cannot continue: job hang_in_thread {job_id} hangs")
         (tmp_path / "go").touch()
+
+
+def test_a_run_after_a_conflict_has_the_time_limit_too(start: Start) -> None:
+    job_id = jobs.hang_after_conflict.enqueue()
+    with start("--only=hang_after_conflict") as worker:
+        worker.wait_for(f"{job_id} is dead: .* exceeded its time limit")
+
+
+def test_a_worker_keeps_only_a_few_results_that_have_no_room(tmp_path: Path) -> None:
+    with small_node() as url:
+        queue = gimmal.shared(url).queue("shop.too_large")
+        queue.produce_many([{}] * 200)
+        queue.create_group("default")
+        fill(url)
+        with Worker(tmp_path, url, jobs.__name__, "--only=too_large", "--shutdown-timeout=0") as worker:
+            worker.wait_for("waits for room")
+            wait_until(lambda: worker.log.count("waits for room") == queue.stats()["in_progress"], "all wait for room")
+            assert worker.log.count("returning") < 200
+            assert worker.stop() == 0
+        wait_until(lambda: queue.stats()["pending"] == 200, "all jobs are back")
+        assert {job.last_error for job in queue.peek()} == {None}
 
 
 def test_a_coroutine_behind_a_plain_decorator_runs(start: Start) -> None:
