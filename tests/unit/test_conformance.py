@@ -9,7 +9,7 @@ import functools
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from itertools import count, islice
+from itertools import chain, count, islice
 from random import Random
 from typing import Any
 from unittest import mock
@@ -39,6 +39,7 @@ from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.schedules import SCHEDULE
 from gimmal.store.queues.snapshot import without_uses
 from gimmal.store.sessions import OPEN_SESSION
+from gimmal.store.transactions.checkpoints import CHECKPOINT
 from gimmal.store.transactions.commands import ABORT, COMMIT, commit_command, prepare_command
 from gimmal.store.transactions.read_versions import EXACT_CHECK, TRACK_CHANGES, read_version_of
 from gimmal.types import Command
@@ -60,6 +61,8 @@ NUMBER = 1_000
 """The operation number of the command under test: the highest of its session."""
 
 TRANSACTION = b"prepared already"
+JOBS = SHARD + b"jobs/"
+"""A queue with one group and no retention, as a checkpoint needs it."""
 
 _COUNTER, _TEXT, _SHORT, _FIELDS, _BOARD, _ITEMS, _ = KEYS
 KEY_WRITES: tuple[Command, ...] = (
@@ -132,6 +135,10 @@ class Target:
         self.send((queue_commands.UPDATE, SHARD, given_of(retention=TTL_MS_MAX)))
         retained = self.send(queue_commands.produce_command(SHARD, ((b"kept", b"lane", b""), (b"too", b"", b""))))
         self.send((CREATE_GROUP_SINCE, SHARD, b"replay", 0))
+        self.send((CHOOSE, JOBS, given_of(), True, tuple(Chooser())))
+        self.send(queue_commands.produce_command(JOBS, ((b"long", b"", b""),)))
+        ((number, token, *_),) = self.send(consume_command(JOBS, default, (CLIENT, b"Ada"), request=2, count=1))
+        self.checkpoint = CHECKPOINT, JOBS, default, CLIENT, (number, token), b"half done"
         steps = kv.set_command(SHARD + b"locked", b"\xa3new"), kv.check_command(SHARD + b"checked", version=0)
         self.send(prepare_command(TRANSACTION, steps, coordinator=HOME, hold_ms=TRANSACTION_HOLD_MS_MAX))
         self.session = self.send((OPEN_SESSION,))
@@ -290,7 +297,8 @@ def contents_of(engine: Engine, now_ms: int) -> tuple[Any, ...]:
 def examples_of(spec: Spec) -> list[Command]:
     """Return commands of a row that differ in what they do to the prepared partition; first those that change it."""
     target, rng = Replicated(), Random(spec.code)
-    candidates = (command_of(spec, rng, target.known) for _ in range(10 * _CANDIDATES))
+    directed = [target.checkpoint] if spec.code == CHECKPOINT else []
+    candidates = chain(directed, (command_of(spec, rng, target.known) for _ in range(10 * _CANDIDATES)))
     if spec.write is None or spec.added:  # only a leader can execute it
         return list(dict.fromkeys(islice(candidates, _CANDIDATES)))[:_EXAMPLES]
     before, replica = data_of(target.engine), target.replica

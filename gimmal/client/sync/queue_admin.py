@@ -52,7 +52,7 @@ class QueueAdmin(Generic[Value]):
     def get(
         self, message: Message | str, group: Key = DEFAULT_GROUP, *, timeout: Duration | None = None
     ) -> MessageInfo:
-        """Return the state of a message, given by its id, with its attempts and its last error.
+        """Return the state of a message, given by its id, with its attempts, its last error and its checkpoint.
 
         A group remembers for an hour that a message was completed, was cancelled or has expired, but only for its
         latest 65,536 messages in each shard. Then the state is "unknown", as for a purged message or a missing queue.
@@ -61,7 +61,8 @@ class QueueAdmin(Generic[Value]):
             InvalidArgument: this is not a message id.
             GroupNotFound: the group does not exist.
         """
-        return self._client.run(peek.get(self._shards, name_bytes(_GROUP, group), message), timeout)
+        flow = peek.get(self._shards, name_bytes(_GROUP, group), message, self._client.values.decode)
+        return self._client.run(flow, timeout)
 
     def peek(
         self,

@@ -15,8 +15,9 @@ from gimmal.client.core.calls import Call, GatherCall
 from gimmal.client.flows import BackgroundStep, Flow
 from gimmal.errors import OperationTimeout, PermissionDenied, Unavailable
 from gimmal.store import keys as kv
-from gimmal.store.queues.commands import ACK, produce_command
+from gimmal.store.queues.commands import produce_command
 from gimmal.store.transactions.advisory_locks import RESERVE, RESERVE_STEPS, TOKEN_BYTES
+from gimmal.store.transactions.checkpoints import ON_DELIVERY
 from gimmal.store.transactions.commands import ACK_MARK, ID_BYTES
 from gimmal.store.transactions.state import locks_of
 from gimmal.store.transactions.steps import ORDER
@@ -74,12 +75,16 @@ class AdvisoryLock:
     def include(self, steps: Iterable[tuple[int, Command]]) -> None:
         """Let each later `take` reserve the locks of these steps too, up to the size of a transaction."""
         for partition, step in steps:
-            self._has_ack |= step[0] == ACK
+            self._has_ack |= step[0] in ON_DELIVERY
             for locking in _locking_steps(step):
                 if (partition, locking) not in self._needed:
                     self._size_bytes += step_bytes(locking)
                     if self._size_bytes <= limits.TRANSACTION_BYTES_MAX:
                         self._needed[partition, locking] = None
+
+    def forget_steps(self) -> None:
+        """Reserve nothing more for the steps so far, because they have committed with a checkpoint."""
+        self._needed, self._size_bytes = {}, 0
 
     def take(self) -> Flow[None]:
         """Wait for a turn. An attempt is also correct without one, so a failure raises no error.

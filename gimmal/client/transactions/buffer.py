@@ -28,6 +28,7 @@ from gimmal.errors import (
 from gimmal.store.keys import CHECK
 from gimmal.store.queues.commands import ACK
 from gimmal.store.queues.peek import FIND_MESSAGES
+from gimmal.store.transactions.checkpoints import CHECKPOINT
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS, step_bytes
@@ -71,6 +72,7 @@ class TransactionBuffer:
         self._writes: list[PlacedStep] = []
         self._messages: list[_Message] = []
         self._acks: dict[Receipt, QueueShards] = {}
+        self._checkpoint: PlacedStep | None = None  # in place of its one ack
         self.size_bytes = 0
 
     @property
@@ -80,6 +82,10 @@ class TransactionBuffer:
     @property
     def has_messages(self) -> bool:
         return bool(self._messages)
+
+    @property
+    def has_effects(self) -> bool:
+        return bool(self._writes or self._messages or self._acks)
 
     @property
     def acks(self) -> list[Receipt]:
@@ -143,6 +149,14 @@ class TransactionBuffer:
             self._charge(_with_empty_key(settle_command((ACK,), [receipt])))
             self._acks[receipt] = shards
 
+    def checkpoint(self, shards: QueueShards, receipt: Receipt, stored: bytes) -> None:
+        """Add the last step: it needs a delivery as an ack does, but replaces the message, and the delivery goes on."""
+        if self._acks:
+            raise InvalidArgument("a transaction cannot have both an ack and a checkpoint")
+        command = CHECKPOINT, receipt.group, receipt.client, (receipt.number, receipt.token), stored
+        self._charge(_with_empty_key(command))
+        self._acks[receipt], self._checkpoint = shards, shards.part(receipt.shard, command)
+
     def extend(self, other: "TransactionBuffer") -> None:
         """Append the steps of a transaction whose acks are for the same shard. The caller limits the size."""
         assert not (other.has_checks and self._writes), "its reads have not seen the earlier writes"
@@ -180,8 +194,9 @@ class TransactionBuffer:
                     raise
                 for shards, info in infos.items():
                     shards.forget(info)
-        for receipt, shards in self._acks.items():
-            shards.deliveries.remove([receipt])  # so its consumer does not settle it again
+        if self._checkpoint is None:
+            for receipt, shards in self._acks.items():
+                shards.deliveries.remove([receipt])  # so its consumer does not settle it again
         if lookups:
             yield from _find_ids(lookups)
 
@@ -204,6 +219,8 @@ class TransactionBuffer:
 
     def _placed_acks(self) -> list[PlacedStep]:
         """Return as few ACK steps as possible, because a node's work for a step is more than that for a delivery."""
+        if self._checkpoint is not None:
+            return [self._checkpoint]
         alike = [receipts for call in calls_for({(ACK,): self.acks}) for _, receipts in call]
         return [self._acks[some[0]].part(some[0].shard, settle_command((ACK,), some)) for some in alike]
 

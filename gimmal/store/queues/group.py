@@ -29,6 +29,7 @@ from gimmal.wire.schema import NATURAL, Extended
 
 TOTALS: Final = Extended(NATURAL, NATURAL, NATURAL, NATURAL, required=3)
 FINISHED_MAX: Final = 10_000
+CANCELLED_TOKEN: Final = 1  # no GRANT is the first entry of a log
 _DOUBLINGS_MAX: Final = 40
 _SPREAD: Final = 2_654_435_761  # 2**32 / golden ratio: spreads the similar checksums of similar inputs
 
@@ -65,7 +66,7 @@ class Group:
     - `cursor`: while the group replays retained messages, the lowest number that it may still take; else 0. A group
       with a cursor receives no new messages, and has none with this number or a higher one.
     - `finished`: the last token of settled messages that were delivered more than once, so that an ACK with an older
-      token is refused; 0 for purged dead letters, which no token settles.
+      token is refused; 0 for purged dead letters, which no token settles; `CANCELLED_TOKEN` after CANCEL_RUNNING.
     - `endings`: how the latest messages have ended; None unless the shard `records_endings`.
     - `paced_us`: the slot of the last delivery under a `rate`, in Unix microseconds; 0 before the first. The next slot
       follows from it, so that a changed rate applies at once.

@@ -1,4 +1,4 @@
-"""The commands that list the messages of a consumer group, such as PEEK, and that find, retry or delete a single one.
+"""The commands that list the messages of a consumer group, such as PEEK, and that find or change a single one.
 
 Their work depends on the number of messages that they return, and not on the length of the queue. For PEEK, a message
 has the state in which `Shard.counts` counts it.
@@ -19,7 +19,7 @@ from gimmal.store.queues.commands import (
     group_of,
     queue_listing_steps,
 )
-from gimmal.store.queues.group import Group
+from gimmal.store.queues.group import CANCELLED_TOKEN, Group
 from gimmal.store.queues.message import Delivery
 from gimmal.store.queues.shard import Queues, Shard
 from gimmal.types import Command
@@ -38,6 +38,10 @@ _EXAMINED_MAX: Final = 20_000
 """Among how many of the latest requeued messages a list looks for those that are RETRYING."""
 
 _INSPECTED_BYTES_MAX: Final = 65_536
+
+CHECKPOINT_HEADER: Final = "gimmal-checkpoint"
+"""The first header of a message that has a checkpoint. It names the items of the payload that were stored that way."""
+_FIRST_NAME_BYTES: Final = 24  # within which that name ends
 
 _STATE_BY_ENDING: Final = {
     finished.UNKNOWN: "unknown",
@@ -176,6 +180,23 @@ GET_MESSAGE: Final = PART.scan(
 )
 
 
+def _get_progress(queues: Queues, now_ms: int, command: Command) -> tuple[Any, ...] | Refused:
+    """Return the result of GET_MESSAGE, and the payload if it has a checkpoint. A producer may read no other one."""
+    _, key, _name, number = command
+    status = _get_message(queues, now_ms, command)
+    if isinstance(status, Refused):
+        return status
+    message = queues.shards[key].messages.get(number)
+    if message is None or CHECKPOINT_HEADER.encode() not in message.payload[:_FIRST_NAME_BYTES]:
+        return status, b""
+    return status, message.payload
+
+
+GET_PROGRESS: Final = PART.scan(
+    250, "get progress", _get_progress, SHARD, GROUP, POSITIVE, permission=QUEUE_USER, steps=_get_steps
+)
+
+
 def _find_messages(queues: Queues, now_ms: int, command: Command) -> tuple[int, ...] | Refused:
     """Return the number of the message that has each dedup id; 0 for an id that the shard does not know."""
     _, key, dedup_ids = command
@@ -268,9 +289,29 @@ DELETE_DEAD_LETTER: Final = PART.write(
     164, "delete dead letter", _delete_dead_letter, SHARD, GROUP, POSITIVE, permission=permissions.ADMIN, growth=None
 )
 
+
+def _cancel_running(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
+    """As CANCEL_MESSAGE, but take the message from its consumers first. Their acks and checkpoints are then refused."""
+    _, key, number = command
+    shard = queues.shards.get(key)
+    if shard is None:
+        return NO_QUEUE
+    for group in shard.groups.values():
+        if number in group.in_flight:
+            group.release(number)
+        if number in group.requeued:
+            group.finish(number, CANCELLED_TOKEN)
+    return shard.cancel(number, now_ms)
+
+
+CANCEL_RUNNING: Final = PART.write(
+    251, "cancel running", _cancel_running, SHARD, POSITIVE, permission=permissions.PRODUCE, growth=None
+)
+
 # As QUEUE_STATS and LIST_QUEUES, with two more counts for each group: `gimmal.node.queues.health`.
 QUEUE_HEALTH: Final = PART.on_leader(165, "queue health", SHARD, GROUP, permission=QUEUE_USER, steps=_get_steps)
 LIST_HEALTH: Final = PART.on_leader(166, "list queue health", AFTER, permission=QUEUE_USER, steps=queue_listing_steps)
 filtered(LIST_HEALTH)
 
 since(3, LIST_MESSAGES, INSPECT, RETRY, DELETE_DEAD_LETTER, QUEUE_HEALTH, LIST_HEALTH)
+since(4, GET_PROGRESS, CANCEL_RUNNING)

@@ -279,6 +279,19 @@ class Shard:
             self._forget(message.dedup_id)
         return bool(groups)
 
+    def checkpoint(self, name: bytes, number: int, payload: bytes) -> None:
+        """Replace the payload of a message in flight. If that changes it, its earlier failures no longer count."""
+        old, in_flight = self.messages[number], self.groups[name].in_flight
+        if payload == old.payload:
+            return
+        # A snapshot in progress shares the message and its delivery.
+        options = DeliveryOptions(old.due_ms, old.expires_ms, old.priority)
+        new = self.messages[number] = Message(old.number, payload, old.group_key, old.dedup_id, old.created_ms, options)
+        new.needed_by, new.scheduled_ms = old.needed_by, old.scheduled_ms
+        self.footprint.pin(len(payload) - len(old.payload))
+        delivery = in_flight[number] = in_flight[number].copy()
+        delivery.retries = delivery.lost = 0
+
     def expire(self, group: Group, now_ms: int) -> int:
         """Drop messages of a group whose expiry time has passed, 1,000 at most. Return their number."""
         numbers = group.expire(now_ms, limits.DELIVERIES_MAX)

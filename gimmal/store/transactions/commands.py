@@ -16,7 +16,7 @@ the client that the transaction has aborted.
 from typing import Any, Final, TypeAlias
 
 from gimmal.store.keys import Refused
-from gimmal.store.queues.commands import ACK
+from gimmal.store.transactions.checkpoints import ON_DELIVERY
 from gimmal.store.transactions.state import PAUSED, Prepared, Transactions, decision_bytes, prepared_bytes
 from gimmal.store.transactions.steps import Steps, apply_steps, commit_steps, try_steps
 from gimmal.types import Command
@@ -83,8 +83,7 @@ def _prepare_growth(state: Any, command: Command) -> tuple[int, int]:
 
 
 def _has_no_ack(command: Command) -> bool:
-    """No lock keeps a delivery valid, so an ACK belongs to the COMMIT."""
-    return all(step[0] != ACK for step in steps_of(command))
+    return all(step[0] not in ON_DELIVERY for step in steps_of(command))
 
 
 _PREPARE: Final = ID, PARTITION, Int(1, limits.TRANSACTION_HOLD_MS_MAX), BOOL, STEPS

@@ -155,7 +155,7 @@ class Handle:
         self.now(self.begin(self.shards.ensure_group(b"default")))
 
     def get(self, message: Any, group: str = "default") -> RunningFlow:
-        return self.begin(peek.get(self.shards, group.encode(), message))
+        return self.begin(peek.get(self.shards, group.encode(), message, Values().decode))
 
     def stats(self, group: str = "default") -> RunningFlow:
         return self.begin(admin.stats(self.shards, group.encode()))

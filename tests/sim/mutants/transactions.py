@@ -25,7 +25,8 @@ from gimmal.store import changes, engine
 from gimmal.store.changes import RecentKeys
 from gimmal.store.keys import Keys, Refused
 from gimmal.store.memory import growth
-from gimmal.store.transactions import commands
+from gimmal.store.transactions import checkpoints, commands
+from gimmal.store.transactions import steps as step_execution
 from gimmal.store.transactions.commands import ABORT, DECLINE, FINISH, FORGET, RESOLVE
 from gimmal.store.transactions.state import Transactions
 from gimmal.store.transactions.steps import _Budget
@@ -52,6 +53,7 @@ from tests.unit.security import test_access as access
 from tests.unit.store import test_large_transactions as large
 from tests.unit.store import test_read_versions as read_versions
 from tests.unit.store import test_transactions
+from tests.unit.store.queues import test_checkpoints
 
 _SAFETY: Final = (ATOMIC, SERIALIZABLE)
 _SKEW_MS: Final = 3_000
@@ -234,7 +236,34 @@ def _without_the_second_ack(extend: Callable[..., None]) -> Callable[..., None]:
     return mutated
 
 
+def _without_refusal(*, cancelled: bool) -> Change:
+    """Let the steps of a checkpoint commit if its message was cancelled, or else if it was lost in any other way."""
+
+    def change(original: Any) -> Any:
+        def refusal(*arguments: Any) -> Any:
+            refused = original(*arguments)
+            return None if (refused == checkpoints.CANCELLED) is cancelled else refused
+
+        return refusal
+
+    return step_execution, "checkpoint_refusal", change
+
+
 TRANSACTIONS: Final = (
+    _of_schedules(
+        "a lost job commits a checkpoint",
+        _without_refusal(cancelled=False),
+        test=with_fixtures(
+            test_checkpoints.test_a_consumer_that_has_lost_its_message_commits_nothing, loss="another client"
+        ),
+    ),
+    _of_schedules(
+        "a cancelled job commits a checkpoint",
+        _without_refusal(cancelled=True),
+        test=with_fixtures(
+            test_checkpoints.test_a_consumer_that_has_lost_its_message_commits_nothing, loss="cancelled"
+        ),
+    ),
     _of_schedules(
         "a batch leaves out an ack",
         (buffer.TransactionBuffer, "extend", _without_the_second_ack),
@@ -476,7 +505,7 @@ TRANSACTIONS: Final = (
     ),
     of_test(
         "an advisory lock lacks the mark of an ack",
-        (advisory_locks, "ACK", lambda _: None),
+        (advisory_locks, "ON_DELIVERY", lambda _: ()),
         reserving.test_transact_needs_two_attempts_beside_a_busy_writer,
         kind="acknowledges",
     ),

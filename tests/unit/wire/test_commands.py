@@ -106,7 +106,7 @@ def test_codes_are_part_of_the_protocol() -> None:
     }
     assert known.items() <= {spec.name: spec.code for spec in specs()}.items()
     assert (kv.NX, kv.XX, kv.KEEP_TTL, kv.VERSION) == (1, 2, 4, 8)
-    assert [(outcome.name, int(outcome)) for outcome in Outcome] == [("DONE", 0), ("STALE", 1)]
+    assert [(outcome.name, int(outcome)) for outcome in Outcome] == [("DONE", 0), ("STALE", 1), ("CANCELLED", 2)]
 
 
 def test_no_name_is_used_twice() -> None:

@@ -3,7 +3,7 @@
 Each action is a flow, and commits with the flow of the real client. Sometimes a client stalls between two calls for
 longer than a deadline, or ends there. Plain reads and writes, and keys that expire, meet the locks.
 Some transactions reserve their keys before they read, ask for the results of their steps, or only validate their reads.
-Orders are paid one by one, or in the batches of a worker.
+Orders are paid one by one, or in the batches of a worker. Exports advance by checkpoints, and some are cancelled.
 
 Each transaction increments a mark of its own: its receipt in the `TransactionLedger`. Transfers move multiples of
 `_UNIT`, and plain calls add 1 to the same accounts. So a balance shows both kinds of writes apart.
@@ -17,6 +17,7 @@ transactions, and the keys in the other partitions, are still checked.
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import pairwise
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
@@ -35,11 +36,13 @@ from gimmal.client.transactions.buffer import TransactionBuffer
 from gimmal.client.transactions.read_versions import versioned
 from gimmal.client.transactions.view import View
 from gimmal.client.values import Values
-from gimmal.errors import Conflict, DataLost, GimmalError, OperationTimeout, OutOfMemory
+from gimmal.errors import Conflict, DataLost, GimmalError, OperationTimeout, OutOfMemory, StaleLease
 from gimmal.store.collection import HASH, SET, SORTED_SET, score_of
 from gimmal.store.engine import Engine
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.declaring import CHOOSE, Chooser
+from gimmal.store.queues.peek import CANCEL_RUNNING
+from gimmal.store.transactions.checkpoints import CHECKPOINT
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.testing import ConsistencyViolation, TransactionLedger, TransactionResult
 from gimmal.wire.codec import integer_of
@@ -73,6 +76,7 @@ _MEMBER_ACCOUNTS: Final = {
 _RISING: Final = ("rising:a", "rising:b")
 _ORDERS: Final = b"{orders/0}"
 _RECEIPTS: Final = b"{receipts/0}"
+_EXPORTS: Final = b"{exports/0}"
 _GROUP: Final = b"default"
 _WORK_SET: Final = "unpaid"
 _BRIEF: Final = "brief:"
@@ -108,6 +112,7 @@ class TransactionWorkload:
             *(self._transfer, self._checked_transfer, self._raise_both, self._read_both, self._audit, self._add),
             *(self._order, self._pay, self._pay, self._pay_in_batches, self._watch_both, self._lock_expiring),
             *(partial(self._in_turn, self._reported_transfer), partial(self._in_turn, self._validated_audit)),
+            *(self._export, self._export_overtaken, self._export_cancelled),
         ]
         if plan.has_collections:
             self._actions += [partial(action, tuple(_MEMBER_ACCOUNTS)) for action in (self._transfer, self._add)]
@@ -118,6 +123,8 @@ class TransactionWorkload:
         self._numbers = 0
         self._adding: list[str] = []  # the key of each plain increment that has not returned
         self._running = 0
+        self._last_export = 0  # the number of the message that was delivered last
+        self._cancelled: set[int] = set()
 
     def begin(self) -> None:
         """Schedule the first step; each one schedules the next."""
@@ -424,6 +431,53 @@ class TransactionWorkload:
             self._world.counts["transaction_batches"] += len(ended) > 1
             for handling in ended:
                 self._end(handling.message.payload, DONE)
+
+    def _export(self, meanwhile: Callable[[Receipt], Flow[None]] | None = None) -> Flow[None]:
+        """Take an export some pages further, and leave it to its lease. Its payload names the next page.
+
+        The ledger treats each page as a message, so none may commit twice.
+        """
+        client = self._rng.randbytes(queue_commands.CLIENT_BYTES)
+        consume = consume_command(_EXPORTS, _GROUP, (client, b"exporter"), request=1, count=1)
+        yield queue_call(CHOOSE, _EXPORTS, given_of(lease=1_500, backoff=0, max_attempts=3), True, tuple(Chooser()))
+        if not (rows := (yield queue_call(*consume))):
+            yield queue_call(*queue_commands.produce_command(_EXPORTS, ((self._name("page:").encode(), b"", b""),)))
+            rows = yield queue_call(*consume)
+        for number, token, *_, first in rows:
+            if meanwhile is not None:
+                yield from meanwhile(Receipt(b"exports", _GROUP, 0, number, token, client))
+            self._last_export = number
+            for page, following in pairwise([first, self._name("page:").encode(), self._name("page:").encode()]):
+                was_cancelled, amounts = number in self._cancelled, self._draw_amounts()
+                checkpoint = queue_call(CHECKPOINT, _EXPORTS, _GROUP, client, (number, token), following)
+                try:
+                    yield from self._commit(amounts, *self._increments(amounts), checkpoint, order=page)
+                except StaleLease:
+                    self._world.counts["checkpoints_refused"] += 1
+                    return
+                self._world.counts["checkpoints"] += 1
+                if was_cancelled and not self._is_lost(_EXPORTS):
+                    raise Violation(SERIALIZABLE, f"{page!r} has committed after its export was cancelled")
+
+    def _export_overtaken(self) -> Flow[None]:
+        """Go on with an export that another worker has taken meanwhile, as after a freeze."""
+
+        def overtake(held: Receipt) -> Flow[None]:
+            yield queue_call(queue_commands.RELEASE, _EXPORTS, _GROUP, held.client, ((held.number, held.token),))
+            yield from self._export()
+
+        return self._export(overtake)
+
+    def _export_cancelled(self) -> Flow[None]:
+        """Cancel this export or the one before, which may be in the middle of a commit."""
+
+        def cancel(held: Receipt) -> Flow[None]:
+            number = self._rng.choice((held.number, self._last_export or held.number))
+            if (yield queue_call(CANCEL_RUNNING, _EXPORTS, number)):
+                self._cancelled.add(number)
+                self._world.counts["jobs_cancelled"] += 1
+
+        return self._export(cancel)
 
     # -- lost partitions --------------------------------------------------------------------------------------
 

@@ -1,0 +1,66 @@
+"""CHECKPOINT, with which a consumer stores how far it has come with a message that it still holds.
+
+It replaces the payload, so each later delivery continues from there. The checkpoint is thus no state of its own: it is
+in each snapshot, backup and dead letter of its message, and is dropped with it.
+"""
+
+from typing import Final
+
+from gimmal.store.keys import Refused
+from gimmal.store.queues.commands import ACK, CLIENT, GROUP, PART, SHARD, Outcome, group_of, stale_outcome
+from gimmal.store.queues.group import Group
+from gimmal.store.queues.shard import Queues
+from gimmal.types import Command
+from gimmal.wire.commands import VALUE, as_step, since
+from gimmal.wire.messages import Refusal
+from gimmal.wire.permissions import CONSUME
+from gimmal.wire.schema import POSITIVE, Row
+
+CANCELLED: Final = Refused(Refusal.STALE_DELIVERY, "the message was cancelled")
+"""It has no code of its own, because a worker of 0.4.0 would repeat its commit for ever after an unknown one."""
+
+_STALE: Final = Refused(Refusal.STALE_DELIVERY, "the message was settled, redelivered or deleted, or is a dead letter")
+_SHARED: Final = Refused(Refusal.INVALID, "it changes the message, so the queue needs one group and no retention")
+
+
+def stale_refusal(group: Group | None, number: int) -> Refused:
+    """Return the refusal of a step whose delivery has ended."""
+    return CANCELLED if group is not None and stale_outcome(group, number) == Outcome.CANCELLED else _STALE
+
+
+def checkpoint_refusal(queues: Queues, command: Command) -> Refused | None:
+    """Unlike an ACK, a checkpoint does not count after the lease has expired: its sender has to stop."""
+    _, key, name, client, (number, token), _ = command
+    found = group_of(queues, key, name)
+    if isinstance(found, Refused):
+        return _STALE
+    shard, group = found
+    if not group.holds(number, token, client):
+        return stale_refusal(group, number)
+    return _SHARED if len(shard.groups) > 1 or shard.retained is not None else None
+
+
+def _checkpoint(queues: Queues, seq: int, now_ms: int, command: Command) -> Refused | None:
+    _, key, name, _client, delivery, payload = command
+    refused = checkpoint_refusal(queues, command)
+    if refused is None:
+        queues.shards[key].checkpoint(name, delivery[0], payload)
+    return refused
+
+
+def _checkpoint_growth(queues: Queues, command: Command) -> tuple[int, int]:
+    _, key, _, _, (number, _), payload = command
+    message = queues.shards[key].messages.get(number) if key in queues.shards else None
+    return 0, 0 if message is None else len(payload) - len(message.payload)
+
+
+_ARGUMENTS: Final = SHARD, GROUP, CLIENT, Row(POSITIVE, POSITIVE), VALUE
+CHECKPOINT: Final = PART.write(
+    249, "checkpoint", _checkpoint, *_ARGUMENTS, permission=CONSUME, growth=_checkpoint_growth
+)
+
+since(4, CHECKPOINT)
+as_step(CHECKPOINT, since=4)
+
+ON_DELIVERY: Final = ACK, CHECKPOINT
+"""The steps that need a delivery. No lock keeps that valid, so they belong to the COMMIT."""
