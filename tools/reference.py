@@ -329,7 +329,7 @@ def wire_commands() -> str:
     for code, spec in sorted(commands.COMMANDS.items()):
         if not spec.is_internal:
             permissions = " or ".join(f"`{permission}`" for permission in spec.permissions) + (
-                " and `read`" if spec.is_revealing else ""
+                f" and `{spec.second_permission}`" if spec.second_permission else ""
             )
             named = zip(names_by_code[code], spec.shapes, strict=True)
             arguments = "<br>".join(f"`{name}`: {_shape(shape)}" for name, shape in named)

@@ -13,7 +13,7 @@ from gimmal.store import lists, members
 from gimmal.store.footprint import CACHE_OVERHEAD_BYTES
 from gimmal.store.keys import PART, Keys
 from gimmal.types import Command
-from gimmal.wire.commands import COMMANDS, KEY, Write, as_step, keys_of, reveals
+from gimmal.wire.commands import COMMANDS, KEY, Write, also_need, as_step, keys_of
 from gimmal.wire.permissions import READ, WRITE
 from gimmal.wire.schema import NATURAL
 
@@ -152,4 +152,4 @@ KEPT_PERCENT: Final = PART.on_leader(175, "kept percent", KEY, permission=READ)
 """Returns how much of its closest limit the kept data takes on the leader of a key, or on a nearly full follower."""
 
 as_step(MARK_AS_CACHE, *(code for plain, code in CACHE_VARIANTS.items() if COMMANDS[plain].is_step))
-reveals(*(code for plain, code in CACHE_VARIANTS.items() if COMMANDS[plain].is_revealing))
+also_need(READ, *(code for plain, code in CACHE_VARIANTS.items() if COMMANDS[plain].second_permission))

@@ -525,9 +525,9 @@ def test_a_client_needs_a_permission_for_all_that_it_changes(spec: Spec) -> None
             assert (keys, shards) == (new_keys, new_shards), "a permission for any name permits it"
             return
         needed = [*spec.permissions, permissions.WRITE] if spec.foreign_keys_index else list(spec.permissions)
-        if spec.is_revealing:
+        if spec.second_permission:
             assert not may(command, needed, ["*"])
-            needed.append(permissions.READ)
+            needed.append(spec.second_permission)
         assert may(command, needed, ["*"]) is (spec.permissions != (permissions.ADMIN,))
         assert not may(command, everything, ["other*"])
         assert not may(command, [permission for permission in everything if permission not in spec.permissions], ["*"])

@@ -133,7 +133,7 @@ class AsyncQueueAdmin(Generic[Value]):
         """Deliver a dead, delayed or retrying message now, given by its id. Return False for any other.
 
         A dead letter gets its retries back, as with `redrive`. No message overtakes an earlier one with its
-        `group_key`: for a delayed one that would, the result is False. The client needs the `admin` permission.
+        `group_key`: for a delayed one that would, the result is False. The client needs `produce` and `consume`.
 
         Raises:
             QueueNotFound: the queue does not exist.

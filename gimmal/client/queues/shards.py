@@ -58,7 +58,7 @@ _NO_CHOICE: Final = given_of()
 _WHY_NOT_APPLIED: Final[dict[int, str]] = {
     Verdict.OVERRIDDEN: "the queue was changed with `update`",
     Verdict.OUTDATED: "a process that has started later has chosen another value",
-    Verdict.FORBIDDEN: "a change needs the permission admin; use `gimmal queue update`",
+    Verdict.FORBIDDEN: "a change needs the permissions produce and consume; or use `gimmal queue update`",
     Verdict.TOO_LATE: "the queue is in use; delete it and create it again",
     Verdict.INCOMPATIBLE: "that does not fit its other settings; see `gimmal queues --json`",
 }

@@ -31,7 +31,7 @@ from gimmal.wire.messages import (
     Request,
     Subscribe,
 )
-from gimmal.wire.permissions import ADMIN, READ, WRITE
+from gimmal.wire.permissions import ADMIN, CONSUME, PRODUCE, WRITE
 
 if TYPE_CHECKING:
     from gimmal.node.core import NodeCore
@@ -134,8 +134,9 @@ class Authorizer:
     def _explain_refusal(self, client: Principal, command: Command) -> str:
         """Return why a client may not send a command. For a transaction, name the step."""
         spec = COMMANDS[command[0]]
-        if spec.is_revealing:
-            return f"it needs both read and write permission: {self._explain(client, (READ, *spec.permissions))}"
+        if spec.second_permission:
+            both = spec.second_permission, *spec.permissions
+            return f"it needs both {' and '.join(both)} permission: {self._explain(client, both)}"
         if not spec.has_steps:
             return self._explain(client, spec.permissions)
         step = next(step for step in steps_of(command) if not client.may(step))
@@ -157,4 +158,8 @@ def _restricted(operation: Operation, client: Principal) -> Operation:
     spec = COMMANDS[command[0]]
     if spec.is_filtered:
         return (*operation[:-1], (*command, partial(client.has_any, spec.permissions)))
-    return operation if spec.restricted is None else (*operation[:-1], spec.restricted(command))
+    if spec.restricted is None:
+        return operation
+    (queue,) = spec.names(command)
+    may_change = client.has_any([PRODUCE], queue) and client.has_any([CONSUME], queue)
+    return (*operation[:-1], spec.restricted(command, may_change))

@@ -47,7 +47,7 @@ class Chooser(NamedTuple):
     process: int = 0
     age_ms: int = 0
     is_complete: bool = False  # it withdraws the choices of earlier complete declarations that it omits
-    is_admin: bool = True  # the node corrects this
+    may_change: bool = True  # by its permissions; the node corrects this
 
     def started_ms(self, now_ms: int) -> int:
         """Return its start by the clock of the partition. That is too late by the delay of the command."""
@@ -73,7 +73,7 @@ class Verdict(IntEnum):
     APPLIED = 0  # in place of the default, before the first message
     REPLACED = 1  # applied, in place of a value that someone has chosen or may rely on
     OVERRIDDEN = 2  # the code is unchanged, and an operator has updated the setting
-    FORBIDDEN = 3  # the client lacks the permission `admin`
+    FORBIDDEN = 3  # the client lacks the permission `produce` or `consume`
     TOO_LATE = 4  # the number of shards is final
     INCOMPATIBLE = 5  # with another setting of the queue
     OUTDATED = 6  # a process that has started later has chosen another value
@@ -163,7 +163,7 @@ def _verdict(shard: Shard, place: int, wanted: Settings, chooser: Chooser, now_m
         return Verdict.TOO_LATE
     if _is_default(shard, place) and _is_unused(shard):
         return Verdict.APPLIED  # had it come first, any client could have created the queue with this value
-    return Verdict.REPLACED if chooser.is_admin else Verdict.FORBIDDEN
+    return Verdict.REPLACED if chooser.may_change else Verdict.FORBIDDEN
 
 
 def _take_choices(
@@ -176,12 +176,12 @@ def _take_choices(
             continue
         if value == stored:
             # To displace a choice needs the permission too: its code would count as changed at the next start.
-            counts = chooser.is_admin or TABLE[place].shapes_data or not _chosen(shard, place)
+            counts = chooser.may_change or TABLE[place].shapes_data or not _chosen(shard, place)
         else:
             wanted = settings._replace(**{Settings._fields[place]: value})
             verdict = _verdict(shard, place, wanted, chooser, now_ms)
             differences.append((place, stored, int(verdict)))
-            counts = verdict == Verdict.OVERRIDDEN and chooser.is_admin
+            counts = verdict == Verdict.OVERRIDDEN and chooser.may_change
             if verdict in (Verdict.APPLIED, Verdict.REPLACED):
                 settings, counts = wanted, True
         if counts and (value in _chosen(shard, place) or not _is_outdated(shard, place, chooser, now_ms)):
@@ -231,9 +231,9 @@ def _is_choice_of_a_queue(command: Command) -> bool:
     )
 
 
-def _without_admin(command: Command) -> Command:
+def _with_permission(command: Command, may_change: bool) -> Command:  # noqa: FBT001
     code, key, given, will_produce, sender = command
-    return code, key, given, will_produce, tuple(Chooser(*sender)._replace(is_admin=False))
+    return code, key, given, will_produce, tuple(Chooser(*sender)._replace(may_change=may_change))
 
 
 CHOOSE: Final = PART.write(
@@ -247,7 +247,7 @@ CHOOSE: Final = PART.write(
     permission=QUEUE_USER,
     growth=declare_growth,
     request_rule=_is_choice_of_a_queue,
-    restricted=_without_admin,
+    restricted=_with_permission,
 )
 
 
@@ -277,9 +277,11 @@ def _is_sibling(command: Command) -> bool:
     return is_shard_of_a_queue(key, settings[SHARDS])
 
 
-def _without_update(command: Command) -> Command:
-    """Return a DECLARE_SIBLING with the lowest version, which replaces no settings."""
+def _without_update(command: Command, may_change: bool) -> Command:  # noqa: FBT001
+    """Return a DECLARE_SIBLING with the lowest version, which replaces no settings, unless it may pass on a change."""
     code, key, settings, groups = command
+    if may_change and shard_number(key) != b"0":
+        return command
     return code, key, tuple(Settings(*settings)._replace(version=1)), groups
 
 

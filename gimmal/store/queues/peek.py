@@ -24,7 +24,7 @@ from gimmal.store.queues.message import Delivery
 from gimmal.store.queues.shard import Queues, Shard
 from gimmal.types import Command
 from gimmal.wire import limits, permissions
-from gimmal.wire.commands import filtered, since
+from gimmal.wire.commands import also_need, filtered, since
 from gimmal.wire.schema import POSITIVE, Bytes, Int, Many, Maybe
 
 PENDING: Final = 0
@@ -272,7 +272,8 @@ def _retry(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Re
     return found if isinstance(found, Refused) else found[1].retry(number)
 
 
-RETRY: Final = PART.write(163, "retry", _retry, SHARD, GROUP, POSITIVE, permission=permissions.ADMIN, growth=None)
+RETRY: Final = PART.write(163, "retry", _retry, SHARD, GROUP, POSITIVE, permission=permissions.PRODUCE, growth=None)
+also_need(permissions.CONSUME, RETRY)
 
 
 def _delete_dead_letter(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:

@@ -12,9 +12,9 @@ from gimmal.store.footprint import is_protected
 from gimmal.store.keys import PART, VERSION_BYTES, Keys, Refused
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import KEY, as_step, reveals
+from gimmal.wire.commands import KEY, also_need, as_step
 from gimmal.wire.messages import Refusal
-from gimmal.wire.permissions import WRITE
+from gimmal.wire.permissions import READ, WRITE
 from gimmal.wire.schema import POSITIVE, Int
 
 BYTES_PER_WORK: Final = 64
@@ -152,4 +152,4 @@ TRIM_AT_ONCE: Final[int] = PART.write(
 REMOVALS: Final = frozenset([REMOVE_RANGE_AT_ONCE, TRIM_AT_ONCE])
 
 as_step(RENAME, *REMOVALS)
-reveals(RENAME)
+also_need(READ, RENAME)

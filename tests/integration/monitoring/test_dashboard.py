@@ -191,7 +191,7 @@ def test_the_permissions_of_the_caller_apply(browser: Chrome, node: LocalCluster
         assert "payroll" not in fetch(url, "/api/queues")[1]
         click(browser, "#queues a")
         click(browser, "button[name=retry]")
-        wait_for_text(browser, "#outcome", "client 'shop' lacks the permission 'admin'")
+        wait_for_text(browser, "#outcome", "it needs both consume and produce permission")
         look(browser, "refused")
         browser.get(f"{url}#queue=payroll")
         wait_for_text(browser, "#jobs-error", "may consume shop.*, and nothing else")

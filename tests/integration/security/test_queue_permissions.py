@@ -1,4 +1,4 @@
-"""Permissions for queues: only an admin changes settings, and a withdrawn permission ends a consume that waits."""
+"""Permissions for queues: who changes settings and retries, and a withdrawn permission ends a consume that waits."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -31,11 +31,42 @@ def test_a_producer_cannot_replace_settings_with_a_declaration(caplog: pytest.Lo
         web._run(Call([(0, (DECLARE, shard, deleting)) for shard in shards], list), None)
         web._run(Call([(0, (DECLARE_SIBLING, shard, deleting, ())) for shard in shards], list), None)
         web.queue("jobs", max_attempts=6, max_length=1).produce("accepted")
-        assert caplog.text.count("a change needs the permission admin") == 2
+        assert caplog.text.count("a change needs the permissions produce and consume") == 2
         assert [queue.settings for queue in ops.queues()] == [before]
         ops.queue("jobs").update(max_attempts=7)
         found = ops._run(Call([(0, (DESCRIBE, shard)) for shard in shards], list), None)
         assert [Settings(*settings).max_attempts for settings, _ in found] == [7, 7]
+
+
+@pytest.mark.slow
+def test_only_both_permissions_allow_changing_settings_and_retrying() -> None:
+    with LocalCluster(1, auth=True, partitions=1) as cluster:
+        key_file = cluster.new_key_file("app", produce=["both", "sent"], consume=["both", "taken"])
+        with cluster.connect(timeout=CALL_S) as ops, cluster.connect(key_file=key_file, timeout=CALL_S) as app:
+            ids = {}
+            for name in ("both", "sent", "taken"):
+                ids[name] = ops.queue(name, shards=2, max_attempts=5).produce("job", delay=600)
+                ops.queue(name).produce("dead")
+                message = ops.queue(name).consume(timeout=CALL_S)
+                assert message is not None
+                ops.queue(name).nack(message, requeue=False)
+                app.declare_queue(name, max_attempts=6)
+            paused = tuple(Settings(shards=2, paused=1, version=limits.INTEGER_MAX))
+            forged = (DECLARE, b"{both/0}", paused), (DECLARE_SIBLING, b"{both/0}", paused, ())
+            app._run(Call([(0, command) for command in forged], list), None)
+            shards = b"{both/0}", b"{both/1}", b"{sent/0}", b"{taken/0}"
+            found = ops._run(Call([(0, (DESCRIBE, shard)) for shard in shards], list), None)
+            assert [Settings(*settings).max_attempts for settings, _ in found] == [6, 6, 5, 5]
+            with pytest.raises(PermissionDenied):
+                app.queue("both").update(max_attempts=7)
+
+            assert app.queue("both").retry(ids.pop("both"))
+            assert app.queue("both").redrive() == 1
+            for name, message_id in ids.items():
+                with pytest.raises(PermissionDenied, match="both consume and produce"):
+                    app.queue(name).retry(message_id)
+                with pytest.raises(PermissionDenied, match="both consume and produce"):
+                    app.queue(name).redrive()
 
 
 @pytest.mark.slow
