@@ -2,7 +2,7 @@
 
 from typing import Final
 
-PROGRAM_VERSION: Final = "0.4.0"
+PROGRAM_VERSION: Final = "0.5.0.dev0"
 
 OLDEST_LEVEL: Final = 2
 """The lowest feature level at which a cluster may have begun. A command without `since` has this level."""

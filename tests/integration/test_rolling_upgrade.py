@@ -34,8 +34,8 @@ from tests.integration.waiting import PATIENCE_S, wait_until
 
 _PARTITIONS = 16
 _ROUNDS_PER_STEP = 10
-_UPGRADE_FROM = "eaff3c2b"
-"""The tag or the commit of the release before this one, 0.3.0."""
+_UPGRADE_FROM = "7da9c53f"
+"""The tag or the commit of the release before this one, 0.4.0."""
 
 
 class Code(NamedTuple):
@@ -267,16 +267,16 @@ class Upgrade:
         return f"{len(rounds)} rounds of all kinds of writes, no failed call"
 
 
-def check_unknown_counts(cluster: LocalCluster) -> None:
-    """Check that what needs feature level 3 is unknown or refused, whichever release leads a shard."""
+def check_single_messages(cluster: LocalCluster) -> None:
+    """Check that a new client finds, retries and counts messages, whichever release leads their shard."""
     with cluster.connect(timeout=PATIENCE_S) as db:
         queue = db.queue("delayed", shards=8)
         for job in [queue.produce(number, delay=600) for number in range(8)]:
-            with pytest.raises(gimmal.FeatureNotEnabled):
-                queue.retry(job)
+            assert queue.get(job).state == "delayed"
+            assert queue.retry(job)
         (summary,) = (one for one in db.queues() if one.name == "delayed")
         for counts in (queue.stats(), summary.groups["default"]):
-            assert (counts["delayed"], counts["retrying"], counts["consumers"]) == (8, None, None)
+            assert (counts["pending"], counts["delayed"], counts["retrying"], counts["consumers"]) == (8, 0, 0, 0)
         queue.delete()
 
 
@@ -309,7 +309,7 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, 
             old_gateway.rpush("restarted", name)
             if name == "n1":
                 check_backups(upgrade.cluster, old, tmp_path / "backup")
-                check_unknown_counts(upgrade.cluster)
+                check_single_messages(upgrade.cluster)
         with upgrade.paused():
             check_replicas(upgrade.cluster)
         assert cli.main(["features", "--enable", str(version.FEATURE_LEVEL), "--seeds", upgrade.cluster.seeds]) == 0
