@@ -7,7 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-os.environ.pop("GIMMAL_SEEDS", None)  # the earlier name of GIMMAL_URL must not name another store
 URL = os.environ.setdefault("GIMMAL_URL", f"gimmal://{Path('state').resolve()}")
 """A cluster, or by default the store of `gimmal.open("state")`."""
 

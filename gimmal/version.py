@@ -9,7 +9,7 @@ OLDEST_LEVEL: Final = 2
 
 TOO_OLD: Final = (
     "the cluster began with gimmal 0.2.0 or earlier, which this version does not support. Make a backup with "
-    "gimmal 0.3.0, and restore it into a new cluster or store"
+    "gimmal 0.3.0, restore it into a new cluster or store with gimmal 0.4.0, and upgrade that"
 )
 """The end of an error about a cluster that began below `OLDEST_LEVEL`. Its logs may have commands that are retired."""
 

@@ -58,8 +58,8 @@ def resolve_seeds(context: typer.Context, seeds: str) -> str:
     from gimmal.client.local.store import LocalStore  # noqa: PLC0415 - see gimmal.cli
     from gimmal.client.options import find_key, options_in, url_from_environment  # noqa: PLC0415
 
-    if getattr(context.get_parameter_source("seeds"), "name", "") == "ENVIRONMENT":
-        url_from_environment()  # refuses an environment that also names another store
+    if os.environ.get("GIMMAL_SEEDS"):
+        url_from_environment()  # refuses this variable
     store = LocalStore.of(seeds)
     if store is None:
         if key_file := options_in(seeds).get("key_file"):
@@ -113,7 +113,7 @@ def _accepts_connections(address: str) -> bool:
 Seeds = Annotated[
     str,
     typer.Option(
-        envvar=["GIMMAL_URL", "GIMMAL_SEEDS"],
+        envvar="GIMMAL_URL",
         metavar="HOST[:PORT],...",
         help="Client addresses of one or more nodes, or gimmal:///PATH of a local store. One reachable node is enough. "
         "The default is a node on this machine, or the cluster of `gimmal dev` or `make up`.",

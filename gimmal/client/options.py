@@ -25,20 +25,19 @@ _PORT: Final = 7700
 
 
 def url_from_environment() -> str:
-    """Return the store that the environment names. GIMMAL_SEEDS is the earlier name of the variable.
+    """Return the store that the environment names.
 
     Raises:
-        ConfigError: it names none, or two. A guess could send writes to the wrong store.
+        ConfigError: it names none, or has the earlier name of the variable.
     """
-    seeds = os.environ.get("GIMMAL_SEEDS")
-    url = os.environ.get("GIMMAL_URL") or seeds
+    if os.environ.get("GIMMAL_SEEDS"):  # ignoring it could send writes to another store
+        raise ConfigError("GIMMAL_SEEDS is no longer supported: unset it, and set GIMMAL_URL")
+    url = os.environ.get("GIMMAL_URL")
     if not url:
         raise ConfigError(
             f"no store is named: pass its address, or set GIMMAL_URL, for example to {SCHEME}127.0.0.1:{_PORT} for a "
             f"cluster or to {SCHEME}/srv/state for a local store"
         )
-    if seeds and seeds.removeprefix(SCHEME).rstrip("/") != url.removeprefix(SCHEME).rstrip("/"):
-        raise ConfigError("GIMMAL_URL and its earlier name GIMMAL_SEEDS have different values: unset one of them")
     return url
 
 

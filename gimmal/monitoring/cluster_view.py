@@ -15,7 +15,7 @@ from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state
 _TIMEOUT_S: Final = 1.0
 _CONCURRENT_REQUESTS: Final = 8
 _SHOWN: Final = (
-    *("address", "meta_role", "uptime_s", "operations", "queue_listings", "health_listings", "latency_us", "slow"),
+    *("address", "meta_role", "uptime_s", "operations", "health_listings", "latency_us", "slow"),
     *("connections", "entries", "memory_bytes", "max_memory_bytes", "cache_bytes", "kept_key_bytes", "queue_bytes"),
 )
 

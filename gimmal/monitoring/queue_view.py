@@ -167,7 +167,7 @@ def _urgency(row: tuple[QueueSummary, Any]) -> tuple[int, bool, bool, int]:
     if not counts:
         return 0, False, False, queue.retained
     needs_consumer = counts["pending"] > 0 and not counts["paused"] and not queue.settings["log_only"]
-    failed = counts["dead_letter"] + (counts["retrying"] or 0)
+    failed = counts["dead_letter"] + counts["retrying"]
     return failed, needs_consumer and counts["consumers"] == 0, counts["paused"], counts["pending"]
 
 

@@ -381,6 +381,4 @@ class NodeCore:
         status["protocol_errors"] = (
             self.data.counters["protocol_errors"] + self.control.event_log.counters["protocol_errors"]
         )
-        if self.meter is not None:
-            status.update(self.meter.status())
         return status

@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import Final
 
-from gimmal.store.queues.commands import CONSUME, LIST_QUEUES
+from gimmal.store.queues.commands import CONSUME
 from gimmal.types import Instant
 from gimmal.wire.commands import CODES
 from gimmal.wire.messages import Message, Reply, Request
@@ -64,10 +64,6 @@ class Meter:
                     self.refusals.update(refusal for _, refusal, _ in message.refusals)
                 if peer in self._timed:
                     self._end_timing(peer, message)
-
-    def status(self) -> dict[str, int]:
-        """Return a part of the node's status. The live page causes `queue_listings`, and omits them from its rates."""
-        return {"queue_listings": self.operations[LIST_QUEUES]}
 
     def _start_timing(self, peer: bytes, number: int, code: int, now: Instant) -> None:
         timed = self._timed.setdefault(peer, {})

@@ -41,7 +41,6 @@ def gimmal_store(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.M
 
     url = url_of(tmp_path_factory.mktemp("gimmal"))
     monkeypatch.setenv("GIMMAL_URL", url)
-    monkeypatch.delenv("GIMMAL_SEEDS", raising=False)  # clients refuse two different stores
     monkeypatch.setattr(App, "_url_in_test", url)
     with shared(url):
         yield url

@@ -10,7 +10,7 @@
 The code of 0.3.0 has written its folder without examples of the commands 14, 40, 50, 53, 141 and 143. They are retired:
 no cluster that began with that release has them in its log.
 
-`too_old` has files of clusters that began before 0.3.0. Their directories are refused, and their backups restored:
+`too_old` has files of clusters that began before 0.3.0. All of them are refused:
 
     node            a data directory
     *_enabling.*    its backups by 0.3.0, before and after `gimmal features --enable 2`

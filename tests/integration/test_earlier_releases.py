@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 import gimmal
-from gimmal import Client
+from gimmal import Client, cli
 from gimmal.client.admin.backup import Backup, PartitionBackup, back_up
 from gimmal.client.admin.backup_files import BackupError
 from gimmal.client.admin.restore import restore_backup
@@ -97,6 +97,12 @@ def data_directory_of(release: Path, tmp_path: Path) -> Path:
 def test_a_data_directory_loads_takes_writes_and_survives_two_restarts(release: Path, tmp_path: Path) -> None:
     directory = data_directory_of(release, tmp_path)
     with LocalCluster(1, partitions=PARTITIONS, data_dir=directory.parent) as cluster:
+        if release.name == "0.3.0":
+            with cluster.connect(timeout=PATIENCE_S) as db:
+                for call in (db.queues, db.queue(QUEUE).stats):
+                    with pytest.raises(gimmal.FeatureNotEnabled, match="run: gimmal features --enable 3"):
+                        call()
+            assert cli.main(["features", "--enable=3", "--seeds", cluster.seeds]) == 0
         write_and_restart(cluster, release, tmp_path)
         with cluster.connect(timeout=PATIENCE_S) as db:
             assert db.get_many(TRANSFER) == {key: unpack_value(value) for key, value in TRANSFER.items()}
@@ -109,17 +115,6 @@ def test_a_backup_loads_takes_writes_and_survives_two_restarts(release: Path, tm
         with cluster.connect(timeout=PATIENCE_S) as db:
             restore_backup(db, release / "backup", PATIENCE_S)
         write_and_restart(cluster, release, tmp_path)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["before_enabling", "after_enabling"])
-def test_a_cluster_that_is_too_old_moves_by_a_backup(name: str, tmp_path: Path) -> None:
-    file = shutil.copy(data.TOO_OLD / f"{name}.backup", tmp_path / "backup")
-    with LocalCluster(1, partitions=PARTITIONS, data_dir=True) as cluster:
-        with cluster.connect(timeout=PATIENCE_S) as db:
-            restore_backup(db, Path(file), PATIENCE_S)
-            assert db.get("redis-db:0:") == "shared", "with the default layout, Redis clients would find no keys"
-        write_and_restart(cluster, tmp_path, tmp_path)
 
 
 def test_a_cluster_that_is_too_old_is_neither_backed_up_nor_restored(

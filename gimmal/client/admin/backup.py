@@ -6,7 +6,7 @@ from beginning to end, so its destination may be a pipe. The format has big-endi
     header      "GIMMALBK", format u16, cluster id (16 bytes), mark (4 bytes), CRC-32
     frames      as in the log of a node (`gimmal.wire.segments`), numbered from 1
                     a packed chunk of the state of a partition (`gimmal.store.engine`)
-                    `_OLD_LAYOUTS`, only in some backups that 0.3.0 has written
+                    `_TOO_OLD`, only in some backups of 0.3.0, which are refused
                     at the end, the contents: (started_ms, ended_ms, partitions, is_consistent, offset_ms, level)
 
 The contents have (number, offsets of its frames) for each partition: the highest number that it has used, as a
@@ -64,7 +64,7 @@ _REFERENCE: Final = struct.Struct(">QQ48x")
 _TIME_MS: Final = Int(0, 2**47)  # a date that every platform can show
 _STATE: Final = Row(Int(0, limits.SKIPPED_NUMBER_MAX), Many(NATURAL, low=0, high=limits.INTEGER_MAX))
 _CONTENTS: Final = Row(_TIME_MS, _TIME_MS, Many(_STATE, high=limits.PARTITIONS_MAX), BOOL, OFFSET_MS, LEVEL)
-_OLD_LAYOUTS: Final = pack_tree("began at level 1")
+_TOO_OLD: Final = pack_tree("began at level 1")
 """Marks the backup of a cluster that `Table.is_too_old`, if its feature level does not show that."""
 
 
@@ -191,7 +191,7 @@ class Backup:
 
     `cluster` is the id of the cluster. The states were read between `started_ms` and `ended_ms`, in Unix milliseconds.
     `is_consistent` is as in `Contents`. A time in the states plus `offset_ms` is a date. `level` is the feature level
-    that the cluster had. If it `has_old_layouts`, its Redis database 0 is shared unless a key says otherwise.
+    that the cluster had.
 
     Raises:
         BackupError: the file is no backup, has a later format or feature level, or is incomplete, damaged or malformed.
@@ -221,7 +221,8 @@ class Backup:
             raise BackupError(f"its contents are malformed: {reason}") from None
         if self.level > version.FEATURE_LEVEL:
             raise BackupError(f"it has {version.unsupported_level(self.level)}")
-        self.has_old_layouts = self.level < version.OLDEST_LEVEL or before_last == _OLD_LAYOUTS
+        if self.level < version.OLDEST_LEVEL or before_last == _TOO_OLD:
+            raise BackupError(version.TOO_OLD)
         self._states = [_State(*state) for state in states]
 
     def _last_payloads(self) -> tuple[bytes, bytes]:

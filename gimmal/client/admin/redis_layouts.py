@@ -1,6 +1,6 @@
 """Restores the key layout of each database of the Redis gateway. With a wrong layout, a database would look empty.
 
-Loading the keys of the layouts (`gimmal.gateway.layouts`) is not enough. Old clusters did not store their defaults. And
+Loading the keys of the layouts (`gimmal.gateway.layouts`) is not enough. A client may have deleted one of them. And
 a gateway that runs during a restore stores its layout again, which the restore would keep as the write of a client.
 """
 
@@ -32,10 +32,9 @@ _LAYOUT_BY_VALUE: Final = {pack_value(layout.value): layout for layout in Layout
 class BackupLayouts:
     """Collects the layouts in the partitions of a backup."""
 
-    def __init__(self, *, has_old_layouts: bool) -> None:
+    def __init__(self) -> None:
         self._stored: dict[bytes, Layout] = {}
         self._key_counts = Counter[tuple[bytes, Layout]]()
-        self._defaults = {b"redis-db:0:": Layout.SHARED} if has_old_layouts else {}
 
     def add(self, records: Mapping[bytes, bytes]) -> None:
         """Take note of the keys of a partition."""
@@ -50,6 +49,6 @@ class BackupLayouts:
     def restore(self, client: Client, timeout: float) -> None:
         """Store the layouts in a cluster."""
         by_most_keys = dict(sorted(self._key_counts, key=self._key_counts.__getitem__))
-        for key, layout in (self._defaults | by_most_keys | self._stored).items():
+        for key, layout in (by_most_keys | self._stored).items():
             if client.get(key, timeout=timeout) != layout:
                 client.set(key, layout.value, timeout=timeout)

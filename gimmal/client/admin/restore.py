@@ -172,7 +172,7 @@ def inspect(backup: Backup, at_ms: int, progress: Progress = SILENT) -> Inspecti
         BackupError: a node would refuse or drop a part of it.
     """
     footprints: defaultdict[int, Footprint] = defaultdict(Footprint)
-    counts, layouts = {}, BackupLayouts(has_old_layouts=backup.has_old_layouts)
+    counts, layouts = {}, BackupLayouts()
     at_ms -= backup.offset_ms
     progress.begin("check", BYTES)
     for state in backup.states(progress, with_payloads=False):

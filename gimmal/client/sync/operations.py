@@ -138,8 +138,7 @@ class Operations(Collections):
     def queues(self, *, timeout: Duration | None = None) -> list[QueueSummary]:
         """Return a summary of each queue, with its settings and message counts, ordered by name.
 
-        The call takes one request per node. It lists the queues for which the client may `produce` or `consume`. Below
-        feature level 3, the client needs one of these permissions for all queues.
+        The call takes one request per node. It lists the queues for which the client may `produce` or `consume`.
 
         Example:
             ```python

@@ -40,7 +40,7 @@ class QueueAdmin(Generic[Value]):
         and `paused`, which is True between `pause` and `resume`.
 
         `retrying` is the part of `delayed` that has failed before. `consumers` counts the clients that have
-        asked for messages and are still connected. Both are None until the cluster has enabled feature level 3.
+        asked for messages and are still connected.
 
         Raises:
             QueueNotFound: the queue does not exist.

@@ -379,7 +379,7 @@ _RESTORED: Final = Row(STARTS, rows_of(NATURAL, NATURAL, NATURAL, high=limits.SE
 def _is_registration(arguments: tuple[Any, ...]) -> bool:
     read_registration(arguments[0])
     match arguments[1:]:
-        case (tuple((starts, ends)),):  # from a node of 0.3.0 that has not seen a table yet
+        case (tuple((starts, ends)),):  # a journal may still have this entry of 0.3.0
             return _RESTORED.accepts((starts, ends, 0))
         case (restored,):
             return _RESTORED.accepts(restored)

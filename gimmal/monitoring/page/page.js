@@ -160,7 +160,7 @@ function healthOf({ name, why, outage, nodes, partitions }) {
 }
 
 function nodeRow(node, previous) {
-  const operations = (one) => (one?.operations ?? NaN) - (one?.queue_listings ?? 0) - (one?.health_listings ?? 0);
+  const operations = (one) => (one?.operations ?? NaN) - (one?.health_listings ?? 0);
   const before = previous.nodes.find(({ name }) => name === node.name);
   const rate = (operations(node) - operations(before)) / (cluster.at_s - previous.at_s);
   const held = cluster.partitions.filter((one) => roleIn(one, node.name) !== "absent");
@@ -225,12 +225,11 @@ const showQueuesError = ({ message, cause }) => say("queues-note", cause === 403
 
 const LEVELS = { retrying: "warn", dead: "bad" };
 
-// Below feature level 3, `retrying` and `consumers` are null, and `delayed` includes the retries.
+// The count `delayed` of a node includes the retries.
 function byState({ pending, delayed, retrying, in_progress, dead_letter }) {
   return { waiting: pending, delayed: delayed && delayed - retrying, retrying, running: in_progress, dead: dead_letter };
 }
 
-const figure = (count) => (count === null ? "unknown" : number(count));
 const isFailing = (counts) => counts.retrying > 0 || counts.dead_letter > 0;
 const isUnattended = (counts) => counts.pending > 0 && counts.consumers === 0 && !counts.paused && !counts.log_only;
 const urgency = (counts) => [counts.paused, isUnattended(counts), isFailing(counts)].lastIndexOf(true);
@@ -250,7 +249,7 @@ function groupRow(group) {
   const place = { queue: group.queue.hex, group: group.group.hex };
   const [waiting, ...others] = Object.entries(byState(group)).map(([state, count]) => {
     const link = { id: `${group.id}/${state}`, href: urlOf(place, { state }), class: LEVELS[state] ?? "", "data-state": state };
-    return count ? element("a", link, number(count)) : figure(count);
+    return count ? element("a", link, number(count)) : number(count);
   });
   const name = element("a", { id: group.id, href: urlOf(place) }, titleOf(group.queue.text, group.group.text));
   return row(
@@ -260,7 +259,7 @@ function groupRow(group) {
       waiting,
       group.pending ? duration(group.oldest_age) : MISSING,
       ...others,
-      figure(group.consumers),
+      number(group.consumers),
       number(group.completed),
       group.retention ? number(group.retained) : MISSING,
     ],
@@ -321,13 +320,13 @@ async function loadQueue() {
 }
 
 function showCounts(counts) {
-  const consumers = counts.consumers === null ? "consumers unknown" : counted(counts.consumers, "consumer");
+  const consumers = counted(counts.consumers, "consumer");
   update($("queue-badges"), [...warnings(counts), !isUnattended(counts) && note(consumers)]);
   const forAll = counts.dead_letter && view.state === "dead" && !view.id ? ["retry-all", "delete-all"] : [];
   update($("queue-actions"), buttons([...forAll, counts.paused ? "resume" : "pause"]));
   update($("states"), Object.entries(byState(counts)).map(([state, count]) => {
     const link = { id: state, href: urlOf(view, { state }), "aria-current": state === view.state && !view.id };
-    return element("a", link, `${state[0].toUpperCase()}${state.slice(1)} `, element("b", {}, figure(count)));
+    return element("a", link, `${state[0].toUpperCase()}${state.slice(1)} `, element("b", {}, number(count)));
   }));
 }
 

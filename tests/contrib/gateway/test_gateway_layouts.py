@@ -16,7 +16,6 @@ from gimmal.gateway import layouts
 from gimmal.gateway.databases import clear_all
 from gimmal.gateway.layouts import Layouts
 from gimmal.testing import LocalCluster
-from tests import data
 from tests.contrib.gateway.gateway_process import gateway
 from tests.contrib.gateway.talking import connect
 from tests.integration.waiting import wait_until
@@ -73,11 +72,6 @@ def test_a_layout_is_not_flushed_away(cluster: LocalCluster, db: gimmal.Client, 
 
     asyncio.run(flush())
     assert layout_of(cluster, 0) is layout
-
-
-def test_an_old_backup_shares_database_0_in_a_new_cluster(cluster: LocalCluster, db: gimmal.Client) -> None:
-    restore.restore_backup(db, data.TOO_OLD / "after_enabling.backup", 30, replace=True)
-    assert layout_of(cluster, 0) is Layout.SHARED
 
 
 def test_a_backup_keeps_its_layouts_beside_a_gateway(cluster: LocalCluster, db: gimmal.Client, tmp_path: Path) -> None:

@@ -9,34 +9,29 @@ from gimmal import cli
 from gimmal.testing import LocalCluster
 
 
-@pytest.mark.parametrize("name", ["GIMMAL_URL", "GIMMAL_SEEDS"])
 def test_clients_without_an_address_read_the_environment(
-    gimmal_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, name: str
+    gimmal_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, key: str
 ) -> None:
     async def increment() -> int:
         async with gimmal.connect_async() as db:
-            return await db.incr(name)
+            return await db.incr(key)
 
-    for one in ("GIMMAL_URL", "GIMMAL_SEEDS"):
-        monkeypatch.delenv(one, raising=False)
+    monkeypatch.delenv("GIMMAL_URL", raising=False)
     with pytest.raises(gimmal.ConfigError, match="set GIMMAL_URL"):
         gimmal.connect()
-    monkeypatch.setenv(name, f"gimmal://{gimmal_cluster.seeds}/?timeout=60")
+    monkeypatch.setenv("GIMMAL_URL", f"gimmal://{gimmal_cluster.seeds}/?timeout=60")
     with gimmal.connect() as db, gimmal.shared() as shared:
-        assert [db.incr(name), shared.incr(name), asyncio.run(increment())] == [1, 2, 3]
+        assert [db.incr(key), shared.incr(key), asyncio.run(increment())] == [1, 2, 3]
 
 
-def test_two_variables_must_name_the_same_store(
-    gimmal_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("url", ["", "127.0.0.1:2"])
+def test_the_earlier_variable_is_refused(
+    url: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A script that sets GIMMAL_SEEDS must not write to another store."""
-    write = ["set", "key", "value", "--timeout=60"]
-    monkeypatch.setenv("GIMMAL_URL", f"gimmal://{gimmal_cluster.seeds}/")
+    monkeypatch.setenv("GIMMAL_URL", url)
     monkeypatch.setenv("GIMMAL_SEEDS", "127.0.0.1:1")
-    with pytest.raises(gimmal.ConfigError, match="unset one"):
+    with pytest.raises(gimmal.ConfigError, match="unset it, and set GIMMAL_URL"):
         gimmal.connect()
-    assert cli.main(write) == 2
-    assert "unset one" in capsys.readouterr().err
-    assert cli.main([*write, "--seeds", f"gimmal://{gimmal_cluster.seeds}/"]) == 0
-    monkeypatch.setenv("GIMMAL_SEEDS", gimmal_cluster.seeds)
-    assert cli.main(write) == 0
+    assert cli.main(["set", "key", "value"]) == 2
+    assert "unset it, and set GIMMAL_URL" in capsys.readouterr().err

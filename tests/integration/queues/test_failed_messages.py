@@ -5,10 +5,8 @@ from collections.abc import Iterator
 import pytest
 
 import gimmal
-from gimmal import cli, version
-from gimmal.store.queues.peek import INSPECT
+from gimmal import cli
 from gimmal.testing import LocalCluster
-from gimmal.wire.commands import COMMANDS
 from tests.integration.waiting import PATIENCE_S, wait_until
 
 
@@ -59,13 +57,6 @@ def test_an_error_may_be_its_own_cause(queue: gimmal.Queue) -> None:
     error = KeyError("email")
     error.__cause__ = error
     assert fail_with(queue, error).traceback.endswith("raise error")
-
-
-@pytest.mark.source_only
-def test_no_frames_are_sent_below_their_feature_level(queue: gimmal.Queue, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(COMMANDS[INSPECT], "level", version.FEATURE_LEVEL + 1)
-    failed = fail_with(queue, KeyError("email"))
-    assert (failed.last_error, failed.traceback) == ("KeyError: 'email'", "")
 
 
 def test_the_command_line_shows_retries_and_deletes_one_message(

@@ -76,10 +76,9 @@ def test_prefixes_have_no_hash_tag(gimmal_cluster: LocalCluster, gimmal_prefix: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("variable", ["GIMMAL_URL", "GIMMAL_SEEDS"])
 def test_the_store_of_a_test_replaces_that_of_the_shell(
-    variable: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(variable, "127.0.0.1:1")
+    monkeypatch.setenv("GIMMAL_URL", "127.0.0.1:1")
     url = request.getfixturevalue("gimmal_store")
     assert gimmal.shared() is gimmal.shared(url)

@@ -214,7 +214,7 @@ def test_without_seeds_the_local_ports_that_accept_connections_are_used(
         found.append(seeds)
         raise NoRoute("no node")
 
-    monkeypatch.delenv("GIMMAL_SEEDS", raising=False)
+    monkeypatch.delenv("GIMMAL_URL", raising=False)
     monkeypatch.setattr(app, "_accepts_connections", lambda address: address in listening)
     monkeypatch.setattr(keys, "connected", connected)
     assert main(["get", "key"]) == 1

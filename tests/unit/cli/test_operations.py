@@ -104,7 +104,7 @@ def reported(cluster: Cluster, **facts: int | str) -> ClusterReport:
 def meta(monkeypatch: pytest.MonkeyPatch) -> Meta:
     found = Meta()
     now = [0.0]
-    monkeypatch.setenv("GIMMAL_SEEDS", "n1:1")
+    monkeypatch.setenv("GIMMAL_URL", "n1:1")
     monkeypatch.setattr(requests, "send_admin_command", found.send)
     monkeypatch.setattr(nodes, "fetch_report", lambda addresses, timeout: reported(THREE, **found.status))
     monkeypatch.setattr("gimmal.cli.admin.nodes.fetch_outage", lambda seeds, timeout: "")

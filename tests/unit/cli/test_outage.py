@@ -57,7 +57,7 @@ class Nodes:
 @pytest.fixture
 def nodes(monkeypatch: pytest.MonkeyPatch) -> Nodes:
     nodes = Nodes()
-    monkeypatch.setenv("GIMMAL_SEEDS", "n1:7700")
+    monkeypatch.setenv("GIMMAL_URL", "n1:7700")
     monkeypatch.setenv("GIMMAL_CLIENT", "n1:7700")
     monkeypatch.setattr(requests, "ask_status", nodes.status)
     monkeypatch.setattr(report, "_fetch_status", nodes.statuses)

@@ -91,7 +91,7 @@ class Nodes:
 @pytest.fixture
 def nodes(monkeypatch: pytest.MonkeyPatch) -> Nodes:
     nodes = Nodes()
-    monkeypatch.setenv("GIMMAL_SEEDS", "n1:1")
+    monkeypatch.setenv("GIMMAL_URL", "n1:1")
     monkeypatch.setattr(status_requests, "_fetch_status", nodes.ask)
     monkeypatch.setattr(status_requests, "fetch_cluster", nodes.fetch)
     monkeypatch.setattr("time.sleep", nodes.sleep)
@@ -302,7 +302,7 @@ def test_an_error_names_the_addresses_that_were_tried(
     nodes: Nodes, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nodes.statuses = {}
-    monkeypatch.delenv("GIMMAL_SEEDS")
+    monkeypatch.delenv("GIMMAL_URL")
     monkeypatch.setattr(app, "_accepts_connections", lambda address: False)
     assert main(["status"]) == 1
     assert "from 127.0.0.1:7700, 127.0.0.1:7710, 127.0.0.1:7720 within 2 s" in capsys.readouterr().err

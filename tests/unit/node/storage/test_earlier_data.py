@@ -9,6 +9,7 @@ import pytest
 
 import gimmal
 from gimmal.client.admin.backup import Backup
+from gimmal.client.admin.backup_files import BackupError
 from gimmal.client.admin.restore import check_backup
 from gimmal.store import keys as kv
 from gimmal.store import snapshot
@@ -53,20 +54,10 @@ def test_a_restore_of_the_backup_gives_the_same_contents(release: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["before_enabling", "after_enabling", "converted"])
-def test_the_backup_of_a_cluster_that_is_too_old_is_restored(name: str) -> None:
-    """The refusal of its data directories recommends such a backup."""
-    file = data.TOO_OLD / f"{name}.backup"
-    check_backup(file)
-    backup = Backup(file.read_bytes())
-    assert backup.has_old_layouts
-    states = list(backup.states())
-    assert any(state.queues.shards for state in states)
-    for state in states:
-        engine = restored_from(state.frozen, state.queues, state.number, backup.ended_ms)
-        for key in state.frozen.records.keys() - state.frozen.expires_at_ms.keys():
-            assert engine.keys.records[key] == state.frozen.records[key]
-        for key, shard in state.queues.shards.items():
-            assert engine.queues.shards[key].messages.keys() == shard.messages.keys()
+def test_the_backup_of_a_cluster_that_is_too_old_names_the_release_that_restores_it(name: str) -> None:
+    """This one would give its Redis database 0 another layout, in which it looks empty."""
+    with pytest.raises(BackupError, match="restore it into a new cluster or store with gimmal"):
+        check_backup(data.TOO_OLD / f"{name}.backup")
 
 
 def declared(shapes: formats.Formats, name: str, what: str) -> set[int]:
