@@ -15,8 +15,7 @@ COPY pyproject.toml constraints.txt ./
 # The locked versions, so that a release of another project cannot change the image. An older pip uses the first for builds too.
 ENV PIP_CONSTRAINT=/source/constraints.txt PIP_BUILD_CONSTRAINT=/source/constraints.txt
 RUN /opt/gimmal/bin/python -c 'import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
-    extras = project["optional-dependencies"]; names = project["dependencies"] + extras["cli"] + extras["redis"]; \
-    print(*(name for name in names if not name.startswith("gimmal[")), sep="\n")' > /tmp/dependencies \
+    print(*project["dependencies"], *project["optional-dependencies"]["redis"], sep="\n")' > /tmp/dependencies \
     && /opt/gimmal/bin/pip install --quiet --no-cache-dir --requirement /tmp/dependencies
 # The compiler stays in this stage. The official images have the headers of Python; Debian has them in a package.
 ARG COMPILED=1

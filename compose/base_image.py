@@ -104,8 +104,7 @@ def _requirements() -> list[str]:
     package = project["project"]
     compile_hook = project["tool"]["hatch"]["build"]["targets"]["wheel"]["hooks"]["custom"]
     build = [*project["build-system"]["requires"], *compile_hook["dependencies"]]
-    extras = [*package["optional-dependencies"]["cli"], *package["optional-dependencies"]["redis"]]
-    return [*build, *package["dependencies"], *(name for name in extras if not name.startswith("gimmal["))]
+    return [*build, *package["dependencies"], *package["optional-dependencies"]["redis"]]
 
 
 def _get_wheels(tree: Path, requirements: list[str]) -> None:

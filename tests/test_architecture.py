@@ -230,5 +230,5 @@ def test_importing_gimmal_loads_the_client_only() -> None:
     program = "import sys, gimmal; print(*sorted(name for name in sys.modules))"
     command = [sys.executable, "-c", program]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    heavy = ("gimmal.node", "gimmal.cli", "gimmal.testing", "typer", "rich", "pytest")
+    heavy = ("gimmal.node", "gimmal.cli", "gimmal.testing", "typer", "rich", "pydantic", "pytest")
     assert [name for name in done.stdout.split() if name.startswith(heavy)] == []

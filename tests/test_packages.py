@@ -54,6 +54,11 @@ def test_a_package_runs_the_first_example(kind: str, packages: dict[str, Path], 
     assert printed
     assert run(python, "-W", "error", "-c", example, directory=tmp_path).splitlines() == printed
 
+    (tmp_path / "shop.py").write_text(next(block.text for block in blocks if block.file == "shop.py"))
+    in_store = "env", f"GIMMAL_URL=gimmal://{tmp_path}/state?timeout=60"
+    run(*in_store, python, "-c", "import shop; shop.bill.enqueue('ada', 'tea'); shop.app.drain()", directory=tmp_path)
+    assert run(*in_store, venv / "bin/gimmal", "get", "owes:ada", directory=tmp_path) == "3\n"
+
     files = list(map(Path, run(python, "-c", PRINT_FILES, *listed_modules(), directory=tmp_path).splitlines()))
     assert all(file.is_relative_to(venv) for file in files)
     assert {file.suffix for file in files} == {".so" if kind == "compiled" else ".py"}

@@ -5,12 +5,8 @@ have the commands. They import the client, the node and rich only when a command
 Importing a module adds its commands to the application.
 """
 
-import sys
 from collections.abc import Sequence
-from importlib.util import find_spec
 from typing import TYPE_CHECKING
-
-from gimmal.errors import how_to_install
 
 if TYPE_CHECKING:
     import typer
@@ -18,9 +14,6 @@ if TYPE_CHECKING:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command line (default: that of this process) and return its exit status."""
-    if not all(map(find_spec, ("typer", "rich"))):
-        sys.stderr.write(f"cannot run the gimmal command: its packages are not installed. {how_to_install('cli')}\n")
-        return 2
     from gimmal.cli import app  # noqa: PLC0415
 
     application()

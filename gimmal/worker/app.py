@@ -119,7 +119,7 @@ class App(Advising):
         """Turn a plain or `async` function into a `Job`: use `@app.job`, or `@app.job(...)` with `JobOptions`.
 
         The job is completed when the function returns, and retried when it raises. Its arguments are checked against
-        the annotations of the parameters, if there are any, which needs `gimmal[pydantic]`.
+        the annotations of the parameters, if there are any.
 
         With `transaction=True`, the first parameter receives a `Transaction`, or an `AsyncTransaction` in an `async`
         function. Its steps commit together with the completion of the job, so they are applied exactly once. As in

@@ -86,7 +86,7 @@ class Operations(Collections):
 
         After `max_attempts` failed attempts, a message becomes a dead letter.
 
-        Pass a `type`, such as a dataclass, to produce and consume objects of that type. This needs `gimmal[pydantic]`.
+        Pass a `type`, such as a dataclass, to produce and consume objects of that type.
         The cluster stores plain values and does not know the type, so a payload that does not fit is noticed when it is
         consumed. It is delivered again, so that a worker with newer code can take it. With an `inspect.Signature` as
         the type, a payload is a dict of arguments by name, each of which has the type of its parameter.

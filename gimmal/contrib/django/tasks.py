@@ -98,7 +98,7 @@ class GimmalBackend(_Backend):
             record["errors"].append(("gimmal.JobFailed", found.last_error or found.state))
         return self._result(record, job_id, status)
 
-    def _run(self, record: Any) -> Any:  # any other annotation would need pydantic
+    def _run(self, record: Any) -> Any:  # any other annotation would validate each record
         message, now = self.app.message, timezone.now()
         if message.attempts > 1:
             record = self.app.db.get(self._key(record["token"]), record)

@@ -25,7 +25,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, Self, TypeAlias
 
-from gimmal.errors import ConfigError, RemoteProtocolError, how_to_install
+from gimmal.errors import ConfigError, RemoteProtocolError
 from gimmal.gateway.lua.shebang import split_shebang
 from gimmal.gateway.resp import (
     REPLY_BYTES_MAX,
@@ -70,7 +70,10 @@ def find_lupa() -> Path:
     """Return the directory in which lupa is installed, without importing it. Raises ConfigError if there is none."""
     lupa = importlib.util.find_spec("lupa")
     if lupa is None or lupa.origin is None:
-        raise ConfigError(f"the Redis gateway needs the package lupa for scripts. {how_to_install('cli,redis')}")
+        raise ConfigError(
+            "the Redis gateway needs the package lupa for scripts. Install gimmal with its extra `redis`, "
+            "or run in its environment: pip install lupa"
+        )
     return Path(lupa.origin).parents[1]
 
 

@@ -415,9 +415,9 @@ def test_only_the_flag_makes_a_script_read_only() -> None:
     assert not any(map(is_read_only, (b"#!lua\n-- flags=no-writes", b"return 1", b"#!lua flags=no-writes")))
 
 
-def test_the_error_without_lupa_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_error_without_lupa_says_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
-    with pytest.raises(ConfigError, match=r"install '\.\[cli,redis\]'"):
+    with pytest.raises(ConfigError, match=r"pip install lupa"):
         Interpreters()
 
 

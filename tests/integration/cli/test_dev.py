@@ -146,7 +146,7 @@ def test_the_gateway_names_its_extra_before_a_node_starts(
     monkeypatch.setitem(sys.modules, "lupa", None)
     monkeypatch.setattr("gimmal.testing.LocalCluster", None)
     assert main(["dev", "--redis"]) == 2
-    assert "install '.[cli,redis]'" in capsys.readouterr().err
+    assert "pip install lupa" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

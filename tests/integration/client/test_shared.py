@@ -155,4 +155,4 @@ def test_each_event_loop_has_a_client_that_ends_with_it(url: str) -> None:
 def test_a_client_for_threads_loads_only_what_it_uses(url: str) -> None:
     program = f"import gimmal, sys; gimmal.connect({url!r}).get('key'); print(*sys.modules)"
     loaded = set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
-    assert not loaded & {"asyncio", "typer", "rich", "gimmal.node"}
+    assert not loaded & {"asyncio", "typer", "rich", "pydantic", "gimmal.node"}

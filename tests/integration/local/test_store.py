@@ -309,15 +309,15 @@ def test_a_celery_task_runs_without_a_server(directory: Path, processes: ExitSta
         worker.wait(LONG_S)
 
 
-WITHOUT_EXTRAS = """
+IMPORTS_OF_A_NODE = """
 import sys, gimmal.launcher.on_demand, gimmal.launcher.services, gimmal.launcher.store_config
-sys.exit(not {"typer", "rich", "gimmal.cli"}.isdisjoint(sys.modules))
+sys.exit(not {"typer", "rich", "pydantic", "gimmal.cli"}.isdisjoint(sys.modules))
 """
 
 
 @pytest.mark.slow
-def test_the_node_needs_no_extra() -> None:
-    assert subprocess.call([sys.executable, "-c", WITHOUT_EXTRAS]) == 0
+def test_the_node_imports_neither_the_command_line_nor_pydantic() -> None:
+    assert subprocess.call([sys.executable, "-c", IMPORTS_OF_A_NODE]) == 0
 
 
 @pytest.mark.slow

@@ -283,8 +283,10 @@ def test_without_network_faults_nodes_serve_and_faults_are_refused() -> None:
                 fault()
 
 
-def test_a_cluster_needs_no_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules['typer'] = sys.modules['rich'] = None")
+def test_its_nodes_import_neither_the_command_line_nor_pydantic(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import sys; sys.modules.update(typer=None, rich=None, pydantic=None)")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     with LocalCluster(1, partitions=16) as cluster, cluster.connect(timeout=60) as db:
         assert db.incr("count") == 1

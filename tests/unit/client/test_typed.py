@@ -173,17 +173,6 @@ def test_a_serializer_gets_the_json_form() -> None:
     assert (values.typed(Line).decode(data), values.decode(data)["price"]) == (line, "1.50")
 
 
-def test_without_pydantic_the_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    @dataclass
-    class New:
-        pass
-
-    monkeypatch.setitem(sys.modules, "pydantic", None)
-    for use in (lambda: PLAIN.typed(New), lambda: PLAIN.encode(New())):
-        with pytest.raises(ImportError, match=r"install '\.\[pydantic\]'"):
-            use()
-
-
 def test_objects_are_recognised_while_another_thread_imports_pydantic(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("pydantic", "pydantic.main"):
         monkeypatch.setitem(sys.modules, name, ModuleType(name))  # as at the start of its import

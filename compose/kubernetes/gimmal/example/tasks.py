@@ -1,13 +1,11 @@
 """The job that worker.yaml runs."""
 
-from typing import Any
-
 import gimmal
 
 app = gimmal.App("site")
 
 
 @app.job(transaction=True)
-def count_visit(tx: gimmal.Transaction, page: Any) -> None:
-    """Count a visit once, even if the job runs twice. Another type than `Any` needs pydantic in the image."""
+def count_visit(tx: gimmal.Transaction, page: str) -> None:
+    """Count a visit once, even if the job runs twice."""
     tx.incr(f"visits:{page}")
