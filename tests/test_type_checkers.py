@@ -126,6 +126,12 @@ async def jobs(tx: gimmal.Transaction, email: Email) -> None:
     price(7)  # refused
     await stock(7)  # refused
     app.job(max_attempts="many")  # refused
+
+def misspelled() -> None:
+    from gimmal import Transacton  # refused
+    from gimmal.testing import LocalClustre  # refused
+    gimmal.conect("db1")  # refused
+    gimmal.errors.NoRoute(gimmal.__version__)
 """
 
 Errors = list[tuple[str, int, str]]

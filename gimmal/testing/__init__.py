@@ -39,7 +39,9 @@ _NAMES_BY_MODULE = {
 _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
 
 
-def __getattr__(name: str) -> Any:
-    if name in _MODULE_BY_NAME:
-        return getattr(import_module(f"gimmal.testing.{_MODULE_BY_NAME[name]}"), name)
-    raise AttributeError(f"module 'gimmal.testing' has no attribute {name!r}")
+if not TYPE_CHECKING:
+    # Type checkers must not see this function, or they would accept any name.
+    def __getattr__(name: str) -> Any:
+        if name in _MODULE_BY_NAME:
+            return getattr(import_module(f"gimmal.testing.{_MODULE_BY_NAME[name]}"), name)
+        raise AttributeError(f"module 'gimmal.testing' has no attribute {name!r}")
