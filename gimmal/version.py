@@ -4,6 +4,8 @@ from typing import Final
 
 PROGRAM_VERSION: Final = "0.5.0.dev0"
 
+NEEDS_WSL: Final = "gimmal does not run on Windows itself. Install and run it in WSL, or in a Linux container"
+
 OLDEST_LEVEL: Final = 2
 """The lowest feature level at which a cluster may have begun. A command without `since` has this level."""
 
