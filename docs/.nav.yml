@@ -11,6 +11,7 @@ nav:
       - Develop:
           - how-to/local-store.md
           - how-to/jobs.md
+          - how-to/long-jobs.md
           - how-to/jobs-with-frameworks.md
           - how-to/from-celery.md
           - how-to/workers.md

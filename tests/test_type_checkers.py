@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 ROOT = doc_pages.ROOT
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs/tutorial").glob("*.md")), ROOT / "docs/how-to/types.md"]
-PAGES += [ROOT / "docs/how-to/jobs.md"]
+PAGES += [ROOT / "docs/how-to/jobs.md", ROOT / "docs/how-to/long-jobs.md"]
 
 USES = """
 from dataclasses import dataclass

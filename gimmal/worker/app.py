@@ -14,13 +14,14 @@ from typing import Any, ClassVar, Concatenate, Final, Literal, Never, ParamSpec,
 import gimmal
 from gimmal.client.deliveries import id_suffix
 from gimmal.client.queues.consumer_core import choice_in
-from gimmal.client.queues.settle import settle_message
+from gimmal.client.queues.settle import Cancelled, Interrupted, settle_message
 from gimmal.client.transactions.batches import Handling
 from gimmal.store.queues.commands import RELEASE_LATER
 from gimmal.timing.recurrence import recurrence_of
 from gimmal.wire.queue_settings import DEFAULTS
 from gimmal.worker.advice import Advising
 from gimmal.worker.attempt import MESSAGE, Attempt, Runner
+from gimmal.worker.checkpoints import current_checkpoints
 from gimmal.worker.definition import Around, Definition, JobOptions, in_seconds
 from gimmal.worker.job import Job
 from gimmal.worker.lifespans import Lifespans
@@ -104,6 +105,28 @@ class App(Advising):
             if job_id.endswith(id_suffix(job._definition.queue_name.encode())):
                 return job
         raise LookupError(f"the id {job_id!r} names no job of the app {self.name!r}")
+
+    def checkpoint(self, /, **arguments: object) -> None:
+        """Within a job, store new values for some of its arguments. Each later attempt is called with them.
+
+        With `transaction=True`, the steps so far commit together with them, and so are applied exactly once. If an
+        argument changes, the time limit starts again, and earlier failures and lost consumers no longer count.
+
+        The function ends here if the job is cancelled, its worker stops or has lost it, or the commit fails. Then
+        `finally` runs, but not `except Exception`. In a job that is called like a function, this does nothing.
+
+        Raises:
+            TypeError: the arguments do not fit the function's parameters or annotations.
+            InvalidArgument: the transaction has steps, and no argument changes.
+            LookupError: no job is running in this thread or task.
+        """
+        if checkpoints := current_checkpoints():
+            checkpoints.save(arguments)
+
+    async def checkpoint_async(self, /, **arguments: object) -> None:
+        """Do the same as `checkpoint` in an `async` job."""
+        if checkpoints := current_checkpoints():
+            await checkpoints.save_async(arguments)
 
     # -- decorators -------------------------------------------------------------------------------------------
 
@@ -275,12 +298,16 @@ def _run_waiting(job: Definition, run: Runner, snoozed: set[gimmal.Message]) -> 
                 skipped.callback(queue.release, message)
                 continue
             count += 1
+            queue.extend(message, timedelta(hours=1))  # nothing renews the lease, and a checkpoint needs it
             attempt = Attempt(job, Handling(message, 0.0), run, in_worker=False)
             try:
                 if job.is_async:
                     run(attempt.make_async())
                 else:
                     attempt.make()
+                queue.ack(message)
+            except (Cancelled, Interrupted):
+                continue
             except BaseException as error:
                 if isinstance(choice := choice_in(error), gimmal.Snooze):
                     snoozed.add(message)
@@ -289,5 +316,4 @@ def _run_waiting(job: Definition, run: Runner, snoozed: set[gimmal.Message]) -> 
                 with suppress(gimmal.StaleLease):  # the job has settled its message itself
                     queue.nack(message, requeue=False, reason=f"{type(error).__name__}: {error}")
                 raise
-            queue.ack(message)
     return count

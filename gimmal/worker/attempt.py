@@ -3,6 +3,7 @@
 An attempt usually has one *run* of the function, and a transactional job has another after each conflict. No run sees
 anything of an earlier one: each has its own arguments, headers and context, its hooks, Django's cleanup, and the whole
 time limit. The commit follows the hooks, so that an error in one of them also prevents it.
+A run starts with the arguments of the latest checkpoint that has committed.
 """
 
 import inspect
@@ -18,6 +19,7 @@ from gimmal.client.queues.headers import split
 from gimmal.client.transactions.batches import POSTPONED, Handling, fits_batch
 from gimmal.client.transactions.buffer import TransactionBuffer
 from gimmal.worker import django
+from gimmal.worker.checkpoints import CHECKPOINTS, AnyTransaction, Checkpoints
 from gimmal.worker.definition import Definition
 
 Runner = Callable[[Coroutine[Any, Any, Any]], Any]
@@ -64,7 +66,7 @@ class Attempt:
         self._handling = handling
         self._run_coroutine = run_coroutine
         self._in_worker = in_worker
-        self._has_run = False
+        self._checkpoints: Checkpoints | None = None  # of the latest run
         self._completion: TransactionBuffer | None = None  # set if the latest run has returned; it has the ack
 
     def make(self) -> None:
@@ -107,8 +109,11 @@ class Attempt:
                 return _checked(self._run_coroutine(value) if inspect.iscoroutine(value) else value)
             raise RuntimeError(_SUPPRESSED)
 
-        message = self._begin_run()
-        return copy_context().run(django.cleaning_up(call) if self._in_worker else call)
+        message = self._begin_run(*tx)
+        try:
+            return copy_context().run(django.cleaning_up(call) if self._in_worker else call)
+        finally:
+            self._raise_ending()
 
     async def _run_async(self, *tx: gimmal.AsyncTransaction) -> object:
         async def call() -> object:
@@ -116,14 +121,24 @@ class Attempt:
                 return _checked(await self._job.function(*tx, **message.payload))
             raise RuntimeError(_SUPPRESSED)
 
-        message = self._begin_run()
-        return await _InNewContext(django.cleaning_up_async(call)() if self._in_worker else call())
+        message = self._begin_run(*tx)
+        try:
+            return await _InNewContext(django.cleaning_up_async(call)() if self._in_worker else call())
+        finally:
+            self._raise_ending()
 
-    def _begin_run(self) -> gimmal.Message:
+    def _raise_ending(self) -> None:
+        """Raise the reason for which a checkpoint has ended the latest run, if one has."""
+        if self._checkpoints is not None and self._checkpoints.ending is not None:
+            raise self._checkpoints.ending
+
+    def _begin_run(self, *tx: AnyTransaction) -> gimmal.Message:
         """Return the message for a run. A later run decodes it anew, because an earlier one may have changed it."""
-        handling = self._handling
-        if not self._has_run:
-            self._has_run = True
+        handling, earlier = self._handling, self._checkpoints
+        if earlier is not None and not isinstance(earlier.ending, gimmal.Conflict):
+            self._raise_ending()  # its checkpoint may have committed, so only the store knows where to start
+        self._checkpoints = Checkpoints(self._job, handling, *tx)
+        if earlier is None:
             return handling.message
         self._completion = None
         handling.restart_time_limit()
@@ -133,6 +148,7 @@ class Attempt:
     def _enter_hooks(self, message: gimmal.Message) -> AbstractContextManager[object]:
         """Enter the hooks, and return what leaves them."""
         MESSAGE.set(message)
+        CHECKPOINTS.set(self._checkpoints)
         if not self._job.hooks:
             return nullcontext()
         with ExitStack() as stack:
@@ -142,7 +158,7 @@ class Attempt:
 
     # -- the commit -------------------------------------------------------------------------------------------
 
-    def _complete(self, tx: gimmal.Transaction | gimmal.AsyncTransaction, value: object) -> None:
+    def _complete(self, tx: AnyTransaction, value: object) -> None:
         """Add the result and the ack to a transaction, and leave it to a batch if it may join one."""
         job, handling = self._job, self._handling
         handling.suspend_time_limit()  # a slow store is not the job's failure

@@ -154,6 +154,9 @@ class Definition:
         parameters = self.signature.parameters.values()
         return inspect.Signature([one.replace(annotation=self._evaluate(one.annotation)) for one in parameters])
 
+    def with_defaults(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        return {name: arguments.get(name, one.default) for name, one in self.signature.parameters.items()}
+
     def queue(self) -> gimmal.Queue[dict[str, Any]]:
         return self.app.db.queue(self.queue_name, type=self.payload_type, **self.settings)
 

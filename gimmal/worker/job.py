@@ -6,6 +6,7 @@ A payload is a dict with the arguments that the caller has given, by name.
 import asyncio
 import copy
 import functools
+import inspect
 import math
 import time
 from collections.abc import Coroutine, Iterable, Mapping
@@ -15,7 +16,9 @@ from typing import Any, Final, Generic, ParamSpec, Self, TypedDict, TypeVar, Unp
 
 import gimmal
 from gimmal.client.arguments import delay_to_ms
+from gimmal.client.typed import value_type
 from gimmal.worker.advice import Advising, advice_for
+from gimmal.worker.checkpoints import await_without_checkpoints, without_checkpoints
 from gimmal.worker.definition import Definition, in_seconds
 from gimmal.worker.unique import digest_of, produce_unique
 
@@ -46,7 +49,7 @@ class JobFailed(gimmal.GimmalError):
         app = gimmal.App("shop", url=seeds)
         count = app.job(lambda: 7, name="count", result_ttl=60)
         job_id = count.enqueue()
-        count.queue.cancel(job_id)
+        count.cancel(job_id)
         try:
             count.result(job_id)
         except gimmal.JobFailed as error:
@@ -100,13 +103,16 @@ class Job(Advising, Generic[P, Result_co]):
         async def transact_async() -> object:
             return await (await job.app.db_async()).transact(run)
 
-        if not job.is_transactional:
-            return cast("Result_co", job.function(*args, **kwargs))
-        return cast("Result_co", transact_async() if job.is_async else job.app.db.transact(run))
+        with without_checkpoints():
+            if job.is_transactional:
+                result = transact_async() if job.is_async else job.app.db.transact(run)
+            else:
+                result = job.function(*args, **kwargs)
+        return cast("Result_co", await_without_checkpoints(result) if inspect.iscoroutine(result) else result)
 
     @property
     def queue(self) -> gimmal.Queue[dict[str, Any]]:
-        """The job's queue, for all other calls, such as `cancel`, `peek` and `pause`. Reading this connects."""
+        """The job's queue, for all other calls, such as `retry`, `peek` and `pause`. Reading this connects."""
         return self._definition.queue()
 
     async def queue_async(self) -> gimmal.AsyncQueue[dict[str, Any]]:
@@ -232,6 +238,44 @@ class Job(Advising, Generic[P, Result_co]):
         with suppress(gimmal.InvalidArgument):
             return await queue.get(job_id)
         return gimmal.MessageInfo(job_id, "unknown", None, None)
+
+    def progress(self, job_id: str) -> dict[str, Any]:
+        """Return the arguments that a job has stored with `App.checkpoint`, with their annotated types.
+
+        The dict is empty before the first checkpoint, and once the job is completed, cancelled, expired or unknown.
+        """
+        return self._typed(self.status(job_id).checkpoint)
+
+    async def progress_async(self, job_id: str) -> dict[str, Any]:
+        """Do the same as `progress` in asyncio."""
+        return self._typed((await self.status_async(job_id)).checkpoint)
+
+    def _typed(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
+        """An argument that only newer code knows stays a plain value."""
+        for name, parameter in self._definition.payload_type.parameters.items():
+            if name in checkpoint and parameter.annotation is not Any:
+                checkpoint[name] = value_type(parameter.annotation).load(checkpoint[name])
+        return checkpoint
+
+    def cancel(self, job_id: str) -> bool:
+        """Cancel a job that waits or runs. Return False if it has ended, is dead, or is unknown.
+
+        After True, no transaction of the job commits. A running function goes on until its next checkpoint.
+
+        Raises:
+            FeatureNotEnabled: the cluster is below feature level 4.
+        """
+        queue = self.queue
+        with suppress(gimmal.InvalidArgument, gimmal.QueueNotFound):
+            return queue.cancel(job_id, running=True)
+        return False
+
+    async def cancel_async(self, job_id: str) -> bool:
+        """Do the same as `cancel` in asyncio."""
+        queue = await self.queue_async()
+        with suppress(gimmal.InvalidArgument, gimmal.QueueNotFound):
+            return await queue.cancel(job_id, running=True)
+        return False
 
     @overload
     def result(self: "Job[P, Coroutine[Any, Any, T]]", job_id: str, timeout: float | timedelta = ...) -> T: ...

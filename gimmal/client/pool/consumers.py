@@ -123,6 +123,7 @@ class PooledConsumer(AsyncConsumer):
             attempt.message,
             attempt.started_at,
             is_sequential=self._concurrency == 1,
+            is_stopping=lambda: self._feed.is_stopped,
             suspend_time_limit=partial(self._watchdog.end, attempt),
             restart_time_limit=partial(self._watchdog.restart, attempt),
         )
@@ -213,7 +214,7 @@ class PooledConsumer(AsyncConsumer):
         if error is None:
             self._log_completed(handling)
         elif isinstance(error, StaleLease | ClientClosed):
-            self._core.outcomes.log(logging.WARNING, handling.message, "has lost its lease", f"ended with: {error}")
+            self._core.outcomes.left(handling.message, error)
         else:
             settlement, pause_s = self._core.end_handler(handling.message, error, time.monotonic())
         if settlement is None:

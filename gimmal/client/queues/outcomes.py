@@ -11,7 +11,7 @@ from types import FrameType
 
 from gimmal.client.deliveries import Message
 from gimmal.client.queues.feed import receipt_in
-from gimmal.client.queues.settle import Reject, Retry
+from gimmal.client.queues.settle import Cancelled, Reject, Retry
 from gimmal.client.queues.shards import QueueShards
 from gimmal.security.escaping import escape_record
 from gimmal.store.queues.group import backoff_ms
@@ -43,6 +43,15 @@ class OutcomeLog:
             delay_ms = delay_ms if error._delay_ms is None else error._delay_ms
             level, error = logging.INFO, None
         self.log(level, message, f"is retrying in about {delay_ms / 1000:.1f} s", cause, error, stack)
+
+    def left(self, message: Message, reason: BaseException | None) -> None:
+        """Log an attempt that has neither completed nor failed. Without a reason, its worker stops."""
+        if isinstance(reason, Cancelled):
+            self.log(logging.INFO, message, "is cancelled", "commits nothing more")
+        elif reason is None:
+            self.log(logging.INFO, message, "continues in another worker", "has stopped at a checkpoint")
+        else:
+            self.log(logging.WARNING, message, "has lost its lease", f"ended with: {reason}")
 
     def log(
         self,

@@ -39,6 +39,7 @@ class Handling:
     started_at: float
     buffer: TransactionBuffer | None = None  # the transaction, with the ack, that the handler leaves to its consumer
     is_sequential: bool = False  # the consumer runs one handler at a time
+    is_stopping: Callable[[], bool] = lambda: False
     suspend_time_limit: Callable[[], object] = lambda: None
     restart_time_limit: Callable[[], None] = lambda: None  # raises StaleLease if the limit was exceeded before
 

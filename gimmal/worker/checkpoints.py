@@ -1,0 +1,116 @@
+"""What `App.checkpoint` does: it commits new arguments into the message of the running job, with the steps so far.
+
+After a commit that has failed, or whose outcome is unknown, the function and the store may disagree about how far the
+job has come. So the run ends, whatever the function does with the exception. The next one starts from what is stored.
+"""
+
+from collections.abc import Awaitable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from typing import Final
+
+import gimmal
+from gimmal.client.queues.feed import receipt_in
+from gimmal.client.queues.headers import encode_headers, join, split
+from gimmal.client.queues.settle import Interrupted
+from gimmal.client.transactions.batches import Handling
+from gimmal.store.queues.peek import CHECKPOINT_HEADER
+from gimmal.worker.definition import Definition
+
+AnyTransaction = gimmal.Transaction | gimmal.AsyncTransaction
+
+
+class _EndOfRun(BaseException):
+    """Unwinds the function of a job, past each `except Exception`."""
+
+
+class Checkpoints:
+    """The checkpoints of one run. If `ending` is set, the caller raises it in place of the function's own outcome."""
+
+    def __init__(self, job: Definition, handling: Handling, tx: AnyTransaction | None = None) -> None:
+        self._job = job
+        self._handling = handling
+        self._tx = tx
+        self.ending: BaseException | None = None
+
+    def save(self, arguments: Mapping[str, object]) -> None:
+        if isinstance(self._tx, gimmal.AsyncTransaction):
+            raise TypeError("the transaction of this job is async: use `await app.checkpoint_async(...)`")
+        with nullcontext(self._tx) if self._tx else self._job.app.db.transaction() as tx, self._saving(tx, arguments):
+            tx._commit_so_far()
+
+    async def save_async(self, arguments: Mapping[str, object]) -> None:
+        if isinstance(self._tx, gimmal.Transaction):
+            raise TypeError("the transaction of this job is not async: use `app.checkpoint(...)`")
+        async with nullcontext(self._tx) if self._tx else (await self._job.app.db_async()).transaction() as tx:
+            with self._saving(tx, arguments):
+                await tx._commit_so_far()
+
+    @contextmanager
+    def _saving(self, tx: AnyTransaction, arguments: Mapping[str, object]) -> Iterator[None]:
+        """Add a checkpoint to a transaction, which the block commits."""
+        if self.ending is not None:
+            raise _EndOfRun(self.ending)
+        handling, message, buffer = self._handling, self._handling.message, tx._view.buffer
+        stored = self._with_arguments(arguments)
+        advances = stored != message._stored
+        if buffer.has_effects and not advances:
+            raise gimmal.InvalidArgument("this checkpoint changes no argument, so a retry would repeat its steps")
+        buffer.checkpoint(tx._shards_of(message.queue), receipt_in(message), stored)
+        self.ending = RuntimeError("a checkpoint was interrupted, or another one began before it had returned")
+        if advances:
+            handling.suspend_time_limit()  # a slow store is not the job's failure
+        try:
+            yield
+        except gimmal.GimmalError as error:
+            self.ending = Interrupted(error) if isinstance(error, gimmal.StaleLease) else error
+            raise _EndOfRun(error) from None
+        finally:
+            if advances:
+                handling.restart_time_limit()
+        if advances:  # in place, because the consumer has this message too, and logs its failures
+            object.__setattr__(message, "_stored", stored)
+            object.__setattr__(message, "retry_count", 0)
+        self.ending = Interrupted(None) if handling.is_stopping() else None
+        if self.ending is not None:
+            raise _EndOfRun(self.ending)
+
+    def _with_arguments(self, arguments: Mapping[str, object]) -> bytes:
+        """Return the stored message with new arguments; unchanged if the function would get the same as before."""
+        job, stored = self._job, self._handling.message._stored
+        values = job.queue()._values
+        headers, payload = split(stored)
+        before = values.decode(payload)  # anew, because the function may have changed its arguments
+        try:
+            payload = values.encode(before | arguments)
+        except TypeError as error:
+            raise TypeError(f"cannot store a checkpoint of {job.name}{job.signature}: {error}") from None
+        if job.with_defaults(values.decode(payload)) == job.with_defaults(before):
+            return stored
+        names = sorted({*headers.pop(CHECKPOINT_HEADER, "").split(), *arguments})
+        return join(encode_headers({CHECKPOINT_HEADER: " ".join(names), **headers}), payload)
+
+
+CHECKPOINTS: Final = ContextVar[Checkpoints | None]("gimmal_checkpoints")
+
+
+def current_checkpoints() -> Checkpoints | None:
+    try:
+        return CHECKPOINTS.get()
+    except LookupError:
+        raise LookupError("a checkpoint is only possible within a job, and not in a thread that it starts") from None
+
+
+@contextmanager
+def without_checkpoints() -> Iterator[None]:
+    """A job that is called like a function has no message, and must not change that of a job that calls it."""
+    token = CHECKPOINTS.set(None)
+    try:
+        yield
+    finally:
+        CHECKPOINTS.reset(token)
+
+
+async def await_without_checkpoints(call: Awaitable[object]) -> object:
+    with without_checkpoints():
+        return await call

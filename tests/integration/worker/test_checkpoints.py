@@ -1,0 +1,152 @@
+"""Checkpoints, progress and cancelling, with `app.drain` in the place of a worker."""
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+import gimmal
+from tests.integration.worker.test_jobs import Bill, app
+
+__all__ = ["app"]
+
+pytestmark = pytest.mark.quick
+
+
+def test_a_dead_job_continues_from_its_checkpoint(app: gimmal.App) -> None:
+    runs = []
+
+    @app.job
+    def export(names: list[str], bill: Bill | None = None, row: int = 0) -> None:
+        runs.append((names.pop(), bill, row, app.message.headers["user"]))
+        if not row:
+            app.checkpoint(bill=Bill(5))
+            app.checkpoint(row=1)
+            raise KeyError
+
+    job_id = export.using(headers={"user": "ada"}).enqueue(["a"])
+    assert export.progress(job_id) == {}
+    with pytest.raises(KeyError):
+        app.drain()
+    assert export.progress(job_id) == {"bill": Bill(5), "row": 1}
+    assert export.queue.get(job_id).checkpoint == {"bill": {"cents": 5}, "row": 1}
+    export.queue.retry(job_id)
+    app.drain()
+    assert runs == [("a", None, 0, "ada"), ("a", Bill(5), 1, "ada")]
+    assert export.progress(job_id) == export.progress("no id") == {}
+    assert not export.cancel(job_id)
+    assert not export.cancel("no id")
+
+
+def test_the_run_after_a_conflict_starts_from_the_last_commit(app: gimmal.App) -> None:
+    starts = []
+
+    @app.job(transaction=True)
+    def count(tx: gimmal.Transaction, done: int = 0) -> None:
+        starts.append(done)
+        for row in range(done, 4):
+            tx.set(app.name, tx.get(app.name, 0) + 1)
+            if (done, row) == (0, 2):
+                app.db.incr(app.name, 100)
+            app.checkpoint(done=row + 1)
+
+    count.enqueue()
+    app.drain()
+    assert (starts, app.db.get(app.name)) == ([0, 2], 104)
+
+
+@pytest.mark.parametrize("swallowed", [Exception, BaseException])
+def test_a_swallowed_refusal_skips_no_step(app: gimmal.App, swallowed: type[BaseException]) -> None:
+    @app.job(transaction=True)
+    def count(tx: gimmal.Transaction, done: int = 0) -> None:
+        for row, key in enumerate(["number", "text", "number"]):
+            with suppress(swallowed):
+                tx.incr(app.name + key)
+                app.checkpoint(done=row + 1)
+
+    app.db.set(f"{app.name}text", "x")
+    job_id = count.enqueue()
+    with pytest.raises(gimmal.NotAnInteger):
+        app.drain()
+    assert (count.progress(job_id), app.db.get(f"{app.name}number")) == ({"done": 1}, 1)
+
+
+@pytest.mark.parametrize("error", [gimmal.OperationTimeout("no reply", maybe_applied=True), asyncio.CancelledError()])
+def test_an_unknown_outcome_ends_the_attempt(app: gimmal.App, error: BaseException) -> None:
+    @app.job(transaction=True)
+    def count(tx: Any, done: int = 0) -> None:
+        def commit_without_reply() -> None:
+            gimmal.Transaction._commit_so_far(tx)
+            raise error
+
+        if not done:
+            tx._commit_so_far = commit_without_reply
+            tx.incr(app.name)
+            with suppress(BaseException):
+                app.checkpoint(done=1)
+            tx.get(f"{app.name}other")
+            app.db.set(f"{app.name}other", 1, nx=True)  # this conflict must not cause a run with `done=0`
+
+    job_id = count.enqueue()
+    with pytest.raises((gimmal.OperationTimeout, RuntimeError)):
+        app.drain()
+    count.queue.retry(job_id)
+    assert (app.drain(), app.db.get(app.name)) == (1, 1)
+
+
+def test_mistakes_are_clear_errors(app: gimmal.App) -> None:
+    @app.job(transaction=True)
+    def export(tx: gimmal.Transaction, row: int = 0) -> None:
+        app.checkpoint()
+        tx.incr(app.name)
+        with pytest.raises(TypeError, match=r"checkpoint of export.*no parameter 'rows'"):
+            app.checkpoint(rows=1)
+        with pytest.raises(TypeError, match="argument 'row'"):
+            app.checkpoint(row="one")
+        with pytest.raises(gimmal.InvalidArgument, match="changes no argument"):
+            app.checkpoint(row=0)
+
+    export.enqueue()
+    assert (app.drain(), app.db.get(app.name)) == (1, 1)
+    with pytest.raises(LookupError, match="within a job"):
+        app.checkpoint(row=1)
+
+
+def test_a_job_that_is_called_directly_leaves_the_checkpoint_of_its_caller(app: gimmal.App) -> None:
+    plain = app.job(lambda row=0: app.checkpoint(row=7), name="plain")
+
+    @app.job
+    async def inner(row: int = 0) -> None:
+        await app.checkpoint_async(row=8)
+
+    @app.job
+    async def outer(row: int = 0, page: int = 0) -> None:
+        plain()
+        await inner()
+        await app.checkpoint_async(page=1)
+        assert await outer.progress_async(app.message.id) == {"page": 1}
+
+    outer.enqueue()
+    assert app.drain() == 1
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_a_cancelled_job_commits_nothing_more(app: gimmal.App, has_checkpoint: bool) -> None:
+    returns = []
+
+    @app.job(transaction=True)
+    async def count(tx: gimmal.AsyncTransaction, done: int = 0) -> None:
+        tx.incr(app.name)
+        await app.checkpoint_async(done=1)
+        tx.incr(app.name)
+        assert await count.cancel_async(app.message.id)
+        if has_checkpoint:
+            with suppress(Exception):
+                await app.checkpoint_async(done=2)
+        returns.append(done)
+
+    job_id = count.enqueue()
+    app.drain()
+    assert (app.db.get(app.name), count.status(job_id).state, count.progress(job_id)) == (1, "cancelled", {})
+    assert bool(returns) is not has_checkpoint
