@@ -6,6 +6,7 @@ time limit. The commit follows the hooks, so that an error in one of them also p
 A run starts with the arguments of the latest checkpoint that has committed.
 """
 
+import asyncio
 import inspect
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -21,6 +22,7 @@ from gimmal.client.transactions.buffer import TransactionBuffer
 from gimmal.worker import django
 from gimmal.worker.checkpoints import CHECKPOINTS, AnyTransaction, Checkpoints
 from gimmal.worker.definition import Definition
+from gimmal.worker.unique import forget_unique
 
 Runner = Callable[[Coroutine[Any, Any, Any]], Any]
 """Runs a coroutine in the event loop of the jobs, and returns its result."""
@@ -71,6 +73,8 @@ class Attempt:
 
     def make(self) -> None:
         job = self._job
+        if job.is_unique:
+            forget_unique(job.app.db, self._handling.message)
         try:
             if job.is_transactional:
                 job.app.db.transact(lambda tx: self._complete(tx, self._run(tx)))
@@ -88,6 +92,8 @@ class Attempt:
             self._complete(tx, await self._run_async(tx))
 
         job = self._job
+        if job.is_unique:
+            await asyncio.to_thread(forget_unique, job.app.db, self._handling.message)
         try:
             if job.is_transactional:
                 await (await job.app.db_async()).transact(run_and_complete)

@@ -3,7 +3,7 @@
 A key remembers the latest job for these arguments, as `[dedup id, job id]`. A request joins that job only if its queue
 says that it has not started. Otherwise the request replaces the key by compare-and-set, with a new dedup id and no job
 id yet. Whoever finds the key in that state produces the job, and the dedup id makes that happen once. So concurrent
-requests need no lock, and a caller that dies holds up nobody.
+requests need no lock, and a caller that dies holds up nobody. The worker deletes the key when the job starts.
 
 The key is only a hint. If it expires or is evicted, a second job may wait, but no request is dropped.
 """
@@ -12,11 +12,15 @@ import dataclasses
 import hashlib
 import os
 import pickle
+from contextlib import suppress
 from typing import Any, Final
 
 import gimmal
+from gimmal.client.deliveries import id_suffix, without_suffix
 
 _REMEMBERED_S: Final = 86_400.0
+_CLAIMED_S: Final = 60.0  # for a key whose job is not produced yet, and may never be
+_HEADER: Final = "gimmal-unique"  # tells the worker the digest and the dedup id, which a delivery does not have
 
 
 def digest_of(value: Any) -> str:
@@ -37,17 +41,36 @@ def digest_of(value: Any) -> str:
 
 def produce_unique(db: gimmal.Client, queue: gimmal.Queue, digest: str, delay_s: float, request: dict[str, Any]) -> str:
     """Return the id of a job that starts after this call has begun. `request` has the arguments of `Queue.produce`."""
-    key, own, timeout = f"{queue.name}:unique:{digest}", os.urandom(8), request.get("timeout")
+    key, own, timeout = f"{queue.name}:unique:{digest}", None, request.get("timeout")
     request = {"group_key": digest, **request}  # so the next job does not run beside the one that has started
-    hint: dict[str, Any] = {"ttl": delay_s + _REMEMBERED_S, "timeout": timeout}
     while True:
-        (dedup_id, job_id), version = db.get_versioned(key, timeout=timeout) or ((None, ""), 0)
+        (dedup_id, job_id), version = db.get_versioned(key, timeout=timeout) or ((b"", ""), 0)
         if dedup_id and not job_id:
-            job_id = queue.produce(**request, dedup_id=dedup_id)
-            db.set(key, [dedup_id, job_id], if_version=version, cache=True, **hint)
+            request["headers"] = {**(request["headers"] or {}), _HEADER: f"{digest} {dedup_id.hex()}"}
+            try:
+                job_id = without_suffix(queue.produce(**request, dedup_id=dedup_id))  # producers of 0.4.0 read it too
+            except (gimmal.OutOfMemory, gimmal.QueueFull):
+                db.delete(key, if_version=version, timeout=timeout)
+                raise
+            db.set(
+                key, [dedup_id, job_id], if_version=version, cache=True, ttl=delay_s + _REMEMBERED_S, timeout=timeout
+            )
         if dedup_id == own or (job_id and _has_not_started(queue.get(job_id, timeout=timeout))):
-            return str(job_id)
-        db.set(key, [own, ""], if_version=version, **hint)  # not as cache, because the next round has to find it
+            return f"{job_id}{id_suffix(queue.name.encode())}"
+        own = os.urandom(8)
+        # Not as cache, because the next round has to find it.
+        db.set(key, [own, ""], if_version=version, ttl=_CLAIMED_S, timeout=timeout)
+
+
+def forget_unique(db: gimmal.Client, message: gimmal.Message) -> None:
+    """Delete the key of a job that starts, unless it already remembers the next one. After an error, it expires."""
+    digest, _, own = message.headers.get(_HEADER, "").partition(" ")
+    key = f"{message.queue}:unique:{digest}"
+    with suppress(gimmal.GimmalError):
+        while found := db.get_versioned(key):  # again if the producer has just added the job's id
+            (dedup_id, _), version = found
+            if dedup_id.hex() != own or db.delete(key, if_version=version):
+                return
 
 
 def _has_not_started(status: gimmal.MessageInfo) -> bool:

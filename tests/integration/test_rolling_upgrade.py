@@ -24,6 +24,7 @@ from gimmal.client.admin.backup import back_up
 from gimmal.client.admin.backup_files import BackupError
 from gimmal.client.admin.requests import ask_status
 from gimmal.client.admin.restore import restore_backup
+from gimmal.client.deliveries import without_suffix
 from gimmal.errors import FeatureNotEnabled, GimmalError
 from gimmal.system import interpreter
 from gimmal.system.ports import free_ports
@@ -194,11 +195,6 @@ def check_data(db: Client, rounds: list[dict[str, Any]]) -> None:
     counts = db.get_many(list(db.scan("receipt:")))
     receipts = [key.removeprefix("receipt:") for key, count in counts.items() for _ in range(count)]
     transfers.check(db.get_many(transfers.keys), receipts).raise_if_wrong()
-
-
-def without_suffix(message_id: str) -> str:
-    """Return an id as a client of 0.4.0 reports it."""
-    return "-".join(message_id.split("-")[:2])
 
 
 def check_queue(db: Client, rounds: list[dict[str, Any]]) -> None:

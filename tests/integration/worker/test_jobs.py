@@ -17,6 +17,7 @@ import pytest
 
 import gimmal
 from gimmal.testing import LocalCluster
+from gimmal.worker.unique import forget_unique
 from tests.integration.waiting import wait_until
 
 pytestmark = pytest.mark.quick
@@ -266,6 +267,32 @@ def test_a_request_joins_no_unique_job_that_has_started_or_is_gone(app: gimmal.A
     }
     actions[event]()
     assert first != index.enqueue() == index.enqueue()
+
+
+def test_unique_jobs_leave_no_keys(app: gimmal.App) -> None:
+    @app.job(unique=True, max_length=1)
+    async def index(page: int) -> None:
+        pass
+
+    job_id = index.enqueue(2)
+    with pytest.raises(gimmal.QueueFull):
+        index.enqueue(3)
+    (key,) = app.db.scan(app.name)
+    assert app.job_of(job_id) is index
+    assert app.db.get(key)[1] == job_id.rpartition("-")[0], "a producer of 0.4.0 has to understand it"
+    app.job(lambda: 1 / 0, name="failing", unique=True).enqueue()
+    with pytest.raises(ZeroDivisionError):
+        app.drain()
+    assert app.db.count(app.name) == 0
+
+
+def test_a_unique_job_that_starts_keeps_the_key_of_the_next_one(app: gimmal.App) -> None:
+    index = app.job(lambda: None, name="index", unique=True)
+    index.enqueue()
+    (delivered,) = index.queue.consume_many(1)
+    next_id = index.enqueue()
+    forget_unique(app.db, delivered)
+    assert index.enqueue() == next_id
 
 
 def test_a_result_has_the_type_of_the_function(app: gimmal.App) -> None:
