@@ -1,9 +1,14 @@
 """A backend for `django.tasks` and its backport: `docs/how-to/jobs-with-frameworks.md`.
 
-Each of Django's queues is one job of an `App`. Its argument is the task's *record*, a dict from which a `TaskResult`
-is made. A key has a copy, to which each attempt adds its times and its error. When the task succeeds, the record with
-the return value becomes the result of the job. Until then the queue decides the status, because it also knows of
+Each of Django's queues is one job of an `App`. Its argument is the task's *record*, from which a `TaskResult` is made.
+A key has a copy, to which each attempt adds its times and its error. When the task succeeds, one commit deletes that
+key, and stores the record as the result of the job. Until then the queue decides the status, because it also knows of
 attempts that could not report their end.
+
+The id of a task is `queue:job id:token`. Inside an SQL transaction, the job is sent only after the commit, so the id
+has no job id. A second key, the *link*, then leads from the token to the job.
+
+Workers and web processes of 0.4.0 use the same records, so their fields have to stay.
 """
 
 import json
@@ -12,30 +17,58 @@ import secrets
 import socket
 import traceback
 from bisect import bisect_right
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass
+from datetime import datetime
 from importlib import import_module
 from typing import Any, Final
 
 import django
 from django.core.exceptions import ImproperlyConfigured
-from django.db import InterfaceError, OperationalError
+from django.db import InterfaceError, OperationalError, connection
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
 import gimmal
+from gimmal.client.deliveries import without_suffix
 from gimmal.client.queues.consumer_core import choice_in, store_fault_in
 from gimmal.worker.definition import in_seconds
 
 _tasks = import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks")
 _signals = import_module(".signals", _tasks.__name__)
 _Backend: Any = import_module(".backends.base", _tasks.__name__).BaseTaskBackend
-_Record = dict[str, Any]
 
 _DAY_S: Final = 86_400
+_UNCOMMITTED_S: Final = 60  # Django reports no rollback, so the record of a task that is not sent has to expire
 _PRIORITY_STEPS: Final = (-50, -10, -1, 0, 1, 2, 3, 11, 51)  # Django has 201 priorities, and a queue has 10
 _STATUS_BY_STATE: Final = {"waiting": "READY", "delayed": "READY", "retrying": "READY", "running": "RUNNING"}
 _FIELDS: Final = ("args", "kwargs", "worker_ids", "enqueued_at", "started_at", "last_attempted_at", "finished_at")
 
 _apps: dict[str, Any] = {}  # Django creates a backend for each thread and context, but hooks need one app
+
+
+@dataclass
+class _Record:
+    """What is known of a task. Most fields are those of `TaskResult`."""
+
+    token: str  # ids often appear in URLs, and that of a job is easy to guess
+    path: str
+    using: dict[str, Any]
+    args: list[Any]
+    kwargs: dict[str, Any]
+    enqueued_at: datetime
+    errors: list[tuple[str, str]]  # the path of the exception's class, and the traceback
+    worker_ids: list[str]
+    has_link: bool = False
+    started_at: datetime | None = None
+    last_attempted_at: datetime | None = None
+    finished_at: datetime | None = None
+    retry_count: int | None = None  # that of the latest attempt, until it reports an error
+    value: Any = None
+
+    def stored(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if value is not None}
 
 
 class GimmalBackend(_Backend):
@@ -51,96 +84,146 @@ class GimmalBackend(_Backend):
         if given.keys() & {"name", "unique", "transaction"}:
             raise ImproperlyConfigured("in TASKS, JOB cannot have name, unique or transaction: use a gimmal.App")
         self._retries_all = "max_attempts" in given
-        self._job_options = {"max_attempts": 20, "result_ttl": _DAY_S, **given}
+        options = {"max_attempts": 20, "result_ttl": _DAY_S, "transaction": True, **given}
+        self._max_attempts = options["max_attempts"]
+        self._result_ttl_s = in_seconds(options["result_ttl"])
+        self._unfinished_ttl_s = max(_DAY_S, self._result_ttl_s)  # the keys have to last while a task waits and runs
         if (key := f"{alias} {params}") not in _apps:
             app = gimmal.App(self.options["NAME"], self.options.get("URL"))
-            _apps[key] = app, {name: app.job(self._run, name=name, **self._job_options) for name in self.queues}
+            _apps[key] = app, {name: app.job(self._run, name=name, **options) for name in self.queues}
         self.app, self._jobs = _apps[key]
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Add a task to its queue, and return its `TaskResult`."""
+        """Add a task to its queue, after the commit if an SQL transaction is open, and return its `TaskResult`."""
         self.validate_task(task)
         _task_at(task.module_path)
-        record = {
-            "token": secrets.token_urlsafe(12),  # ids often appear in URLs, and that of a job is easy to guess
-            "path": task.module_path,
-            "using": {"priority": int(task.priority), "queue_name": task.queue_name, "run_after": task.run_after},
-            "args": _as_json(args),
-            "kwargs": _as_json(kwargs),
-            "enqueued_at": timezone.now(),
-            "errors": [],
-            "worker_ids": [],
-        }
-        delay_s = max(0, task.run_after.timestamp() - timezone.now().timestamp()) if task.run_after else 0
-        self._save(record, delay_s)  # first, so that no task runs if this fails
-        job = self._jobs[task.queue_name].using(delay=delay_s, priority=bisect_right(_PRIORITY_STEPS, task.priority))
-        return self._announce(_signals.task_enqueued, record, job.enqueue(record), "READY")
+        record = _Record(
+            token=secrets.token_urlsafe(12),
+            path=task.module_path,
+            using={"priority": int(task.priority), "queue_name": task.queue_name, "run_after": task.run_after},
+            args=_as_json(args),
+            kwargs=_as_json(kwargs),
+            enqueued_at=timezone.now(),
+            errors=[],
+            worker_ids=[],
+            has_link=_will_commit(),
+        )
+        job = self._jobs[task.queue_name].using(
+            priority=bisect_right(_PRIORITY_STEPS, task.priority),
+            headers=self.app.headers(),  # now, because the caller's context may have ended at the commit
+        )
+
+        def send() -> Any:
+            delay_s = max(0, task.run_after.timestamp() - timezone.now().timestamp()) if task.run_after else 0
+            ttl_s = delay_s + self._unfinished_ttl_s
+            self._save(record, ttl_s)  # first, so that no task runs if this fails
+            try:
+                job_id = job.using(delay=delay_s).enqueue(record.stored())
+            except Exception:
+                self.app.db.delete(self._key(record.token))
+                raise
+            if record.has_link:
+                with suppress(gimmal.GimmalError):  # the task will run, and its worker writes the link too
+                    self.app.db.set(self._link(record.token), job_id, ttl=ttl_s, nx=True)
+            return self._announce(_signals.task_enqueued, record, job_id, "READY")
+
+        if not record.has_link:
+            return send()
+        self._save(record, _UNCOMMITTED_S)  # if the store is down, this raises while the caller can still roll back
+        connection.on_commit(send)
+        return self._result(record, "", "READY")
 
     def get_result(self, result_id: str) -> Any:
         """Return the current `TaskResult` of a task, or raise `TaskResultDoesNotExist`."""
-        missing = _tasks.exceptions.TaskResultDoesNotExist(result_id)
+        db, missing = self.app.db, _tasks.exceptions.TaskResultDoesNotExist(result_id)
         try:
             queue_name, job_id, token = str(result_id).rsplit(":", 2)
             job = self._jobs[queue_name]
         except (ValueError, KeyError):
             raise missing from None
-        found = job.status(job_id)
-        if found.state in ("completed", "unknown"):  # a result can outlive the state
-            try:
-                record, status = job.result(job_id, 0), "SUCCESSFUL"
-            except gimmal.JobFailed:
-                raise missing from None
-        else:
-            record, status = self.app.db.get(self._key(token)), _STATUS_BY_STATE.get(found.state, "FAILED")
-        if record is None or record["token"] != token:
+        # The task may end between any two reads. It has its link before it starts, and a result when its key is gone.
+        stored, status = db.get(self._key(token)), "READY"
+        if job_id := job_id or db.get(self._link(token), ""):
+            found = job.status(job_id)
+            status = _STATUS_BY_STATE.get(found.state, "FAILED")
+            if found.state in ("completed", "unknown"):  # a result can outlive the state
+                try:
+                    stored, status = job.result(job_id, 0), "SUCCESSFUL"
+                except gimmal.JobFailed:
+                    raise missing from None
+            elif status == "FAILED":
+                stored = db.get(self._key(token))  # with the last error
+        if stored is None or stored["token"] != token:
             raise missing
-        if status == "FAILED" and not record.get("finished_at"):
-            record["errors"].append(("gimmal.JobFailed", found.last_error or found.state))
+        record = _Record(**stored)
+        if status == "FAILED" and not record.finished_at:
+            record.errors.append(("gimmal.JobFailed", found.last_error or found.state))
         return self._result(record, job_id, status)
 
-    def _run(self, record: Any) -> Any:  # any other annotation would validate each record
-        message, now = self.app.message, timezone.now()
-        if message.attempts > 1:
-            record = self.app.db.get(self._key(record["token"]), record)
+    def _run(self, tx: gimmal.Transaction, record: Any) -> Any:  # any other annotation would validate each record
+        """Make one attempt. Once the task has returned, all writes go to `tx`, so none of them can make it fail."""
         _task_at(record["path"])  # an ImportError is retried, because a newer worker may have the task
-        # An attempt that raises removes its `retry_count`. So this finds one that has failed at the time limit.
-        if not self._retries_all and record.get("retry_count", message.retry_count) < message.retry_count:
-            raise gimmal.Reject(self._jobs[record["using"]["queue_name"]].status(message.id).last_error)
-        record.setdefault("started_at", now)
-        record.update(last_attempted_at=now, finished_at=None, retry_count=message.retry_count)
-        record["worker_ids"].append(f"{socket.gethostname()}-{os.getpid()}")
-        self._save(record)
-        result = self._announce(_signals.task_started, record, message.id, "RUNNING")
+        message, key = self.app.message, self._key(record["token"])
+        current = _Record(**(self.app.db.get(key, record) if message.attempts > 1 else record))
+        self._start(current, message)
+        result = self._announce(_signals.task_started, current, message.id, "RUNNING")
         context = [_tasks.TaskContext(task_result=result)] if result.task.takes_context else []
         try:
-            record["value"] = _as_json(result.task.call(*context, *result.args, **result.kwargs))
+            current.value = _as_json(result.task.call(*context, *result.args, **result.kwargs))
         except BaseException as error:
             if store_fault_in(error) is None and not isinstance(choice_in(error), gimmal.Snooze):
-                self._fail(record, error)
+                self._fail(current, message, error)
             raise
-        record["finished_at"] = timezone.now()
-        self._announce(_signals.task_finished, record, message.id, "SUCCESSFUL")
-        return record
+        current.finished_at = timezone.now()
+        self._announce(_signals.task_finished, current, message.id, "SUCCESSFUL")
+        tx.delete(key)
+        tx.expire(self._link(current.token), self._result_ttl_s)
+        return current.stored()
 
-    def _fail(self, record: _Record, error: BaseException) -> None:
+    def _start(self, record: _Record, message: gimmal.Message) -> None:
+        """Store that an attempt begins. Raise `Reject` if the one before has failed silently, at the time limit."""
+        if not self._retries_all and record.retry_count is not None and record.retry_count < message.retry_count:
+            self._keep_as_result(record)
+            raise gimmal.Reject(self.app.job_of(message.id).status(message.id).last_error)
+        record.last_attempted_at = timezone.now()
+        record.started_at = record.started_at or record.last_attempted_at
+        record.finished_at = None
+        record.retry_count = message.retry_count
+        record.worker_ids.append(f"{socket.gethostname()}-{os.getpid()}")
+        if record.has_link:
+            self.app.db.set(self._link(record.token), message.id, ttl=self._unfinished_ttl_s)
+        self._save(record, self._unfinished_ttl_s)
+
+    def _fail(self, record: _Record, message: gimmal.Message, error: BaseException) -> None:
         """Store the error of an attempt. Raise `Reject` unless the task gets another one."""
-        record["errors"].append((f"{type(error).__module__}.{type(error).__qualname__}", traceback.format_exc()))
-        is_last = record.pop("retry_count") + 1 >= self._job_options["max_attempts"] or isinstance(error, gimmal.Reject)
+        record.errors.append((f"{type(error).__module__}.{type(error).__qualname__}", traceback.format_exc()))
+        record.retry_count = None
+        is_last = message.retry_count + 1 >= self._max_attempts or isinstance(error, gimmal.Reject)
         if not is_last and (self._retries_all or isinstance(error, gimmal.Retry) or _is_connection_error(error)):
-            self._save(record)
+            self._save(record, self._unfinished_ttl_s)
+            if isinstance(error, gimmal.Conflict):  # it would pass for one of `tx`, and not count as an attempt
+                raise gimmal.Retry(reason=repr(error)) from error
             return
-        record["finished_at"] = timezone.now()
-        self._save(record)
-        self._announce(_signals.task_finished, record, self.app.message.id, "FAILED")
-        raise gimmal.Reject(f"{record['path']} raised {error!r}") from error
+        record.finished_at = timezone.now()
+        with suppress(gimmal.GimmalError):  # without room for the traceback, the task must still not run again
+            self._keep_as_result(record)
+            self._save(record, self._result_ttl_s)
+        self._announce(_signals.task_finished, record, message.id, "FAILED")
+        raise gimmal.Reject(f"{record.path} raised {error!r}") from error
+
+    def _keep_as_result(self, record: _Record) -> None:
+        """Let the keys of a failed task last as long as a result. Even a full node accepts that."""
+        for key in self._key(record.token), self._link(record.token):
+            self.app.db.expire(key, self._result_ttl_s)
 
     def _key(self, token: str) -> str:
         return f"{self.app.name}.task:{token[:64]}"  # a longer one is malformed, and must still give a valid key
 
-    def _save(self, record: _Record, delay_s: float = 0) -> None:
-        """Even with a short `result_ttl`, the key has to last while the task waits and runs."""
-        ttl_s = delay_s + max(_DAY_S, in_seconds(self._job_options["result_ttl"]))
-        self.app.db.set(self._key(record["token"]), record, ttl=ttl_s)
+    def _link(self, token: str) -> str:
+        return f"{self.app.name}.link:{{{self._key(token)}}}"  # in the partition of the record
+
+    def _save(self, record: _Record, ttl_s: float) -> None:
+        self.app.db.set(self._key(record.token), record.stored(), ttl=ttl_s)
 
     def _announce(self, signal: Any, record: _Record, job_id: str, status: str) -> Any:
         """Send a signal, and return its `TaskResult`. The error of a receiver must not make a task run again."""
@@ -149,17 +232,25 @@ class GimmalBackend(_Backend):
         return result
 
     def _result(self, record: _Record, job_id: str, status: str) -> Any:
-        task = _task_at(record["path"]).using(backend=self.alias, **record["using"])
+        """The result has copies, because a task that changes its arguments must not change those of its retry."""
+        task = _task_at(record.path).using(backend=self.alias, **record.using)
+        short_id = "" if record.has_link else without_suffix(job_id)  # Django allows 64 characters
         result = _tasks.TaskResult(
             task=task,
-            id=f"{task.queue_name}:{job_id}:{record['token']}",
+            id=f"{task.queue_name}:{short_id}:{record.token}",
             status=_tasks.TaskResultStatus(status),
             backend=self.alias,
-            errors=[_tasks.base.TaskError(exception_class_path=path, traceback=tb) for path, tb in record["errors"]],
-            **{name: record.get(name) for name in _FIELDS},
+            errors=[_tasks.base.TaskError(exception_class_path=path, traceback=tb) for path, tb in record.errors],
+            **{name: deepcopy(getattr(record, name)) for name in _FIELDS},
         )
-        object.__setattr__(result, "_return_value", record.get("value"))  # as Django's own backends do
+        object.__setattr__(result, "_return_value", record.value)  # as Django's own backends do
         return result
+
+
+def _will_commit() -> bool:
+    """Return whether Django will commit an open transaction. It never does in a `TestCase`, or without autocommit."""
+    blocks = connection.atomic_blocks
+    return bool(blocks) and connection.commit_on_exit and not any(block._from_testcase for block in blocks)
 
 
 def _task_at(path: str) -> Any:

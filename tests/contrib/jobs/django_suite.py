@@ -4,7 +4,9 @@ import os
 import re
 import subprocess
 import sys
+import unittest
 from collections.abc import Iterator
+from contextlib import nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -12,7 +14,9 @@ from typing import Any
 import django
 import pytest
 from django.core.exceptions import ImproperlyConfigured
-from django.test import override_settings
+from django.db import connection as sql
+from django.db import transaction
+from django.test import TestCase, override_settings
 from django.utils.safestring import SafeString
 
 import gimmal
@@ -44,7 +48,7 @@ def postgres() -> Iterator[Postgres]:
 @pytest.fixture(scope="module")
 def url() -> Iterator[str]:
     """The address of a node, with a key that covers only the prefixes of the apps."""
-    prefixes = [f"{name}.*" for name in ("probes", "tasks", "patient", "hasty")]
+    prefixes = [f"{name}.*" for name in ("probes", "tasks", "patient", "hasty", "brief")]
     with LocalCluster(nodes=1, partitions=4, auth=True) as cluster:
         key = cluster.new_key_file("shop", read=prefixes, write=prefixes, produce=prefixes, consume=prefixes)
         os.environ["GIMMAL_URL"] = url = f"gimmal://{cluster.seeds}?key_file={key}"
@@ -54,6 +58,11 @@ def url() -> Iterator[str]:
 
 def run(job: gimmal.Job[..., Any], argument: str) -> Any:
     return job.result(job.enqueue(argument), PATIENCE_S)
+
+
+def ttls_of(prefix: str) -> list[float]:
+    db = gimmal.shared()
+    return [db.ttl(key) for key in db.scan(prefix)]
 
 
 def finished(result: Any) -> Any:
@@ -174,7 +183,15 @@ class TestTasks:
         result = shop.divide.get_result(result.id)
         assert (result.return_value, result.args, result.kwargs, result.attempts) == (2, [6], {"b": 3}, 1)
         assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
-        for wrong in ("", "default:7", "default:x:y", "other:0-1:y", result.id[:-1], result.id + "0" * 100_000):
+        for wrong in (
+            "",
+            "default:7",
+            "default::y",
+            "default:x:y",
+            "other:0-1:y",
+            result.id[:-1],
+            result.id + "0" * 100_000,
+        ):
             with pytest.raises(shop.tasks.exceptions.TaskResultDoesNotExist):
                 shop.divide.get_result(wrong)
 
@@ -186,6 +203,77 @@ class TestTasks:
             assert backend.app.drain() == len(results)
             assert sorted(results, key=lambda result: finished(result).started_at) == results[::-1]
             assert shop.divide.get_result(later.id).status == "READY"
+
+    def test_a_task_is_sent_when_its_transaction_commits(self, postgres: Postgres) -> None:
+        with transaction.atomic():
+            result = shop.divide.enqueue(6, 3)
+            with transaction.atomic():
+                shop.divide.enqueue(1, 0)
+                transaction.set_rollback(True)
+            assert backend.app.drain() == 0
+            assert shop.divide.get_result(result.id).status == "READY"
+        assert backend.app.drain() == 1
+        found = shop.divide.get_result(result.id)
+        assert (found.id, found.return_value) == (result.id, 2)
+
+    def test_a_task_can_end_before_any_worker_has_seen_it(self, postgres: Postgres) -> None:
+        with transaction.atomic():
+            result = shop.divide.enqueue(1)
+        queue = backend.app.db.queue("tasks.default")
+        queue.nack(queue.consume(), requeue=False)
+        assert shop.divide.get_result(result.id).status == "FAILED"
+
+    def test_a_task_is_sent_at_once_if_django_will_not_commit(self, postgres: Postgres) -> None:
+        def create_an_order() -> None:
+            with transaction.atomic():
+                shop.Order.objects.create(id=777)
+                shop.execute.enqueue("select id from shop_order where id = 777")  # it fails without the row
+            assert backend.app.drain() == 1
+
+        case = type("Case", (TestCase,), {"runTest": staticmethod(create_an_order)})
+        assert unittest.TextTestRunner().run(unittest.TestSuite([case()])).wasSuccessful()
+        transaction.set_autocommit(False)
+        create_an_order()
+        sql.close()
+
+    @pytest.mark.parametrize("block", [nullcontext, transaction.atomic])
+    @pytest.mark.parametrize("divisor", [1, 0])
+    def test_only_the_result_stays(self, block: Any, divisor: int, postgres: Postgres) -> None:
+        task = shop.divide.using(backend="brief")
+        backend.brief.db.delete_prefix("brief.")
+        with block():
+            result = task.enqueue(1, divisor)
+        with pytest.raises(gimmal.QueueFull), block():
+            task.enqueue(2)
+        with suppress(gimmal.Reject):
+            backend.brief.drain()
+        assert task.get_result(result.id).status == ("SUCCESSFUL" if divisor else "FAILED")
+        assert len(ttls_of("brief.")) == (1 if block is nullcontext else 2), "the result, and the link to it"
+        with transaction.atomic():
+            task.enqueue(3)
+            transaction.set_rollback(True)
+        assert all(0 < ttl <= 300 for ttl in ttls_of("brief."))
+
+    def test_a_task_of_the_previous_release_runs_and_keeps_its_id(self) -> None:
+        using = {"priority": 0, "queue_name": "default", "run_after": None}
+        record = {"token": "t", "path": shop.divide.module_path, "using": using, "args": [6], "kwargs": {"b": 3}}
+        record |= {"enqueued_at": datetime.now(UTC), "errors": [], "worker_ids": []}
+        job_id = backend.app.db.queue("tasks.default").produce({"record": record})
+        backend.app.drain()
+        found = shop.divide.get_result(old_id := f"default:{job_id.rpartition('-')[0]}:t")
+        assert (found.id, found.return_value) == (old_id, 2)
+
+    def test_a_task_runs_once_if_its_outcome_has_no_room(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        with LocalCluster(nodes=1, partitions=4, max_memory="1mb") as cluster:
+            monkeypatch.setenv("GIMMAL_URL", url := f"gimmal://{cluster.seeds}")
+            with gimmal.shared() as db, Worker(tmp_path, url, backend.__name__) as worker:
+                assert finished(shop.fill_the_store.enqueue(0)).status == "FAILED"
+                db.delete_prefix("filler:")
+                result = shop.fill_the_store.enqueue(1)
+                worker.wait_for("waits for room")
+                db.delete_prefix("filler:")
+                assert finished(result).status == "SUCCESSFUL"
+                assert worker.log.count("the task runs") == 2
 
     def test_nothing_but_a_task_runs(self, tmp_path: Path) -> None:
         record = {"path": "os.rmdir", "args": [str(tmp_path)], "kwargs": {}}
@@ -223,6 +311,8 @@ class TestTasks:
     def test_max_attempts_applies_to_all_errors(self, url: str, tmp_path: Path) -> None:
         with Worker(tmp_path, url, f"{backend.__name__}:patient"):
             result = finished(shop.divide.using(backend="patient").enqueue(1, 0))
+            changing = finished(shop.take_last.using(backend="patient").enqueue([1, 2, 3]))
+        assert [error.traceback.split()[-1] for error in changing.errors] == ["3"] * 3, "each has the same arguments"
         assert [error.exception_class for error in result.errors] == [ZeroDivisionError] * 3
 
     def test_a_task_fails_at_its_time_limit(self, url: str, tmp_path: Path) -> None:
@@ -231,3 +321,4 @@ class TestTasks:
         (error,) = result.errors
         assert (result.status, error.exception_class) == ("FAILED", gimmal.JobFailed)
         assert "time limit" in error.traceback
+        assert max(ttls_of("hasty.")) <= 300

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import threading
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -107,6 +108,21 @@ def divide(a: int, b: int = 1) -> float:
 @tasks.task
 def execute(text: str) -> None:
     query(text)
+
+
+@tasks.task
+def take_last(items: list[int]) -> None:
+    raise gimmal.Conflict(f"took {items.pop()}")
+
+
+@tasks.task
+def fill_the_store(divisor: int) -> str:
+    print("the task runs", flush=True)
+    for size in (50_000, 1_000, 0):
+        with suppress(gimmal.OutOfMemory):
+            while True:
+                gimmal.shared().set(f"filler:{os.urandom(4).hex()}", bytes(size))
+    return "x" * (10_000 // divisor)
 
 
 @tasks.task(takes_context=True)

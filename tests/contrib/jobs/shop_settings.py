@@ -13,5 +13,9 @@ DATABASES = {
 TASKS = {
     "default": {"BACKEND": BACKEND, "OPTIONS": {"NAME": "tasks"}},
     "patient": {"BACKEND": BACKEND, "OPTIONS": {"NAME": "patient", "JOB": {"max_attempts": 3, "backoff": 0.01}}},
-    "hasty": {"BACKEND": BACKEND, "OPTIONS": {"NAME": "hasty", "JOB": {"time_limit": 1, "backoff": 0.01}}},
+    "brief": {"BACKEND": BACKEND, "OPTIONS": {"NAME": "brief", "JOB": {"result_ttl": 300, "max_length": 1}}},
+    "hasty": {
+        "BACKEND": BACKEND,
+        "OPTIONS": {"NAME": "hasty", "JOB": {"time_limit": 1, "result_ttl": 300, "backoff": 0.01}},
+    },
 }
