@@ -44,7 +44,7 @@ from gimmal.worker.supervisor import EXIT_WITHIN_S, POLL_S, STARTED, STOPPING, O
 T = TypeVar("T")
 
 _RETRY_EVERY_S: Final = 2.0
-_DECLARE_EVERY_S: Final = 30.0
+_DECLARE_EVERY_S: Final = 10.0  # settings count as abandoned after twice this time
 _BLOCKED_WARNING_S: Final = 5.0
 _ISOLATED_MAX_S: Final = 5.0
 _CLOSE_WITHIN_S: Final = 2.0
@@ -173,9 +173,9 @@ class _Process:
         await self._declare_schedules()
 
     async def _start(self) -> None:
-        """Start the consumers, and then keep declaring the schedules.
+        """Start the consumers, and then keep declaring the schedules and settings.
 
-        During a deployment, the last process to start may have the old code. The repetition undoes its schedules.
+        During a deployment, the last process to start may have the old code. The repetition undoes its changes.
         """
         try:
             await asyncio.gather(*map(self._start_job, self._jobs))
@@ -186,6 +186,7 @@ class _Process:
         logger.info("process ready: %s", ", ".join(job.name for job in self._jobs))
         while True:
             await asyncio.sleep(_DECLARE_EVERY_S)
+            await asyncio.gather(*map(self._renew_settings, self._jobs))
             with suppress(gimmal.GimmalError):  # the consumers log an outage
                 await self._retry(self._declare_schedules)
 
@@ -198,6 +199,12 @@ class _Process:
             except (gimmal.OutOfMemory, gimmal.OutOfDisk) as error:
                 logger.warning("job %s not started, retrying: %s", job.name, error)
                 await asyncio.sleep(_RETRY_EVERY_S)
+
+    async def _renew_settings(self, job: Definition) -> None:
+        with suppress(gimmal.GimmalError):  # the consumers log an outage
+            if not self._is_stopping:
+                queue = await job.queue_async()
+                await queue._client.run(queue._shards.renew_settings(), None)
 
     async def _declare_schedules(self) -> None:
         for job in self._jobs:

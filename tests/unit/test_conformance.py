@@ -33,7 +33,7 @@ from gimmal.store.memory.growth import adds_nothing, growth, growth_of_steps
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues.declaring import CHOOSE, Chooser
+from gimmal.store.queues.declaring import CHOOSE, RENEW, Chooser
 from gimmal.store.queues.loading import content_commands, queue_command
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.schedules import SCHEDULE
@@ -297,7 +297,8 @@ def contents_of(engine: Engine, now_ms: int) -> tuple[Any, ...]:
 def examples_of(spec: Spec) -> list[Command]:
     """Return commands of a row that differ in what they do to the prepared partition; first those that change it."""
     target, rng = Replicated(), Random(spec.code)
-    directed = [target.checkpoint] if spec.code == CHECKPOINT else []
+    renewal = RENEW, SHARD, given_of(max_attempts=3), False, tuple(Chooser(is_complete=True))
+    directed = [command for command in (target.checkpoint, renewal) if command[0] == spec.code]
     candidates = chain(directed, (command_of(spec, rng, target.known) for _ in range(10 * _CANDIDATES)))
     if spec.write is None or spec.added:  # only a leader can execute it
         return list(dict.fromkeys(islice(candidates, _CANDIDATES)))[:_EXAMPLES]

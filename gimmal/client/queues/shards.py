@@ -25,7 +25,7 @@ from gimmal.client.queues.commands import choose_command, create_group_command, 
 from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound, QueueSettingsMismatch
 from gimmal.started import STARTED_AT
 from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues.declaring import LAYOUT, Chooser, Verdict
+from gimmal.store.queues.declaring import LAYOUT, RENEW, Chooser, Verdict
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
@@ -57,7 +57,7 @@ _NO_CHOICE: Final = given_of()
 
 _WHY_NOT_APPLIED: Final[dict[int, str]] = {
     Verdict.OVERRIDDEN: "the queue was changed with `update`",
-    Verdict.OUTDATED: "a process that has started later has chosen another value",
+    Verdict.OUTDATED: "a running worker or a process that has started later has chosen another value",
     Verdict.FORBIDDEN: "a change needs the permissions produce and consume; or use `gimmal queue update`",
     Verdict.TOO_LATE: "the queue is in use; delete it and create it again",
     Verdict.INCOMPATIBLE: "that does not fit its other settings; see `gimmal queues --json`",
@@ -149,8 +149,11 @@ class QueueCache:
         return table is not None and table.level >= COMMANDS[code].level
 
     def chooser(self, *, is_complete: bool) -> Chooser:
-        """Describe this process for a CHOOSE. The microsecond of its start serves as its id."""
-        age_s = max(0.0, self.deliveries.clock() - self.started_at)
+        """Describe this process for a CHOOSE. The microsecond of its start serves as its id.
+
+        A complete declaration counts as a start, because other workers may have renewed theirs since the real one.
+        """
+        age_s = 0.0 if is_complete else max(0.0, self.deliveries.clock() - self.started_at)
         return Chooser(round(self.started_at * 1e6), round(age_s * 1000), is_complete)
 
     def get(self, name: bytes) -> QueueInfo | None:
@@ -345,6 +348,17 @@ class QueueShards:
         info = yield from with_role(self._choose(self.given, will_produce=False, is_complete=True), is_worker=True)
         info.declared.add(self.given)
         yield from with_role(self.ensure_declared(will_produce=False), is_worker=True)
+
+    def renew_settings(self) -> Flow[None]:
+        """Keep the settings of `declare_completely` in force, or bring them back after their rivals have exited."""
+        if not self.is_enabled(RENEW):
+            return
+        chooser, will_produce = self._cache.chooser(is_complete=True), False
+        _, _, differences = yield from self.call_first((RENEW, self.given, will_produce, tuple(chooser)))
+        if names := [TABLE[place].name for place, _, verdict in differences if verdict == Verdict.REPLACED]:
+            logger.warning("queue %r: changed %s back to the code of this worker", self.name, ", ".join(names))
+            info = yield from self._choose(_NO_CHOICE, will_produce=False)
+            yield from self._declare(info, will_produce=False)
 
     def _declare(self, info: QueueInfo | None, *, will_produce: bool) -> Flow[QueueInfo]:
         """Declare the shards that `info` does not have, or all of them."""

@@ -4,6 +4,9 @@ A *choice* is a value that code has given for a setting. Shard 0 remembers the l
 can tell a default from a choice, and changed code from unchanged code whose setting an operator has updated.
 Among processes that disagree, the one that has started last wins, whenever they first use the queue.
 
+That may be an old worker, which is about to exit. So running workers repeat their choices with RENEW. It replaces only
+a choice that nobody renews any more, so two versions do not alternate, and an operator's value stays.
+
 CHOOSE goes to shard 0. DECLARE_SIBLING then brings the settings and the consumer groups of that shard to the others.
 
 Reasons: `docs/explanation/decisions.md#queue-settings`.
@@ -30,12 +33,16 @@ from gimmal.store.queues.commands import (
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Queues, Shard
 from gimmal.types import Command
 from gimmal.wire import limits
+from gimmal.wire.commands import since
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import DEFAULTS, GIVEN, SHARDS, STORED, TABLE, VERSION, Given, Settings, of_data
 from gimmal.wire.schema import BOOL, NATURAL, Int, Many, Row
 
 _REMEMBERED_MAX: Final = 4
 """For a setting that `shapes_data`, code with one of so many earlier values can still run after an update."""
+
+_ABANDONED_AFTER_MS: Final = 20_000
+"""After so long without a RENEW, a choice gives way to that of a running worker. Workers send one every 10 s."""
 
 CHOICES: Final = Many(Int(0, len(TABLE) - 1), NATURAL, NATURAL, NATURAL, BOOL, low=0, high=_REMEMBERED_MAX * len(TABLE))
 """The shape of `Shard.choices`, which has the fields of one `_Choice` after the other."""
@@ -55,7 +62,7 @@ class Chooser(NamedTuple):
 
 
 class _Choice(NamedTuple):
-    """A value for the setting at `place`, with the latest start of a process that has given it.
+    """A value for the setting at `place`, with the latest start or renewal of a process that has given it.
 
     One for `VERSION` marks a queue that was updated before its first CHOOSE, and has the time of that command.
     """
@@ -129,6 +136,14 @@ def _with_withdrawals(shard: Shard, given: Given) -> Given:
     return tuple(values)
 
 
+def _may_renew(shard: Shard, place: int, value: int | None, now_ms: int) -> bool:
+    """Return whether a value is chosen already, or the stored one is an abandoned choice and not an operator's."""
+    return any(
+        one.value == value or (one.value == shard.settings[place] and one.started_ms + _ABANDONED_AFTER_MS <= now_ms)
+        for one in _choices(shard, place)
+    )
+
+
 def _is_default(shard: Shard, place: int) -> bool:
     return not _chosen(shard, place) and shard.settings[place] == DEFAULTS[place]
 
@@ -195,9 +210,11 @@ def _choose(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[An
     Return the settings, whether the queue may still get more shards, and (place, value before, `Verdict`) for each
     choice that has differed. With `will_produce`, the number of shards is final: the client places messages by it.
     """
-    _, key, given, will_produce, sender = command
+    code, key, given, will_produce, sender = command
     shard, chooser = queues.shards.get(key), Chooser(*sender)
     if shard is None:
+        if code == RENEW:
+            return NO_QUEUE  # a lost shard has to be restored from the others
         settings = DEFAULTS.updated(given, seq)
         if problem := settings.problem():
             return Refused(Refusal.INVALID, problem)
@@ -209,6 +226,8 @@ def _choose(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[An
         _remember(shard, VERSION, shard.settings.version, Chooser(), now_ms)
     if chooser.is_complete:
         given = _with_withdrawals(shard, given)
+    if code == RENEW:
+        given = tuple(value if _may_renew(shard, place, value, now_ms) else None for place, value in enumerate(given))
     settings, differences = _take_choices(shard, given, chooser, now_ms)
     if settings != shard.settings:
         if _is_unused(shard):
@@ -236,19 +255,25 @@ def _with_permission(command: Command, may_change: bool) -> Command:  # noqa: FB
     return code, key, given, will_produce, tuple(Chooser(*sender)._replace(may_change=may_change))
 
 
-CHOOSE: Final = PART.write(
-    240,
-    "declare queue",
-    _choose,
-    SHARD,
-    GIVEN,
-    BOOL,
-    Row(NATURAL, NATURAL, BOOL, BOOL),
-    permission=QUEUE_USER,
-    growth=declare_growth,
-    request_rule=_is_choice_of_a_queue,
-    restricted=_with_permission,
-)
+def _choose_row(code: int, name: str) -> int:
+    return PART.write(
+        code,
+        name,
+        _choose,
+        SHARD,
+        GIVEN,
+        BOOL,
+        Row(NATURAL, NATURAL, BOOL, BOOL),
+        permission=QUEUE_USER,
+        growth=declare_growth,
+        request_rule=_is_choice_of_a_queue,
+        restricted=_with_permission,
+    )
+
+
+CHOOSE: Final = _choose_row(240, "declare queue")
+RENEW: Final = _choose_row(252, "renew settings")
+since(4, RENEW)
 
 
 def _declare_sibling(queues: Queues, seq: int, now_ms: int, command: Command) -> tuple[int, ...] | Refused:

@@ -363,3 +363,11 @@ def test_a_job_that_waits_to_run_alone_goes_to_another_process(start: Start, tmp
         wait_for_state(jobs.nap, jobs.nap.enqueue(0), "completed")
         wait_for_state(jobs.crash_once, suspect, "completed")
         (tmp_path / "go").touch()
+
+
+def test_a_worker_undoes_the_settings_of_one_that_has_exited(start: Start) -> None:
+    with start("--only=deposit") as worker:
+        worker.wait_for("process ready")
+        jobs.app.db.declare_queue("shop.deposit", rate=5)
+        wait_until(lambda: "changed rate back" in worker.log, "the rate is abandoned", 30 + PATIENCE_S)
+        assert [queue.settings["rate"] for queue in jobs.app.db.queues()] == [None]

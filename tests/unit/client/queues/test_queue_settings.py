@@ -6,9 +6,10 @@ import pytest
 
 from gimmal.client.arguments import settings_of
 from gimmal.client.queues import admin
-from gimmal.errors import QueueSettingsMismatch
+from gimmal.errors import QueueNotFound, QueueSettingsMismatch
 from gimmal.store.queues.commands import DESCRIBE
 from gimmal.wire.queue_settings import Settings
+from gimmal.worker.process import _DECLARE_EVERY_S
 from tests.harness.cluster.queue_world import Handle, QueueWorld, payloads
 
 pytestmark = pytest.mark.slow
@@ -184,3 +185,47 @@ def test_a_rollback_leaves_data_updates_and_the_choices_of_others(world: QueueWo
     producer(world, max_attempts=3)
     queue = declare(world)
     assert [stored(queue, name) for name in ("retention", "rate", "max_attempts")] == [60, 5, 3]
+
+
+def keep_running(world: QueueWorld, *workers: Handle) -> list[Any]:
+    """Let workers renew their settings three times, and return `max_length` after each renewal."""
+    seen = []
+    for _ in range(3):
+        world.run(_DECLARE_EVERY_S)
+        for queue in workers:
+            queue.now(queue.begin(queue.shards.renew_settings()))
+            seen.append(stored(queue, "max_length"))
+    return seen
+
+
+@pytest.mark.parametrize(("shards", "before", "after"), [(1, 100, 5), (3, 100, 5), (1, None, 5), (1, 100, None)])
+def test_the_last_start_wins_while_it_runs_and_then_the_workers_that_remain(
+    world: QueueWorld, shards: int, before: int | None, after: int | None
+) -> None:
+    new, old = (declare(world, shards=shards, max_length=value) for value in (after, before))
+    assert set(keep_running(world, new, old)) == {before}
+    assert keep_running(world, new)[-1] == after
+
+
+def test_a_new_worker_wins_although_an_old_one_has_renewed_since_its_import(world: QueueWorld) -> None:
+    old, new = declare(world, max_length=100), world.client().queue("q", max_length=5)
+    keep_running(world, old)
+    new.now(new.begin(new.shards.declare_completely()))
+    assert set(keep_running(world, old, new)) == {5}
+
+
+def test_an_update_outlasts_the_renewals_of_both_versions(world: QueueWorld, caplog: pytest.LogCaptureFixture) -> None:
+    old, new = declare(world, max_length=100), declare(world, max_length=5)
+    update(new, max_length=1)
+    caplog.clear()
+    assert {*keep_running(world, old, new), *keep_running(world, old)} == {1}
+    assert "max_length" not in caplog.text
+    assert stored(declare(world, max_length=5), "max_length") == 1
+    assert stored(declare(world, max_length=6), "max_length") == 6
+
+
+def test_a_renewal_creates_no_queue(world: QueueWorld) -> None:
+    queue = declare(world, max_length=5)
+    queue.now(queue.begin(queue.shards.delete()))
+    with pytest.raises(QueueNotFound):
+        keep_running(world, queue)
