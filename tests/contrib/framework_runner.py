@@ -16,7 +16,15 @@ SUITES = Path(__file__).with_name("framework_suites")
 _RUNS_MAX = 4
 _SETTINGS = "[pytest]\nasyncio_mode = auto\ntimeout = 120\naddopts = -q -rfEs --tb=short --disable-warnings\n"
 _PLUGINS = "pytest_asyncio.plugin,pytest_mock,pytest_timeout"
-_PACKAGES = ("marshmallow", "psutil", "pytest-asyncio", "pytest-lazy-fixtures", "pytest-mock", "pytest-xprocess")
+# They run with the locked pytest, and without their dependencies, so a new release could break them.
+_PACKAGES = (
+    "marshmallow==4.4.0",
+    "psutil==7.2.2",
+    "pytest-asyncio==1.5.0",
+    "pytest-lazy-fixtures==1.4.1",
+    "pytest-mock==3.17.0",
+    "pytest-xprocess==1.0.2",
+)
 
 
 def packages_directory(names: tuple[str, ...]) -> Path:
