@@ -79,7 +79,7 @@ def _numbers(shard: Shard, group: Group, state: int, now_ms: int, max_count: int
 def _row(shard: Shard, group: Group, state: int, number: int) -> tuple[Any, ...]:
     message, delivery = shard.messages[number], group.delivery_of(number)
     attempts, retries = (0, 0) if delivery is None else (delivery.attempts, delivery.retries)
-    due_ms = group.delayed.time_of(number) if state == DELAYED else 0
+    due_ms = group.delayed.time_of(number) if state != PENDING else 0
     consumer = group.in_flight[number].consumer if state == IN_FLIGHT else b""
     return number, message.payload, message.created_ms, due_ms, state, message.priority, attempts, retries, consumer
 
@@ -96,9 +96,8 @@ def _peek(queues: Queues, now_ms: int, command: Command) -> tuple[Any, ...] | Re
         return found
     shard, group = found
     listed: list[tuple[int, int]] = []
-    for state in (PENDING, DELAYED, IN_FLIGHT):
-        if only_state in (None, state):
-            listed += [(state, number) for number in _numbers(shard, group, state, now_ms, limit - len(listed))]
+    for state in (PENDING, DELAYED, IN_FLIGHT) if only_state is None else (only_state,):
+        listed += [(state, number) for number in _numbers(shard, group, state, now_ms, limit - len(listed))]
     rows: list[Any] = []
     size_bytes = 0
     for state, number in listed[skip:]:
@@ -110,8 +109,8 @@ def _peek(queues: Queues, now_ms: int, command: Command) -> tuple[Any, ...] | Re
 
 
 def _peek_steps(queues: Queues, command: Command) -> int:
-    *_, limit = command
-    return int(limit)
+    *_, state, _skip, limit = command
+    return _EXAMINED_MAX if state == RETRYING else int(limit)
 
 
 PEEK: Final = PART.scan(
@@ -120,7 +119,7 @@ PEEK: Final = PART.scan(
     _peek,
     SHARD,
     GROUP,
-    Maybe(Int(PENDING, IN_FLIGHT)),
+    Maybe(Int(PENDING, RETRYING)),  # clients ask for SCHEDULED and RETRYING only from feature level 4 on
     Int(0, limits.CONSUME_MAX),
     Int(1, limits.CONSUME_MAX),
     permission=permissions.CONSUME,
