@@ -10,7 +10,7 @@ _EQUIVALENTS: Final = {
     "countdown": "job.using(delay=seconds).enqueue(...)",
     "eta enqueue_at": "job.using(delay=aware_datetime).enqueue(...)",
     "priority expires at_front ttl": "job.using(priority=9, expires=60).enqueue(...)",
-    "queue routing_key": "gimmal worker --only NAME to choose the workers of a job, which has a queue of its own",
+    "queue routing_key": "@app.job(route='gpu'), and start its workers with --only gpu, the others with --except gpu",
     "bind request": "app.message in the function, for its id and attempts, and no parameter self",
     "retry": "raise gimmal.Retry(after=60) in the function, or @app.job(max_attempts=3)",
     "autoretry_for acks_late": "nothing: each error and each crash is retried, unless you raise gimmal.Reject",
