@@ -158,9 +158,9 @@ class Chord(Load):
 
 
 _CPU = TOTAL_CPU._replace(template="{:,.0f} us")
-_ENQUEUERS = [System("gimmal", Gimmal(), enqueue_at_once), System("gimmal", Gimmal(), enqueue_in_a_loop, "loop")]
+_ENQUEUERS = [System("gimmal", Gimmal(), enqueue_at_once), System("loop", Gimmal(), enqueue_in_a_loop)]
 _CHORDS = [System("gimmal", Gimmal(), gimmal_chord), System("celery", RedisServer(), celery_chord)]
 ROWS = (
-    Row("enqueue-many", "enqueue_many", Enqueue(), _ENQUEUERS, [Target(1 / 20, "gimmal (loop)")], (_CPU, RATE)),
+    Row("enqueue-many", "enqueue_many", Enqueue(), _ENQUEUERS, [Target(1 / 20, "loop")], (_CPU, RATE)),
     Row("chord", f"chord of {PARTS:,} parts", Chord(), _CHORDS, [Target(0.33, "celery")], (_CPU, RATE)),
 )
