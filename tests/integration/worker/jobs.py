@@ -5,7 +5,6 @@ import ctypes
 import os
 import signal
 import subprocess
-import threading
 import time
 from collections.abc import AsyncIterator
 from contextvars import ContextVar
@@ -138,19 +137,6 @@ async def log_in_async(user: str) -> None:
     log_in(user)
     await asyncio.sleep(0.001)
     assert USER.get() == user
-
-
-@app.job(transaction=True, max_attempts=1)
-def poll(tx: gimmal.Transaction) -> None:
-    assert threading.current_thread() is not threading.main_thread(), "as the guide says"
-    tx.incr("polled")
-    if app.message.attempts < 3:
-        raise gimmal.Snooze(0.01)
-
-
-@app.job(max_attempts=1)
-async def poll_async() -> None:
-    raise gimmal.Snooze(0.01 if app.message.attempts < 3 else 600)
 
 
 @app.job

@@ -298,15 +298,6 @@ def test_each_attempt_has_its_context_and_max_jobs_replaces_the_process(job: Any
     assert worker.log.count("completed: attempt 1 of") == job.queue.stats()["completed"] == 4
 
 
-def test_a_snooze_uses_up_no_attempt_and_commits_nothing(start: Start) -> None:
-    plain, other = jobs.poll.enqueue(), jobs.poll_async.enqueue()
-    with start("--only=poll*") as worker:
-        wait_for_state(jobs.poll, plain, "completed")
-        worker.wait_for("is delayed by 600 s")
-        wait_for_state(jobs.poll_async, other, "delayed")
-        assert (jobs.app.db.get("polled"), "ERROR" in worker.log) == (1, False)
-
-
 def test_the_worker_does_not_undo_a_nack(start: Start) -> None:
     job_id = jobs.put_off.enqueue()
     with start("--only=put_off") as worker:

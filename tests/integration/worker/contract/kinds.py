@@ -6,8 +6,10 @@ opens the gate of its kind, and meets the event that the variable EVENT names. F
 
 import asyncio
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, TypedDict
@@ -49,6 +51,7 @@ def runs_in(file: Path) -> list[str]:
 
 def _pauses(app: gimmal.App, order: Order) -> Iterator[float]:
     name, file = order["name"], Path("runs", order["name"])
+    assert threading.current_thread() is not threading.main_thread(), "as the guide says"
     is_first = not file.exists()
     with file.open("a") as runs:
         runs.write(f"cents={order['cents']} header={app.message.headers.pop('tenant', None)} hooks={_HOOKS.get()}\n")
@@ -59,6 +62,9 @@ def _pauses(app: gimmal.App, order: Order) -> Iterator[float]:
         yield 0.05
     if EVENT == "error":
         raise KeyError(name)
+    if EVENT == "snooze":
+        with suppress(Exception):
+            raise gimmal.Snooze(0.1)
     if EVENT == "conflict" and name.startswith("reads"):
         app.db.set(f"billed:{name}", 0)
     while EVENT == "time_limit" and len(runs_in(file)) == 1:  # a thread then returns, and must commit nothing

@@ -94,6 +94,13 @@ def error(scene: Scene) -> None:
     assert len(lines) == len(scene.orders)
 
 
+def snooze(scene: Scene) -> None:
+    assert scene.finish() == dict.fromkeys(scene.orders, 2)
+    scene.worker.wait_for("completed: attempt 1 of 5", len(scene.orders))
+    assert scene.worker.log.count("is delayed by 0.1 s") == len(scene.orders)
+    assert "ERROR" not in scene.worker.log
+
+
 def conflict(scene: Scene) -> None:
     assert scene.finish() == {order: 2 if order.startswith("reads") else 1 for order in scene.orders}
     assert "ERROR" not in scene.worker.log
@@ -150,7 +157,7 @@ def backup_and_restore(scene: Scene) -> None:
     scene.db.set_many({f"ballast:{number}": number for number in range(10_000)})
     queue, more = scene.jobs["writes"].queue, [f"writes-{number}" for number in range(2, 1_000)]
     queue.update(rate=100)
-    ids = queue.produce_many([{"order": Order(name=one, cents=[CENTS])} for one in more], headers={"tenant": "acme"})
+    ids = scene.jobs["writes"].enqueue_many({"order": Order(name=one, cents=[CENTS])} for one in more)
     scene.ids |= zip(more, ids, strict=True)
     scene.open_gates(more)
     scene.python("-m", "gimmal", "backup", "backup")
@@ -164,7 +171,7 @@ def backup_and_restore(scene: Scene) -> None:
     scene.finish()
 
 
-EVENTS = [error, conflict, time_limit, sigterm, killed_process, failover, full_store, backup_and_restore]
+EVENTS = [error, snooze, conflict, time_limit, sigterm, killed_process, failover, full_store, backup_and_restore]
 
 
 @pytest.mark.parametrize("event", EVENTS)
