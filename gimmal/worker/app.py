@@ -22,6 +22,7 @@ from gimmal.wire.queue_settings import DEFAULTS
 from gimmal.worker.advice import Advising
 from gimmal.worker.attempt import MESSAGE, Attempt, Runner
 from gimmal.worker.checkpoints import current_checkpoints
+from gimmal.worker.deaths import DeathNotices, check_on_dead
 from gimmal.worker.definition import Around, Definition, JobOptions, in_seconds
 from gimmal.worker.job import Job
 from gimmal.worker.lifespans import Lifespans
@@ -203,6 +204,7 @@ class App(Advising):
         if not callable(function):
             raise TypeError(f"app.job takes a function, and options by name, as in @app.job(name={function!r})")
         job: Job[..., Any] = Job(Definition(self, self._hooks, function, options, schedule))
+        check_on_dead(job._definition)
         if self._jobs.setdefault(job.name, job) is not job:
             raise gimmal.InvalidArgument(f"cannot register a second job {job.name!r}: choose another name with name=")
         return job
@@ -259,6 +261,9 @@ class App(Advising):
 
     def _drain(self, run: Runner) -> int:
         snoozed: set[gimmal.Message] = set()
+        for definition in [job._definition for job in self._jobs.values() if job._definition.on_dead]:
+            for shard in range(definition.settings.get("shards") or 1):
+                DeathNotices(definition, shard).drain()  # once is enough, because a death ends this call
         lifespans, total = run(Lifespans.enter(self._lifespans)), 0
         try:
             while count := sum(_run_waiting(job._definition, run, snoozed) for job in self._jobs.values()):

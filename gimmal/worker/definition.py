@@ -37,6 +37,8 @@ class JobOptions(gimmal.QueueSettings, total=False):
         time_limit: an attempt fails after this many seconds. The default is ten minutes, and None means no limit.
         concurrency: the maximum number of these jobs that one process runs at a time, by default `--concurrency`.
             Plain jobs of all kinds together never exceed `--concurrency`.
+        on_dead: a job that is enqueued each time that this one becomes a dead letter, also by a crash or the time
+            limit. It gets the arguments for which it has parameters, and the headers "dead-job" and "dead-error".
         result_ttl: store the returned value for this many seconds, for `Job.result`.
         unique: while a job with the same arguments waits for its first attempt, `enqueue` adds none, and returns the
             id of that one, which keeps its options and headers. Jobs with the same arguments run one after the other.
@@ -46,6 +48,7 @@ class JobOptions(gimmal.QueueSettings, total=False):
     route: str
     time_limit: float | timedelta | None
     concurrency: int
+    on_dead: Callable[..., object]
     result_ttl: float | timedelta
     unique: bool
 
@@ -89,6 +92,7 @@ class Definition:
         self.concurrency: int | None = settings.pop("concurrency", None)
         self.time_limit_s: float | None = in_seconds(settings.pop("time_limit", TIME_LIMIT_S))
         self.result_ttl_s: float | None = in_seconds(settings.pop("result_ttl", None))
+        self.on_dead: object = settings.pop("on_dead", None)
         self.is_unique = bool(settings.pop("unique", False))
         self.is_transactional = bool(settings.pop("transaction", False))
         self.is_async = inspect.iscoroutinefunction(function)
@@ -135,7 +139,7 @@ class Definition:
             return signature.replace(parameters=given)
         raise TypeError(problem)
 
-    def _evaluate(self, annotation: Any) -> Any:
+    def evaluate(self, annotation: Any) -> Any:
         if annotation is inspect.Parameter.empty:
             return Any
         try:
@@ -147,12 +151,12 @@ class Definition:
     @cached_property
     def result_type(self) -> Any:
         """Annotations are evaluated at their first use, because a class may be defined below the function."""
-        return self._evaluate(self.signature.return_annotation)
+        return self.evaluate(self.signature.return_annotation)
 
     @cached_property
     def payload_type(self) -> Any:
         parameters = self.signature.parameters.values()
-        return inspect.Signature([one.replace(annotation=self._evaluate(one.annotation)) for one in parameters])
+        return inspect.Signature([one.replace(annotation=self.evaluate(one.annotation)) for one in parameters])
 
     def with_defaults(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         return {name: arguments.get(name, one.default) for name, one in self.signature.parameters.items()}

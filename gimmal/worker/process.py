@@ -36,6 +36,7 @@ from gimmal.client.transactions.batches import Handling
 from gimmal.worker import django
 from gimmal.worker.app import App, select_jobs
 from gimmal.worker.attempt import Attempt
+from gimmal.worker.deaths import DeathNotices
 from gimmal.worker.definition import TIME_LIMIT_S, Definition
 from gimmal.worker.lifespans import Lifespans
 from gimmal.worker.running import RunningJobs
@@ -108,6 +109,7 @@ class _Process:
         self._loop, self._pool_loop = _EventLoop(), _EventLoop()
         self._async_dbs: dict[_EventLoop, gimmal.AsyncClient] = {}
         self._attempts: dict[int, Definition] = {}  # within their time limits, by the `id` of their message
+        self._notices: dict[tuple[str, int], DeathNotices] = {}  # by job and shard
         self._finished_counter = itertools.count(1)
         self._reports: set[bytes] = set()
         self._is_stopping = False
@@ -185,6 +187,9 @@ class _Process:
         self._report(STARTED)
         logger.info("process ready: %s", ", ".join(job.name for job in self._jobs))
         while True:
+            for notices in self._notices.values():
+                with suppress(gimmal.GimmalError):
+                    await notices.declare()
             await asyncio.sleep(_DECLARE_EVERY_S)
             await asyncio.gather(*map(self._renew_settings, self._jobs))
             with suppress(gimmal.GimmalError):  # the consumers log an outage
@@ -220,6 +225,10 @@ class _Process:
         if job.result_ttl_s is not None:  # without the permission or with a bad type, each job would run in vain
             await db.get(job.result_key("0"), type=job.result_type)
             await db.delete(job.result_key("0"))
+        for shard in range((await job.queue_async())._shards.settings.shards):
+            notices = self._notices.setdefault((job.name, shard), DeathNotices(job, shard))
+            if job.on_dead is not None:  # before the first attempt, so that no job dies unnoticed
+                await asyncio.wrap_future(self._pool_loop.submit(notices.declare()))
         options = ConsumerOptions(
             f"{socket.gethostname()}-{os.getpid()}",
             DEFAULT_GROUP,

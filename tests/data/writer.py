@@ -20,6 +20,7 @@ from gimmal.store.collection import SET
 from gimmal.store.engine import Engine, backup_chunks, highest_number
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.declaring import COLLECT_DEATHS
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.backups import PAUSE
 from gimmal.store.transactions.commands import commit_command, prepare_command
@@ -110,6 +111,8 @@ def _add_rare_states(node: StoredNode) -> None:
         ((number, token, *_),) = node.ask(consume)
         node.ask((code, queue, group, CLIENT, ((number, token),)))
     node.ask((queue_commands.UPDATE, queue, given_of(rate=10, max_in_flight=5, idle_ttl=10**10)))
+    node.ask((queue_commands.DECLARE, queue_commands.notices_key(queue), given_of()))
+    node.ask((COLLECT_DEATHS, queue_commands.notices_key(queue), True))
     session = node.ask((OPEN_SESSION,), partition=_DECIDED)
     for key in (queue + b"count", queue + b"set"):  # the session keeps a reply and a refusal
         node.ask(kv.incr_command(key, 1), session)

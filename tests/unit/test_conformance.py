@@ -33,7 +33,7 @@ from gimmal.store.memory.growth import adds_nothing, growth, growth_of_steps
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import Queues
 from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues.declaring import CHOOSE, RENEW, Chooser
+from gimmal.store.queues.declaring import CHOOSE, COLLECT_DEATHS, RENEW, Chooser
 from gimmal.store.queues.loading import content_commands, queue_command
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.schedules import SCHEDULE
@@ -138,7 +138,12 @@ class Target:
         self.send((CHOOSE, JOBS, given_of(), True, tuple(Chooser())))
         self.send(queue_commands.produce_command(JOBS, ((b"long", b"", b""),)))
         ((number, token, *_),) = self.send(consume_command(JOBS, default, (CLIENT, b"Ada"), request=2, count=1))
-        self.checkpoint = CHECKPOINT, JOBS, default, CLIENT, (number, token), b"half done"
+        notices = queue_commands.notices_key(SHARD)
+        self.send((CHOOSE, notices, given_of(), True, tuple(Chooser())))
+        self.directed: list[Command] = [  # random arguments would not find these
+            (CHECKPOINT, JOBS, default, CLIENT, (number, token), b"half done"),
+            (COLLECT_DEATHS, notices, True),
+        ]
         steps = kv.set_command(SHARD + b"locked", b"\xa3new"), kv.check_command(SHARD + b"checked", version=0)
         self.send(prepare_command(TRANSACTION, steps, coordinator=HOME, hold_ms=TRANSACTION_HOLD_MS_MAX))
         self.session = self.send((OPEN_SESSION,))
@@ -278,6 +283,7 @@ def contents_of(engine: Engine, now_ms: int) -> tuple[Any, ...]:
         key: (
             shard.settings,
             shard.choices,
+            shard.collects_deaths,
             {name: group.endings and group.endings.freeze() for name, group in shard.groups.items()},
             {number: (message.payload, message.group_key) for number, message in shard.messages.items()},
             {name: (sorted(group.numbers()), sorted(group.dead), group.cursor) for name, group in shard.groups.items()},
@@ -298,7 +304,7 @@ def examples_of(spec: Spec) -> list[Command]:
     """Return commands of a row that differ in what they do to the prepared partition; first those that change it."""
     target, rng = Replicated(), Random(spec.code)
     renewal = RENEW, SHARD, given_of(max_attempts=3), False, tuple(Chooser(is_complete=True))
-    directed = [command for command in (target.checkpoint, renewal) if command[0] == spec.code]
+    directed = [command for command in (*target.directed, renewal) if command[0] == spec.code]
     candidates = chain(directed, (command_of(spec, rng, target.known) for _ in range(10 * _CANDIDATES)))
     if spec.write is None or spec.added:  # only a leader can execute it
         return list(dict.fromkeys(islice(candidates, _CANDIDATES)))[:_EXAMPLES]

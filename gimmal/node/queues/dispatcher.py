@@ -27,7 +27,17 @@ from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.replication.replica import Replica
 from gimmal.store.keys import Refused
 from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues.commands import Outcome
+from gimmal.store.queues.commands import (
+    CONSUMER_LOST,
+    DELETE_GROUP,
+    DELETE_IDLE,
+    DELETE_QUEUE,
+    LEASE_EXPIRED,
+    NACK,
+    REVOKE,
+    Outcome,
+)
+from gimmal.store.queues.declaring import COLLECT_DEATHS
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.replay import TRIM, TRIM_DEDUP_IDS
 from gimmal.store.queues.shard import Shard
@@ -39,6 +49,12 @@ from gimmal.wire.peer_messages import BLANK, PeerMessage
 
 _RETRY_AFTER_S: Final = 0.2
 _TOO_MANY_WAITING: Final = "cannot queue the consume request: too many requests of this client are waiting; retry"
+
+_FAILING: Final = frozenset([NACK, REVOKE, LEASE_EXPIRED, CONSUMER_LOST])
+"""These commands may make dead letters, and so produce death notices."""
+
+_DELETING: Final = frozenset([DELETE_GROUP, DELETE_QUEUE, DELETE_IDLE, COLLECT_DEATHS])
+"""After these commands, consume requests may wait for a group that does not exist."""
 
 
 class _GrantTicket(Ticket):
@@ -384,7 +400,7 @@ class QueueDispatcher(Component):
             self._idle_queues.on_used(partition, command[1], shard, self.leadership.now)
         if code in queue_commands.GRANTING:
             return  # its ticket continues, in `on_granted`
-        if code in queue_commands.DELETING:
+        if code in _DELETING:
             self._refuse_deleted(partition, command[1])
             self._poison.on_deleted(partition, command[1])
         if shard is None or isinstance(result, Refused):
@@ -397,12 +413,14 @@ class QueueDispatcher(Component):
             ]
             self._leases.start(group_ref, extended, self._now_s)
             return
-        if code == queue_commands.CONSUMER_LOST and result == limits.DELIVERIES_MAX:  # the rest follows in another turn
+        if code == CONSUMER_LOST and result == limits.DELIVERIES_MAX:  # the rest follows in another turn
             _, key, client, is_counted = command
             self.liveness.postpone(client, partition, key, self._now_s, is_counted=is_counted)
         self._watch_expiry(partition, command[1], shard)
         if not len(self._waiting):
             return
+        if code in _FAILING:
+            self.on_committed(partition, (queue_commands.PRODUCE, queue_commands.notices_key(command[1])), ())
         for name, group in shard.groups.items():
             group_ref = GroupRef(partition, command[1], name)
             if self._waiting.is_waited_for(group_ref):
@@ -555,7 +573,7 @@ class QueueDispatcher(Component):
                 if self._may_log_timer(partition):
                     if is_counted:
                         self._poison.on_losing(partition, shard, client)
-                    self.leadership.propose(partition, (queue_commands.CONSUMER_LOST, shard, client, is_counted))
+                    self.leadership.propose(partition, (CONSUMER_LOST, shard, client, is_counted))
                 else:
                     again_at_s = self._now_s + _RETRY_AFTER_S
                     self.liveness.postpone(client, partition, shard, again_at_s, is_counted=is_counted)

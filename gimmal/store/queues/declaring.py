@@ -27,6 +27,7 @@ from gimmal.store.queues.commands import (
     declare_growth,
     has_tag,
     is_shard_of_a_queue,
+    notices_key,
     queue_of,
     shard_number,
 )
@@ -35,6 +36,7 @@ from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import since
 from gimmal.wire.messages import Refusal
+from gimmal.wire.permissions import CONSUME
 from gimmal.wire.queue_settings import DEFAULTS, GIVEN, SHARDS, STORED, TABLE, VERSION, Given, Settings, of_data
 from gimmal.wire.schema import BOOL, NATURAL, Int, Many, Row
 
@@ -339,3 +341,22 @@ def _layout_steps(queues: Queues, command: Command) -> int:
 
 
 LAYOUT: Final = PART.scan(242, "queue layout", _layout, SHARD, permission=QUEUE_USER, steps=_layout_steps)
+
+
+def _collect_deaths(queues: Queues, seq: int, now_ms: int, command: Command) -> Refused | None:
+    """Let a queue of death notices receive them from now on, or delete it. A worker may do both without `admin`."""
+    _, key, is_wanted = command
+    _, _, source = queue_of(key).rpartition(b".deaths{")
+    if key != notices_key(b"{" + source):
+        return Refused(Refusal.INVALID, "this is no queue of death notices, or the name of its job has a hash tag")
+    if key not in queues.shards:
+        return NO_QUEUE
+    if is_wanted:
+        queues.shards[key].collects_deaths = True
+    else:
+        queues.delete(key)
+    return None
+
+
+COLLECT_DEATHS: Final = PART.write(230, "on dead", _collect_deaths, SHARD, BOOL, permission=CONSUME, growth=None)
+since(4, COLLECT_DEATHS)

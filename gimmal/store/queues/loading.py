@@ -22,7 +22,7 @@ from typing import Any, Final, TypeAlias
 
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import CONSUMER, GROUP, MESSAGE_BYTES, PART, PRIORITY, REASON, SHARD
-from gimmal.store.queues.declaring import CHOICES
+from gimmal.store.queues.declaring import CHOICES, COLLECT_DEATHS
 from gimmal.store.queues.finished import BLOCK_BYTES, BLOCK_LENGTH, BLOCKS_MAX
 from gimmal.store.queues.group import TOTALS, Group
 from gimmal.store.queues.message import CAUSES, Delivery, DeliveryOptions, Failure, Message
@@ -66,6 +66,8 @@ def queue_command(key: bytes, shard: Shard) -> Command:
 
 def content_commands(key: bytes, shard: Shard, payload_of: PayloadOf = _OWN_PAYLOAD) -> Iterator[Command]:
     """Yield the commands that load all else of a shard, in the order in which they have to be applied."""
+    if shard.collects_deaths:
+        yield COLLECT_DEATHS, key, True
     if shard.records_endings:
         yield LOAD_CHOICES, key, shard.choices
     for name, group in shard.groups.items():

@@ -11,6 +11,7 @@ from gimmal.store.queues.group import Group, backoff_ms
 from gimmal.store.queues.message import CONSUMER_LOST, REJECTED, DeliveryOptions, Failure, Message, Schedule
 from gimmal.store.queues.retained import RetainedMessages
 from gimmal.wire import limits
+from gimmal.wire.codec import pack_tree
 from gimmal.wire.queue_settings import RATE_PERIOD_S, Settings
 
 DEFAULT_GROUP: Final = b"default"
@@ -61,6 +62,8 @@ class Shard:
     given for settings. `is_provisional`: no client relies on the number of shards yet. `records_endings`: each group
     has `endings`. A shard that DECLARE or the restore of an old backup has created begins without them.
 
+    `collects_deaths`: it receives the death notices of the shard for which its key is the `notices_key`.
+
     `used_until_ms` is the time from which a new leader counts the `idle_ttl`; 0 if it is unknown. No command depends on
     it, so digests and backups do not have it.
     """
@@ -68,6 +71,7 @@ class Shard:
     __slots__ = (
         "base",
         "choices",
+        "collects_deaths",
         "dedup",
         "expects_workers",
         "footprint",
@@ -93,6 +97,7 @@ class Shard:
         self.schedules = _NO_SCHEDULES
         self.expects_workers = False
         self.choices: tuple[int, ...] = ()
+        self.collects_deaths = False
         self.is_provisional = False
         self.records_endings = False
         self.unfreed = 0
@@ -278,6 +283,13 @@ class Shard:
         if groups and self.dedup.original_of(message.dedup_id)[0] == number:
             self._forget(message.dedup_id)
         return bool(groups)
+
+    def add_death_notice(self, dead: Message, failure: Failure) -> None:
+        """Produce `[number, error, payload]` for a dead letter of another shard, without a payload that is too long."""
+        notice = pack_tree((dead.number, failure.text, dead.payload))
+        if len(notice) > limits.VALUE_BYTES_MAX:
+            notice = pack_tree((dead.number, failure.text, b""))
+        self.produce([(notice, b"", b"")], DeliveryOptions(), failure.at_ms)
 
     def checkpoint(self, name: bytes, number: int, payload: bytes) -> None:
         """Replace the payload of a message in flight. If that changes it, its earlier failures no longer count."""

@@ -5,6 +5,7 @@ Derived state and tombstones are left out. These are the items:
 SHARD     key, settings, base, last message number            followed by the items of the shard:
 USED      `Shard.used_until_ms`, if it is not 0
 WORKERS   no fields; only with `Shard.expects_workers`
+DEATHS    no fields; only with `Shard.collects_deaths`
 DECLARED  `Shard.choices`, `Shard.is_provisional`; only with `Shard.records_endings`
 SCHEDULE  name, and the fields of a `Schedule`; `fired` only if it is not empty
 DEDUP     dedup id, message number, expiry time in Unix ms
@@ -63,6 +64,7 @@ CURSOR: Final = 30
 USED: Final = 31
 DECLARED: Final = 48
 ENDINGS: Final = 49
+DEATHS: Final = 50
 
 _COUNTS: Final = ("token", "grants", "attempts", "retries", "lost", "lease", "lease_ms", "is_redriven")
 _counts: Final = attrgetter(*_COUNTS)
@@ -120,6 +122,7 @@ class FrozenShard(NamedTuple):
     schedules: dict[bytes, Schedule]
     used_until_ms: int
     expects_workers: bool
+    collects_deaths: bool
     declared: tuple[tuple[int, ...], bool] | None
 
 
@@ -139,6 +142,7 @@ def freeze(queues: Queues) -> list[FrozenShard]:
             schedules=shard.schedules.copy(),
             used_until_ms=shard.used_until_ms,
             expects_workers=shard.expects_workers,
+            collects_deaths=shard.collects_deaths,
             declared=(shard.choices, shard.is_provisional) if shard.records_endings else None,
         )
         for key, shard in queues.shards.items()
@@ -199,6 +203,8 @@ def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
         yield (USED, shard.used_until_ms), _ITEM_BYTES
     if shard.expects_workers:
         yield (WORKERS,), _ITEM_BYTES
+    if shard.collects_deaths:
+        yield (DEATHS,), _ITEM_BYTES
     if shard.declared is not None:
         choices, is_provisional = shard.declared
         yield (DECLARED, choices, is_provisional), _ITEM_BYTES + _NUMBER_BYTES * len(choices)
@@ -331,6 +337,10 @@ class SnapshotReader:
         shard = self._whole_shard()
         _check(not shard.expects_workers, "workers are expected twice")
         shard.expects_workers = True
+
+    def _take_deaths(self, item: Wire) -> None:
+        (_,) = item
+        self._whole_shard().collects_deaths = True
 
     def _take_declared(self, item: Wire) -> None:
         _, choices, is_provisional = item
@@ -553,6 +563,7 @@ class SnapshotReader:
         SHARD: _take_shard,
         USED: _take_used,
         WORKERS: _take_workers,
+        DEATHS: _take_deaths,
         DECLARED: _take_declared,
         SCHEDULE: _take_schedule,
         DEDUP: _take_dedup,

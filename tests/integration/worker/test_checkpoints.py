@@ -1,4 +1,4 @@
-"""Checkpoints, progress and cancelling, with `app.drain` in the place of a worker."""
+"""Checkpoints, progress, cancelling and `on_dead`, with `app.drain` in the place of a worker."""
 
 import asyncio
 from contextlib import suppress
@@ -133,7 +133,7 @@ def test_a_job_that_is_called_directly_leaves_the_checkpoint_of_its_caller(app: 
 
 @pytest.mark.parametrize("has_checkpoint", [False, True])
 def test_a_cancelled_job_commits_nothing_more(app: gimmal.App, has_checkpoint: bool) -> None:
-    returns = []
+    returns: list[int] = []
 
     @app.job(transaction=True)
     async def count(tx: gimmal.AsyncTransaction, done: int = 0) -> None:
@@ -150,3 +150,42 @@ def test_a_cancelled_job_commits_nothing_more(app: gimmal.App, has_checkpoint: b
     app.drain()
     assert (app.db.get(app.name), count.status(job_id).state, count.progress(job_id)) == (1, "cancelled", {})
     assert bool(returns) is not has_checkpoint
+
+
+def test_on_dead_gets_the_last_arguments_the_id_and_the_error(app: gimmal.App) -> None:
+    calls = []
+
+    @app.job
+    def refund(bill: Bill, done: float, size: int, reason: str = "dead") -> None:
+        calls.append((bill, done, size, reason, app.message.headers))
+
+    @app.job(on_dead=refund, shards=2)
+    def encode(bill: Bill, video: int, done: int = 0, size: int = 5) -> None:
+        app.checkpoint(done=1)
+        raise ValueError("bad video")
+
+    for video in range(2):
+        job_id = encode.using(headers={"user": "ada"}).enqueue(Bill(3), video)
+        with pytest.raises(ValueError, match="bad video"):
+            app.drain()
+        encode.queue.pause()
+        assert app.drain() == 1
+        encode.queue.resume()
+        headers = {"user": "ada", "dead-job": job_id, "dead-error": "ValueError: bad video"}
+        assert calls[video:] == [(Bill(3), 1, 5, "dead", headers)]
+
+
+def test_an_on_dead_that_does_not_fit_fails_at_import() -> None:
+    def encode(video: int) -> None: ...
+    def by_title(video: str) -> None: ...
+
+    shop = gimmal.App("shop")
+    for on_dead, problem in (
+        (encode, "must be a job"),
+        (gimmal.App("blog").job(encode), "of the same app"),
+        (shop.job(encode, name="unique", unique=True), "neither unique"),
+        (shop.job(lambda user: None), "needs the argument 'user'"),
+        (shop.job(by_title), "another type for the argument 'video'"),
+    ):
+        with pytest.raises(TypeError, match=problem):
+            shop.job(encode, on_dead=on_dead)

@@ -1,0 +1,50 @@
+"""Checkpoints, cancelling and `on_dead` with real workers."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.integration.waiting import wait_until
+from tests.integration.worker import exports
+from tests.integration.worker.workers import Worker
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_job_outlasts_a_deployment_and_its_time_limit_until_it_is_cancelled(
+    gimmal_store: str, tmp_path: Path
+) -> None:
+    db, ids = exports.app.db, {job: job.enqueue() for job in (exports.plain, exports.coroutine)}
+
+    def done() -> list[int]:
+        return [job.progress(job_id).get("done", 0) for job, job_id in ids.items()]
+
+    with Worker(tmp_path, gimmal_store, exports.__name__) as worker:
+        wait_until(lambda: min(done()) > 55, "both have run for longer than their time limit")
+        assert worker.stop() == 0
+    assert worker.log.count("cleaned up") == worker.log.count("has stopped at a checkpoint") == 2
+    before = done()
+    assert [db.llen(f"exports.{job.name}") for job in ids] == before
+    with Worker(tmp_path, gimmal_store, exports.__name__) as worker:
+        wait_until(lambda: min(done()) > max(before), "both continue")
+        rows = {job.name: job.cancel(job_id) and db.llen(f"exports.{job.name}") for job, job_id in ids.items()}
+        worker.wait_for(r"job \S+ \S+ is cancelled", 2)
+        assert worker.stop() == 0
+    assert "lease" not in worker.log
+    for name, count in rows.items():
+        assert db.lrange(f"exports.{name}", 0, -1) == list(range(count))
+
+
+def test_on_dead_follows_a_crash_and_leaves_nothing_when_it_is_removed(gimmal_store: str, tmp_path: Path) -> None:
+    db, job_id = exports.app.db, exports.crash.enqueue()
+
+    def has_notices() -> bool:
+        return any(".deaths" in queue.name for queue in db.queues())
+
+    with Worker(tmp_path, gimmal_store, exports.__name__) as worker:
+        worker.wait_for(r"job mourn \S+ completed")
+        assert worker.stop() == 0
+    assert db.lrange("exports.dead", 0, -1) == [job_id]
+    assert has_notices()
+    with Worker(tmp_path, gimmal_store, exports.__name__, ON_DEAD="no"):
+        wait_until(lambda: not has_notices(), "the queue of notices is deleted")
