@@ -44,7 +44,8 @@ def test_the_messages_of_all_shards_are_merged(queue: Handle) -> None:
 
 def delay_two(queue: Handle, retry_s: int) -> None:
     queue.now(queue.produce("failed"))
-    queue.now(queue.nack(*queue.now(queue.consume()), delay_ms=1_000 * retry_s))
+    (failed,) = queue.now(queue.consume())
+    queue.now(queue.nack(failed, delay_ms=1_000 * retry_s))
     queue.now(queue.produce("put off", delay=60))
 
 
