@@ -10,6 +10,7 @@ import pytest
 from gimmal.testing import LocalCluster
 from tests.contrib.jobs.postgres import running_postgres
 from tests.contrib.test_applications import install
+from tests.doc_pages import ROOT
 
 pytestmark = [pytest.mark.on_request, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -39,7 +40,7 @@ def test_no_task_fails_and_search_finds_all_pages(programs: Path, tmp_path: Path
             **postgres.variables,
             "DJANGO_SETTINGS_MODULE": "settings",
             "GIMMAL_URL": f"gimmal://{cluster.seeds}",
-            "PYTHONPATH": str(tmp_path),
+            "PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}",
         }
         run([programs / "python", "manage.py", "migrate"], env=environment)
         command = programs / "gimmal", "worker", "gimmal.contrib.django.tasks"

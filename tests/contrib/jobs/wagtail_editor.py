@@ -1,12 +1,12 @@
 """An editor at work in Wagtail's admin pages. `test_wagtail.py` runs this in the environment of a new site."""
 
 import io
-import time
 from pathlib import Path
 
 import django
 
 import gimmal
+from tests.integration.waiting import wait_until
 
 COUNT = 10
 PUBLISH = {"action-publish": "1"}
@@ -27,9 +27,8 @@ def main() -> None:
     def submit(path: str, **form: object) -> None:
         """Wait for the form's tasks too: an idle worker is the most likely to overtake a commit."""
         assert browser.post(f"/admin/{path}/", form).status_code == 302, path
-        while (stats := tasks.stats())["pending"] or stats["in_progress"] or stats["delayed"]:
-            time.sleep(0.1)
-        assert not stats["dead_letter"], tasks.dead_letters()
+        wait_until(lambda: not any(map(tasks.stats().get, ("pending", "in_progress", "delayed"))), "no task is left")
+        assert not tasks.dead_letters()
 
     home = Page.objects.get(depth=2)
     for number in range(COUNT):
