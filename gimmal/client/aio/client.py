@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Gener
 from contextlib import contextmanager
 from functools import partial
 from random import SystemRandom
-from types import TracebackType
 from typing import Any, Final, Self, TypeAlias, TypeVar
 
 from gimmal.client.aio.consumer import AsyncConsumer, stop_all
@@ -153,9 +152,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
     async def __aenter__(self) -> Self:
         return await self._connect()
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def close(self, timeout: Duration | None = None) -> bool:

@@ -8,24 +8,17 @@ import contextlib
 import math
 import os
 import time
-import weakref
 from collections.abc import Callable
-from functools import partial
 from typing import Any, TypeVar
 
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.calls import Call
-from gimmal.client.core.cluster_check import ClusterCheck
-from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Deadline, Flow, StartStep
 from gimmal.client.local.reads import LocalReads
 from gimmal.client.net.diagnosis import FirstTable
-from gimmal.client.net.keepalive import Keepalive
-from gimmal.client.net.transport import Transport
-from gimmal.cluster.table import Table
+from gimmal.client.net.driver import Driver
 from gimmal.errors import ClientClosed, GimmalError
 from gimmal.security.key_pairs import ClientKey
-from gimmal.store.queues.commands import CLIENT_BYTES
 
 T = TypeVar("T")
 
@@ -36,15 +29,14 @@ _ELSEWHERE = "this client belongs to another event loop or process: connect a ne
 _running_loop = asyncio._get_running_loop
 
 
-class AsyncNetworkClient:
+class AsyncNetworkClient(Driver):
     """The core and the sockets of one client, for one event loop."""
 
     def __init__(self, seeds: tuple[str, ...], network: str | None, key: ClientKey | None = None) -> None:
         self._loop = asyncio.get_running_loop()
         self._pid = os.getpid()
-        self._transport = Transport(seeds, network, partial(_wake, weakref.ref(self)), key)
-        self.key = key
-        self.core = self._transport.core
+        super().__init__(seeds, network, key)
+        self.local_reads: LocalReads | None = None  # of a local store
         self._watched: dict[int, str] = {}  # the address of each socket, by descriptor
         self._is_flush_due = False
         self._unsent = 0
@@ -52,32 +44,7 @@ class AsyncNetworkClient:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._table_arrived: asyncio.Future[None] = self._loop.create_future()
-        self._why_closed: str | None = None
-        self.keepalive = Keepalive(key)
-        self.local_reads: LocalReads | None = None  # of a local store
         self._on_close: list[Callable[[], None]] = []
-        self.deliveries: Deliveries
-
-    @property
-    def table(self) -> Table | None:
-        """The newest cluster table that this client has."""
-        return self.core.table
-
-    @property
-    def network(self) -> str:
-        """The named address set by which this client reaches nodes."""
-        return self.core.network
-
-    @property
-    def cluster_check(self) -> ClusterCheck:
-        """What this client knows of the clusters of its seeds."""
-        return self.core.cluster_check
-
-    @property
-    def partitions(self) -> int:
-        """The number of partitions of the cluster."""
-        table = self.core.table
-        return len(table.partitions) if table is not None else 0
 
     async def connect(self, seeds: tuple[str, ...], timeout: float) -> int:
         """Wait for a cluster table; return the number of partitions. Raises the errors of `FirstTable`."""
@@ -89,9 +56,7 @@ class AsyncNetworkClient:
         self._table_arrived.result()
         while not first_table.is_done():
             await asyncio.sleep(first_table.check() - time.monotonic())
-        self.deliveries = Deliveries(self.partitions, os.urandom(CLIENT_BYTES), self.keepalive.start)
-        self._transport.deliveries = self.deliveries
-        self.keepalive.watch(self.deliveries, self.core)
+        self._track_deliveries()
         return self.partitions
 
     async def run(self, call: Call[T], timeout: float) -> T:
@@ -153,13 +118,6 @@ class AsyncNetworkClient:
             if not step.call.first:
                 self.core.start(step.call, BACKGROUND_TIMEOUT_S, time.monotonic())
             self._send()
-
-    def _start_unsent(self, call: Call[Any], deadline: Deadline) -> None:
-        """Start a call that leaves with the next one."""
-        if self._why_closed is not None:
-            raise ClientClosed(self._why_closed)
-        if (timeout := deadline.timeout_of(call, time.monotonic())) is not None:
-            self.core.start(call, timeout, time.monotonic())
 
     async def _finish(self, call: Call[T]) -> T:
         """Return the result of a call that `_start_unsent` has started."""
@@ -225,10 +183,6 @@ class AsyncNetworkClient:
         """Close in the thread of the event loop, if it still runs. Any thread may call this."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self.close, why)
-
-    def add_seed(self, address: str) -> None:
-        """Also ask this address for the cluster table. Any thread may call this."""
-        self._transport.add_seed(address)
 
     def wake(self) -> None:
         """Update the sockets in the next turn of the event loop. Any thread may call this."""
@@ -321,9 +275,3 @@ class AsyncNetworkClient:
                 future.set_exception(error)
             else:
                 future.set_result(outcome)
-
-
-def _wake(find: "weakref.ref[AsyncNetworkClient]") -> None:
-    network_client = find()
-    if network_client is not None:
-        network_client.wake()

@@ -21,15 +21,12 @@ import threading
 import time
 import weakref
 from collections.abc import Iterable, Mapping
-from functools import partial
 from queue import SimpleQueue
 from types import BuiltinFunctionType
 from typing import Any, Final, TypeVar
 
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.calls import Call
-from gimmal.client.core.cluster_check import ClusterCheck
-from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import (
     BACKGROUND_TIMEOUT_S,
     BackgroundStep,
@@ -41,13 +38,10 @@ from gimmal.client.flows import (
 )
 from gimmal.client.local.reads import LocalReads
 from gimmal.client.net.diagnosis import FirstTable
-from gimmal.client.net.keepalive import Keepalive
+from gimmal.client.net.driver import Driver
 from gimmal.client.net.sockets import check_descriptors
-from gimmal.client.net.transport import Transport
-from gimmal.cluster.table import Table
 from gimmal.errors import ClientClosed, ConfigError, GimmalError, LocalProtocolError, OperationTimeout
 from gimmal.security.key_pairs import ClientKey
-from gimmal.store.queues.commands import CLIENT_BYTES
 
 _WAKES_MAX: Final = 4_096
 
@@ -132,7 +126,7 @@ _ABANDONED: Final[list[object]] = []
 """Network clients inherited over a fork: their sockets belong to the parent and are not closed here."""
 
 
-class NetworkClient:
+class NetworkClient(Driver):
     """The core and the sockets of one client, for all threads. Raises the errors of `FirstTable`."""
 
     def __init__(
@@ -142,9 +136,8 @@ class NetworkClient:
             raise ConfigError(
                 "cannot connect: the client needs select.poll, which eventlet removes; use gevent or threads instead"
             )
-        self._transport = Transport(seeds, network, partial(_wake, weakref.ref(self)), key)
-        self.key = key
-        self.core = self._transport.core
+        super().__init__(seeds, network, key)
+        self.local_reads: LocalReads | None = None  # of a local store
         self._lock = threading.RLock()  # reentrant only to know its owner
         self._reader: Call[Any] | None = None  # the call whose thread is the reader
         self._last_thread = threading.get_ident()
@@ -153,39 +146,13 @@ class NetworkClient:
         self._waiting: dict[Call[Any], threading.Lock] = {}  # the first one becomes the next reader
         check_descriptors(_POLLER_DESCRIPTORS, "cannot open a connection")
         self._poller = Poller()
-        self._why_closed: str | None = None
         self._background = BackgroundCalls(self)
-        self.keepalive = Keepalive(key)
-        self.local_reads: LocalReads | None = None  # of a local store
         try:
             self._find_table(seeds, timeout)
         except BaseException:
             self.close("the client could not connect")
             raise
-        self.deliveries = Deliveries(self.partitions, os.urandom(CLIENT_BYTES), self.keepalive.start)
-        self._transport.deliveries = self.deliveries
-        self.keepalive.watch(self.deliveries, self.core)
-
-    @property
-    def table(self) -> Table | None:
-        """The newest cluster table that this client has."""
-        return self.core.table
-
-    @property
-    def network(self) -> str:
-        """The named address set by which this client reaches nodes."""
-        return self.core.network
-
-    @property
-    def cluster_check(self) -> ClusterCheck:
-        """What this client knows of the clusters of its seeds."""
-        return self.core.cluster_check
-
-    @property
-    def partitions(self) -> int:
-        """The number of partitions of the cluster."""
-        table = self.core.table
-        return len(table.partitions) if table is not None else 0
+        self._track_deliveries()
 
     @property
     def _is_in_a_step(self) -> bool:
@@ -242,10 +209,6 @@ class NetworkClient:
             raise
         return call.outcome()
 
-    def add_seed(self, address: str) -> None:
-        """Also ask this address for the cluster table. Any thread may call this."""
-        self._transport.add_seed(address)
-
     def wake(self) -> None:
         """Let a thread of this client update the sockets. Any thread may call this."""
         with self._lock:
@@ -264,7 +227,8 @@ class NetworkClient:
                     if isinstance(step, BackgroundStep):
                         self._post(step)
                     elif isinstance(step, StartStep):
-                        self._start_unsent(step.call, deadline)
+                        with self._lock:
+                            self._start_unsent(step.call, deadline)
                     else:
                         if cancel_token is not None:
                             cancel_token.watch(step, self.interrupt)
@@ -299,14 +263,6 @@ class NetworkClient:
             self._unread.update(sent_to)
         elif self.core.next_deadline() < self._waits_until or self._transport.ready_addresses(sent_to):
             self._poller.wake()
-
-    def _start_unsent(self, call: Call[Any], deadline: Deadline) -> None:
-        """Start a call that leaves with the next one."""
-        with self._lock:
-            if self._why_closed is not None:
-                raise ClientClosed(self._why_closed)
-            if (timeout := deadline.timeout_of(call, time.monotonic())) is not None:
-                self.core.start(call, timeout, time.monotonic())
 
     def _finish(self, call: Call[T]) -> T:
         """Return the result of a call that `_start_unsent` has started."""
@@ -544,12 +500,6 @@ class NetworkClient:
     def _close_sockets(self) -> None:
         self._transport.close()
         self._poller.close()
-
-
-def _wake(find: "weakref.ref[NetworkClient]") -> None:
-    network_client = find()
-    if network_client is not None:
-        network_client.wake()
 
 
 class BackgroundCalls:

@@ -1,0 +1,77 @@
+"""What the network clients for threads and for asyncio have in common. They differ in how they wait for sockets."""
+
+import os
+import time
+import weakref
+from functools import partial
+from typing import Any
+
+from gimmal.client.core.calls import Call
+from gimmal.client.core.cluster_check import ClusterCheck
+from gimmal.client.deliveries import Deliveries
+from gimmal.client.flows import Deadline
+from gimmal.client.net.keepalive import Keepalive
+from gimmal.client.net.transport import Transport
+from gimmal.cluster.table import Table
+from gimmal.errors import ClientClosed
+from gimmal.security.key_pairs import ClientKey
+from gimmal.store.queues.commands import CLIENT_BYTES
+
+
+class Driver:
+    """Holds the core and the sockets of one client. A subclass passes messages and the time between them."""
+
+    def __init__(self, seeds: tuple[str, ...], network: str | None, key: ClientKey | None) -> None:
+        self._transport = Transport(seeds, network, partial(_wake, weakref.ref(self)), key)
+        self.key = key
+        self.core = self._transport.core
+        self.keepalive = Keepalive(key)
+        self._why_closed: str | None = None
+
+    @property
+    def table(self) -> Table | None:
+        """The newest cluster table that this client has."""
+        return self.core.table
+
+    @property
+    def network(self) -> str:
+        """The named address set by which this client reaches nodes."""
+        return self.core.network
+
+    @property
+    def cluster_check(self) -> ClusterCheck:
+        """What this client knows of the clusters of its seeds."""
+        return self.core.cluster_check
+
+    @property
+    def partitions(self) -> int:
+        """The number of partitions of the cluster."""
+        table = self.core.table
+        return len(table.partitions) if table is not None else 0
+
+    def add_seed(self, address: str) -> None:
+        """Also ask this address for the cluster table. Any thread may call this."""
+        self._transport.add_seed(address)
+
+    def wake(self) -> None:
+        """Update the sockets soon. Any thread may call this."""
+        raise NotImplementedError
+
+    def _track_deliveries(self) -> None:
+        """Begin to record the messages that this client holds. This needs the first cluster table."""
+        self.deliveries = Deliveries(self.partitions, os.urandom(CLIENT_BYTES), self.keepalive.start)
+        self._transport.deliveries = self.deliveries
+        self.keepalive.watch(self.deliveries, self.core)
+
+    def _start_unsent(self, call: Call[Any], deadline: Deadline) -> None:
+        """Start a call that leaves with the next one."""
+        if self._why_closed is not None:
+            raise ClientClosed(self._why_closed)
+        if (timeout := deadline.timeout_of(call, time.monotonic())) is not None:
+            self.core.start(call, timeout, time.monotonic())
+
+
+def _wake(find: weakref.ref[Driver]) -> None:
+    driver = find()
+    if driver is not None:
+        driver.wake()
