@@ -5,7 +5,7 @@ computes a balanced assignment from it, and the next assignment after a change. 
 `copysets`, `replicas` and `flow` are internal to this package.
 """
 
-from gimmal.hashing.placement import Assignment, Change, Plans, has_choice_of_followers, plan, planning
+from gimmal.hashing.placement import Assignment, Plans, has_choice_of_followers, plan, planning
 from gimmal.hashing.ring import VIRTUAL_NODES_PER_WEIGHT, WEIGHT_MAX, Member, Ring
 from gimmal.hashing.slots import PARTITIONS_DEFAULT, SLOTS, check_partitions, key_slot, partition_of, prefix_slot
 from gimmal.hashing.steps import Steps
@@ -16,7 +16,6 @@ __all__ = [
     "VIRTUAL_NODES_PER_WEIGHT",
     "WEIGHT_MAX",
     "Assignment",
-    "Change",
     "Member",
     "Plans",
     "Ring",

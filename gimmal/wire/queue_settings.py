@@ -211,11 +211,6 @@ class Settings(NamedTuple):
         return -(-self.max_length // self.shards)
 
     @property
-    def is_limited(self) -> bool:
-        """Whether a message that is ready may have to wait, although a consumer asks for it."""
-        return bool(self.rate or self.max_in_flight or self.paused)
-
-    @property
     def expects_workers(self) -> bool:
         """Whether a queue that begins with these settings retains messages, and is not only a log."""
         return bool(self.retention_ms) and not self.log_only

@@ -50,7 +50,7 @@ def planned(cluster: "Cluster", replicas_max: Mapping[str, int] | None = None) -
             for partition in cluster.partitions
         )
         after = _balanced(members, cluster.replication_factor, Assignment(target), replicas_max or {})
-    copied = Counter(name for change in after.changes_from(now) for name in change.added)
+    copied = Counter(after.replicas_added_since(now))
     transferred = Counter(
         after.leader(number) for number, row in enumerate(cluster.partitions) if after.leader(number) != row.leader
     )

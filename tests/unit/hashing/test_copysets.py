@@ -91,6 +91,6 @@ def test_copysets_need_room_for_all_new_replicas_beside_the_old_ones() -> None:
     before = scattered(members)
     grouped = plan(members, PARTITIONS, 3, before)
     assert grouped.followers_per_leader() == 2
-    needed = before.replicas_held()["n0"] + sum("n0" in change.added for change in grouped.changes_from(before))
+    needed = before.replicas_held()["n0"] + grouped.replicas_added_since(before)["n0"]
     assert plan(members, PARTITIONS, 3, before, {"n0": needed}) == grouped
     assert plan(members, PARTITIONS, 3, before, {"n0": needed - 1}) == before

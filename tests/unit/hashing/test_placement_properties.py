@@ -20,7 +20,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gimmal.hashing import Assignment, Change, Member, Plans, plan, planning
+from gimmal.hashing import Assignment, Member, Plans, plan, planning
 from gimmal.hashing.leaders import choose_leaders
 from gimmal.hashing.steps import run
 
@@ -429,10 +429,9 @@ def test_a_change_of_weight_moves_leaders_without_moving_data() -> None:
     after = plan([Member("a", 2), Member("b"), Member("c")], 64, 3, before)
     assert after.replicas_moved_from(before) == 0
     assert after.partitions_led() == {"a": 32, "b": 16, "c": 16}
-    for change in after.changes_from(before):
-        assert not change.added
-        assert not change.dropped
-        assert change.leader == "a"
+    for old, new in zip(before.replicas, after.replicas, strict=True):
+        assert set(old) == set(new)
+        assert new[0] in (old[0], "a")
 
 
 @pytest.mark.slow
@@ -441,7 +440,7 @@ def test_a_join_takes_copies_from_followers() -> None:
     before = plan(members, 256, 3)
     after = nearest_plan([*members, Member("new")], 3, before)
     assert after.replicas_held()["new"] == 69
-    assert all(change.leader_before not in change.dropped for change in after.changes_from(before))
+    assert all(before.leader(partition) in names for partition, names in enumerate(after.replicas))
 
 
 @pytest.mark.slow
@@ -469,10 +468,7 @@ def test_plan_is_the_same_in_every_process() -> None:
 def test_changes_between_assignments() -> None:
     before = Assignment((("a", "b"), ("b", "c"), ("a", "b", "c"), ("c", "a")))
     after = Assignment((("a", "b"), ("c", "b"), ("a", "c", "b"), ("d", "a")))
-    assert after.changes_from(before) == (
-        Change(1, (), (), "b", "c"),
-        Change(3, ("d",), ("c",), "c", "d"),
-    )
+    assert after.replicas_added_since(before) == {"d": 1}
     assert after.replicas_moved_from(before) == 1
     assert after.replicas_held() == {"a": 3, "b": 3, "c": 2, "d": 1}
     assert after.partitions_led() == {"a": 2, "c": 1, "d": 1}
@@ -492,7 +488,7 @@ def test_bad_arguments_are_refused() -> None:
     with pytest.raises(ValueError, match="cannot plan 16 partitions from an assignment of 8"):
         plan(members, 16, 2, plan(members, 8, 2))
     with pytest.raises(ValueError, match="cannot compare 16 partitions with 8"):
-        plan(members, 16, 2).changes_from(plan(members, 8, 2))
+        plan(members, 16, 2).replicas_added_since(plan(members, 8, 2))
     for names in ((), ("a", "a")):
         with pytest.raises(ValueError, match="partition 1 needs"):
             Assignment((("a",), names))

@@ -45,18 +45,18 @@ def test_order_of_members_does_not_matter(members: list[Member], rng: random.Ran
 def test_virtual_nodes_depend_on_nothing_but_the_member(members: list[Member], partition: int) -> None:
     ring = Ring(members)
     for member in members:
-        positions = ring.positions(member.name)
-        assert positions == Ring([member]).positions(member.name)
+        positions = positions_of(ring, member.name)
+        assert positions == positions_of(Ring([member]), member.name)
         assert len(positions) == VIRTUAL_NODES_PER_WEIGHT * member.weight
         assert list(positions) == sorted(positions)
-        lighter = Ring([Member(member.name, 1, "elsewhere")]).positions(member.name)
+        lighter = positions_of(Ring([Member(member.name, 1, "elsewhere")]), member.name)
         assert set(lighter) <= set(positions)
 
 
 @given(members_lists, partition_numbers)
 def test_walk_meets_members_clockwise(members: list[Member], partition: int) -> None:
     ring = Ring(members)
-    circle = sorted((position, member.name) for member in members for position in ring.positions(member.name))
+    circle = sorted((position, member.name) for member in members for position in positions_of(ring, member.name))
     # The partition's point is not public: the walk must be the one from some gap between nodes.
     names = [name for _, name in circle]
     walks = {_first_met(names, start, len(members)) for start in range(len(names))}
@@ -118,7 +118,7 @@ def test_first_places_are_in_proportion_to_weight() -> None:
 
 def test_positions_stay_what_they_were() -> None:
     ring = Ring([Member("a", zone="x"), Member("b", zone="y"), Member("c", zone="x"), Member("d", 2)])
-    assert ring.positions("a")[:2] == POSITIONS_OF_A
+    assert positions_of(ring, "a")[:2] == POSITIONS_OF_A
     assert [ring.preference(partition) for partition in range(4)] == FIRST_PREFERENCES
 
 
@@ -132,5 +132,7 @@ def test_bad_members_are_refused() -> None:
     for weight in (-1, 0, WEIGHT_MAX + 1):
         with pytest.raises(ValueError, match=f"1 to {WEIGHT_MAX}, not {weight}"):
             Member("a", weight)
-    with pytest.raises(KeyError, match="b"):
-        Ring([Member("a")]).positions("b")
+
+
+def positions_of(ring: Ring, name: str) -> tuple[int, ...]:
+    return ring._positions[[member.name for member in ring.members].index(name)]
