@@ -63,7 +63,7 @@ def test_dogpile_creates_a_value_once_under_its_lock(client: Any) -> None:
         "distributed_lock": True,
         "thread_local_lock": False,
     }
-    region = make_region().configure("dogpile.cache.redis", arguments=arguments)
+    region: Any = make_region().configure("dogpile.cache.redis", arguments=arguments)
     assert region.get_or_create("a", client.keys) == [b"_locka"]
     assert region.get_or_create("a", list) == [b"_locka"]
     assert client.keys() == [b"a"]
