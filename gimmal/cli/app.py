@@ -110,6 +110,12 @@ def _accepts_connections(address: str) -> bool:
     return True
 
 
+def _checked_timeout(timeout: float) -> float:
+    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415 - see gimmal.cli
+
+    return check_timeout(timeout)
+
+
 Seeds = Annotated[
     str,
     typer.Option(
@@ -123,7 +129,12 @@ Seeds = Annotated[
 ]
 Timeout = Annotated[
     float,
-    typer.Option(metavar="SECONDS", help="Timeout for each request, up to 60 seconds.", rich_help_panel=CONNECTION),
+    typer.Option(
+        metavar="SECONDS",
+        help="Timeout for each request, up to 60 seconds.",
+        callback=_checked_timeout,
+        rich_help_panel=CONNECTION,
+    ),
 ]
 Json = Annotated[
     bool,

@@ -3,7 +3,7 @@
 import inspect
 import os
 import re
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import update_wrapper
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -28,7 +28,7 @@ from gimmal.cli.app import (
 from gimmal.errors import InvalidArgument, WrongType
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
     from gimmal.client.sync.client import Client
 
@@ -68,13 +68,11 @@ class TakesNegativeNumbers(TyperCommand):
         return super().parse_args(ctx, [*options, "--", *arguments])
 
 
-@contextmanager
-def connected(seeds: str, timeout: float) -> "Iterator[Client]":
-    """Return a context manager with a connected client."""
+def connected(seeds: str, timeout: float) -> "Client":
+    """Return a connected client."""
     from gimmal.client.sync.client import connect  # noqa: PLC0415
 
-    with connect(seeds, timeout=timeout) as client:
-        yield client
+    return connect(seeds, timeout=timeout)
 
 
 def with_client(command: "Callable[..., int | None]") -> Any:

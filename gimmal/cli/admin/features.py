@@ -61,11 +61,9 @@ def next_step(cluster: "Cluster") -> str:
 
 def _wait_for_nodes(level: int, seeds: str, timeout: float) -> list[str]:
     """Wait until the nodes know of a level, so that a script can use it next. Return those that reply and do not."""
-    from gimmal.client.options import parse_seeds  # noqa: PLC0415
-
     give_up_at = time.monotonic() + timeout
     while True:
-        nodes = fetch_report(parse_seeds(seeds), timeout).nodes
+        nodes = fetch_report(seeds, timeout).nodes
         behind = [node.name for node in nodes if int(node.status.get("feature_level", level)) < level]
         if not behind or time.monotonic() >= give_up_at:
             return behind

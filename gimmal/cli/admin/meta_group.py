@@ -61,12 +61,11 @@ def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "Admin
         OperationTimeout: a node has the command, and the meta group has not decided in time.
     """
     from gimmal.client.admin.requests import send_admin_command  # noqa: PLC0415
-    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
     from gimmal.cluster.meta.commands import Outcome  # noqa: PLC0415
 
     addresses = parse_seeds(seeds)
-    _check_one_cluster(addresses, min(check_timeout(timeout), _SEED_TIMEOUT_S))
+    _check_one_cluster(addresses, min(timeout, _SEED_TIMEOUT_S))
     problems, is_sent = [], False
     for address in chain(addresses, nodes_behind(addresses, timeout)):
         try:

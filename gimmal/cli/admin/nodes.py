@@ -70,11 +70,9 @@ def drain(
 
     Exits with status 1 if the drain is refused, or is not complete within --wait.
     """
-    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
-    from gimmal.client.options import parse_seeds  # noqa: PLC0415
     from gimmal.cluster.meta.commands import Outcome, set_weight_command  # noqa: PLC0415
 
-    report = fetch_report(parse_seeds(seeds), check_timeout(timeout))
+    report = fetch_report(seeds, timeout)
     problem = why_not_drained(node, report)
     if problem and not fewer_replicas:
         text = f"cannot drain {node}: {problem}. Add a node, or raise max_memory"
@@ -215,14 +213,13 @@ def _described(row: "NodeInfo | None") -> str:
 
 def _obstacle(cluster: "Cluster", seeds: str, timeout: float) -> str:
     """Return what the moves wait for, or an empty text."""
-    from gimmal.client.options import parse_seeds  # noqa: PLC0415
     from gimmal.cluster.table import REBALANCE_ALL, REBALANCE_NONE  # noqa: PLC0415
 
     if cluster.rebalancing != REBALANCE_ALL:
         state = "paused" if cluster.rebalancing == REBALANCE_NONE else "limited to repairs"
         return f"rebalancing is {state}: run gimmal rebalance --resume"
     try:
-        report = fetch_report(parse_seeds(seeds), min(timeout, _STATUS_TIMEOUT_S))
+        report = fetch_report(seeds, min(timeout, _STATUS_TIMEOUT_S))
     except (NoRoute, OperationTimeout):
         return ""
     reason = report.outage or waits_for(report)
@@ -291,15 +288,13 @@ def rebalance(
     Choose exactly one option. Moves that have already begun are always completed. Note that --pause also stops repairs:
     if a node is lost, its replicas are not replaced.
     """
-    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
-    from gimmal.client.options import parse_seeds  # noqa: PLC0415
     from gimmal.cluster.meta.commands import SET_REBALANCING, Outcome  # noqa: PLC0415
     from gimmal.cluster.table import REBALANCE_ALL, REBALANCE_NONE, REBALANCE_REPAIRS  # noqa: PLC0415
 
     if [plan, pause, repairs_only, resume].count(True) != 1:
         raise InvalidArgument("choose one of --plan, --pause, --repairs-only and --resume")
     if plan:
-        report = fetch_report(parse_seeds(seeds), check_timeout(timeout))
+        report = fetch_report(seeds, timeout)
         return _show_plan(report, as_json=as_json)
     mode, text = (
         (REBALANCE_NONE, "rebalancing is paused: no replica moves")

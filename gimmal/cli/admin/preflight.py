@@ -38,15 +38,12 @@ def preflight(
 
     Exits with status 1 if the check fails, or if the cluster is not available.
     """
-    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.client.options import parse_seeds  # noqa: PLC0415
-
     if only_removals and not keep:
         raise InvalidArgument("--only-removals needs --keep, with the nodes that stay")
     give_up_at = time.monotonic() + wait
     while True:
         try:
-            report = fetch_report(parse_seeds(seeds), check_timeout(timeout))
+            report = fetch_report(seeds, timeout)
             found = obstacles(report, keep or (), only_removals=only_removals)
         except (NoRoute, OperationTimeout) as error:
             found = [str(error)]

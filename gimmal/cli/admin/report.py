@@ -248,13 +248,10 @@ def fetch_for_decision(seeds: str, timeout: float) -> ClusterReport:
     Raises:
         NoRoute: no node replied.
     """
-    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
-    from gimmal.client.options import parse_seeds  # noqa: PLC0415
-
-    return fetch_report(parse_seeds(seeds), min(check_timeout(timeout), _OUTAGE_TIMEOUT_S))
+    return fetch_report(seeds, min(timeout, _OUTAGE_TIMEOUT_S))
 
 
-def fetch_report(seeds: tuple[str, ...], timeout: float) -> ClusterReport:
+def fetch_report(seeds: str | tuple[str, ...], timeout: float) -> ClusterReport:
     """Return the cluster by the newest table of its nodes, with the status of each node.
 
     Raises:
@@ -265,8 +262,9 @@ def fetch_report(seeds: tuple[str, ...], timeout: float) -> ClusterReport:
         explain,
         summary,
     )
-    from gimmal.client.options import find_key  # noqa: PLC0415
+    from gimmal.client.options import find_key, parse_seeds  # noqa: PLC0415
 
+    seeds = parse_seeds(seeds) if isinstance(seeds, str) else seeds
     key = find_key(None, seeds)
     asked = set(seeds)
     status_by_address, others = _ask_seeds(seeds, timeout)

@@ -75,11 +75,9 @@ def status(
     The exit status is 0 if all data can be read and written, even if a node is down. Otherwise it is 1. It is also 1
     if replicas have diverged, a node lacks files or cannot rejoin (is shut out), or a node of another cluster replied.
     """
-    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
 
     addresses = parse_seeds(seeds)
-    check_timeout(timeout)
     if watch:
         return _watch(addresses, timeout, interval, wide=wide, as_json=as_json)
     report = fetch_report(addresses, timeout)
@@ -185,7 +183,6 @@ def health(
     """
     from gimmal.client.admin.requests import ask_status  # noqa: PLC0415
     from gimmal.client.net.diagnosis import explain  # noqa: PLC0415
-    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.options import (  # noqa: PLC0415
         find_key,
         parse_seeds,
@@ -199,7 +196,7 @@ def health(
     (address, *_) = parse_seeds(re.sub(r"^(\*|0\.0\.0\.0|\[::\])(?=:|$)", "127.0.0.1", node))  # a node's wildcard
     key = find_key(None, address) or find_key(settings.get("cluster_key_file"), address)
     try:
-        node_status = ask_status(address, check_timeout(timeout), key)
+        node_status = ask_status(address, timeout, key)
     except NoRoute as error:
         raise NoRoute(f"{error} ({explain(address, key)})") from None
     problem, risk = outage([node_status]), risk_of_stopping(node_status) if in_sync and is_serving(node_status) else ""
@@ -230,10 +227,7 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
     losing a node would stop writes or lose data. The status is also 1 while the nodes' clocks disagree, a node is
     slow, shut out or lacks files, or a link between two nodes is slow or broken.
     """
-    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
-    from gimmal.client.options import parse_seeds  # noqa: PLC0415
-
-    report = fetch_report(parse_seeds(seeds), check_timeout(timeout))
+    report = fetch_report(seeds, timeout)
     if report.cluster is None:
         raise NoRoute(
             report.outage or "the nodes have not formed a cluster yet: gimmal status shows what they wait for"
@@ -302,10 +296,9 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
     """
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.admin.requests import compare_replicas  # noqa: PLC0415
-    from gimmal.client.net.transport import check_timeout  # noqa: PLC0415
     from gimmal.client.sync.client import connect  # noqa: PLC0415
 
-    with connect(seeds, timeout=check_timeout(timeout)) as client:
+    with connect(seeds, timeout=timeout) as client:
         cluster = client.cluster()
     address_by_name = {
         node.name: next(iter(node.addresses.values())).client for node in cluster.nodes if node.state == "alive"
