@@ -20,7 +20,7 @@ from gimmal.timing.calendar import Calendar
 from gimmal.types import Incarnation
 from gimmal.version import OLDEST_LEVEL
 from gimmal.wire import limits
-from gimmal.wire.schema import BOOL, LEVEL
+from gimmal.wire.schema import BOOL, LEVEL, NATURAL
 
 
 class Addresses(NamedTuple):
@@ -255,7 +255,7 @@ def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
         calendar = Calendar.from_wire(tuple(settings[5:]))
         if not (type(cluster) is bytes and len(cluster) == 16):
             raise ValueError("the cluster id is not 16 bytes")
-        if not (_is_natural(version) and _is_natural(since)):
+        if not (NATURAL.accepts(version) and NATURAL.accepts(since)):
             raise ValueError("the versions are not natural numbers")
         if before is not None and cluster != before.cluster:
             raise ValueError(f"it belongs to cluster {cluster.hex()}, not to {before.cluster.hex()}")
@@ -265,7 +265,7 @@ def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
             raise ValueError(f"it has only the changes since version {since}, which this table has not reached")
         if type(voters) is not tuple or len(voters) > limits.VOTERS_MAX or not _are_names(voters):
             raise ValueError("voters are not names")
-        if not (_is_natural(removed_at) and removed_at <= version and (since == 0 or removed_at <= since)):
+        if not (NATURAL.accepts(removed_at) and removed_at <= version and (since == 0 or removed_at <= since)):
             raise ValueError("it has only changes, and the row of a node was removed")
         span = range(since + 1, version + 1)
         nodes = _merged_nodes([_node_row(node_tree, span) for node_tree in node_trees], before if since else None)
@@ -306,7 +306,7 @@ def _read_settings(
         raise ValueError(f"the replication factor is not 1 to {limits.ASSIGNED_MAX}")
     if rebalancing not in (REBALANCE_ALL, REBALANCE_REPAIRS, REBALANCE_NONE):
         raise ValueError("the rebalancing mode is unknown")
-    if not (_is_natural(first_number) and first_number <= limits.FIRST_NUMBER_MAX):
+    if not (NATURAL.accepts(first_number) and first_number <= limits.FIRST_NUMBER_MAX):
         raise ValueError("the first number is out of range")
     if not LEVEL.accepts(level):
         raise ValueError("the feature level is out of range")
@@ -373,10 +373,6 @@ def _check_continues(table: Table, before: Table) -> None:
             raise ValueError(f"the row of partition {number} contradicts version {before.version}")
 
 
-def _is_natural(number: object) -> bool:
-    return type(number) is int and 0 <= number <= limits.INTEGER_MAX
-
-
 def _are_names(names: Iterable[object]) -> bool:
     return all(type(name) is str and len(name) <= limits.NAME_BYTES_MAX for name in names)
 
@@ -387,9 +383,9 @@ def _node_row(tree: tuple[Any, ...], span: range) -> NodeRow:
     if not (
         _are_names((row.name, row.voter, row.zone, row.status, row.peer))
         and row.name
-        and _is_natural(row.incarnation)
-        and _is_natural(row.weight)
-        and (row.assigned_weight == -1 or _is_natural(row.assigned_weight))
+        and NATURAL.accepts(row.incarnation)
+        and NATURAL.accepts(row.weight)
+        and (row.assigned_weight == -1 or NATURAL.accepts(row.assigned_weight))
         and BOOL.accepts(row.stores_replicas)
         and LEVEL.accepts(row.max_level)
         and type(row.uuid) is bytes
@@ -414,9 +410,9 @@ def _partition_row(tree: tuple[Any, ...], span: range) -> PartitionRow:
     if not len(PartitionRow._fields) - 1 <= len(tree) <= len(PartitionRow._fields):  # `returned` is optional
         raise ValueError(f"the row of a partition has {len(PartitionRow._fields)} fields, not {len(tree)}")
     row = PartitionRow(*tree)
-    if not (_is_natural(row.epoch) and _is_natural(row.version) and row.epoch and row.version):
+    if not (NATURAL.accepts(row.epoch) and NATURAL.accepts(row.version) and row.epoch and row.version):
         raise ValueError("a partition has no positive epoch and version")
-    if not (_is_natural(row.reset_epoch) and row.reset_epoch <= row.epoch):
+    if not (NATURAL.accepts(row.reset_epoch) and row.reset_epoch <= row.epoch):
         raise ValueError("the reset epoch of a partition is later than its epoch")
     if not _are_names((row.survivor,)):
         raise ValueError("the survivor of a partition is not a name")
@@ -436,7 +432,7 @@ def _partition_row(tree: tuple[Any, ...], span: range) -> PartitionRow:
 
 def _incarnations(trees: tuple[Any, ...]) -> tuple[Incarnation, ...]:
     members = tuple(Incarnation(*tree) for tree in trees)
-    if not all(_are_names((name,)) and _is_natural(number) for name, number in members):
+    if not all(_are_names((name,)) and NATURAL.accepts(number) for name, number in members):
         raise ValueError("in-sync replicas are not names and incarnations")
     return members
 
@@ -444,6 +440,6 @@ def _incarnations(trees: tuple[Any, ...]) -> tuple[Incarnation, ...]:
 def _returned(trees: tuple[Any, ...]) -> tuple[ReturnedReplica, ...]:
     replicas = tuple(ReturnedReplica(*tree) for tree in trees)
     for name, *numbers in replicas:
-        if not (_are_names((name,)) and all(map(_is_natural, numbers))):
+        if not (_are_names((name,)) and all(map(NATURAL.accepts, numbers))):
             raise ValueError("returned replicas are not names and numbers")
     return replicas
