@@ -14,7 +14,7 @@ from gimmal.client.deliveries import DeadLetter, Message, MessageInfo, MessageSt
 from gimmal.client.flows import AsyncFlowRunner, QueueClient
 from gimmal.client.numbers import Duration
 from gimmal.client.queues import admin, peek, replay
-from gimmal.client.queues.payloads import with_type
+from gimmal.client.queues.peek import with_type
 from gimmal.client.queues.shards import QueueShards
 from gimmal.client.typed import Value
 from gimmal.store.queues.peek import DELETE_DEAD_LETTER, RETRY
