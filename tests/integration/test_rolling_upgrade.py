@@ -276,6 +276,25 @@ def check_single_messages(cluster: LocalCluster) -> None:
         queue.delete()
 
 
+def check_long_jobs_are_refused(cluster: LocalCluster) -> None:
+    """Check that they fail with advice while their feature level is not enabled."""
+    app = gimmal.App("long", url=f"gimmal://{cluster.seeds}?timeout={PATIENCE_S}")
+    export = app.job(lambda row=0: app.checkpoint(row=1), name="export")
+    with app.db as db:
+        job_id = export.enqueue()
+        with pytest.raises(gimmal.FeatureNotEnabled, match="gimmal features"):
+            export.cancel(job_id)
+        with pytest.raises(gimmal.FeatureNotEnabled, match="gimmal features"):
+            app.drain()
+        assert export.progress(job_id) == {}
+        app.job(lambda: None, name="encode", on_dead=export)
+        with pytest.raises(gimmal.FeatureNotEnabled, match="gimmal features"):
+            app.drain()
+        for queue in db.queues():
+            if queue.name.startswith("long."):
+                db.queue(queue.name).delete()
+
+
 def check_backups(cluster: LocalCluster, old: Code, file: Path) -> None:
     """Check that each release backs up a cluster with nodes of both, and that the other one accepts the file."""
     for writer, reader in ((PRESENT, old), (old, PRESENT)):
@@ -306,6 +325,8 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, 
             if name == "n1":
                 check_backups(upgrade.cluster, old, tmp_path / "backup")
                 check_single_messages(upgrade.cluster)
+            if name in ("n1", "n3"):
+                check_long_jobs_are_refused(upgrade.cluster)
         with upgrade.paused():
             check_replicas(upgrade.cluster)
         assert cli.main(["features", "--enable", str(version.FEATURE_LEVEL), "--seeds", upgrade.cluster.seeds]) == 0
@@ -335,6 +356,15 @@ def test_a_local_store_of_the_earlier_release_opens_with_both_releases(old: Code
         old.run("-c", program, store)  # now as a client of the new node
         assert db.get("count") == 2
         assert [message.payload for message in db.queue("jobs").consume_many(2, timeout=PATIENCE_S)] == [1, 2]
+
+
+@pytest.mark.slow
+def test_a_checkpoint_enables_its_level_in_a_local_store(old: Code, tmp_path: Path) -> None:
+    old.run("-c", "import gimmal, sys\nwith gimmal.open(sys.argv[1]) as db: db.incr('count')", tmp_path / "store")
+    app = gimmal.App("shop", url=f"gimmal://{tmp_path / 'store'}")
+    with app.db:
+        app.job(lambda row=0: app.checkpoint(row=1), name="export").enqueue()
+        assert app.drain() == 1
 
 
 @pytest.fixture(scope="module")
