@@ -289,13 +289,14 @@ class Job(Advising, Generic[P, Result_co]):
             TimeoutError: the job has not ended within `timeout` seconds. With 0, the call does not wait.
             InvalidArgument: the job has no `result_ttl`.
         """
-        db = self._app.db
+        db, result_type = self._app.db, self._definition.result_type
         key, give_up_at = self._definition.result_key(job_id), time.monotonic() + in_seconds(timeout)
         while True:
             status = self.status(job_id)  # first: if it says "completed", the result is there
-            if found := db.get_versioned(key, type=self._definition.result_type):
+            if found := db.get_versioned(key, type=result_type):
                 return found[0]
-            db.watch_any({key: 0}, timeout=self._wait_s(status, give_up_at))
+            if changes := db.watch_any({key: 0}, type=result_type, timeout=self._wait_s(status, give_up_at)):
+                return changes[key].value
 
     @overload
     async def result_async(
@@ -305,13 +306,14 @@ class Job(Advising, Generic[P, Result_co]):
     async def result_async(self, job_id: str, timeout: float | timedelta = ...) -> Result_co: ...
     async def result_async(self, job_id: str, timeout: float | timedelta = math.inf) -> Any:
         """Do the same as `result` in asyncio."""
-        db = await self._app.db_async()
+        db, result_type = await self._app.db_async(), self._definition.result_type
         key, give_up_at = self._definition.result_key(job_id), time.monotonic() + in_seconds(timeout)
         while True:
             status = await self.status_async(job_id)
-            if found := await db.get_versioned(key, type=self._definition.result_type):
+            if found := await db.get_versioned(key, type=result_type):
                 return found[0]
-            await db.watch_any({key: 0}, timeout=self._wait_s(status, give_up_at))
+            if changes := await db.watch_any({key: 0}, type=result_type, timeout=self._wait_s(status, give_up_at)):
+                return changes[key].value
 
     def _wait_s(self, status: gimmal.MessageInfo, give_up_at: float) -> float:
         """Return how long to wait for a missing result before the next look at the status."""

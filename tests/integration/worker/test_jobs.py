@@ -310,6 +310,27 @@ def test_a_result_has_the_type_of_the_function(app: gimmal.App) -> None:
     assert asyncio.run(bills.result_async(none, timeout=0)) is None
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("expected", [Bill(5), None])
+def test_a_result_that_arrives_during_the_wait_is_not_read_again(
+    app: gimmal.App, is_async: bool, expected: Bill | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @app.job(result_ttl=60)
+    def bill() -> Bill | None:
+        return expected
+
+    def run_the_job(*_: object) -> float:
+        with ThreadPoolExecutor() as threads:  # outside the event loop
+            assert threads.submit(app.drain).result() == 1
+        for client in (gimmal.Client, gimmal.AsyncClient):
+            monkeypatch.setattr(client, "get_versioned", lambda *_, **__: pytest.fail("the result is read again"))
+        return 30.0
+
+    job_id = bill.enqueue()
+    monkeypatch.setattr(bill, "_wait_s", run_the_job)
+    assert (asyncio.run(bill.result_async(job_id)) if is_async else bill.result(job_id)) == expected
+
+
 def test_an_id_belongs_to_one_kind_of_job(app: gimmal.App) -> None:
     own, other = (app.job(lambda user: user, name=name, result_ttl=60) for name in ("own", "other"))
     job_id, other_id = own.enqueue("ada"), other.enqueue("bob")
