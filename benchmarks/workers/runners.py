@@ -59,7 +59,8 @@ async def connect_gimmal_worker(session: Session) -> Sender:
     """Start `gimmal worker`, and return the sender."""
     app.url = session.servers.url
     session.stack.enter_context(app.db)
-    return _start(session, f"gimmal worker {__name__}:app --quiet", run.enqueue, _PausingBoard)
+    sender = _start(session, f"gimmal worker {__name__}:app --quiet", run.enqueue, _PausingBoard)
+    return sender._replace(fill=lambda total: run.enqueue_many([{"path": sender.board.path}] * total))
 
 
 async def connect_dramatiq(session: Session) -> Sender:

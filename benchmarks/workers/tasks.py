@@ -5,6 +5,7 @@ import mmap
 import os
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -27,6 +28,7 @@ class Board:
     """A file that sender and worker share. Tasks without a result count themselves in it, and wait at its gate."""
 
     def __init__(self, path: str) -> None:
+        self.path = path
         with Path(path).open("a+b") as file:
             file.truncate(8 * (1 + _COUNTERS))
             self._numbers = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
@@ -82,12 +84,13 @@ def work(url: str, queue: str, path: str) -> None:
 
 
 class Sender(NamedTuple):
-    """The tasks of an application by name, and the process of its worker."""
+    """The tasks of an application by name, and the process of its worker. `fill` sends a backlog in one call."""
 
     tasks: Any
     board: Board
     worker_pid: int
     processes: int = PROCESSES
+    fill: Callable[[int], object] | None = None
 
 
 async def connect_celery(session: Session, **transport_options: object) -> Sender:
@@ -109,7 +112,7 @@ class TaskLoad(Counted):
 
     async def open(self, session: Session) -> None:
         """Start the worker, and wait until it runs tasks."""
-        self.tasks_by_name, self.board, pid, self.processes = await session.connect()
+        self.tasks_by_name, self.board, pid, self.processes, self.fill = await session.connect()
         self.tasks_by_name["count"].delay()
         self.sent = 1
         self._wait_for_worker()
@@ -137,7 +140,11 @@ class WorkOff(TaskLoad):
         self.board.set_gate(is_closed=True)
         for _ in range(self.processes):
             self.tasks_by_name["gate"].delay()
-        self._send(total)
+        if self.fill is None:
+            self._send(total)
+        else:
+            self.fill(total)
+            self.sent += total
 
     async def work(self, total: int) -> None:
         """Let the worker run them."""
