@@ -1,4 +1,4 @@
-"""Connects gimmal and redis-py, which several suites use.
+"""Connects gimmal, redis-py and valkey-glide, which several suites use.
 
 redis-py has the settings that were fastest with hiredis on two cores: RESP2, no socket timeout, and at most 32 calls of
 an asyncio client in flight. Each saved 10 to 17 % of its CPU time. gimmal has its default settings.
@@ -8,14 +8,17 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any
 
+import glide
+import glide_sync
 import redis
 import redis.asyncio
 
 import gimmal
-from benchmarks.harness.rows import Session
+from benchmarks.harness.rows import Session, WrongReplyError
 from benchmarks.processes import LOOPBACK
 
 REDIS_IN_FLIGHT_MAX = 32
+GLIDE_TIMEOUT_MS = 5_000
 
 
 async def connect_gimmal(session: Session) -> Any:
@@ -33,6 +36,25 @@ async def connect_redis(session: Session) -> Any:
     if session.is_blocking:
         return session.stack.enter_context(client)
     return await session.stack.enter_async_context(client)
+
+
+async def connect_glide(session: Session) -> Any:
+    """Return a blocking or asyncio client of valkey-glide, for one server or for a cluster."""
+    library: Any = glide_sync if session.is_blocking else glide
+    addresses = [library.NodeAddress(LOOPBACK, port) for port in session.servers.ports]
+    if len(addresses) == 1:
+        kind, configuration = library.GlideClient, library.GlideClientConfiguration
+    else:
+        kind, configuration = library.GlideClusterClient, library.GlideClusterClientConfiguration
+    client = await session.awaitable(kind.create)(configuration(addresses, request_timeout=GLIDE_TIMEOUT_MS))
+    session.stack.push_async_callback(session.awaitable(client.close))
+    return client
+
+
+def check_wait(confirmed: int, followers: int) -> None:
+    """Fail unless the reply to a WAIT says that all followers have the writes."""
+    if confirmed < followers:
+        raise WrongReplyError("WAIT", confirmed, followers)
 
 
 def redis_calls(session: Session, *calls: Callable[..., Any]) -> list[Any]:

@@ -140,18 +140,20 @@ class RedisServer:
 
 @dataclass(frozen=True)
 class ReplicatedRedis:
-    """A master and two replicas, each of which syncs every write."""
+    """A master and two replicas, with append-only files if they have `appendfsync`. Clients use only the master."""
+
+    appendfsync: str = ""
 
     def start(self, stack: ExitStack) -> Servers:
         """Start the servers, and wait until the replicas confirm a write."""
-        ports, settings = free_ports(NODES), {"repl-diskless-sync-delay": 0, **_append_only("always")}
+        ports, settings = free_ports(NODES), {"repl-diskless-sync-delay": 0, **_append_only(self.appendfsync)}
         pids = [spawn(stack, _redis_command(stack, port, settings)) for port in ports]
         wait_for_ports(*ports)
         master, *replicas = (stack.enter_context(redis.Redis(LOOPBACK, port)) for port in ports)
         for replica in replicas:
             replica.replicaof(LOOPBACK, ports[0])
         wait_until(lambda: master.incr("ready") and master.wait(NODES - 1, 100) == NODES - 1, "Redis has its replicas")
-        return Servers(pids, ports, f"redis://{LOOPBACK}:{ports[0]}")
+        return Servers(pids, ports[:1], f"redis://{LOOPBACK}:{ports[0]}")
 
 
 @dataclass(frozen=True)

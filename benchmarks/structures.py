@@ -8,15 +8,16 @@ from itertools import count
 from time import perf_counter
 from typing import Any, NamedTuple
 
-from benchmarks.connections import connect_gimmal, connect_redis, redis_calls
+from benchmarks.connections import check_wait, connect_gimmal, connect_redis, redis_calls
 from benchmarks.harness.metrics import SERVER_CPU, TIME
 from benchmarks.harness.rows import Counted, Load, Row, Session, Suite, System, Target, WrongReplyError
-from benchmarks.servers import Gimmal, RedisCluster, RedisServer
+from benchmarks.servers import Gimmal, RedisCluster, RedisServer, ReplicatedRedis
 from gimmal.hashing import PARTITIONS_DEFAULT, key_slot, partition_of
 
 NOTES = """\
 gimmal has three replicas, and replies when all have a write. `redis` is a cluster with three replicas, and replies when
-the master has it. It has no transaction across slots, so those rows have one server without replicas: `redis-single`.
+the master has it. It has no transaction across slots, so those rows have one master. `redis-single` has no replicas.
+`redis-replicated` has two, and a WAIT for both follows each transaction.
 
 A transaction reads a key, sets it, and increments two others. Redis does that with WATCH, GET, MULTI and EXEC. Each
 `hset` and `zadd` adds a member to one of 100 keys."""
@@ -47,8 +48,8 @@ async def gimmal_counters(session: Session) -> Counters:
     return Counters(lambda keys: db.transact(lambda tx: _raise_all(tx, keys, tx.get(keys[0]))), db.get)
 
 
-async def redis_counters(session: Session) -> Counters:
-    """Connect redis-py."""
+async def redis_counters(session: Session, followers: int = 0) -> Counters:
+    """Connect redis-py. Each transaction waits until so many replicas have it."""
     client = await connect_redis(session)
 
     def attempt(keys: Sequence[str], pipeline: Any) -> None:
@@ -56,7 +57,12 @@ async def redis_counters(session: Session) -> Counters:
         pipeline.multi()
         _raise_all(pipeline, keys, value)
 
-    return Counters(lambda keys: client.transaction(partial(attempt, keys), keys[0]), client.get)
+    def raise_all(keys: Sequence[str]) -> None:
+        client.transaction(partial(attempt, keys), keys[0])
+        if followers:  # WAIT covers the writes of its connection, and the pool of a serial caller has only one
+            check_wait(client.wait(followers, 0), followers)
+
+    return Counters(raise_all, client.get)
 
 
 @dataclass
@@ -190,7 +196,11 @@ def _collections(*, is_sorted: bool) -> list[System]:
     return [System("gimmal", Gimmal(), connect), System("redis", RedisCluster(3), connect)]
 
 
-COUNTERS = [System("gimmal", Gimmal(), gimmal_counters), System("redis-single", RedisServer(), redis_counters)]
+COUNTERS = [
+    System("gimmal", Gimmal(), gimmal_counters),
+    System("redis-single", RedisServer(), redis_counters),
+    System("redis-replicated", ReplicatedRedis(), partial(redis_counters, followers=2)),
+]
 STEPS = [System("gimmal", Gimmal(), connect_gimmal, variant) for variant in ("plain calls", "transaction")]
 STEPS_TARGET = Target(2, "gimmal (plain calls)", "gimmal (transaction)")
 HASHES, SORTED_SETS = _collections(is_sorted=False), _collections(is_sorted=True)

@@ -128,11 +128,11 @@ def test_the_chart_on_failover_shows_the_present_table() -> None:
     assert page.stamp_of(page.read_table()) in image, "run: python -m benchmarks.failover.page"
 
 
-def test_the_readme_has_the_table_of_the_page_on_performance() -> None:
+def test_the_readme_has_rows_of_the_page_on_performance() -> None:
     between_markers = re.compile(r"<!-- summary: begin -->(.+)<!-- summary: end -->", re.DOTALL)
     (in_readme,) = between_markers.findall((ROOT / "README.md").read_text(encoding="utf-8"))
     (on_page,) = between_markers.findall((ROOT / "docs/explanation/performance.md").read_text(encoding="utf-8"))
-    assert in_readme == on_page, "run: make bench-summary"
+    assert set(in_readme.splitlines()) <= set(on_page.splitlines()), "run: make bench-summary"
 
 
 def test_what_a_source_distribution_includes_is_there() -> None:

@@ -1,16 +1,19 @@
 """The clients of the key rows. Each uses the fastest batch call of its library."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import glide
-import glide_sync
-
-from benchmarks.connections import connect_gimmal, connect_redis, pipelined, redis_calls
+from benchmarks.connections import (
+    GLIDE_TIMEOUT_MS,
+    check_wait,
+    connect_gimmal,
+    connect_glide,
+    connect_redis,
+    pipelined,
+    redis_calls,
+)
 from benchmarks.harness.rows import Session
-from benchmarks.processes import LOOPBACK
-
-GLIDE_TIMEOUT_MS = 5_000
 
 
 class KeyClient(NamedTuple):
@@ -53,11 +56,42 @@ async def redis_keys_with_wait(session: Session, followers: int) -> KeyClient:
     return (await redis_keys(session))._replace(set=set_and_wait)
 
 
+async def redis_batches_with_wait(session: Session, followers: int) -> KeyClient:
+    """Connect a blocking redis-py to one master. Its `set_many` sends MSET and WAIT in one round trip."""
+    client = await connect_redis(session)
+
+    async def set_many_and_wait(values: Mapping[str, bytes]) -> None:
+        _, confirmed = client.pipeline(transaction=False).mset(values).wait(followers, 0).execute()
+        check_wait(confirmed, followers)
+
+    return (await redis_keys(session))._replace(set_many=set_many_and_wait)
+
+
 async def glide_keys(session: Session) -> KeyClient:
     """Connect valkey-glide to a cluster. It splits MGET and MSET by slot."""
-    library: Any = glide_sync if session.is_blocking else glide
-    addresses = [library.NodeAddress(LOOPBACK, port) for port in session.servers.ports]
-    configuration = library.GlideClusterClientConfiguration(addresses, request_timeout=GLIDE_TIMEOUT_MS)
-    client = await session.awaitable(library.GlideClusterClient.create)(configuration)
-    session.stack.push_async_callback(session.awaitable(client.close))
+    client = await connect_glide(session)
     return KeyClient(*map(session.awaitable, (client.get, client.set, client.mget, client.mset)))
+
+
+async def glide_keys_with_wait(session: Session, followers: int) -> KeyClient:
+    """Connect an asyncio valkey-glide whose `set` returns after a WAIT that was sent after the reply to its SET.
+
+    Tasks share that WAIT. It blocks the only connection to each master, so one for each SET would make them serial.
+    """
+    client, one_in_flight = await connect_glide(session), asyncio.Lock()
+    unsent: asyncio.Task[None] | None = None
+
+    async def wait() -> None:
+        nonlocal unsent
+        async with one_in_flight:
+            unsent = None
+            check_wait(await client.wait(followers, GLIDE_TIMEOUT_MS), followers)
+
+    async def set_and_wait(key: str, value: bytes) -> object:
+        nonlocal unsent
+        reply = await client.set(key, value)
+        unsent = unsent or asyncio.create_task(wait())
+        await unsent
+        return reply
+
+    return KeyClient(client.get, set_and_wait, client.mget, client.mset)

@@ -6,16 +6,24 @@ from statistics import mean
 
 from benchmarks.harness.metrics import LATENCY, TIME, Metric, median_of
 from benchmarks.harness.rows import Idle, Row, Suite, System, Target
-from benchmarks.keys.clients import gimmal_keys, glide_keys, redis_keys, redis_keys_with_wait
+from benchmarks.keys.clients import (
+    gimmal_keys,
+    glide_keys,
+    glide_keys_with_wait,
+    redis_batches_with_wait,
+    redis_keys,
+    redis_keys_with_wait,
+)
 from benchmarks.keys.loads import Batches, Calls, Memory, Paced
-from benchmarks.servers import Gimmal, RedisCluster, RedisServer
+from benchmarks.servers import Gimmal, RedisCluster, RedisServer, ReplicatedRedis
 
 NOTES = """\
 | system | servers | client | replies to a write when |
 | --- | --- | --- | --- |
 | gimmal | three nodes | gimmal | all in-sync replicas have it |
 | redis | Redis Cluster with three masters | redis-py with hiredis | the master has it; with WAIT, all replicas |
-| glide | the same cluster | valkey-glide | the master has it |
+| glide | the same cluster | valkey-glide | the master has it; with WAIT, all replicas |
+| redis-replicated | one master with two replicas | redis-py with hiredis | all replicas have it |
 | redis-single | one Redis server | redis-py with hiredis | the server has it |
 
 Both clusters have three replicas, with the leader or master, unless the row names another number. Keys have 16 bytes,
@@ -47,6 +55,11 @@ def to_redis(limit: float) -> list[Target]:
 SINGLE = System("redis-single", RedisServer(), redis_keys)
 STORES = [*clusters(3), SINGLE]
 UNREPLICATED = [*clusters(1), SINGLE]
+WAITING_TASKS = [STORES[0], System("glide", RedisCluster(3), partial(glide_keys_with_wait, followers=2))]
+WAITING_BATCHES = [
+    STORES[0],
+    System("redis-replicated", ReplicatedRedis(), partial(redis_batches_with_wait, followers=2)),
+]
 
 SET, MIX, PACED_SET = Calls(write_every=1), Calls(tasks=200, write_every=10), Paced(write_every=1, rate_per_s=500)
 SET_200, SET_50, SET_MANY = replace(SET, tasks=200), replace(SET, tasks=50), Batches(write_every=1)
@@ -70,6 +83,8 @@ ROWS = (
     Row("set-1mb", "serial SET of 1 MB", replace(GET_1MB, write_every=1), STORES),
     Row("set", "serial SET, WAIT", SET, waiting(3), metrics=[TIME]),
     Row("set-latency", "SET at 500/s, WAIT", PACED_SET, waiting(3), metrics=LATENCY),
+    Row("set-200-wait", "asyncio SET, 200 tasks, WAIT", SET_200, WAITING_TASKS),
+    Row("set-many-wait", "set_many of 100, WAIT", SET_MANY, WAITING_BATCHES),
     Row("set-x2", "serial SET, 2 replicas, WAIT", SET, waiting(2), to_redis(2.7), [TIME]),
     Row("set-200-x1", "asyncio SET, 200 tasks, 1 replica", SET_200, UNREPLICATED, to_redis(8)),
     Row("set-50-x1", "asyncio SET, 50 tasks, 1 replica", SET_50, UNREPLICATED, to_redis(4)),

@@ -30,14 +30,14 @@ def _systems(*, reads: bool) -> list[System]:
     return [
         System("gimmal", Gimmal(fsync="always"), partial(_open, GimmalBank, reads=reads)),
         System("postgres", Postgres(), partial(_open, PostgresBank, reads=reads)),
-        System("redis", ReplicatedRedis(), partial(_open, RedisBank, reads=reads)),
+        System("redis", ReplicatedRedis("always"), partial(_open, RedisBank, reads=reads)),
     ]
 
 
 _WRITING = [
     *_systems(reads=False),
     System("postgres-batched", Postgres(), partial(_open, PostgresBank, reads=False, batch=100)),
-    System("redis-batched", ReplicatedRedis(), partial(_open, RedisBank, reads=False, batch=100)),
+    System("redis-batched", ReplicatedRedis("always"), partial(_open, RedisBank, reads=False, batch=100)),
 ]
 _TARGETS = [Target(2, "postgres")]
 ROWS = (

@@ -12,6 +12,7 @@ import nats
 import nats.errors
 from nats.js.api import AckPolicy, RetentionPolicy, StorageType
 
+import gimmal
 from benchmarks.connections import connect_gimmal, connect_redis, pipelined, redis_calls
 from benchmarks.harness.rows import Session
 from benchmarks.processes import LOOPBACK
@@ -47,6 +48,24 @@ async def gimmal_queue(session: Session) -> QueueClient:
         return ack_many(messages) if len(messages) > 1 else ack_one(messages[0])
 
     return QueueClient(produce, produce_many, consume, ack, attrgetter("payload"))
+
+
+async def gimmal_job(session: Session) -> QueueClient:
+    """Connect a blocking `App`. A message is a job with one argument, which no worker takes."""
+    app = gimmal.App(session.name, url=session.servers.url)
+    session.stack.enter_context(app.db)
+
+    @app.job
+    def send(text: str) -> None:
+        """Do nothing."""
+
+    return QueueClient(
+        produce=session.awaitable(lambda payload: send.enqueue(payload.decode())),
+        produce_many=session.awaitable(lambda payloads: send.enqueue_many({"text": one.decode()} for one in payloads)),
+        consume=session.awaitable(lambda most, wait_s: send.queue.consume_many(most, None, wait_s)),
+        ack=session.awaitable(send.queue.ack_many),
+        payload_of=lambda message: message.payload["text"].encode(),
+    )
 
 
 async def redis_stream(session: Session) -> QueueClient:

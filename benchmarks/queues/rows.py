@@ -4,7 +4,7 @@ from functools import partial
 
 from benchmarks.harness.metrics import LATENCY, TIME, Metric, median_of
 from benchmarks.harness.rows import Row, Suite, System, Target
-from benchmarks.queues.clients import gimmal_queue, jetstream_queue, rabbitmq_queue, redis_stream
+from benchmarks.queues.clients import gimmal_job, gimmal_queue, jetstream_queue, rabbitmq_queue, redis_stream
 from benchmarks.queues.loads import BATCH, Consume, Cycle, Deliver, Produce, Wait
 from benchmarks.servers import Gimmal, JetStream, RabbitMQ, RedisServer
 
@@ -26,10 +26,12 @@ SYSTEMS = [
     System("rabbitmq", RabbitMQ(), rabbitmq_queue),
     System("redis-single", RedisServer(), redis_stream),
 ]
+ENQUEUERS = [System("gimmal", Gimmal(), gimmal_job), *SYSTEMS[1:]]
 CONSUMERS = [*SYSTEMS, System("jetstream-sent", JetStream(), partial(jetstream_queue, confirms_acks=False))]
 
 ROWS = (
     Row("produce", "produce, serial", Produce(), SYSTEMS, [Target(1.2, "jetstream")], [TIME]),
+    Row("enqueue", "job.enqueue beside their produce, serial", Produce(), ENQUEUERS, metrics=[TIME]),
     Row("produce-200", "produce, 200 tasks", Produce(tasks=200), SYSTEMS, [Target(4, "jetstream")]),
     Row("produce-many", "produce_many of 100", Produce(batch=BATCH), SYSTEMS, [Target(4, "jetstream")]),
     Row("consume", "consume + ack, serial", Consume(), CONSUMERS, [Target(1.3, "jetstream")], [TIME]),

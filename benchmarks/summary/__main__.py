@@ -1,4 +1,7 @@
-"""Measures the table of the README in one run. If a row fails, the exit status is 1, and no page is written."""
+"""Measures the tables of the README and the page on performance in one run.
+
+If a row fails, the exit status is 1, and no page is written.
+"""
 
 import argparse
 import platform
@@ -15,19 +18,12 @@ from benchmarks.harness.rounds import Results
 from benchmarks.pages import DOCS, replace_section
 from benchmarks.processes import python_call
 from benchmarks.servers import NotInstalledError, find_program
-from benchmarks.summary.rows import COLUMNS, COMPILED, PEER, ROWS, SOURCE, WORKLOADS
+from benchmarks.summary.rows import COLUMNS, COMPILED, IN_README, PEER, ROWS, SOURCE, WORKLOADS
 
 ROOT = DOCS.parent
-PAGES = ROOT / "README.md", DOCS / "explanation" / "performance.md"
+ROWS_BY_PAGE = {ROOT / "README.md": IN_README, DOCS / "explanation" / "performance.md": tuple(WORKLOADS)}
+HEADINGS = "workload", *COLUMNS
 DEBIAN_PACKAGES = {"redis-server": "redis-server", "nats-server": "nats-server", "postgres": "postgresql"}
-PEER_TITLES = {
-    "dramatiq": "dramatiq",
-    "glide": "Redis Cluster, valkey-glide",
-    "jetstream": "JetStream",
-    "postgres": "PostgreSQL",
-    "redis": "Redis Cluster",
-    "redis-single": "Redis",
-}
 
 
 def measure(name: str, compiled: Path, rounds: int, seconds: float) -> Results:
@@ -49,10 +45,10 @@ def measure(name: str, compiled: Path, rounds: int, seconds: float) -> Results:
 
 def cells(name: str, results: Results) -> list[str]:
     """Return the line of a row in the table. A cell in which gimmal is slower is bold."""
-    (title, peer), (metric,) = WORKLOADS[name], ROWS[name].metrics
+    workload, (metric,) = WORKLOADS[name], ROWS[name].metrics
     template = metric.template.replace(" us", " \N{MICRO SIGN}s")
     theirs = metric.of(results[PEER])
-    line = [title, f"{PEER_TITLES[peer]}: {template.format(theirs)}"]
+    line = [workload.title, f"{workload.peer_title}: {template.format(theirs)}"]
     for ours in (metric.of(results[SOURCE]), metric.of(results[COMPILED])):
         factor = max(ours / theirs, theirs / ours)
         text = f"{template.format(ours)}, {factor:.{2 if factor < 1.1 else 1}f}\N{MULTIPLICATION SIGN}"
@@ -103,13 +99,13 @@ def main() -> None:
                 print(f"{name}: {error}", file=sys.stderr)
                 failed.append(name)
     finally:
-        parts = [table(("workload", *COLUMNS), lines), origin]
+        parts = [table(HEADINGS, lines), origin]
         write_results(RESULTS / ("summary-partial" if options.only else "summary"), head, parts, results)
     if failed:
         sys.exit(f"these rows have failed: {', '.join(failed)}")
     if options.write:
-        for page in PAGES:
-            replace_section(page, "summary", *parts)
+        for page, names in ROWS_BY_PAGE.items():
+            replace_section(page, "summary", table(HEADINGS, [cells(name, results[name]) for name in names]), origin)
 
 
 if __name__ == "__main__":

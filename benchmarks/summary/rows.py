@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterable
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
+from typing import NamedTuple
 
 from benchmarks import production, structures
 from benchmarks.channels import rows as channels
@@ -21,25 +22,37 @@ from benchmarks.workers import rows as workers
 from benchmarks.workers import runners as jobs
 
 PEER, SOURCE, COMPILED = COLUMNS = "compared with", "from source", "compiled"
+
+
+class Workload(NamedTuple):
+    """A line of the table. `peer` is the name of the other system in the row, and `peer_title` that for readers."""
+
+    title: str
+    peer: str
+    peer_title: str
+
+
 WORKLOADS = {
-    "worker": ("`gimmal worker` with a backlog", "dramatiq"),
-    "pay-distinct": ("exactly-once jobs, on disk", "postgres"),
-    "pay-read": ("exactly-once jobs that read, on disk", "postgres"),
-    "consumer": ("a queue consumer", "jetstream"),
-    "stored-consumer": ("a queue consumer, on disk", "jetstream"),
-    "celery-backlog": ("a Celery worker with a backlog", "redis-single"),
-    "celery-results": ("Celery with one sender and results", "redis-single"),
-    "produce": ("one enqueue at a time", "jetstream"),
-    "get-200": ("reads from 200 asyncio tasks", "glide"),
-    "set-200": ("writes from 200 asyncio tasks", "glide"),
-    "get": ("one read at a time", "redis-single"),
-    "set": ("one replicated write at a time", "redis"),
-    "processes-mix": ("90 % reads from 24 processes", "redis"),
-    "set-many": ("writes in batches of 100", "redis-single"),
-    "transaction-3": ("a transaction on three partitions", "redis-single"),
-    "channel-200": ("publishing from 200 asyncio tasks", "redis-single"),
+    "worker": Workload("`gimmal worker` with a backlog", "dramatiq", "dramatiq"),
+    "pay-distinct": Workload("exactly-once jobs, on disk", "postgres", "PostgreSQL"),
+    "pay-read": Workload("exactly-once jobs that read, on disk", "postgres", "PostgreSQL"),
+    "consumer": Workload("a queue consumer", "jetstream", "JetStream"),
+    "stored-consumer": Workload("a queue consumer, on disk", "jetstream", "JetStream, not synced"),
+    "celery-backlog": Workload("a Celery worker with a backlog", "redis-single", "Redis"),
+    "celery-results": Workload("Celery with one sender and results", "redis-single", "Redis"),
+    "enqueue": Workload("one `job.enqueue` at a time", "jetstream", "JetStream"),
+    "get-200": Workload("reads from 200 asyncio tasks", "glide", "Redis Cluster, valkey-glide"),
+    "set-200-wait": Workload("writes from 200 asyncio tasks", "glide", "Redis Cluster with `WAIT`, valkey-glide"),
+    "get": Workload("one read at a time", "redis-single", "Redis"),
+    "set": Workload("one replicated write at a time", "redis", "Redis Cluster with `WAIT`"),
+    "processes-mix": Workload("90 % reads from 24 processes", "redis", "Redis Cluster with `WAIT`"),
+    "set-many-wait": Workload("writes in batches of 100", "redis-replicated", "Redis with `WAIT`"),
+    "transaction-3": Workload("a transaction on three partitions", "redis-replicated", "Redis with `WAIT`"),
+    "channel-200": Workload("publishing from 200 asyncio tasks", "glide", "Redis, valkey-glide"),
 }
-"""The title and the other system, by the name of the row."""
+"""The lines of the page on performance, by the name of the row."""
+
+IN_README = "worker", "pay-distinct", "pay-read", "enqueue", "get-200", "get", "set", "transaction-3"
 
 ROWS = {
     row.name: row
@@ -58,7 +71,7 @@ def check_build(pids: Iterable[int], column: str) -> None:
 
 def serve(name: str, column: str) -> None:
     """Start the servers and clients of a cell, and run a round for each line of the input, as `Build` expects."""
-    _, peer = WORKLOADS[name]
+    peer = WORKLOADS[name].peer
     system = next(each for each in ROWS[name].systems if each.name == (peer if column == PEER else "gimmal"))
     load = ROWS[name].load
 

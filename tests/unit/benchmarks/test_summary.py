@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks.harness.metrics import Round
 from benchmarks.summary.__main__ import cells
-from benchmarks.summary.rows import COMPILED, PEER, ROWS, SOURCE, WORKLOADS, check_build
+from benchmarks.summary.rows import COMPILED, IN_README, PEER, ROWS, SOURCE, WORKLOADS, check_build
 from gimmal.wire import codec
 
 
@@ -19,8 +19,16 @@ def test_a_loss_is_bold_for_rates_and_for_times(name: str) -> None:
 
 
 def test_each_row_has_its_peer() -> None:
-    for name, (_, peer) in WORKLOADS.items():
-        assert peer in [system.name for system in ROWS[name].systems]
+    for name, workload in WORKLOADS.items():
+        assert workload.peer in [system.name for system in ROWS[name].systems]
+
+
+def test_the_readme_keeps_the_losses_of_single_calls() -> None:
+    assert {"get", "set", "transaction-3"} <= set(IN_README) <= set(WORKLOADS)
+
+
+def test_all_rows_with_200_tasks_face_the_same_client() -> None:
+    assert {workload.peer for name, workload in WORKLOADS.items() if ROWS[name].load.tasks == 200} == {"glide"}
 
 
 def test_a_process_with_the_other_build_is_refused() -> None:
