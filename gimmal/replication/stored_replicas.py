@@ -34,10 +34,11 @@ NEXT_PROCESS: Final = 1
 class StoredReplica:
     """The state of a partition after entry `commit`, and the entries after it.
 
-    `commit_epoch` is the epoch of entry `commit`, and `now_ms` the log's timestamp there.
+    `commit_epoch` is the epoch of entry `commit`, and `now_ms` the log's timestamp there. `replayed` counts the
+    entries that were applied after the snapshot on the disk.
     """
 
-    __slots__ = ("commit", "commit_epoch", "engine", "entries", "now_ms")
+    __slots__ = ("commit", "commit_epoch", "engine", "entries", "now_ms", "replayed")
 
     def __init__(self, engine: Engine, commit: int = 0, commit_epoch: int = 0, now_ms: int = 0) -> None:
         self.engine = engine
@@ -45,6 +46,7 @@ class StoredReplica:
         self.commit_epoch = commit_epoch
         self.now_ms = now_ms
         self.entries: list[Entry] = []
+        self.replayed = 0
 
     @property
     def last(self) -> int:
@@ -97,6 +99,7 @@ class StoredReplica:
         if committed:
             del self.entries[:count]
             self.commit += len(committed)
+            self.replayed += len(committed)
             self.commit_epoch, self.now_ms = epoch_of(committed[-1]), now_ms
 
 

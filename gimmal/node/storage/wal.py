@@ -8,8 +8,8 @@ ones when a later header says that those are not needed any more. Until then, a 
 earlier ones valid, and the next start deletes its incomplete copy. Segments that the node could not read are never
 deleted: it sets them aside. So it does with the whole log before it replaces a replica that has become void.
 
-A start also writes a copy if the log is far larger than its data, because the node of a local store may never run long
-enough for a rewrite. Without space for that copy, it continues the long log.
+A start also writes a copy if the log is far larger than its data or slow to replay, because the node of a local store
+may never run long enough for a rewrite. Without space for that copy, it continues the long log.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ from typing import Final, Protocol
 from gimmal.errors import ConfigError, GimmalError
 from gimmal.node.event_log import named_partitions
 from gimmal.node.storage.files import UNREADABLE, VOID, DiskFull
-from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts, tolerated_bytes
+from gimmal.replication.disk_stream import DiskWrite, append_frame, is_long, size_of, state_parts
 from gimmal.replication.stored_replicas import NEXT_PROCESS, StoredReplica, StoredReplicas
 from gimmal.wire.segments import HEADER_BYTES, MARK_BYTES, Content, LogReader, LogWriter, Tail, read_header
 
@@ -155,10 +155,11 @@ class WriteAheadLog:
         yield from self._replace_with_copy(cluster)
 
     def _should_shorten(self) -> bool:
-        """Return whether the log is far larger than its data, and the disk seems to have space for a copy."""
-        data_bytes = sum(replica.engine.keys.footprint.size_bytes for replica in self.replicas.values())
+        """Return whether the log has too many bytes or entries, and the disk seems to have space for a copy."""
+        data_bytes = size_of(self.replicas)
         free_bytes, _ = self.space()
-        return free_bytes > data_bytes and self.size_bytes() > data_bytes + tolerated_bytes(data_bytes)
+        entry_count = sum(replica.replayed for replica in self.replicas.values())
+        return free_bytes > data_bytes and is_long(self.size_bytes(), entry_count, data_bytes)
 
     def _replace_with_copy(self, cluster: bytes) -> Iterator[int]:
         if self.replicas:
@@ -167,6 +168,8 @@ class WriteAheadLog:
         self._must_drop = not self.replicas or self.is_damaged or self.has_failed
         if not self._must_drop:
             self._drop_earlier(cluster)
+        for replica in self.replicas.values():
+            replica.replayed = 0
 
     def read(self) -> Iterator[int]:
         """Read the replicas. Yield the finished part in percent."""

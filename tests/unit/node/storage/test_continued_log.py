@@ -212,3 +212,42 @@ def test_a_start_continues_a_long_log_if_the_copy_fills_the_disk(
     monkeypatch.setattr(files, method, write_or_fail)
     start_and_write(files)
     assert files.segments() == segments
+
+
+def write_entries(node: StoredNode, entries: int) -> None:
+    for _ in range(entries):
+        node.ask(incr())
+
+
+def rewrites_after_a_rest(node: StoredNode) -> object:
+    node.wait(12.0)
+    return node.core.data.status()["disk_rewrites"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("data_bytes", "rewrites"), [(1, 1), (200_000, 0)])
+def test_many_entries_for_little_data_cause_one_rewrite_also_across_a_restart(
+    data_bytes: int, rewrites: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk_stream, "REWRITE_ENTRIES", 100)
+    node = StoredNode()
+    assert node.ask(kv.set_command(b"data", bytes(data_bytes))) is True
+    write_entries(node, 60)
+    assert rewrites_after_a_rest(node) == 0
+    node.kill()
+    node.start()
+    write_entries(node, 60)
+    assert [rewrites_after_a_rest(node), rewrites_after_a_rest(node)] == [rewrites, rewrites]
+
+
+@pytest.mark.slow
+def test_a_start_shortens_a_log_with_many_entries_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_stream, "REWRITE_ENTRIES", 100)
+    node = StoredNode()
+    write_entries(node, 120)
+    node.kill()
+    long_bytes = node.segments.size_bytes()
+    node.start()
+    assert node.segments.size_bytes() < long_bytes / 2
+    assert rewrites_after_a_rest(node) == 0
+    assert node.ask(incr()) == 121
