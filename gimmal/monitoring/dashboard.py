@@ -28,6 +28,7 @@ _ACTIONS: Final[dict[str, Callable[[Queue, Selection], Any]]] = {
     "retry": lambda queue, wanted: queue.retry(wanted.id, wanted.group),
     "delete": lambda queue, wanted: queue.delete_dead_letter(wanted.id, wanted.group),
     "cancel": lambda queue, wanted: queue.cancel(wanted.id),
+    "cancel-running": lambda queue, wanted: queue.cancel(wanted.id, running=True),
     "retry-all": lambda queue, wanted: queue.redrive(group=wanted.group),
     "delete-all": lambda queue, wanted: queue.purge_dead_letters(wanted.group),
     "pause": lambda queue, _: queue.pause(),

@@ -22,7 +22,14 @@ from gimmal.client.queues import peek
 from gimmal.client.queues.headers import split_or_stored
 from gimmal.client.sync.client import Client
 from gimmal.client.sync.queue import Queue
-from gimmal.errors import GimmalError, GroupNotFound, InvalidArgument, PermissionDenied, QueueNotFound
+from gimmal.errors import (
+    FeatureNotEnabled,
+    GimmalError,
+    GroupNotFound,
+    InvalidArgument,
+    PermissionDenied,
+    QueueNotFound,
+)
 from gimmal.monitoring.http_server import HttpError, Request
 from gimmal.monitoring.metrics import shown_name
 from gimmal.store.queues.peek import DEAD, IN_FLIGHT, INSPECT, PENDING, RETRYING, SCHEDULED
@@ -36,6 +43,7 @@ _TEXT_MAX: Final = 500
 _STATES: Final = {"waiting": PENDING, "delayed": SCHEDULED, "retrying": RETRYING, "running": IN_FLIGHT, "dead": DEAD}
 _STATUS_BY_ERROR: Final[dict[type, HTTPStatus]] = {
     InvalidArgument: HTTPStatus.BAD_REQUEST,
+    FeatureNotEnabled: HTTPStatus.CONFLICT,
     PermissionDenied: HTTPStatus.FORBIDDEN,
     QueueNotFound: HTTPStatus.NOT_FOUND,
     GroupNotFound: HTTPStatus.NOT_FOUND,
@@ -108,7 +116,7 @@ class ClientThreads:
 
 
 def jobs(queue: Queue, wanted: Selection) -> dict[str, Any]:
-    """Return the selected jobs. In a list, they have only the start of their payloads."""
+    """Return the selected jobs. In a list, they have only the start of their payloads and checkpoints."""
     shards, run = queue._shards, queue._client.run
     ids = [wanted.id]
     if not wanted.id:
@@ -120,21 +128,23 @@ def jobs(queue: Queue, wanted: Selection) -> dict[str, Any]:
         job = asdict(peek.message_info(job_id, status))
         if details:
             data, consumer, job["age_ms"], job["failed_ms"], job["due_ms"] = details
-            text = _payload(data)
-            job["payload"] = text if wanted.id or len(text) <= _TEXT_MAX else f"{text[:_TEXT_MAX]}…"
+            job["payload"], job["checkpoint"] = (
+                text if wanted.id or len(text) <= _TEXT_MAX else f"{text[:_TEXT_MAX]}…" for text in _texts(data)
+            )
             job["consumer"] = shown_name(consumer)
         found.append(job)
     return {"jobs": found, "page_size": _PAGE_SIZE, "listed_max": CONSUME_MAX}
 
 
-def _payload(data: bytes | int) -> str:
+def _texts(data: bytes | int) -> tuple[str, str]:
+    """Return the payload and the checkpoint of a stored message. Of a large one, nodes send only the size."""
     if isinstance(data, int):
-        return f"({data:,} bytes)"
+        return f"({data:,} bytes)", ""
     try:
         _, payload = split_or_stored(data, unpack_value)
-        return repr(payload)
+        return repr(payload), str(peek.checkpoint_in(data, unpack_value) or "")
     except RecursionError:
-        return repr(data)
+        return repr(data), ""
 
 
 def overview(db: Client) -> dict[str, Any]:

@@ -344,7 +344,13 @@ function pager({ jobs, page_size, listed_max }, count) {
   ];
 }
 
-const JOB_ACTIONS = { waiting: ["cancel"], delayed: ["run", "cancel"], retrying: ["retry", "cancel"], dead: ["retry", "delete"] };
+const JOB_ACTIONS = {
+  waiting: ["cancel"],
+  delayed: ["run", "cancel"],
+  retrying: ["retry", "cancel"],
+  running: ["cancel-running"],
+  dead: ["retry", "delete"],
+};
 
 function jobArticle(job) {
   const { state } = job;
@@ -367,7 +373,14 @@ function jobArticle(job) {
     element("span", { class: "actions" }, ...buttons(JOB_ACTIONS[state] ?? [], job.id)),
   );
   const traceback = view.id && job.last_error && (job.traceback || "None was stored. See the log of the worker.");
-  const parts = [part("Arguments", job.payload), part("Last error", job.last_error, "bad"), part("Traceback, innermost frame last", traceback)];
+  // Only a job that still has its payload has the checkpoint as a text.
+  const checkpoint = job.payload && job.checkpoint && `${view.id ? "" : "Checkpoint: "}${job.checkpoint}`;
+  const parts = [
+    part("Arguments", job.payload),
+    part("Checkpoint", checkpoint),
+    part("Last error", job.last_error, "bad"),
+    part("Traceback, innermost frame last", traceback),
+  ];
   return element("article", {}, header, ...parts.flat());
 }
 
@@ -381,6 +394,11 @@ const ACTIONS = {
   run: { ...RETRY, label: "Run now" },
   delete: { ...DELETE, asks: (id) => `Delete the dead job ${id}?` },
   cancel: { ...DELETE, asks: (id) => `Delete job ${id}, for all consumer groups in which it waits?` },
+  "cancel-running": {
+    label: "Cancel",
+    asks: (id) => `Stop the running job ${id}, for all consumer groups? What it has done so far stays.`,
+    done: (id) => `Job ${id} was cancelled. Its function runs until its next checkpoint or its end.`,
+  },
   "retry-all": { label: "Retry all dead", done: (_, count) => `Queued ${counted(count, "dead job")} again.` },
   "delete-all": {
     label: "Delete all dead",

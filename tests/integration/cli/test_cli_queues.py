@@ -1,5 +1,6 @@
 """`gimmal queue` and `gimmal queues` against real nodes."""
 
+from gimmal import App
 from gimmal.testing import LocalCluster
 from tests.integration.shell import Shell
 
@@ -35,6 +36,26 @@ def test_messages_are_cancelled(gimmal: Shell, key: str) -> None:
     first, second = gimmal("queue", "produce", key, "a", "b")[1].split()
     assert gimmal("queue", "cancel", key, first) == (0, "1\n", "")
     assert gimmal.json("queue", "cancel", key, first, second) == (1, {"queue": key, "cancelled": 1})
+
+
+def test_a_running_job_shows_its_checkpoint_and_is_cancelled(
+    gimmal: Shell, gimmal_cluster: LocalCluster, key: str
+) -> None:
+    app = App(key.replace(":", "-"), f"gimmal://{gimmal_cluster.seeds}")
+
+    @app.job
+    def export(table: str, after: str = "") -> None:
+        job = export.queue.name, app.message.id
+        app.checkpoint(after="\x1b[2J\n")
+        assert gimmal("queue", "get", *job) == (0, 'running  1\ncheckpoint  {"after": "\\u001b[2J\\n"}\n', "")
+        assert gimmal.json("queue", "get", *job)[1]["checkpoint"] == {"after": "\x1b[2J\n"}
+        assert gimmal("queue", "cancel", *job) == (1, "0\n", "")
+        assert gimmal("queue", "cancel", "--running", *job) == (0, "1\n", "")
+
+    with app.db:
+        job_id = export.enqueue("orders")
+        app.drain()
+        assert export.status(job_id).state == "cancelled"
 
 
 def test_queues_as_json(gimmal: Shell, key: str) -> None:

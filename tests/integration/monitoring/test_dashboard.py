@@ -1,5 +1,6 @@
 """`gimmal dashboard` as a process, used through Chromium as someone on call would."""
 
+import asyncio
 import json
 import os
 import signal
@@ -19,13 +20,16 @@ from benchmarks.processes import cpu_seconds
 from gimmal.client.local.directory import StoreDirectory
 from gimmal.client.queues.settle import receipt_of, settle
 from gimmal.monitoring import queue_view
+from gimmal.monitoring.http_server import HttpError
 from gimmal.store.queues.commands import NACK
 from gimmal.store.queues.message import FRAMES_HEADING
+from gimmal.store.queues.peek import CHECKPOINT_HEADER
 from gimmal.testing import LocalCluster
 from tests.doc_pages import ROOT, blocks_of
 from tests.integration.monitoring.browser import CSS, MARKS, click, screenshot, wait_for, wait_for_text
 from tests.integration.monitoring.http_client import add_dead_letter, fetch
 from tests.integration.waiting import PATIENCE_S, wait_until
+from tests.integration.worker.workers import Worker
 
 pytestmark = MARKS
 RECEIPTS = "shop.send_receipt"
@@ -152,6 +156,47 @@ def test_a_failing_job_is_retried_once_during_a_failover(browser: Chrome) -> Non
         find_and_retry(browser, store, lambda: cluster.kill(cluster.leader_of_queue(RECEIPTS)))
 
 
+def cancel_running(browser: Chrome, outcome: str) -> None:
+    click(browser, "button[name=cancel-running]")
+    browser.switch_to.alert.accept()
+    wait_for_text(browser, "#outcome", outcome)
+
+
+def test_a_long_job_shows_its_progress_and_is_cancelled(
+    browser: Chrome, node: LocalCluster, db: gimmal.Client, url: str, tmp_path: Path
+) -> None:
+    store = store_for(node, "worker", admin=True)
+    with Worker(tmp_path, store, "tests.integration.monitoring.long_export") as worker:
+        db.set("shop.allowed", 300)
+        job = db.queue("shop.export").produce({"rows": 5_000})
+        worker.wait_for("process ready")
+        browser.get(f"{url}#queue=shop.export&state=running")
+        wait_for_text(browser, "#jobs", "Checkpoint: {'done': 300}")
+        look(browser, "running")
+        click(browser, "#jobs a")
+        db.set("shop.allowed", 1_200)
+        wait_for_text(browser, "#jobs", "\n{'done': 1200}")
+        look(browser, "checkpoint")
+        cancel_running(browser, f"Job {job} was cancelled")
+        db.set("shop.allowed", 5_000)
+        worker.wait_for(f"{job} is cancelled")
+        wait_for_text(browser, "#jobs", "cancelled")
+        assert browser.find_elements(CSS, "#jobs :is(pre, button)") == []
+        look(browser, "cancelled")
+    assert db.get("shop.exported") == 1_200
+
+
+def test_a_feature_that_is_not_enabled_is_a_refusal(db: gimmal.Client) -> None:
+    """With a status from 500 on, the page would say that the job may have been cancelled."""
+
+    def cancel(_: gimmal.Client) -> None:
+        raise gimmal.FeatureNotEnabled("enable level 4")
+
+    with pytest.raises(HttpError, match="enable level 4") as raised:
+        asyncio.run(queue_view.ClientThreads(lambda: db, 1).run(cancel))
+    assert raised.value.response.status < 500
+
+
 def test_strangers_change_and_see_nothing(db: gimmal.Client, url: str) -> None:
     add_dead_letter(db.queue("secret"), "secret")
     origin, token, _ = url.rsplit("/", 2)
@@ -180,6 +225,11 @@ def test_scripts_stay_text(browser: Chrome, db: gimmal.Client, url: str) -> None
     browser.find_element(CSS, "#search").send_keys(markup, Keys.ENTER)
     wait_for_text(browser, "#jobs-error", "is not a message id")
     assert browser.find_elements(CSS, ".injected") == []
+    db.queue("long").produce({"after": markup * 100}, headers={CHECKPOINT_HEADER: "after missing"})
+    browser.get(f"{url}#queue=long")
+    wait_for_text(browser, "#jobs", f"Checkpoint: {{'after': '{markup}")
+    assert browser.find_element(CSS, "#jobs").text.endswith("…")
+    assert browser.find_elements(CSS, ".injected") == []
 
 
 def test_the_permissions_of_the_caller_apply(browser: Chrome, node: LocalCluster, db: gimmal.Client) -> None:
@@ -193,9 +243,13 @@ def test_the_permissions_of_the_caller_apply(browser: Chrome, node: LocalCluster
         click(browser, "button[name=retry]")
         wait_for_text(browser, "#outcome", "it needs both consume and produce permission")
         look(browser, "refused")
+        db.queue("shop.mail").produce("running")
+        db.queue("shop.mail").consume()
+        click(browser, "#running")
+        cancel_running(browser, "Cancel was refused")
         browser.get(f"{url}#queue=payroll")
         wait_for_text(browser, "#jobs-error", "may consume shop.*, and nothing else")
-    assert db.queue("shop.mail").stats()["dead_letter"] == 1
+    assert db.queue("shop.mail").stats().items() >= {"dead_letter": 1, "in_progress": 1}.items()
 
 
 def press(browser: Chrome, selector: str, text: str = "") -> None:

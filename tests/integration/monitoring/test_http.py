@@ -157,7 +157,7 @@ def test_pages_continue_from_one_shard_to_the_next(db: Client, url: str) -> None
 
 def test_a_node_has_no_route_that_changes_a_queue(db: Client, url: str) -> None:
     add_dead_letter(db.queue("kept"), 1)
-    for action in ("retry", "delete", "cancel", "retry-all", "delete-all", "pause", "resume"):
+    for action in ("retry", "delete", "cancel", "cancel-running", "retry-all", "delete-all", "pause", "resume"):
         assert fetch(url, f"/api/{action}", body=group_of(b"kept"))[0] == 404
 
 
