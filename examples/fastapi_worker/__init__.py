@@ -1,1 +1,1 @@
-"""A FastAPI service that counts words in a worker."""
+"""A FastAPI service with a long export, a progress bar, and a button that cancels it."""

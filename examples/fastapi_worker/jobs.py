@@ -1,23 +1,28 @@
-"""The job, which `gimmal worker` runs. It reports its progress in a key, and returns its result."""
+"""The export, which `gimmal worker` runs. Its checkpoints are also its progress, and the places where it can stop."""
 
 import asyncio
 
 import gimmal
 
-KEEP_S = 3600
+KEEP_S = 24 * 3600
+PAGE_SIZE = 50
 
-app = gimmal.App("words")
+app = gimmal.App("exports")
 
 
-@app.job(concurrency=100, result_ttl=KEEP_S)
-async def count_words(text: str) -> int:
-    """Count line by line. A job can run twice, and then writes the same key again."""
-    db, words = await app.db_async(), 0
-    lines = text.splitlines()
-    for number, line in enumerate(lines, 1):
-        if not line.expandtabs().isprintable():
-            raise gimmal.Reject(f"line {number} is not text")  # another attempt would not help
-        await asyncio.sleep(0.05)  # stands for slow work
-        words += len(line.split())
-        await db.set(f"words.progress:{app.message.id}", number / len(lines), ttl=KEEP_S)
-    return words
+def lines_key(job_id: str) -> str:
+    """Return the key of the list with the lines of an export."""
+    return f"exports.lines:{job_id}"
+
+
+@app.job(transaction=True, concurrency=100, result_ttl=KEEP_S)
+async def export(tx: gimmal.AsyncTransaction, rows: int, done: int = 0) -> int:
+    """Each page commits with its checkpoint, so no line is missing or doubled after a restart."""
+    key = lines_key(app.message.id)
+    while page := range(rows)[done : done + PAGE_SIZE]:
+        await asyncio.sleep(0.25)  # stands for a slow query
+        tx.rpush(key, *(f"{row},user{row}@example.org\n" for row in page))
+        tx.expire(key, KEEP_S)  # this also cleans up after a cancelled export
+        done += len(page)
+        await app.checkpoint_async(done=done)
+    return done

@@ -24,7 +24,9 @@ import gimmal
 from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
 from tests.doc_pages import ROOT, blocks_of
+from tests.integration.monitoring.browser import NEEDS_CHROMIUM, chromium, click, screenshot, wait_for_text
 from tests.integration.waiting import wait_until
+from tests.integration.worker.workers import environment_for
 
 pytestmark = pytest.mark.slow
 
@@ -47,13 +49,13 @@ class Browser:
     """Sends requests to a port of loopback, and keeps cookies."""
 
     def __init__(self, port: int) -> None:
-        self._url = f"http://127.0.0.1:{port}"
+        self.url = f"http://127.0.0.1:{port}"
         self._opener = urllib.request.build_opener(urllib.request.HTTPCookieProcessor, urllib.request.ProxyHandler({}))
 
     def open(self, path: str, body: str | None = None, kind: str = "x-www-form-urlencoded") -> tuple[int, str]:
         """Return the status and the text of the reply; the status 0 if no server listens."""
         data = None if body is None else body.encode()
-        request = urllib.request.Request(self._url + path, data, {"Content-Type": f"application/{kind}"})
+        request = urllib.request.Request(self.url + path, data, {"Content-Type": f"application/{kind}"})
         try:
             with self._opener.open(request, timeout=90) as reply:
                 return reply.status, reply.read().decode()
@@ -94,19 +96,44 @@ def test_the_django_site_counts_words(environment: dict[str, str], tmp_path: Pat
         wait_until(lambda: "to be or not: 4 words" in browser.open("/")[1], "the worker has counted", 60)
 
 
-def test_the_fastapi_service_counts_words_up_to_its_limit(environment: dict[str, str], tmp_path: Path) -> None:
+def test_an_export_has_each_row_once_or_is_cancelled(environment: dict[str, str], tmp_path: Path) -> None:
+    def start(rows: int) -> str:
+        return f"/exports/{json.loads(browser.open(f'/exports?rows={rows}', '')[1])}"
+
     with serving("fastapi_worker", environment, tmp_path) as browser:
-        job = json.dumps({"text": "to be or not"})
-        status, reply = browser.open("/jobs", job, "json")
-        assert status == 202
-        done = browser.wait_for(f"/jobs/{json.loads(reply)['id']}", "completed")
-        assert (done["progress"], done["words"]) == (1.0, 4)
-        _, reply = browser.open("/jobs", json.dumps({"text": "to be\n\0"}), "json")
-        failed = browser.wait_for(f"/jobs/{json.loads(reply)['id']}", "dead")
-        assert (failed["progress"], failed["words"]) == (0.5, None)
-        assert "line 2 is not text" in failed["error"]
-        assert browser.open("/jobs/0-999999")[0] == browser.open("/jobs/nonsense")[0] == 404
-        assert 429 in [browser.open("/jobs", job, "json")[0] for _ in range(41)]  # a new minute may begin
+        long, short = start(100_000), start(120)
+        assert browser.wait_for(short, "completed")["done"] == 120
+        lines = browser.open(f"{short}/users.csv")[1].splitlines()
+        assert lines == [f"{row},user{row}@example.org" for row in range(120)]
+        assert [browser.open(f"{path}/cancel", "")[1] for path in (long, short)] == ["true", "false"]
+        browser.wait_for(long, "cancelled")
+        for path in (f"{long}/users.csv", "/exports/0-999999", "/exports/nonsense", "/exports/nonsense/users.csv"):
+            assert browser.open(path)[0] == 404
+        assert 429 in [browser.open("/exports?rows=1", "")[0] for _ in range(41)]  # a new minute may begin
+
+
+@NEEDS_CHROMIUM
+def test_the_progress_bar_goes_on_after_a_restart_until_the_export_is_cancelled(tmp_path: Path) -> None:
+    def done() -> int:
+        return int(chrome.execute_script("return document.querySelector('progress').value"))
+
+    environment = environment_for(f"gimmal://{tmp_path}/state")
+    with chromium() as chrome:
+        with serving("fastapi_worker", environment, tmp_path) as first:
+            chrome.get(first.url)
+            click(chrome, "#start")
+            wait_until(done, "the bar moves", 60)
+            before = done()
+        with serving("fastapi_worker", environment, tmp_path) as second:
+            chrome.get(chrome.current_url.replace(first.url, second.url))
+            wait_for_text(chrome, "#state", "rows")
+            resumed = done()
+            assert resumed >= before
+            wait_until(lambda: done() > resumed, "the bar moves again", 60)
+            screenshot(chrome, "body", "export-running")
+            click(chrome, "#cancel")
+            wait_for_text(chrome, "#state", "cancelled")
+            screenshot(chrome, "body", "export-cancelled")
 
 
 def test_a_report_shows_its_result_or_that_it_has_failed(environment: dict[str, str], tmp_path: Path) -> None:

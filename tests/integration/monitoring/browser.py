@@ -14,11 +14,8 @@ from selenium.webdriver.remote.webelement import WebElement
 from tests.integration.waiting import wait_until
 
 DRIVER = shutil.which("chromedriver")
-MARKS = [
-    pytest.mark.slow,
-    pytest.mark.timeout(300),
-    pytest.mark.skipif(DRIVER is None, reason="needs Chromium: apt-get install chromium-driver"),
-]
+NEEDS_CHROMIUM = pytest.mark.skipif(DRIVER is None, reason="needs Chromium: apt-get install chromium-driver")
+MARKS = [pytest.mark.slow, pytest.mark.timeout(300), NEEDS_CHROMIUM]
 CSS = "css selector"
 
 
