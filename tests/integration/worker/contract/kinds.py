@@ -2,6 +2,8 @@
 
 Each run notes in a file what it was given, and then changes all of that. The first run of a job waits until the test
 opens the gate of its kind, and meets the event that the variable EVENT names. Files are in the current directory.
+
+A kind with checkpoints has one before this work, and one after it. The kind `on_dead` dies instead of returning.
 """
 
 import asyncio
@@ -15,6 +17,7 @@ from pathlib import Path
 from typing import Any, TypedDict
 
 import gimmal
+from gimmal.store.queues.message import DROPPED_TEXT
 
 EVENT = os.environ.get("EVENT")
 COMMON: dict[str, Any] = {"max_attempts": 5, "backoff": 0.1, "time_limit": 3 if EVENT == "time_limit" else 600}
@@ -27,9 +30,16 @@ KINDS: dict[str, dict[str, Any]] = {
     "large_result": {"result_ttl": 3600},
     "unique": {"unique": True},
     "periodic": {"transaction": True, "cron": "0 0 29 2 *"},
+    "checkpoints": {},
+    "writes_with_checkpoints": {"transaction": True},
+    "reads_with_checkpoints": {"transaction": True},
+    "on_dead": {},
 }
 CENTS = 7
 UNTOUCHED = f"cents=[{CENTS}] header=acme hooks=1"
+
+Functions = tuple[Callable[..., Any], Callable[..., Any]]
+"""The plain and the `async` function of a kind."""
 
 _HOOKS = ContextVar("hooks", default=0)
 
@@ -71,16 +81,22 @@ def _pauses(app: gimmal.App, order: Order) -> Iterator[float]:
         yield 0.05
 
 
+def _outcome(order: Order) -> str:
+    if order["name"].startswith("on_dead"):
+        raise gimmal.Reject("as planned")
+    return result_of(order["name"])
+
+
 def work(app: gimmal.App, order: Order) -> str:
     for pause_s in _pauses(app, order):
         time.sleep(pause_s)
-    return result_of(order["name"])
+    return _outcome(order)
 
 
 async def work_async(app: gimmal.App, order: Order) -> str:
     for pause_s in _pauses(app, order):
         await asyncio.sleep(pause_s)
-    return result_of(order["name"])
+    return _outcome(order)
 
 
 def _bill(tx: gimmal.Transaction | gimmal.AsyncTransaction, order: Order, read: int | None) -> None:
@@ -90,7 +106,7 @@ def _bill(tx: gimmal.Transaction | gimmal.AsyncTransaction, order: Order, read: 
         tx.set(f"billed:{order['name']}", read + sum(order["cents"]))
 
 
-def _functions(app: gimmal.App, kind: str) -> tuple[Callable[..., object], Callable[..., object]]:
+def _functions(app: gimmal.App, kind: str) -> Functions:
     def plain(order: Any) -> str:
         return work(app, order)
 
@@ -108,6 +124,48 @@ def _functions(app: gimmal.App, kind: str) -> tuple[Callable[..., object], Calla
     return (plain_in_transaction, coroutine_in_transaction) if "transaction" in KINDS[kind] else (plain, coroutine)
 
 
+def _begin(order: Order, tx: gimmal.Transaction | gimmal.AsyncTransaction | None = None) -> None:
+    assert not Path("runs", order["name"]).exists(), "a job never goes back behind its checkpoint"
+    if tx is not None:
+        tx.incr(f"begun:{order['name']}")
+
+
+def _functions_with_checkpoints(app: gimmal.App, kind: str) -> Functions:
+    middle, middle_async = _functions(app, kind)
+
+    def run(order: Order, done: int, *tx: gimmal.Transaction) -> None:
+        if done < 1:
+            _begin(order, *tx)
+            app.checkpoint(done=1)
+        if done < 2:
+            middle(*tx, order)
+            app.checkpoint(done=2)
+        Path("ends", order["name"]).touch()
+
+    async def run_async(order: Order, done: int, *tx: gimmal.AsyncTransaction) -> None:
+        if done < 1:
+            _begin(order, *tx)
+            await app.checkpoint_async(done=1)
+        if done < 2:
+            await middle_async(*tx, order)
+            await app.checkpoint_async(done=2)
+        Path("ends", order["name"]).touch()
+
+    def plain(order: Any, done: int = 0) -> None:
+        run(order, done)
+
+    async def coroutine(order: Any, done: int = 0) -> None:
+        await run_async(order, done)
+
+    def plain_in_transaction(tx: gimmal.Transaction, order: Any, done: int = 0) -> None:
+        run(order, done, tx)
+
+    async def coroutine_in_transaction(tx: gimmal.AsyncTransaction, order: Any, done: int = 0) -> None:
+        await run_async(order, done, tx)
+
+    return (plain_in_transaction, coroutine_in_transaction) if "transaction" in KINDS[kind] else (plain, coroutine)
+
+
 def register(app: gimmal.App) -> dict[str, gimmal.Job[..., Any]]:
     """Add all kinds to an app, and return the jobs by name."""
 
@@ -116,10 +174,19 @@ def register(app: gimmal.App) -> dict[str, gimmal.Job[..., Any]]:
         _HOOKS.set(_HOOKS.get() + 1)
         yield
 
+    @app.job(transaction=True, **COMMON)
+    def note_death(tx: gimmal.Transaction, order: Any) -> None:
+        headers = app.message.headers
+        is_dropped = EVENT == "full_store" and headers["dead-error"] == DROPPED_TEXT.decode()
+        assert "as planned" in headers["dead-error"] or is_dropped
+        tx.incr(f"dead:{order['name']}:{headers['dead-job']}", sum(order["cents"]))
+
     app.headers = lambda: {"tenant": "acme"}
     jobs = {}
     for kind, options in KINDS.items():
         decorator: Any = app.periodic if "cron" in options else app.job
-        for name, function in zip((kind, f"{kind}_async"), _functions(app, kind), strict=True):
-            jobs[name] = decorator(name=name, **COMMON, **options)(function)
+        functions = _functions_with_checkpoints(app, kind) if "checkpoints" in kind else _functions(app, kind)
+        on_dead = note_death if kind == "on_dead" else None
+        for name, function in zip((kind, f"{kind}_async"), functions, strict=True):
+            jobs[name] = decorator(name=name, on_dead=on_dead, **COMMON, **options)(function)
     return jobs

@@ -2,6 +2,7 @@
 
 Whatever happens, each run gets what was enqueued, each job completes, its writes are applied once, its result is there,
 and nothing else stays in the store. An event says how often a function may run, which is counted outside the store.
+A job that dies has its `on_dead` applied once. One that is cancelled leaves only what it has committed before.
 
 A new kind is a row of `kinds.KINDS`, and a new event is a function in `EVENTS`.
 """
@@ -41,8 +42,9 @@ class Scene:
 
     def __init__(self, stack: ExitStack, directory: Path, event: str) -> None:
         self._stack, self.directory, self._event = stack, directory, event
-        (directory / "runs").mkdir()
-        (directory / "gates").mkdir()
+        for name in ("runs", "gates", "ends"):
+            (directory / name).mkdir()
+        self.cancelled: list[str] = []
         nodes = 3 if event == "failover" else 1
         self.cluster = stack.enter_context(LocalCluster(nodes, partitions=16, max_memory="16mb"))
         self.url = f"gimmal://{self.cluster.seeds}"
@@ -56,6 +58,8 @@ class Scene:
         self.python("-c", f"import {SITE} as site; site.enqueue()")
         self.worker = self.start_worker()
         wait_until(lambda: all(map(self.runs, self.orders)), "all jobs have started", 2 * PATIENCE_S, every_s=0.1)
+        for order in self.orders_named("checkpoints"):
+            assert self.jobs[job_name(order)].progress(self.ids[order]) == {"done": 1}
 
     @property
     def orders(self) -> list[str]:
@@ -63,6 +67,19 @@ class Scene:
 
     def orders_with(self, option: str) -> list[str]:
         return [order for order in self.ids if option in KINDS[job_name(order).removesuffix("_async")]]
+
+    def orders_named(self, word: str) -> list[str]:
+        return [order for order in self.ids if word in order]
+
+    def not_cancelled(self, orders: list[str]) -> list[str]:
+        return [order for order in orders if order not in self.cancelled]
+
+    def cancel(self, orders: list[str]) -> None:
+        assert all(self.jobs[job_name(order)].cancel(self.ids[order]) for order in orders)
+        self.cancelled += orders
+
+    def unplanned_errors(self) -> list[str]:
+        return [line for line in re.findall(r"ERROR .*", self.worker.log) if "as planned" not in line]
 
     def python(self, *arguments: str) -> None:
         subprocess.run([sys.executable, *arguments], cwd=self.directory, env=environment_for(self.url), check=True)
@@ -83,6 +100,8 @@ class Scene:
     def finish(self) -> dict[str, int]:
         """Let all jobs end, and return how often each has run."""
         self.open_gates()
+        deaths = len(self.not_cancelled(self.orders_named("on_dead")))
+        wait_until(lambda: self.db.count("dead:") == deaths, "all deaths are noted", 2 * PATIENCE_S, every_s=0.2)
         unfinished = "pending", "delayed", "in_progress"
         wait_until(lambda: not self.count(*unfinished), "all jobs have ended", 2 * PATIENCE_S, every_s=0.2)
         return {order: len(self.runs(order)) for order in self.orders}
@@ -98,12 +117,22 @@ def snooze(scene: Scene) -> None:
     assert scene.finish() == dict.fromkeys(scene.orders, 2)
     scene.worker.wait_for("completed: attempt 1 of 5", len(scene.orders))
     assert scene.worker.log.count("is delayed by 0.1 s") == len(scene.orders)
-    assert "ERROR" not in scene.worker.log
+    assert scene.unplanned_errors() == []
 
 
 def conflict(scene: Scene) -> None:
     assert scene.finish() == {order: 2 if order.startswith("reads") else 1 for order in scene.orders}
-    assert "ERROR" not in scene.worker.log
+    assert scene.unplanned_errors() == []
+
+
+def cancel(scene: Scene) -> None:
+    """One job of each kind is cancelled while it runs. The other one may share a commit with it."""
+    scene.cancel(scene.orders_named("-0"))
+    assert scene.finish() == dict.fromkeys(scene.orders, 1)
+    for order in scene.cancelled:
+        scene.worker.wait_for(f"{scene.ids[order]}.* cancelled")
+    assert scene.worker.stop() == 0
+    assert scene.unplanned_errors() == []
 
 
 def time_limit(scene: Scene) -> None:
@@ -115,15 +144,24 @@ def sigterm(scene: Scene) -> None:
     scene.worker.process.terminate()
     scene.worker.wait_for("process stopping")
     scene.open_gates(first := [one for one in scene.orders if not one.startswith(("simple", "writes", "result"))])
-    scene.worker.wait_for("completed:", len(first))
+    scene.worker.wait_for("completed:|is dead:|continues in another worker:", len(first))
     scene.cluster.pause("n1")
     scene.open_gates()
     with suppress(subprocess.TimeoutExpired):
         scene.worker.process.wait(7)  # longer than the timeout of a call
     scene.cluster.resume("n1")
     assert scene.worker.process.wait(PATIENCE_S) == 0
-    assert scene.count("completed") == len(scene.orders)
-    assert scene.finish() == dict.fromkeys(scene.orders, 1)
+    timed_out = scene.orders_named("writes_with_checkpoints")  # they continue from what has committed
+    for order, job_id in scene.ids.items():
+        status = scene.jobs[job_name(order)].status(job_id)
+        if order in timed_out:
+            assert status.state in ("waiting", "delayed")
+        elif "checkpoints" in order:
+            assert (status.state, status.last_error, status.checkpoint) == ("waiting", None, {"done": 2})
+        else:
+            assert status.state == ("dead" if "on_dead" in order else "completed")
+    scene.start_worker()
+    assert {order for order, runs in scene.finish().items() if runs > 1} <= set(timed_out)
 
 
 def killed_process(scene: Scene) -> None:
@@ -134,6 +172,7 @@ def killed_process(scene: Scene) -> None:
 
 def failover(scene: Scene) -> None:
     scene.cluster.kill(scene.cluster.leader_of_queue("contract.writes"))
+    scene.cancel([order for order in scene.orders_named("checkpoints") if order.endswith("-0")])
     scene.finish()
     assert "is retrying" not in scene.worker.log
 
@@ -148,7 +187,9 @@ def full_store(scene: Scene) -> None:
     scene.open_gates()
     time.sleep(2.5)  # for some repetitions
     scene.db.delete_prefix("ballast:")
-    assert scene.finish() == dict.fromkeys(scene.orders, 1)
+    repeated = {order for order, runs in scene.finish().items() if runs > 1}
+    assert repeated <= set(scene.orders_named("checkpoints")), "only a refused checkpoint ends its run"
+    assert "is retrying" not in scene.worker.log
     assert "waits for room in the store" in scene.worker.log
 
 
@@ -171,7 +212,18 @@ def backup_and_restore(scene: Scene) -> None:
     scene.finish()
 
 
-EVENTS = [error, snooze, conflict, time_limit, sigterm, killed_process, failover, full_store, backup_and_restore]
+EVENTS = [
+    error,
+    snooze,
+    conflict,
+    cancel,
+    time_limit,
+    sigterm,
+    killed_process,
+    failover,
+    full_store,
+    backup_and_restore,
+]
 
 
 @pytest.mark.parametrize("event", EVENTS)
@@ -179,13 +231,20 @@ def test_each_kind_of_job_keeps_the_contract(event: Callable[[Scene], None], tmp
     with ExitStack() as stack:
         scene = Scene(stack, tmp_path, event.__name__)
         event(scene)
-        db, with_result = scene.db, scene.orders_with("result_ttl")
+        db, with_result = scene.db, scene.not_cancelled(scene.orders_with("result_ttl"))
         assert {(order, run) for order in scene.orders for run in scene.runs(order) if run != UNTOUCHED} == set()
-        assert scene.count("dead_letter") == 0
-        billed = {f"billed:{order}": CENTS for order in scene.orders_with("transaction")}
-        assert db.get_many(billed) == billed
+        dead = scene.not_cancelled(scene.orders_named("on_dead"))
+        assert scene.count("dead_letter") == len(dead)
+        written = {f"billed:{order}": CENTS for order in scene.not_cancelled(scene.orders_with("transaction"))}
+        written |= {f"begun:{order}": 1 for order in scene.orders_named("with_checkpoints")}
+        written |= {f"dead:{order}:{scene.ids[order]}": CENTS for order in dead}
+        assert db.get_many(written) == written
+        ends = {file.name for file in (tmp_path / "ends").iterdir()}
+        assert ends == set(scene.not_cancelled(scene.orders_named("checkpoints")))
+        for order in scene.cancelled:
+            assert scene.jobs[job_name(order)].status(scene.ids[order]).state == "cancelled"
         for order in with_result:
             assert scene.jobs[job_name(order)].result(scene.ids[order], 0) == result_of(order)
-        ttls = {key: db.ttl(key) for key in db.scan() if key not in billed}
+        ttls = {key: db.ttl(key) for key in db.scan() if key not in written}
         lasting = [key for key, ttl_s in ttls.items() if ttl_s == -1 or ttl_s > A_FEW_MINUTES_S]
         assert len(lasting) == len(with_result + TASKS), f"only results may stay: {lasting}"
