@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 
 import gimmal
+from gimmal.worker.deaths import DeathNotices
+from tests.integration.waiting import wait_until
 from tests.integration.worker.test_jobs import Bill, app
 
 __all__ = ["app"]
@@ -189,3 +191,23 @@ def test_an_on_dead_that_does_not_fit_fails_at_import() -> None:
     ):
         with pytest.raises(TypeError, match=problem):
             shop.job(encode, on_dead=on_dead)
+
+
+def test_a_death_notice_that_a_worker_has_lost_is_no_error(app: gimmal.App, caplog: pytest.LogCaptureFixture) -> None:
+    class LostNotices(DeathNotices):
+        def _enqueue(self, tx: Any, notice: gimmal.Message) -> None:
+            app.db.queue(notice.queue).nack(notice, requeue=False)
+            super()._enqueue(tx, notice)
+
+    async def consume() -> None:
+        async with await app.db_async():
+            await LostNotices(job._definition, 0).declare()
+            await asyncio.to_thread(wait_until, lambda: "attempt 1" in caplog.text, "the attempt is logged")
+
+    job = app.job(lambda: 1 / 0, name="job", on_dead=app.job(lambda: None, name="other"))
+    job.enqueue()
+    with pytest.raises(ZeroDivisionError):
+        app.drain()
+    asyncio.run(consume())
+    assert "has lost its lease" in caplog.text
+    assert "ERROR" not in caplog.text
