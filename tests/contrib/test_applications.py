@@ -36,7 +36,7 @@ def install(directory: Path, requirements: list[str]) -> Path:
     """Make a virtual environment in which `gimmal` is this source, and return the directory of its programs."""
     environment = directory / "venv"
     subprocess.run([uv(), "venv", "--quiet", "--python", sys.executable, environment], check=True)
-    local = [f"{ROOT}{each[1:]}" if each.startswith(".[") else each for each in requirements]
+    local = [f"{ROOT}{each[1:]}" if each.startswith(".") else each for each in requirements]
     options = "--quiet", "--python", environment, "--refresh-package", "gimmal"
     subprocess.run([uv(), "pip", "install", *options, *local], check=True)
     return environment / "bin"

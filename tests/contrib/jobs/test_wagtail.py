@@ -26,7 +26,7 @@ TASKS = {"default": {"BACKEND": "gimmal.contrib.django.tasks.GimmalBackend", "OP
 
 @pytest.fixture(scope="module")
 def programs(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return install(tmp_path_factory.mktemp("wagtail"), [".[cli]", "wagtail==8.1.1", "psycopg[binary]"])
+    return install(tmp_path_factory.mktemp("wagtail"), [".", "wagtail==8.1.1", "psycopg[binary]"])
 
 
 @pytest.mark.parametrize("atomic_requests", [False, True])
