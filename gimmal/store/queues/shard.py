@@ -297,7 +297,7 @@ class Shard:
         if payload == old.payload:
             return
         # A snapshot in progress shares the message and its delivery.
-        options = DeliveryOptions(old.due_ms, old.expires_ms, old.priority)
+        options = DeliveryOptions(old.due_ms, priority=old.priority)  # an expiry would drop a job that is half done
         new = self.messages[number] = Message(old.number, payload, old.group_key, old.dedup_id, old.created_ms, options)
         new.needed_by, new.scheduled_ms = old.needed_by, old.scheduled_ms
         self.footprint.pin(len(payload) - len(old.payload))

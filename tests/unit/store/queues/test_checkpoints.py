@@ -105,3 +105,14 @@ def test_a_cancelled_message_frees_its_group_key_and_its_memory() -> None:
     assert [queue.apply(CANCEL_RUNNING, QUEUE, queue.base + 1) for _ in range(2)] == [True, False]
     assert queue.ack(1, token=token) == queue.release(1, token=token) == [Outcome.CANCELLED]
     assert (queue.grant(), queue.ack(2), queue.used_bytes) == ([2], [DONE], 0)
+
+
+@pytest.mark.parametrize(("payload", "granted"), [(b"half", [1]), (b"start", [])])
+def test_a_message_that_has_advanced_does_not_expire(payload: bytes, granted: list[int]) -> None:
+    queue = QueuePartition()
+    queue.produce(b"start", expires=1_000)
+    queue.grant()
+    token = queue.seq
+    commit(queue, step(queue, payload))
+    queue.now_ms += 2_000
+    assert (queue.release(1, token=token), queue.grant()) == ([DONE], granted)
