@@ -167,6 +167,9 @@ class Definition:
     async def queue_async(self) -> gimmal.AsyncQueue[dict[str, Any]]:
         return (await self.app.db_async()).queue(self.queue_name, type=self.payload_type, **self.settings)
 
+    def queue_in(self, tx: gimmal.Transaction | gimmal.AsyncTransaction) -> Any:
+        return tx.queue(self.queue_name, type=self.payload_type, **self.settings)
+
     def result_key(self, job_id: str) -> str:
         """The hash tag is that of the job's shard, so that the result and the ack commit in a single partition."""
         if self.result_ttl_s is None:

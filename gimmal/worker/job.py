@@ -188,9 +188,7 @@ class Job(Advising, Generic[P, Result_co]):
             raise TypeError("enqueue_in takes a transaction first. For a delay, write job.using(delay=60).enqueue(...)")
         if self._definition.is_unique or "timeout" in self._enqueue_options:
             raise gimmal.InvalidArgument(f"a transaction cannot enqueue {self.name!r} with unique=True or a timeout")
-        job = self._definition
-        queue: Any = tx.queue(job.queue_name, type=job.payload_type, **job.settings)
-        return tx.produce(queue, **self._request(args, kwargs))
+        return tx.produce(self._definition.queue_in(tx), **self._request(args, kwargs))
 
     def _request(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Return the arguments for `produce`."""
@@ -250,12 +248,12 @@ class Job(Advising, Generic[P, Result_co]):
         """Do the same as `progress` in asyncio."""
         return self._typed((await self.status_async(job_id)).checkpoint)
 
-    def _typed(self, checkpoint: dict[str, Any]) -> dict[str, Any]:
+    def _typed(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """An argument that only newer code knows stays a plain value."""
         for name, parameter in self._definition.payload_type.parameters.items():
-            if name in checkpoint and parameter.annotation is not Any:
-                checkpoint[name] = value_type(parameter.annotation).load(checkpoint[name])
-        return checkpoint
+            if name in arguments and parameter.annotation is not Any:
+                arguments[name] = value_type(parameter.annotation).load(arguments[name])
+        return arguments
 
     def cancel(self, job_id: str) -> bool:
         """Cancel a job that waits or runs. Return False if it has ended, is dead, or is unknown.

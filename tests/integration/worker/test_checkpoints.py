@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 import gimmal
+from gimmal.wire.queue_settings import DEFAULTS
 from gimmal.worker.deaths import DeathNotices
 from tests.integration.waiting import wait_until
 from tests.integration.worker.test_jobs import Bill, app
@@ -186,6 +187,7 @@ def test_an_on_dead_that_does_not_fit_fails_at_import() -> None:
         (encode, "must be a job"),
         (gimmal.App("blog").job(encode), "of the same app"),
         (shop.job(encode, name="unique", unique=True), "neither unique"),
+        (shop.job(encode, name="once").using(dedup_id="a"), "without dedup_id"),
         (shop.job(lambda user: None), "needs the argument 'user'"),
         (shop.job(by_title), "another type for the argument 'video'"),
     ):
@@ -211,3 +213,31 @@ def test_a_death_notice_that_a_worker_has_lost_is_no_error(app: gimmal.App, capl
     asyncio.run(consume())
     assert "has lost its lease" in caplog.text
     assert "ERROR" not in caplog.text
+
+
+def test_on_dead_has_to_accept_each_member_of_a_union() -> None:
+    def encode(size: int | None) -> None: ...
+    def wide(size: float | None) -> None: ...
+    def narrow(size: int) -> None: ...
+
+    shop = gimmal.App("shop")
+    with pytest.raises(TypeError, match="another type"):
+        shop.job(encode, on_dead=shop.job(narrow))
+    shop.job(encode, on_dead=shop.job(wide))
+
+
+@pytest.mark.parametrize("obstacle", ["outdated argument", "headers", "failures"])
+def test_on_dead_runs_in_spite_of(app: gimmal.App, obstacle: str) -> None:
+    videos: list[int] = []
+    encode = app.job(lambda video: None, name="encode", on_dead=app.job(lambda video: videos.extend([video])))
+    app.drain()
+    queue = app.db.queue(encode.queue.name)
+    queue.produce({"video": 7, "codec": "av1"} if obstacle == "outdated argument" else {"video": 7})
+    queue.nack(queue.consume_many(1)[0], requeue=False)
+    if obstacle == "headers":
+        app.headers = lambda: app.message.headers  # raises outside a job
+    if obstacle == "failures":
+        notices = app.db.queue(f"{queue.name}.deaths{{{queue.name}/0}}")
+        for _ in range(DEFAULTS.max_attempts):
+            notices.nack(notices.consume_many(1)[0], delay=0)
+    assert (app.drain(), videos) == (1, [7])
