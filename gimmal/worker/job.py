@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, ParamSpec, Self, TypedDict, TypeVar, Unp
 import gimmal
 from gimmal.client.arguments import delay_to_ms
 from gimmal.client.typed import value_type
+from gimmal.store.queues.peek import CHECKPOINT_HEADER
 from gimmal.worker.advice import Advising, advice_for
 from gimmal.worker.checkpoints import await_without_checkpoints, without_checkpoints
 from gimmal.worker.definition import Definition, in_seconds
@@ -216,6 +217,7 @@ class Job(Advising, Generic[P, Result_co]):
 
     def _options(self) -> dict[str, Any]:
         headers = {**self._app.headers(), **(self._enqueue_options.get("headers") or {})}
+        headers.pop(CHECKPOINT_HEADER, None)  # a job may pass its own headers on
         return {**self._enqueue_options, "headers": headers or None}
 
     # -- status and result ------------------------------------------------------------------------------------

@@ -241,3 +241,17 @@ def test_on_dead_runs_in_spite_of(app: gimmal.App, obstacle: str) -> None:
         for _ in range(DEFAULTS.max_attempts):
             notices.nack(notices.consume_many(1)[0], delay=0)
     assert (app.drain(), videos) == (1, [7])
+
+
+def test_a_job_that_passes_its_headers_on_keeps_its_checkpoint_to_itself(app: gimmal.App) -> None:
+    part = app.job(lambda row: None, name="part")
+
+    @app.job
+    def export(row: int = 0) -> None:
+        if not row:
+            app.checkpoint(row=1)
+            raise gimmal.Snooze(0)
+        assert part.progress(part.using(headers=app.message.headers).enqueue(row)) == {}
+
+    export.enqueue()
+    assert (app.drain(), app.drain()) == (1, 2)
