@@ -71,7 +71,9 @@ class Checkpoints:
         if advances:  # in place, because the consumer has this message too, and logs its failures
             object.__setattr__(message, "_stored", stored)
             object.__setattr__(message, "retry_count", 0)
-        self.ending = Interrupted(None) if handling.is_stopping() else None
+        # A process may be replaced every few seconds, so a job that left without progress might never finish.
+        leaves = handling.is_stopping() and (advances or handling.is_terminating())
+        self.ending = Interrupted(None) if leaves else None
         if self.ending is not None:
             raise _EndOfRun(self.ending)
 

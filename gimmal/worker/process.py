@@ -245,7 +245,7 @@ class _Process:
     # -- running ----------------------------------------------------------------------------------------------
 
     def _handle(self, job: Definition, handling: Handling) -> None:
-        row = self._begin(job, handling.message)
+        row = self._begin(job, handling)
         try:
             Attempt(job, handling, self._await, in_worker=True).make()
         finally:
@@ -255,7 +255,7 @@ class _Process:
         calls: set[Future[Any]] = set()
         _THREAD_CALLS.set(calls)
         message = handling.message
-        row = self._begin(job, message)
+        row = self._begin(job, handling)
         try:
             await Attempt(job, handling, self._await, in_worker=True).make_async()
         except asyncio.CancelledError:
@@ -269,7 +269,9 @@ class _Process:
         """Run the coroutine that a plain job has returned."""
         return self._loop.run(django.cleaning_up_async(lambda: coroutine)())
 
-    def _begin(self, job: Definition, message: gimmal.Message) -> slice | None:
+    def _begin(self, job: Definition, handling: Handling) -> slice | None:
+        message = handling.message
+        handling.is_terminating = lambda: self._exit_at < math.inf
         self._report(STARTED)  # if this job kills the process, that is no failure to start
         self._attempts[id(message)] = job
         return self._running.add(f"{job.name} {message.id}")

@@ -40,6 +40,7 @@ class Handling:
     buffer: TransactionBuffer | None = None  # the transaction, with the ack, that the handler leaves to its consumer
     is_sequential: bool = False  # the consumer runs one handler at a time
     is_stopping: Callable[[], bool] = lambda: False
+    is_terminating: Callable[[], bool] = lambda: False  # its process will not wait for it to finish
     suspend_time_limit: Callable[[], object] = lambda: None
     restart_time_limit: Callable[[], None] = lambda: None  # raises StaleLease if the limit was exceeded before
 

@@ -46,3 +46,14 @@ OPTIONS["max_lost_consumers"] = 1
 @app.job(**OPTIONS)
 async def crash() -> None:
     os._exit(1)
+
+
+@app.job
+def cancellable() -> None:
+    while True:
+        time.sleep(0.05)
+        app.checkpoint()
+        print(f"delivery {app.message.attempts} goes on", flush=True)
+
+
+short = app.job(lambda: None, name="short")

@@ -48,3 +48,15 @@ def test_on_dead_follows_a_crash_and_leaves_nothing_when_it_is_removed(gimmal_st
     assert has_notices()
     with Worker(tmp_path, gimmal_store, exports.__name__, ON_DEAD="no"):
         wait_until(lambda: not has_notices(), "the queue of notices is deleted")
+
+
+def test_only_sigterm_ends_a_job_at_a_checkpoint_that_stores_nothing(gimmal_store: str, tmp_path: Path) -> None:
+    exports.cancellable.enqueue()
+    with Worker(tmp_path, gimmal_store, exports.__name__, "--max-jobs", "1") as worker:
+        worker.wait_for("goes on")
+        exports.short.enqueue()
+        worker.wait_for("process stopping")
+        worker.wait_for("goes on", worker.log.count("goes on") + 3)
+        assert "delivery 2" not in worker.log
+        assert worker.stop() == 0
+    assert "has stopped at a checkpoint" in worker.log
