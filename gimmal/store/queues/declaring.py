@@ -306,10 +306,11 @@ def _is_sibling(command: Command) -> bool:
 
 def _without_update(command: Command, may_change: bool) -> Command:  # noqa: FBT001
     """Return a DECLARE_SIBLING with the lowest version, which replaces no settings, unless it may pass on a change."""
-    code, key, settings, groups = command
-    if may_change and shard_number(key) != b"0":
-        return command
-    return code, key, tuple(Settings(*settings)._replace(version=1)), groups
+    code, key, given, groups = command
+    settings = Settings(*given)  # complete, so that they cannot conflict with a stored value
+    if not may_change or shard_number(key) == b"0" or settings.problem():  # a restore would refuse the whole backup
+        settings = settings._replace(version=1)
+    return code, key, tuple(settings), groups
 
 
 DECLARE_SIBLING: Final = PART.write(

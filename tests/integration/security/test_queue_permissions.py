@@ -39,6 +39,18 @@ def test_a_producer_cannot_replace_settings_with_a_declaration(caplog: pytest.Lo
 
 
 @pytest.mark.slow
+def test_a_client_cannot_give_a_shard_settings_that_make_backups_unreadable() -> None:
+    with LocalCluster(1, auth=True, partitions=1) as cluster:
+        key_file = cluster.new_key_file("app", produce=["log"], consume=["log"])
+        with cluster.connect(key_file=key_file, timeout=CALL_S) as app:
+            app.declare_queue("log", shards=2, retention=60, log_only=True)
+            newest = Settings(shards=2, version=limits.INTEGER_MAX)
+            for forged in tuple(newest._replace(rate=5)), newest.to_wire():  # the short form omits log_only
+                (stored,) = app._run(Call([(0, (DECLARE_SIBLING, b"{log/1}", forged, ()))], list), None)
+                assert Settings(*stored).problem() is None
+
+
+@pytest.mark.slow
 def test_only_both_permissions_allow_changing_settings_and_retrying() -> None:
     with LocalCluster(1, auth=True, partitions=1) as cluster:
         key_file = cluster.new_key_file("app", produce=["both", "sent"], consume=["both", "taken"])
