@@ -97,6 +97,7 @@ class QueueInfo:
         self.is_provisional = False
         self.check_every_s = _PROVISIONAL_FRESH_S  # while it is provisional
         self.shards: set[int] = set()
+        self.declared_version = settings.version  # the `shards` have at least this one
         # A leader claims the default group for the first consume; with several shards, that reaches only some of them.
         self.groups: set[bytes] = {_DEFAULT_GROUP} if self.count == 1 else set()
         self.starts: dict[bytes, int] = {}
@@ -354,11 +355,14 @@ class QueueShards:
         if not self.is_enabled(RENEW):
             return
         chooser, will_produce = self._cache.chooser(is_complete=True), False
-        _, _, differences = yield from self.call_first((RENEW, self.given, will_produce, tuple(chooser)))
+        stored, _, differences = yield from self.call_first((RENEW, self.given, will_produce, tuple(chooser)))
         if names := [TABLE[place].name for place, _, verdict in differences if verdict == Verdict.REPLACED]:
             logger.warning("queue %r: changed %s back to the code of this worker", self.name, ", ".join(names))
+        # The other shards may also lack an earlier change, whose reply was lost or whose sender has died.
+        info = self._cache.get(self.queue_name.name)
+        if info is None or info.declared_version != Settings(*stored).version:
             info = yield from self._choose(_NO_CHOICE, will_produce=False)
-            yield from self._declare(info, will_produce=False)
+        yield from self._declare(info, will_produce=False)
 
     def _declare(self, info: QueueInfo | None, *, will_produce: bool) -> Flow[QueueInfo]:
         """Declare the shards that `info` does not have, or all of them."""

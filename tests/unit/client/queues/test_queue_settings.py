@@ -8,6 +8,7 @@ from gimmal.client.arguments import settings_of
 from gimmal.client.queues import admin
 from gimmal.errors import QueueNotFound, QueueSettingsMismatch
 from gimmal.store.queues.commands import DESCRIBE
+from gimmal.store.queues.declaring import RENEW, Chooser
 from gimmal.wire.queue_settings import Settings
 from gimmal.worker.process import _DECLARE_EVERY_S
 from tests.harness.cluster.queue_world import Handle, QueueWorld, payloads
@@ -222,6 +223,14 @@ def test_an_update_outlasts_the_renewals_of_both_versions(world: QueueWorld, cap
     assert "max_length" not in caplog.text
     assert stored(declare(world, max_length=5), "max_length") == 1
     assert stored(declare(world, max_length=6), "max_length") == 6
+
+
+def test_a_renewal_whose_reply_was_lost_still_reaches_all_shards(world: QueueWorld) -> None:
+    new, _old = (declare(world, shards=3, max_length=value) for value in (5, 100))
+    world.run(3 * _DECLARE_EVERY_S)
+    renewal = RENEW, new.shards.given, False, tuple(Chooser(is_complete=True))
+    new.now(new.begin(new.shards.call_first(renewal)))
+    assert set(keep_running(world, new)) == {5}
 
 
 def test_a_renewal_creates_no_queue(world: QueueWorld) -> None:
