@@ -74,7 +74,9 @@ class Attempt:
     def make(self) -> None:
         job = self._job
         if job.is_unique:
+            self._handling.suspend_time_limit()
             forget_unique(job.app.db, self._handling.message)
+            self._handling.restart_time_limit()
         try:
             if job.is_transactional:
                 job.app.db.transact(lambda tx: self._complete(tx, self._run(tx)))
@@ -93,7 +95,9 @@ class Attempt:
 
         job = self._job
         if job.is_unique:
+            self._handling.suspend_time_limit()
             await asyncio.to_thread(forget_unique, job.app.db, self._handling.message)
+            self._handling.restart_time_limit()
         try:
             if job.is_transactional:
                 await (await job.app.db_async()).transact(run_and_complete)

@@ -16,7 +16,9 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import gimmal
+from gimmal.client.transactions.batches import Handling
 from gimmal.testing import LocalCluster
+from gimmal.worker.attempt import Attempt
 from gimmal.worker.unique import forget_unique
 from tests.integration.waiting import wait_until
 
@@ -293,6 +295,29 @@ def test_a_unique_job_that_starts_keeps_the_key_of_the_next_one(app: gimmal.App)
     next_id = index.enqueue()
     forget_unique(app.db, delivered)
     assert index.enqueue() == next_id
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_deleting_the_key_of_a_unique_job_is_outside_its_time_limit(app: gimmal.App, is_async: bool) -> None:
+    events: list[tuple[str, int]] = []
+
+    def note(event: str = "run") -> None:
+        events.append((event, app.db.count(app.name)))
+
+    async def note_async() -> None:
+        note()
+
+    function: Any = note_async if is_async else note
+    job = app.job(function, unique=True)
+    job.enqueue()
+    (message,) = job.queue.consume_many(1)
+    handling = Handling(message, 0, suspend_time_limit=lambda: note("stop"), restart_time_limit=lambda: note("start"))
+    attempt = Attempt(job._definition, handling, asyncio.run, in_worker=False)
+    if is_async:
+        asyncio.run(attempt.make_async())
+    else:
+        attempt.make()
+    assert events == [("stop", 1), ("start", 0), ("run", 0)]
 
 
 def test_a_result_has_the_type_of_the_function(app: gimmal.App) -> None:
