@@ -28,6 +28,7 @@ Runner = Callable[[Coroutine[Any, Any, Any]], Any]
 """Runs a coroutine in the event loop of the jobs, and returns its result."""
 
 MESSAGE: Final = ContextVar[gimmal.Message]("gimmal_message")
+_LEFT_TO_CONSUMER: Final = *POSTPONED, gimmal.StaleLease  # errors of the commit that are no failure of the job
 _SUPPRESSED: Final = "a hook of `app.around` has suppressed the error of the job: let it raise the error again"
 
 
@@ -85,7 +86,7 @@ class Attempt:
             if job.result_ttl_s is not None:
                 with job.app.db.transaction() as tx:
                     self._complete(tx, value)
-        except POSTPONED:
+        except _LEFT_TO_CONSUMER:
             if not self._leave_commit():
                 raise
 
@@ -106,7 +107,7 @@ class Attempt:
             if job.result_ttl_s is not None:
                 async with (await job.app.db_async()).transaction() as tx:
                     self._complete(tx, value)
-        except POSTPONED:
+        except _LEFT_TO_CONSUMER:
             if not self._leave_commit():
                 raise
 

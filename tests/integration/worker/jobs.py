@@ -182,3 +182,10 @@ def too_large() -> bytes:
     print("returning")
     time.sleep(0.1)  # so none is prefetched
     return bytes(300_000)
+
+
+@app.job(transaction=True, max_attempts=1)
+def lose_lease_once(tx: gimmal.Transaction) -> None:
+    tx.get("read")  # so it commits by itself
+    if app.message.attempts == 1:
+        lose_lease_once.queue.release(app.message)

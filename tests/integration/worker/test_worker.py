@@ -118,6 +118,13 @@ def test_a_run_after_a_conflict_has_the_time_limit_too(start: Start) -> None:
         worker.wait_for(f"{job_id} is dead: .* exceeded its time limit")
 
 
+def test_a_job_whose_commit_finds_its_lease_lost_is_not_logged_as_dead(start: Start) -> None:
+    job_id = jobs.lose_lease_once.enqueue()
+    with start("--only=lose_lease_once") as worker:
+        worker.wait_for(f"{job_id} (completed|has lost its lease|is dead)", 2)
+        assert "is dead" not in worker.log
+
+
 def test_a_worker_keeps_only_a_few_results_that_have_no_room(tmp_path: Path) -> None:
     with small_node() as url:
         queue = gimmal.shared(url).queue("shop.too_large")
