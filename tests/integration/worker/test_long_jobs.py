@@ -1,10 +1,13 @@
 """Checkpoints, cancelling and `on_dead` with real workers."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
 
-from tests.integration.waiting import wait_until
+import gimmal
+from gimmal.worker.deaths import DeathNotices
+from tests.integration.waiting import PATIENCE_S, wait_until
 from tests.integration.worker import exports
 from tests.integration.worker.workers import Worker
 
@@ -48,6 +51,24 @@ def test_on_dead_follows_a_crash_and_leaves_nothing_when_it_is_removed(gimmal_st
     assert has_notices()
     with Worker(tmp_path, gimmal_store, exports.__name__, ON_DEAD="no"):
         wait_until(lambda: not has_notices(), "the queue of notices is deleted")
+
+
+def test_a_running_worker_deletes_the_notices_of_a_version_that_was_rolled_back(gimmal_store: str) -> None:
+    async def main() -> None:
+        async with await stays.db_async():
+            await notices.declare()
+            await canary.drain_async()
+            assert any(".deaths" in queue.name for queue in stays.db.queues())
+            canary.db.close()
+            async with asyncio.timeout(PATIENCE_S):
+                while any(".deaths" in queue.name for queue in stays.db.queues()):
+                    await notices.declare()
+                    await asyncio.sleep(0.1)
+
+    stays, canary = gimmal.App("video"), gimmal.App("video")
+    notices = DeathNotices(stays.job(lambda: None, name="encode")._definition, 0)
+    canary.job(lambda: None, name="encode", on_dead=canary.job(lambda: None, name="mourn"))
+    asyncio.run(main())
 
 
 def test_only_sigterm_ends_a_job_at_a_checkpoint_that_stores_nothing(gimmal_store: str, tmp_path: Path) -> None:
