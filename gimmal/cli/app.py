@@ -12,7 +12,7 @@ import socket
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Annotated, Any, Final, TextIO
+from typing import TYPE_CHECKING, Annotated, Any, Final, TextIO
 
 import typer
 
@@ -20,6 +20,9 @@ import gimmal
 from gimmal.cli.help_text import CONNECTION, GENERAL, help_for
 from gimmal.errors import ConfigError, GimmalError, InvalidArgument
 from gimmal.security.escaping import escaped
+
+if TYPE_CHECKING:
+    from gimmal.client.sync.client import Client
 
 _HELP: Final = "Run and inspect a gimmal cluster, and work with its keys, queues and channels."
 
@@ -89,6 +92,13 @@ def _variable(name: str, value: str) -> Iterator[None]:
             del os.environ[name]
         else:
             os.environ[name] = before
+
+
+def connected(seeds: str, timeout: float) -> "Client":
+    """Return a connected client."""
+    from gimmal.client.sync.client import connect  # noqa: PLC0415
+
+    return connect(seeds, timeout=timeout)
 
 
 def reachable_seeds(seeds: str) -> str:

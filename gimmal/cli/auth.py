@@ -11,11 +11,19 @@ import typer
 
 from gimmal.cli.app import DONE, FAILED, Json, app, print_json, print_text
 from gimmal.errors import ConfigError, InvalidArgument
+from gimmal.security.key_files import (
+    client_key_text,
+    cluster_key_text,
+    parse_client_key,
+    parse_cluster_key,
+    read_text,
+    write_new,
+)
+from gimmal.security.key_pairs import CLUSTER, ClientKey, ClusterKey, KeyPair, check_name, encode, shown
 from gimmal.system.calls import sync_file
 
 if TYPE_CHECKING:
     from gimmal.security.access import Access
-    from gimmal.security.key_pairs import ClientKey, ClusterKey
 
 auth = typer.Typer(
     name="auth", help="Create key files for nodes and clients, and check permissions.", rich_markup_mode=None
@@ -75,8 +83,6 @@ def new(
     To replace a client's credentials, move its old key file away and run the command again. access.toml then accepts
     both, until you remove the old entry. An existing key file is never overwritten.
     """
-    from gimmal.security.key_pairs import CLUSTER, ClusterKey, KeyPair  # noqa: PLC0415
-
     grants = {"read": read, "write": write, "produce": produce, "consume": consume, "publish": publish}
     grants["subscribe"] = subscribe
     given = {permission: names or [] for permission, names in grants.items()} | {"admin": admin}
@@ -95,13 +101,6 @@ def _make_client_key(
 ) -> None:
     from gimmal.security.access import Access  # noqa: PLC0415 - see gimmal.cli
     from gimmal.security.access_text import with_key  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.security.key_files import (  # noqa: PLC0415
-        client_key_text,
-        parse_cluster_key,
-        read_text,
-        write_new,
-    )
-    from gimmal.security.key_pairs import ClientKey, KeyPair, check_name  # noqa: PLC0415
 
     try:
         check_name(name)
@@ -127,9 +126,7 @@ def _make_client_key(
     print_text(f"{access_file}: {permissions}. Then copy the file to all nodes")
 
 
-def _make_cluster_key(key: "ClusterKey", file: Path, *, as_json: bool) -> None:
-    from gimmal.security.key_files import cluster_key_text, write_new  # noqa: PLC0415 - see gimmal.cli
-
+def _make_cluster_key(key: ClusterKey, file: Path, *, as_json: bool) -> None:
     write_new(file, cluster_key_text(key))
     if as_json:
         print_json({"key_file": str(file)})
@@ -169,9 +166,6 @@ def rotate(
 
     It is safe to repeat a step. The output identifies each secret by the beginning of its public key.
     """
-    from gimmal.security.key_files import cluster_key_text, parse_cluster_key, read_text  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.security.key_pairs import encode, shown  # noqa: PLC0415
-
     key = parse_cluster_key(read_text(cluster_key_file, "cluster key file"), str(cluster_key_file))
     changed = _rotated(key, step, cluster_key_file)
     if changed != key:
@@ -193,10 +187,8 @@ def rotate(
     print_text("Copy it to all nodes" + ("" if step == "drop" else " before the next step"))
 
 
-def _rotated(key: "ClusterKey", step: str, file: Path) -> "ClusterKey":
+def _rotated(key: ClusterKey, step: str, file: Path) -> ClusterKey:
     """Return the key after a step of a rotation. A repeated `add` or `use` returns it unchanged."""
-    from gimmal.security.key_pairs import ClusterKey, KeyPair  # noqa: PLC0415 - see gimmal.cli
-
     if step not in _STEPS:
         raise InvalidArgument(f"unknown step {step!r}: the steps are {', '.join(_STEPS)}")
     if len(key.pairs) > 2:
@@ -237,7 +229,6 @@ def push(
     It refuses to replace the secret of another cluster, or to skip a step of a rotation. It is safe to repeat.
     """
     from gimmal.cli.admin.kubernetes import Release  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.security.key_files import parse_cluster_key, read_text  # noqa: PLC0415
 
     steps: list[str] = []
     target = Release(release, namespace, context, wait, steps.append if as_json else print_text)
@@ -256,10 +247,8 @@ def push(
         print_json({"release": release, "steps": steps})
 
 
-def _read_client_key(name: str, access: "Access", cluster: "ClusterKey") -> "ClientKey":
+def _read_client_key(name: str, access: "Access", cluster: ClusterKey) -> ClientKey:
     """Return a client's credentials with the present public keys of the cluster, which a rotation changes."""
-    from gimmal.security.key_files import parse_client_key, read_text  # noqa: PLC0415 - see gimmal.cli
-
     file = Path(f"{name}.key")
     key = parse_client_key(read_text(file, "key file"), str(file))
     if access.name_by_key.get(key.pair.public) != name:
@@ -269,7 +258,6 @@ def _read_client_key(name: str, access: "Access", cluster: "ClusterKey") -> "Cli
 
 def _read_access(file: Path) -> "tuple[str, Access]":
     from gimmal.security.access import Access  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.security.key_files import read_text  # noqa: PLC0415
 
     text = read_text(file, "access file")
     try:

@@ -16,6 +16,7 @@ from gimmal.cli.app import (
     Seeds,
     Timeout,
     app,
+    connected,
     counted,
     print_json,
     print_problem,
@@ -121,9 +122,8 @@ def _ending_in_order() -> Iterator[None]:
 
 def _back_up(path: Path, seeds: str, timeout: float, progress: "Progress", *, consistent: bool) -> "Contents":
     from gimmal.client.admin.backup import back_up  # noqa: PLC0415
-    from gimmal.client.sync.client import connect  # noqa: PLC0415
 
-    with connect(seeds, timeout=timeout) as client:
+    with connected(seeds, timeout) as client:
         return back_up(client, path, timeout, progress, consistent=consistent)
 
 
@@ -178,9 +178,8 @@ def restore(
     """
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.admin.restore import restore_backup  # noqa: PLC0415
-    from gimmal.client.sync.client import connect  # noqa: PLC0415
 
-    with connect(seeds, timeout=timeout) as client, shown_progress() as progress:
+    with connected(seeds, timeout) as client, shown_progress() as progress:
         loaded = restore_backup(client, _source_of(file), timeout, replace=replace, progress=progress)
     if as_json:
         print_json(loaded._asdict())

@@ -16,12 +16,13 @@ from gimmal.cli.app import (
     Seeds,
     Timeout,
     app,
+    connected,
     print_json,
     print_problem,
     print_text,
     print_value,
 )
-from gimmal.cli.keys import TakesNegativeNumbers, connected, given, value_of
+from gimmal.cli.keys import TakesNegativeNumbers, given, value_of
 
 if TYPE_CHECKING:
     from gimmal.client.pubsub.inbox import ChannelMessage, Gap

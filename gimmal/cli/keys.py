@@ -3,6 +3,7 @@
 import inspect
 import os
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from functools import update_wrapper
 from itertools import islice
@@ -19,6 +20,7 @@ from gimmal.cli.app import (
     Seeds,
     Timeout,
     app,
+    connected,
     print_json,
     print_lines,
     print_problem,
@@ -28,8 +30,6 @@ from gimmal.cli.app import (
 from gimmal.errors import InvalidArgument, WrongType
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from gimmal.client.sync.client import Client
 
 TIMEOUT_S: Final = 5.0
@@ -68,14 +68,7 @@ class TakesNegativeNumbers(TyperCommand):
         return super().parse_args(ctx, [*options, "--", *arguments])
 
 
-def connected(seeds: str, timeout: float) -> "Client":
-    """Return a connected client."""
-    from gimmal.client.sync.client import connect  # noqa: PLC0415
-
-    return connect(seeds, timeout=timeout)
-
-
-def with_client(command: "Callable[..., int | None]") -> Any:
+def with_client(command: Callable[..., int | None]) -> Any:
     """Give a command the options --seeds and --timeout, and a connected client as its first argument.
 
     A command that can refuse its arguments without a cluster calls `connected` itself, after it has checked them.

@@ -3,7 +3,7 @@
 import os
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -11,9 +11,7 @@ import gimmal
 from gimmal.cli.app import DEFAULT_SEEDS, Json, Seeds, app, print_json, print_lines, print_text
 from gimmal.cli.help_text import CONNECTION
 from gimmal.errors import ConfigError
-
-if TYPE_CHECKING:
-    from gimmal.security.key_pairs import ClientKey
+from gimmal.security.key_pairs import ClientKey
 
 OnePartition = Annotated[
     list[int] | None,
@@ -105,7 +103,7 @@ def redis(
     asyncio.run(run_gateway(db, settings, partial(_print_address, as_json=as_json)))
 
 
-def _own_key(seeds: str) -> "ClientKey | None":
+def _own_key(seeds: str) -> ClientKey | None:
     """Return the gateway's credentials. Those of a node in the same environment would give clients all permissions."""
     from gimmal.client.options import find_key, find_own_key  # noqa: PLC0415 - see gimmal.cli
 

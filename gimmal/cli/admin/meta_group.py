@@ -5,7 +5,7 @@ from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cli.app import DONE, FAILED, print_json, print_problem, print_text
+from gimmal.cli.app import DONE, FAILED, connected, print_json, print_problem, print_text
 from gimmal.errors import GimmalError, NoRoute, OperationTimeout
 
 if TYPE_CHECKING:
@@ -24,9 +24,7 @@ _UNKNOWN: Final = (
 
 def fetch_cluster(seeds: str, timeout: float) -> "Cluster":
     """Return the cluster by the newest table that a node has."""
-    from gimmal.client.sync.client import connect  # noqa: PLC0415
-
-    with connect(seeds, timeout=timeout) as client:
+    with connected(seeds, timeout) as client:
         return client.cluster()
 
 

@@ -14,7 +14,7 @@ import typer
 
 from gimmal.cli.admin.meta_group import TIMEOUT_S, fetch_cluster, print_result, send_command
 from gimmal.cli.admin.redundancy import replica_bytes, waits_for, why_not_drained
-from gimmal.cli.admin.report import fetch_outage, fetch_report, is_empty
+from gimmal.cli.admin.report import ClusterReport, fetch_outage, fetch_report, is_empty
 from gimmal.cli.app import (
     DEFAULT_SEEDS,
     DONE,
@@ -22,6 +22,7 @@ from gimmal.cli.app import (
     Seeds,
     Timeout,
     app,
+    connected,
     counted,
     print_json,
     print_problem,
@@ -29,10 +30,11 @@ from gimmal.cli.app import (
     print_text,
     shown_bytes,
 )
+from gimmal.cluster.table import FENCED, REBALANCE_ALL, REBALANCE_NONE, REBALANCE_REPAIRS
 from gimmal.errors import InvalidArgument, NoRoute, OperationTimeout
+from gimmal.hashing import WEIGHT_MAX
 
 if TYPE_CHECKING:
-    from gimmal.cli.admin.report import ClusterReport
     from gimmal.client.admin.balance import NodePlan
     from gimmal.client.cluster_info import Cluster, NodeInfo
 
@@ -105,7 +107,6 @@ def forget(
     Exits with status 1 if the node is still alive, or if the removal is not complete within --wait.
     """
     from gimmal.cluster.meta.commands import Outcome, set_weight_command  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.cluster.table import FENCED  # noqa: PLC0415
 
     cluster = fetch_cluster(seeds, timeout)
     row = _row_of(node, cluster)
@@ -139,7 +140,6 @@ def weight(
     setting, even after a restart. `default` restores that setting, and also undoes `gimmal drain`.
     """
     from gimmal.cluster.meta.commands import Outcome, set_weight_command  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.hashing import WEIGHT_MAX  # noqa: PLC0415
 
     if weight != _AS_REGISTERED and not (weight.isascii() and weight.isdigit() and 1 <= int(weight) <= WEIGHT_MAX):
         text = f"WEIGHT must be {_AS_REGISTERED} or 1 to {WEIGHT_MAX}, not {weight!r}"
@@ -159,11 +159,10 @@ def _wait_for_move(
     Return its row, and why it will not become empty, if another operator or its return has ended the move.
     """
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
-    from gimmal.client.sync.client import connect  # noqa: PLC0415
 
     give_up_at = time.monotonic() + (math.inf if wait is None else wait)
     reported, reports_at, has_begun, held_max = "", 0.0, False, 0
-    with connect(seeds, timeout=timeout) as client, shown_progress() as progress:
+    with connected(seeds, timeout) as client, shown_progress() as progress:
         progress.begin(f"{'forget' if until_removed else 'drain'} {name}", "replica")
         cluster = client.cluster()
         while True:
@@ -192,8 +191,6 @@ def _wait_for_move(
 
 def _ended(row: "NodeInfo", *, until_removed: bool) -> str:
     """Return why a node keeps its replicas or its place in the cluster, or an empty text."""
-    from gimmal.cluster.table import FENCED  # noqa: PLC0415 - see gimmal.cli
-
     if row.weight:
         return f"{row.name} stays: another command has set its weight to {row.weight}"
     if until_removed and row.state != FENCED:
@@ -213,8 +210,6 @@ def _described(row: "NodeInfo | None") -> str:
 
 def _obstacle(cluster: "Cluster", seeds: str, timeout: float) -> str:
     """Return what the moves wait for, or an empty text."""
-    from gimmal.cluster.table import REBALANCE_ALL, REBALANCE_NONE  # noqa: PLC0415
-
     if cluster.rebalancing != REBALANCE_ALL:
         state = "paused" if cluster.rebalancing == REBALANCE_NONE else "limited to repairs"
         return f"rebalancing is {state}: run gimmal rebalance --resume"
@@ -229,7 +224,6 @@ def _obstacle(cluster: "Cluster", seeds: str, timeout: float) -> str:
 def _warn_of_lone_voter(name: str, cluster: "Cluster | None") -> None:
     """Print what it means if the cluster without this node has a single voter, but several nodes."""
     from gimmal.cluster.meta.voters import voters_wanted  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.cluster.table import FENCED  # noqa: PLC0415
 
     others = [node for node in cluster.nodes if node.name != name] if cluster is not None else []
     left = sum(node.weight > 0 and node.state != FENCED for node in others)
@@ -289,7 +283,6 @@ def rebalance(
     if a node is lost, its replicas are not replaced.
     """
     from gimmal.cluster.meta.commands import SET_REBALANCING, Outcome  # noqa: PLC0415
-    from gimmal.cluster.table import REBALANCE_ALL, REBALANCE_NONE, REBALANCE_REPAIRS  # noqa: PLC0415
 
     if [plan, pause, repairs_only, resume].count(True) != 1:
         raise InvalidArgument("choose one of --plan, --pause, --repairs-only and --resume")
@@ -308,7 +301,7 @@ def rebalance(
     return print_result(text if is_done else reply.text, is_done=is_done, as_json=as_json, mode=mode, accepted=is_done)
 
 
-def _show_plan(report: "ClusterReport", *, as_json: bool) -> int:
+def _show_plan(report: ClusterReport, *, as_json: bool) -> int:
     """Print for each node what it has now, and what it will have when the cluster is balanced."""
     from gimmal.client.admin.balance import planned  # noqa: PLC0415
 

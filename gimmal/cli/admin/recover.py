@@ -11,7 +11,7 @@ import typer
 
 from gimmal.cli.admin.meta_group import TIMEOUT_S, print_result, send_command
 from gimmal.cli.admin.redundancy import partitions_on_failed_nodes, shown_numbers
-from gimmal.cli.admin.report import fetch_for_decision
+from gimmal.cli.admin.report import ClusterReport, fetch_for_decision
 from gimmal.cli.app import (
     DEFAULT_SEEDS,
     DONE,
@@ -25,10 +25,10 @@ from gimmal.cli.app import (
     print_problem,
     print_text,
 )
+from gimmal.cluster.table import FENCED
 from gimmal.errors import NoRoute
 
 if TYPE_CHECKING:
-    from gimmal.cli.admin.report import ClusterReport
     from gimmal.client.cluster_info import Cluster, PartitionInfo
 
 
@@ -151,14 +151,13 @@ def _needs_decision(partition: "PartitionInfo", given_up: set[str]) -> bool:
     return partition.leader is None and (bool(partition.returned) or given_up.issuperset(partition.eligible))
 
 
-def _fetch_ends(report: "ClusterReport", timeout: float) -> dict[int, _Ends]:
+def _fetch_ends(report: ClusterReport, timeout: float) -> dict[int, _Ends]:
     """Return the ends of the live replicas of each partition that needs a decision.
 
     Raises:
         NoRoute: a node that the cluster counts as alive does not reply, or has another table. It may have the best one.
     """
     from gimmal.client.admin.requests import ask_log_ends  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.cluster.table import FENCED  # noqa: PLC0415
 
     cluster = report.cluster
     assert cluster is not None, "only a cluster has partitions"

@@ -1,16 +1,15 @@
 """The diagnosis of `gimmal status` and `doctor`: a cluster's problems, advice, and the cost of losing each node."""
 
 from collections import Counter
-from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Container
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
 
+from gimmal.cli.admin.report import ClusterReport, NodeReport, NodeStatus
 from gimmal.cli.app import counted, shown_bytes
 from gimmal.cluster.table import FENCED, REBALANCE_ALL, REBALANCE_NONE
 
 if TYPE_CHECKING:
-    from collections.abc import Container
-
-    from gimmal.cli.admin.report import ClusterReport, NodeReport, NodeStatus
     from gimmal.client.cluster_info import Cluster, NodeInfo
 
 _COPIED_PER_S: Final = 20 * 2**20
@@ -48,27 +47,23 @@ class Loss:
         """Whether the cluster continues without the node and loses nothing."""
         return not (self.writes_refused or self.data_lost or self.majority_lost)
 
-    def as_fields(self) -> dict[str, Any]:
-        """Return the fields for `--json`."""
-        return asdict(self)
 
-
-def losses(report: "ClusterReport") -> list[Loss]:
+def losses(report: ClusterReport) -> list[Loss]:
     """Return the cost of losing each node. The `absent_nodes` count as lost already."""
     assert report.cluster is not None, "only a cluster has partitions"
     return [_loss_of(node, node.row, report) for node in report.nodes if node.row is not None and _has_replied(node)]
 
 
-def _has_replied(node: "NodeReport") -> bool:
+def _has_replied(node: NodeReport) -> bool:
     return node.row is not None and _is_alive(node.row) and node.is_registered
 
 
-def absent_nodes(report: "ClusterReport") -> "list[NodeReport]":
+def absent_nodes(report: ClusterReport) -> list[NodeReport]:
     """Return the nodes that the cluster has not fenced, although their registered process did not reply."""
     return [node for node in report.nodes if node.row is not None and _is_alive(node.row) and not node.is_registered]
 
 
-def voters_without_log(report: "ClusterReport") -> list[str]:
+def voters_without_log(report: ClusterReport) -> list[str]:
     """Return the nodes that reply, and whose voters lack committed entries by their own or the leader's report."""
     behind = str(_status_of_leader(report).get("meta_voters_behind", "")).split(",")
     return [
@@ -79,7 +74,7 @@ def voters_without_log(report: "ClusterReport") -> list[str]:
     ]
 
 
-def _loss_of(node: "NodeReport", row: "NodeInfo", report: "ClusterReport") -> Loss:
+def _loss_of(node: NodeReport, row: "NodeInfo", report: ClusterReport) -> Loss:
     cluster = report.cluster
     assert cluster is not None, "only a cluster has partitions"
     name, refused, lost = row.name, 0, 0
@@ -105,14 +100,14 @@ def _loss_of(node: "NodeReport", row: "NodeInfo", report: "ClusterReport") -> Lo
     )
 
 
-def _obstacle(receivers: "list[NodeReport]", copy_bytes: int, replication_factor: int) -> str:
+def _obstacle(receivers: list[NodeReport], copy_bytes: int, replication_factor: int) -> str:
     """Return why nodes cannot hold further replicas of this size, or an empty text."""
     if len(receivers) < replication_factor:
         return f"{replication_factor} replicas need as many nodes, and {len(receivers)} would be left"
     return _lack_of_room(receivers, copy_bytes)
 
 
-def _lack_of_room(nodes: "list[NodeReport]", copy_bytes: int) -> str:
+def _lack_of_room(nodes: list[NodeReport], copy_bytes: int) -> str:
     """Return by how much nodes are too full for further replicas, or an empty text. Nodes without a limit never are."""
     limits = [int(node.status.get("max_memory_bytes", 0)) for node in nodes]
     if not all(limits):
@@ -124,19 +119,19 @@ def _lack_of_room(nodes: "list[NodeReport]", copy_bytes: int) -> str:
     return f"the other nodes have room for {shown_bytes(room)} of {shown_bytes(copy_bytes)}"
 
 
-def why_not_drained(name: str, report: "ClusterReport") -> str:
+def why_not_drained(name: str, report: ClusterReport) -> str:
     """Return why the other nodes have no room for the replicas of a node, or an empty text."""
     others = [node for node in report.nodes if node.name != name and node.row is not None and node.row.weight]
     held = sum(_kept_bytes(node) for node in report.nodes if node.name == name)
     return _lack_of_room([node for node in others if node.row is not None and _is_alive(node.row)], held)
 
 
-def _kept_bytes(node: "NodeReport") -> int:
+def _kept_bytes(node: NodeReport) -> int:
     """Return the memory of a node without its cache, which needs no room because it can be evicted."""
     return int(node.status.get("memory_bytes", 0)) - int(node.status.get("cache_bytes", 0))
 
 
-def replica_bytes(report: "ClusterReport", *, with_cache: bool = True) -> int:
+def replica_bytes(report: ClusterReport, *, with_cache: bool = True) -> int:
     """Return the mean size of a replica on the nodes that replied."""
     nodes = [node for node in report.nodes if node.status.get("partitions_held")]
     held = sum(int(node.status["partitions_held"]) for node in nodes)
@@ -148,7 +143,7 @@ def _is_alive(row: "NodeInfo") -> bool:
     return row.state != FENCED
 
 
-def notes(report: "ClusterReport") -> list[str]:
+def notes(report: ClusterReport) -> list[str]:
     """Return what a cluster lacks, what it does about it, and what an operator can do."""
     cluster = report.cluster
     if cluster is None or report.outage:  # the table is out of date, and no command can change it
@@ -206,7 +201,7 @@ def too_few_partitions(cluster: "Cluster") -> list[str]:
     ]
 
 
-def _moves(report: "ClusterReport", cluster: "Cluster") -> list[str]:
+def _moves(report: ClusterReport, cluster: "Cluster") -> list[str]:
     """Return the progress of reassignments. The leader of the meta group knows those that have not begun."""
     status, reason = _status_of_leader(report), waits_for(report)
     moving = sum(bool(partition.adding or partition.removing) for partition in cluster.partitions)
@@ -223,11 +218,11 @@ def _moves(report: "ClusterReport", cluster: "Cluster") -> list[str]:
     return [f"{counted(moving, 'partition')} in reassignment, {planned:,} more planned, {text}{waiting}"]
 
 
-def _status_of_leader(report: "ClusterReport") -> "NodeStatus":
+def _status_of_leader(report: ClusterReport) -> NodeStatus:
     return next((node.status for node in report.nodes if node.status.get("meta_role") == "leader"), {})
 
 
-def waits_for(report: "ClusterReport") -> str:
+def waits_for(report: ClusterReport) -> str:
     """Return what the moves of replicas wait for, and what an operator can do; empty if they continue by themselves."""
     cluster = report.cluster
     if cluster is None or cluster.rebalancing != REBALANCE_ALL:  # `notes` names the setting
@@ -249,7 +244,7 @@ def _copy_s(size_bytes: int, receivers: int) -> int:
     return 1 + size_bytes // (_COPIED_PER_S * max(1, receivers))
 
 
-def _without_leader(cluster: "Cluster", excluded: "Container[int]") -> dict[tuple[str, ...], list[int]]:
+def _without_leader(cluster: "Cluster", excluded: Container[int]) -> dict[tuple[str, ...], list[int]]:
     """Return the partitions without a leader whose data failed nodes still have, by the names of these nodes."""
     found: dict[tuple[str, ...], list[int]] = {}
     for number, partition in enumerate(cluster.partitions):
@@ -263,7 +258,7 @@ def shown_numbers(numbers: list[int]) -> str:
     return ", ".join(map(str, numbers[:_NUMBERS_MAX])) + (", ..." if len(numbers) > _NUMBERS_MAX else "")
 
 
-def partitions_on_failed_nodes(cluster: "Cluster", excluded: "Container[int]" = ()) -> list[str]:
+def partitions_on_failed_nodes(cluster: "Cluster", excluded: Container[int] = ()) -> list[str]:
     """Return a line for each set of failed nodes that alone have all writes of partitions without a leader."""
     texts = []
     given_up = {node.name for node in cluster.nodes if not node.weight}
@@ -286,14 +281,14 @@ def _unavailable(cluster: "Cluster") -> list[str]:
     return texts
 
 
-def unwritable(report: "ClusterReport") -> list[str]:
+def unwritable(report: ClusterReport) -> list[str]:
     """Return a line for each reason why partitions that have a leader accept no writes."""
     numbers = report.numbers(lambda row: row.leader is not None and len(row.in_sync) <= len(row.replicas) // 2)
     texts = [f"{_named(numbers)} cannot be written: too few replicas are in sync"] if numbers else []
     return texts + [text for node in report.nodes if (text := _unwritable_at(node, report))]
 
 
-def _unwritable_at(node: "NodeReport", report: "ClusterReport") -> str:
+def _unwritable_at(node: NodeReport, report: ClusterReport) -> str:
     """Return which partitions of a leader accept no writes and why, or an empty text."""
     if node.row is None or not _is_alive(node.row):
         return ""  # a fenced node may not know that it leads nothing any more

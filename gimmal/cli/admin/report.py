@@ -5,6 +5,7 @@
 
 import time
 from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final
@@ -14,8 +15,6 @@ from gimmal.errors import DIVERGED_ADVICE, GimmalError, NoRoute, RemoteProtocolE
 from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
     from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 
 
@@ -331,7 +330,7 @@ def _moved(
     return {name: address for address, name in name_by_address.items() if name in silent}
 
 
-def _fetch_status(addresses: "Sequence[str]", timeout: float) -> dict[str, NodeStatus]:
+def _fetch_status(addresses: Sequence[str], timeout: float) -> dict[str, NodeStatus]:
     """Return the status of each node that replies, by address."""
     from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - see gimmal.cli
 

@@ -7,11 +7,14 @@
 
 import re
 import time
+from collections.abc import Iterator
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from gimmal.cli.admin.meta_group import fetch_cluster
 from gimmal.cli.admin.redundancy import Loss, absent_nodes, losses, notes, too_few_partitions, unwritable
 from gimmal.cli.admin.report import ClusterReport, fetch_report
 from gimmal.cli.app import (
@@ -37,9 +40,6 @@ from gimmal.node.config import read_settings
 from gimmal.security.escaping import escaped
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from gimmal.cli.admin.report import ClusterReport
     from gimmal.client.admin.requests import ReplicasReport
 
 
@@ -110,13 +110,13 @@ def _watch(seeds: tuple[str, ...], timeout: float, interval: float, *, wide: boo
     return DONE
 
 
-def _fields(report: "ClusterReport | GimmalError") -> dict[str, Any]:
+def _fields(report: ClusterReport | GimmalError) -> dict[str, Any]:
     if isinstance(report, GimmalError):
         return {"error": type(report).__name__, "message": str(report)}
     return {**report.as_fields(), "notes": notes(report)}
 
 
-def _reports(seeds: tuple[str, ...], timeout: float, interval: float) -> "Iterator[ClusterReport | GimmalError]":
+def _reports(seeds: tuple[str, ...], timeout: float, interval: float) -> Iterator[ClusterReport | GimmalError]:
     """Yield a report or an error per interval. Nodes of earlier reports replace seeds that have failed."""
     known = seeds
     while True:
@@ -211,12 +211,11 @@ def health(
     return DONE if is_healthy else FAILED
 
 
-_TIMEOUT_S: Final = 2.0
 _HEADINGS: Final = ("node lost now", "writes refused", "data lost", "replicas replaced (estimate)")
 
 
 @app.command()
-def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> int:
+def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _STATUS_TIMEOUT_S, as_json: Json = False) -> int:
     """Show what would happen if a node failed now, for each node.
 
     Run it before maintenance. It reports whether writes would stop or data would be lost, and how long the other nodes
@@ -237,7 +236,7 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_js
     clocks = report.clock_faults
     uneven = too_few_partitions(report.cluster) if is_safe else []  # it must not distract from a danger
     if as_json:
-        nodes = [loss.as_fields() for loss in found]
+        nodes = [asdict(loss) for loss in found]
         fields = {"safe": is_safe, "outage": report.outage, "nodes": nodes, "clocks": clocks}
         print_json({**fields, "shut_out": report.shut_out, "notes": uneven + notes(report)})
     else:
@@ -266,7 +265,7 @@ def _partitions(count: int) -> str:
     return counted(count, "partition") if count else "no"
 
 
-def _advice(found: list[Loss], report: "ClusterReport") -> list[str]:
+def _advice(found: list[Loss], report: ClusterReport) -> list[str]:
     texts = [
         f"{node.name} {'is not registered' if node.status else 'does not reply'}, and counts as lost"
         for node in absent_nodes(report)
@@ -296,10 +295,8 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
     """
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.admin.requests import compare_replicas  # noqa: PLC0415
-    from gimmal.client.sync.client import connect  # noqa: PLC0415
 
-    with connect(seeds, timeout=timeout) as client:
-        cluster = client.cluster()
+    cluster = fetch_cluster(seeds, timeout)
     address_by_name = {
         node.name: next(iter(node.addresses.values())).client for node in cluster.nodes if node.state == "alive"
     }
