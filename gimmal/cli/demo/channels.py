@@ -6,20 +6,22 @@ The client publishes consecutive numbers. So the events of a subscriber show whe
 import asyncio
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import contextmanager
 from itertools import pairwise
 from typing import Final
 
+from gimmal.cli.demo.load import TIMEOUT_S, Load
 from gimmal.cli.demo.report import Report
 from gimmal.client.pubsub.inbox import ChannelMessage, Gap
+from gimmal.client.sync.client import Client
 from gimmal.client.sync.subscription import Subscription
-from gimmal.errors import GimmalError, OperationTimeout
+from gimmal.errors import OperationTimeout
 from gimmal.testing import LocalCluster
 
 _CHANNEL: Final = "news.sport"
 _PATTERN: Final = "news.*"
-_TIMEOUT_S: Final = 30.0
 _PUBLISH_INTERVAL_S: Final = 0.002
 _POLL_INTERVAL_S: Final = 0.05
 _MESSAGES: Final = 100
@@ -76,52 +78,34 @@ class ReceivedEvents:
         return found
 
 
-class Subscribers:
-    """Three subscribers with a client each, while the `with` block runs; `received` has the events of each."""
+@contextmanager
+def _subscribers(cluster: LocalCluster) -> Iterator[list[ReceivedEvents]]:
+    """Run three subscribers with a client each, and yield the events of each."""
+    by_callback, by_iterator, by_asyncio = ReceivedEvents(), ReceivedEvents(), ReceivedEvents()
+    is_ready, is_stopping = threading.Event(), threading.Event()
 
-    def __init__(self, cluster: LocalCluster) -> None:
-        self._cluster = cluster
-        self._open = ExitStack()
-        self._is_stopping = False
-        self._is_ready = threading.Event()
-        self.received = [ReceivedEvents(), ReceivedEvents(), ReceivedEvents()]
-
-    def __enter__(self) -> "Subscribers":
-        with ExitStack() as opened:  # closes everything if one of the subscribers cannot start
-            by_callback, by_iterator, by_asyncio = self.received
-            client = opened.enter_context(self._cluster.connect(timeout=_TIMEOUT_S))
-            client.subscribe(_CHANNEL, by_callback.add, on_gap=by_callback.add)
-            client = opened.enter_context(self._cluster.connect(timeout=_TIMEOUT_S))
-            threads = opened.enter_context(ThreadPoolExecutor())
-            subscription = opened.enter_context(client.subscribe(_PATTERN, pattern=True))
-            threads.submit(_iterate, subscription, by_iterator)
-            opened.callback(self._stop)
-            threads.submit(asyncio.run, self._receive(by_asyncio))
-            self._is_ready.wait(_TIMEOUT_S)
-            self._open = opened.pop_all()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._open.close()
-
-    def _stop(self) -> None:
-        self._is_stopping = True
-
-    async def _receive(self, received: ReceivedEvents) -> None:
-        async with (
-            self._cluster.connect_async(timeout=_TIMEOUT_S) as client,
-            await client.subscribe(_CHANNEL) as subscription,
-        ):
-            self._is_ready.set()
-            while not self._is_stopping:
+    async def receive() -> None:
+        async with cluster.connect_async(timeout=TIMEOUT_S) as third, await third.subscribe(_CHANNEL) as subscription:
+            is_ready.set()
+            while not is_stopping.is_set():
                 event = await subscription.get(timeout=_POLL_INTERVAL_S)
                 if event is not None:
-                    received.add_event(event)
+                    by_asyncio.add_event(event)
 
-    @property
-    def last_of_slowest(self) -> int:
-        """The lowest of the subscribers' last numbers."""
-        return min(received.last for received in self.received)
+    with (
+        cluster.connect(timeout=TIMEOUT_S) as first,
+        cluster.connect(timeout=TIMEOUT_S) as second,
+        ThreadPoolExecutor() as threads,
+        second.subscribe(_PATTERN, pattern=True) as by_pattern,
+    ):
+        first.subscribe(_CHANNEL, by_callback.add, on_gap=by_callback.add)
+        threads.submit(_iterate, by_pattern, by_iterator)
+        try:
+            threads.submit(asyncio.run, receive())
+            is_ready.wait(TIMEOUT_S)
+            yield [by_callback, by_iterator, by_asyncio]
+        finally:
+            is_stopping.set()
 
 
 def _iterate(subscription: Subscription, received: ReceivedEvents) -> None:
@@ -129,71 +113,58 @@ def _iterate(subscription: Subscription, received: ReceivedEvents) -> None:
         received.add_event(event)
 
 
-class Publisher:
+class Publisher(Load):
     """Publishes 1, 2, 3, ... up to `last` in a thread while the `with` block runs."""
 
     def __init__(self, cluster: LocalCluster) -> None:
-        self._cluster = cluster
-        self._is_stopping = False
-        self._thread = threading.Thread(target=self._run)
+        super().__init__(cluster, clients=1)
         self.last = 0
         self.uncertain_count = 0
-        self.errors: list[str] = []
 
-    def __enter__(self) -> "Publisher":
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._is_stopping = True
-        self._thread.join()
-
-    def _run(self) -> None:
-        with self._cluster.connect(timeout=_TIMEOUT_S) as client:
-            while not self._is_stopping:
-                self.last += 1
-                try:
-                    client.publish(_CHANNEL, self.last)
-                except GimmalError as error:
-                    if isinstance(error, OperationTimeout) and error.maybe_applied:
-                        self.uncertain_count += 1  # the node failed before it replied: the message may have been sent
-                    else:
-                        self.errors.append(str(error))
-                time.sleep(_PUBLISH_INTERVAL_S)
+    def step(self, client: Client) -> None:
+        time.sleep(_PUBLISH_INTERVAL_S)
+        self.last += 1
+        try:
+            client.publish(_CHANNEL, self.last)
+        except OperationTimeout as error:
+            if not error.maybe_applied:
+                raise
+            self.uncertain_count += 1  # the node failed before it replied: the message may have been sent
 
 
 def channel_failover(report: Report, cluster: LocalCluster) -> None:
     """Kill the leader of a channel, and check that subscribers receive each later message, or a gap in its place."""
-    say, check, check_becomes = report.say, report.check, report.check_becomes
     leader = cluster.leader_of(_CHANNEL)
-    with cluster.connect(timeout=_TIMEOUT_S) as client, Subscribers(cluster) as subscribers:
-        say(f"three clients subscribe to {_CHANNEL!r}: with a callback, by the pattern {_PATTERN!r}, and with asyncio")
-        check("publish returns 3, the number of subscriptions", 3, client.publish(_CHANNEL, 0))
+    with cluster.connect(timeout=TIMEOUT_S) as client, _subscribers(cluster) as subscribers:
+        report.say(
+            f"three clients subscribe to {_CHANNEL!r}: with a callback, by the pattern {_PATTERN!r}, and with asyncio"
+        )
+        report.check("publish returns 3, the number of subscriptions", 3, client.publish(_CHANNEL, 0))
         with Publisher(cluster) as publisher:
-            check_becomes(
+            report.check_becomes(
                 f"all three receive the first {_MESSAGES} messages in order",
                 [list(range(_MESSAGES))] * 3,
-                lambda: [received.numbers[:_MESSAGES] for received in subscribers.received],
+                lambda: [received.numbers[:_MESSAGES] for received in subscribers],
             )
             cluster.kill(leader)
-            say(f"kill -9 {leader}, the leader of the channel, while a client publishes")
+            report.say(f"kill -9 {leader}, the leader of the channel, while a client publishes")
             enough = publisher.last + _MESSAGES
-            check_becomes(
+            report.check_becomes(
                 f"all three receive {_MESSAGES} further messages, without a call",
                 enough,
-                lambda: min(subscribers.last_of_slowest, enough),
+                lambda: min(enough, *(received.last for received in subscribers)),
             )
-        pause_s = max(received.longest_pause_s for received in subscribers.received)
-        say(f"longest time without a message: {1000 * pause_s:,.0f} ms")
-        check_becomes(
+        pause_s = max(received.longest_pause_s for received in subscribers)
+        report.say(f"longest time without a message: {1000 * pause_s:,.0f} ms")
+        report.check_becomes(
             f"each subscriber received each of {publisher.last:,} messages, or a gap in its place",
             [[], [], []],
-            lambda: [received.unexplained(publisher.last) for received in subscribers.received],
+            lambda: [received.unexplained(publisher.last) for received in subscribers],
         )
-        check("each subscriber received a gap", [True] * 3, [bool(received.gaps) for received in subscribers.received])
-        say(f"the first one received {subscribers.received[0].gaps[0]}")
+        report.check("each subscriber received a gap", [True] * 3, [bool(received.gaps) for received in subscribers])
+        report.say(f"the first one received {subscribers[0].gaps[0]}")
         uncertain_count = publisher.uncertain_count
-        check(
+        report.check(
             f"no publish failed; {uncertain_count} had no reply from the killed node",
             (True, []),
             (uncertain_count <= 1, publisher.errors),

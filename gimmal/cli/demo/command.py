@@ -54,49 +54,43 @@ def _run_chapters(report: "Report") -> None:
 
 def _chapters_in_memory(report: "Report") -> list[int]:
     """Run the chapters of the first cluster, and return the process ids of their nodes."""
-    from gimmal.cli.demo.growth import growth  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.cli.demo.keys import KeyDemo, eviction  # noqa: PLC0415
-    from gimmal.cli.demo.queues import QueueDemo  # noqa: PLC0415
+    from gimmal.cli.demo import growth, keys, queues  # noqa: PLC0415 - see gimmal.cli
     from gimmal.testing import LocalCluster  # noqa: PLC0415
 
     report.say("Starting three nodes ...")
     with LocalCluster(nodes=3) as cluster:
         pids = list(cluster.pids.values())
         with cluster.connect(timeout=_TIMEOUT_S) as client:
-            key_demo = KeyDemo(report, cluster, client)
             with report.chapter("A cluster of three nodes"):
-                key_demo.nodes()
+                keys.nodes(report, cluster, client)
             with report.chapter("Keys and their leaders"):
-                key_demo.keys_and_leaders()
+                keys.keys_and_leaders(report, cluster, client)
             with report.chapter("Time to live"):
-                key_demo.time_to_live()
+                keys.time_to_live(report, cluster, client)
             with report.chapter("Eviction of the least recently used keys"):
                 report.say("Starting a cluster of one node ...")
                 with LocalCluster(nodes=1, max_entries=100, policy="lru") as small_cluster:
                     pids += small_cluster.pids.values()
-                    eviction(report, small_cluster)
+                    keys.eviction(report, small_cluster)
             with report.chapter("A counter with 20 clients"):
-                key_demo.counter()
+                keys.counter(report, cluster, client)
             with report.chapter("10,000 keys in one call"):
-                key_demo.batch()
+                keys.batch(report, cluster, client)
             with report.chapter("Failover of keys during writes"):
-                key_demo.failover()
+                keys.failover(report, cluster, client)
             with report.chapter("A node joins, and another one is lost for good"):
-                growth(report, cluster, client)
+                growth.growth(report, cluster, client)
                 pids += [pid for pid in cluster.pids.values() if pid not in pids]
-            queue_demo = QueueDemo(report, cluster, client)
             with report.chapter("A queue with two consumers, and a task that fails"):
-                queue_demo.consumers()
+                queues.two_consumers(report, client)
             with report.chapter("Failover of a queue with messages in flight"):
-                queue_demo.failover()
+                queues.failover(report, cluster, client)
     return pids
 
 
 def _chapters_on_disks(report: "Report") -> list[int]:
     """Run the chapters of the cluster with data directories, and return the process ids of its nodes."""
-    from gimmal.cli.demo.channels import channel_failover  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.cli.demo.restart import failure_of_all_nodes  # noqa: PLC0415
-    from gimmal.cli.demo.transactions import transfers  # noqa: PLC0415
+    from gimmal.cli.demo import channels, restart, transactions  # noqa: PLC0415 - see gimmal.cli
     from gimmal.testing import LocalCluster  # noqa: PLC0415
 
     with ExitStack() as opened:
@@ -104,11 +98,11 @@ def _chapters_on_disks(report: "Report") -> list[int]:
             report.say("Starting three new nodes, each with a data directory ...")
             cluster = opened.enter_context(LocalCluster(nodes=3, data_dir=True))
             pids = list(cluster.pids.values())
-            failure_of_all_nodes(report, cluster)
+            restart.failure_of_all_nodes(report, cluster)
             pids += cluster.pids.values()
         with report.chapter("Transfers between accounts, while a worker and a node are killed"):
-            transfers(report, cluster)
+            transactions.transfers(report, cluster)
             pids += [pid for pid in cluster.pids.values() if pid not in pids]
         with report.chapter("Failover of a channel with three subscribers"):
-            channel_failover(report, cluster)
+            channels.channel_failover(report, cluster)
     return pids

@@ -15,7 +15,7 @@ _INCREMENTS: Final = 100
 def growth(report: Report, cluster: LocalCluster, client: Client) -> None:
     """Add a node and lose another one for good during increments, and check where the replicas are."""
     before = client.get("visits")
-    with Increments(cluster, "visits") as increments:
+    with Increments(cluster) as increments:
         added = cluster.add_node()
         report.say(f"{added} joins while clients increment 'visits'")
         share = len(client.cluster().partitions) * _REPLICAS // len(cluster.names)

@@ -19,7 +19,6 @@ _ERROR: Final = "disk quota exceeded"
 
 def failure_of_all_nodes(report: Report, cluster: LocalCluster) -> None:
     """Kill all nodes during increments, start them again, and check every acknowledged operation."""
-    say, check = report.say, report.check
     with cluster.connect(timeout=_TIMEOUT_S) as client:
         items = {f"item:{number}": f"value {number}" for number in range(_KEYS)}
         client.set_many(items)
@@ -29,26 +28,26 @@ def failure_of_all_nodes(report: Report, cluster: LocalCluster) -> None:
         queue.ack_many(completed)
         queue.nack(failed, requeue=False, reason=_ERROR)
         left = set(range(_JOBS)) - {message.payload for message in (failed, *completed)}
-        say(f"set {_KEYS:,} keys; produced {_JOBS} jobs: {len(completed)} are completed, 1 is a dead letter")
-        say(f"kill -9 {', '.join(cluster.names)}, all at once, while clients increment 'visits'")
-        with Increments(cluster, "visits") as increments:
+        report.say(f"set {_KEYS:,} keys; produced {_JOBS} jobs: {len(completed)} are completed, 1 is a dead letter")
+        report.say(f"kill -9 {', '.join(cluster.names)}, all at once, while clients increment 'visits'")
+        with Increments(cluster) as increments:
             increments.wait_for(_INCREMENTS)
             cluster.kill(*cluster.names)
             started_at_s = time.monotonic()
             for name in cluster.names:
                 cluster.start(name)
             cluster.wait_healthy()
-            say(f"started all nodes again; they serve after {time.monotonic() - started_at_s:.1f} s")
+            report.say(f"started all nodes again; they serve after {time.monotonic() - started_at_s:.1f} s")
             increments.wait_for(_INCREMENTS)
-        check("no increment failed", [], increments.errors)
-        check(
+        report.check("no increment failed", [], increments.errors)
+        report.check(
             f"the counter is {increments.count:,}, the number of acknowledged increments",
             increments.count,
             client.get("visits"),
         )
-        check(f"all {_KEYS:,} keys have their values", True, client.get_many(items) == items)
-        check("the dead letter has its error", [_ERROR], [letter.error for letter in queue.dead_letters()])
-        check(f"the queue delivers the {len(left)} other jobs, each once", sorted(left), sorted(_drain(queue)))
+        report.check(f"all {_KEYS:,} keys have their values", True, client.get_many(items) == items)
+        report.check("the dead letter has its error", [_ERROR], [letter.error for letter in queue.dead_letters()])
+        report.check(f"the queue delivers the {len(left)} other jobs, each once", sorted(left), sorted(_drain(queue)))
 
 
 def _drain(queue: Queue) -> list[int]:

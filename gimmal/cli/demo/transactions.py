@@ -47,14 +47,13 @@ def _work(seeds: str) -> None:
 
 def transfers(report: Report, cluster: LocalCluster) -> None:
     """Let worker processes execute transfers, kill one of them and a node, and check every balance."""
-    say, check, check_becomes = report.say, report.check, report.check_becomes
     with cluster.connect(timeout=_TIMEOUT_S) as db, closing(ProcessGroup(Path(tempfile.mkdtemp()))) as group:
         queue = db.queue("transfers", lease=_LEASE_S, backoff=0, max_attempts=_MAX_ATTEMPTS)
         ledger = _order_transfers(db)
-        say(f"{len(_ACCOUNTS)} accounts have {_BALANCE:,} each; produced {_TRANSFERS} transfers between them")
-        say("each is one transaction: change two accounts, produce a receipt, acknowledge the message")
+        report.say(f"{len(_ACCOUNTS)} accounts have {_BALANCE:,} each; produced {_TRANSFERS} transfers between them")
+        report.say("each is one transaction: change two accounts, produce a receipt, acknowledge the message")
         workers = [group.start_module([__name__, cluster.seeds], group.directory / "log") for _ in range(_WORKERS)]
-        check_becomes(
+        report.check_becomes(
             f"{_WORKERS} worker processes have completed the first {_BEFORE_KILL}",
             _BEFORE_KILL,
             lambda: min(queue.stats()["completed"], _BEFORE_KILL),
@@ -62,15 +61,17 @@ def transfers(report: Report, cluster: LocalCluster) -> None:
         leader = cluster.leader_of_queue("transfers")
         workers[0].kill()
         cluster.restart(leader)
-        say(f"kill -9 a worker, and {leader}, the leader of the queue; starting {leader} again")
-        check_becomes(f"all {_TRANSFERS} transfers are completed", _TRANSFERS, lambda: queue.stats()["completed"])
+        report.say(f"kill -9 a worker, and {leader}, the leader of the queue; starting {leader} again")
+        report.check_becomes(
+            f"all {_TRANSFERS} transfers are completed", _TRANSFERS, lambda: queue.stats()["completed"]
+        )
         balances, receipts = db.get_many(_ACCOUNTS), _receipts(db)
         total = _BALANCE * len(_ACCOUNTS)
-        check(f"the sum of all accounts is exactly {total:,}", total, sum(balances.values()))
-        check("each transfer has one receipt", list(range(_TRANSFERS)), sorted(receipts))
-        check("every balance is right", (), ledger.check(balances, receipts).wrong_values)
+        report.check(f"the sum of all accounts is exactly {total:,}", total, sum(balances.values()))
+        report.check("each transfer has one receipt", list(range(_TRANSFERS)), sorted(receipts))
+        report.check("every balance is right", (), ledger.check(balances, receipts).wrong_values)
         cluster.wait_healthy()
-        check_becomes(
+        report.check_becomes(
             "every partition has three in-sync replicas again",
             {len(cluster.names)},
             lambda: {len(partition.in_sync) for partition in db.cluster().partitions},
