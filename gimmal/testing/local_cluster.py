@@ -426,7 +426,6 @@ class LocalCluster:
         Raises:
             NoRoute: the cluster is not balanced in time. The message says what is missing.
         """
-        self._check_open()
         with self.connect() as client:
             self._checks.wait(lambda: self._checks.check_balanced(client, self.names[0]), timeout, _POLL_INTERVAL_S)
 
@@ -645,9 +644,8 @@ class LocalCluster:
         Raises:
             InvalidArgument: the delay is out of range, or both are the same node.
         """
-        self._check_open()
-        for name in (sender, receiver):
-            self._check_name(name)
+        self._check_name(sender)
+        self._check_name(receiver)
         self._faults.slow(sender, receiver, delay)
 
     def slow_disk(self, name: str, delay: Duration) -> None:

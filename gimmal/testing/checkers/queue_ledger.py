@@ -10,6 +10,7 @@ Produce each payload only once: payloads identify the messages. Tokens (`Message
 messages with the same group key are in the same shard, so tokens give the order of deliveries.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
 from threading import Lock
@@ -178,21 +179,13 @@ class QueueLedger:
 
     def __init__(self) -> None:
         self._lock = Lock()
-        self._stories: dict[Hashable, _Story] = {}
+        self._stories = defaultdict[Hashable, _Story](_Story)
         self._by_group_key: dict[Hashable, list[Hashable]] = {}
-
-    def _story(self, element: Hashable) -> _Story:
-        story = self._stories.get(element)
-        if story is None:
-            story = self._stories[element] = _Story()
-        return story
-
-    # -- producing --------------------------------------------------------------------------------------------------
 
     def produced(self, element: Hashable, message_id: str, group_key: Hashable = None) -> None:
         """Record that `produce` returned an id. Record messages with the same group key in the order of producing."""
         with self._lock:
-            story = self._story(element)
+            story = self._stories[element]
             if group_key is not None and not story.is_acknowledged:
                 self._by_group_key.setdefault(group_key, []).append(element)
             story.is_acknowledged = True
@@ -201,60 +194,60 @@ class QueueLedger:
     def leave_open(self, element: Hashable) -> None:
         """Record that it is unknown whether a message was produced."""
         with self._lock:
-            self._story(element).is_open = True
+            self._stories[element].is_open = True
 
     def refuse(self, element: Hashable) -> None:
         """Record that a message was certainly not produced."""
         with self._lock:
-            self._story(element).is_refused = True
+            self._stories[element].is_refused = True
 
     def expires(self, element: Hashable) -> None:
         """Record that a message has an expiry time: it may be missing at the end."""
         with self._lock:
-            self._story(element).has_expiry = True
+            self._stories[element].has_expiry = True
 
     def cancelled(self, element: Hashable) -> None:
         """Record that `cancel` returned True. The queue must have one consumer group."""
         with self._lock:
-            self._story(element).is_cancelled = True
+            self._stories[element].is_cancelled = True
 
     def leave_cancel_open(self, element: Hashable) -> None:
         """Record a `cancel` whose outcome is unknown."""
         with self._lock:
-            self._story(element).may_be_cancelled = True
+            self._stories[element].may_be_cancelled = True
 
     # -- consuming --------------------------------------------------------------------------------------------------
 
     def delivered(self, element: Hashable, message_id: str, token: int, consumer: str) -> None:
         """Record that a consumer received a message. Recording the same delivery again has no effect."""
         with self._lock:
-            story = self._story(element)
+            story = self._stories[element]
             story.name(message_id)
             story.deliver(token, consumer)
 
     def acknowledged(self, element: Hashable, token: int) -> None:
         """Record a successful acknowledgement of a delivery."""
         with self._lock:
-            story = self._story(element)
+            story = self._stories[element]
             if token not in story.acked:
                 story.acked += (token,)
 
     def leave_ack_open(self, element: Hashable) -> None:
         """Record an acknowledgement whose outcome is unknown."""
         with self._lock:
-            self._story(element).may_be_acked = True
+            self._stories[element].may_be_acked = True
 
     def came_back(self, element: Hashable, token: int) -> None:
         """Record a reason for a redelivery: a nack, a release, an expired lease or a lost consumer."""
         with self._lock:
-            story = self._story(element)
+            story = self._stories[element]
             if token not in story.explained:
                 story.explained += (token,)
 
     def redriven(self, element: Hashable) -> None:
         """Record that a dead letter was redriven. Its order is not checked any more."""
         with self._lock:
-            self._story(element).is_redriven = True
+            self._stories[element].is_redriven = True
 
     # -- the end ----------------------------------------------------------------------------------------------------
 
@@ -263,7 +256,7 @@ class QueueLedger:
         with self._lock:
             remaining = dict.fromkeys((*left, *dead))
             for element in remaining:
-                self._story(element)
+                self._stories.setdefault(element, _Story())
             stories = self._stories.values()
             delivered = sum(len(set(story.tokens)) for story in stories)
 
