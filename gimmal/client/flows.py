@@ -44,6 +44,12 @@ class StartStep(NamedTuple):
 Flow: TypeAlias = Generator[Call[Any] | BackgroundStep | StartStep, Any, T]
 
 
+def as_flow(call: Call[T]) -> Flow[T]:
+    """Return a flow that makes only this call."""
+    result: T = yield call
+    return result
+
+
 def intercepted(flow: Flow[T], run_step: Callable[[Any], Flow[Any]]) -> Flow[T]:
     """Return the result of a flow, with `run_step(step)` in place of each step. It gets that result, or that error."""
     resume: Callable[[Any], Any] = flow.send

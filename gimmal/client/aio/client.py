@@ -8,21 +8,17 @@ import warnings
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import contextmanager
-from functools import partial
-from random import SystemRandom
 from typing import Any, Final, Self, TypeAlias, TypeVar
 
-from gimmal.client.aio.consumer import AsyncConsumer, stop_all
+from gimmal.client.aio.consumer import stop_all
 from gimmal.client.aio.network import AsyncNetworkClient
 from gimmal.client.aio.operations import AsyncOperations
-from gimmal.client.aio.producer import AsyncProducer
 from gimmal.client.aio.subscription import AsyncSubscription
 from gimmal.client.arguments import ProcessBound, wait_seconds
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Deadline, Flow
 from gimmal.client.hooks import HOOKS, observe
-from gimmal.client.keys.identity import Names
 from gimmal.client.local.store import LocalStore
 from gimmal.client.net.diagnosis import FailedConnects
 from gimmal.client.net.transport import check_timeout
@@ -32,9 +28,7 @@ from gimmal.client.per_process import PerProcess
 from gimmal.client.pops import ending_pops
 from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.client.pubsub.receiver import Receiver
-from gimmal.client.queues.shards import QueueCache
 from gimmal.client.serializer import Serializer
-from gimmal.client.transactions.large_commits import AsyncLargeCommits
 from gimmal.client.values import Values
 from gimmal.errors import ClientClosed
 
@@ -71,15 +65,10 @@ class AsyncClient(AsyncOperations, ProcessBound):
         key_file: KeySource = None,
     ) -> None:
         seeds = url_from_environment() if seeds is None else seeds
-        self._seeds, self._timeout, self._network, self._key = options_of(seeds, timeout, network, key_file)
+        self._seeds, timeout_s, self._network, self._key = options_of(seeds, timeout, network, key_file)
+        super().__init__(timeout_s, Values(serializer))
         self._store = LocalStore.of(seeds, key_file)
-        self._values = Values(serializer)
         self._commands_of_cluster: Commands
-        self._cached_names = Names()
-        self._queue_cache = QueueCache(SystemRandom())
-        self._producer = PerProcess(partial(AsyncProducer, self._timeout))
-        self._large_commits = AsyncLargeCommits()
-        self._consumers: dict[AsyncConsumer, None] = {}
         self._network_client: AsyncNetworkClient | None = None
         self._receiver: Receiver | None = None
         self._connecting: asyncio.Future[None] | None = None

@@ -1,6 +1,5 @@
 """The calls on hashes, sets, sorted sets and lists, for asyncio. Names, arguments and results are those of redis-py."""
 
-import math
 from collections.abc import AsyncIterator, Iterable, Mapping
 from functools import partial
 from typing import Any, TypeVar, overload
@@ -11,10 +10,8 @@ from gimmal.client.collections import lists, reads, writes
 from gimmal.client.collections.lists import End, Side
 from gimmal.client.collections.reads import KeyType
 from gimmal.client.commands import Key
-from gimmal.client.flows import Flow
 from gimmal.client.numbers import Duration
 from gimmal.client.typed import ANY, Default, TypeForm, Value
-from gimmal.client.values import Values
 from gimmal.store.collection import HASH, LIST, SET, SORTED_SET, score_of
 from gimmal.types import Command
 from gimmal.wire.codec import unpack_value
@@ -43,11 +40,6 @@ class AsyncCollections(AsyncKeys):
     Reading or removing more than 1,000 members or 4 MiB takes several requests, and `timeout` covers all of them.
     Without a `timeout`, such a call continues for as long as the nodes reply.
     """
-
-    _values: Values
-
-    async def _run_pages(self, flow: Flow[T], timeout: Duration | None) -> T:
-        return await self._run_flow(flow, timeout, extra_s=math.inf if timeout is None else 0.0)
 
     async def _write_members(self, command: Command, timeout: Duration | None) -> int:
         count: int = await self._run(self._commands.one(command), timeout)

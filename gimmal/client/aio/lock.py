@@ -11,18 +11,15 @@ import math
 import time
 from contextvars import ContextVar
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from gimmal.client.arguments import ProcessBound
 from gimmal.client.commands import Commands, Key, encode_key
-from gimmal.client.core.calls import Call
-from gimmal.client.flows import BACKGROUND_TIMEOUT_S, AsyncFlowRunner, Flow
+from gimmal.client.flows import BACKGROUND_TIMEOUT_S, AsyncFlowRunner, Flow, as_flow
 from gimmal.client.keys import claims
 from gimmal.client.keys.watch import wait_for_records
 from gimmal.client.numbers import Duration, seconds
 from gimmal.errors import GimmalError, LockNotAvailable, StaleLease
-
-T = TypeVar("T")
 
 _PREFIX: Final = b"lock:"
 _WATCH_S: Final = 10.0
@@ -188,7 +185,7 @@ class AsyncLock(ProcessBound):
             StaleLease: you do not hold the lock, or its lease has expired.
         """
         lease_s = self._lease_s if lease is None else seconds("lease", lease, above_zero=True)
-        if not await self._call(self._commands.expire(self._key, lease_s, self.token)):
+        if not await self._run_flow(as_flow(self._commands.expire(self._key, lease_s, self.token)), None):
             raise self._lost()
 
     def _token_of_caller(self) -> int:
@@ -204,11 +201,3 @@ class AsyncLock(ProcessBound):
 
     def _lost(self) -> StaleLease:
         return StaleLease(f"lock {self.name!r}: its lease has expired, and others may hold it; use a longer lease")
-
-    async def _call(self, call: Call[T]) -> T:
-        return await self._run_flow(_only(call), None)
-
-
-def _only(call: Call[T]) -> Flow[T]:
-    result: T = yield call
-    return result

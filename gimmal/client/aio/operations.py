@@ -1,6 +1,8 @@
 """The operations of a client for asyncio on queues, transactions, channels and the cluster."""
 
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from random import SystemRandom
 from typing import Any, Unpack, overload
 
 from gimmal.client.aio.collections import AsyncCollections
@@ -25,6 +27,7 @@ from gimmal.client.commands import Key
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.deliveries import Message, QueueSummary
 from gimmal.client.flows import QueueClient, T
+from gimmal.client.keys.identity import Names
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.numbers import Duration
 from gimmal.client.per_process import PerProcess
@@ -40,10 +43,14 @@ from gimmal.client.values import Values
 class AsyncOperations(AsyncCollections):
     """The part of the client that has all its operations. `AsyncClient` adds the connection."""
 
-    _queue_cache: QueueCache
-    _producer: PerProcess[AsyncProducer]
-    _large_commits: AsyncLargeCommits
-    _consumers: dict[AsyncConsumer, None]  # those that run, in the order of their start
+    def __init__(self, timeout: float, values: Values) -> None:
+        self._timeout = timeout
+        self._values = values
+        self._cached_names = Names()
+        self._queue_cache = QueueCache(SystemRandom())
+        self._producer = PerProcess(partial(AsyncProducer, timeout))
+        self._large_commits = AsyncLargeCommits()
+        self._consumers: dict[AsyncConsumer, None] = {}  # those that run, in the order of their start
 
     def _current_network_client(self, timeout: float | None = None) -> AsyncNetworkClient:
         """Return the connection, or raise ClientClosed. `timeout` limits the time to connect again after a fork."""

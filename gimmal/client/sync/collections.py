@@ -1,7 +1,6 @@
 # Generated from aio/collections.py by `python tools/unasync.py`. Change that file, not this one.
 """The calls on hashes, sets, sorted sets and lists, for threads. Names, arguments and results are those of redis-py."""
 
-import math
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, TypeVar, overload
@@ -11,11 +10,9 @@ from gimmal.client.collections import lists, reads, writes
 from gimmal.client.collections.lists import End, Side
 from gimmal.client.collections.reads import KeyType
 from gimmal.client.commands import Key
-from gimmal.client.flows import Flow
 from gimmal.client.numbers import Duration
 from gimmal.client.sync.keys import Keys
 from gimmal.client.typed import ANY, Default, TypeForm, Value
-from gimmal.client.values import Values
 from gimmal.store.collection import HASH, LIST, SET, SORTED_SET, score_of
 from gimmal.types import Command
 from gimmal.wire.codec import unpack_value
@@ -44,11 +41,6 @@ class Collections(Keys):
     Reading or removing more than 1,000 members or 4 MiB takes several requests, and `timeout` covers all of them.
     Without a `timeout`, such a call continues for as long as the nodes reply.
     """
-
-    _values: Values
-
-    def _run_pages(self, flow: Flow[T], timeout: Duration | None) -> T:
-        return self._run_flow(flow, timeout, extra_s=math.inf if timeout is None else 0.0)
 
     def _write_members(self, command: Command, timeout: Duration | None) -> int:
         count: int = self._run(self._commands.one(command), timeout)

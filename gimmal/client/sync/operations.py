@@ -2,6 +2,8 @@
 """The operations of a client for threads on queues, transactions, channels and the cluster."""
 
 from collections.abc import Callable, Iterable
+from functools import partial
+from random import SystemRandom
 from typing import Any, Unpack, overload
 
 from gimmal.client.arguments import (
@@ -19,6 +21,7 @@ from gimmal.client.commands import Key
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.deliveries import Message, QueueSummary
 from gimmal.client.flows import QueueClient, T
+from gimmal.client.keys.identity import Names
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.numbers import Duration
 from gimmal.client.per_process import PerProcess
@@ -41,10 +44,14 @@ from gimmal.client.values import Values
 class Operations(Collections):
     """The part of the client that has all its operations. `Client` adds the connection."""
 
-    _queue_cache: QueueCache
-    _producer: PerProcess[Producer]
-    _large_commits: LargeCommits
-    _consumers: dict[Consumer, None]  # those that run, in the order of their start
+    def __init__(self, timeout: float, values: Values) -> None:
+        self._timeout = timeout
+        self._values = values
+        self._cached_names = Names()
+        self._queue_cache = QueueCache(SystemRandom())
+        self._producer = PerProcess(partial(Producer, timeout))
+        self._large_commits = LargeCommits()
+        self._consumers: dict[Consumer, None] = {}  # those that run, in the order of their start
 
     def _current_network_client(self, timeout: float | None = None) -> NetworkClient:
         """Return the connection, or raise ClientClosed. `timeout` limits the time to connect again after a fork."""
