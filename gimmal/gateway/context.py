@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from typing import Any, Final, TypeAlias, TypeVar
 
 from gimmal import errors
+from gimmal.client.collections import reads
 from gimmal.client.core.calls import Call
 from gimmal.client.core.workers import as_worker
 from gimmal.client.flows import Flow
@@ -143,6 +144,16 @@ class CommandContext:
         except errors.TooLarge:
             self.read_count -= 1  # it has returned nothing, so the handler may still isolate smaller reads
             raise
+
+    async def count_members(self, key: bytes, kind: int, member_range: reads.MemberRange = reads.ALL) -> int:
+        """Read the number of members in a range of a collection."""
+        return await self.read(reads.count(self.commands, key, kind, member_range))
+
+    async def read_items(
+        self, key: bytes, kind: int, member_range: reads.MemberRange = reads.ALL
+    ) -> tuple[list[bytes], list[bytes]]:
+        """Read the sort keys and the stored values in a range of a collection."""
+        return await self.read(reads.stored_items(self.commands, key, kind, member_range))
 
     def on_pop(self) -> None:
         """Let this attempt and the next writes use the headroom of a full node: the client may have taken a job."""

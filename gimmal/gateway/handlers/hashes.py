@@ -50,13 +50,13 @@ async def hexists(context: CommandContext, key: bytes, field: bytes) -> Reply:
 
 async def hgetall(context: CommandContext, key: bytes) -> dict[bytes, Reply]:
     """Return all fields with their values."""
-    fields, stored = await context.read(reads.stored_items(context.commands, key, HASH, reads.ALL))
+    fields, stored = await context.read_items(key, HASH)
     return {field: string_of(context.values.decode(data)) for field, data in zip(fields, stored, strict=True)}
 
 
 async def hkeys(context: CommandContext, key: bytes) -> Reply:
     """Return all fields."""
-    fields, _ = await context.read(reads.stored_items(context.commands, key, HASH, reads.ALL))
+    fields, _ = await context.read_items(key, HASH)
     return fields
 
 

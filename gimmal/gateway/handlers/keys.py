@@ -93,9 +93,9 @@ async def _copy_of(context: CommandContext, source: bytes, found: reads.Contents
 
 
 async def _copy_of_members(context: CommandContext, source: bytes, kind: int, destination: bytes) -> Sequence[Command]:
-    count = await context.read(reads.count(context.commands, source, kind))
+    count = await context.count_members(source, kind)
     check_size(count * limits.MEMBER_BYTES_MIN)  # before a large key is fetched
-    sort_keys, values = await context.read(reads.stored_items(context.commands, source, kind, reads.ALL))
+    sort_keys, values = await context.read_items(source, kind)
     if kind == LIST:
         return [push_command(destination, part, is_right=True) for part in batches(values)]
     if kind == SORTED_SET:

@@ -61,9 +61,7 @@ def _element(context: CommandContext, key: object, item: bytes) -> bytes | None:
 
 async def _at_end(context: CommandContext, key: bytes, count: int, *, is_right: bool) -> list[bytes]:
     """Return the items that a pop or move in a transaction takes."""
-    _, items = await context.read(
-        reads.stored_items(context.commands, key, LIST, MemberRange(stop=count, is_reverse=is_right))
-    )
+    _, items = await context.read_items(key, LIST, MemberRange(stop=count, is_reverse=is_right))
     if items:
         context.on_pop()
     return items
@@ -158,7 +156,7 @@ async def pop(context: CommandContext, key: bytes, count: bytes | None = None, *
     """Remove and return one item, or an array of up to `count`."""
     wanted = 1 if count is None else at_least(0, count, "value")
     if not wanted:
-        return [] if await context.read(reads.count(context.commands, key, LIST)) else NoArray()
+        return [] if await context.count_members(key, LIST) else NoArray()
     _, elements, commands = await _pop(context, [key], wanted, 0.0, is_right=is_right)
     return then(next(iter(elements), None) if count is None else elements or NoArray(), *commands)
 
@@ -240,7 +238,7 @@ async def _move(
 async def lrange(context: CommandContext, key: bytes, first: bytes, last: bytes) -> list[Reply]:
     """Return the items in a range of indexes."""
     member_range = reads.by_rank(integer(first), integer(last))
-    _, items = await context.read(reads.stored_items(context.commands, key, LIST, member_range))
+    _, items = await context.read_items(key, LIST, member_range)
     return [_element(context, key, item) for item in items]
 
 
@@ -268,7 +266,7 @@ async def lpos(context: CommandContext, key: bytes, element: bytes, *rest: bytes
 async def lset(context: CommandContext, key: bytes, index: bytes, element: bytes) -> Outcome:
     """Replace the item at an index."""
     context.isolate()
-    length = await context.read(reads.count(context.commands, key, LIST))
+    length = await context.count_members(key, LIST)
     if not length:
         raise ReplyError("ERR no such key")
     if not -length <= integer(index) < length:

@@ -37,23 +37,21 @@ async def drawn(context: CommandContext, key: bytes, kind: int, wanted: int) -> 
     if -wanted * ARGUMENT_OVERHEAD_BYTES > REPLY_BYTES_MAX:
         raise too_large()
     context.isolate()
-    all_ranks, rng = range(await context.read(reads.count(context.commands, key, kind))), SystemRandom()
+    all_ranks, rng = range(await context.count_members(key, kind)), SystemRandom()
     if not all_ranks:
         return []
     ranks = rng.choices(all_ranks, k=-wanted) if wanted < 0 else rng.sample(all_ranks, min(wanted, len(all_ranks)))
     by_rank: dict[int, bytes] = {}
     for _, group in groupby(sorted(ranks), lambda rank: rank // limits.MEMBERS_MAX):  # one read for neighbours
         near = list(group)
-        sort_keys, _ = await context.read(
-            reads.stored_items(context.commands, key, kind, reads.by_rank(near[0], near[-1]))
-        )
+        sort_keys, _ = await context.read_items(key, kind, reads.by_rank(near[0], near[-1]))
         by_rank.update(enumerate(sort_keys, near[0]))
     return [by_rank[rank] for rank in ranks if rank in by_rank]  # one is missing only before a conflict
 
 
 async def count(kind: int, context: CommandContext, key: bytes) -> Reply:
     """Return the number of members."""
-    return await context.read(reads.count(context.commands, key, kind))
+    return await context.count_members(key, kind)
 
 
 async def remove_range(context: CommandContext, key: bytes, kind: int, member_range: MemberRange) -> Outcome:

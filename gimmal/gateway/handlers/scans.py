@@ -111,11 +111,11 @@ async def scan_members(kind: int, context: CommandContext, key: bytes, cursor: b
             context.commands.one((members.SCAN_MEMBERS, encode_key(key), kind, low))
         )
     elif kind == SORTED_SET:  # a transaction reads it by scores, which may change between two pages
-        values, _ = await context.read(reads.stored_items(context.commands, key, kind, reads.ALL))
+        values, _ = await context.read_items(key, kind)
         has_more, names = False, [sort_key[SCORE_BYTES:] for sort_key in values]
     else:
         member_range = reads.MemberRange(low, stop=limits.MEMBERS_MAX)
-        names, values = await context.read(reads.stored_items(context.commands, key, kind, member_range))
+        names, values = await context.read_items(key, kind, member_range)
         has_more = len(names) == limits.MEMBERS_MAX
     number = cursors.keep(key, names[-1] + b"\0", len(key) + len(names[-1])) if has_more else 0
     page: list[Reply] = []

@@ -27,7 +27,7 @@ async def sismember(context: CommandContext, key: bytes, member: bytes) -> Reply
 
 async def members_of(context: CommandContext, key: bytes) -> list[bytes]:
     """Return all members in the order of their names."""
-    names, _ = await context.read(reads.stored_items(context.commands, key, SET, reads.ALL))
+    names, _ = await context.read_items(key, SET)
     return names
 
 
@@ -52,8 +52,8 @@ async def spop(context: CommandContext, key: bytes, count: bytes | None = None) 
 async def smove(context: CommandContext, source: bytes, destination: bytes, member: bytes) -> Outcome:
     """Move a member to another set; return 0 if the source lacks it."""
     context.isolate()
-    if await context.read(reads.count(context.commands, source, SET)):
-        await context.read(reads.count(context.commands, destination, SET))  # checks its type
+    if await context.count_members(source, SET):
+        await context.count_members(destination, SET)  # checks its type
     if not (is_found := await sismember(context, source, member)) or source == destination:
         return is_found
     return then(1, *removing(source, SET, [member]).commands, *putting(destination, SET, [(member, b"")]).commands)

@@ -127,7 +127,7 @@ async def _only_score(context: CommandContext, key: bytes) -> bytes:
 
 async def scored(context: CommandContext, key: bytes, member_range: MemberRange) -> Scored:
     """Return the members in a range with their scores."""
-    sort_keys, _ = await context.read(reads.stored_items(context.commands, key, SORTED_SET, member_range))
+    sort_keys, _ = await context.read_items(key, SORTED_SET, member_range)
     return [(sort_key[SCORE_BYTES:], score_of(sort_key)) for sort_key in sort_keys]
 
 
@@ -144,12 +144,12 @@ def range_reply(context: CommandContext, found: Scored, flags: Collection[bytes]
 
 async def zlexcount(context: CommandContext, key: bytes, low: bytes, high: bytes) -> Reply:
     """Return the number of members in a range of names."""
-    return await context.read(reads.count(context.commands, key, SORTED_SET, await _by_name(context, key, low, high)))
+    return await context.count_members(key, SORTED_SET, await _by_name(context, key, low, high))
 
 
 async def zcount(context: CommandContext, key: bytes, low: bytes, high: bytes) -> Reply:
     """Return the number of members in a range of scores."""
-    return await context.read(reads.count(context.commands, key, SORTED_SET, _by_score(low, high)))
+    return await context.count_members(key, SORTED_SET, _by_score(low, high))
 
 
 async def zrange(context: CommandContext, key: bytes, first: bytes, last: bytes, *rest: bytes) -> Reply:

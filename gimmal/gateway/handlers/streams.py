@@ -56,7 +56,7 @@ async def _last_id(context: CommandContext, key: bytes) -> int | None:
 
 
 async def _entries(context: CommandContext, key: bytes, member_range: MemberRange) -> list[Reply]:
-    ids, stored = await context.read(reads.stored_items(context.commands, key, STREAM, member_range))
+    ids, stored = await context.read_items(key, STREAM, member_range)
     return [[_text(int.from_bytes(one)), context.values.decode(data)] for one, data in zip(ids, stored, strict=True)]
 
 
@@ -123,11 +123,11 @@ async def _trimmed(context: CommandContext, key: bytes, options: _Options, added
     if (member_range := options.member_range(added)) is None:
         return []
     if options.limit is not None:
-        count = min(options.limit, await context.read(reads.count(context.commands, key, STREAM, member_range)))
+        count = min(options.limit, await context.count_members(key, STREAM, member_range))
         if count < _TRIMMED_TOGETHER:
             return []
         member_range = _ENTRIES._replace(stop=count - count % _TRIMMED_TOGETHER)
-    ids, _ = await context.read(reads.stored_items(context.commands, key, STREAM, member_range))
+    ids, _ = await context.read_items(key, STREAM, member_range)
     return ids
 
 
@@ -189,7 +189,7 @@ async def xdel(context: CommandContext, key: bytes, entry_id: bytes, *more: byte
 
 async def xlen(context: CommandContext, key: bytes) -> Reply:
     """Return the number of entries."""
-    return await context.read(reads.count(context.commands, key, STREAM, _ENTRIES))
+    return await context.count_members(key, STREAM, _ENTRIES)
 
 
 def _bound(argument: bytes, *, is_end: bool) -> int:
