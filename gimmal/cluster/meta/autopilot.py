@@ -15,10 +15,7 @@ After all replicas of a partition have failed, those that return wait for the ot
 more than half of the replicas are back, the wait ends after `return_within_s`.
 """
 
-from collections.abc import Mapping
-
 from gimmal.cluster.meta import commands, rows
-from gimmal.cluster.meta.balance import Move
 from gimmal.cluster.meta.fencing import Fencing, FencingInput, Suspicions
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.meta.rebalancer import Rebalancer
@@ -81,7 +78,10 @@ __all__ = ["Autopilot", "AutopilotParameters", "FencingInput", "Suspicions", "vo
 
 
 class Autopilot:
-    """Active between `start` and `stop`, that is, while this node leads the meta group. Times are seconds."""
+    """Active between `start` and `stop`, that is, while this node leads the meta group. Times are seconds.
+
+    The caller passes observations to `fencing` and `rebalancer`, and asks them for their own proposals.
+    """
 
     def __init__(self, parameters: AutopilotParameters) -> None:
         self._parameters = parameters
@@ -102,50 +102,14 @@ class Autopilot:
         self.fencing.stop()
         self.rebalancer.stop()
 
-    # -- events, see `Fencing` ------------------------------------------------------------------------------------
-
-    def on_heartbeat(self, name: str, incarnation: int, now: float, unanswered_s: float = 0.0) -> None:
-        """Record a heartbeat of a node that has had no reply for `unanswered_s`."""
-        self.fencing.on_heartbeat(name, incarnation, now, unanswered_s)
-
-    def accept(self, name: str, incarnation: int, now: float) -> bool:
-        """Return whether the heartbeat just recorded may be answered by a lease."""
-        return self.fencing.accept(name, incarnation, now)
-
-    def may_be_granted(self, name: str, incarnation: int) -> bool:
-        """Return whether a node may get a lease now."""
-        return self.fencing.may_get_lease(name, incarnation)
-
-    def on_connection_refused(self, name: str, incarnation: int, now: float) -> None:
-        """Record that the address of a node refuses connections."""
-        self.fencing.on_connection_refused(name, incarnation, now)
-
-    def on_leaving(self, name: str, incarnation: int, now: float) -> None:
-        """Record that a node has asked to be fenced."""
-        self.fencing.on_leaving(name, incarnation, now)
-
-    def on_replaced(self, name: str, incarnation: int) -> None:
-        """Record that a later process has restored the replicas of a node."""
-        self.fencing.on_replaced(name, incarnation)
-
-    def on_proposed(self, command: tuple[object, ...]) -> None:
-        """Record that a fencing command has been appended to the log."""
-        self.fencing.on_proposed(command)
-
     def on_decided(self, command: tuple[object, ...]) -> None:
         """Record that a proposed command has been applied, or has failed."""
         self.fencing.on_decided(command)
         self.rebalancer.on_decided(command)
 
-    # -- proposals ------------------------------------------------------------------------------------------------
-
     def next_deadline(self) -> float:
-        """Return when to call the following methods next."""
+        """Return when to ask for proposals next."""
         return min(self.fencing.next_deadline(), self.rebalancer.next_deadline())
-
-    def fencing_commands(self, view: FencingInput, suspicions: Suspicions, now: float) -> list[tuple[object, ...]]:
-        """Return the FENCE and UNFENCE commands to propose now."""
-        return self.fencing.due_commands(view, suspicions, now)
 
     def election_commands(self, table: Table, now: float) -> list[tuple[object, ...]]:
         """Return the ELECT_RETURNED command if it has to be proposed now."""
@@ -155,14 +119,6 @@ class Autopilot:
     def removal_commands(self, view: FencingInput, raft: Raft, now: float) -> list[tuple[object, ...]]:
         """Return the REMOVE_NODE commands to propose now."""
         return removal_commands(view, raft.configuration, self.fencing, self._parameters, now)
-
-    def reassignment(self, table: Table, replicas_max: Mapping[str, int], now: float) -> tuple[object, ...] | None:
-        """Return the REASSIGN command to propose now, or None. Call `on_decided` also if it cannot be proposed."""
-        return self.rebalancer.due_command(table, replicas_max, now)
-
-    def leader_moves(self, table: Table, replicas_max: Mapping[str, int], now: float) -> tuple[Move, ...]:
-        """Return the leadership transfers to suggest now."""
-        return self.rebalancer.due_transfers(table, replicas_max, now)
 
     def next_configuration(self, raft: Raft, table: Table, now: float) -> Configuration | None:
         """Return the next configuration of voters to propose, or None."""

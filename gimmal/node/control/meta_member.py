@@ -277,9 +277,9 @@ class MetaMember:
         node = Incarnation(message.sender, message.source)
         row = self._row_of(node) if self.is_leader else None
         if row is not None:
-            self.autopilot.on_heartbeat(*node, now, message.unanswered_ms / 1000)
+            self.autopilot.fencing.on_heartbeat(*node, now, message.unanswered_ms / 1000)
             self.replicas_max[node.name] = message.replicas_max
-            if row.status == ALIVE and self.autopilot.accept(*node, now):
+            if row.status == ALIVE and self.autopilot.fencing.accept(*node, now):
                 self._grants.on_heartbeat(PendingHeartbeat(node, message.number, address, self.group.raft.round))
                 if self.group.raft.is_only_voter:
                     self.group.raft.start_round(now)  # a single voter is a quorum
@@ -309,7 +309,7 @@ class MetaMember:
             for heartbeat in self._grants.due(raft.confirmed_round):
                 row = self._row_of(heartbeat.node)
                 is_alive = row is not None and row.status == ALIVE
-                is_granted = is_alive and self.autopilot.may_be_granted(*heartbeat.node)
+                is_granted = is_alive and self.autopilot.fencing.may_get_lease(*heartbeat.node)
                 self._reply_to_heartbeat(heartbeat, self._peer, is_granted=is_granted)
 
     def _reply_to_heartbeat(self, heartbeat: PendingHeartbeat, leader: str, *, is_granted: bool) -> None:
@@ -366,7 +366,7 @@ class MetaMember:
         """Fence the earlier process of a node sooner if the command to register a later one has its replicas."""
         row = self.group.table.node(command[1][0]) if self.group.table is not None else None
         if row is not None and row.status == ALIVE and row.uuid in dict(commands.read_restored(command).starts[:-1]):
-            self.autopilot.on_replaced(row.name, row.incarnation)
+            self.autopilot.fencing.on_replaced(row.name, row.incarnation)
 
     def _on_own_fencing(self, node: Incarnation, now: float) -> Result:
         """Fence a node at its own request when its lease has expired. The node learns the result from the table."""
@@ -375,7 +375,7 @@ class MetaMember:
             return Result(Outcome.REFUSED, 0, f"{node.name} is not registered as incarnation {node.number}")
         if row.status != ALIVE:
             return Result(Outcome.DONE)
-        self.autopilot.on_leaving(*node, now)
+        self.autopilot.fencing.on_leaving(*node, now)
         return Result(Outcome.UNDECIDED, 0, f"{node.name} will be fenced when its lease has expired")
 
     # -- time -------------------------------------------------------------------------------------------------------
@@ -398,7 +398,7 @@ class MetaMember:
         if self.is_leader and table is not None and self.autopilot.next_deadline() <= now:
             is_settled = raft.has_committed_in_term and raft.commit_index == raft.last_index
             view = FencingInput(Incarnation(self._name, incarnation), table, is_settled)
-            fencing = self.autopilot.fencing_commands(view, suspicions, now)
+            fencing = self.autopilot.fencing.due_commands(view, suspicions, now)
             removal = [
                 (code, name, number)
                 for code, name, number in self.autopilot.removal_commands(view, raft, now)
@@ -406,8 +406,8 @@ class MetaMember:
             ]
             for command in (*fencing, *removal, *self.autopilot.election_commands(table, now)):
                 if self.group.request(None, command, now) is None:
-                    self.autopilot.on_proposed(command)
-            reassignment = self.autopilot.reassignment(table, self.replicas_max, now)
+                    self.autopilot.fencing.on_proposed(command)
+            reassignment = self.autopilot.rebalancer.due_command(table, self.replicas_max, now)
             if reassignment is not None and self.group.request(None, reassignment, now) is not None:
                 self.autopilot.on_decided(reassignment)
             verdicts = self.slow_node_detector.tick(table, now)
@@ -439,7 +439,7 @@ class MetaMember:
         changes: dict[str, list[tuple[int, int, int, str]]] = {}
         # Like a full node, a slow one gets no leaderships. It still gets replicas, because a repair may need it.
         replicas_max = self.replicas_max | dict.fromkeys(self.slow_node_detector.slow_names(now), 0)
-        for partition, target in self.autopilot.leader_moves(table, replicas_max, now):
+        for partition, target in self.autopilot.rebalancer.due_transfers(table, replicas_max, now):
             row = table.partitions[partition]
             if row.leader is not None:
                 changes.setdefault(row.leader, []).append((partition, row.epoch, row.version, target))

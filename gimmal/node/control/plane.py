@@ -429,7 +429,7 @@ class ControlPlane:
         for row in self.table.nodes if self.table is not None else ():
             if row.peer == address and row.name != self.lifecycle.me.name:
                 if is_refused and self.meta.is_leader:
-                    self.meta.autopilot.on_connection_refused(row.name, row.incarnation, now)
+                    self.meta.autopilot.fencing.on_connection_refused(row.name, row.incarnation, now)
                 if self.membership is not None and row.status != FENCED:
                     self._on_membership(self.membership.on_unreachable(row.name, now), now)
 

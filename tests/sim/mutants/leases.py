@@ -55,8 +55,8 @@ def _heard_of_any(_: Any) -> Any:
     def on_heartbeat(share: MetaMember, message: Heartbeat, address: str, leader: str, now: float) -> None:
         node = Incarnation(message.sender, message.source)
         if share.is_leader:
-            share.autopilot.on_heartbeat(*node, now)
-            share.autopilot.accept(*node, now)
+            share.autopilot.fencing.on_heartbeat(*node, now)
+            share.autopilot.fencing.accept(*node, now)
             share._grants.on_heartbeat(PendingHeartbeat(node, message.number, address, share.group.raft.round))
         else:
             share._reply_to_heartbeat(PendingHeartbeat(node, message.number, address, 0), leader, is_granted=False)
@@ -74,7 +74,7 @@ def _granted_to_any(_: Any) -> Any:
 
 def _decides_itself(_: Any) -> Any:
     def advise(share: MetaMember, table: Table, now: float) -> None:
-        for partition, target in share.autopilot.leader_moves(table, {}, now):
+        for partition, target in share.autopilot.rebalancer.due_transfers(table, {}, now):
             row = table.partitions[partition]
             node = table.node(row.leader) if row.leader is not None else None
             if node is not None:

@@ -45,14 +45,14 @@ class SimulatedFencing:
         for _ in range(round(seconds / 0.25)):
             self.now += 0.25
             for name in alive:
-                self.autopilot.on_heartbeat(name, self.meta.incarnation(name), self.now)
+                self.autopilot.fencing.on_heartbeat(name, self.meta.incarnation(name), self.now)
             found += self.check(suspicions)
         return found
 
     def check(self, suspicions: Suspicions | None = None) -> list[str]:
         found = []
         view = FencingInput(Incarnation("a", 1), self.meta.table, is_settled=True)
-        for command in self.autopilot.fencing_commands(view, suspicions or Suspicions(), self.now):
+        for command in self.autopilot.fencing.due_commands(view, suspicions or Suspicions(), self.now):
             self.meta.do(*command)
             found.append(f"{'fence' if command[0] == commands.FENCE else 'unfence'} {command[1]}")
         return found
@@ -110,7 +110,7 @@ def test_a_suspected_node_with_heartbeats_is_not_fenced() -> None:
 def test_a_node_that_refuses_connections_is_fenced_at_once() -> None:
     fencing = SimulatedFencing()
     fencing.wait(5, alive="bc")
-    fencing.autopilot.on_connection_refused("b", fencing.meta.incarnation("b"), fencing.now)
+    fencing.autopilot.fencing.on_connection_refused("b", fencing.meta.incarnation("b"), fencing.now)
     assert fencing.check() == ["fence b"]
 
 
@@ -119,7 +119,7 @@ def test_a_node_that_refuses_connections_stays_fenced() -> None:
     fencing.wait(5, alive="bc")
     found = []
     for _ in range(20):
-        fencing.autopilot.on_connection_refused("b", fencing.meta.incarnation("b"), fencing.now)
+        fencing.autopilot.fencing.on_connection_refused("b", fencing.meta.incarnation("b"), fencing.now)
         found += fencing.check() + fencing.wait(0.5, alive="bc")
     assert found == ["fence b"]
     assert fencing.wait(5, alive="bc") == ["unfence b"], "connections are accepted again"
@@ -130,9 +130,9 @@ def test_a_failure_of_an_earlier_incarnation_does_not_fence_the_next() -> None:
     fencing.wait(5, alive="bc")
     fencing.meta.fence("b")
     fencing.meta.register("b", process=2)
-    fencing.autopilot.on_connection_refused("b", 1, fencing.now)
+    fencing.autopilot.fencing.on_connection_refused("b", 1, fencing.now)
     assert fencing.wait(1, alive="bc") == []
-    fencing.autopilot.on_heartbeat("b", 1, fencing.now)  # a late one
+    fencing.autopilot.fencing.on_heartbeat("b", 1, fencing.now)  # a late one
     assert fencing.wait(5, alive="bc") == []
 
 
@@ -178,16 +178,18 @@ def test_leaderships_are_balanced_when_the_table_is_stable() -> None:
     autopilot = Autopilot(PARAMETERS)
     autopilot.start(0.0)
     pause = PARAMETERS.settles_after_s
-    assert autopilot.leader_moves(meta.table, {}, 10.0) == ()
-    assert autopilot.leader_moves(meta.table, {}, 10.0 + pause - 0.1) == ()
-    moves = autopilot.leader_moves(meta.table, {}, 10.0 + pause)
+    assert autopilot.rebalancer.due_transfers(meta.table, {}, 10.0) == ()
+    assert autopilot.rebalancer.due_transfers(meta.table, {}, 10.0 + pause - 0.1) == ()
+    moves = autopilot.rebalancer.due_transfers(meta.table, {}, 10.0 + pause)
     assert sorted(target for _, target in moves) == ["b", "c"]
-    assert autopilot.leader_moves(meta.table, {}, 10.1 + pause) == (), "leaders have time to transfer"
-    assert autopilot.leader_moves(meta.table, {}, 10.0 + 2 * pause) == moves, "suggestions are repeated"
+    assert autopilot.rebalancer.due_transfers(meta.table, {}, 10.1 + pause) == (), "leaders have time to transfer"
+    assert autopilot.rebalancer.due_transfers(meta.table, {}, 10.0 + 2 * pause) == moves, "suggestions are repeated"
     for partition, target in moves:
         meta.transfer_leadership(partition, target, number=meta.index)
-        assert autopilot.leader_moves(meta.table, {}, 10.1 + 2 * pause) == (), "no moves while the table changes"
-    assert autopilot.leader_moves(meta.table, {}, 20.0 + 2 * pause) == ()
+        assert autopilot.rebalancer.due_transfers(meta.table, {}, 10.1 + 2 * pause) == (), (
+            "no moves while the table changes"
+        )
+    assert autopilot.rebalancer.due_transfers(meta.table, {}, 20.0 + 2 * pause) == ()
     assert [row.leader for row in meta.table.partitions].count("a") == 2
 
 
@@ -212,7 +214,7 @@ class Group:
     def step(self, now: float = 0.0) -> str:
         """Apply the next change of the configuration, if any; return voters and learners."""
         raft = _Leading(self.configuration, self.lagging, self.silent)
-        self.autopilot.fencing_commands(
+        self.autopilot.fencing.due_commands(
             FencingInput(Incarnation("a", 1), self.meta.table, is_settled=True), Suspicions(), now
         )
         found = self.autopilot.next_configuration(raft, self.meta.table, now)
@@ -582,9 +584,9 @@ def test_an_earlier_incarnation_of_the_leaders_node_is_fenced() -> None:
     fencing = SimulatedFencing()
     for _ in range(20):
         fencing.now += 0.25
-        fencing.autopilot.on_heartbeat("b", 1, fencing.now)
-        fencing.autopilot.on_heartbeat("c", 1, fencing.now)
-        fencing_commands = fencing.autopilot.fencing_commands(
+        fencing.autopilot.fencing.on_heartbeat("b", 1, fencing.now)
+        fencing.autopilot.fencing.on_heartbeat("c", 1, fencing.now)
+        fencing_commands = fencing.autopilot.fencing.due_commands(
             FencingInput(Incarnation("a", 0), fencing.meta.table, is_settled=True), Suspicions(), fencing.now
         )
         if fencing_commands:

@@ -68,7 +68,7 @@ class Leader(Node):
         self.confirm()
         assert self.meta.group.raft.has_committed_in_term
         for name in "bcd":
-            self.meta.autopilot.on_heartbeat(name, 1, self.now)
+            self.meta.autopilot.fencing.on_heartbeat(name, 1, self.now)
         return self
 
     def next_round(self) -> None:

@@ -102,7 +102,7 @@ def test_a_removed_name_that_is_registered_again_is_fenced_again() -> None:
 
     def look(now: float) -> float | None:
         view = FencingInput(ME, meta.table, is_settled=True)
-        autopilot.fencing_commands(view, Suspicions(), now)
+        autopilot.fencing.due_commands(view, Suspicions(), now)
         return autopilot.fencing.fenced_since.get("d")
 
     assert look(0.1) == 0.1
