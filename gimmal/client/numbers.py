@@ -74,9 +74,14 @@ def score(what: str, number: Any) -> float:
     return value
 
 
+def timeout_or_infinity(timeout: object) -> float:
+    """Return the seconds of a wait for which None means no limit."""
+    return math.inf if timeout is None else seconds("timeout", timeout, may_be_infinite=True)
+
+
 def wait_limit_s(timeout: Any) -> float | None:
     """Return the seconds to wait for something that this process does; None for no limit."""
-    wait_s = math.inf if timeout is None else seconds("timeout", timeout, may_be_infinite=True)
+    wait_s = timeout_or_infinity(timeout)
     return None if wait_s == math.inf else wait_s
 
 

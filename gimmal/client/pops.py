@@ -9,7 +9,6 @@ Reasons: `docs/explanation/decisions.md#lists`.
 """
 
 import logging
-import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -23,7 +22,7 @@ from gimmal.client.core.calls import Call, FollowUp
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import BackgroundStep, Flow, StartStep
 from gimmal.client.keys.watch import KEYS_MAX, KeyWatch, wait_for_records
-from gimmal.client.numbers import integer, seconds
+from gimmal.client.numbers import integer, timeout_or_infinity
 from gimmal.client.transactions.advisory_locks import AdvisoryLock, random_id, with_ack_mark
 from gimmal.client.transactions.commit import commit
 from gimmal.client.values import Values
@@ -276,7 +275,7 @@ def names_of(keys: Key | Iterable[Key]) -> list[Key]:
 
 def wait_s_of(timeout: object) -> float:
     """Return the seconds that a blocking call waits for an item."""
-    wait_s = math.inf if timeout is None else seconds("timeout", timeout, may_be_infinite=True)
+    wait_s = timeout_or_infinity(timeout)
     if not wait_s:  # in Redis that is no limit, and in other calls of this client no wait
         raise InvalidArgument("timeout=0 is ambiguous: use None to wait for ever, or the call that does not block")
     return wait_s

@@ -9,6 +9,7 @@ from collections import Counter
 from itertools import accumulate
 from typing import Any, Final
 
+from gimmal.client.arguments import key_text
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import Flow
@@ -72,14 +73,7 @@ class Sweep:
 
 def keys_in(pages: list[tuple[int, Any]], *, as_bytes: bool) -> list[str | bytes]:
     """Return the keys of pages: str, or bytes if they are not UTF-8 or `as_bytes` is set."""
-    return [key if as_bytes else _shown(key) for _, found in pages for key in found]
-
-
-def _shown(key: bytes) -> str | bytes:
-    try:
-        return key.decode()
-    except UnicodeDecodeError:
-        return key
+    return [key if as_bytes else key_text(key) for _, found in pages for key in found]
 
 
 def count(prefix: bytes, core: ClientCore) -> Flow[int]:

@@ -14,7 +14,7 @@ from gimmal.client.aio.consumer import stop_all
 from gimmal.client.aio.network import AsyncNetworkClient
 from gimmal.client.aio.operations import AsyncOperations
 from gimmal.client.aio.subscription import AsyncSubscription
-from gimmal.client.arguments import ProcessBound, wait_seconds
+from gimmal.client.arguments import ProcessBound
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Deadline, Flow
@@ -22,7 +22,7 @@ from gimmal.client.hooks import HOOKS, observe
 from gimmal.client.local.store import LocalStore
 from gimmal.client.net.diagnosis import FailedConnects
 from gimmal.client.net.transport import check_timeout
-from gimmal.client.numbers import Duration
+from gimmal.client.numbers import Duration, timeout_or_infinity
 from gimmal.client.options import KeySource, options_of, url_from_environment, url_of
 from gimmal.client.per_process import PerProcess
 from gimmal.client.pops import ending_pops
@@ -165,7 +165,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
             True if all handlers and pops have finished, and every submitted message has a reply. False otherwise, and
                 also if a submitted message has failed with an error that no `flush` has raised.
         """
-        limit_s = math.inf if timeout is None else wait_seconds(timeout)
+        limit_s = timeout_or_infinity(timeout)
         give_up_at = time.monotonic() + limit_s
         have_ended = await stop_all(list(self._consumers), limit_s)
         have_ended &= await self._producer.get().close(max(0.0, give_up_at - time.monotonic()))

@@ -9,7 +9,7 @@ each of its pages continues after the last member of the one before.
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
-from gimmal.client.arguments import name_text
+from gimmal.client.arguments import key_text
 from gimmal.client.collections.writes import encode_member, item_batches
 from gimmal.client.commands import Commands, encode_key
 from gimmal.client.core.calls import Call
@@ -39,8 +39,6 @@ TYPES: Final[dict[int | None, KeyType]] = {
 
 _ATTEMPTS_MAX: Final = 5
 """How often a read of a range begins. It begins again if its key has changed, and the leader has not kept it."""
-
-_text: Callable[[bytes], Any] = name_text.__wrapped__  # members would displace the names in its cache
 
 
 class MemberRange(NamedTuple):
@@ -197,20 +195,20 @@ def hmget(commands: Commands, values: Values, key: object, fields: Any, more: tu
 def hgetall(commands: Commands, values: Values, key: object, kind: int = HASH) -> Flow[dict[Any, Any]]:
     """Return the fields of a hash with their values, or the ids of a stream with their entries."""
     fields, stored = yield from stored_items(commands, key, kind, ALL)
-    pairs = zip(map(_text, fields), stored, strict=True)
+    pairs = zip(map(key_text, fields), stored, strict=True)
     return {field: field_value(values, key, field, None, data) for field, data in pairs}
 
 
 def smembers(commands: Commands, key: object) -> Flow[set[Any]]:
     """Return the members of a set."""
     names, _ = yield from stored_items(commands, key, SET, ALL)
-    return set(map(_text, names))
+    return set(map(key_text, names))
 
 
 def scored(commands: Commands, key: object, member_range: MemberRange) -> Flow[dict[Any, float]]:
     """Return the members in a range with their scores, in its order."""
     sort_keys, _ = yield from stored_items(commands, key, SORTED_SET, member_range)
-    return {_text(sort_key[SCORE_BYTES:]): score_of(sort_key) for sort_key in sort_keys}
+    return {key_text(sort_key[SCORE_BYTES:]): score_of(sort_key) for sort_key in sort_keys}
 
 
 def zrange(commands: Commands, key: object, member_range: MemberRange, *, withscores: bool) -> Flow[list[Any]]:
@@ -297,10 +295,10 @@ class Scan:
         if names:
             self._low = names[-1] + b"\0"
         if self._kind == SET:
-            return list(map(_text, names))
+            return list(map(key_text, names))
         if self._kind == LIST:
             return [item_value(self._values, self._key, data) for data in stored]
-        pairs = zip(map(_text, names), stored, strict=True)
+        pairs = zip(map(key_text, names), stored, strict=True)
         if self._kind in (HASH, STREAM):
             return [(field, field_value(self._values, self._key, field, None, data)) for field, data in pairs]
         return [(member, score_of(data)) for member, data in pairs]

@@ -14,7 +14,7 @@ from typing import Any, Final, Generic, NamedTuple
 from gimmal.client.commands import Commands, Key, encode_key
 from gimmal.client.core.calls import UNANSWERED, GatherCall, with_wait
 from gimmal.client.flows import BackgroundStep, Flow
-from gimmal.client.numbers import Duration, integer, seconds
+from gimmal.client.numbers import Duration, integer, timeout_or_infinity
 from gimmal.client.typed import Value_co
 from gimmal.errors import GimmalError, InvalidArgument, OperationTimeout, Unavailable
 from gimmal.store import keys as kv
@@ -54,7 +54,7 @@ class KeyWatch:
         self._versions = {
             key: _NO_VERSION if version is None else integer("after", version, 0) for key, version in after.items()
         }
-        wait_s = math.inf if timeout is None else seconds("timeout", timeout, may_be_infinite=True)
+        wait_s = timeout_or_infinity(timeout)
         self._until = time.monotonic() + wait_s
         self._in_line = in_line
         self._has_asked = False

@@ -350,8 +350,7 @@ class ControlPlane:
 
     def enable_level(self, level: int, now: float) -> None:
         """Request a feature level without an operator. The node learns the result from the table."""
-        self.has_work = True
-        self.lifecycle.meta_client.request((commands.ENABLE_LEVEL, level), now)
+        self._request((commands.ENABLE_LEVEL, level), now)
 
     def drain_for_operators(self) -> list[tuple[bytes, Result]]:
         """Return and clear the (client, result) pairs of operators' commands."""
