@@ -250,13 +250,19 @@ class BoundSocket(ReceivingSocket):
         return self._socket.getsockopt_string(zmq.ZAP_DOMAIN)
 
 
-class ListeningSocket(BoundSocket):
-    """A ROUTER, which receives each message with the identity of its sender."""
+class ClientSocket(BoundSocket):
+    """A ROUTER, which receives each message with the identity of its sender, and can reply to it.
+
+    `dropped` counts messages that could not be sent. `must_check` is set while frames may wait without a signal. `send`
+    sets it, so that no sender can forget that.
+    """
 
     def __init__(self, context: _Context, address: str, keys: Options = _NO_KEYS) -> None:
         size_max = limits.MESSAGE_BYTES_MAX + (limits.ENCRYPTION_BYTES if keys else 0)
         options = {zmq.ROUTER_MANDATORY: 1, zmq.MAXMSGSIZE: size_max, zmq.SNDHWM: 1_000}
         super().__init__(context, address, zmq.ROUTER, {**options, **keys})
+        self.dropped = 0
+        self.must_check = False
 
     def _use(self, socket: zmq.Socket[bytes]) -> None:
         # Set after the bind, this changes only the identities: connections already have a copy of the options.
@@ -310,18 +316,6 @@ class ListeningSocket(BoundSocket):
         frame = self._socket.recv(_NOBLOCK, copy=False)
         self.connections.add(peer, self._source_of(frame))
         return frame.bytes
-
-
-class ClientSocket(ListeningSocket):
-    """The socket for clients. `dropped` counts messages that could not be sent.
-
-    `must_check` is set while frames may wait without a signal. `send` sets it, so that no sender can forget that.
-    """
-
-    def __init__(self, context: _Context, address: str, keys: Options = _NO_KEYS) -> None:
-        super().__init__(context, address, keys)
-        self.dropped = 0
-        self.must_check = False
 
     def send(self, peer: bytes, frame: bytes | zmq.Frame) -> bool:
         """Send a frame; drop it, count it and return False if the client has disconnected or its queue is full."""
@@ -415,7 +409,7 @@ class KeyedClientSocket(ClientSocket):
         self._receive_peer = self._receive_peer_and_key
 
     def receive(self, count_max: int = _RECEIVE_FRAMES_MAX) -> tuple[list[tuple[bytes, bytes | None]], bool]:
-        """Return messages as `ListeningSocket` does."""
+        """Return messages as `ClientSocket` does."""
         self.key_by_peer = {}
         return super().receive(count_max)
 

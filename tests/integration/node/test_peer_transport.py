@@ -15,7 +15,7 @@ import zmq
 
 from gimmal.node.net import peers
 from gimmal.node.net.peers import PeerLinks
-from gimmal.node.net.sockets import ClientSocket, ListeningSocket
+from gimmal.node.net.sockets import ClientSocket
 from gimmal.system.endpoints import Endpoint, numeric
 from tests.integration.waiting import PATIENCE_S
 
@@ -24,9 +24,9 @@ Context = zmq.Context[zmq.Socket[bytes]]
 LISTENER = """
 import sys
 import zmq
-from gimmal.node.net.sockets import ListeningSocket
+from gimmal.node.net.sockets import ClientSocket
 
-socket = ListeningSocket(zmq.Context(), f"127.0.0.1:{sys.argv[1]}")
+socket = ClientSocket(zmq.Context(), f"127.0.0.1:{sys.argv[1]}")
 print("listening", flush=True)
 sys.stdin.read()
 """
@@ -59,7 +59,7 @@ class Receiver:
     """A listening socket that keeps what it received."""
 
     def __init__(self, context: Context, address: str) -> None:
-        self.socket = ListeningSocket(context, address)
+        self.socket = ClientSocket(context, address)
         self.frames: list[bytes | None] = []
 
     def received(self) -> list[bytes | None]:

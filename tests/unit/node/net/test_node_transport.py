@@ -9,7 +9,7 @@ from socket import create_connection
 import pytest
 import zmq
 
-from gimmal.node.net.sockets import ClientSocket, ListeningSocket, SubscriberSocket
+from gimmal.node.net.sockets import ClientSocket, SubscriberSocket
 from gimmal.system.ports import free_places
 
 Socket = zmq.Socket[bytes]
@@ -73,7 +73,7 @@ def test_a_turn_receives_few_bytes_however_many_have_arrived(context: zmq.Contex
 
 
 @pytest.mark.parametrize("padding", [256, 257])  # with one of them, the message begins at the start of a frame
-@pytest.mark.parametrize("bind", [ClientSocket, ListeningSocket, partial(SubscriberSocket, waiting_max=10)])
+@pytest.mark.parametrize("bind", [ClientSocket, partial(SubscriberSocket, waiting_max=10)])
 def test_a_connection_without_a_greeting_is_ended(
     context: zmq.Context[Socket], bind: Callable[[zmq.Context[Socket], str], ClientSocket], padding: int
 ) -> None:
