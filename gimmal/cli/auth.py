@@ -91,7 +91,11 @@ def new(
             raise InvalidArgument(
                 "the cluster's key file always has all permissions: the permission options are for clients"
             )
-        _make_cluster_key(ClusterKey((KeyPair.create(),)), cluster_key_file, as_json=as_json)
+        write_new(cluster_key_file, cluster_key_text(ClusterKey((KeyPair.create(),))))
+        if as_json:
+            print_json({"key_file": str(cluster_key_file)})
+        else:
+            print_text(f"{cluster_key_file}: the cluster's key file. Copy it to all nodes, but never to a client")
         return
     _make_client_key(name, given, cluster_key_file, access_file, as_json=as_json)
 
@@ -124,14 +128,6 @@ def _make_client_key(
     if name in Access.parse(text).clients:
         permissions = "additional credentials, with the same permissions"
     print_text(f"{access_file}: {permissions}. Then copy the file to all nodes")
-
-
-def _make_cluster_key(key: ClusterKey, file: Path, *, as_json: bool) -> None:
-    write_new(file, cluster_key_text(key))
-    if as_json:
-        print_json({"key_file": str(file)})
-    else:
-        print_text(f"{file}: the cluster's key file. Copy it to all nodes, but never to a client")
 
 
 def _replace(file: Path, text: str) -> None:

@@ -26,7 +26,6 @@ from gimmal.errors import InvalidArgument
 
 if TYPE_CHECKING:
     from gimmal.client.admin.backup import Contents
-    from gimmal.client.admin.progress import Progress
 
 _TIMEOUT_S: Final = 30.0
 _STREAM: Final = "-"
@@ -70,6 +69,7 @@ def backup(
     every acknowledged write up to one moment. The output says why. Such a backup never replaces an earlier FILE.
     """
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
+    from gimmal.client.admin.backup import back_up  # noqa: PLC0415
     from gimmal.client.admin.backup_files import STANDARD_OUTPUT, is_standard_output  # noqa: PLC0415
 
     if from_data_dir != bool(directories) or (from_data_dir and check):
@@ -88,7 +88,8 @@ def backup(
 
             contents, findings = back_up_directories(directories, path, progress)
         else:
-            contents, findings = _back_up(path, seeds, timeout, progress, consistent=consistent), None
+            with connected(seeds, timeout) as client:
+                contents, findings = back_up(client, path, timeout, progress, consistent=consistent), None
     if as_json:
         print_json(contents._asdict() | (findings.to_json() if findings else {}))
     else:
@@ -118,13 +119,6 @@ def _ending_in_order() -> Iterator[None]:
     finally:
         for number in numbers:
             signal.signal(number, signal.SIG_DFL)
-
-
-def _back_up(path: Path, seeds: str, timeout: float, progress: "Progress", *, consistent: bool) -> "Contents":
-    from gimmal.client.admin.backup import back_up  # noqa: PLC0415
-
-    with connected(seeds, timeout) as client:
-        return back_up(client, path, timeout, progress, consistent=consistent)
 
 
 def _check(file: str, *, as_json: bool) -> int:

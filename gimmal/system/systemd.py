@@ -21,8 +21,9 @@ def notify(address: str, text: str) -> None:
         sender.sendto(text.encode(errors="replace"), socket.MSG_DONTWAIT, path)
 
 
-def log_to_stderr(level: int | str = logging.WARNING, line: str = "%(name)s: %(message)s") -> None:
+def log_to_stderr(level: int | str = logging.WARNING) -> None:
     """Set up the logging of a process. Lines begin with their time and level, unless the journal stores these."""
+    line = "%(name)s: %(message)s"
     handler = logging.StreamHandler()
     plain = logging.Formatter(f"%(asctime)s %(levelname)s {line}")
     handler.setFormatter(_JournalFormatter(line) if _is_stderr_the_journal() else plain)

@@ -14,7 +14,7 @@ import typer
 
 from gimmal.cli.admin.meta_group import TIMEOUT_S, fetch_cluster, print_result, send_command
 from gimmal.cli.admin.redundancy import replica_bytes, waits_for, why_not_drained
-from gimmal.cli.admin.report import ClusterReport, fetch_outage, fetch_report, is_empty
+from gimmal.cli.admin.report import ClusterReport, fetch_for_decision, fetch_report, is_empty
 from gimmal.cli.app import (
     DEFAULT_SEEDS,
     DONE,
@@ -113,7 +113,7 @@ def forget(
     if row is not None and row.state != FENCED:
         text = f"cannot forget {node}: the cluster has not declared it failed. If it has just failed, retry"
         text += f"; if it runs, run gimmal drain {node} and stop it"
-        text = fetch_outage(seeds, timeout) or text  # without a majority, the cluster declares no node failed
+        text = fetch_for_decision(seeds, timeout).outage or text  # without a majority, no node is declared failed
         return print_result(text, is_done=False, as_json=as_json, node=node, removed=False)
     reply = send_command(seeds, set_weight_command(node, 0, accepts_fewer_replicas=True), timeout)
     if reply.outcome != Outcome.DONE:

@@ -87,7 +87,7 @@ def _loss_of(node: NodeReport, row: "NodeInfo", report: ClusterReport) -> Loss:
     voters_left = len((alive & voters) - {name, *voters_without_log(report)})
     copy_bytes = row.partitions_held * replica_bytes(report)
     kept_bytes = row.partitions_held * replica_bytes(report, with_cache=False)
-    others = [other for other in report.nodes if other.row is not None and other.name in alive - {name}]
+    others = [other for other in report.nodes if other.name in alive - {name}]
     receivers = [other for other in others if other.row is not None and other.row.weight]
     return Loss(
         node=name,

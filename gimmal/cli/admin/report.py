@@ -232,15 +232,6 @@ _SEARCH_AFTER_S: Final = 0.25
 _OUTAGE_TIMEOUT_S: Final = 2.0
 
 
-def fetch_outage(seeds: str, timeout: float) -> str:
-    """Return why a cluster is unavailable, or an empty text. Its table is out of date then.
-
-    Raises:
-        NoRoute: no node replied.
-    """
-    return fetch_for_decision(seeds, timeout).outage
-
-
 def fetch_for_decision(seeds: str, timeout: float) -> ClusterReport:
     """Return the report for a command that changes the cluster. It waits only briefly for failed nodes.
 

@@ -107,7 +107,7 @@ def meta(monkeypatch: pytest.MonkeyPatch) -> Meta:
     monkeypatch.setenv("GIMMAL_URL", "n1:1")
     monkeypatch.setattr(requests, "send_admin_command", found.send)
     monkeypatch.setattr(nodes, "fetch_report", lambda addresses, timeout: reported(THREE, **found.status))
-    monkeypatch.setattr("gimmal.cli.admin.nodes.fetch_outage", lambda seeds, timeout: "")
+    monkeypatch.setattr(nodes, "fetch_for_decision", lambda seeds, timeout: ClusterReport(None, ()))
     monkeypatch.setattr("gimmal.client.sync.client.connect", lambda seeds, timeout: found)
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
     monkeypatch.setattr(time, "sleep", lambda seconds: now.__setitem__(0, now[0] + seconds))
