@@ -7,12 +7,10 @@ from functools import partial
 from typing import Any
 
 from gimmal.client.core.calls import Call
-from gimmal.client.core.cluster_check import ClusterCheck
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Deadline
 from gimmal.client.net.keepalive import Keepalive
 from gimmal.client.net.transport import Transport
-from gimmal.cluster.table import Table
 from gimmal.errors import ClientClosed
 from gimmal.security.key_pairs import ClientKey
 from gimmal.store.queues.commands import CLIENT_BYTES
@@ -27,21 +25,6 @@ class Driver:
         self.core = self._transport.core
         self.keepalive = Keepalive(key)
         self._why_closed: str | None = None
-
-    @property
-    def table(self) -> Table | None:
-        """The newest cluster table that this client has."""
-        return self.core.table
-
-    @property
-    def network(self) -> str:
-        """The named address set by which this client reaches nodes."""
-        return self.core.network
-
-    @property
-    def cluster_check(self) -> ClusterCheck:
-        """What this client knows of the clusters of its seeds."""
-        return self.core.cluster_check
 
     @property
     def partitions(self) -> int:

@@ -26,11 +26,10 @@ from typing import Final, Protocol
 
 import zmq
 
-from gimmal.client.core.cluster_check import ClusterCheck
+from gimmal.client.core.machine import ClientCore
 from gimmal.client.net.sockets import NodeSockets, Socket
 from gimmal.client.pubsub.inbox import Inbox
 from gimmal.client.pubsub.subscriber import Action, SocketAction, Subscriber, SubscriptionState
-from gimmal.cluster.table import Table
 from gimmal.errors import ClientClosed, NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.wire import limits, topics
@@ -116,21 +115,8 @@ _RCVMORE: Final = int(zmq.RCVMORE)
 class TableSource(Protocol):
     """What a receiver needs of its client: the cluster table, the address set, and a way to refresh the table."""
 
-    @property
-    def table(self) -> Table | None:
-        """The newest cluster table of the client; None before it is connected."""
-
-    @property
-    def network(self) -> str:
-        """The named address set by which the client reaches nodes."""
-
-    @property
-    def key(self) -> ClientKey | None:
-        """The key of the client, if the cluster requires one."""
-
-    @property
-    def cluster_check(self) -> ClusterCheck:
-        """What the client knows of the clusters of its seeds."""
+    core: ClientCore
+    key: ClientKey | None
 
     def request_table_refresh(self) -> None:
         """Ask a node for a newer table, without waiting for it."""
@@ -144,12 +130,12 @@ class Receiver:
 
     def __init__(self, find_source: Callable[[], TableSource | None]) -> None:
         source = find_source()
-        if source is None or source.table is None:
+        if source is None or source.core.table is None:
             raise ClientClosed("this client was closed: connect a new one")
         self._find_source = find_source
         self._loop = asyncio.get_running_loop()
         self._pid = os.getpid()
-        self._subscriber = Subscriber(source.table, source.network, SystemRandom(), time.monotonic())
+        self._subscriber = Subscriber(source.core.table, source.core.network, SystemRandom(), time.monotonic())
         self._sockets = NodeSockets(zmq.SUB, _OPTIONS, partial(_wake, weakref.ref(self)), source.key)
         self._relays = RelayLinks(_OPTIONS, partial(_wake, weakref.ref(self)), source.key)
         self._key = source.key
@@ -268,10 +254,10 @@ class Receiver:
             self.close()
             return
         now = time.monotonic()
-        table = source.table
+        table = source.core.table
         if table is not None and table is not self._subscriber.table:
             self._subscriber.adopt(table)
-        check = source.cluster_check
+        check = source.core.cluster_check
         for subscription in self._subscriber.fail_all(check.conflict) if check.conflict else ():
             self._settle(subscription)
         # A client for threads reads from its seeds only during a call.

@@ -98,7 +98,7 @@ def test_the_records_of_a_killed_node_end_with_it_whatever_its_lease_and_files(
 
     value, directory, pid = db.incr("key"), StoreDirectory(tmp_path), serving_node(tmp_path)
     wait_until_local(db, read)
-    records, table = find_records(directory.store_id(), pid), db._current_network_client().table
+    records, table = find_records(directory.store_id(), pid), db._current_core().table
     assert records is not None
     assert table is not None
     assert records.is_usable(table.cluster, now_s=0.0)

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import zmq
@@ -25,7 +26,7 @@ class StaticNetworkClient:
             for number, address in enumerate(addresses)
         ]
         table = static_table(b"c" * 16, nodes, partitions=4)
-        self.table, self.network = table, DEFAULT_NETWORK
+        self.core = SimpleNamespace(table=table, network=DEFAULT_NETWORK)
         self.receiver: Any = None
         self.key = None
 
