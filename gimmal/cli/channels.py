@@ -4,41 +4,37 @@
 With `--json`, missed messages are objects on standard output.
 """
 
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from gimmal.cli.app import (
-    DEFAULT_SEEDS,
     DONE,
     FAILED,
     Json,
-    Seeds,
-    Timeout,
     app,
-    connected,
     print_json,
     print_problem,
     print_text,
     print_value,
 )
-from gimmal.cli.keys import TakesNegativeNumbers, given, value_of
+from gimmal.cli.keys import TakesNegativeNumbers, given, value_of, with_client
 
 if TYPE_CHECKING:
     from gimmal.client.pubsub.inbox import ChannelMessage, Gap
+    from gimmal.client.sync.client import Client
 
-_TIMEOUT_S: Final = 5.0
 
 Channel = Annotated[str, typer.Argument(metavar="CHANNEL")]
 
 
 @app.command(cls=TakesNegativeNumbers)
+@with_client
 def publish(
+    client: "Client",
     channel: Channel,
     messages: Annotated[list[str], typer.Argument(metavar="MESSAGE")],
     *,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> None:
     """Publish messages on a channel.
@@ -46,8 +42,7 @@ def publish(
     Prints the number of subscriptions that receive them. Messages are not stored, so later subscriptions do not receive
     them. A decimal MESSAGE such as 42 or -7 is sent as an integer of up to 64 bits, any other as text.
     """
-    with connected(seeds, timeout) as client:
-        receivers = client.publish_many(given(channel), [value_of(word) for word in messages])
+    receivers = client.publish_many(given(channel), [value_of(word) for word in messages])
     if as_json:
         print_json({"channel": given(channel), "receivers": receivers})
     else:
@@ -55,7 +50,9 @@ def publish(
 
 
 @app.command()
+@with_client
 def subscribe(
+    client: "Client",
     channel: Channel,
     *,
     pattern: Annotated[
@@ -68,8 +65,6 @@ def subscribe(
     wait: Annotated[
         float | None, typer.Option(min=0.0, metavar="SECONDS", help="Exit after this time without a message.")
     ] = None,
-    seeds: Seeds = DEFAULT_SEEDS,
-    timeout: Timeout = _TIMEOUT_S,
     as_json: Json = False,
 ) -> int:
     """Print the messages of a channel until Ctrl-C.
@@ -79,7 +74,7 @@ def subscribe(
     than --count.
     """
     left = count
-    with connected(seeds, timeout) as client, client.subscribe(given(channel), pattern=pattern) as subscription:
+    with client.subscribe(given(channel), pattern=pattern) as subscription:
         print_problem(f"subscribed to {channel!r}; press Ctrl-C to exit")
         try:
             while left != 0 and (event := subscription.get(wait)) is not None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.cli import channels, main
+from gimmal.cli import keys, main
 from gimmal.client.pubsub.inbox import ChannelMessage, Gap
 
 GOAL = ChannelMessage("news.sport", "Goal!")
@@ -43,7 +43,7 @@ def run(monkeypatch: pytest.MonkeyPatch, scripted: Scripted, *words: str) -> int
     def connected(seeds: str, timeout: float) -> Iterator[Scripted]:
         yield scripted
 
-    monkeypatch.setattr(channels, "connected", connected)
+    monkeypatch.setattr(keys, "connected", connected)
     return main(["subscribe", *words])
 
 
