@@ -39,7 +39,7 @@ class Report:
     @contextmanager
     def chapter(self, title: str) -> Iterator[None]:
         """Print a title, and add the chapter to `chapters` when the block ends."""
-        self._console.print(f"\n[bold cyan]{len(self.chapters) + 1}. {escape(title)}[/]", soft_wrap=True)
+        self._console.print(f"\n[bold cyan]{len(self.chapters) + 1}. {escape(title)}[/]")
         checks_before, started_at_s = self.checks_count, time.monotonic()
         yield
         seconds = time.monotonic() - started_at_s
@@ -47,7 +47,7 @@ class Report:
 
     def say(self, text: str) -> None:
         """Print a line that is not a check."""
-        self._console.print(f"   {escape(text)}", soft_wrap=True)
+        self._console.print(f"   {escape(text)}")
 
     def check(self, statement: str, expected: object, actual: object) -> None:
         """Print a statement with a tick if both values are equal.
@@ -58,7 +58,7 @@ class Report:
         self.checks_count += 1
         if actual != expected:
             raise CheckFailed(statement, expected, actual)
-        self._console.print(f" [green]✓[/] {escape(statement)}", soft_wrap=True)
+        self._console.print(f" [green]✓[/] {escape(statement)}")
 
     def check_becomes(self, statement: str, expected: object, read: Callable[[], object]) -> None:
         """Call `read` until it returns the expected value.
@@ -83,13 +83,13 @@ class Report:
         max_count = max(counts.values(), default=0) or 1
         for name, count in counts.items():
             bar = "█" * round(_BAR_WIDTH * count / max_count)
-            self._console.print(f"   {escape(name)}  [blue]{bar}[/] {count:,}", soft_wrap=True)
+            self._console.print(f"   {escape(name)}  [blue]{bar}[/] {count:,}")
 
     def failed(self, failure: CheckFailed) -> None:
         """Print a failed check with both values."""
-        self._console.print(f" [bold red]✗ {escape(failure.statement)}[/]", soft_wrap=True)
-        self._console.print(f"     expected: {escape(_shown(failure.expected))}", soft_wrap=True)
-        self._console.print(f"     got:      {escape(_shown(failure.actual))}", soft_wrap=True)
+        self._console.print(f" [bold red]✗ {escape(failure.statement)}[/]")
+        self._console.print(f"     expected: {escape(_shown(failure.expected))}")
+        self._console.print(f"     got:      {escape(_shown(failure.actual))}")
 
 
 def _shown(value: Any) -> str:

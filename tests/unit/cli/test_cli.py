@@ -16,7 +16,6 @@ from rich.console import Console
 
 from gimmal import __version__
 from gimmal.cli import app, application, keys, main
-from gimmal.cli.demo import command as demo
 from gimmal.cli.demo.report import CheckFailed, Report
 from gimmal.cli.help_text import COMMANDS_BY_SUBJECT
 from gimmal.cli.json_values import jsonable
@@ -323,7 +322,7 @@ def test_values_without_a_json_type_are_marked(value: object, expected: object) 
 
 def report_and_output() -> tuple[Report, io.StringIO]:
     output = io.StringIO()
-    return Report(Console(file=output, highlight=False)), output
+    return Report(Console(file=output, highlight=False, soft_wrap=True)), output
 
 
 def test_a_successful_check_is_printed() -> None:
@@ -360,7 +359,7 @@ def test_a_failed_check_ends_the_demo_with_the_actual_result(
     def show(report: Report) -> None:
         report.check("the counter is exact", 2000, 1999)
 
-    monkeypatch.setattr(demo, "_run_chapters", show)
+    monkeypatch.setattr("gimmal.cli.demo.chapters.run_chapters", show)
     assert main(["demo", *(["--json"] if as_json else [])]) == 1
     output = capsys.readouterr().out
     if as_json:
