@@ -4,10 +4,13 @@ An attempt usually has one *run* of the function, and a transactional job has an
 anything of an earlier one: each has its own arguments, headers and context, its hooks, Django's cleanup, and the whole
 time limit. The commit follows the hooks, so that an error in one of them also prevents it.
 A run starts with the arguments of the latest checkpoint that has committed.
+
+If a batch finds the conflict, its consumer calls the handler again, with `handling.view`. That is a *second run*.
 """
 
 import asyncio
 import inspect
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from contextvars import ContextVar, copy_context
@@ -74,6 +77,11 @@ class Attempt:
 
     def make(self) -> None:
         job = self._job
+        if self._handling.view is not None:
+            with job.app.db.transaction() as tx:
+                tx._open_view, tx._is_committed_elsewhere = self._handling.view, True
+                self._complete(tx, self._run(tx))
+            return
         if job.is_unique:
             self._handling.suspend_time_limit()
             forget_unique(job.app.db, self._handling.message)
@@ -95,6 +103,11 @@ class Attempt:
             self._complete(tx, await self._run_async(tx))
 
         job = self._job
+        if self._handling.view is not None:
+            async with (await job.app.db_async()).transaction() as tx:
+                tx._open_view, tx._is_committed_elsewhere = self._handling.view, True
+                await run_and_complete(tx)
+            return
         if job.is_unique:
             self._handling.suspend_time_limit()
             await asyncio.to_thread(forget_unique, job.app.db, self._handling.message)
@@ -149,7 +162,7 @@ class Attempt:
         if earlier is not None and not isinstance(earlier.ending, gimmal.Conflict):
             self._raise_ending()  # its checkpoint may have committed, so only the store knows where to start
         self._checkpoints = Checkpoints(self._job, handling, *tx)
-        if earlier is None:
+        if earlier is None and handling.view is None:
             return handling.message
         self._completion = None
         handling.restart_time_limit()
@@ -180,6 +193,8 @@ class Attempt:
                 raise gimmal.Reject(f"the result cannot be stored: {error}") from error
         tx.ack(handling.message)
         self._completion = tx._view.buffer
+        if self._completion.has_checks and time.monotonic() > handling.reads_until:
+            return
         # Jobs that run one at a time have to see the writes of those before them.
         if fits_batch(handling.message, self._completion) and not (job.is_transactional and handling.is_sequential):
             tx._is_committed_elsewhere = self._leave_commit()

@@ -49,9 +49,12 @@ class Checkpoints:
     @contextmanager
     def _saving(self, tx: AnyTransaction, arguments: Mapping[str, object]) -> Iterator[None]:
         """Add a checkpoint to a transaction, which the block commits."""
+        if self._handling.view is not None:
+            self.ending = gimmal.Conflict("a run within a batch cannot commit a checkpoint")
         if self.ending is not None:
             raise _EndOfRun(self.ending)
         handling, message, buffer = self._handling, self._handling.message, tx._view.buffer
+        handling.reads_until = 0.0  # a second run would end at its first checkpoint
         stored = self._with_arguments(arguments)
         advances = stored != message._stored
         if buffer.has_effects and not advances:

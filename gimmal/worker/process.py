@@ -249,7 +249,7 @@ class _Process:
         try:
             Attempt(job, handling, self._await, in_worker=True).make()
         finally:
-            self._end(handling.message, row)
+            self._end(handling, row)
 
     async def _handle_async(self, job: Definition, handling: Handling) -> None:
         calls: set[Future[Any]] = set()
@@ -263,7 +263,7 @@ class _Process:
                 self._retire(f"job {job.name} {message.id} hangs in a thread")
             raise
         finally:
-            self._end(message, row)
+            self._end(handling, row)
 
     def _await(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run the coroutine that a plain job has returned."""
@@ -276,10 +276,10 @@ class _Process:
         self._attempts[id(message)] = job
         return self._running.add(f"{job.name} {message.id}")
 
-    def _end(self, message: gimmal.Message, row: slice | None) -> None:
+    def _end(self, handling: Handling, row: slice | None) -> None:
         self._running.remove(row)
-        self._attempts.pop(id(message), None)
-        if next(self._finished_counter) == self._options.max_jobs:
+        self._attempts.pop(id(handling.message), None)
+        if handling.view is None and next(self._finished_counter) == self._options.max_jobs:
             self._pool.stop()  # now, because this thread would take its next job before the main thread reacts
             self._is_stopping = True
 

@@ -17,21 +17,28 @@ from typing import Final, NamedTuple
 from gimmal.client.aio.consumer import AsyncConsumer
 from gimmal.client.aio.queue import AsyncQueue
 from gimmal.client.arguments import error_text
+from gimmal.client.commands import Commands
 from gimmal.client.deliveries import Message, Receipt
-from gimmal.client.flows import Flow
+from gimmal.client.flows import Flow, with_role
 from gimmal.client.pool.turns import UNCOMMITTED, SharedFeed, Turns
 from gimmal.client.queues.consumer_core import ConsumerOptions, Handler
 from gimmal.client.queues.feed import ACK, UNSTARTED, receipt_in
 from gimmal.client.queues.settle import Settlement
 from gimmal.client.queues.watchdog import Attempt
 from gimmal.client.transactions.advisory_locks import random_id
-from gimmal.client.transactions.batches import NO_ROOM, Batch, Batches, Handling, fits_batch
+from gimmal.client.transactions.batches import DISCARDED, NO_ROOM, Batch, Batches, Handling, fits_batch
+from gimmal.client.transactions.second_runs import SecondRuns
 from gimmal.errors import ClientClosed, GimmalError, OperationTimeout, Overloaded, StaleLease, Unavailable
 
 _POLL_S: Final = 0.005
 _ROOM_EVERY_S: Final = 1.0
 _LOCK_WAIT_S: Final = 15.0
 """How long a batch may wait for locks, besides its timeout. If it gave up, all its handlers would run again."""
+_READER_S_MAX: Final = 1.0  # a slower handler would hold up its batch with a second run
+_TURN_S: Final = 1.5  # if the reservation of a batch ended before its commit, all its second runs would be in vain
+_STALL_S_MAX: Final = 0.5
+_ALONE_S: Final = 10.0
+"""After slow second runs, transactions that read commit by themselves for this long."""
 
 
 class Shared(NamedTuple):
@@ -59,7 +66,10 @@ class PooledConsumer(AsyncConsumer):
         self._is_waking = False  # another thread has asked the event loop to call `_wake`
         self._request_scope: asyncio.Timeout | None = None  # set while the open request can be cancelled
         self._handlings: dict[Receipt, Handling] = {}
-        self._batches = Batches()
+        self._batches = Batches(random_id)
+        self._alone_until = 0.0
+        self._grows_until = 0.0
+        self._commit_s = 0.0  # of the last batch, with its waits: how slow the store is
         self._committer: asyncio.Task[None] | None = None
 
     def _wake(self) -> None:
@@ -119,14 +129,19 @@ class PooledConsumer(AsyncConsumer):
             yield _POLL_S
 
     def _begin(self, attempt: Attempt) -> Handling:
-        handling = self._handlings[receipt_in(attempt.message)] = Handling(
-            attempt.message,
+        message, receipt = attempt.message, receipt_in(attempt.message)
+        handling = self._handlings[receipt] = Handling(
+            message,
             attempt.started_at,
             is_sequential=self._concurrency == 1,
             is_stopping=lambda: self._feed.is_stopped,
             suspend_time_limit=partial(self._watchdog.end, attempt),
             restart_time_limit=partial(self._watchdog.restart, attempt),
+            view=self._feed.second_views.get(receipt),
         )
+        attempt.is_tentative = handling.view is not None
+        if attempt.started_at > self._alone_until and not message._is_poison:
+            handling.reads_until = attempt.started_at + _READER_S_MAX + self._commit_s
         return handling
 
     async def _handle(self, message: Message, worker: "asyncio.Task[None] | None") -> None:
@@ -142,11 +157,15 @@ class PooledConsumer(AsyncConsumer):
             await super()._handle(message, worker)
 
     async def _call_handler(self, attempt: Attempt) -> None:
-        await self._handler(self._begin(attempt))
+        with self._begin(attempt) as handling:
+            await self._handler(handling)
 
     def _end(self, message: Message, settlement: Settlement) -> None:
         """If the handler has returned and left a transaction, commit that in place of the ack."""
         handling = self._handlings.pop(receipt_in(message), None)
+        if receipt_in(message) in self._feed.second_views:
+            self._end_second_run(message, handling if settlement is ACK else None)
+            return
         if handling is not None and settlement is ACK and handling.buffer is None:
             self._log_completed(handling)
         with self._shared.lock:
@@ -158,6 +177,18 @@ class PooledConsumer(AsyncConsumer):
         if needs_loop:
             self._wake_loop()
 
+    def _end_second_run(self, message: Message, run: Handling | None) -> None:
+        with self._shared.lock:
+            is_in_batch = self._feed.end_second_run(receipt_in(message), run, time.monotonic())
+        if not is_in_batch:
+            self._discard(message)
+        self._wake()
+
+    def _discard(self, message: Message) -> None:
+        settlement = self._core.settlement_for(message, DISCARDED)
+        with self._shared.lock:
+            self._feed.end_commit(receipt_in(message), settlement)
+
     def _log_completed(self, handling: Handling) -> None:
         took = f"took {time.monotonic() - handling.started_at:.3f} s"
         self._core.outcomes.log(self._shared.completed_level, handling.message, "completed", took)
@@ -166,22 +197,59 @@ class PooledConsumer(AsyncConsumer):
 
     async def _commit(self) -> None:
         """Commit the oldest batch. The leases of its messages are renewed until then."""
+        # The locks of a commit stop the handlers that read. So a backlog then needs time to fill the next batch.
+        while time.monotonic() < self._grows_until and self._feed.has_backlog and self._batches.should_grow:
+            await asyncio.sleep(_POLL_S)
         error: GimmalError | None = None
+        began = time.monotonic()
         with self._shared.lock:
-            flow = self._batches.start_commit(random_id)
+            batch = self._batches.close()
         try:
-            await self._client.run(flow, None, extra_s=_LOCK_WAIT_S)
+            if batch.needs_order:
+                await self._order(batch)
+            await self._run_flow(self._batches.commit())
         except GimmalError as raised:
             error = raised
-        if isinstance(error, Unavailable | OperationTimeout) and self._should_repeat(self._batches.waiting[0], error):
+        now = time.monotonic()
+        self._commit_s = now - began
+        has_readers = batch.buffer.has_checks and now > self._alone_until
+        self._feed.stall_s = min(self._commit_s, _STALL_S_MAX) if has_readers else 0.0
+        self._grows_until = now + 2 * self._feed.stall_s
+        if isinstance(error, Unavailable | OperationTimeout) and self._should_repeat(batch, error):
             await asyncio.sleep(self._core.backoff.next_pause_s("commit", error))
             return
         with self._shared.lock:
             ended = self._batches.end_commit(error)
-        pauses_s = [self._end_commit(handling, error) for handling in ended]
+        pauses_s = [self._end_commit(handling, its_error) for handling, its_error in ended.items()]
         if any(pauses_s) and not self._feed.is_stopped:
             self._wake()
             await asyncio.sleep(max(pauses_s))
+
+    async def _run_flow(self, flow: Flow[None]) -> None:
+        await self._client.run(with_role(flow, is_worker=True), None, extra_s=_LOCK_WAIT_S)
+
+    async def _order(self, batch: Batch) -> None:
+        """Let the feed start the second runs of a batch, and wait for them. The rest follow in the next batch."""
+        runs = SecondRuns(batch, Commands(self._core.shards.deliveries.partition_count, self._client.values))
+        batch.advisory_lock.attempt_s = _TURN_S + self._commit_s
+        await self._run_flow(runs.prepare())
+        runs.began_at = runs.idle_since = time.monotonic()
+        self._feed.second_runs = runs
+        self._wake()
+        while True:
+            with self._shared.lock:
+                if runs.is_over(time.monotonic()):
+                    self._feed.second_runs = None
+                    break
+            await asyncio.sleep(_POLL_S)
+        if runs.are_slow:
+            self._alone_until = time.monotonic() + _ALONE_S
+        if runs.are_slow or not batch.second_runs:
+            for member in runs.outdated:
+                self._discard(member.message)
+        elif runs.outdated:
+            with self._shared.lock:
+                self._batches.carry_over(runs.outdated)
 
     def _should_repeat(self, batch: Batch, error: GimmalError) -> bool:
         """Return whether waiting for the store holds up no job that could commit.
@@ -205,7 +273,7 @@ class PooledConsumer(AsyncConsumer):
             self._core.outcomes.log(logging.WARNING, handling.message, "waits for room in the store", cause)
         self._loop.call_later(_ROOM_EVERY_S, repeat)
 
-    def _end_commit(self, handling: Handling, error: GimmalError | None) -> float:
+    def _end_commit(self, handling: Handling, error: BaseException | None) -> float:
         """Treat a final error as if the handler had raised it. Return the seconds to pause before the next commit."""
         if isinstance(error, NO_ROOM):
             self._wait_for_room(handling, error)
@@ -257,7 +325,8 @@ class ThreadedConsumer(PooledConsumer):
         error: BaseException | None = None
         attempt = self._watchdog.begin(message)
         try:
-            self._handler(self._begin(attempt))
+            with self._begin(attempt) as handling:
+                self._handler(handling)
         except BaseException as raised:  # noqa: BLE001 - whatever a handler raises is the failure of its message
             error = raised
         if not self._watchdog.end(attempt):

@@ -11,6 +11,8 @@ a slow store, that thread would be busy again each time. The quota ends when the
 **A poison message runs alone,** because it may end the process, and that counts against each message that the process
 holds. All feeds get a quota of 0, and the message starts when they have finished or returned their other messages.
 
+**A second run takes a slot and a thread like a first one,** but before all other messages of its queue.
+
 Times are monotonic seconds.
 """
 
@@ -18,8 +20,11 @@ from collections.abc import Callable
 from typing import Final
 
 from gimmal.client.deliveries import Message, Receipt
-from gimmal.client.queues.feed import Feed, Wanted
+from gimmal.client.queues.feed import Feed, Wanted, receipt_in
 from gimmal.client.queues.settle import Settlement
+from gimmal.client.transactions.batches import Handling
+from gimmal.client.transactions.second_runs import SecondRuns
+from gimmal.client.transactions.view import View
 
 TICK_S: Final = 0.1
 PATIENCE_S: Final = 5.0
@@ -46,6 +51,8 @@ class SharedFeed(Feed):
         self.concurrency = slots  # the slots that it has without a quota
         self.quota: int | None = None  # a feed with a quota above 0 is in the line, or has a reserved thread
         self.without_room: set[Receipt] = set()  # of the `UNCOMMITTED` messages
+        self.second_runs: SecondRuns | None = None  # while a batch waits for them
+        self.second_views: dict[Receipt, View] = {}  # of the `UNCOMMITTED` messages that are running again
         self._turns = turns
         self._wake = wake
         self._has_rate = has_rate
@@ -57,7 +64,9 @@ class SharedFeed(Feed):
     @property
     def ready_count(self) -> int:
         """A poison message can be taken at once, because `Turns.may_start` waits for the settlements."""
-        return len(self._ready)
+        if self.running_count() >= self._slots:  # a second run may have taken the slot of a ready message
+            return 0
+        return len(self._ready) + (self.second_runs is not None and self.second_runs.has_next)
 
     @property
     def is_quiet(self) -> bool:
@@ -103,6 +112,11 @@ class SharedFeed(Feed):
             self.set_quota(None, now)
 
     def take(self, now: float) -> Message | None:
+        if self.second_runs and self.second_runs.has_next and self.ready_count:
+            outdated, view = self.second_runs.begin()
+            self.second_views[receipt_in(outdated)] = view
+            self.adopt(outdated, now)
+            return outdated
         message = super().take(now)
         if message is not None and message._is_poison:
             self._turns.isolate(message, now)
@@ -112,6 +126,16 @@ class SharedFeed(Feed):
         super().end(message, settlement, now)
         if message is self._turns.isolated:
             self._turns.isolate(None, now)
+
+    def end_second_run(self, receipt: Receipt, run: Handling | None, now: float) -> bool:
+        """Free its slot, and return whether its batch has taken it. `run` is None if it was interrupted.
+
+        Unlike `end`, this does not count towards the rate at which the feed needs messages.
+        """
+        del self._running[receipt]
+        self._fill_slots(now)
+        view, runs = self.second_views.pop(receipt), self.second_runs
+        return runs is not None and runs.running is view and runs.end(run, now)
 
     def _add_ended(self, receipt: Receipt, settlement: Settlement) -> None:
         super()._add_ended(receipt, settlement)

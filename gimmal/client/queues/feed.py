@@ -58,11 +58,12 @@ class Feed:
         self.may_wait = True  # whether the latest request may wait at the leader for messages
         self.sending: Settlements = {}
         self.is_retrying = False  # `sending` has settlements that have failed before
+        self.stall_s = 0.0  # how long its handlers may all wait for the locks of a commit; it fetches for that too
         self._slots = slots
         self._prefetch = prefetch
         self._request: Wanted | None = None
         self._has_returned = False  # messages, since the last request started
-        self._has_backlog = False  # the last request got all that it asked for
+        self.has_backlog = False  # the last request got all that it asked for
         self._ahead: deque[tuple[Message, float]] = deque()  # with the time of their return; empty if a slot is free
         self._ready: deque[Message] = deque()
         self._running: dict[Receipt, float] = {}  # with the time of their start
@@ -114,7 +115,7 @@ class Feed:
             return None
         ahead = len(self._ahead)
         free, credit = max(0, self._free_slots() - ahead), self._credit()
-        if not free and not (self._has_backlog and credit > 2 * ahead):
+        if not free and not (self.has_backlog and credit > 2 * ahead):
             return None
         held = ahead + len(self._ready) + len(self._running) + self._unanswered
         room = 2 * (self._slots + self._prefetch) - held
@@ -133,8 +134,8 @@ class Feed:
     def end_request(self, messages: list[Message], now: float) -> None:
         """Add the messages of the request; none if it has failed."""
         assert self._request is not None, "a request is in progress"
-        self._has_backlog, self._request = len(messages) == sum(self._request), None
-        self._ahead += [(message, now + HOLD_S) for message in messages]
+        self.has_backlog, self._request = len(messages) == sum(self._request), None
+        self._ahead += [(message, now + HOLD_S + 3 * self.stall_s) for message in messages]
         if self._may_overtake():
             self._return_ahead()
             return
@@ -153,8 +154,8 @@ class Feed:
     def _credit(self) -> int:
         if self._poison or not self._slots:
             return 0
-        most = min(self._prefetch, self._earned)
-        return most if most * self._interval_s <= AHEAD_S else int(AHEAD_S / self._interval_s)
+        most, ahead_s = min(self._prefetch, self._earned), AHEAD_S + self.stall_s
+        return most if most * self._interval_s <= ahead_s else int(ahead_s / self._interval_s)
 
     # -- handlers ---------------------------------------------------------------------------------------------
 

@@ -39,7 +39,17 @@ _BLOCKED_FROM_S: Final = 0.1  # asyncio, too, calls a step slow from here on
 class Attempt:
     """One call of a handler. With asyncio, `task` is its worker, and `call` is set while it runs in another thread."""
 
-    __slots__ = ("call", "has_returned", "is_overdue", "message", "started_at", "task", "thread", "was_held_up")
+    __slots__ = (
+        "call",
+        "has_returned",
+        "is_overdue",
+        "is_tentative",
+        "message",
+        "started_at",
+        "task",
+        "thread",
+        "was_held_up",
+    )
 
     def __init__(self, message: Message, task: "asyncio.Task[None] | None") -> None:
         self.message = message
@@ -48,6 +58,7 @@ class Attempt:
         self.thread = threading.get_ident()
         self.started_at = time.monotonic()
         self.is_overdue = False
+        self.is_tentative = False  # it sees writes that may never commit, so its time limit counts no failure
         self.was_held_up = False
         self.has_returned = False  # only set once it is overdue
 
@@ -181,8 +192,12 @@ class Watchdog:
 
     def _fail(self, attempt: Attempt) -> None:
         attempt.is_overdue = True
-        settle.revoke(receipt_in(attempt.message))
-        self._outcomes.failed(attempt.message, f"exceeded its time limit of {self._limit_s:g} s", stack=attempt.stack())
+        if attempt.is_tentative:
+            self._warn(attempt, "is given up without a failure, because its second run exceeded the time limit of")
+        else:
+            settle.revoke(receipt_in(attempt.message))
+            cause = f"exceeded its time limit of {self._limit_s:g} s"
+            self._outcomes.failed(attempt.message, cause, stack=attempt.stack())
         grace_s = 0.0 if attempt.coroutine is None else CANCELLED_WITHIN_S
         self._interrupt(attempt)
         if self._on_time_limit is not None:  # it may wait for other handlers, whose limits must still apply

@@ -68,8 +68,9 @@ class TransactionBuffer:
 
     def __init__(self) -> None:
         self.read_versions: dict[tuple[bytes, int], PlacedStep] = {}  # checks of the first reads, by key and version
+        self.small_keys: set[bytes] = set()  # those whose values were fetched, and are cheap to fetch again
         self._checks: dict[tuple[bytes, int], PlacedStep] = {}  # by key and version
-        self._writes: list[PlacedStep] = []
+        self.writes: list[PlacedStep] = []
         self._messages: list[_Message] = []
         self._acks: dict[Receipt, QueueShards] = {}
         self._checkpoint: PlacedStep | None = None  # in place of its one ack
@@ -80,12 +81,17 @@ class TransactionBuffer:
         return bool(self._checks)
 
     @property
+    def has_only_plain_checks(self) -> bool:
+        """Whether each check is the version that a read has found, unlike those of `tx.check` and `tx.ttl`."""
+        return all(step[0] == CHECK and read in self.read_versions for read, (_, step) in self._checks.items())
+
+    @property
     def has_messages(self) -> bool:
         return bool(self._messages)
 
     @property
     def has_effects(self) -> bool:
-        return bool(self._writes or self._messages or self._acks)
+        return bool(self.writes or self._messages or self._acks)
 
     @property
     def acks(self) -> list[Receipt]:
@@ -94,13 +100,13 @@ class TransactionBuffer:
     @property
     def key_steps(self) -> list[PlacedStep]:
         """The checks, and then the writes to keys."""
-        return [*self._checks.values(), *self._writes]
+        return [*self._checks.values(), *self.writes]
 
     @property
     def spread_step_count(self) -> int:
         """The number of steps that a commit sends to several partitions; 0 if it is a single write, or only reads."""
         steps = self.key_steps
-        if not (self._messages or self._acks or (self._writes and len({partition for partition, _ in steps}) > 1)):
+        if not (self._messages or self._acks or (self.writes and len({partition for partition, _ in steps}) > 1)):
             return 0
         return len(self._messages) + len(self._acks) + sum([COMMANDS[step[0]].step_count(step) for _, step in steps])
 
@@ -126,7 +132,7 @@ class TransactionBuffer:
         """Add the write of a call on one key."""
         (step,) = call.parts
         self._charge(step[1])
-        self._writes.append(step)
+        self.writes.append(step)
 
     def produce(self, shards: QueueShards, options: DeliveryOptions, message: EncodedMessage) -> ProducedMessage:
         """Add a message for a queue. The commit finds its id only if the caller still has the result."""
@@ -158,10 +164,14 @@ class TransactionBuffer:
         self._acks[receipt], self._checkpoint = shards, shards.part(receipt.shard, command)
 
     def extend(self, other: "TransactionBuffer") -> None:
-        """Append the steps of a transaction whose acks are for the same shard. The caller limits the size."""
-        assert not (other.has_checks and self._writes), "its reads have not seen the earlier writes"
+        """Append the steps of a transaction whose acks are for the same shard.
+
+        The caller limits the size, and commits the result only if the reads of `other` fit the earlier writes.
+        """
+        self.read_versions |= other.read_versions
+        self.small_keys |= other.small_keys
         self._checks |= other._checks
-        self._writes += other._writes
+        self.writes += other.writes
         self._messages += other._messages
         self._acks |= other._acks
         self.size_bytes += other.size_bytes
@@ -177,10 +187,10 @@ class TransactionBuffer:
 
     def commit(self, new_id: Callable[[], bytes], advisory_lock: AdvisoryLock | None = None) -> Flow[None]:
         """Apply all steps or none. Queues are declared first, and again if one was deleted."""
-        if not (self._writes or self._messages or self._acks):
+        if not (self.writes or self._messages or self._acks):
             yield from self.check_reads()
             return
-        acks = self._placed_acks() if self._acks else []
+        acks = self.placed_acks() if self._acks else []
         for attempts_left in reversed(range(ATTEMPTS_MAX)):
             infos = yield from self._declare()
             for error in revoked(ACK, self._acks).values():
@@ -217,7 +227,7 @@ class TransactionBuffer:
             raise not_applied(error) from None
         return infos
 
-    def _placed_acks(self) -> list[PlacedStep]:
+    def placed_acks(self) -> list[PlacedStep]:
         """Return as few ACK steps as possible, because a node's work for a step is more than that for a delivery."""
         if self._checkpoint is not None:
             return [self._checkpoint]

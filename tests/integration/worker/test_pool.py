@@ -22,15 +22,15 @@ def test_a_commit_is_repeated_unless_it_would_hold_up_other_shards(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    start_commit, failures_left = Batches.start_commit, 3 if shards == 1 else 10**9
+    commit, failures_left = Batches.commit, 3 if shards == 1 else 10**9
     attempts: dict[str, int] = {}
 
-    def failing_in_shard_0(batches: Batches, new_id: Any) -> Any:
+    def failing_in_shard_0(batches: Batches) -> Any:
         nonlocal failures_left
         if batches.waiting[0].shard == 0 and failures_left:
             failures_left -= 1
             raise gimmal.NoRoute("the shard is down")
-        yield from start_commit(batches, new_id)
+        yield from commit(batches)
 
     async def main() -> None:
         async def handle(handling: Handling) -> None:
@@ -52,6 +52,6 @@ def test_a_commit_is_repeated_unless_it_would_hold_up_other_shards(
                 pool.stop()
             await queue.delete()
 
-    monkeypatch.setattr(Batches, "start_commit", failing_in_shard_0)
+    monkeypatch.setattr(Batches, "commit", failing_in_shard_0)
     asyncio.run(main())
     assert sum(count > 1 for count in attempts.values()) == (0 if shards == 1 else 3)

@@ -52,6 +52,7 @@ _EVENTS_BY_FEATURE: Final = {
         *("transactions_done", "transactions_refused", "transactions_unknown", "transaction_clients_ended"),
         *("transaction_audits", "transaction_payments", "transactions_watched"),
         *("transaction_batches", "transaction_batches_split", "checkpoints", "checkpoints_refused", "jobs_cancelled"),
+        "transaction_second_runs",
         *("transactions_repeated", "transactions_validated", "transactions_with_results"),
     ),
     kinds.SMALL_CHUNKS: ("later_snapshot_chunks",),

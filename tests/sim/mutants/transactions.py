@@ -10,6 +10,7 @@ from gimmal.client.core import pending
 from gimmal.client.core.retry import Attempts, ErrorBuilder
 from gimmal.client.queues.shards import QueueShards
 from gimmal.client.transactions import advisory_locks, buffer, commit
+from gimmal.client.transactions.view import View
 from gimmal.node.data import admission, memory
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.data.reads import Reads
@@ -41,7 +42,7 @@ from tests.sim.cluster.plan import Plan
 from tests.sim.cluster.transactions.workload import ATOMIC, IN_PLACE, SERIALIZABLE, UNLOCKED
 from tests.sim.mutants.directed import of_test, with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
-from tests.unit.client.pool import test_batches
+from tests.unit.client.pool import test_batches, test_second_runs
 from tests.unit.node.transactions import test_advisory_locks as reserving
 from tests.unit.node.transactions import test_commit_order as order
 from tests.unit.node.transactions import test_draining as draining
@@ -228,7 +229,7 @@ def _with_any_steps(original: Any) -> Any:
 
 def _without_the_second_ack(extend: Callable[..., None]) -> Callable[..., None]:
     def mutated(batch: buffer.TransactionBuffer, member: buffer.TransactionBuffer) -> None:
-        is_second = len(batch._writes) == len(member._writes)  # the members of these batches have equally many
+        is_second = len(batch.writes) == len(member.writes)  # the members of these batches have equally many
         extend(batch, member)
         if is_second:
             batch._acks.popitem()
@@ -249,6 +250,20 @@ def _without_refusal(*, cancelled: bool) -> Change:
     return step_execution, "checkpoint_refusal", change
 
 
+def _without_the_first_checks(extend: Callable[..., None]) -> Callable[..., None]:
+    def mutated(batch: buffer.TransactionBuffer, member: buffer.TransactionBuffer) -> None:
+        is_first_reader = not batch.read_versions
+        extend(batch, member)
+        if is_first_reader:
+            batch._checks.clear()
+
+    return mutated
+
+
+def _hiding_the_first_writes(extend: Callable[..., None]) -> Callable[..., None]:
+    return lambda view, member: extend(view, member) if view.buffer.writes else view.buffer.extend(member)
+
+
 TRANSACTIONS: Final = (
     _of_schedules(
         "a lost job commits a checkpoint",
@@ -263,6 +278,16 @@ TRANSACTIONS: Final = (
         test=with_fixtures(
             test_checkpoints.test_a_consumer_that_has_lost_its_message_commits_nothing, loss="cancelled"
         ),
+    ),
+    _of_schedules(
+        "a batch drops the check of a member",
+        (buffer.TransactionBuffer, "extend", _without_the_first_checks),
+        test=test_second_runs.test_only_the_member_whose_key_has_changed_runs_again,
+    ),
+    _of_schedules(
+        "a batch hides the write of an earlier member",
+        (View, "extend", _hiding_the_first_writes),
+        test=test_second_runs.test_each_member_sees_the_writes_of_those_before_it,
     ),
     _of_schedules(
         "a batch leaves out an ack",

@@ -3,7 +3,8 @@
 Each action is a flow, and commits with the flow of the real client. Sometimes a client stalls between two calls for
 longer than a deadline, or ends there. Plain reads and writes, and keys that expire, meet the locks.
 Some transactions reserve their keys before they read, ask for the results of their steps, or only validate their reads.
-Orders are paid one by one, or in the batches of a worker. Exports advance by checkpoints, and some are cancelled.
+Orders are paid one by one, or in the batches of a worker, where some payments read a balance and get a second run.
+Exports advance by checkpoints, and some are cancelled.
 
 Each transaction increments a mark of its own: its receipt in the `TransactionLedger`. Transfers move multiples of
 `_UNIT`, and plain calls add 1 to the same accounts. So a balance shows both kinds of writes apart.
@@ -28,12 +29,13 @@ from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries, Message, Receipt
 from gimmal.client.flows import Deadline, Flow
 from gimmal.client.keys.watch import wait_for_records
+from gimmal.client.queues.feed import receipt_in
 from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.client.transactions import commit
 from gimmal.client.transactions.advisory_locks import AdvisoryLock
-from gimmal.client.transactions.batches import Batches, Handling
-from gimmal.client.transactions.buffer import TransactionBuffer
+from gimmal.client.transactions.batches import Batch, Batches, Handling
 from gimmal.client.transactions.read_versions import versioned
+from gimmal.client.transactions.second_runs import SecondRuns
 from gimmal.client.transactions.view import View
 from gimmal.client.values import Values
 from gimmal.errors import Conflict, DataLost, GimmalError, OperationTimeout, OutOfMemory, StaleLease
@@ -401,36 +403,64 @@ class TransactionWorkload:
         shards = QueueShards(parse_queue_name("orders"), given_of(), cache)
         rows = yield queue_call(*consume_command(_ORDERS, _GROUP, (client, b"payer"), request=1, count=4))
         for chosen in (rows[: self._rng.choice((0, 0, 1))], rows):
-            batches = Batches()
+            batches, reading_share = Batches(self._new_id), self._rng.choice((0.0, 0.5, 1.0))
             for number, token, *_, order in chosen:
-                batches.add(self._payment(shards, Receipt(b"orders", _GROUP, 0, number, token, client), order))
+                message = self._payment(Receipt(b"orders", _GROUP, 0, number, token, client), order)
+                reads_first = self._rng.random() < reading_share
+                batches.add((yield from self._run_payment(shards, message, View(self._commands), reads_first)))
+            if chosen and reading_share:
+                yield from self._add()
             while batches.waiting:
-                yield from self._commit_batch(batches)
+                yield from self._commit_batch(shards, batches)
 
-    def _payment(self, shards: QueueShards, receipt: Receipt, order: bytes) -> Handling:
-        """Return the transaction that a handler leaves. The payload of its message is its mark."""
-        mark, amounts, buffer = self._name("mark:"), {**self._draw_amounts(), order.decode(): 1}, TransactionBuffer()
+    def _payment(self, receipt: Receipt, order: bytes) -> Message:
+        """Return the message for a handler. Its payload is its mark."""
+        mark, amounts = self._name("mark:"), {**self._draw_amounts(), order.decode(): 1}
         # The orders coordinate each batch, so the partitions of its other members cannot make this one partial.
         partitions = {*map(partition_of, (*amounts, mark, _ORDERS.decode()))}
         self._begin(mark, _Transaction({**amounts, _ORDERS: 1}, partitions, order))
-        for increment in self._increments({**amounts, mark: 1}):
-            buffer.write(increment)
-        buffer.ack(shards, receipt)
-        return Handling(Message(receipt.message_id, mark, 0.0, 1, 0, _receipt=receipt), self._world.now, buffer)
+        return Message(receipt.message_id, mark, 0.0, 1, 0, _receipt=receipt)
 
-    def _commit_batch(self, batches: Batches) -> Flow[None]:
+    def _run_payment(self, shards: QueueShards, message: Message, view: View, reads_first: bool) -> Flow[Handling]:
+        """Return what a handler leaves. If it has read an outdated balance, its commit would lose an update."""
+        for key, amount in {**self._by_mark[message.payload].amounts, message.payload: 1}.items():
+            if reads_first and amount < 0:
+                view.write(self._commands.set(key, (yield from view.read(self._balance(key))) + amount))
+            elif key != _ORDERS:
+                view.write(self._increment(key, amount))
+        view.buffer.ack(shards, receipt_in(message))
+        return Handling(message, self._world.now, view.buffer)
+
+    def _run_again(self, shards: QueueShards, batches: Batches, batch: Batch) -> Flow[None]:
+        """Give a batch its second runs. Some of them raise after their writes, are interrupted, or use up the time."""
+        runs = SecondRuns(batch, self._commands)
+        yield from runs.prepare()
+        runs.began_at = self._world.now
+        while runs.has_next:
+            message, view = runs.begin()
+            run = yield from self._run_payment(shards, message, view, reads_first=True)
+            event = self._rng.choice(("raises", "is interrupted", "is slow", *["returns"] * 7))
+            run.error = ValueError() if event == "raises" else None
+            self._world.counts["transaction_second_runs"] += 1
+            ended_at = run.started_at + (0.5 if event == "is slow" else 0.0)
+            if not runs.end(None if event == "is interrupted" else run, ended_at):
+                self._end(message.payload, REFUSED)
+        if runs.outdated:
+            batches.carry_over(runs.outdated)
+
+    def _commit_batch(self, shards: QueueShards, batches: Batches) -> Flow[None]:
         try:
-            yield from batches.start_commit(self._new_id)
+            if (batch := batches.close()).needs_order:
+                yield from self._run_again(shards, batches, batch)
+            yield from batches.commit()
         except GimmalError as error:
             ended = batches.end_commit(error)
-            self._world.counts["transaction_batches_split"] += not ended
-            for handling in ended:
-                self._end(handling.message.payload, _outcome_of(error))
+            self._world.counts["transaction_batches_split"] += not ended and not isinstance(error, Conflict)
         else:
             ended = batches.end_commit(None)
             self._world.counts["transaction_batches"] += len(ended) > 1
-            for handling in ended:
-                self._end(handling.message.payload, DONE)
+        for handling, its_error in ended.items():
+            self._end(handling.message.payload, DONE if its_error is None else _outcome_of(its_error))
 
     def _export(self, meanwhile: Callable[[Receipt], Flow[None]] | None = None) -> Flow[None]:
         """Take an export some pages further, and leave it to its lease. Its payload names the next page.
@@ -590,6 +620,6 @@ class TransactionWorkload:
             raise Violation(check, str(violation)) from None
 
 
-def _outcome_of(error: GimmalError) -> str:
+def _outcome_of(error: BaseException) -> str:
     is_unknown = isinstance(error, DataLost) or (isinstance(error, OperationTimeout) and error.maybe_applied)
     return UNKNOWN if is_unknown else REFUSED

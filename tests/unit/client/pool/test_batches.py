@@ -25,7 +25,7 @@ class Scene:
         self.db, self.queue = SimulatedClient(self.client), self.client.queue("pay", **settings)
         self.queue.now(self.queue.produce_many(range(count)))
         self.messages = self.queue.now(self.queue.consume(most=count))
-        self.batches = Batches()
+        self.batches = Batches(random_id)
 
     def handle(self, message: gimmal.Message, steps: Callable[[Any], Any] = lambda tx: None) -> bool:
         """Run a handler that also counts in "paid". Return whether it has left its transaction to the consumer."""
@@ -49,7 +49,8 @@ class Scene:
         failed: dict[int, type] = {}
         while self.batches.waiting:
             try:
-                await self.db._run_flow(self.batches.start_commit(random_id), None)
+                self.batches.close()
+                await self.db._run_flow(self.batches.commit(), None)
                 self.batches.end_commit(None)
             except gimmal.GimmalError as error:
                 failed |= {one.message.payload: type(error) for one in self.batches.end_commit(error)}
@@ -90,7 +91,8 @@ def test_a_batch_whose_reply_was_lost_is_not_applied_again_and_takes_no_later_me
     *earlier, later = scene.messages
     for message in earlier:
         scene.handle(message)
-    run(scene.world, scene.db._run_flow(scene.batches.start_commit(random_id), None))
+    scene.batches.close()
+    run(scene.world, scene.db._run_flow(scene.batches.commit(), None))
     scene.handle(later)
     assert len(scene.batches.waiting) == 2
     assert scene.commit() == {0: gimmal.StaleLease, 1: gimmal.StaleLease}
@@ -98,14 +100,16 @@ def test_a_batch_whose_reply_was_lost_is_not_applied_again_and_takes_no_later_me
 
 
 def test_what_cannot_join_a_batch_commits_at_once() -> None:
-    scene = Scene(6)
-    reads, large, redelivered, retried, first, second = scene.messages
-    assert not scene.handle(reads, lambda tx: tx.get("limit"))
+    scene = Scene(8)
+    checks, checks_version, reads_ttl, large, redelivered, retried, first, second = scene.messages
+    assert not scene.handle(checks, lambda tx: tx.check("limit"))
+    assert not scene.handle(checks_version, lambda tx: tx.check("limit", 0))
+    assert not scene.handle(reads_ttl, lambda tx: tx.ttl("limit"))
     assert not scene.handle(large, setting("large", bytes(50_000)))
     assert not scene.handle(replace(redelivered, attempts=3))
     assert scene.handle(replace(retried, attempts=9, retry_count=8)), "its own failures do not count"
     assert not scene.handle(first, lambda tx: tx.ack(second))
-    assert (scene.get("paid"), scene.queue.counts().completed) == (4, 5)
+    assert (scene.get("paid"), scene.queue.counts().completed) == (6, 7)
 
 
 def test_a_postponed_commit_still_checks_what_it_has_read() -> None:
