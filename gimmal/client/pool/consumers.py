@@ -38,7 +38,7 @@ _READER_S_MAX: Final = 1.0  # a slower handler would hold up its batch with a se
 _TURN_S: Final = 1.5  # if the reservation of a batch ended before its commit, all its second runs would be in vain
 _STALL_S_MAX: Final = 0.5
 _ALONE_S: Final = 10.0
-"""After slow second runs, transactions that read commit by themselves for this long."""
+"""If second runs are slow or find no thread, transactions that read commit by themselves for this long."""
 
 
 class Shared(NamedTuple):
@@ -179,15 +179,9 @@ class PooledConsumer(AsyncConsumer):
 
     def _end_second_run(self, message: Message, run: Handling | None) -> None:
         with self._shared.lock:
-            is_in_batch = self._feed.end_second_run(receipt_in(message), run, time.monotonic())
-        if not is_in_batch:
-            self._discard(message)
+            if not self._feed.end_second_run(receipt_in(message), run, time.monotonic()):
+                self._feed.end_commit(receipt_in(message), self._core.settlement_for(message, DISCARDED))
         self._wake()
-
-    def _discard(self, message: Message) -> None:
-        settlement = self._core.settlement_for(message, DISCARDED)
-        with self._shared.lock:
-            self._feed.end_commit(receipt_in(message), settlement)
 
     def _log_completed(self, handling: Handling) -> None:
         took = f"took {time.monotonic() - handling.started_at:.3f} s"
@@ -242,13 +236,14 @@ class PooledConsumer(AsyncConsumer):
                     self._feed.second_runs = None
                     break
             await asyncio.sleep(_POLL_S)
-        if runs.are_slow:
-            self._alone_until = time.monotonic() + _ALONE_S
-        if runs.are_slow or not batch.second_runs:
-            for member in runs.outdated:
-                self._discard(member.message)
-        elif runs.outdated:
-            with self._shared.lock:
+        with self._shared.lock:
+            if runs.are_slow or (runs.outdated and not batch.second_runs):
+                self._alone_until = time.monotonic() + _ALONE_S
+                # Their deliveries do not count. Otherwise they would go on committing alone, and occupy the threads
+                # that later second runs need, whose members would then do the same.
+                for member in runs.outdated:
+                    self._feed.end_commit(receipt_in(member.message), UNSTARTED)
+            elif runs.outdated:
                 self._batches.carry_over(runs.outdated)
 
     def _should_repeat(self, batch: Batch, error: GimmalError) -> bool:
