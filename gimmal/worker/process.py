@@ -32,6 +32,8 @@ import gimmal
 from gimmal.client.arguments import DEFAULT_GROUP
 from gimmal.client.pool.threads import ConsumerPool
 from gimmal.client.queues.consumer_core import ConsumerOptions
+from gimmal.client.queues.feed import receipt_in
+from gimmal.client.queues.settle import is_revoked
 from gimmal.client.transactions.batches import Handling
 from gimmal.worker import django
 from gimmal.worker.app import App, select_jobs
@@ -288,8 +290,9 @@ class _Process:
         self._retire(f"job {job.name} {message.id} hangs")
         if job.is_async:  # its consumer cannot fail the attempt while the event loop is blocked
             self._loop.patience_s = _BLOCKED_WARNING_S
-            with suppress(gimmal.GimmalError):
-                job.queue().nack(message, reason=f"the handler exceeded its time limit of {job.time_limit_s:g} s")
+            if is_revoked(receipt_in(message)):  # a second run is not, because it must count no failure
+                with suppress(gimmal.GimmalError):
+                    job.queue().nack(message, reason=f"the handler exceeded its time limit of {job.time_limit_s:g} s")
         self._attempts.pop(id(message), None)
 
     def _check_isolation(self) -> None:
