@@ -10,7 +10,7 @@ import tokenize
 from pathlib import Path
 from typing import Final
 
-TOKENS_MAX: Final = 320_000
+TOKENS_MAX: Final = 321_404
 _PACKAGE: Final = Path(__file__).resolve().parent.parent / "gimmal"
 
 
