@@ -187,6 +187,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _no_earlier_jobs() -> None:
+def _no_earlier_jobs() -> Iterator[None]:
     """Keep a message that an earlier test has left unsettled from making this thread a worker."""
     JOBS.set(())
+    yield
+    JOBS.set(())  # the fixtures of the next module run before this one
