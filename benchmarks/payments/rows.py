@@ -44,5 +44,6 @@ ROWS = (
     Row("pay-hot", "pay, hot keys", Payments(is_hot=True), _WRITING, _TARGETS),
     Row("pay-distinct", "pay, distinct keys", Payments(), _WRITING, _TARGETS),
     Row("pay-read", "read and pay, distinct keys", Payments(), _systems(reads=True)),
+    Row("pay-read-hot", "read and pay, hot keys", Payments(is_hot=True), _systems(reads=True)),
 )
 SUITE = Suite("payments", ROWS, NOTES)
