@@ -32,11 +32,19 @@ def after_partial_loss(seed: int) -> Simulation:
     return simulation
 
 
-@pytest.mark.slow
-def test_steps_that_are_missing_in_another_partition_are_a_violation() -> None:
-    transactions = after_partial_loss(1).transactions
+def notices_deleted_accounts(seed: int) -> bool:
+    transactions = after_partial_loss(seed).transactions
     for _, engine in transactions._engines():
         for key in [key for key in engine.keys.records if key.startswith(b"account:")]:
             del engine.keys.records[key]
-    with pytest.raises(Violation, match=ATOMIC):
+    try:
         transactions.check_state()
+    except Violation as violation:
+        return ATOMIC in str(violation)
+    return False
+
+
+@pytest.mark.slow
+def test_steps_that_are_missing_in_another_partition_are_a_violation() -> None:
+    """In some schedules, the transactions with an unknown outcome can explain a balance of 0 in each account."""
+    assert any(map(notices_deleted_accounts, range(1, 6)))
