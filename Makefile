@@ -157,7 +157,7 @@ bench-failover: $(VENV)/.bench $(PACKAGE) ## measure the time without writes aft
 bench-placement: $(VENV)/.bench $(PACKAGE) ## measure the balance and the moves of replicas
 	@$(RUN) -m benchmarks.placement
 
-bench-scale: $(VENV)/.bench $(PACKAGE) ## measure clusters of up to 30 nodes, and write their page
+bench-scale: $(VENV)/.bench $(PACKAGE) ## measure the throughput of 3 to 9 nodes, count the messages of up to 30, and write their page
 	@$(RUN) -m benchmarks.scale --write $(ARGS)
 
 bench-membership: $(VENV)/.bench $(PACKAGE) ## simulate failure detection with up to 1,000 nodes, and write its page

@@ -1,6 +1,6 @@
 # The documentation site. `make docs` builds it with Zensical into build/site.
 site_name: gimmal
-site_description: "A replicated store for Python: keys, work queues and publish/subscribe in one cluster"
+site_description: "A clustered, peer-to-peer, replicated store for keys, queues and pub/sub: jobs and a cache for Python"
 site_dir: build/site
 use_directory_urls: false # the pages can be read from the disk too
 

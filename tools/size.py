@@ -2,6 +2,8 @@
 
 The size is the number of names, keywords and numbers in the code. So shorter names, longer lines and fewer comments
 gain nothing. Strings, docstrings and generated files do not count.
+
+The count has a bias: a class with typed fields costs more than a dict with strings as keys. Write the class anyway.
 """
 
 import io

@@ -24,7 +24,7 @@ from gimmal.security.escaping import escaped
 if TYPE_CHECKING:
     from gimmal.client.sync.client import Client
 
-_HELP: Final = "Run and inspect a gimmal cluster, and work with its keys, queues and channels."
+_HELP: Final = "Run a gimmal cluster and your jobs, and work with keys, queues and channels."
 
 app = typer.Typer(
     name="gimmal",

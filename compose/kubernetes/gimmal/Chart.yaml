@@ -1,6 +1,6 @@
 apiVersion: v2
 name: gimmal
-description: A replicated store for Python, with keys, queues, transactions and channels
+description: A clustered, peer-to-peer, replicated store for keys, queues and pub/sub
 type: application
 version: 0.5.0-dev0
 appVersion: 0.5.0.dev0
