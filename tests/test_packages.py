@@ -84,8 +84,9 @@ def test_the_sdist_has_the_build_hook_and_no_keys_of_compose(packages: dict[str,
     assert [name for name in names if name.startswith("compose/secrets")] == []
 
 
-def test_the_description_has_no_relative_links(packages: dict[str, Path]) -> None:
+def test_the_description_needs_no_clone(packages: dict[str, Path]) -> None:
     with zipfile.ZipFile(packages["pure"]) as wheel:
         (metadata,) = (wheel.read(name).decode() for name in wheel.namelist() if name.endswith(".dist-info/METADATA"))
-    assert "# gimmal" in metadata
+    assert re.findall(r"pip install .*", metadata) == ["pip install gimmal"]
+    assert re.findall(r"\bclone\b|^make .*", metadata, re.MULTILINE) == []
     assert LINK.findall(metadata) == []

@@ -51,6 +51,19 @@ jobs:
             dist/*-none-any.whl
           if-no-files-found: error
 
+  # Many tests read /proc, so macOS runs only the demo, which fails if the cluster loses data.
+  macos-demo:
+    runs-on: macos-15
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: make demo
+
   # The runner has kind and kubectl.
   kubernetes:
     runs-on: ubuntu-24.04
@@ -152,3 +165,25 @@ jobs:
           name: compiled-wheels-${{ runner.arch }}
           path: dist/*.whl
           if-no-files-found: error
+
+  # This job is skipped until the owner has followed docs/contributing/releases.md#before-the-first-publication.
+  # It runs no code of the repository, because it may publish. The job `image` has checked that the tag names the version.
+  publish:
+    if: github.event_name == 'push' && github.ref_type == 'tag' && vars.PUBLISH_TO_PYPI == 'true'
+    needs: [workflows, tests, kubernetes, image, versions, compiled-wheels]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: pypi
+    permissions:
+      id-token: write # PyPI trusts this job's identity, so the repository stores no token
+    steps:
+      - uses: actions/download-artifact@v7
+        with:
+          name: sdist-and-pure-wheel
+          path: dist
+      - uses: actions/download-artifact@v7
+        with:
+          pattern: compiled-wheels-*
+          merge-multiple: true
+          path: dist
+      - uses: pypa/gh-action-pypi-publish@release/v1
