@@ -27,7 +27,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 Result_co = TypeVar("Result_co", covariant=True)
 
-_STATUS_EVERY_S: Final = 1.0  # a result wakes its caller at once, but a failure writes no key that could
+_STATUS_EVERY_S: Final = 1.0
+"""How often `result` asks whether its job has failed. It watches the key of the result, which a failure never sets."""
 
 
 class EnqueueOptions(TypedDict, total=False):

@@ -35,4 +35,5 @@ class Lifespans:
                 else:
                     stack.enter_context(manager)
             self._has_entered.set_result(None)
-            await asyncio.wait_for(self._may_leave.wait(), math.inf)  # by its timer, the loop keeps this task alive
+            # The loop refers to its tasks only weakly. The timer of `wait_for` keeps this one from being collected.
+            await asyncio.wait_for(self._may_leave.wait(), math.inf)
