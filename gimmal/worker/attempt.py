@@ -20,7 +20,7 @@ from typing import Any, Final
 import gimmal
 from gimmal.client.arguments import check_outcome
 from gimmal.client.queues.headers import split
-from gimmal.client.transactions.batches import POSTPONED, Handling, fits_batch
+from gimmal.client.transactions.batches import POSTPONED, UNREACHABLE, Handling, fits_batch
 from gimmal.client.transactions.buffer import TransactionBuffer
 from gimmal.worker import django
 from gimmal.worker.checkpoints import CHECKPOINTS, AnyTransaction, Checkpoints
@@ -94,7 +94,7 @@ class Attempt:
             if job.result_ttl_s is not None:
                 with job.app.db.transaction() as tx:
                     self._complete(tx, value)
-        except _LEFT_TO_CONSUMER:
+        except self._errors_left_to_consumer():
             if not self._leave_commit():
                 raise
 
@@ -120,7 +120,7 @@ class Attempt:
             if job.result_ttl_s is not None:
                 async with (await job.app.db_async()).transaction() as tx:
                     self._complete(tx, value)
-        except _LEFT_TO_CONSUMER:
+        except self._errors_left_to_consumer():
             if not self._leave_commit():
                 raise
 
@@ -198,6 +198,10 @@ class Attempt:
         # Jobs that run one at a time have to see the writes of those before them.
         if fits_batch(handling.message, self._completion) and not (job.is_transactional and handling.is_sequential):
             tx._is_committed_elsewhere = self._leave_commit()
+
+    def _errors_left_to_consumer(self) -> tuple[type[gimmal.GimmalError], ...]:
+        """A commit that needs a partition that is down would hold up batches, but sequential jobs form none."""
+        return _LEFT_TO_CONSUMER + UNREACHABLE if self._handling.is_sequential else _LEFT_TO_CONSUMER
 
     def _leave_commit(self) -> bool:
         """Let the consumer commit what the function has returned, however long that takes. Return whether it will."""

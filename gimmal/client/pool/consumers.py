@@ -26,9 +26,9 @@ from gimmal.client.queues.feed import ACK, UNSTARTED, receipt_in
 from gimmal.client.queues.settle import Settlement
 from gimmal.client.queues.watchdog import Attempt
 from gimmal.client.transactions.advisory_locks import random_id
-from gimmal.client.transactions.batches import DISCARDED, NO_ROOM, Batch, Batches, Handling, fits_batch
+from gimmal.client.transactions.batches import DISCARDED, NO_ROOM, UNREACHABLE, Batch, Batches, Handling, fits_batch
 from gimmal.client.transactions.second_runs import SecondRuns
-from gimmal.errors import ClientClosed, GimmalError, OperationTimeout, Overloaded, StaleLease, Unavailable
+from gimmal.errors import ClientClosed, GimmalError, Overloaded, StaleLease
 
 _POLL_S: Final = 0.005
 _ROOM_EVERY_S: Final = 1.0
@@ -209,7 +209,7 @@ class PooledConsumer(AsyncConsumer):
         has_readers = batch.buffer.has_checks and now > self._alone_until
         self._feed.stall_s = min(self._commit_s, _STALL_S_MAX) if has_readers else 0.0
         self._grows_until = now + 2 * self._feed.stall_s
-        if isinstance(error, Unavailable | OperationTimeout) and self._should_repeat(batch, error):
+        if isinstance(error, UNREACHABLE) and await self._should_repeat(batch, error):
             await asyncio.sleep(self._core.backoff.next_pause_s("commit", error))
             return
         with self._shared.lock:
@@ -246,13 +246,28 @@ class PooledConsumer(AsyncConsumer):
             elif runs.outdated:
                 self._batches.carry_over(runs.outdated)
 
-    def _should_repeat(self, batch: Batch, error: GimmalError) -> bool:
-        """Return whether waiting for the store holds up no job that could commit.
+    async def _should_repeat(self, batch: Batch, error: GimmalError) -> bool:
+        """Return whether to wait for the store. A batch gives up only if it may hold up jobs that could commit.
 
-        That is so if the batch needs only the queue's one partition, during a backup, and when no more jobs start.
+        It holds up none during a backup, when no more jobs start, and while the queue's one partition is down. That
+        partition has to be up both before and after a failed commit, because an outage may just have ended.
         """
-        is_local = batch.partitions <= {self._core.shards.partition(batch.shard)} and not batch.buffer.has_messages
-        return (is_local and self._core.shards.has_one_shard) or isinstance(error, Overloaded) or self._feed.is_stopped
+        if isinstance(error, Overloaded) or self._feed.is_stopped:
+            return True
+        if not self._core.shards.has_one_shard:
+            return False
+        if batch.partitions <= {self._core.shards.partition(batch.shard)} and not batch.buffer.has_messages:
+            return True
+        was_up_before, batch.was_shard_up = batch.was_shard_up, await self._is_shard_up(batch)
+        return not (was_up_before and batch.was_shard_up)
+
+    async def _is_shard_up(self, batch: Batch) -> bool:
+        """Return whether the shard of a batch answers a write. Renewing its leases is one that does no harm."""
+        try:
+            failed = await self._client.run(self._core.renew(batch.buffer.acks), None)
+        except GimmalError:
+            return False
+        return not any(isinstance(error, UNREACHABLE) for error in failed.values())
 
     def _wait_for_room(self, handling: Handling, error: GimmalError) -> None:
         """Repeat a commit later, and by itself. The others go on meanwhile, because they may fit."""

@@ -19,7 +19,17 @@ from gimmal.client.queues.feed import receipt_in
 from gimmal.client.transactions.advisory_locks import AdvisoryLock
 from gimmal.client.transactions.buffer import TransactionBuffer
 from gimmal.client.transactions.view import View
-from gimmal.errors import CommandError, Conflict, DataLost, GimmalError, OutOfDisk, OutOfMemory, Overloaded
+from gimmal.errors import (
+    CommandError,
+    Conflict,
+    DataLost,
+    GimmalError,
+    OperationTimeout,
+    OutOfDisk,
+    OutOfMemory,
+    Overloaded,
+    Unavailable,
+)
 from gimmal.wire import limits
 
 _MEMBER_BYTES_MAX: Final = 32 * limits.STEP_BYTES_MIN  # a consumer holds hundreds of them
@@ -29,6 +39,7 @@ _ATTEMPTS_MAX: Final = 2
 """A later delivery commits by itself. It may need a partition that is down, and would hold up each of its batches.
 Deliveries that have ended with a failure of the handler do not count, because they say nothing about the store."""
 
+UNREACHABLE: Final = Unavailable, OperationTimeout
 NO_ROOM: Final = OutOfMemory, OutOfDisk
 POSTPONED: Final = *NO_ROOM, Overloaded
 """After these errors the same commit can succeed later: when there is room, or when a backup has ended."""
@@ -88,6 +99,7 @@ class Batch:
         self.is_open = False  # it takes further members
         self.is_contended = False  # the reads of a first run are outdated
         self.is_ordered = False  # it gets no second runs, or no further ones
+        self.was_shard_up = False  # it has answered after the latest commit that has failed
         self._written: set[bytes] = set()
         for member in members:
             has_room = self.add(member)

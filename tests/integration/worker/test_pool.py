@@ -7,8 +7,10 @@ from typing import Any
 import pytest
 
 import gimmal
+from gimmal.client.deliveries import Receipt
+from gimmal.client.flows import Flow
 from gimmal.client.pool.threads import ConsumerPool
-from gimmal.client.queues.consumer_core import ConsumerOptions
+from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions, Failures
 from gimmal.client.transactions.batches import Batches, Handling, fits_batch
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import PATIENCE_S, wait_until
@@ -55,6 +57,55 @@ def test_a_commit_is_repeated_unless_it_would_hold_up_other_shards(
     monkeypatch.setattr(Batches, "commit", failing_in_shard_0)
     asyncio.run(main())
     assert sum(count > 1 for count in attempts.values()) == (0 if shards == 1 else 3)
+
+
+@pytest.mark.parametrize(("failures_of_shard", "deliveries"), [(3, 1), (0, 2)], ids=["whole store", "other partition"])
+def test_a_commit_across_partitions_is_repeated_only_while_its_queue_is_down_too(
+    failures_of_shard: int,
+    deliveries: int,
+    gimmal_cluster: LocalCluster,
+    gimmal_prefix: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The whole store returns just after the fourth commit has failed. Another partition outlasts a delivery."""
+    commit, renew, down = Batches.commit, ConsumerCore.renew, gimmal.NoRoute("the partition is down")
+    keys = [f"{gimmal_prefix}{number}" for number in range(8)]
+    runs = failures = 0
+
+    def failing_commit(batches: Batches) -> Flow[None]:
+        nonlocal failures
+        if runs == 1 and failures < 4:
+            failures += 1
+            raise down
+        yield from commit(batches)
+
+    def failing_renew(core: ConsumerCore, receipts: list[Receipt]) -> Flow[Failures]:
+        return dict.fromkeys(receipts, down) if failures <= failures_of_shard else (yield from renew(core, receipts))
+
+    async def main() -> None:
+        async def handle(handling: Handling) -> None:
+            nonlocal runs
+            runs += 1
+            async with db.transaction() as tx:
+                for key in keys:
+                    tx.incr(key)
+                tx.ack(handling.message)
+                handling.buffer, tx._is_committed_elsewhere = tx._view.buffer, True
+
+        async with gimmal_cluster.connect_async() as db, asyncio.timeout(PATIENCE_S):
+            queue, pool = db.queue(gimmal_prefix), ConsumerPool(2, logging.DEBUG)
+            job_id = await queue.produce(0)
+            await pool.start_consumer(queue, handle, ConsumerOptions(None, "default", 2, None, pass_message=True))
+            while (await queue.get(job_id)).state != "completed":
+                await asyncio.sleep(0.05)
+            pool.stop()
+            assert await db.get_many(keys) == dict.fromkeys(keys, 1)
+            await queue.delete()
+
+    monkeypatch.setattr(Batches, "commit", failing_commit)
+    monkeypatch.setattr(ConsumerCore, "renew", failing_renew)
+    asyncio.run(main())
+    assert runs == deliveries
 
 
 def test_an_outdated_job_that_gets_no_second_run_may_still_join_batches(

@@ -177,6 +177,18 @@ def failover(scene: Scene) -> None:
     assert "is retrying" not in scene.worker.log
 
 
+def outage(scene: Scene) -> None:
+    """The store hangs when the functions return. Those that read have waited at their gates, so they commit alone."""
+    scene.cluster.pause("n1")
+    scene.open_gates()
+    scene.worker.wait_for("commit failed, retrying")
+    time.sleep(2)  # for the timeouts of the other commits
+    scene.cluster.resume("n1")
+    repeated = {order for order, runs in scene.finish().items() if runs > 1}
+    assert repeated <= {order for word in ("reads", "large", "checkpoints") for order in scene.orders_named(word)}
+    assert "is retrying" not in scene.worker.log
+
+
 def full_store(scene: Scene) -> None:
     for size in (500_000, 20_000, 500, 1):
         with suppress(gimmal.OutOfMemory), gimmal.as_worker():
@@ -221,6 +233,7 @@ EVENTS = [
     sigterm,
     killed_process,
     failover,
+    outage,
     full_store,
     backup_and_restore,
 ]
