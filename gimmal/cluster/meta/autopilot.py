@@ -60,10 +60,10 @@ class ReturnedElections:
         """Start after an election."""
         self._idle_version, self._waiting_since = 0, {}
 
-    def due_command(self, table: Table, now: float) -> tuple[object, ...] | None:
-        """Return the ELECT_RETURNED command to propose now, or None."""
+    def due_commands(self, table: Table, now: float) -> list[tuple[object, ...]]:
+        """Return the ELECT_RETURNED command if it has to be proposed now."""
         if table.version == self._idle_version:
-            return None
+            return []
         may_lead = frozenset(row.name for row in table.nodes if row.status == ALIVE)
         versions = [row.changed_at for row in table.partitions if rows.may_end_wait(row, may_lead)]
         if not versions:
@@ -71,7 +71,7 @@ class ReturnedElections:
         waiting = {version: self._waiting_since.get(version, now) for version in versions}
         due = [version for version, since in waiting.items() if now - since >= self._parameters.return_within_s]
         self._waiting_since = {version: since for version, since in waiting.items() if version not in due}
-        return (commands.ELECT_RETURNED, max(due)) if due else None
+        return [(commands.ELECT_RETURNED, max(due))] if due else []
 
 
 __all__ = ["Autopilot", "AutopilotParameters", "FencingInput", "Suspicions", "voters_wanted"]
@@ -80,21 +80,21 @@ __all__ = ["Autopilot", "AutopilotParameters", "FencingInput", "Suspicions", "vo
 class Autopilot:
     """Active between `start` and `stop`, that is, while this node leads the meta group. Times are seconds.
 
-    The caller passes observations to `fencing` and `rebalancer`, and asks them for their own proposals.
+    The caller passes observations to `fencing` and `rebalancer`, and asks each part for its own proposals.
     """
 
     def __init__(self, parameters: AutopilotParameters) -> None:
         self._parameters = parameters
         self.fencing = Fencing(parameters)
-        self._elections = ReturnedElections(parameters)
-        self._voters = Voters(parameters, self.fencing.fenced_since)
+        self.elections = ReturnedElections(parameters)
+        self.voters = Voters(parameters, self.fencing.fenced_since)
         self.rebalancer = Rebalancer(parameters, self.fencing.fenced_since, self.fencing.heard_at)
 
     def start(self, now: float) -> None:
         """Start after an election. Earlier observations do not count."""
         self.fencing.start(now)
-        self._elections.start()
-        self._voters.start()
+        self.elections.start()
+        self.voters.start()
         self.rebalancer.start(now)
 
     def stop(self) -> None:
@@ -111,15 +111,6 @@ class Autopilot:
         """Return when to ask for proposals next."""
         return min(self.fencing.next_deadline(), self.rebalancer.next_deadline())
 
-    def election_commands(self, table: Table, now: float) -> list[tuple[object, ...]]:
-        """Return the ELECT_RETURNED command if it has to be proposed now."""
-        command = self._elections.due_command(table, now)
-        return [command] if command is not None else []
-
     def removal_commands(self, view: FencingInput, raft: Raft, now: float) -> list[tuple[object, ...]]:
         """Return the REMOVE_NODE commands to propose now."""
         return removal_commands(view, raft.configuration, self.fencing, self._parameters, now)
-
-    def next_configuration(self, raft: Raft, table: Table, now: float) -> Configuration | None:
-        """Return the next configuration of voters to propose, or None."""
-        return self._voters.next_configuration(raft, table, now)

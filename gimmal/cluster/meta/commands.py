@@ -85,6 +85,11 @@ class Result(NamedTuple):
 
 _DONE: Final = Result(Outcome.DONE)
 
+
+def _refused(reason: str) -> Result:
+    return Result(Outcome.REFUSED, 0, reason)
+
+
 Handler: TypeAlias = Callable[[MetaState, int, Command], Result]
 """Applies the command of the entry at a log index."""
 
@@ -323,9 +328,9 @@ def answer_without_entry(state: MetaState, command: Command) -> Result | None:
         return Result(Outcome.REFUSED, state.level, f"{text}. Install a release that supports it")
     restored = read_restored(command)
     if has_forgotten(state, member.name, restored):
-        return Result(Outcome.REFUSED, 0, f"the meta group has forgotten the last run of {member.name}")
+        return _refused(f"the meta group has forgotten the last run of {member.name}")
     refusal = registration_conflict(state.nodes, member, restored)
-    return Result(Outcome.REFUSED, 0, refusal) if refusal else None
+    return _refused(refusal) if refusal else None
 
 
 def _register(state: MetaState, index: int, command: Command) -> Result:
@@ -398,7 +403,7 @@ def _fence(state: MetaState, index: int, command: Command) -> Result:
     failed = frozenset(member for member in members if state.is_alive(member))
     if not failed:
         names = ", ".join(f"{name} (incarnation {number})" for name, number in members)
-        return Result(Outcome.REFUSED, 0, f"cannot fence {names}: not alive")
+        return _refused(f"cannot fence {names}: not alive")
     for name, _ in sorted(failed):
         state.nodes[name] = state.nodes[name]._replace(status=FENCED, changed_at=index)
     state.leave(index, failed)
@@ -416,10 +421,10 @@ def _unfence(state: MetaState, index: int, command: Command) -> Result:
     _, name, incarnation = command
     row = state.nodes.get(name)
     if row is None or row.incarnation != incarnation or row.status != FENCED:
-        return Result(Outcome.REFUSED, 0, f"cannot unfence {name}: incarnation {incarnation} is not fenced")
+        return _refused(f"cannot unfence {name}: incarnation {incarnation} is not fenced")
     conflict = address_conflict(state.nodes, row)
     if conflict:
-        return Result(Outcome.REFUSED, 0, conflict)
+        return _refused(conflict)
     state.nodes[name] = row._replace(status=ALIVE, changed_at=index)
     state.fill_vacancies(index, name)
     state.mark_changed(index)
@@ -434,14 +439,14 @@ def _set_weight(state: MetaState, index: int, command: Command) -> Result:
     _, name, weight, accepts_fewer = command
     row = state.nodes.get(name)
     if row is None:
-        return Result(Outcome.REFUSED, 0, f"there is no node {name!r}; nodes: {', '.join(sorted(state.nodes))}")
+        return _refused(f"there is no node {name!r}; nodes: {', '.join(sorted(state.nodes))}")
     if weight == 0 and row.status == ALIVE:
         left = sum(state.may_get_replicas(other) for other in state.nodes if other != name)
         if not left:
-            return Result(Outcome.REFUSED, 0, f"{name} is the only node that can hold replicas: add a node first")
+            return _refused(f"{name} is the only node that can hold replicas: add a node first")
         if left < state.replication_factor and not accepts_fewer:
             text = f"{state.replication_factor} replicas need as many nodes, and {left} would be left"
-            return Result(Outcome.REFUSED, 0, f"{text}: add a node, or drain it with --fewer-replicas")
+            return _refused(f"{text}: add a node, or drain it with --fewer-replicas")
     if row.assigned_weight != weight:
         state.nodes[name] = row._replace(assigned_weight=weight, changed_at=index)
         state.mark_changed(index)
@@ -464,9 +469,9 @@ def _remove_node(state: MetaState, index: int, command: Command) -> Result:
     _, name, incarnation = command
     row = state.nodes.get(name)
     if row is None or row.incarnation != incarnation or row.status != FENCED:
-        return Result(Outcome.REFUSED, 0, f"cannot remove {name}: incarnation {incarnation} is not fenced")
+        return _refused(f"cannot remove {name}: incarnation {incarnation} is not fenced")
     if row.voter in state.voters or any(name in partition.assigned for partition in state.partitions):
-        return Result(Outcome.REFUSED, 0, f"cannot remove {name}: it has a vote or replicas")
+        return _refused(f"cannot remove {name}: it has a vote or replicas")
     del state.nodes[name]
     state.last_request_by_leader.pop(name, None)
     state.removed_at = index
@@ -488,12 +493,12 @@ def _known_result(state: MetaState, command: Command) -> Result | None:
     """Return the result of a repeated or outdated request, or of one of a fenced node; None for a new request."""
     _, name, incarnation, number, _ = command
     if not state.is_alive(Incarnation(name, incarnation)):
-        return Result(Outcome.REFUSED, 0, f"request {number} refused: {name}, incarnation {incarnation}, is fenced")
+        return _refused(f"request {number} refused: {name}, incarnation {incarnation}, is fenced")
     *last, result = state.last_request_by_leader.get(name, (0, 0, 0))
     if [incarnation, number] == last:
         return Result(Outcome.DONE, result)
     if [incarnation, number] < last:
-        return Result(Outcome.REFUSED, 0, f"request {number} refused: {name} has sent a later one")
+        return _refused(f"request {number} refused: {name} has sent a later one")
     return None
 
 
@@ -503,7 +508,7 @@ def _change_rows(state: MetaState, index: int, command: Command, changed: _Chang
     leader = Incarnation(name, incarnation)
     version_before, accepted = state.version, 0
     for partition, epoch, version, requested in changes:
-        row = state.partitions[partition] if partition < len(state.partitions) else None
+        row = state.row_of(partition)
         if row is not None and (row.leader, row.epoch, row.version) == (name, epoch, version):
             accepted += changed(state, index, partition, leader, requested)
     state.last_request_by_leader[name] = (incarnation, number, accepted)
@@ -584,7 +589,7 @@ def _recover(state: MetaState, index: int, command: Command) -> Result:
     _, version, choices = command
     may_lead, count = state.may_lead(), 0
     for partition, names in choices:
-        row = state.partitions[partition] if partition < len(state.partitions) else None
+        row = state.row_of(partition)
         if row is None or row.leader is not None or row.changed_at > version:
             continue
         # A node that has restarted or returned since may have another replica than the operator has compared.
@@ -635,16 +640,16 @@ These are partitions that have not changed since that version, and of which more
 
 def _unsafe_elect(state: MetaState, index: int, command: Command) -> Result:
     _, partition, name = command
-    row = state.partitions[partition] if partition < len(state.partitions) else None
+    row = state.row_of(partition)
     if row is None:
-        return Result(Outcome.REFUSED, 0, f"partition {partition} does not exist")
+        return _refused(f"partition {partition} does not exist")
     if row.leader is not None:
         outcome = Outcome.DONE if row.leader == name else Outcome.REFUSED
         return Result(outcome, row.epoch, f"partition {partition} is led by {row.leader}")
     if name not in state.may_lead() or name not in row.assigned:
         replicas = ", ".join(row.assigned)
         reason = f"{name} is not alive or has no replica; replicas: {replicas}"
-        return Result(Outcome.REFUSED, 0, f"cannot elect a leader of partition {partition}: {reason}")
+        return _refused(f"cannot elect a leader of partition {partition}: {reason}")
     leader = Incarnation(name, state.nodes[name].incarnation)
     state.write(index, partition, rows.with_unclean_leader(row, leader))
     state.mark_changed(index)
@@ -663,7 +668,7 @@ def _reassign(state: MetaState, index: int, command: Command) -> Result:
     _, changes = command
     changed = 0
     for partition, version, names in changes:
-        row = state.partitions[partition] if partition < len(state.partitions) else None
+        row = state.row_of(partition)
         if row is None or row.version != version:
             continue
         if not all(name in row.assigned or state.may_get_replicas(name) for name in names):
@@ -742,12 +747,12 @@ SET_DATE: Final = _define(20, "set date", _set_date, Proposer.LEADER, Row(TIME_M
 def _enable_level(state: MetaState, index: int, command: Command) -> Result:
     _, level = command
     if level < state.level:
-        return Result(Outcome.REFUSED, 0, f"feature level {state.level} is enabled, and a level cannot be lowered")
+        return _refused(f"feature level {state.level} is enabled, and a level cannot be lowered")
     # A fenced node counts too, because it may return without a new registration.
     earlier = sorted(name for name, row in state.nodes.items() if row.max_level < level)
     if earlier:
         text = f"cannot enable feature level {level}: it is not supported by {', '.join(earlier)}"
-        return Result(Outcome.REFUSED, 0, f"{text}. Upgrade each node, or remove a failed one with gimmal forget")
+        return _refused(f"{text}. Upgrade each node, or remove a failed one with gimmal forget")
     if level > state.level:
         state.level = level
         state.mark_changed(index)

@@ -68,19 +68,7 @@ class TableChanged(NamedTuple):
     """The state machine has a new version of the table."""
 
 
-class Elected(NamedTuple):
-    """This node has become the leader of the meta group."""
-
-    term: int
-
-
-class Deposed(NamedTuple):
-    """This node is no longer the leader of the meta group."""
-
-    term: int
-
-
-Event: TypeAlias = Decided | TableChanged | Elected | Deposed | JournalFault
+Event: TypeAlias = Decided | TableChanged | BecameLeader | SteppedDown | JournalFault
 
 
 def genesis(configuration: Configuration, bootstrap: tuple[Any, ...], unix_ms: int = 0) -> Snapshot:
@@ -229,11 +217,9 @@ class MetaGroup:
                 self.state = MetaState.from_wire(event.snapshot.state)
                 self._applied = event.snapshot.index
                 self._give_up(events)
-            elif isinstance(event, BecameLeader):
-                events.append(Elected(event.term))
             elif isinstance(event, SteppedDown):
                 self._give_up(events)
-                events.append(Deposed(event.term))
+                events.append(event)
             else:
                 events.append(event)
         if self.state.version != version_before:

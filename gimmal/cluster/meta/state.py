@@ -142,6 +142,10 @@ class MetaState:
 
     # -- for the handlers of commands -------------------------------------------------------------------------------
 
+    def row_of(self, partition: int) -> PartitionRow | None:
+        """Return the row of a partition that a command names, or None if there is no such partition."""
+        return self.partitions[partition] if partition < len(self.partitions) else None
+
     def may_get_replicas(self, name: str) -> bool:
         row = self.nodes.get(name)
         return row is not None and row.status == ALIVE and row.effective_weight > 0

@@ -323,9 +323,6 @@ class Raft:
 
     # -- elections
 
-    def _is_voter(self) -> bool:
-        return self.me in self.configuration.voters
-
     def _may_campaign(self) -> bool:
         # A voter whose removal may not be committed still campaigns: the others may need its log (thesis, 4.2.2).
         log = self._raft_log.log
@@ -495,7 +492,7 @@ class Raft:
         self._events += self._raft_log.commit_up_to(self._leadership.committed(self._raft_log.saved_index))
         if self.configuration.is_joint:
             self.propose_configuration(self.configuration.completed(), now)  # refused until the joint one has committed
-        elif not self._is_voter() and not self.is_change_pending:
+        elif self.me not in self.configuration.voters and not self.is_change_pending:
             self._send_due_messages()  # followers learn that the removal of this leader has committed
             self._step_down(now)
 

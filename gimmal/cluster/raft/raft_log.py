@@ -11,45 +11,6 @@ from gimmal.cluster.raft.log import FOREIGN_TERM, Entry, Log, Snapshot, Stored
 from gimmal.wire.messages import Wire
 
 
-class Durability:
-    """Tracks which part of the hard state and the log is durable. The rest must be saved before messages are sent."""
-
-    def __init__(self, stored: Stored) -> None:
-        # The last entry that is saved, itself or in a snapshot.
-        self.index = stored.snapshot.index + len(stored.entries)
-        self._hard_state = HardState(stored.term, stored.vote)
-        self._snapshot_index = stored.snapshot.index
-
-    def on_changed_from(self, index: int) -> None:
-        """Record that the log replaces its entries from `index` on."""
-        self.index = min(self.index, index - 1)
-
-    def on_saved(self, hard_state: HardState, log: Log) -> None:
-        """Record that everything is saved."""
-        self.index = log.last_index
-        self._hard_state = hard_state
-        self._snapshot_index = log.snapshot.index
-
-    def is_saved(self, hard_state: HardState, log: Log) -> bool:
-        """Return whether messages may be sent. An unsaved snapshot of saved entries does not delay them."""
-        return self.index == log.last_index and hard_state == self._hard_state
-
-    def unsaved(self, hard_state: HardState, log: Log) -> Unsaved | None:
-        """Return the unsaved data, or None."""
-        if log.snapshot.index > self._snapshot_index:
-            # A snapshot replaces the whole journal, so the hard state and all later entries are written with it.
-            first_index = log.snapshot.index + 1
-            return Unsaved(hard_state, log.snapshot, first_index, log.entries_from(first_index))
-        if self.is_saved(hard_state, log):
-            return None
-        first_index = self.index + 1
-        return Unsaved(self._changed(hard_state), None, first_index, log.entries_from(first_index))
-
-    def _changed(self, hard_state: HardState) -> HardState | None:
-        """Return the hard state if it is not saved yet: a node that forgets its vote could vote twice in a term."""
-        return hard_state if hard_state != self._hard_state else None
-
-
 class AppendResult(NamedTuple):
     """A follower's reply to its leader: the logs match up to `upto_index`, or can match at most up to there."""
 
@@ -59,19 +20,17 @@ class AppendResult(NamedTuple):
 
 
 class RaftLog:
-    """The log of one member, its commit index and its saved index."""
+    """The log of one member, and how much of it is committed and saved. Messages wait until all is saved."""
 
     def __init__(self, stored: Stored) -> None:
         self.log = Log(stored.snapshot, stored.entries)
         # The commit index is not saved. After a restart it begins at the snapshot, and the member learns the rest
         # again.
         self.commit_index = stored.snapshot.index
-        self._durability = Durability(stored)
-
-    @property
-    def saved_index(self) -> int:
-        """The index of the last durable entry."""
-        return self._durability.index
+        # The last entry that is saved, itself or in a snapshot.
+        self.saved_index = stored.snapshot.index + len(stored.entries)
+        self._saved_hard_state = HardState(stored.term, stored.vote)
+        self._saved_snapshot_index = stored.snapshot.index
 
     # -- entries and snapshots of a leader
 
@@ -110,7 +69,7 @@ class RaftLog:
     def _truncate_from(self, index: int) -> None:
         assert index > self.commit_index, f"cannot replace entry {index}: it is committed"
         self.log.truncate_from(index)
-        self._durability.on_changed_from(index)
+        self.saved_index = min(self.saved_index, index - 1)
 
     def install(self, snapshot: Snapshot) -> tuple[AppendResult, list[Event]]:
         """Replace the log by a snapshot, unless the log has its last entry; return the reply and the events."""
@@ -124,7 +83,7 @@ class RaftLog:
         elif snapshot.index > self.commit_index:
             self.log = Log(snapshot)
             self.commit_index = snapshot.index
-            self._durability.on_changed_from(snapshot.index)
+            self.saved_index = min(self.saved_index, snapshot.index - 1)
             events.append(Installed(snapshot))
         return self._agreed(self.commit_index), events
 
@@ -153,13 +112,27 @@ class RaftLog:
     # -- durability
 
     def is_saved(self, hard_state: HardState) -> bool:
-        """Return whether the entries and this hard state are durable."""
-        return self._durability.is_saved(hard_state, self.log)
+        """Return whether messages may be sent. An unsaved snapshot of saved entries does not delay them."""
+        return self.saved_index == self.log.last_index and hard_state == self._saved_hard_state
 
     def unsaved(self, hard_state: HardState) -> Unsaved | None:
         """Return the data that is not durable yet, or None."""
-        return self._durability.unsaved(hard_state, self.log)
+        log = self.log
+        if log.snapshot.index > self._saved_snapshot_index:
+            # A snapshot replaces the whole journal, so the hard state and all later entries are written with it.
+            first_index = log.snapshot.index + 1
+            return Unsaved(hard_state, log.snapshot, first_index, log.entries_from(first_index))
+        if self.is_saved(hard_state):
+            return None
+        first_index = self.saved_index + 1
+        return Unsaved(self._changed(hard_state), None, first_index, log.entries_from(first_index))
+
+    def _changed(self, hard_state: HardState) -> HardState | None:
+        """Return the hard state if it is not saved yet: a node that forgets its vote could vote twice in a term."""
+        return hard_state if hard_state != self._saved_hard_state else None
 
     def on_saved(self, hard_state: HardState) -> None:
         """Record that the log and this hard state are durable."""
-        self._durability.on_saved(hard_state, self.log)
+        self.saved_index = self.log.last_index
+        self._saved_hard_state = hard_state
+        self._saved_snapshot_index = self.log.snapshot.index

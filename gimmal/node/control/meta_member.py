@@ -13,16 +13,18 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.autopilot import Autopilot, AutopilotParameters, FencingInput, Suspicions
 from gimmal.cluster.meta.commands import STARTS, STARTS_MAX, Outcome, Result
-from gimmal.cluster.meta.group import GENESIS_INDEX, Decided, Deposed, Elected, Event, MetaGroup
+from gimmal.cluster.meta.group import GENESIS_INDEX, Decided, Event, MetaGroup
 from gimmal.cluster.meta.lease_grants import LeaseGrants, PendingHeartbeat
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.raft import (
+    BecameLeader,
     Identity,
     JournalCorrupt,
     RaftParameters,
     Role,
     Save,
     Snapshot,
+    SteppedDown,
     Stored,
     read_journal,
     rewritten,
@@ -404,7 +406,7 @@ class MetaMember:
                 for code, name, number in self.autopilot.removal_commands(view, raft, now)
                 if not self.shut_out.delays_removal(self.group.state.nodes[str(name)], now)
             ]
-            for command in (*fencing, *removal, *self.autopilot.election_commands(table, now)):
+            for command in (*fencing, *removal, *self.autopilot.elections.due_commands(table, now)):
                 if self.group.request(None, command, now) is None:
                     self.autopilot.fencing.on_proposed(command)
             reassignment = self.autopilot.rebalancer.due_command(table, self.replicas_max, now)
@@ -413,7 +415,7 @@ class MetaMember:
             verdicts = self.slow_node_detector.tick(table, now)
             self._outbox += verdicts
             self._suggest_transfers(table, now)
-            configuration = self.autopilot.next_configuration(raft, table, now)
+            configuration = self.autopilot.voters.next_configuration(raft, table, now)
             if configuration is not None:
                 raft.propose_configuration(configuration, now)
             elif verdicts and self._should_resign(now):  # the next leader continues with these verdicts
@@ -498,12 +500,12 @@ class MetaMember:
                     self.autopilot.on_decided(event.command)
                 else:
                     self._reply(event.ticket, event.result, self._peer if self.is_leader else "")
-            elif isinstance(event, Elected):
+            elif isinstance(event, BecameLeader):
                 self.autopilot.start(now)
                 self.replicas_max = {}
                 self.slow_node_detector = SlowNodeDetector(self.slow_nodes.records, self.slow_nodes.received_at)
                 self._announce_leader()
-            elif isinstance(event, Deposed):
+            elif isinstance(event, SteppedDown):
                 self.autopilot.stop()
                 for heartbeat in self._grants.give_up():
                     self._reply_to_heartbeat(heartbeat, "", is_granted=False)

@@ -21,10 +21,10 @@ from gimmal.cluster.membership import MemberDead, Membership, MembershipParamete
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.client import MetaClient, RequestCompleted
 from gimmal.cluster.meta.commands import Outcome, Result, is_well_formed
-from gimmal.cluster.meta.group import Deposed, Elected, TableChanged
 from gimmal.cluster.meta.group import Event as MetaEvent
+from gimmal.cluster.meta.group import TableChanged
 from gimmal.cluster.meta.voters import voters_wanted
-from gimmal.cluster.raft import FollowerLostEntries, JournalFault, Save, SecondLeader
+from gimmal.cluster.raft import BecameLeader, FollowerLostEntries, JournalFault, Save, SecondLeader, SteppedDown
 from gimmal.cluster.table import FENCED, Table
 from gimmal.cluster.table_sync import TableSync
 from gimmal.errors import SEE_DISASTER_RECOVERY, SEE_STATUS, RemoteProtocolError
@@ -580,9 +580,9 @@ class ControlPlane:
                         self.event_log.log(level, text)
                     self.table_sync.adopt(table)
                     self._on_table(now)
-            elif isinstance(event, Elected):
+            elif isinstance(event, BecameLeader):
                 self.event_log.log("info", f"elected as leader of the meta group in term {event.term}")
-            elif isinstance(event, Deposed):
+            elif isinstance(event, SteppedDown):
                 self.event_log.log("info", f"lost the leadership of the meta group in term {event.term}")
             elif isinstance(event, JournalFault):
                 subject = f"{type(event).__name__} {event.voter}"

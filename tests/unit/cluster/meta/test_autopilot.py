@@ -217,7 +217,7 @@ class Group:
         self.autopilot.fencing.due_commands(
             FencingInput(Incarnation("a", 1), self.meta.table, is_settled=True), Suspicions(), now
         )
-        found = self.autopilot.next_configuration(raft, self.meta.table, now)
+        found = self.autopilot.voters.next_configuration(raft, self.meta.table, now)
         if found is not None:
             assert is_safe_change(self.configuration, found)
             self.configuration = found.completed()

@@ -172,16 +172,16 @@ def test_the_leader_of_the_meta_group_ends_the_wait_after_30_s() -> None:
     elections.start()
     meta = all_failed()
     meta.restart("a", (1, 9), state=UNSYNCED)
-    assert elections.due_command(meta.table, 0.0) is None
+    assert elections.due_commands(meta.table, 0.0) == []
     meta.restart("b", (1, 7), state=UNSYNCED)
     version = meta.table.version
-    assert elections.due_command(meta.table, 100.0) is None
-    assert elections.due_command(meta.table, 129.9) is None
-    assert elections.due_command(meta.table, 130.0) == (commands.ELECT_RETURNED, version)
-    assert elections.due_command(meta.table, 130.1) is None, "it is proposed once"
+    assert elections.due_commands(meta.table, 100.0) == []
+    assert elections.due_commands(meta.table, 129.9) == []
+    assert elections.due_commands(meta.table, 130.0) == [(commands.ELECT_RETURNED, version)]
+    assert elections.due_commands(meta.table, 130.1) == [], "it is proposed once"
     meta.do(commands.ELECT_RETURNED, version)
     assert meta.row(0).leader == "a"
-    assert elections.due_command(meta.table, 999.0) is None
+    assert elections.due_commands(meta.table, 999.0) == []
 
 
 def test_the_wait_begins_again_if_a_node_fails() -> None:
@@ -189,12 +189,12 @@ def test_the_wait_begins_again_if_a_node_fails() -> None:
     meta = all_failed()
     for name in "ab":
         meta.restart(name, (1, 9), state=UNSYNCED)
-    assert elections.due_command(meta.table, 100.0) is None
+    assert elections.due_commands(meta.table, 100.0) == []
     meta.fence("b")
-    assert elections.due_command(meta.table, 120.0) is None
+    assert elections.due_commands(meta.table, 120.0) == []
     meta.unfence("b")
-    assert elections.due_command(meta.table, 140.0) is None
-    assert elections.due_command(meta.table, 170.0) is not None
+    assert elections.due_commands(meta.table, 140.0) == []
+    assert elections.due_commands(meta.table, 170.0)
 
 
 @pytest.mark.parametrize("names", ["a", "abc"])

@@ -32,7 +32,7 @@ from gimmal.cluster.raft import (
     Raft,
     RaftParameters,
 )
-from gimmal.cluster.raft.raft_log import Durability
+from gimmal.cluster.raft.raft_log import RaftLog
 from tests.harness.raft.raft_group import Group, Packet, Voter
 from tests.slow import slow_after
 
@@ -256,7 +256,7 @@ def test_a_removed_leader_is_succeeded_before_leases_expire(seed: int) -> None:
 
 
 def no_durable_vote(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Durability, "_changed", lambda self, hard_state: None)
+    patch.setattr(RaftLog, "_changed", lambda self, hard_state: None)
 
 
 def no_look_at_the_log(patch: pytest.MonkeyPatch) -> None:
