@@ -60,7 +60,7 @@ def balance(members: Sequence[Member]) -> dict[str, object]:
     held, led = assignment.replicas_held(), assignment.partitions_led()
     quotas = replica_quotas(members, partitions, REPLICAS)
     shares = {one.name: Fraction(partitions * one.weight, sum(each.weight for each in members)) for one in members}
-    ring = Ring(members)
+    ring = run(Ring.building(members))
     ring_only = Assignment(tuple(ring.preference(partition)[:REPLICAS] for partition in range(partitions)))
 
     def spread(counts: Mapping[str, int], fair: Mapping[str, Fraction]) -> str:

@@ -16,18 +16,19 @@ It solves consistent hashing with bounded loads (Mirrokni, Thorup and Zadimoghad
 """
 
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 from math import ceil, floor
+from typing import NamedTuple
 
 from gimmal.hashing.flow import Network
 from gimmal.hashing.ring import Member
 from gimmal.hashing.steps import WORK_PER_STEP, Steps
 
 
-@dataclass(frozen=True, slots=True)
-class ZoneBounds:
+class ZoneBounds(NamedTuple):
     """The minimum and maximum number of replicas of one partition in a zone. They differ by at most one."""
 
     min_replicas: int
@@ -37,9 +38,7 @@ class ZoneBounds:
 def zone_bounds(members: Sequence[Member], replication_factor: int) -> dict[str, ZoneBounds]:
     """Return the bounds of each zone for one partition: at most one replica per member, spread evenly."""
     assert 1 <= replication_factor <= len(members)
-    sizes: dict[str, int] = {}
-    for member in members:
-        sizes[member.zone] = sizes.get(member.zone, 0) + 1
+    sizes = Counter(member.zone for member in members)
     per_zone = 1  # the lowest limit for a zone under which all replicas have a place
     while sum(min(size, per_zone) for size in sizes.values()) < replication_factor:
         per_zone += 1
@@ -187,7 +186,7 @@ class _ReplicaFlow:
         present = [self._members[self._number[name]] for name in assigned if name in self._number]
         for zone, bounds in self._binding.items():
             here = sum(member.zone == zone for member in present)
-            self.network.add(vertex, cell, (bounds.min_replicas, bounds.max_replicas), here, 0)
+            self.network.add(vertex, cell, bounds, here, 0)
             tails[zone] = cell
             cell += 1
         moved_cost = self._partitions + 1  # one move costs more than all possible changes of leader

@@ -21,7 +21,7 @@ def followers(assignment: Assignment) -> dict[str, set[str]]:
 
 def scattered(members: list[Member]) -> Assignment:
     """Return a balanced assignment in which each partition follows its own order of the ring."""
-    ring = Ring(members)
+    ring = run(Ring.building(members))
     walks = Assignment(tuple(ring.preference(partition)[:3] for partition in range(PARTITIONS)))
     return run(planning(members, PARTITIONS, 3, walks)).nearest
 
@@ -30,7 +30,7 @@ def scattered(members: list[Member]) -> Assignment:
 @pytest.mark.parametrize("replicas", [2, 3, 4, 5])
 @pytest.mark.parametrize("count", [6, 9])
 def test_the_followers_of_a_leader_are_its_next_members_on_the_ring(count: int, replicas: int) -> None:
-    circle = [member.name for member in Ring(equal(count)).walk(0)] * 2
+    circle = [member.name for member in run(Ring.building(equal(count))).walk(0)] * 2
     expected = {name: {*circle[index + 1 : index + replicas]} for index, name in enumerate(circle[:count])}
     assert followers(plan(equal(count), PARTITIONS, replicas)) == expected
 
@@ -77,7 +77,7 @@ def test_no_further_replica_moves_to_save_less_than_one_follower() -> None:
 def test_leaders_return_to_their_copysets_if_no_replica_has_to_move() -> None:
     planned = plan(equal(8), PARTITIONS, 3)
     shifted = list(planned.replicas)
-    circle = [member.name for member in Ring(equal(8)).walk(0)]
+    circle = [member.name for member in run(Ring.building(equal(8))).walk(0)]
     for leader, successor in zip(circle, [*circle[1:], circle[0]], strict=True):
         number = next(number for number, names in enumerate(planned.replicas) if names[0] == leader)
         shifted[number] = tuple(sorted(shifted[number], key=lambda name: name != successor))

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gimmal.hashing import VIRTUAL_NODES_PER_WEIGHT, WEIGHT_MAX, Member, Ring
+from gimmal.hashing.steps import run
 
 pytestmark = pytest.mark.slow
 
@@ -35,7 +36,7 @@ FIRST_PREFERENCES = [("d", "c", "b", "a"), ("a", "d", "b", "c"), ("d", "a", "b",
 def test_order_of_members_does_not_matter(members: list[Member], rng: random.Random, partition: int) -> None:
     shuffled = members[:]
     rng.shuffle(shuffled)
-    ring, other = Ring(members), Ring(shuffled)
+    ring, other = run(Ring.building(members)), run(Ring.building(shuffled))
     assert ring == other
     assert hash(ring) == hash(other)
     assert ring.preference(partition) == other.preference(partition)
@@ -43,19 +44,19 @@ def test_order_of_members_does_not_matter(members: list[Member], rng: random.Ran
 
 @given(members_lists, partition_numbers)
 def test_virtual_nodes_depend_on_nothing_but_the_member(members: list[Member], partition: int) -> None:
-    ring = Ring(members)
+    ring = run(Ring.building(members))
     for member in members:
         positions = positions_of(ring, member.name)
-        assert positions == positions_of(Ring([member]), member.name)
+        assert positions == positions_of(run(Ring.building([member])), member.name)
         assert len(positions) == VIRTUAL_NODES_PER_WEIGHT * member.weight
         assert list(positions) == sorted(positions)
-        lighter = positions_of(Ring([Member(member.name, 1, "elsewhere")]), member.name)
+        lighter = positions_of(run(Ring.building([Member(member.name, 1, "elsewhere")])), member.name)
         assert set(lighter) <= set(positions)
 
 
 @given(members_lists, partition_numbers)
 def test_walk_meets_members_clockwise(members: list[Member], partition: int) -> None:
-    ring = Ring(members)
+    ring = run(Ring.building(members))
     circle = sorted((position, member.name) for member in members for position in positions_of(ring, member.name))
     # The partition's point is not public: the walk must be the one from some gap between nodes.
     names = [name for _, name in circle]
@@ -73,7 +74,7 @@ def _first_met(names: list[str], start: int, count: int) -> tuple[str, ...]:
 
 @given(members_lists, partition_numbers)
 def test_preference_takes_one_of_each_zone_in_turn(members: list[Member], partition: int) -> None:
-    ring = Ring(members)
+    ring = run(Ring.building(members))
     zone_of = {member.name: member.zone for member in members}
     preference = ring.preference(partition)
     assert sorted(preference) == sorted(zone_of)
@@ -97,7 +98,7 @@ def spread_is_even(taken: Sequence[str], available: Sequence[str]) -> bool:
 @given(lists_of_members(2))
 def test_a_new_member_changes_preferences_only_from_its_place_on(members: list[Member]) -> None:
     *old, new = members
-    before, after = Ring(old), Ring(members)
+    before, after = run(Ring.building(old)), run(Ring.building(members))
     for partition in range(64):
         was, now = before.preference(partition), after.preference(partition)
         place = now.index(new.name)
@@ -108,7 +109,7 @@ def test_a_new_member_changes_preferences_only_from_its_place_on(members: list[M
 
 def test_first_places_are_in_proportion_to_weight() -> None:
     members = [Member(f"node-{number}", weight=1 + 2 * (number % 2)) for number in range(20)]
-    ring = Ring(members)
+    ring = run(Ring.building(members))
     first = [ring.preference(partition)[0] for partition in range(8192)]
     heavy = sum(first.count(member.name) for member in members if member.weight == 3)
     assert heavy / len(first) == pytest.approx(0.75, rel=0.03)
@@ -117,16 +118,16 @@ def test_first_places_are_in_proportion_to_weight() -> None:
 
 
 def test_positions_stay_what_they_were() -> None:
-    ring = Ring([Member("a", zone="x"), Member("b", zone="y"), Member("c", zone="x"), Member("d", 2)])
+    ring = run(Ring.building([Member("a", zone="x"), Member("b", zone="y"), Member("c", zone="x"), Member("d", 2)]))
     assert positions_of(ring, "a")[:2] == POSITIONS_OF_A
     assert [ring.preference(partition) for partition in range(4)] == FIRST_PREFERENCES
 
 
 def test_bad_members_are_refused() -> None:
     with pytest.raises(ValueError, match="at least one member"):
-        Ring([])
+        run(Ring.building([]))
     with pytest.raises(ValueError, match="share the name 'a'"):
-        Ring([Member("a", zone="x"), Member("a", zone="y")])
+        run(Ring.building([Member("a", zone="x"), Member("a", zone="y")]))
     with pytest.raises(ValueError, match="needs a name"):
         Member("")
     for weight in (-1, 0, WEIGHT_MAX + 1):
