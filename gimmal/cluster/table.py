@@ -20,7 +20,7 @@ from gimmal.timing.calendar import Calendar
 from gimmal.types import Incarnation
 from gimmal.version import OLDEST_LEVEL
 from gimmal.wire import limits
-from gimmal.wire.schema import BOOL, LEVEL, NATURAL
+from gimmal.wire.schema import BOOL, LEVEL, NAME, NATURAL, POSITIVE, UUID, Int
 
 
 class Addresses(NamedTuple):
@@ -56,6 +56,10 @@ UNSYNCED: Final = 1
 DAMAGED: Final = 2
 """How much a replica that was restored from a disk has of the writes that it has acknowledged: all, all but those
 which were not synced when the machine lost power, or an unknown part."""
+
+
+REPLICATION_FACTOR: Final = Int(1, limits.ASSIGNED_MAX)
+WEIGHT: Final = Int(1, WEIGHT_MAX)
 
 
 class NodeRow(NamedTuple):
@@ -253,7 +257,7 @@ def _read(tree: tuple[Any, ...], before: Table | None) -> Table:
         cluster, version, since, voters, node_trees, partition_trees, *settings = tree
         replication_factor, rebalancing, removed_at, first_number, level = _read_settings(*settings[:5])
         calendar = Calendar.from_wire(tuple(settings[5:]))
-        if not (type(cluster) is bytes and len(cluster) == 16):
+        if not UUID.accepts(cluster):
             raise ValueError("the cluster id is not 16 bytes")
         if not (NATURAL.accepts(version) and NATURAL.accepts(since)):
             raise ValueError("the versions are not natural numbers")
@@ -302,7 +306,7 @@ def _read_settings(
     level: Any = OLDEST_LEVEL,
 ) -> tuple[int, str, Any, int, int]:
     """Return the last fields of a table. One that `is_too_old` may lack some, and must not look damaged."""
-    if not (type(replication_factor) is int and 1 <= replication_factor <= limits.ASSIGNED_MAX):
+    if not REPLICATION_FACTOR.accepts(replication_factor):
         raise ValueError(f"the replication factor is not 1 to {limits.ASSIGNED_MAX}")
     if rebalancing not in (REBALANCE_ALL, REBALANCE_REPAIRS, REBALANCE_NONE):
         raise ValueError("the rebalancing mode is unknown")
@@ -374,7 +378,7 @@ def _check_continues(table: Table, before: Table) -> None:
 
 
 def _are_names(names: Iterable[object]) -> bool:
-    return all(type(name) is str and len(name) <= limits.NAME_BYTES_MAX for name in names)
+    return all(map(NAME.accepts, names))
 
 
 def _node_row(tree: tuple[Any, ...], span: range) -> NodeRow:
@@ -388,8 +392,7 @@ def _node_row(tree: tuple[Any, ...], span: range) -> NodeRow:
         and (row.assigned_weight == -1 or NATURAL.accepts(row.assigned_weight))
         and BOOL.accepts(row.stores_replicas)
         and LEVEL.accepts(row.max_level)
-        and type(row.uuid) is bytes
-        and len(row.uuid) == 16
+        and UUID.accepts(row.uuid)
     ):
         raise ValueError(f"the row of node {row.name!r} has a field of the wrong type")
     if max(row.weight, row.assigned_weight) > WEIGHT_MAX:
@@ -410,7 +413,7 @@ def _partition_row(tree: tuple[Any, ...], span: range) -> PartitionRow:
     if not len(PartitionRow._fields) - 1 <= len(tree) <= len(PartitionRow._fields):  # `returned` is optional
         raise ValueError(f"the row of a partition has {len(PartitionRow._fields)} fields, not {len(tree)}")
     row = PartitionRow(*tree)
-    if not (NATURAL.accepts(row.epoch) and NATURAL.accepts(row.version) and row.epoch and row.version):
+    if not (POSITIVE.accepts(row.epoch) and POSITIVE.accepts(row.version)):
         raise ValueError("a partition has no positive epoch and version")
     if not (NATURAL.accepts(row.reset_epoch) and row.reset_epoch <= row.epoch):
         raise ValueError("the reset epoch of a partition is later than its epoch")

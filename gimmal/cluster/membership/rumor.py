@@ -12,8 +12,7 @@ The `Profile` is fixed for an incarnation, and the health score for a refutation
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
-from gimmal.cluster.table import Addresses
-from gimmal.hashing import WEIGHT_MAX
+from gimmal.cluster.table import WEIGHT, Addresses
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.schema import NAME
@@ -90,8 +89,7 @@ def _read_profile(tree: tuple[Any, ...]) -> Profile:
     if not (
         NAME.accepts(peer)
         and NAME.accepts(zone)
-        and type(weight) is int
-        and 0 < weight <= WEIGHT_MAX
+        and WEIGHT.accepts(weight)
         and type(trees) is tuple
         and len(trees) <= limits.NETWORKS_MAX
     ):

@@ -28,6 +28,8 @@ from gimmal.cluster.table import (
     REBALANCE_ALL,
     REBALANCE_NONE,
     REBALANCE_REPAIRS,
+    REPLICATION_FACTOR,
+    WEIGHT,
     Addresses,
     NodeRow,
     PartitionRow,
@@ -205,7 +207,7 @@ def read_registration(tree: Any) -> Registration:
         raise ValueError("a node must have a name, a peer address, and a voter id that begins with its name")
     if not UUID.accepts(uuid):
         raise ValueError("the uuid must have 16 bytes")
-    if not (type(weight) is int and 1 <= weight <= WEIGHT_MAX):
+    if not WEIGHT.accepts(weight):
         raise ValueError(f"the weight must be 1 to {WEIGHT_MAX}")
     if not (type(networks) is tuple and 0 < len(networks) <= limits.NETWORKS_MAX):
         raise ValueError(f"a node must have addresses in 1 to {limits.NETWORKS_MAX} networks")
@@ -305,7 +307,7 @@ BOOTSTRAP: Final = _define(
     "bootstrap",
     _bootstrap,
     Proposer.LEADER,
-    Where(Row(UUID, Int(1, limits.ASSIGNED_MAX), ON_TOTAL_LOSS, TUPLE, TUPLE), _is_placement),
+    Where(Row(UUID, REPLICATION_FACTOR, ON_TOTAL_LOSS, TUPLE, TUPLE), _is_placement),
 )
 """(cluster id, replication factor, on total loss, registrations, assigned): creates the cluster, as the first entry.
 

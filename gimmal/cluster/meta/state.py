@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from gimmal.cluster.meta import rows
 from gimmal.cluster.meta.displaced import DISPLACED_MAX, DisplacedReplica, read_displaced
-from gimmal.cluster.table import ALIVE, REBALANCE_ALL, NodeRow, PartitionRow, Table
+from gimmal.cluster.table import ALIVE, REBALANCE_ALL, REPLICATION_FACTOR, NodeRow, PartitionRow, Table
 from gimmal.timing.calendar import Calendar
 from gimmal.types import Incarnation
 from gimmal.version import OLDEST_LEVEL
@@ -106,9 +106,7 @@ class MetaState:
         """
         state = cls()
         table_tree, factor, state.on_total_loss, state.voters, numbers, *rest = tree
-        if not (
-            ON_TOTAL_LOSS.accepts(state.on_total_loss) and type(factor) is int and 1 <= factor <= limits.ASSIGNED_MAX
-        ):
+        if not (ON_TOTAL_LOSS.accepts(state.on_total_loss) and REPLICATION_FACTOR.accepts(factor)):
             raise ValueError("cluster settings are out of range")
         state.replication_factor = factor
         if not (type(state.voters) is tuple and len(state.voters) <= limits.VOTERS_MAX):

@@ -49,14 +49,14 @@ from gimmal.wire.peer_messages import (
     SizeReport,
     SuggestTransfers,
 )
-from gimmal.wire.schema import BOOL, NAME, NATURAL, Int
+from gimmal.wire.schema import BOOL, INDEX, NAME, NATURAL, Extended
 
 if TYPE_CHECKING:
     from random import Random
 
     from gimmal.node.config import NodeConfig
 
-_FRAME: Final = Int(0, limits.INDEX_MAX)
+_PROCESS_STARTS: Final = Extended(STARTS, NAME, BOOL, INDEX, BOOL, NATURAL, required=0)
 _RESIGNS_EVERY_S: Final = 60.0  # at most, because a slow leader is elected again if the others cannot reach each other
 _LONE_DELAY_S: Final = 0.4
 """The autopilot of a lone node has nobody to watch, so its checks run this much later. That saves CPU time at rest."""
@@ -95,16 +95,9 @@ class ProcessStarts(NamedTuple):
         Raises:
             JournalCorrupt: they are malformed.
         """
-        try:
-            starts = cls(*tree)
-            is_valid = STARTS.accepts(starts.states) and NAME.accepts(starts.boot_id) and BOOL.accepts(starts.is_synced)
-            is_valid = is_valid and _FRAME.accepts(starts.last_frame) and BOOL.accepts(starts.has_stopped)
-            is_valid = is_valid and NATURAL.accepts(starts.incarnation)
-        except (ValueError, TypeError):
-            is_valid = False
-        if not is_valid:
+        if not _PROCESS_STARTS.accepts(tree):
             raise JournalCorrupt("the journal is damaged: the starts of the process are malformed")
-        return starts
+        return cls(*tree)
 
     def followed_by(self, uuid: bytes, boot_id: str, *, syncs_writes: bool, is_damaged: bool) -> "ProcessStarts":
         """Return the starts with that of a process that has restored the log, and has synced what it has read."""

@@ -27,6 +27,7 @@ from gimmal.store.queues.commands import (
     declare_growth,
     has_tag,
     is_shard_of_a_queue,
+    no_steps,
     notices_key,
     queue_of,
     shard_number,
@@ -337,11 +338,7 @@ def _layout(queues: Queues, now_ms: int, command: Command) -> tuple[Any, ...] | 
     return shard.settings.to_wire(), groups, shard.is_provisional and _is_unused(shard)
 
 
-def _layout_steps(queues: Queues, command: Command) -> int:
-    return 0
-
-
-LAYOUT: Final = PART.scan(242, "queue layout", _layout, SHARD, permission=QUEUE_USER, steps=_layout_steps)
+LAYOUT: Final = PART.scan(242, "queue layout", _layout, SHARD, permission=QUEUE_USER, steps=no_steps)
 
 
 def _collect_deaths(queues: Queues, seq: int, now_ms: int, command: Command) -> Refused | None:

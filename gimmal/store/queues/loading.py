@@ -21,7 +21,16 @@ from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
 from gimmal.store.keys import Refused
-from gimmal.store.queues.commands import CONSUMER, GROUP, MESSAGE_BYTES, PART, PRIORITY, REASON, SHARD
+from gimmal.store.queues.commands import (
+    CONSUMER,
+    GROUP,
+    LABEL,
+    MESSAGE_BYTES,
+    PART,
+    PRIORITY,
+    REASON,
+    SHARD,
+)
 from gimmal.store.queues.declaring import CHOICES, COLLECT_DEATHS
 from gimmal.store.queues.finished import BLOCK_BYTES, BLOCK_LENGTH, BLOCKS_MAX
 from gimmal.store.queues.group import TOTALS, Group
@@ -341,9 +350,7 @@ def _is_possible(counts: tuple[int, ...], failures: tuple[Any, ...]) -> bool:
 _COUNTS: Final = Many(NATURAL, NATURAL, NATURAL, NATURAL, BOOL, BOOL, low=0, high=1)
 _FAILURES: Final = Many(Row(CONSUMER, Int(0, len(CAUSES) - 1), REASON, NATURAL), low=0, high=limits.FAILURES_MAX)
 _PLACES: Final = Many(Row(Int(0, limits.GROUPS_MAX - 1), NATURAL, _COUNTS, _FAILURES), low=0, high=limits.GROUPS_MAX)
-_MESSAGE: Final = Row(
-    POSITIVE, VALUE, Bytes(0, limits.KEY_BYTES_MAX), NATURAL, Row(NATURAL, NATURAL, PRIORITY), _PLACES
-)
+_MESSAGE: Final = Row(POSITIVE, VALUE, LABEL, NATURAL, Row(NATURAL, NATURAL, PRIORITY), _PLACES)
 _CONTENT: Final = SHARD, Many(GROUP, low=0, high=limits.GROUPS_MAX), Many(_MESSAGE, high=limits.LOAD_MAX)
 
 

@@ -14,14 +14,14 @@ from enum import IntEnum
 from typing import Any, Final
 
 from gimmal.store.keys import Refused
-from gimmal.store.queues.commands import NO_QUEUE, PART, PRIORITY, QUEUE_USER, SHARD, shard_number
+from gimmal.store.queues.commands import DURATION_MS, LABEL, NO_QUEUE, PART, PRIORITY, QUEUE_USER, SHARD, shard_number
 from gimmal.store.queues.message import DeliveryOptions, Schedule
 from gimmal.store.queues.shard import Queues, Shard, message_bytes, schedule_bytes
 from gimmal.types import Command
 from gimmal.wire import limits, permissions
 from gimmal.wire.commands import Name
 from gimmal.wire.messages import Refusal
-from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Row
+from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Many, Row
 
 
 class Fired(IntEnum):
@@ -35,12 +35,9 @@ class Fired(IntEnum):
 
 
 NAME: Final[Name] = Name(1, limits.QUEUE_NAME_BYTES_MAX)
-_DURATION_MS: Final = Int(0, limits.TTL_MS_MAX)
 _RULE_TEXT: Final = Bytes(0, limits.SCHEDULE_RULE_BYTES_MAX)
-RULE: Final[Row] = Row(_DURATION_MS, _RULE_TEXT, _RULE_TEXT)
-TEMPLATE: Final[Row] = Row(
-    Bytes(1, limits.SCHEDULE_PAYLOAD_BYTES_MAX), Bytes(0, limits.KEY_BYTES_MAX), _DURATION_MS, PRIORITY
-)
+RULE: Final[Row] = Row(DURATION_MS, _RULE_TEXT, _RULE_TEXT)
+TEMPLATE: Final[Row] = Row(Bytes(1, limits.SCHEDULE_PAYLOAD_BYTES_MAX), LABEL, DURATION_MS, PRIORITY)
 """The shapes of `Schedule.rule` and `Schedule.template`. mypyc cannot infer their types for `snapshot`."""
 
 _FIRED_RANGES_MAX: Final = 6

@@ -33,7 +33,6 @@ from typing import Any, Final, NamedTuple
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues import schedules
-from gimmal.store.queues.commands import SHARD as SHARD_KEY
 from gimmal.store.queues.declaring import CHOICES
 from gimmal.store.queues.dedup import Original
 from gimmal.store.queues.finished import BLOCK_LENGTH, FinishedMessages
@@ -43,9 +42,10 @@ from gimmal.store.queues.ordering import FrozenMessageGroups, FrozenReady, ascen
 from gimmal.store.queues.shard import PER_GROUP_BYTES, Queues, Shard, schedule_bytes
 from gimmal.store.queues.time_index import times_and_numbers
 from gimmal.wire import limits
+from gimmal.wire.commands import KEY, VALUE
 from gimmal.wire.messages import Wire
 from gimmal.wire.queue_settings import STORED, Settings
-from gimmal.wire.schema import NATURAL, POSITIVE, Extended
+from gimmal.wire.schema import NATURAL, POSITIVE, Extended, Int, Row
 
 SHARD: Final = 16
 DEDUP: Final = 17
@@ -71,6 +71,8 @@ _counts: Final = attrgetter(*_COUNTS)
 _SCHEDULE_FIELDS: Final = Extended(
     schedules.NAME, schedules.RULE, schedules.TEMPLATE, POSITIVE, NATURAL, NATURAL, schedules.FIRED, required=6
 )
+_COUNT_OR_TIME: Final = Int(0, limits.INTEGER_MAX + limits.TTL_MS_MAX)  # a time may be a delay after the latest one
+_FAILURE: Final = Row(queue_commands.CONSUMER, Int(0, len(CAUSES) - 1), queue_commands.REASON, _COUNT_OR_TIME)
 _WAITS, _IS_IN_FLIGHT, _IS_DEAD = 0, 1, 2
 _NUMBERS_PER_ITEM: Final = 512
 _NUMBERS_PER_TABLE: Final = 65_536
@@ -319,8 +321,8 @@ class SnapshotReader:
     def _take_shard(self, item: Wire) -> None:
         _check(self._shard is None, "SHARD before the END of another shard")
         _, key, settings, base, last = item
-        _check(SHARD_KEY.accepts(key) and STORED.accepts(settings), "malformed shard")
-        _check(_is_natural(base) and _is_number(last) and base <= last, "malformed shard")
+        _check(queue_commands.SHARD.accepts(key) and STORED.accepts(settings), "malformed shard")
+        _check(_COUNT_OR_TIME.accepts(base) and POSITIVE.accepts(last) and base <= last, "malformed shard")
         _check(key not in self.queues.shards, "malformed shard")
         self._shard = self.queues.shards[key] = Shard(Settings(*settings), base, self.queues.footprint)
         self._shard.last = last
@@ -329,7 +331,7 @@ class SnapshotReader:
     def _take_used(self, item: Wire) -> None:
         _, until_ms = item
         shard = self._whole_shard()
-        _check(_is_number(until_ms) and not shard.used_until_ms, "malformed time of use")
+        _check(POSITIVE.accepts(until_ms) and not shard.used_until_ms, "malformed time of use")
         shard.used_until_ms = until_ms
 
     def _take_workers(self, item: Wire) -> None:
@@ -361,8 +363,10 @@ class SnapshotReader:
     def _take_dedup(self, item: Wire) -> None:
         _, dedup_id, number, until_ms = item
         shard = self._whole_shard()
-        _check(type(dedup_id) is bytes and 0 < len(dedup_id) <= limits.KEY_BYTES_MAX, "malformed dedup id")
-        _check(_is_number(number) and number <= shard.last and _is_natural(until_ms), "malformed dedup id")
+        _check(KEY.accepts(dedup_id), "malformed dedup id")
+        _check(
+            POSITIVE.accepts(number) and number <= shard.last and _COUNT_OR_TIME.accepts(until_ms), "malformed dedup id"
+        )
         _check(dedup_id not in shard.dedup, "duplicate dedup id")
         _check(not shard.messages, "a dedup id after the messages")
         shard.remember(dedup_id, number, until_ms)
@@ -374,10 +378,9 @@ class SnapshotReader:
         shard = self._whole_shard()
         _check(type(number) is int and shard.base < number <= shard.last, "malformed message")
         _check(number not in shard.messages, "malformed message")
-        _check(type(payload) is bytes and 0 < len(payload) <= limits.VALUE_BYTES_MAX, "malformed message")
-        _check(type(group_key) is bytes and len(group_key) <= limits.KEY_BYTES_MAX, "malformed message")
-        _check(all(map(_is_natural, (created_ms, due_ms, expires_ms, scheduled_ms))), "malformed message")
-        _check(type(priority) is int and 0 <= priority <= limits.PRIORITY_MAX, "malformed message")
+        _check(VALUE.accepts(payload) and queue_commands.LABEL.accepts(group_key), "malformed message")
+        _check(_COUNT_OR_TIME.accepts_all((created_ms, due_ms, expires_ms, scheduled_ms)), "malformed message")
+        _check(queue_commands.PRIORITY.accepts(priority), "malformed message")
         dedup_id = self._dedup_ids[number // _NUMBERS_PER_TABLE].pop(number, b"")
         message = Message(
             number, payload, group_key, dedup_id, created_ms, DeliveryOptions(due_ms, expires_ms, priority)
@@ -390,7 +393,7 @@ class SnapshotReader:
         retained = self._whole_shard().retained
         if retained is None:
             raise ValueError("invalid snapshot: retained messages without retention")
-        _check(_is_number(first) and _is_number(count) and count <= _NUMBERS_PER_ITEM, "malformed range")
+        _check(POSITIVE.accepts(first) and POSITIVE.accepts(count) and count <= _NUMBERS_PER_ITEM, "malformed range")
         _check(not retained.count_from(first), "not in order")
         for message in map(self._message, range(first, first + count)):
             self._need(message)
@@ -420,7 +423,7 @@ class SnapshotReader:
         shard = self._shard
         if shard is None:
             raise ValueError("invalid snapshot: GROUP without SHARD")
-        _check(type(name) is bytes and 0 < len(name) <= limits.QUEUE_NAME_BYTES_MAX, "malformed group")
+        _check(queue_commands.GROUP.accepts(name), "malformed group")
         _check(name not in shard.groups and len(shard.groups) < limits.GROUPS_MAX, "malformed group")
         _check(TOTALS.accepts(totals) and type(is_claimed) is bool, "malformed group")
         self._group = shard.add_group(name, is_claimed=is_claimed)
@@ -492,14 +495,14 @@ class SnapshotReader:
         for due_ms, number in zip(numbers[::2], numbers[1::2], strict=True):
             message = self._place_waiting(number)
             self._match(message)
-            _check(_is_natural(due_ms) and due_ms > 0, "malformed time")
+            _check(_COUNT_OR_TIME.accepts(due_ms) and due_ms > 0, "malformed time")
             _check(group.delayed.last() < (due_ms, number), "not in order")
             group.delay(message.number, due_ms)
 
     def _take_message_group(self, item: Wire) -> None:
         _, key, numbers = item
         group = self._in_group()
-        _check(type(key) is bytes and 0 < len(key) <= limits.KEY_BYTES_MAX, "malformed group key")
+        _check(KEY.accepts(key), "malformed group key")
         for number in numbers:
             _check(self._message(number).group_key == key, "a message in the message group of another group key")
             if group.message_groups.add(key, number):
@@ -542,14 +545,14 @@ class SnapshotReader:
         count = len(group.finished) + len(numbers) // 2
         _check(count <= FINISHED_MAX, "too many tokens")
         for number, token in zip(numbers[::2], numbers[1::2], strict=True):
-            _check(_is_number(number) and _is_natural(token), "malformed token")
+            _check(POSITIVE.accepts(number) and _COUNT_OR_TIME.accepts(token), "malformed token")
             group.finish(number, token)
         _check(len(group.finished) == count, "a message with two tokens")
 
     def _take_endings(self, item: Wire) -> None:
         _, index, at_ms, codes = item
         endings, footprint = self._in_group().endings, self.queues.footprint
-        _check(_is_natural(index) and _is_natural(at_ms), "malformed endings")
+        _check(_COUNT_OR_TIME.accepts(index) and _COUNT_OR_TIME.accepts(at_ms), "malformed endings")
         _check(type(codes) is bytes and len(codes) == BLOCK_LENGTH, "malformed endings")
         _check(endings is not None and endings.load(index, at_ms, codes, footprint), "unexpected endings")
 
@@ -585,33 +588,20 @@ class SnapshotReader:
 def _read_delivery(counts: Wire, identity: Wire, failures: Wire) -> Delivery:
     delivery = Delivery()
     *numbers, is_redriven = counts
-    _check(all(map(_is_natural, numbers)) and type(is_redriven) is bool, "malformed delivery")
+    _check(all(map(_COUNT_OR_TIME.accepts, numbers)) and type(is_redriven) is bool, "malformed delivery")
     for name, count in zip(_COUNTS, counts, strict=True):
         setattr(delivery, name, count)
     delivery.client, delivery.consumer, delivery.request = identity
-    _check(_is_natural(delivery.request), "malformed delivery")
+    _check(_COUNT_OR_TIME.accepts(delivery.request), "malformed delivery")
     _check(delivery.retries + delivery.lost <= delivery.attempts <= delivery.grants, "malformed delivery")
     _check(
         type(delivery.client) is bytes and len(delivery.client) in (0, queue_commands.CLIENT_BYTES), "malformed client"
     )
-    _check(
-        type(delivery.consumer) is bytes and len(delivery.consumer) <= limits.QUEUE_NAME_BYTES_MAX, "malformed consumer"
-    )
+    _check(queue_commands.CONSUMER.accepts(delivery.consumer), "malformed consumer")
     _check(len(failures) <= limits.FAILURES_MAX, "too many failures")
-    for consumer, cause, text, at_ms in failures:
-        _check(type(consumer) is bytes and len(consumer) <= limits.QUEUE_NAME_BYTES_MAX, "malformed failure")
-        _check(type(cause) is int and 0 <= cause < len(CAUSES) and _is_natural(at_ms), "malformed failure")
-        _check(type(text) is bytes and len(text) <= limits.REASON_BYTES_MAX, "malformed failure")
+    _check(_FAILURE.accepts_all(failures), "malformed failure")
     delivery.set_failures([Failure(consumer, CAUSES[cause], text, at_ms) for consumer, cause, text, at_ms in failures])
     return delivery
-
-
-def _is_natural(value: Wire) -> bool:
-    return type(value) is int and 0 <= value <= limits.INTEGER_MAX + limits.TTL_MS_MAX
-
-
-def _is_number(value: Wire) -> bool:
-    return type(value) is int and 0 < value <= limits.INTEGER_MAX
 
 
 def _check(is_right: bool, otherwise: str) -> None:  # noqa: FBT001
