@@ -309,13 +309,8 @@ class QueueShards:
         that does not reply must not prevent the deletion of every queue.
         """
         numbers = range(first, 1 if self.queue_name.is_tagged else limits.SHARDS_MAX)
-        if not numbers:
-            return []
-        call = GatherCall(
-            [self.part(shard, (queue_commands.DESCRIBE,)) for shard in numbers], max_timeout_s=_STRAYS_TIMEOUT_S
-        )
-        yield call
-        replies = dict(zip(numbers, call.outcome(), strict=True))
+        commands = [(shard, (queue_commands.DESCRIBE,)) for shard in numbers]
+        replies = dict(zip(numbers, (yield from self.call_each(commands, _STRAYS_TIMEOUT_S)), strict=True))
         for reply in replies.values():
             if isinstance(reply, GimmalError) and not isinstance(reply, QueueNotFound):
                 logger.warning("queue %r may have further shards; if it is listed, delete it: %s", self.name, reply)

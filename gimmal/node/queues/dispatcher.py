@@ -34,8 +34,10 @@ from gimmal.store.queues.commands import (
     DELETE_QUEUE,
     LEASE_EXPIRED,
     NACK,
+    NO_QUEUE,
     REVOKE,
     Outcome,
+    group_of,
 )
 from gimmal.store.queues.declaring import COLLECT_DEATHS
 from gimmal.store.queues.group import Group
@@ -589,13 +591,7 @@ class QueueDispatcher(Component):
 
     def _find(self, group_ref: GroupRef) -> tuple[Shard, Group] | Refused:
         queues = self._led.get(group_ref.partition)
-        shard = queues.shards.get(group_ref.shard) if queues is not None else None
-        if shard is None:
-            return Refused(Refusal.NO_QUEUE, "the queue does not exist: declare it first")
-        group = shard.groups.get(group_ref.group)
-        if group is None:
-            return Refused(Refusal.NO_GROUP, "the consumer group does not exist: create it first")
-        return shard, group
+        return NO_QUEUE if queues is None else group_of(queues, group_ref.shard, group_ref.group)
 
 
 def _made_ready_by(command: Command, name: bytes, group: Group) -> int:
