@@ -5,6 +5,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 Command: TypeAlias = tuple[Any, ...]
 """`(code, *arguments)`: one operation on a partition. `gimmal.wire.commands` defines codes and arguments."""
 
+PlacedCommand: TypeAlias = tuple[int, Command]
+"""`(partition, command)`: a command and where it goes."""
+
 LowWatermark: TypeAlias = int | tuple[int, ...]
 """The lowest number of a write session without a reply, or a tuple of it and further numbers, see `Operation`."""
 
@@ -33,6 +36,10 @@ commands.
 
 The type has no fixed length, because compiled code would then build the tuple and its numbers anew for each call.
 """
+
+
+NodeStatus: TypeAlias = dict[str, int | str]
+"""What a node or one of its parts reports about itself: numbers and texts by their names."""
 
 
 class Incarnation(NamedTuple):

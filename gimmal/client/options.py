@@ -24,6 +24,10 @@ _OPTIONS: Final = ("timeout", "network", "key_file")
 _PORT: Final = 7700
 
 
+Seeds: TypeAlias = str | Iterable[str]
+"""Addresses of nodes or a URL, as the user has given them."""
+
+
 def url_from_environment() -> str:
     """Return the store that the environment names.
 
@@ -41,7 +45,7 @@ def url_from_environment() -> str:
     return url
 
 
-def parse_seeds(seeds: str | Iterable[str]) -> tuple[str, ...]:
+def parse_seeds(seeds: Seeds) -> tuple[str, ...]:
     """Return the addresses in `"host:port,host:port"`, in a URL, or in an iterable of these. The default port is 7700.
 
     Raises:
@@ -60,7 +64,7 @@ def parse_seeds(seeds: str | Iterable[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(addresses))
 
 
-def directory_in(seeds: str | Iterable[str]) -> Path | None:
+def directory_in(seeds: Seeds) -> Path | None:
     """Return the directory of a URL `gimmal:///path`; None for other seeds.
 
     Raises:
@@ -86,7 +90,7 @@ def url_of(directory: str | os.PathLike[str]) -> str:
     return SCHEME + quote(str(Path(name).expanduser().absolute()), errors="surrogateescape")
 
 
-def options_in(seeds: str | Iterable[str]) -> dict[str, str]:
+def options_in(seeds: Seeds) -> dict[str, str]:
     """Return the options of a URL such as `gimmal://host:port/?timeout=2&key_file=FILE`, by name.
 
     Raises:
@@ -173,14 +177,12 @@ def _exempt_addresses() -> set[str]:
     return set(os.environ.get(_EXEMPT, "").split())
 
 
-def _are_exempt(seeds: str | Iterable[str]) -> bool:
+def _are_exempt(seeds: Seeds) -> bool:
     exempt = _exempt_addresses()
     return bool(exempt and seeds) and directory_in(seeds) is None and exempt.issuperset(parse_seeds(seeds))
 
 
-def find_key(
-    given: KeySource, seeds: str | Iterable[str] = (), environment: Mapping[str, str] = os.environ
-) -> ClientKey | None:
+def find_key(given: KeySource, seeds: Seeds = (), environment: Mapping[str, str] = os.environ) -> ClientKey | None:
     """Return the client's credentials; None if it has none, as for a cluster without authentication.
 
     The sources are `given`, then `?key_file=FILE` in a URL, then the variables GIMMAL_KEY_FILE and GIMMAL_KEY (the
@@ -210,7 +212,7 @@ def find_key(
     return parse_client_key(read_text(Path(given), "key file"), str(given))
 
 
-def find_own_key(seeds: str | Iterable[str]) -> ClientKey | None:
+def find_own_key(seeds: Seeds) -> ClientKey | None:
     """Return the key as `find_key` does, but ignore the variables of a node."""
     return find_key(None, seeds, {name: os.environ.get(name, "") for name in (_FILES[0], _CONTENTS[0])})
 
@@ -227,7 +229,7 @@ class Options(NamedTuple):
     key: ClientKey | None
 
 
-def options_of(seeds: str | Iterable[str], timeout: Duration | None, network: str | None, key: KeySource) -> Options:
+def options_of(seeds: Seeds, timeout: Duration | None, network: str | None, key: KeySource) -> Options:
     """Return the options of a client. Those of a local store have no seeds and no key: its node reports them.
 
     Raises:

@@ -34,7 +34,7 @@ from gimmal.cluster.table import FENCED, NodeRow, Table
 from gimmal.errors import ConfigError, RemoteProtocolError
 from gimmal.hashing import Member, plan
 from gimmal.wire import limits
-from gimmal.wire.peer_messages import BLANK, ClusterInfo, Genesis, Hello, Lock, Locked, PeerMessage, Release
+from gimmal.wire.peer_messages import BLANK, ClusterInfo, Genesis, Hello, Lock, Locked, PeerMessage, Release, ToPeer
 
 if TYPE_CHECKING:
     from random import Random
@@ -63,7 +63,7 @@ class JoinResponder:
         self._first_rows = {row.name: row for row in table.nodes} if table is not None else {}
         self._sent_at: dict[str, float] = {}
         self._invite_at = -inf
-        self._outbox: list[tuple[str, PeerMessage]] = []
+        self._outbox: list[ToPeer] = []
 
     def announce(self, table: Table, me: str) -> None:
         """Send the Genesis to every other node of a new cluster."""
@@ -112,7 +112,7 @@ class JoinResponder:
             if row.peer != me.peer:
                 self._outbox.append((row.peer, ClusterInfo(*BLANK, leader, _peers(table), row.name)))
 
-    def drain(self) -> list[tuple[str, PeerMessage]]:
+    def drain(self) -> list[ToPeer]:
         """Return and clear the (peer address, message) pairs to send."""
         outbox, self._outbox = self._outbox, []
         return outbox
@@ -288,7 +288,7 @@ class Bootstrapper:
         self._claim: _Claim | None = None
         self._hello_at = now + INVITED_WITHIN_S if self._is_first else now  # an attempt starts with a Hello
         self._now = now
-        self._outbox: list[tuple[str, PeerMessage]] = []
+        self._outbox: list[ToPeer] = []
 
     def expect_no_invitation(self) -> None:
         """Bootstrap without the wait for an invitation."""
@@ -595,7 +595,7 @@ class Bootstrapper:
             self._others[name] for name in sorted(self._others) if self._now - self._others[name].seen_at <= _RECENT_S
         ]
 
-    def drain(self) -> list[tuple[str, PeerMessage]]:
+    def drain(self) -> list[ToPeer]:
         """Return and clear the (peer address, message) pairs to send."""
         outbox, self._outbox = self._outbox, []
         return outbox

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.wire import limits
-from gimmal.wire.peer_messages import BLANK, FetchRows, PeerMessage, Rows
+from gimmal.wire.peer_messages import BLANK, FetchRows, Rows, ToPeer
 
 if TYPE_CHECKING:
     from random import Random
@@ -39,7 +39,7 @@ class TableSync:
         self._is_outdated = False  # an urgent fetch came after the request in progress, whose reply may be older
         self._replies: dict[str, tuple[float, int]] = {}  # by address: the time of the last one, and its `version`
         self._has_to_fetch_all = False
-        self._outbox: list[tuple[str, PeerMessage]] = []
+        self._outbox: list[ToPeer] = []
 
     @property
     def version(self) -> int:
@@ -118,7 +118,7 @@ class TableSync:
             request = FetchRows(*BLANK, 0 if self._has_to_fetch_all else self.version)
             self._outbox.append((self._latest_source, request))
 
-    def drain(self) -> list[tuple[str, PeerMessage]]:
+    def drain(self) -> list[ToPeer]:
         """Return and clear the (peer address, message) pairs to send."""
         outbox, self._outbox = self._outbox, []
         return outbox

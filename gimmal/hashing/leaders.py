@@ -10,13 +10,14 @@ Source: Harvey et al., "Semi-matchings for bipartite graphs and load balancing" 
 """
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from fractions import Fraction
 from itertools import chain
 from math import ceil, floor
 from typing import Final
 
 from gimmal.hashing.flow import Network
+from gimmal.hashing.ring import NamesByPartition
 from gimmal.hashing.steps import WORK_PER_STEP, Steps
 
 _PARTITIONS_PER_STEP: Final = WORK_PER_STEP // 4  # each has several arcs
@@ -25,8 +26,8 @@ _PARTITIONS_PER_STEP: Final = WORK_PER_STEP // 4  # each has several arcs
 def balance_leaders(
     weights: Mapping[str, int],
     full: Collection[str],
-    assigned: Sequence[Sequence[str]],
-    before: Sequence[Sequence[str]],
+    assigned: NamesByPartition,
+    before: NamesByPartition,
 ) -> Steps[list[str]]:
     """Compute `choose_leaders` for shares by weight.
 
@@ -39,7 +40,7 @@ def balance_leaders(
     return choose_leaders(shares, may_lead, before)
 
 
-def leader_shares(weights: Mapping[str, int], assigned: Sequence[Sequence[str]]) -> dict[str, Fraction]:
+def leader_shares(weights: Mapping[str, int], assigned: NamesByPartition) -> dict[str, Fraction]:
     """Return how many partitions each member should lead: by weight, but at most as many as it has replicas.
 
     Args:
@@ -61,7 +62,7 @@ def leader_shares(weights: Mapping[str, int], assigned: Sequence[Sequence[str]])
 
 
 def choose_leaders(
-    shares: Mapping[str, Fraction], assigned: Sequence[Sequence[str]], before: Sequence[Sequence[str]]
+    shares: Mapping[str, Fraction], assigned: NamesByPartition, before: NamesByPartition
 ) -> Steps[list[str]]:
     """Compute the name of the leader of each partition.
 

@@ -24,7 +24,7 @@ from math import ceil, floor
 from typing import NamedTuple
 
 from gimmal.hashing.flow import Network
-from gimmal.hashing.ring import Member
+from gimmal.hashing.ring import Member, NamesByPartition
 from gimmal.hashing.steps import WORK_PER_STEP, Steps
 
 
@@ -126,8 +126,8 @@ def _common_level(zones: Sequence[_Zone], total: int) -> Fraction:
 
 def place_replicas(
     members: Sequence[Member],
-    preferences: Sequence[Sequence[str]],
-    held: Sequence[Sequence[str]],
+    preferences: NamesByPartition,
+    held: NamesByPartition,
     replication_factor: int,
 ) -> Steps[list[list[str]]]:
     """Compute the names of the replicas of each partition: first the existing ones, then the new ones.

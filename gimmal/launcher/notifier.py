@@ -12,13 +12,13 @@ import asyncio
 import logging
 import math
 import signal
-from collections.abc import Mapping
 from typing import Final
 
 from gimmal.monitoring.readiness import is_serving, why_not_in_sync, why_not_ready
 from gimmal.node.clocks import read_clocks
 from gimmal.node.core import NodeCore
 from gimmal.system.systemd import notify
+from gimmal.types import NodeStatus
 
 logger = logging.getLogger("gimmal.node")
 
@@ -37,7 +37,7 @@ class Startup:
         self.is_complete = False
         self._waits_since_s = math.inf
 
-    def notification(self, status: Mapping[str, int | str], now_s: float) -> str:
+    def notification(self, status: NodeStatus, now_s: float) -> str:
         """Return the whole state, so that each notification makes up for a lost one."""
         problem = why_not_in_sync(status)
         self._waits_since_s = min(self._waits_since_s, now_s) if _has_done_its_part(status) else math.inf
@@ -51,14 +51,14 @@ class Startup:
         return "\n".join(lines)
 
 
-def _has_done_its_part(status: Mapping[str, int | str]) -> bool:
+def _has_done_its_part(status: NodeStatus) -> bool:
     """Return whether a node can get no further by itself: other nodes are missing, or it is kept out as slow."""
     if is_serving(status):
         return not why_not_ready(status) or bool(status["slow"])
     return status["state"] != "loading" and not status["has_meta_leader"] and not _link_problem(status)
 
 
-def _link_problem(status: Mapping[str, int | str]) -> str:
+def _link_problem(status: NodeStatus) -> str:
     """Return what cuts a node off. While it serves, the fault is that of the other side."""
     return "" if is_serving(status) or status["state"] == "loading" else str(status.get("link_problem", ""))
 

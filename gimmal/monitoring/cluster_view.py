@@ -11,6 +11,7 @@ from gimmal.client.options import KeySource
 from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow, Table
 from gimmal.errors import GimmalError
 from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state
+from gimmal.types import NodeStatus
 
 _TIMEOUT_S: Final = 1.0
 _CONCURRENT_REQUESTS: Final = 8
@@ -28,7 +29,7 @@ class ClusterView:
         self._network = network
         self._threads = ThreadPoolExecutor(_CONCURRENT_REQUESTS, "gimmal-http-status")
 
-    async def describe(self, table: Table | None, own: dict[str, int | str]) -> dict[str, Any]:
+    async def describe(self, table: Table | None, own: NodeStatus) -> dict[str, Any]:
         """Return the cluster as JSON data. `own` is the status of the node that serves the page, or empty."""
         nodes, partitions = (table.nodes, table.partitions) if table is not None else ((), ())
         at_s = time.monotonic()
@@ -41,7 +42,7 @@ class ClusterView:
             "nodes": list(map(_node, nodes, statuses)),
         }
 
-    async def _status(self, row: NodeRow, own: dict[str, int | str]) -> dict[str, int | str]:
+    async def _status(self, row: NodeRow, own: NodeStatus) -> NodeStatus:
         (_, default), *_ = row.networks
         address, _ = row.addresses(self._network) or default
         if row.name == own.get("name"):
@@ -52,7 +53,7 @@ class ClusterView:
             status = {"state": DOWN}
         return status | {"address": address}
 
-    def _fetch_status(self, name: str, address: str) -> dict[str, int | str]:
+    def _fetch_status(self, name: str, address: str) -> NodeStatus:
         try:
             status = ask_status(address, _TIMEOUT_S, self._key())
         except GimmalError:
@@ -60,7 +61,7 @@ class ClusterView:
         return status if status.get("name") == name else {"state": "unreachable"}
 
 
-def _node(row: NodeRow, status: dict[str, int | str]) -> dict[str, Any]:
+def _node(row: NodeRow, status: NodeStatus) -> dict[str, Any]:
     state = SLOW if status.get("slow") else shown_state(status)
     return {"name": row.name, "zone": row.zone, "state": state, **{key: status.get(key) for key in _SHOWN}}
 

@@ -6,10 +6,11 @@ table is no evidence: without a majority it does not change, so it still shows a
 The texts name no nodes, because probes need no password.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Final
 
 from gimmal.errors import SEE_DISASTER_RECOVERY, SEE_STATUS
+from gimmal.types import NodeStatus
 
 DOWN: Final = "down"
 """The state that operators see for a node that the meta group has fenced."""
@@ -18,7 +19,7 @@ SLOW: Final = "slow"
 """That of a node which serves, but is kept out of the in-sync sets because it delays writes."""
 
 
-def outage(statuses: Iterable[Mapping[str, int | str]], advice: str = SEE_DISASTER_RECOVERY) -> str:
+def outage(statuses: Iterable[NodeStatus], advice: str = SEE_DISASTER_RECOVERY) -> str:
     """Return why none of these nodes has a lease; empty if one has, or if none belongs to a cluster.
 
     A lease proves that a majority of the voters has replied within the last second. `advice` is the last sentence
@@ -39,18 +40,18 @@ def outage(statuses: Iterable[Mapping[str, int | str]], advice: str = SEE_DISAST
     return f"no majority: {counts}. Start the other voters, or repair the network. {advice}"
 
 
-def is_serving(status: Mapping[str, int | str]) -> bool:
+def is_serving(status: NodeStatus) -> bool:
     """Return whether a node is an active member of an available cluster."""
     return status["state"] == "serving" and not outage([status])
 
 
-def shown_state(status: Mapping[str, int | str]) -> str:
+def shown_state(status: NodeStatus) -> str:
     """Return the state of a node; "no-lease" if only its cluster table says that it serves."""
     state = str(status["state"])
     return "no-lease" if state == "serving" and not is_serving(status) else state
 
 
-def risk_of_stopping(status: Mapping[str, int | str]) -> str:
+def risk_of_stopping(status: NodeStatus) -> str:
     """Return why a serving node must not be stopped now, as the end of a sentence; empty if it may."""
     if problem := status.get("missing_files"):
         return f", but {problem}"
@@ -60,7 +61,7 @@ def risk_of_stopping(status: Mapping[str, int | str]) -> str:
     return f", but the meta group's log is missing on {voters} of its voters" if voters else ""
 
 
-def why_not_ready(status: Mapping[str, int | str]) -> str:
+def why_not_ready(status: NodeStatus) -> str:
     """Return why `/readyz` fails on a node; empty if it serves and its own replicas are in sync.
 
     The replicas of other nodes must not count, because Kubernetes assumes that it may stop a pod that is not ready.
@@ -71,7 +72,7 @@ def why_not_ready(status: Mapping[str, int | str]) -> str:
     return f"serving, {behind} of its replicas are not in sync" if behind else ""
 
 
-def why_not_in_sync(status: Mapping[str, int | str]) -> str:
+def why_not_in_sync(status: NodeStatus) -> str:
     """Return why `/syncz` fails on a node; empty if it is ready, and a rolling restart may continue.
 
     The peers of a slow node pass, because it keeps following and takes the place of one that stops.

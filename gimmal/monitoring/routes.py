@@ -23,6 +23,7 @@ from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
 from gimmal.node.net.authenticator import AccessControl
+from gimmal.types import NodeStatus
 
 logger = logging.getLogger("gimmal.node")
 
@@ -74,7 +75,7 @@ class Routes:
             raise HttpError(HTTPStatus.NOT_FOUND, "unknown path or method: GET /, /metrics, /healthz, /readyz, /syncz")
         return await handler(request)
 
-    async def _probe(self, check: Callable[[dict[str, int | str]], str], request: Request) -> Response:
+    async def _probe(self, check: Callable[[NodeStatus], str], request: Request) -> Response:
         """Reply without the `why` of the status: it names other nodes, and probes need no password."""
         if problem := check(self._core.status(read_clocks())):
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, problem)

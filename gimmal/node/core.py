@@ -22,12 +22,12 @@ from gimmal.node.control.latency import NO_VERDICT
 from gimmal.node.control.plane import ControlPlane
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
-from gimmal.node.event_log import Level
+from gimmal.node.event_log import LogLine
 from gimmal.node.meter import Meter
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.replica_manager import LOG_BYTES
 from gimmal.replication.stored_replicas import StoredReplica
-from gimmal.types import Instant
+from gimmal.types import Instant, NodeStatus
 from gimmal.version import PROGRAM_VERSION
 from gimmal.wire import limits
 from gimmal.wire.codec import VERSION
@@ -42,8 +42,9 @@ from gimmal.wire.messages import (
     Message,
     Request,
     Status,
+    ToClient,
 )
-from gimmal.wire.peer_messages import PeerMessage
+from gimmal.wire.peer_messages import PeerMessage, ToPeer
 
 if TYPE_CHECKING:
     from random import Random
@@ -63,14 +64,14 @@ class NodeIo(Protocol):
         A write that is stored later is reported to `DataPlane.on_written`.
         """
 
-    def reply(self, replies: list[tuple[bytes, Message]], now: Instant, /) -> None:
+    def reply(self, replies: list[ToClient], now: Instant, /) -> None:
         """Send (client, message) pairs."""
 
     def send(
         self,
-        publications: list[tuple[bytes, Message]],
-        messages: list[tuple[str, PeerMessage]],
-        log_lines: list[tuple[Level, str]],
+        publications: list[ToClient],
+        messages: list[ToPeer],
+        log_lines: list[LogLine],
         now: Instant,
         /,
     ) -> None:
@@ -112,7 +113,7 @@ class NodeCore:
         self.data = DataPlane(config.name, memory_limits, rng, now, log_bytes, config.copy_rate)
         self.control.lifecycle.meta_client.reports = self._reports
         self.had_to_leave = False  # whether there were leaderships to transfer when `leave` was called
-        self.transport_status: Callable[[], dict[str, int | str]] = dict
+        self.transport_status: Callable[[], NodeStatus] = dict
         self.meter = meter
         self._started_at_s = now.seconds
         self._now = now
@@ -254,7 +255,7 @@ class NodeCore:
 
     # -- out ------------------------------------------------------------------------------------------------------
 
-    def drain(self) -> list[tuple[bytes, Message]]:
+    def drain(self) -> list[ToClient]:
         """Return and clear the (client, message) pairs to be sent."""
         if self.control.has_work:
             for peer, (outcome, value, text) in self.control.drain_for_operators():
@@ -265,7 +266,7 @@ class NodeCore:
             self.meter.on_replies(replies)
         return replies
 
-    def drain_for_nodes(self) -> list[tuple[str, PeerMessage]]:
+    def drain_for_nodes(self) -> list[ToPeer]:
         """Return and clear the (peer address, message) pairs to be sent. This ends the turn."""
         if busy_s := self.data.take_busy_s():
             self.control.announce_large_transaction(busy_s)
@@ -306,7 +307,7 @@ class NodeCore:
         self.control.meta.grace.on_written(took_s, now.seconds, is_sync=is_sync)
         self.control.latency.on_disk_time(took_s)
 
-    def log_lines(self) -> list[tuple[Level, str]]:
+    def log_lines(self) -> list[LogLine]:
         """Return and clear the lines for the log."""
         return self.data.log_lines() + self.control.event_log.drain()
 
@@ -365,7 +366,7 @@ class NodeCore:
             control.event_log.log("warning", text)
         return clock.is_ready(control.table)
 
-    def status(self, now: Instant) -> dict[str, int | str]:
+    def status(self, now: Instant) -> NodeStatus:
         """Return the status of the node."""
         status = {"name": self.name, **self.control.status(), **self.data.status()}
         status |= self.control.majority_status(now.seconds)

@@ -12,6 +12,9 @@ from gimmal.cluster.table import FENCED, Table
 
 Level: TypeAlias = Literal["info", "warning", "error"]
 
+LogLine: TypeAlias = tuple[Level, str]
+"""`(level, text)`."""
+
 _SILENCE_S: Final = 60.0
 _SUBJECTS_MAX: Final = 256
 _LINES_MAX: Final = 100
@@ -43,7 +46,7 @@ class EventLog:
 
     def __init__(self) -> None:
         self.counters: Counter[str] = Counter()
-        self._lines: list[tuple[Level, str]] = []
+        self._lines: list[LogLine] = []
         self._left_out = 0
         self._rate_limit = RateLimit()
 
@@ -63,7 +66,7 @@ class EventLog:
         if self.allows(subject, now):
             self.log(level, text)
 
-    def drain(self) -> list[tuple[Level, str]]:
+    def drain(self) -> list[LogLine]:
         """Return and clear the lines."""
         lines, self._lines = self._lines, []
         if self._left_out:
@@ -72,9 +75,9 @@ class EventLog:
         return lines
 
 
-def table_changes(before: Table | None, after: Table) -> list[tuple[Level, str]]:
+def table_changes(before: Table | None, after: Table) -> list[LogLine]:
     """Return log lines about nodes, lost data and dates that differ between two tables."""
-    lines: list[tuple[Level, str]] = []
+    lines: list[LogLine] = []
     for row in after.nodes:
         known = before.node(row.name) if before is not None else None
         node = f"node {row.name} (incarnation {row.incarnation}, at {row.peer})"

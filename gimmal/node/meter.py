@@ -12,7 +12,7 @@ from typing import Final
 from gimmal.store.queues.commands import CONSUME
 from gimmal.types import Instant
 from gimmal.wire.commands import CODES
-from gimmal.wire.messages import Message, Reply, Request
+from gimmal.wire.messages import Reply, Request, ToClient
 
 TIMED_ONE_IN: Final = 31
 """A prime, so that the timed operation does not have the same position in every batch."""
@@ -57,7 +57,7 @@ class Meter:
             if count % TIMED_ONE_IN == 1 and code != CONSUME:
                 self._start_timing(peer, operation[0], code, now)
 
-    def on_replies(self, replies: list[tuple[bytes, Message]]) -> None:
+    def on_replies(self, replies: list[ToClient]) -> None:
         for peer, message in replies:
             if type(message) is Reply:
                 if message.refusals:

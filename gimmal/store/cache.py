@@ -13,7 +13,7 @@ from gimmal.store import lists, members
 from gimmal.store.footprint import CACHE_OVERHEAD_BYTES
 from gimmal.store.keys import PART, Keys
 from gimmal.types import Command
-from gimmal.wire.commands import COMMANDS, KEY, Write, also_need, as_step, keys_of
+from gimmal.wire.commands import COMMANDS, KEY, Added, Write, also_need, as_step, keys_of
 from gimmal.wire.permissions import READ, WRITE
 from gimmal.wire.schema import NATURAL
 
@@ -29,7 +29,7 @@ def _variant_of(plain_code: int, code: int, handler: Write) -> int:
     """Add the row of a write that has the arguments of a plain one, and marks its keys."""
     plain = COMMANDS[plain_code]
 
-    def growth(keys: Keys, command: Command) -> tuple[int, int]:
+    def growth(keys: Keys, command: Command) -> Added:
         assert plain.growth is not None, "the write adds data"
         entries, size_bytes = plain.growth(keys, command)
         return entries, size_bytes + CACHE_OVERHEAD_BYTES * len(keys_of(command))
@@ -122,7 +122,7 @@ def _mark_as_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
     return True
 
 
-def _mark_growth(keys: Keys, command: Command) -> tuple[int, int]:
+def _mark_growth(keys: Keys, command: Command) -> Added:
     _, key = command
     return 0, CACHE_OVERHEAD_BYTES if key in keys.records and key not in keys.cache else 0
 

@@ -17,7 +17,7 @@ import struct
 from collections.abc import Iterator
 from hashlib import blake2b
 from itertools import chain
-from typing import Final
+from typing import Final, TypeAlias
 from zlib import crc32
 
 from gimmal.store.positions import is_position
@@ -50,6 +50,10 @@ _MAP_BYTES: Final = 610
 _OBJECT_BYTES: Final = 41
 _SLOTS_BYTES: Final = 18
 """Memory of a bytes object besides its content, on average, and of the two places of a key and a value in a block."""
+
+
+MemberChanges: TypeAlias = dict[bytes, bytes | None]
+"""The new value of each member that a write changes; None removes the member."""
 
 
 def marker(kind: int) -> bytes:

@@ -18,6 +18,7 @@ from gimmal.cluster.meta.voters import voters_wanted
 from gimmal.cluster.table import ALIVE, Addresses
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute, OperationTimeout
 from gimmal.system.ports import NodeAddresses
+from gimmal.types import NodeStatus
 
 _ASK_TIMEOUT_S: Final = 2.0
 _ADMIN_TIMEOUT_S: Final = 5.0
@@ -83,7 +84,7 @@ class NodeChecks:
         with connect(next(iter(ours.values())).client, timeout=timeout, key_file=self._key) as client:
             return {node.name: next(iter(node.addresses.values())) for node in client.cluster().nodes} == ours
 
-    def check_serving(self, name: str) -> dict[str, int | str]:
+    def check_serving(self, name: str) -> NodeStatus:
         """Return the status of a node if it serves."""
         status = None
         with contextlib.suppress(GimmalError):

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from gimmal.cli.admin.meta_group import address_for, fetch_cluster, nodes_behind
 from gimmal.errors import DIVERGED_ADVICE, GimmalError, NoRoute, RemoteProtocolError
 from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state
+from gimmal.types import NodeStatus
 
 if TYPE_CHECKING:
     from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
@@ -26,7 +27,6 @@ _STORAGE: Final = ("storage", "fsync", "disk_bytes", "disk_free_bytes", "disk_wr
 _AHEAD_MIN, _AHEAD_MAX = "time_ahead_min_ms", "time_ahead_max_ms"
 """Added to a status: how far the node's time is ahead of this machine's monotonic clock, at least and at most."""
 
-NodeStatus = dict[str, int | str]
 """A node's reply to a status request: its name, state and counters."""
 
 

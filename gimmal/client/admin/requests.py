@@ -23,6 +23,7 @@ from gimmal.client.admin.progress import SILENT, Progress
 from gimmal.client.net.sockets import NodeSockets, Socket
 from gimmal.client.options import KeySource, find_key
 from gimmal.errors import NoRoute, OperationTimeout, PermissionDenied, RemoteProtocolError
+from gimmal.types import NodeStatus
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import (
@@ -43,7 +44,7 @@ from gimmal.wire.messages import (
 _RETRY_AFTER_S: Final = 0.02
 
 
-def ask_status(address: str, timeout: float, key: KeySource = None) -> dict[str, int | str]:
+def ask_status(address: str, timeout: float, key: KeySource = None) -> NodeStatus:
     """Return the status of a node: its name, state and counters.
 
     Raises:

@@ -51,7 +51,7 @@ from gimmal.store.queues import Shard
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_MESSAGES, LOAD_RETAINED, content_commands, queue_command
 from gimmal.store.snapshot import Frozen
-from gimmal.types import Command
+from gimmal.types import Command, PlacedCommand
 from gimmal.version import TOO_OLD, not_enabled
 from gimmal.wire import commands, limits
 
@@ -371,7 +371,7 @@ def load_states(
         CommandError: a client has created or changed a queue of the backup meanwhile.
     """
     found = keys = messages = size_bytes = 0
-    parts: list[tuple[int, Command]] = []
+    parts: list[PlacedCommand] = []
     shards: dict[bytes, Shard] = {}
     share = 0.0
     progress.begin("restore", BYTES)
@@ -428,7 +428,7 @@ def _check_empty(core: ClientCore, deliveries: Deliveries) -> Flow[None]:
         )
 
 
-def key_commands(frozen: Frozen, partition_of: Callable[[bytes], int]) -> Iterator[tuple[int, Command]]:
+def key_commands(frozen: Frozen, partition_of: Callable[[bytes], int]) -> Iterator[PlacedCommand]:
     """Yield (partition, LOAD or its variant for cache) for all keys but those of collections."""
     yield from _loads(kv.LOAD, (key for key in frozen.records if key not in frozen.cache), frozen, partition_of)
     yield from _loads(
@@ -438,7 +438,7 @@ def key_commands(frozen: Frozen, partition_of: Callable[[bytes], int]) -> Iterat
 
 def _loads(
     code: int, keys: Iterator[bytes], frozen: Frozen, partition_of: Callable[[bytes], int]
-) -> Iterator[tuple[int, Command]]:
+) -> Iterator[PlacedCommand]:
     rows_by_partition: dict[int, list[Any]] = {}
     bytes_by_partition: dict[int, int] = {}
     for key in keys:
@@ -536,9 +536,9 @@ def _load_queues(backup: Backup, shards: dict[bytes, Shard], partition_of: Calla
     return loaded
 
 
-def _next_of_each(contents: deque[tuple[int, Iterator[Command]]]) -> list[tuple[int, Command]]:
+def _next_of_each(contents: deque[tuple[int, Iterator[Command]]]) -> list[PlacedCommand]:
     """Return (partition, next command) for as many shards as fit into one call. The others come first in the next."""
-    parts: list[tuple[int, Command]] = []
+    parts: list[PlacedCommand] = []
     size_bytes = 0
     for _ in range(len(contents)):
         partition, left = contents.popleft()

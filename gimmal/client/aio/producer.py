@@ -11,7 +11,7 @@ from gimmal.client.core.workers import is_worker
 from gimmal.client.flows import AsyncFlowRunner
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.numbers import Duration
-from gimmal.client.queues.outbox import CLOSED, Outbox, Submitted
+from gimmal.client.queues.outbox import CLOSED, BatchOutcome, Outbox, Submitted
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import ClientClosed, OperationTimeout
@@ -109,7 +109,7 @@ class AsyncProducer:
                 outbox.start_batch().close()
                 self._end_batch(outbox, ClientClosed(f"{_CANCELLED} before the message was sent"))
 
-    def _end_batch(self, outbox: Outbox[Future[str]], outcome: list[str] | Exception) -> None:
+    def _end_batch(self, outbox: Outbox[Future[str]], outcome: BatchOutcome) -> None:
         for future, result in outbox.results(outcome):
             if future.cancelled():
                 continue

@@ -15,7 +15,7 @@ from typing import Any, Final
 from gimmal.client.core.calls import Call
 from gimmal.client.core.write_sessions import WriteSessions
 from gimmal.store import keys as kv
-from gimmal.types import Command
+from gimmal.types import Command, PlacedCommand
 from gimmal.wire.commands import COMMANDS, keys_of
 
 GENERATION_BYTES = 16 * 1024 * 1024
@@ -37,7 +37,7 @@ class CachedRead(Call[Any]):
 
     __slots__ = ("entry",)
 
-    def __init__(self, part: tuple[int, Command]) -> None:
+    def __init__(self, part: PlacedCommand) -> None:
         super().__init__((part,), list)
         self.entry: CacheEntry | None = None
 

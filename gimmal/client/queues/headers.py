@@ -6,7 +6,7 @@ No msgpack value begins with 0xC1. So a message without headers is only its payl
 """
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from gimmal.client.values import Values
 from gimmal.errors import RemoteProtocolError, TooLarge
@@ -16,6 +16,10 @@ HEADERS_BYTES_MAX: Final = 16 * 1024
 _MARK: Final = b"\xc1"
 _START: Final = 3
 _MSGPACK: Final = Values()
+
+
+Decode: TypeAlias = Callable[[bytes], Any]
+"""Returns the value of a stored payload."""
 
 
 def encode_headers(headers: Mapping[str, str] | None) -> bytes:
@@ -49,7 +53,7 @@ def split(data: bytes) -> tuple[dict[str, str], bytes]:
     return headers, data[end:]
 
 
-def split_or_stored(data: bytes, decode: Callable[[bytes], Any]) -> tuple[dict[str, str], Any]:
+def split_or_stored(data: bytes, decode: Decode) -> tuple[dict[str, str], Any]:
     """Return the headers and the payload of a stored message. A payload that cannot be decoded is its stored bytes."""
     headers: dict[str, str] = {}
     try:

@@ -7,7 +7,7 @@ batch. No failure is silent: it is in the future of its message, it is logged, a
 import logging
 from collections import deque
 from collections.abc import Iterator
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from gimmal.client.flows import Flow, with_role
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, produce_many
@@ -22,6 +22,10 @@ F = TypeVar("F")
 MESSAGES_MAX = 10_000
 BYTES_MAX: Final = 32 * 1024 * 1024
 CLOSED: Final = "this client was closed: connect a new one"
+
+
+BatchOutcome: TypeAlias = list[str] | Exception
+"""The ids of the messages of a batch, or why it has failed."""
 
 
 class Submitted(NamedTuple, Generic[F]):
@@ -84,7 +88,7 @@ class Outbox(Generic[F]):
             self._batch.append(unsent.popleft())
         return _produce(self._batch)
 
-    def results(self, outcome: list[str] | Exception) -> Iterator[tuple[F, str | Exception]]:
+    def results(self, outcome: BatchOutcome) -> Iterator[tuple[F, str | Exception]]:
         """Yield each future of the batch with its id or its error, for the outcome of its flow."""
         futures = [submitted.future for submitted in self._batch]
         if isinstance(outcome, list):
@@ -98,7 +102,7 @@ class Outbox(Generic[F]):
         logger.error("queue %r: submit failed for %s: %s", self._queue, _messages(failed_count), outcome)
         yield from zip(futures, results, strict=True)
 
-    def end_batch(self, outcome: list[str] | Exception) -> None:
+    def end_batch(self, outcome: BatchOutcome) -> None:
         """End the batch, after its futures have their results."""
         if isinstance(outcome, list):
             self.stored_count += len(outcome)
@@ -151,7 +155,7 @@ def _produce(batch: list[Submitted[F]]) -> Flow[list[str]]:
         again = [at for at, result in enumerate(results) if batch[at].is_of_worker and isinstance(result, OutOfMemory)]
         if is_of_workers or not again:
             raise
-    outcome: list[str] | Exception
+    outcome: BatchOutcome
     try:
         outcome = yield from _produce([batch[at] for at in again])
     except GimmalError as error:
@@ -166,7 +170,7 @@ def _produce(batch: list[Submitted[F]]) -> Flow[list[str]]:
     return list(ids.values())
 
 
-def _results_of(outcome: list[str] | Exception, count: int) -> list[str | Exception]:
+def _results_of(outcome: BatchOutcome, count: int) -> list[str | Exception]:
     """Return the id or the error of each of the `count` messages of a batch."""
     if isinstance(outcome, list):
         return [*outcome]

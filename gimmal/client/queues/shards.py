@@ -15,7 +15,7 @@ import logging
 import math
 from collections.abc import Sequence
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from gimmal.client.arguments import DEFAULT_GROUP, QueueName, name_text
 from gimmal.client.core.calls import GatherCall
@@ -26,7 +26,7 @@ from gimmal.errors import GimmalError, GroupNotFound, QueueNotFound, QueueSettin
 from gimmal.started import STARTED_AT
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.declaring import LAYOUT, RENEW, Chooser, Verdict
-from gimmal.types import Command
+from gimmal.types import Command, PlacedCommand
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.queue_settings import DEFAULTS, TABLE, Given, Settings, given_of
@@ -62,6 +62,10 @@ _WHY_NOT_APPLIED: Final[dict[int, str]] = {
     Verdict.TOO_LATE: "the queue is in use; delete it and create it again",
     Verdict.INCOMPATIBLE: "that does not fit its other settings; see `gimmal queues --json`",
 }
+
+
+ShardCommand: TypeAlias = tuple[int, Command]
+"""`(number of a shard, command)`. The command still lacks the key of that shard."""
 
 
 class Description(NamedTuple):
@@ -228,7 +232,7 @@ class QueueShards:
         """Whether the queue was declared, and has a single shard."""
         return self._agreed is not None and self._agreed.count == 1
 
-    def part(self, shard: int, command: Command) -> tuple[int, Command]:
+    def part(self, shard: int, command: Command) -> PlacedCommand:
         """Return the (partition, command) that sends a command, given without its key, to a shard."""
         partition, key = self._placements.get(shard) or self._placement(shard)
         return partition, (command[0], key, *command[1:])
@@ -497,7 +501,7 @@ class QueueShards:
 
     # -- sending --------------------------------------------------------------------------------------------------
 
-    def call(self, commands: Sequence[tuple[int, Command]]) -> Flow[list[Any]]:
+    def call(self, commands: Sequence[ShardCommand]) -> Flow[list[Any]]:
         """Send commands, (shard, command without its key), and return the results; raises the first error."""
         return _raise_first((yield from self.call_each(commands)))
 
@@ -508,7 +512,7 @@ class QueueShards:
             raise self.not_found() from None
         return _raise_first([reply])[0]
 
-    def call_each(self, commands: Sequence[tuple[int, Command]], max_timeout_s: float = math.inf) -> Flow[list[Any]]:
+    def call_each(self, commands: Sequence[ShardCommand], max_timeout_s: float = math.inf) -> Flow[list[Any]]:
         """Send commands, (shard, command without its key), and return a result or an error for each."""
         if not commands:
             return []

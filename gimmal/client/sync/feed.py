@@ -17,7 +17,7 @@ from gimmal.client.net.keepalive import call_at_exit
 from gimmal.client.per_process import PerProcess
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
 from gimmal.client.queues.feed import receipt_in
-from gimmal.client.queues.settle import Settlement
+from gimmal.client.queues.settle import Failures, Settlement
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import ClientClosed, GimmalError
 
@@ -198,7 +198,7 @@ class ThreadFeed:
                 self._is_over.set()
                 self._has_settled.notify_all()
 
-    def _next_batch(self) -> Flow[dict[Receipt, GimmalError]] | None:
+    def _next_batch(self) -> Flow[Failures] | None:
         """Wait until settlements are due, and return their flow; None when the feed has ended."""
         with self._lock:
             while (flow := self.core.start_settling(time.monotonic())) is None:
@@ -219,7 +219,7 @@ class ThreadFeed:
             self._is_over.set()
             self._may_settle.notify()
 
-    def _renew(self, receipts: list[Receipt]) -> dict[Receipt, GimmalError]:
+    def _renew(self, receipts: list[Receipt]) -> Failures:
         try:
             return self._run(self.core.renew(receipts), self.core.renewals.timeout_s)
         except ClientClosed as error:

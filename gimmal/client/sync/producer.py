@@ -13,7 +13,7 @@ from gimmal.client.net.keepalive import call_at_exit
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.numbers import Duration
 from gimmal.client.per_process import PerProcess
-from gimmal.client.queues.outbox import CLOSED, Outbox, Submitted
+from gimmal.client.queues.outbox import CLOSED, BatchOutcome, Outbox, Submitted
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import ClientClosed
@@ -119,7 +119,7 @@ class Producer:
                         del self._outbox_by_queue[name]
                     return
                 flow = outbox.start_batch()
-            outcome: list[str] | Exception
+            outcome: BatchOutcome
             try:
                 outcome = run(flow, None, extra_s=math.inf)
             except Exception as error:  # noqa: BLE001 - each future needs a result

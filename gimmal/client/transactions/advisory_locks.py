@@ -21,7 +21,7 @@ from gimmal.store.transactions.checkpoints import ON_DELIVERY
 from gimmal.store.transactions.commands import ACK_MARK, ID_BYTES
 from gimmal.store.transactions.state import locks_of
 from gimmal.store.transactions.steps import ORDER
-from gimmal.types import Command
+from gimmal.types import Command, PlacedCommand
 from gimmal.wire import limits
 from gimmal.wire.commands import step_bytes
 
@@ -61,7 +61,7 @@ class AdvisoryLock:
         self._new_id = new_id
         self._clock = clock
         self._first_wait: tuple[float, Call[bool]] | None = None  # its start and its call; only with a clock
-        self._needed: dict[tuple[int, Command], None] = {}  # one step for each lock
+        self._needed: dict[PlacedCommand, None] = {}  # one step for each lock
         self._size_bytes = 0
         self._has_ack = False
         self._turns = 0
@@ -72,7 +72,7 @@ class AdvisoryLock:
         """Whether `take` has to come before each retry, because nothing else gives the operation a timeout."""
         return self._clock is not None
 
-    def include(self, steps: Iterable[tuple[int, Command]]) -> None:
+    def include(self, steps: Iterable[PlacedCommand]) -> None:
         """Let each later `take` reserve the locks of these steps too, up to the size of a transaction."""
         for partition, step in steps:
             self._has_ack |= step[0] in ON_DELIVERY

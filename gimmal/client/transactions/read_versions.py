@@ -17,7 +17,7 @@ from gimmal.client.flows import Flow
 from gimmal.errors import Conflict
 from gimmal.store.keys import CHECK, EXISTS
 from gimmal.store.transactions.read_versions import EXACT_CHECK, VALIDATE, VERSIONED, VersionedResult
-from gimmal.types import Command
+from gimmal.types import PlacedCommand
 from gimmal.wire.commands import keys_of, name_of
 
 T = TypeVar("T")
@@ -30,7 +30,7 @@ class VersionedRead(NamedTuple, Generic[T]):
     replies: list[VersionedResult]
 
     @property
-    def checks(self) -> list[tuple[int, Command]]:
+    def checks(self) -> list[PlacedCommand]:
         """(partition, step) for each key of the read: the step requires that the key is still as the read found it."""
         return [
             (partition, (EXACT_CHECK, key, *read_version))
@@ -54,7 +54,7 @@ def versioned(read: Call[T]) -> Call[VersionedRead[T]]:
     return Call(parts, lambda replies: VersionedRead(read, replies))
 
 
-def validation(checks: Iterable[tuple[int, Command]]) -> Call[bool]:
+def validation(checks: Iterable[PlacedCommand]) -> Call[bool]:
     """Return the call for whether `VersionedRead.checks` still hold. It locks nothing, and takes no entry of a log.
 
     If they do, each key was unchanged from its read until this call. So all reads were right when the call began.
@@ -65,9 +65,7 @@ def validation(checks: Iterable[tuple[int, Command]]) -> Call[bool]:
     return Call([(partition, (VALIDATE, tuple(rows))) for partition, rows in rows_by_partition.items()], all)
 
 
-def validate(
-    checks: Sequence[tuple[int, Command]], read_versions: Mapping[tuple[bytes, int], tuple[int, Command]]
-) -> Flow[None]:
+def validate(checks: Sequence[PlacedCommand], read_versions: Mapping[tuple[bytes, int], PlacedCommand]) -> Flow[None]:
     """Raise Conflict unless all checks hold at one moment.
 
     `read_versions` has the exact checks of reads, by key and version.
@@ -87,7 +85,7 @@ def validate(
     yield from _new_read_versions([(partition, key, version) for partition, key, version in versions if version])
 
 
-def _new_read_versions(versions: Sequence[tuple[int, bytes, int]]) -> Flow[list[tuple[int, Command]]]:
+def _new_read_versions(versions: Sequence[tuple[int, bytes, int]]) -> Flow[list[PlacedCommand]]:
     """Return an exact check for each (partition, key, version). Raise Conflict if a key has another version."""
     if not versions:
         return []

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from gimmal.cluster.lease import ANSWERED_WITHIN_S, Lease
 from gimmal.cluster.meta.commands import Outcome, Result
 from gimmal.wire import limits
-from gimmal.wire.peer_messages import BLANK, Heartbeat, HeartbeatReply, MetaReply, MetaRequest, PeerMessage
+from gimmal.wire.peer_messages import BLANK, Heartbeat, HeartbeatReply, MetaReply, MetaRequest, PeerMessage, ToPeer
 
 if TYPE_CHECKING:
     from random import Random
@@ -73,7 +73,7 @@ class MetaClient:
         self._heartbeat_at = inf
         self._report_at = -inf
         self._unanswered_since = inf  # when the first heartbeat after the last message of the leader was sent
-        self._outbox: list[tuple[str, PeerMessage]] = []
+        self._outbox: list[ToPeer] = []
 
     def leader(self, now: float) -> str:
         """Return the peer address of the leader if the leader has confirmed it recently, else an empty string."""
@@ -203,7 +203,7 @@ class MetaClient:
         """Stop sending all requests."""
         self._request_by_number.clear()
 
-    def drain(self) -> list[tuple[str, PeerMessage]]:
+    def drain(self) -> list[ToPeer]:
         """Return and clear the (peer address, message) pairs to send."""
         outbox, self._outbox = self._outbox, []
         return outbox

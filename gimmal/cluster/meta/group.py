@@ -40,6 +40,7 @@ from gimmal.cluster.raft import (
 from gimmal.cluster.raft import Event as RaftEvent
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
+from gimmal.types import Command
 from gimmal.version import not_enabled
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import AppendEntries, InstallSnapshot, RaftMessage
@@ -60,7 +61,7 @@ class Decided(NamedTuple):
     """A request has its result."""
 
     ticket: Ticket
-    command: tuple[Any, ...]
+    command: Command
     result: Result
 
 
@@ -154,7 +155,7 @@ class MetaGroup:
                     return registration.peer
         return ""
 
-    def request(self, ticket: Ticket, command: tuple[Any, ...], now: float) -> Result | None:
+    def request(self, ticket: Ticket, command: Command, now: float) -> Result | None:
         """Propose a command. Return None if its result will follow as `Decided`, else the reason for the refusal.
 
         A command that is in progress for the same ticket is not proposed again. Clients repeat their requests, and a

@@ -34,6 +34,10 @@ Replicas: TypeAlias = tuple[tuple[str, ...], ...]
 """For each partition the names of its nodes, the leader first."""
 
 
+ReplicasMax: TypeAlias = Mapping[str, int]
+"""How many replicas each node has room for, by its own estimate."""
+
+
 class Obstacle(NamedTuple):
     """Why replicas do not move: a text for people, and the facts from which `gimmal status` derives its advice."""
 
@@ -97,7 +101,7 @@ class PlacementPlanner:
             return ()
         return self.replicas or ()
 
-    def update(self, table: Table, replicas_max: Mapping[str, int], now: float, *, has_moves_left: bool) -> None:
+    def update(self, table: Table, replicas_max: ReplicasMax, now: float, *, has_moves_left: bool) -> None:
         """Check whether a plan is needed, and work on it for one step.
 
         `replicas_max` says how many replicas each node has room for, and `has_moves_left` whether moves of the present
@@ -151,7 +155,7 @@ class PlacementPlanner:
         replicas[partition] = tuple(other if one == name else one for one in replicas[partition])
         self.replicas = tuple(replicas)
 
-    def _is_outdated_by_room(self, table: Table, replicas_max: Mapping[str, int], now: float) -> bool:
+    def _is_outdated_by_room(self, table: Table, replicas_max: ReplicasMax, now: float) -> bool:
         """Return whether no replica is moving, and the room of the nodes may lead to another plan than the present."""
         assert self._choice is not None
         assert self.replicas is not None
@@ -201,7 +205,7 @@ class PlacementPlanner:
 
 
 def _choosing(
-    members: tuple[Member, ...], replication_factor: int, previous: Assignment, replicas_max: Mapping[str, int]
+    members: tuple[Member, ...], replication_factor: int, previous: Assignment, replicas_max: ReplicasMax
 ) -> Steps[_Choice]:
     plans = yield from planning(members, previous.partitions, replication_factor, previous)
     chosen = plans.choose(replicas_max)

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from gimmal.cluster.slow_nodes import Record
 from gimmal.node.event_log import EventLog
-from gimmal.types import Incarnation
+from gimmal.types import Incarnation, NodeStatus
 from gimmal.wire.peer_messages import BLANK, LatencyReport, SlowNodes
 
 _TIMERS_KEPT: Final = 8  # those of about a second
@@ -92,7 +92,7 @@ class KnownSlowNodes:
         """Return `NO_VERDICT` if all is well, and otherwise another object after each message."""
         return self._verdict if now < self.received_at + _LASTS_S else NO_VERDICT
 
-    def status(self, name: str, now: float) -> dict[str, int | str]:
+    def status(self, name: str, now: float) -> NodeStatus:
         """Return the part of the status of node `name` that describes its speed. `slow` is empty unless it is slow."""
         if now >= self.received_at + _LASTS_S:
             return {"latency_us": 0, "slow": ""}

@@ -46,7 +46,7 @@ from gimmal.node.event_log import EventLog
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.codec import VERSION, UnsupportedVersion
-from gimmal.wire.peer_messages import BLANK, PeerMessage
+from gimmal.wire.peer_messages import BLANK, PeerMessage, ToPeer
 
 if TYPE_CHECKING:
     from random import Random
@@ -155,7 +155,7 @@ class NodeLifecycle:
             meta.group.raft.schedule_campaign(self._listens_until)
         self._may_be_invited = True
         self._registers_at = math.inf
-        self._outbox: list[tuple[str, PeerMessage]] = []
+        self._outbox: list[ToPeer] = []
         if meta.cluster:
             event_log.log(
                 "info", f"node {self.me.name} restored from its journal: member of cluster {meta.cluster.hex()}"
@@ -450,7 +450,7 @@ class NodeLifecycle:
             self.join_responder.invite(self._table, self.me, leader, is_well, now)
         return found
 
-    def drain(self) -> list[tuple[str, PeerMessage]]:
+    def drain(self) -> list[ToPeer]:
         """Return and clear the (peer address, message) pairs to be sent."""
         outbox, self._outbox = self._outbox, []
         outbox += self.meta_client.drain()

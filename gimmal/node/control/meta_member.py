@@ -36,7 +36,7 @@ from gimmal.cluster.table import ALIVE, COMPLETE, DAMAGED, UNSYNCED, NodeRow, Ta
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.control.latency import KnownSlowNodes
 from gimmal.node.control.shut_out import ShutOutNodes
-from gimmal.types import Incarnation
+from gimmal.types import Incarnation, NodeStatus
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import (
     BLANK,
@@ -44,10 +44,10 @@ from gimmal.wire.peer_messages import (
     HeartbeatReply,
     MetaReply,
     MetaRequest,
-    PeerMessage,
     RaftMessage,
     SizeReport,
     SuggestTransfers,
+    ToPeer,
 )
 from gimmal.wire.schema import BOOL, INDEX, NAME, NATURAL, Extended
 
@@ -156,7 +156,7 @@ class MetaMember:
         self._has_new_log = False  # whether `begin` has replaced the Raft log since the last save
         self._campaigns = False
         self._may_resign_at = -math.inf
-        self._outbox: list[tuple[str, PeerMessage]] = []
+        self._outbox: list[ToPeer] = []
 
     @property
     def is_leader(self) -> bool:
@@ -183,7 +183,7 @@ class MetaMember:
         """The voter that leads, if this member knows it; else empty."""
         return self.group.raft.leader or ""
 
-    def status(self) -> dict[str, int | str]:
+    def status(self) -> NodeStatus:
         """Return the part of the node's status that describes this member.
 
         `meta_caught_up` is 1 if it follows a leader, or is one, and has the committed entries. Only the leader fills
@@ -479,7 +479,7 @@ class MetaMember:
         self._grant()
         return events
 
-    def drain(self) -> list[tuple[str, PeerMessage]]:
+    def drain(self) -> list[ToPeer]:
         """Return and clear the (peer address, message) pairs to be sent."""
         outbox, self._outbox = self._outbox, []
         return outbox

@@ -44,7 +44,7 @@ from gimmal.node.control.meta_member import MetaMember, node_name
 from gimmal.node.event_log import EventLog, table_changes
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
-from gimmal.types import Incarnation
+from gimmal.types import Command, Incarnation, NodeStatus
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.component_messages import (
     CacheShare,
@@ -55,7 +55,7 @@ from gimmal.wire.component_messages import (
     TransactionCommands,
 )
 from gimmal.wire.limits import TEXT_BYTES_MAX
-from gimmal.wire.peer_messages import PeerMessage
+from gimmal.wire.peer_messages import PeerMessage, ToPeer
 
 if TYPE_CHECKING:
     from random import Random
@@ -67,7 +67,7 @@ _WAITING_MAX: Final = 64
 
 class _Pending(NamedTuple):
     peer: bytes
-    command: tuple[Any, ...]
+    command: Command
     expires_at_s: float
 
 
@@ -84,7 +84,7 @@ class AdminRequests:
         self._waiting: list[_Pending] = []  # ordered by `expires_at_s`: all have the same timeout
         self._outbox: list[tuple[bytes, Result]] = []
 
-    def add(self, peer: bytes, command: tuple[Any, ...], reason: str, now: float) -> None:
+    def add(self, peer: bytes, command: Command, reason: str, now: float) -> None:
         """Forward a command. `reason` says why this node cannot; empty if it can."""
         if not (is_well_formed(command) and command[0] in commands.FROM_OPERATORS):
             self._outbox.append((peer, Result(Outcome.MALFORMED, 0, "not a command for operators")))
@@ -96,7 +96,7 @@ class AdminRequests:
             self._waiting.append(_Pending(peer, command, now + _TIMEOUT_S))
             self._meta_client.request(command, now)
 
-    def on_answered(self, command: tuple[Any, ...], result: Result) -> None:
+    def on_answered(self, command: Command, result: Result) -> None:
         """Return the result of a command to all clients that wait for it."""
         self._outbox += [(pending.peer, result) for pending in self._waiting if pending.command == command]
         self._waiting = [pending for pending in self._waiting if pending.command != command]
@@ -211,7 +211,7 @@ class ControlPlane:
         self._for_replicas: list[PeerMessage] = []
         self._request_answers: list[tuple[int, int]] = []
         self._to_self: list[PeerMessage] = []  # messages of this node to itself, for the next `tick`
-        self._outbox: list[tuple[str, PeerMessage]] = []
+        self._outbox: list[ToPeer] = []
         self._handlers = self._all_handlers()
         if self.meta.group.table is not None:
             self.table_sync.adopt(self.meta.group.table)
@@ -237,7 +237,7 @@ class ControlPlane:
         """Return why this node does not serve; empty if it does."""
         return self.lifecycle.status_reason()
 
-    def status(self) -> dict[str, int | str]:
+    def status(self) -> NodeStatus:
         """Return the part of the node's status that describes its cluster."""
         nodes = self.table.nodes if self.table is not None else ()
         counters = self.event_log.counters
@@ -257,7 +257,7 @@ class ControlPlane:
             "rejected_messages": counters["other_cluster"] + counters["other_incarnation"],
         }
 
-    def majority_status(self, now: float) -> dict[str, int | str]:
+    def majority_status(self, now: float) -> NodeStatus:
         """Return the part of the node's status that says whether it reaches a majority of the voters."""
         missing = {*self.voter_contact.missing(self.lifecycle.voters(), now)}
         voters = min(self.lifecycle.electorates(), key=lambda some: len(some) - 2 * len(missing.intersection(some)))
@@ -322,7 +322,7 @@ class ControlPlane:
             message = LargeTransaction(*messages.BLANK, round(1000 * busy_s))
             self._outbox += [(self.addresses.of_voter(voter), message) for voter in table.voters]
 
-    def _request(self, command: tuple[Any, ...], now: float) -> None:
+    def _request(self, command: Command, now: float) -> None:
         self.has_work = True
         self.lifecycle.meta_client.request(command, now)
 
@@ -343,7 +343,7 @@ class ControlPlane:
             == (self.lifecycle.me.name, epoch, version)
         ]
 
-    def operate(self, peer: bytes, command: tuple[Any, ...], now: float) -> None:
+    def operate(self, peer: bytes, command: Command, now: float) -> None:
         """Forward an operator's command to the meta group; the result comes with `drain_for_operators`."""
         self.has_work = True
         self._admin_requests.add(peer, command, "" if self.incarnation else self.lifecycle.reason_for_clients(), now)
@@ -674,7 +674,7 @@ class ControlPlane:
         self.has_work = True
         self._on_meta(self.meta.on_saved(now), now)
 
-    def drain(self, of_replicas: Sequence[tuple[Incarnation, PeerMessage]]) -> list[tuple[str, PeerMessage]]:
+    def drain(self, of_replicas: Sequence[tuple[Incarnation, PeerMessage]]) -> list[ToPeer]:
         """Return and clear the (peer address, message) pairs to be sent, those of local replicas first.
 
         This ends the turn.
@@ -693,7 +693,7 @@ class ControlPlane:
             self.has_work = False
         return outbox
 
-    def _collect(self, outbox: list[tuple[str, PeerMessage]]) -> None:
+    def _collect(self, outbox: list[ToPeer]) -> None:
         """Add the messages of all components."""
         outbox[:0] = self._outbox  # an announcement goes ahead of its transaction
         self._outbox.clear()
@@ -709,7 +709,7 @@ class ControlPlane:
                 message.destination = member.incarnation if member is not None else 0
                 outbox.append((self.addresses.of_node(name), message))
 
-    def _with_headers(self, outbox: list[tuple[str, PeerMessage]]) -> list[tuple[str, PeerMessage]]:
+    def _with_headers(self, outbox: list[ToPeer]) -> list[ToPeer]:
         """Write the headers of messages; return those for other nodes, and keep those for this node."""
         cluster, source, version = self.cluster, self.incarnation, self.table_sync.version
         here, me = self.lifecycle.me.peer, self.lifecycle.me.name

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from gimmal.cluster.table import FENCED
 from gimmal.node.control.meta_member import MetaMember
 from gimmal.node.control.voter_contact import VoterContact
-from gimmal.wire.peer_messages import BLANK, FindVoters, PeerMessage, VotersFound
+from gimmal.wire.peer_messages import BLANK, FindVoters, ToPeer, VotersFound
 
 _ASK_EVERY_S: Final = 1.0
 _VALID_S: Final = 3.0
@@ -53,7 +53,7 @@ class VoterSearch:
         self._voters_heard = _NO_VOTERS
         self._asks_at = now + _ASK_EVERY_S
         self._now = now
-        self._outbox: list[tuple[str, PeerMessage]] = []
+        self._outbox: list[ToPeer] = []
 
     def address_of(self, voter: str) -> str:
         """Return the address of a voter by a recent message; empty if there was none."""
@@ -122,7 +122,7 @@ class VoterSearch:
         table = self._meta.group.table
         return self._meta.is_leader and table is not None and any(row.status == FENCED for row in table.nodes)
 
-    def drain(self) -> list[tuple[str, PeerMessage]]:
+    def drain(self) -> list[ToPeer]:
         """Return and clear the (peer address, message) pairs to be sent."""
         outbox, self._outbox = self._outbox, []
         return outbox

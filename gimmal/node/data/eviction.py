@@ -26,7 +26,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.keys import VERSION_BYTES, version_of
 from gimmal.store.memory.growth import is_pinned
 from gimmal.store.memory.usage import MemoryUsage
-from gimmal.types import Command, Incarnation
+from gimmal.types import Command, Incarnation, PlacedCommand
 from gimmal.wire import commands
 from gimmal.wire.component_messages import CacheShare
 from gimmal.wire.limits import INTEGER_MAX
@@ -159,7 +159,7 @@ class Eviction(Component):
             for partition, command in self.victims():
                 self.leadership.propose(partition, command)
 
-    def victims(self) -> Iterator[tuple[int, Command]]:
+    def victims(self) -> Iterator[PlacedCommand]:
         """Yield (partition, command) that evict the least recently used keys, while this leader exceeds a share.
 
         The caller proposes each command before it takes the next. A key counts as evicted from then on. If there
@@ -171,7 +171,7 @@ class Eviction(Component):
                 return
             yield victim
 
-    def _next_victim(self) -> tuple[int, Command] | None:
+    def _next_victim(self) -> PlacedCommand | None:
         while self._steps < background.STEPS_PER_TURN:
             taken = self._order.take()
             if taken is None:

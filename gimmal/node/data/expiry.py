@@ -17,7 +17,7 @@ from gimmal.node.leader.component import Component, codes_of
 from gimmal.node.leader.leadership import Leadership
 from gimmal.store import keys as kv
 from gimmal.store.keys import Keys, version_of
-from gimmal.types import Command
+from gimmal.types import Command, PlacedCommand
 from gimmal.wire.commands import COMMANDS
 
 _REBUILD_ABOVE: Final = 1_024
@@ -129,7 +129,7 @@ class Expiry(Component):
         heap = self._next_heap()
         return float(heap[0][0]) if heap else math.inf
 
-    def due(self, now_ms: int, count_max: int) -> Iterator[tuple[int, Command]]:
+    def due(self, now_ms: int, count_max: int) -> Iterator[PlacedCommand]:
         """Yield (partition, EXPIRE command) for expired keys, after examining at most `count_max` heap items."""
         for _ in range(count_max):
             heap = self._next_heap()

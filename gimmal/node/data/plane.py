@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cluster.table import ALIVE, SHARED_INCARNATION, Table
 from gimmal.errors import DIVERGED_ADVICE, RemoteProtocolError
-from gimmal.node.clients import Caller, Clients, Replies
+from gimmal.node.clients import Caller, Clients, Header, Replies
 from gimmal.node.cluster_clock import HybridClock
 from gimmal.node.data.components import Components
 from gimmal.node.data.handler import OperationHandler
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.scans import TableResponder, row_count
-from gimmal.node.event_log import Level, RateLimit, named_partitions
+from gimmal.node.event_log import LogLine, RateLimit, named_partitions
 from gimmal.node.leader.closed_store import ClosedStore
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.pubsub.broadcaster import Broadcaster
@@ -35,7 +35,7 @@ from gimmal.store import keys as kv
 from gimmal.store.cache import EVICT_CACHE
 from gimmal.store.memory.usage import MemoryUsage
 from gimmal.system.shared_records import RecordWriter
-from gimmal.types import Incarnation, Instant
+from gimmal.types import Incarnation, Instant, NodeStatus
 from gimmal.version import PROGRAM_VERSION
 from gimmal.wire import commands, limits, topics
 from gimmal.wire.messages import (
@@ -52,6 +52,7 @@ from gimmal.wire.messages import (
     Refusal,
     Request,
     TableRows,
+    ToClient,
     WorkerRequest,
 )
 from gimmal.wire.peer_messages import BLANK, LogsCompared, PeerMessage, SizeReport
@@ -107,8 +108,8 @@ class DataPlane:
         self._clients = Clients(rng)
         self._replies = Replies(self._clients, self.header)
         self._table_responder = TableResponder()
-        self._outbox: list[tuple[bytes, Message]] = []
-        self._log_lines: list[tuple[Level, str]] = []
+        self._outbox: list[ToClient] = []
+        self._log_lines: list[LogLine] = []
         self._log_limit = RateLimit()
         self._knows_connections = False
         self._receivers: dict[type[Message], Callable[[bytes, Any, Instant], None]] = {
@@ -316,16 +317,16 @@ class DataPlane:
         """Count a subscriber that has begun to miss messages because its queue is full."""
         self.counters["slow_subscribers"] += 1
 
-    def drain_for_subscribers(self) -> list[tuple[bytes, Message]]:
+    def drain_for_subscribers(self) -> list[ToClient]:
         """Return and clear the (topic, message) pairs to be published."""
         return self.broadcaster.drain(self.header) if self.has_work else []
 
-    def log_lines(self) -> list[tuple[Level, str]]:
+    def log_lines(self) -> list[LogLine]:
         """Return and clear log lines about malformed messages and schedules: one a minute for each client or queue."""
         lines, self._log_lines = self._log_lines, []
         return lines
 
-    def drain(self) -> list[tuple[bytes, Message]]:
+    def drain(self) -> list[ToClient]:
         """Return and clear the (client, message) pairs to be sent."""
         if not self.has_work:
             return [*self._replies.drain()]
@@ -471,7 +472,7 @@ class DataPlane:
 
     # -- replies --------------------------------------------------------------------------------------------------
 
-    def header(self) -> tuple[bytes, int, int, int]:
+    def header(self) -> Header:
         """Return the header of messages to clients: cluster, source, destination, table version."""
         if self.table is None:
             return b"", self.incarnation, 0, 0
@@ -580,7 +581,7 @@ class DataPlane:
         me = Incarnation(self.name, self.incarnation)
         return sum(self.name in row.adding and me not in row.in_sync for row in rows)
 
-    def status(self) -> dict[str, int | str]:
+    def status(self) -> NodeStatus:
         """Return the part of the node's status that describes its replicas and clients."""
         replica_manager = self.serving.replica_manager
         footprint = replica_manager.footprint

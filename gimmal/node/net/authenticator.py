@@ -23,6 +23,7 @@ from gimmal.security.curve import NODES, SUBSCRIBERS
 from gimmal.security.key_files import parse_cluster_key, read_text
 from gimmal.security.key_pairs import ClientKey, ClusterKey, encode, shown
 from gimmal.system.endpoints import unmapped
+from gimmal.types import NodeStatus
 
 logger = logging.getLogger("gimmal.node")
 
@@ -110,7 +111,7 @@ class AccessControl:
             return client is CLUSTER_CLIENT
         return domain != SUBSCRIBERS or client.may_subscribe_to_all
 
-    def status(self) -> dict[str, int | str]:
+    def status(self) -> NodeStatus:
         """Return the part of the node's status that describes its key and its access file."""
         return {
             "cluster_keys": self.key.fingerprints,

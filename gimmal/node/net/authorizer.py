@@ -16,7 +16,7 @@ from gimmal.node.net.relay import Relay
 from gimmal.node.net.sockets import KeyedClientSocket
 from gimmal.security.access import Principal
 from gimmal.security.curve import CLIENTS, SUBSCRIBERS
-from gimmal.types import Command, Instant, Operation
+from gimmal.types import Command, Instant, NodeStatus, Operation
 from gimmal.wire.codec import encode
 from gimmal.wire.commands import COMMANDS, steps_of
 from gimmal.wire.messages import (
@@ -57,7 +57,7 @@ class Authorizer:
         self._core = core
         self._relay = relay
 
-    def status(self) -> dict[str, int | str]:
+    def status(self) -> NodeStatus:
         """Return the part of the node's status about keys and permissions."""
         return {"keys_refused": self.authenticator.refused, **self._access.status()}
 

@@ -18,7 +18,7 @@ from typing import Final
 from gimmal.hashing import SLOTS, key_slot
 from gimmal.wire import limits, topics
 from gimmal.wire.component_messages import ChannelsLastSent
-from gimmal.wire.messages import ErrorCode, ErrorReply, Group, LastSent, Message, Publication
+from gimmal.wire.messages import ErrorCode, ErrorReply, Group, LastSent, Publication, ToClient
 from gimmal.wire.patterns import Patterns
 from gimmal.wire.peer_messages import BLANK
 
@@ -496,13 +496,13 @@ class Broadcaster:
                 self._outbox.append((stream.topic, (stream.series, *publication, ())))
         self._busy = []
 
-    def drain(self, header: Callable[[], tuple[bytes, int, int, int]]) -> list[tuple[bytes, Message]]:
+    def drain(self, header: Callable[[], tuple[bytes, int, int, int]]) -> list[ToClient]:
         """Remove and return the (topic, message) pairs to send."""
         self._send_busy()
         if not self._outbox and not self._refused:
             return []
         cluster, source, destination, version = header()
-        outbox: list[tuple[bytes, Message]] = [
+        outbox: list[ToClient] = [
             (topic, Publication(cluster, source, destination, version, *rest)) for topic, rest in self._outbox
         ]
         for receiver in self._refused:

@@ -19,7 +19,7 @@ A new leader does not wait that long for a client of which it knows more:
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from gimmal.node.leader.timers import SWEEP_FROM, Timers
 from gimmal.store.queues import Queues
@@ -51,6 +51,10 @@ _GRACE_CHECKS: Final = 6
 """After an interruption, no client is lost for 6 checks (1.5 s), in which the node receives the queued keepalives.
 
 Short pauses extend this time, as it is counted in checks. Another interruption restarts it."""
+
+
+_Place: TypeAlias = tuple[int, bytes]
+"""`(partition, key of a shard)`."""
 
 
 class _Watch(NamedTuple):
@@ -92,9 +96,9 @@ class ConsumerLiveness:
     def __init__(self, led: Mapping[int, Queues]) -> None:
         self._led = led
         self._heard_at_s: dict[bytes, float] = {}
-        self._watches: dict[bytes, dict[tuple[int, bytes], _Watch]] = {}  # by client, then (partition, shard)
+        self._watches: dict[bytes, dict[_Place, _Watch]] = {}  # by client, then (partition, shard)
         # The watched clients that have asked for messages: by (partition, shard), each with its groups.
-        self._askers: dict[tuple[int, bytes], dict[bytes, set[bytes]]] = {}
+        self._askers: dict[_Place, dict[bytes, set[bytes]]] = {}
         self._watches_until_sweep = SWEEP_FROM
         self._ended: dict[bytes, None] = {}
         self._connections: dict[bytes, bytes] = {}  # by client: the open connection of its latest keepalive
@@ -189,7 +193,7 @@ class ConsumerLiveness:
         """Return the clients that have asked for messages of a group, and are alive."""
         return [client for client, groups in self._askers.get((partition, shard), {}).items() if group in groups]
 
-    def _watch(self, client: bytes, place: tuple[int, bytes], watch: _Watch) -> None:
+    def _watch(self, client: bytes, place: _Place, watch: _Watch) -> None:
         self._watches.setdefault(client, {})[place] = watch
         silent_since_s = max(watch.since_s, self._heard_at_s.get(client, -math.inf))
         self._checks.set_by(client, silent_since_s + limits.CLIENT_SILENCE_S)
@@ -291,7 +295,7 @@ class ConsumerLiveness:
         if not self._checks:
             self._checked_at_s = now_s
 
-    def take_expired(self, now_s: float) -> list[tuple[bytes, bool, list[tuple[int, bytes]]]]:
+    def take_expired(self, now_s: float) -> list[tuple[bytes, bool, list[_Place]]]:
         """Remove and return the lost clients: (client, whether this is a failure, its (partition, shard) pairs)."""
         if now_s < self.next_deadline():
             return []
@@ -313,13 +317,13 @@ class ConsumerLiveness:
                 silent.append(client)
         return [lost for client in dict.fromkeys(silent) for lost in self._remove_lost(client, now_s)]
 
-    def _remove_lost(self, client: bytes, now_s: float) -> Iterator[tuple[bytes, bool, list[tuple[int, bytes]]]]:
+    def _remove_lost(self, client: bytes, now_s: float) -> Iterator[tuple[bytes, bool, list[_Place]]]:
         """Remove the shards where a client is lost, and schedule a check for the others."""
         heard_at_s = self._last_heard_s(client, now_s)
         has_ended = client in self._ended
         is_disconnected = self._disconnected.pop(client, math.inf) <= now_s
         is_lost = is_disconnected or has_ended
-        places: dict[bool, list[tuple[int, bytes]]] = {}
+        places: dict[bool, list[_Place]] = {}
         for place, watch in self._watches.pop(client).items():
             if max(heard_at_s, watch.since_s) + limits.CLIENT_SILENCE_S > now_s and not is_lost:
                 self._watch(client, place, watch)
@@ -333,7 +337,7 @@ class ConsumerLiveness:
         for is_counted, those in places.items():
             yield client, is_counted, list(filter(self._exists, those))
 
-    def _exists(self, place: tuple[int, bytes]) -> bool:
+    def _exists(self, place: _Place) -> bool:
         partition, shard = place
         queues = self._led.get(partition)
         return queues is not None and shard in queues.shards

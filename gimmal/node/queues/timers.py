@@ -23,7 +23,7 @@ from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.message import Delivery
 from gimmal.store.queues.shard import Shard
-from gimmal.types import Command, Instant
+from gimmal.types import Command, Instant, PlacedCommand
 from gimmal.wire import limits
 
 
@@ -99,7 +99,7 @@ class MessageLeases:
         """Return the next deadline; infinity if there is none."""
         return min(self._ends.next_at, self._work.next_deadline())
 
-    def due(self, now_s: float) -> Iterator[tuple[int, Command]]:
+    def due(self, now_s: float) -> Iterator[PlacedCommand]:
         """Yield (partition, LEASE_EXPIRED command) for expired leases, about 1,000 messages per call."""
         self._work.run_turn()
         ended: dict[GroupRef, list[tuple[int, int]]] = {}
@@ -229,7 +229,7 @@ class IdleQueues:
         """Return the time of the next check; infinity if there is none."""
         return self._checks.next_at
 
-    def due(self, now: Instant) -> Iterator[tuple[int, Command]]:
+    def due(self, now: Instant) -> Iterator[PlacedCommand]:
         """Yield (partition, command): MARK_USED for queues in use, DELETE_IDLE for those whose `idle_ttl` has ended."""
         for place, _ in self._checks.take_due(now.seconds):
             partition, key = place

@@ -22,7 +22,7 @@ from gimmal.node.leader.leadership import Leadership, WriteTicket
 from gimmal.store.transactions.commands import ABORT, COMMIT, FINISH, FORGET, PREPARE, RESOLVE, is_vote_for
 from gimmal.store.transactions.state import Prepared
 from gimmal.store.transactions.steps import Steps
-from gimmal.types import Command, Incarnation, Instant
+from gimmal.types import Command, Incarnation, Instant, PlacedCommand
 from gimmal.wire import limits
 from gimmal.wire.component_messages import TransactionCommands
 from gimmal.wire.peer_messages import BLANK, PeerMessage
@@ -54,14 +54,14 @@ class Coordinator:
     """The transactions of the served partitions."""
 
     def __init__(self, leadership: Leadership) -> None:
-        self.outbox: Final[list[tuple[int, Command]]] = []  # for partitions with other leaders
+        self.outbox: Final[list[PlacedCommand]] = []  # for partitions with other leaders
         self.check_at_s = math.inf  # when to call `tick`
         self._leadership = leadership
         self._served = leadership.served
         # By (partition, id). They follow the reported commits, and a replica may have applied later entries already.
         self._waiting: dict[tuple[int, bytes], _Waiting] = {}
         self._decided: dict[tuple[int, bytes], _Decided] = {}
-        self._seq_by_proposal: dict[tuple[int, Command], int] = {}  # of those that are logged, until their commit
+        self._seq_by_proposal: dict[PlacedCommand, int] = {}  # of those that are logged, until their commit
 
     # -- partitions -----------------------------------------------------------------------------------------------
 
@@ -192,7 +192,7 @@ class Coordinator:
 
     def drain(self, table: Table) -> list[tuple[Incarnation, PeerMessage]]:
         """Return and clear the messages for other leaders. A command for a partition without one is dropped."""
-        by_leader: dict[Incarnation, list[tuple[int, Command]]] = {}
+        by_leader: dict[Incarnation, list[PlacedCommand]] = {}
         for partition, command in self.outbox:
             for row in table.partitions[partition : partition + 1]:
                 for member in row.in_sync:

@@ -12,13 +12,13 @@ from gimmal.store.queues.commands import CREATE_GROUP, DECLARE
 from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.types import Command
-from gimmal.wire.commands import COMMANDS, keys_of, steps_of
+from gimmal.wire.commands import COMMANDS, Added, keys_of, steps_of
 
 _DECLARING: Final = frozenset([CHOOSE, DECLARE_SIBLING, DECLARE, CREATE_GROUP, CREATE_GROUP_SINCE])
 """What each new worker sends before it consumes."""
 
 
-def growth(keys: Keys, queues: Queues, command: Command) -> tuple[int, int]:
+def growth(keys: Keys, queues: Queues, command: Command) -> Added:
     """Return the most keys and bytes that a write may add, by the estimate in its row."""
     spec = COMMANDS[command[0]]
     if spec.growth is None:
@@ -45,7 +45,7 @@ def added_by(keys: Keys, queues: Queues, command: Command) -> Footprint | None:
     return added
 
 
-def growth_of_steps(keys: Keys, queues: Queues, steps: tuple[Command, ...]) -> tuple[int, int]:
+def growth_of_steps(keys: Keys, queues: Queues, steps: tuple[Command, ...]) -> Added:
     """Return the most that the steps of a transaction add. A PREPARE answers for its FINISH, which has no limit."""
     total_entries = total_bytes = 0
     new: set[bytes] = set()

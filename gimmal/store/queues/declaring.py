@@ -35,7 +35,7 @@ from gimmal.store.queues.commands import (
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Queues, Shard
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import since
+from gimmal.wire.commands import Added, since
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import CONSUME
 from gimmal.wire.queue_settings import DEFAULTS, GIVEN, SHARDS, STORED, TABLE, VERSION, Given, Settings, of_data
@@ -295,7 +295,7 @@ def _declare_sibling(queues: Queues, seq: int, now_ms: int, command: Command) ->
     return result
 
 
-def _sibling_growth(queues: Queues, command: Command) -> tuple[int, int]:
+def _sibling_growth(queues: Queues, command: Command) -> Added:
     _, key, _, groups = command
     return 0, 0 if key in queues.shards else SHARD_BYTES + GROUP_BYTES * (1 + len(groups))
 

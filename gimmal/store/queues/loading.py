@@ -39,7 +39,7 @@ from gimmal.store.queues.schedules import LOAD_SCHEDULE
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Queues, Shard, dedup_bytes, message_bytes
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import ENTRY_BYTES, VALUE
+from gimmal.wire.commands import ENTRY_BYTES, VALUE, Added
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import ADMIN
 from gimmal.wire.queue_settings import STORED, Settings
@@ -184,7 +184,7 @@ def _load_queue(queues: Queues, seq: int, now_ms: int, command: Command) -> bool
     return True
 
 
-def _queue_growth(queues: Queues, command: Command) -> tuple[int, int]:
+def _queue_growth(queues: Queues, command: Command) -> Added:
     _, key, _, _, groups, *_ = command
     return 0, 0 if key in queues.shards else SHARD_BYTES + GROUP_BYTES * len(groups)
 
@@ -237,7 +237,7 @@ def _load_endings(queues: Queues, seq: int, now_ms: int, command: Command) -> in
     return sum(group.endings.load(index, at_ms, codes, group.footprint) for index, codes, at_ms in blocks)
 
 
-def _endings_growth(queues: Queues, command: Command) -> tuple[int, int]:
+def _endings_growth(queues: Queues, command: Command) -> Added:
     _, _, _, rows = command
     return 0, BLOCK_BYTES * len(rows[::3])
 
@@ -302,7 +302,7 @@ def _delivery(counts: tuple[int, ...], failures: tuple[Any, ...]) -> Delivery | 
     return delivery
 
 
-def _messages_growth(queues: Queues, command: Command) -> tuple[int, int]:
+def _messages_growth(queues: Queues, command: Command) -> Added:
     _, _, _, rows = command
     size_bytes = 0
     for _, payload, group_key, _, _, places in rows:
@@ -386,7 +386,7 @@ def _load_dedup_ids(queues: Queues, seq: int, now_ms: int, command: Command) -> 
     return loaded
 
 
-def _dedup_growth(queues: Queues, command: Command) -> tuple[int, int]:
+def _dedup_growth(queues: Queues, command: Command) -> Added:
     _, _, rows = command
     return 0, sum(map(dedup_bytes, rows[::3]))
 

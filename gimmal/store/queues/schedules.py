@@ -19,7 +19,7 @@ from gimmal.store.queues.message import DeliveryOptions, Schedule
 from gimmal.store.queues.shard import Queues, Shard, message_bytes, schedule_bytes
 from gimmal.types import Command
 from gimmal.wire import limits, permissions
-from gimmal.wire.commands import Name
+from gimmal.wire.commands import Added, Name
 from gimmal.wire.messages import Refusal
 from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Many, Row
 
@@ -105,7 +105,7 @@ def _schedule(queues: Queues, seq: int, now_ms: int, command: Command) -> bool |
     return _put(queues, key, name, Schedule(rule, template, seq, now_ms, 0))
 
 
-def _schedule_growth(queues: Queues, command: Command) -> tuple[int, int]:
+def _schedule_growth(queues: Queues, command: Command) -> Added:
     """A schedule that is declared again adds nothing, so that workers can start while a node is full."""
     _, key, name, rule, template, *_ = command
     shard = queues.shards.get(key)
@@ -194,7 +194,7 @@ def _produce(shard: Shard, schedule: Schedule, now_ms: int, due_ms: int, date_ms
     return int(Fired.PRODUCED)
 
 
-def _fire_growth(queues: Queues, command: Command) -> tuple[int, int]:
+def _fire_growth(queues: Queues, command: Command) -> Added:
     schedule = _named_by(queues, command)
     _, key, _, _, due_ms, *_, is_node_full = command  # the earlier form of FIRE has no next date
     if schedule is None or not (due_ms and schedule.next_ms) or is_node_full:

@@ -7,12 +7,12 @@ size of its transaction (`removal_bytes`). If fewer stay than go, only those cou
 from typing import Final, NamedTuple
 
 from gimmal.store import lists, members
-from gimmal.store.collection import LIST, SCORE_BYTES, SORTED_SET, STREAM, Collection
+from gimmal.store.collection import LIST, SCORE_BYTES, SORTED_SET, STREAM, Collection, MemberChanges
 from gimmal.store.footprint import is_protected
 from gimmal.store.keys import PART, VERSION_BYTES, Keys, Refused
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import KEY, also_need, as_step
+from gimmal.wire.commands import KEY, Added, also_need, as_step
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import READ, WRITE
 from gimmal.wire.schema import POSITIVE, Int
@@ -37,7 +37,7 @@ def _rename(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
     return record is not None
 
 
-def _rename_growth(keys: Keys, command: Command) -> tuple[int, int]:
+def _rename_growth(keys: Keys, command: Command) -> Added:
     _, key, destination = command
     longer_bytes = max(0, len(destination) - len(key))
     becomes_kept = key in keys.records and is_protected(destination) and not is_protected(key)
@@ -116,7 +116,7 @@ def _remove(keys: Keys, seq: int, now_ms: int, command: Command) -> int | Refuse
         keys.drop_members(key)
     elif removal.rebuilds:
         keys.remove(key)
-    changes: dict[bytes, bytes | None] = {member: value if removal.rebuilds else None for member, value in rows}
+    changes: MemberChanges = {member: value if removal.rebuilds else None for member, value in rows}
     members.write(keys, key, found.kind, changes, seq, 0)
     return removal.removed_count
 

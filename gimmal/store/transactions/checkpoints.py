@@ -11,7 +11,7 @@ from gimmal.store.queues.commands import ACK, CLIENT, GROUP, PART, SHARD, Outcom
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.shard import Queues
 from gimmal.types import Command
-from gimmal.wire.commands import VALUE, as_step, since
+from gimmal.wire.commands import VALUE, Added, as_step, since
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import CONSUME
 from gimmal.wire.schema import POSITIVE, Row
@@ -48,7 +48,7 @@ def _checkpoint(queues: Queues, seq: int, now_ms: int, command: Command) -> Refu
     return refused
 
 
-def _checkpoint_growth(queues: Queues, command: Command) -> tuple[int, int]:
+def _checkpoint_growth(queues: Queues, command: Command) -> Added:
     _, key, _, _, (number, _), payload = command
     message = queues.shards[key].messages.get(number) if key in queues.shards else None
     return 0, 0 if message is None else len(payload) - len(message.payload)

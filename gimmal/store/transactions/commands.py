@@ -21,7 +21,7 @@ from gimmal.store.transactions.state import PAUSED, Prepared, Transactions, deci
 from gimmal.store.transactions.steps import Steps, apply_steps, commit_steps, try_steps
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import STEPS, Name, Part, steps_of
+from gimmal.wire.commands import STEPS, Added, Name, Part, steps_of
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import ANY_WRITE
 from gimmal.wire.schema import BOOL, NATURAL, Bytes, Int, Many
@@ -78,7 +78,7 @@ def _prepare(state: Transactions, seq: int, now_ms: int, command: Command) -> Vo
     return 0, now_ms + hold_ms, results
 
 
-def _prepare_growth(state: Any, command: Command) -> tuple[int, int]:
+def _prepare_growth(state: Any, command: Command) -> Added:
     return 0, prepared_bytes(steps_of(command))
 
 
@@ -121,7 +121,7 @@ def _commit(state: Transactions, seq: int, now_ms: int, command: Command) -> Vot
     return 0, deadline_ms, results
 
 
-def _commit_growth(state: Any, command: Command) -> tuple[int, int]:
+def _commit_growth(state: Any, command: Command) -> Added:
     return 0, decision_bytes(named_partitions(command))
 
 
