@@ -71,7 +71,3 @@ class Lease:
     def valid_until(self, version_applied: int) -> float:
         """Return when the lease expires if the node has applied this version of the table; minus infinity if none."""
         return max((grant.until for grant in self.grants if grant.version <= version_applied), default=-inf)
-
-    def is_valid(self, now: float, version_applied: int) -> bool:
-        """Return whether the lease is valid at `now` if the node has applied this version of the table."""
-        return now < self.valid_until(version_applied)

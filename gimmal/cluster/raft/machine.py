@@ -195,11 +195,6 @@ class Raft:
         """The latest round to which a quorum has replied; 0 if there is none, or this is no leader."""
         return self._leadership.confirmed_round if self._leadership else 0
 
-    @property
-    def confirmed_since(self) -> float:
-        """When the confirmed round started, or minus infinity. No other leader was elected before that time."""
-        return self._leadership.confirmed_since if self._leadership else -inf
-
     def match_index(self, member: str) -> int:
         """Return the index up to which a member's log matches this leader's; 0 if unknown."""
         if self._leadership and member == self.me:

@@ -16,9 +16,9 @@ def granted(*, sent_at: float = 10.0, version: int = 5) -> Lease:
 
 def test_a_node_without_a_grant_has_no_lease() -> None:
     lease = Lease()
-    assert not lease.is_valid(0.0, 5)
+    assert lease.valid_until(5) <= 0.0
     lease.on_sent(7, 10.0)
-    assert not lease.is_valid(10.0, 5)
+    assert lease.valid_until(5) <= 10.0
     assert lease.valid_until(5) == -inf
 
 
@@ -26,8 +26,8 @@ def test_a_lease_begins_when_the_heartbeat_was_sent_and_allows_for_clock_drift()
     lease = granted(sent_at=10.0)
     end = 10.0 + LEASE_S * (1 - DRIFT_MAX)
     assert lease.valid_until(5) == end
-    assert lease.is_valid(end - TINY, 5)
-    assert not lease.is_valid(end, 5)
+    assert end - TINY < lease.valid_until(5)
+    assert end >= lease.valid_until(5)
 
 
 def test_the_meta_group_waits_longer_than_any_lease_with_clock_drift() -> None:
@@ -38,7 +38,7 @@ def test_the_meta_group_waits_longer_than_any_lease_with_clock_drift() -> None:
 
 def test_a_lease_requires_its_table_or_a_later_one() -> None:
     lease = granted(version=5)
-    assert [lease.is_valid(10.1, version) for version in (0, 4, 5, 6)] == [False, False, True, True]
+    assert [lease.valid_until(version) > 10.1 for version in (0, 4, 5, 6)] == [False, False, True, True]
 
 
 def test_an_earlier_grant_applies_until_the_later_table_arrives() -> None:
@@ -71,7 +71,7 @@ def test_a_new_incarnation_has_no_earlier_lease() -> None:
     lease.on_sent(8, 10.1)
     lease.forget()
     lease.on_granted(8, 5)
-    assert not lease.is_valid(10.1, 5)
+    assert lease.valid_until(5) <= 10.1
 
 
 def test_a_node_without_replies_remembers_a_limited_number_of_heartbeats() -> None:
@@ -79,6 +79,6 @@ def test_a_node_without_replies_remembers_a_limited_number_of_heartbeats() -> No
     for number in range(10_000):
         lease.on_sent(number, 10.0)
     lease.on_granted(9_999, 5)
-    assert lease.is_valid(10.1, 5)
+    assert lease.valid_until(5) > 10.1
     lease.on_granted(3, 5)
     assert lease.valid_until(5) == 10.0 + LEASE_S * (1 - DRIFT_MAX)

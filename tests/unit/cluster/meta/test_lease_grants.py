@@ -257,7 +257,7 @@ def test_a_lease_requires_its_table_and_ends_with_its_incarnation(leader: Leader
         leader.turn()
     lease = control.lifecycle.meta_client.lease
     assert control.lease_until() == lease.valid_until(control.table_sync.version)
-    assert not lease.is_valid(leader.now, control.table_sync.version - 1)
+    assert leader.now >= lease.valid_until(control.table_sync.version - 1)
     control.lifecycle._lose_registration(leader.now, "a test")
     assert leader.now >= control.lease_until()
 

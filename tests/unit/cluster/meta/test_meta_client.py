@@ -179,7 +179,7 @@ def test_late_messages_of_a_failed_leader_do_not_undo_the_announcement_of_the_ne
     [(_, last)] = asking.wait(0.1)
     asking.meta_client.receive(HeartbeatReply(*BLANK, 0, "c:1", False), "c:1", asking.now)
     grant(asking, last)
-    assert asking.meta_client.lease.is_valid(asking.now, 3), "the lease is kept"
+    assert asking.now < asking.meta_client.lease.valid_until(3), "the lease is kept"
     assert {address for address, _ in asking.wait(1.0)} == {"c:1"}
 
 
@@ -197,7 +197,7 @@ def test_a_lease_begins_when_its_heartbeat_was_sent(asking: Asking) -> None:
     ((_, beat),) = asking.wait(0.2)
     grant(asking, beat, version=3)
     assert asking.meta_client.lease.valid_until(3) == pytest.approx(sent_at + LEASE_S * (1 - DRIFT_MAX))
-    assert not asking.meta_client.lease.is_valid(asking.now, 2)
+    assert asking.now >= asking.meta_client.lease.valid_until(2)
 
 
 def test_a_newly_registered_node_has_no_lease(asking: Asking) -> None:
@@ -205,8 +205,8 @@ def test_a_newly_registered_node_has_no_lease(asking: Asking) -> None:
     asking.meta_client.start_heartbeats(asking.now)
     ((_, beat),) = asking.wait(0.01)
     grant(asking, beat)
-    assert asking.meta_client.lease.is_valid(asking.now, 3)
+    assert asking.now < asking.meta_client.lease.valid_until(3)
     asking.meta_client.start_heartbeats(asking.now)
-    assert not asking.meta_client.lease.is_valid(asking.now, 3)
+    assert asking.now >= asking.meta_client.lease.valid_until(3)
     grant(asking, beat)
-    assert not asking.meta_client.lease.is_valid(asking.now, 3), "heartbeats of the earlier incarnation do not count"
+    assert asking.now >= asking.meta_client.lease.valid_until(3), "heartbeats of the earlier incarnation do not count"

@@ -359,12 +359,13 @@ def test_a_round_is_confirmed_when_a_quorum_has_replied() -> None:
     group.finish("n1")
     assert number is not None
     assert leader.confirmed_round < number
-    assert leader.confirmed_since < asked_at
+    assert leader._leadership is not None
+    assert leader._leadership.confirmed_since < asked_at
     group.now += 0.02
     group.settle(lambda packet: "n3" not in (packet.source, packet.target))
-    assert (leader.confirmed_round, leader.confirmed_since) == (number, asked_at)
+    assert (leader.confirmed_round, leader._leadership.confirmed_since) == (number, asked_at)
     assert group["n2"].start_round(group.now) is None
-    assert (group["n2"].confirmed_round, group["n2"].confirmed_since) == (0, -inf)
+    assert group["n2"].confirmed_round == 0
 
 
 def test_only_a_leader_accepts_proposals() -> None:
