@@ -9,8 +9,7 @@ from benchmarks.harness.command import main
 from benchmarks.keys import rows as keys
 from benchmarks.payments import rows as payments
 from benchmarks.queues import rows as queues
-from benchmarks.workers import rows as workers
-from benchmarks.workers import runners as jobs
+from benchmarks.workers import rows as workers, runners as jobs
 
 if __name__ == "__main__":
     default = [jobs.SUITE, workers.SUITE, keys.SUITE, queues.SUITE, structures.SUITE, channels.SUITE, production.SUITE]

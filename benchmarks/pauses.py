@@ -19,8 +19,7 @@ from gimmal.hashing import PARTITIONS_DEFAULT, key_slot, partition_of
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.replication.snapshot_transfer import CHUNK_BYTES, CHUNK_ITEMS
-from gimmal.store import keys as kv
-from gimmal.store import members
+from gimmal.store import keys as kv, members
 from gimmal.store.cache import as_cache
 from gimmal.store.collection import SORTED_SET, pack_score
 from gimmal.store.engine import Digest, Engine

@@ -18,8 +18,7 @@ from benchmarks.keys import rows as keys
 from benchmarks.payments import rows as payments
 from benchmarks.queues import rows as queues
 from benchmarks.servers import Servers
-from benchmarks.workers import rows as workers
-from benchmarks.workers import runners as jobs
+from benchmarks.workers import rows as workers, runners as jobs
 
 PEER, SOURCE, COMPILED = COLUMNS = "compared with", "from source", "compiled"
 

@@ -8,10 +8,9 @@ evict.
 
 from typing import Any, Final
 
-from gimmal.store import keys as kv
 from gimmal.store import lists, members
 from gimmal.store.footprint import CACHE_OVERHEAD_BYTES
-from gimmal.store.keys import PART, Keys
+from gimmal.store.keys import EVICT, INCR, LOAD, PART, SET, SET_MANY, Keys
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS, KEY, Added, Write, also_need, as_step, keys_of
 from gimmal.wire.permissions import READ, WRITE
@@ -50,25 +49,25 @@ def _variant_of(plain_code: int, code: int, handler: Write) -> int:
 def _set_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> object:
     """Return the result of SET. A key is marked only if it was set."""
     _, key, _value, _ttl_ms, _flags, _if_version = command
-    result = _apply_as(kv.SET, keys, seq, now_ms, command)
+    result = _apply_as(SET, keys, seq, now_ms, command)
     if result is not False:
         keys.mark_as_cache(key)
     return result
 
 
-SET_CACHE: Final = _variant_of(kv.SET, 27, _set_cache)
+SET_CACHE: Final = _variant_of(SET, 27, _set_cache)
 
 
 def _set_many_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> int:
     """Return the number of keys."""
     _, pairs, _ttl_ms = command
-    count: int = _apply_as(kv.SET_MANY, keys, seq, now_ms, command)
+    count: int = _apply_as(SET_MANY, keys, seq, now_ms, command)
     for key in pairs[::2]:
         keys.mark_as_cache(key)
     return count
 
 
-SET_MANY_CACHE: Final = _variant_of(kv.SET_MANY, 28, _set_many_cache)
+SET_MANY_CACHE: Final = _variant_of(SET_MANY, 28, _set_many_cache)
 
 
 def _marking(plain_code: int) -> Write:
@@ -85,11 +84,11 @@ def _marking(plain_code: int) -> Write:
     return write
 
 
-CACHE_VARIANTS: Final = {kv.SET: SET_CACHE, kv.SET_MANY: SET_MANY_CACHE} | {
+CACHE_VARIANTS: Final = {SET: SET_CACHE, SET_MANY: SET_MANY_CACHE} | {
     plain_code: _variant_of(plain_code, code, _marking(plain_code))
     for code, plain_code in (
-        (33, kv.INCR),
-        (34, kv.LOAD),
+        (33, INCR),
+        (34, LOAD),
         (35, members.PUT_MEMBERS),
         (36, members.INCR_MEMBER),
         (37, members.LOAD_COLLECTION),
@@ -143,7 +142,7 @@ IS_CACHE: Final = PART.read(30, "is_cache", _is_cache, KEY, permission=READ)
 def _evict_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> bool:
     """Return whether the key was removed. It is not if kept data has taken its name since the leader saw it."""
     _, key, _version = command
-    return key in keys.cache and bool(_apply_as(kv.EVICT, keys, seq, now_ms, command))
+    return key in keys.cache and bool(_apply_as(EVICT, keys, seq, now_ms, command))
 
 
 EVICT_CACHE: Final = PART.internal(74, "evict cache (timer)", _evict_cache, KEY, NATURAL)

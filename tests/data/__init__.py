@@ -27,8 +27,7 @@ from typing import Any, NamedTuple
 from gimmal.cluster.raft import read_journal
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.storage.wal import log_reader
-from gimmal.store import keys as kv
-from gimmal.store import snapshot
+from gimmal.store import keys as kv, snapshot
 from gimmal.store.engine import Engine
 from gimmal.types import Command
 from gimmal.wire.codec import decode_stored, pack_tree, unpack_tree

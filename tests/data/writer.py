@@ -14,8 +14,7 @@ from gimmal.client.admin.backup import BackupWriter
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication.disk_stream import DiskWrite, append_frame
-from gimmal.store import keys as kv
-from gimmal.store import members
+from gimmal.store import keys as kv, members
 from gimmal.store.collection import SET
 from gimmal.store.engine import Engine, backup_chunks, highest_number
 from gimmal.store.numbers import SKIP_NUMBERS

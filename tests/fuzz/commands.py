@@ -22,11 +22,9 @@ from gimmal.node.net.authorizer import Authorizer
 from gimmal.node.net.sockets import KeyedClientSocket
 from gimmal.replication.disk_stream import copy_of, state_parts
 from gimmal.replication.stored_replicas import StoredReplicas
-from gimmal.security.key_pairs import ClusterKey, KeyPair
-from gimmal.security.key_pairs import encode as encode_key
+from gimmal.security.key_pairs import ClusterKey, KeyPair, encode as encode_key
 from gimmal.store import keys as kv
-from gimmal.store.queues import Settings
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import Settings, commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command, Instant, Operation
 from gimmal.wire import permissions

@@ -24,8 +24,7 @@ delete-queue | declare          the queue is deleted | is there again, as a new 
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from gimmal.store.queues import Settings
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import Settings, commands as queue_commands
 from gimmal.wire.messages import KeepAlive, Refusal
 from tests.harness.cluster.data_planes import CLUSTER
 from tests.harness.cluster.replicated_queue import NOTHING, ReplicatedQueue

@@ -22,8 +22,7 @@ from gimmal.node.data.memory import MemoryLimits, ceiling_percent
 from gimmal.node.data.plane import DataPlane
 from gimmal.replication.replica import Replica
 from gimmal.security.access import Access
-from gimmal.store import keys as kv
-from gimmal.store import lists, members, snapshot
+from gimmal.store import keys as kv, lists, members, snapshot
 from gimmal.store.cache import CACHE_VARIANTS, MARK_AS_CACHE, with_variants
 from gimmal.store.collection import HASH, SORTED_SET, kind_in, pack_score
 from gimmal.store.engine import READ_CHUNK, Engine
@@ -31,8 +30,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.store.memory.growth import adds_nothing, growth, growth_of_steps
 from gimmal.store.numbers import SKIP_NUMBERS
-from gimmal.store.queues import Queues
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import Queues, commands as queue_commands
 from gimmal.store.queues.declaring import CHOOSE, COLLECT_DEATHS, RENEW, Chooser
 from gimmal.store.queues.loading import content_commands, queue_command
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE

@@ -40,15 +40,13 @@ from gimmal.client.sync.client import Client
 from gimmal.cluster.table import ALIVE, Table
 from gimmal.errors import CommandError, FeatureNotEnabled, GimmalError, OutOfDisk, OutOfMemory
 from gimmal.hashing import key_slot, partition_of
-from gimmal.store import keys as kv
-from gimmal.store import lists, members
+from gimmal.store import keys as kv, lists, members
 from gimmal.store.cache import CACHE_VARIANTS, as_cache
 from gimmal.store.collection import LIST
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import CACHE_OVERHEAD_BYTES, EXPIRY_OVERHEAD_BYTES, Footprint
 from gimmal.store.numbers import SKIP_NUMBERS
-from gimmal.store.queues import Shard
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import Shard, commands as queue_commands
 from gimmal.store.queues.loading import LOAD_MESSAGES, LOAD_RETAINED, content_commands, queue_command
 from gimmal.store.snapshot import Frozen
 from gimmal.types import Command, PlacedCommand

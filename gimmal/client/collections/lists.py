@@ -7,8 +7,7 @@ sent.
 from collections.abc import Iterable
 from typing import Any, Literal, TypeAlias
 
-from gimmal.client.collections import reads
-from gimmal.client.collections.reads import MemberRange, item_value
+from gimmal.client.collections.reads import MemberRange, by_rank, item_value
 from gimmal.client.commands import Commands, encode_key, new_ttl_to_ms
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow
@@ -110,7 +109,7 @@ def lindex(commands: Commands, values: Values, key: object, index: object, defau
         _, _, items = results[0]
         return item_value(values, key, items[0]) if items else default
 
-    member_range = reads.by_rank(index, index, names=("index", "index"))
+    member_range = by_rank(index, index, names=("index", "index"))
     return commands.one(members.range_command(encode_key(key), LIST, member_range, limit=1), decode)
 
 

@@ -17,8 +17,7 @@ from gimmal.client.flows import Flow
 from gimmal.client.numbers import integer, score
 from gimmal.client.values import Values, unreadable
 from gimmal.errors import Conflict, GimmalError, InvalidArgument, TooLarge
-from gimmal.store import keys as kv
-from gimmal.store import members
+from gimmal.store import keys as kv, members
 from gimmal.store.collection import HASH, LIST, SCORE_BYTES, SET, SORTED_SET, STREAM, kind_in, pack_score, score_of
 from gimmal.store.transactions.bulk import REMOVE_RANGE_AT_ONCE
 from gimmal.wire import limits

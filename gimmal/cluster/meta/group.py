@@ -28,6 +28,7 @@ from gimmal.cluster.raft import (
     Committed,
     Configuration,
     Entry,
+    Event as RaftEvent,
     Installed,
     JournalFault,
     Raft,
@@ -37,7 +38,6 @@ from gimmal.cluster.raft import (
     Stored,
     read_configuration,
 )
-from gimmal.cluster.raft import Event as RaftEvent
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.types import Command

@@ -24,6 +24,7 @@ from gimmal.cluster.bootstrap import (
     Bootstrapper,
     ClusterFound,
     DuplicateNode,
+    Event as BootstrapEvent,
     GenesisReceived,
     JoinResponder,
     Ready,
@@ -31,10 +32,16 @@ from gimmal.cluster.bootstrap import (
     bootstrap_command,
     bootstrap_configuration,
 )
-from gimmal.cluster.bootstrap import Event as BootstrapEvent
-from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.client import MetaClient, RequestCompleted
-from gimmal.cluster.meta.commands import Outcome, Registration, Restored, read_registration
+from gimmal.cluster.meta.commands import (
+    ALTER_ISR,
+    REGISTER,
+    TRANSFER_LEADERSHIP,
+    Outcome,
+    Registration,
+    Restored,
+    read_registration,
+)
 from gimmal.cluster.meta.group import genesis, read_genesis
 from gimmal.cluster.raft import Snapshot
 from gimmal.cluster.table import FENCED, Addresses, Table
@@ -44,9 +51,19 @@ from gimmal.node.control.meta_member import MetaMember, node_name
 from gimmal.node.control.voter_search import VoterSearch
 from gimmal.node.event_log import EventLog
 from gimmal.replication.stored_replicas import StoredReplica
-from gimmal.wire import peer_messages as messages
 from gimmal.wire.codec import VERSION, UnsupportedVersion
-from gimmal.wire.peer_messages import BLANK, PeerMessage, ToPeer
+from gimmal.wire.peer_messages import (
+    BLANK,
+    ClusterInfo,
+    Genesis,
+    HeartbeatReply,
+    Hello,
+    MetaReply,
+    MetaRequest,
+    PeerMessage,
+    ToPeer,
+    VoteRequest,
+)
 
 if TYPE_CHECKING:
     from random import Random
@@ -301,7 +318,7 @@ class NodeLifecycle:
         """Process a Lock, Locked or Release."""
         return self._follow(self._bootstrapper.receive(message, now), now) if self._bootstrapper is not None else []
 
-    def on_hello(self, message: messages.Hello, leader: str, now: float) -> list[Event]:
+    def on_hello(self, message: Hello, leader: str, now: float) -> list[Event]:
         """Process the Hello of a node without a cluster."""
         if self.join_responder is None:
             return self.on_bootstrap_message(message, now)
@@ -309,7 +326,7 @@ class NodeLifecycle:
             self.join_responder.on_hello(message, self._table, leader, now)
         return []
 
-    def on_cluster_info(self, message: messages.ClusterInfo, now: float) -> list[Event]:
+    def on_cluster_info(self, message: ClusterInfo, now: float) -> list[Event]:
         """Process the reply or the invitation of a node that belongs to a cluster."""
         if not self.cluster:
             return self.on_bootstrap_message(message, now)
@@ -318,12 +335,12 @@ class NodeLifecycle:
             self.meta_client.on_leader_hint(message.leader, now)
         return []
 
-    def on_vote_request(self, message: messages.VoteRequest, leader: str, now: float) -> None:
+    def on_vote_request(self, message: VoteRequest, leader: str, now: float) -> None:
         """Invite a candidate that was removed from the cluster while it was down. It registers as a new node."""
         if self.join_responder is not None and self._table is not None and self._table.node(message.sender) is None:
             self.join_responder.send(message.peer, self._table, leader, now)
 
-    def on_genesis(self, message: messages.Genesis, now: float) -> list[Event]:
+    def on_genesis(self, message: Genesis, now: float) -> list[Event]:
         """Process the first state of a new cluster. A node that knows a later one ignores it."""
         if not self.cluster:
             return self.on_bootstrap_message(message, now)
@@ -342,7 +359,7 @@ class NodeLifecycle:
         Raises:
             SecondCluster: that cluster invites this node, which is alone in its own.
         """
-        if isinstance(message, messages.ClusterInfo) and message.invited == self.me.name and self._is_alone():
+        if isinstance(message, ClusterInfo) and message.invited == self.me.name and self._is_alone():
             raise SecondCluster(self._second_cluster_text(message))
         text = (
             f"rejected a {type(message).__name__} of node {message.sender!r} from cluster {message.cluster.hex()}: "
@@ -350,10 +367,10 @@ class NodeLifecycle:
             "another cluster, or has bootstrapped one by mistake, start it with an empty one and with --join"
         )
         self._event_log.log_limited("warning", f"cluster {message.sender}", text, now)
-        if isinstance(message, messages.MetaRequest | messages.Hello) and self.join_responder is not None:
+        if isinstance(message, MetaRequest | Hello) and self.join_responder is not None:
             self.join_responder.send(peer_of(message), self._table, leader, now)
 
-    def _second_cluster_text(self, invitation: messages.ClusterInfo) -> str:
+    def _second_cluster_text(self, invitation: ClusterInfo) -> str:
         name, directory = self.me.name, self._config.data_dir
         peers = ",".join(peer for peer in invitation.peers if peer != self.me.peer)
         writes = "were only in memory, and are lost"
@@ -365,7 +382,7 @@ class NodeLifecycle:
             f"{'an empty data directory and ' if directory else ''}--join {peers}. See docs/how-to/recovery.md"
         )
 
-    def on_answer(self, message: messages.MetaReply | messages.HeartbeatReply, source: str, now: float) -> list[Event]:
+    def on_answer(self, message: MetaReply | HeartbeatReply, source: str, now: float) -> list[Event]:
         """Process a reply of the meta group from the node with peer address `source`."""
         found: list[Event] = []
         for answer in self.meta_client.receive(message, source, now):
@@ -463,8 +480,8 @@ class NodeLifecycle:
 
     # -- the steps --------------------------------------------------------------------------------------------------
 
-    def _hello(self) -> messages.Hello:
-        return messages.Hello(*BLANK, tuple(self.me), 0, is_answer=False, reason="")
+    def _hello(self) -> Hello:
+        return Hello(*BLANK, tuple(self.me), 0, is_answer=False, reason="")
 
     def _start_bootstrap(self, now: float) -> None:
         config = self._config
@@ -489,7 +506,7 @@ class NodeLifecycle:
         if now < self._listens_until:
             self._registers_at = self._listens_until
             return
-        command: tuple[Any, ...] = (commands.REGISTER, tuple(self.me))
+        command: tuple[Any, ...] = (REGISTER, tuple(self.me))
         if (starts := self._meta.starts) is not None:
             earlier = starts.incarnation if len(starts.states) > 1 else 0  # with one start, it is this process's own
             command = (*command, tuple(Restored(starts.states, self._ends, earlier)))
@@ -540,7 +557,7 @@ class NodeLifecycle:
         self.join_responder.announce(self._table, self.me.name)
         return found
 
-    def _accept_genesis(self, message: messages.Genesis, now: float) -> list[Event]:
+    def _accept_genesis(self, message: Genesis, now: float) -> list[Event]:
         origin = read_genesis(message.configuration, message.state)
         table = self._meta.check_origin(origin)
         row = table.node(self.me.name)
@@ -559,10 +576,10 @@ class NodeLifecycle:
 
     def _on_completed(self, answer: RequestCompleted, table_version: int, now: float) -> list[Event]:
         command, result = answer
-        if command[0] in (commands.ALTER_ISR, commands.TRANSFER_LEADERSHIP):
+        if command[0] in (ALTER_ISR, TRANSFER_LEADERSHIP):
             _, _leader, incarnation, number, _changes = command
             return [RequestAnswered(number, table_version)] if incarnation == self.incarnation else []
-        if command[0] != commands.REGISTER:
+        if command[0] != REGISTER:
             return [answer]
         if result.outcome == Outcome.DONE:
             return self._on_registered(result.value, now)
@@ -597,10 +614,10 @@ class NodeLifecycle:
         return [address for address in (*voters, *self._known_peers, *self._config.join) if address != self.me.peer]
 
 
-def peer_of(message: messages.MetaRequest | messages.Hello) -> str:
+def peer_of(message: MetaRequest | Hello) -> str:
     """Return the peer address in the registration that a message contains; empty if there is none."""
     try:
-        tree = message.profile if isinstance(message, messages.Hello) else message.command[1]
+        tree = message.profile if isinstance(message, Hello) else message.command[1]
         return read_registration(tree).peer
     except (ValueError, TypeError, LookupError):
         return ""

@@ -16,13 +16,26 @@ import math
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from gimmal.cluster.membership import Event as MembershipEvent
-from gimmal.cluster.membership import MemberDead, Membership, MembershipParameters, NewerIncarnationSeen, Profile
-from gimmal.cluster.meta import commands
+from gimmal.cluster.membership import (
+    Event as MembershipEvent,
+    MemberDead,
+    Membership,
+    MembershipParameters,
+    NewerIncarnationSeen,
+    Profile,
+)
 from gimmal.cluster.meta.client import MetaClient, RequestCompleted
-from gimmal.cluster.meta.commands import Outcome, Result, is_well_formed
-from gimmal.cluster.meta.group import Event as MetaEvent
-from gimmal.cluster.meta.group import TableChanged
+from gimmal.cluster.meta.commands import (
+    ALTER_ISR,
+    ENABLE_LEVEL,
+    FENCE,
+    FROM_OPERATORS,
+    TRANSFER_LEADERSHIP,
+    Outcome,
+    Result,
+    is_well_formed,
+)
+from gimmal.cluster.meta.group import Event as MetaEvent, TableChanged
 from gimmal.cluster.meta.voters import voters_wanted
 from gimmal.cluster.raft import BecameLeader, FollowerLostEntries, JournalFault, Save, SecondLeader, SteppedDown
 from gimmal.cluster.table import FENCED, Table
@@ -86,7 +99,7 @@ class AdminRequests:
 
     def add(self, peer: bytes, command: Command, reason: str, now: float) -> None:
         """Forward a command. `reason` says why this node cannot; empty if it can."""
-        if not (is_well_formed(command) and command[0] in commands.FROM_OPERATORS):
+        if not (is_well_formed(command) and command[0] in FROM_OPERATORS):
             self._outbox.append((peer, Result(Outcome.MALFORMED, 0, "not a command for operators")))
         elif reason:
             self._outbox.append((peer, Result(Outcome.NOT_LEADER, 0, reason)))
@@ -305,14 +318,14 @@ class ControlPlane:
 
     def alter_partitions(self, request: AlterPartitionRequest, now: float) -> None:
         """Request other in-sync sets or other leaders of partitions that this node leads."""
-        code = commands.TRANSFER_LEADERSHIP if request.is_transfer else commands.ALTER_ISR
+        code = TRANSFER_LEADERSHIP if request.is_transfer else ALTER_ISR
         self._request((code, self.lifecycle.me.name, self.incarnation, request.number, request.changes), now)
 
     def request_own_fencing(self, now: float) -> None:
         """Request that this node is fenced, at most once a second: it is about to stop and leads no partition."""
         if now >= self._requests_fencing_at_s:
             self._requests_fencing_at_s = now + _REQUEST_FENCING_EVERY_S
-            self._request((commands.FENCE, self.lifecycle.me.name, self.incarnation), now)
+            self._request((FENCE, self.lifecycle.me.name, self.incarnation), now)
 
     def announce_large_transaction(self, busy_s: float) -> None:
         """Tell the voters that replicas may be silent for so many seconds, so that none is fenced or deposed."""
@@ -350,7 +363,7 @@ class ControlPlane:
 
     def enable_level(self, level: int, now: float) -> None:
         """Request a feature level without an operator. The node learns the result from the table."""
-        self._request((commands.ENABLE_LEVEL, level), now)
+        self._request((ENABLE_LEVEL, level), now)
 
     def drain_for_operators(self) -> list[tuple[bytes, Result]]:
         """Return and clear the (client, result) pairs of operators' commands."""
@@ -497,7 +510,7 @@ class ControlPlane:
                 self.addresses.membership = self.membership
                 self._update_membership(now)
             elif isinstance(event, RequestCompleted):
-                if event.command[0] in commands.FROM_OPERATORS:
+                if event.command[0] in FROM_OPERATORS:
                     self._admin_requests.on_answered(event.command, event.result)
             elif isinstance(event, ClusterAbandoned):
                 self.table_sync = self.addresses.table_sync = TableSync(self._rng)

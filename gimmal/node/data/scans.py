@@ -18,9 +18,8 @@ from gimmal.node.leader.component import Component, Runs, Write
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.refusals import TOO_MANY_SCANS
 from gimmal.replication.replica import Replica
-from gimmal.store import keys as kv
 from gimmal.store.engine import READ_CHUNK, Digest, backup_chunks, highest_number
-from gimmal.store.keys import Refused
+from gimmal.store.keys import DELETE_FOUND, DELETE_PREFIX, SCAN, Refused
 from gimmal.types import Command, Operation
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
@@ -44,7 +43,7 @@ class Scanner(Component):
 
     def __init__(self, leadership: Leadership) -> None:
         super().__init__(leadership)
-        self.prepares = [kv.DELETE_PREFIX]
+        self.prepares = [DELETE_PREFIX]
         self._served = leadership.served
         self._steps_left = limits.SCAN_TURN_MAX
 
@@ -113,9 +112,9 @@ class Scanner(Component):
         if not self._may_read(write.replica, write.command):
             self.leadership.refuse.overloaded(write.caller, write.number, TOO_MANY_SCANS)
             return False
-        position, removals, keys = write.replica.read((kv.SCAN, *write.command[1:]), self.leadership.now.unix_ms)
+        position, removals, keys = write.replica.read((SCAN, *write.command[1:]), self.leadership.now.unix_ms)
         self._steps_left -= _REMOVAL_STEPS * len(keys)
-        write.command = kv.DELETE_FOUND, keys, position, removals
+        write.command = DELETE_FOUND, keys, position, removals
         return True
 
 

@@ -26,18 +26,30 @@ from gimmal.node.queues.wait_queue import GroupRef, WaitingRequest, WaitQueue
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.replication.replica import Replica
 from gimmal.store.keys import Refused
-from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.commands import (
+    CANCEL,
+    CANCEL_GRANT,
+    CONSUME,
     CONSUMER_LOST,
+    CREATE_GROUP,
     DELETE_GROUP,
     DELETE_IDLE,
     DELETE_QUEUE,
+    EXTEND,
+    GRANTING,
     LEASE_EXPIRED,
+    MAKING_READY,
+    MARK_USED,
+    MESSAGES_EXPIRED,
     NACK,
     NO_QUEUE,
+    PART,
+    PRODUCE,
     REVOKE,
     Outcome,
     group_of,
+    notices_key,
+    queue_of,
 )
 from gimmal.store.queues.declaring import COLLECT_DEATHS
 from gimmal.store.queues.group import Group
@@ -80,9 +92,9 @@ class QueueDispatcher(Component):
 
     def __init__(self, leadership: Leadership, admit: Callable[[int, int], bool], fits: Callable[[int], bool]) -> None:
         super().__init__(leadership)
-        self.executes = {queue_commands.CONSUME: Runs.AT_ONCE, queue_commands.CANCEL: Runs.AT_ONCE}
-        self.prepares = queue_commands.MAKING_READY
-        self.follows = codes_of(queue_commands.PART)
+        self.executes = {CONSUME: Runs.AT_ONCE, CANCEL: Runs.AT_ONCE}
+        self.prepares = MAKING_READY
+        self.follows = codes_of(PART)
         self.receives = [ConsumersLastSeen]
         led = self._led = leadership.queues
         self._replies = leadership.replies
@@ -185,7 +197,7 @@ class QueueDispatcher(Component):
             return
         shard, group = found
         self._idle_queues.on_used(partition, group_ref.shard, shard, self.leadership.now)
-        if code == queue_commands.CANCEL:
+        if code == CANCEL:
             self._cancel(group_ref, group, WriteTicket(caller, number), command, may_write=may_write)
             return
         if not self._replies.can_reach(peer):
@@ -241,7 +253,7 @@ class QueueDispatcher(Component):
             self._replies.add(caller.peer, number, 0)
             return
         if may_write:
-            cancel = queue_commands.CANCEL_GRANT, shard, name, client, request
+            cancel = CANCEL_GRANT, shard, name, client, request
             self.leadership.propose(group_ref.partition, cancel, ticket)
         else:
             self._replies.refuse(
@@ -280,7 +292,7 @@ class QueueDispatcher(Component):
             if not may_write:
                 self._stall(group_ref)
                 return
-            self._propose(group_ref, queue_commands.CREATE_GROUP)
+            self._propose(group_ref, CREATE_GROUP)
         if coming:  # what is reserved beyond the ready messages is for earlier entries that have not committed
             coming += max(0, self._waiting.reserved[group_ref] - self._ready_count(group))
         while waiter := self._waiting.first(group_ref):
@@ -325,7 +337,7 @@ class QueueDispatcher(Component):
         if count < limits.REPLAYED_MAX or self._fits(0):
             return False
         if not (group.ready or group.in_flight):
-            queue = queue_commands.queue_of(group_ref.shard).decode(errors="backslashreplace")
+            queue = queue_of(group_ref.shard).decode(errors="backslashreplace")
             text = f"replay paused: memory is short, and a group of {queue!r} keeps {count} failed or delayed messages"
             self.leadership.event_log.log_limited("warning", "replay paused", text, self._now_s)
         return True
@@ -386,7 +398,7 @@ class QueueDispatcher(Component):
         if self._has_expired(group):
             count = min(group.expiring.due_count(self._now_ms), limits.DELIVERIES_MAX)
             if may_write and self._admit(group_ref.partition, count):
-                self._propose(group_ref, queue_commands.MESSAGES_EXPIRED)
+                self._propose(group_ref, MESSAGES_EXPIRED)
             else:
                 self._stall(group_ref)
 
@@ -398,16 +410,16 @@ class QueueDispatcher(Component):
         shard = self._led[partition].shards.get(command[1])
         if shard is not None and shard.retained is not None:
             self._watch_expiry(partition, command[1], shard)  # also after a GRANT, which may have replayed messages
-        if shard is not None and code not in (TRIM, TRIM_DEDUP_IDS, queue_commands.MARK_USED):
+        if shard is not None and code not in (TRIM, TRIM_DEDUP_IDS, MARK_USED):
             self._idle_queues.on_used(partition, command[1], shard, self.leadership.now)
-        if code in queue_commands.GRANTING:
+        if code in GRANTING:
             return  # its ticket continues, in `on_granted`
         if code in _DELETING:
             self._refuse_deleted(partition, command[1])
             self._poison.on_deleted(partition, command[1])
         if shard is None or isinstance(result, Refused):
             return
-        if code == queue_commands.EXTEND:
+        if code == EXTEND:
             _, key, group_name, _, deliveries, _ = command
             group_ref = GroupRef(partition, key, group_name)
             extended = [
@@ -422,7 +434,7 @@ class QueueDispatcher(Component):
         if not len(self._waiting):
             return
         if code in _FAILING:
-            self.on_committed(partition, (queue_commands.PRODUCE, queue_commands.notices_key(command[1])), ())
+            self.on_committed(partition, (PRODUCE, notices_key(command[1])), ())
         for name, group in shard.groups.items():
             group_ref = GroupRef(partition, command[1], name)
             if self._waiting.is_waited_for(group_ref):
@@ -465,7 +477,7 @@ class QueueDispatcher(Component):
             has_given_up = self._now_s >= waiter.caller.deadline_s or not self._replies.can_reach(waiter.caller.peer)
             if waiter.is_cancelled or has_given_up:
                 if group.got(waiter.client, waiter.request_number):  # else they are requeued already
-                    self._propose(group_ref, queue_commands.CANCEL_GRANT, waiter.client, waiter.request_number)
+                    self._propose(group_ref, CANCEL_GRANT, waiter.client, waiter.request_number)
                 return
             numbers = [number for number, token in deliveries if group.holds(number, token, waiter.client)]
             self._reply(waiter.caller.peer, waiter.operation_number, shard, group, numbers)
@@ -596,7 +608,7 @@ class QueueDispatcher(Component):
 
 def _made_ready_by(command: Command, name: bytes, group: Group) -> int:
     """Return how many messages of a group a PRODUCE or ACK will probably make ready."""
-    if command[0] == queue_commands.PRODUCE:
+    if command[0] == PRODUCE:
         _, _, (delay_ms, _, _), messages = command
         return 0 if delay_ms else len(messages)
     _, _, acked_group, _, deliveries = command

@@ -18,8 +18,7 @@ from typing import Final, NamedTuple
 from gimmal.node.leader.background import BackgroundWork
 from gimmal.node.leader.timers import Timers
 from gimmal.node.queues.wait_queue import GroupRef
-from gimmal.store.queues import Queues
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import Queues, commands as queue_commands
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.message import Delivery
 from gimmal.store.queues.shard import Shard

@@ -8,10 +8,9 @@ may add.
 from collections import Counter, deque
 from typing import Protocol
 
-from gimmal.store import keys as kv
 from gimmal.store.cache import EVICT_CACHE
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import Keys
+from gimmal.store.keys import EVICT, Keys
 from gimmal.store.memory.growth import added_by
 from gimmal.store.queues import Queues
 from gimmal.types import Command
@@ -152,7 +151,7 @@ class MemoryUsage:
             self.upcoming.add(added)
             if is_own:
                 self.own_upcoming.add(added)
-        leaving = _evicted(state.keys, command[1]) if spec.code in (kv.EVICT, EVICT_CACHE) else None
+        leaving = _evicted(state.keys, command[1]) if spec.code in (EVICT, EVICT_CACHE) else None
         may_free = spec.may_free and leaving is None
         if added is None and leaving is None and not may_free:
             return

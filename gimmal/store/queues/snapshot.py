@@ -31,8 +31,7 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from gimmal.store.footprint import Footprint
-from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues import schedules
+from gimmal.store.queues import commands as queue_commands, schedules
 from gimmal.store.queues.declaring import CHOICES
 from gimmal.store.queues.dedup import Original
 from gimmal.store.queues.finished import BLOCK_LENGTH, FinishedMessages

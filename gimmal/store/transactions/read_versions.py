@@ -11,10 +11,9 @@ Reasons: `docs/explanation/decisions.md#conflicts`.
 
 from typing import Final, TypeAlias
 
-from gimmal.store import keys as kv
 from gimmal.store import lists, members
 from gimmal.store.changes import Changes, RecentKeys
-from gimmal.store.keys import PART, Keys, Refused
+from gimmal.store.keys import EXISTS, GET, GET_MANY, PART, TTL, Keys, Refused, version_of
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, KEY, as_step
@@ -47,7 +46,7 @@ TRACK_CHANGES: Final = PART.internal(180, "track changes (leader)", _track_chang
 def _version_of(keys: Keys, key: bytes) -> int:
     """Return 0 exactly for a missing key. LOAD accepts any version, also 0."""
     record = keys.records.get(key)
-    return 0 if record is None else max(1, kv.version_of(record))
+    return 0 if record is None else max(1, version_of(record))
 
 
 def read_version_of(keys: Keys, key: bytes) -> ReadVersion:
@@ -109,10 +108,10 @@ def _add_versioned(code: int, plain_code: int) -> int:
 VERSIONED: Final = {
     plain_code: _add_versioned(code, plain_code)
     for code, plain_code in (
-        (182, kv.GET),
-        (183, kv.GET_MANY),
-        (184, kv.EXISTS),
-        (185, kv.TTL),
+        (182, GET),
+        (183, GET_MANY),
+        (184, EXISTS),
+        (185, TTL),
         (186, members.KIND),
         (187, members.GET_MEMBERS),
         (188, members.RANGE),

@@ -12,8 +12,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from gimmal.store import keys as kv
 from gimmal.store.keys import Keys, Refused
-from gimmal.store.queues import Queues
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import Queues, commands as queue_commands
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.shard import PER_GROUP_BYTES
 from gimmal.store.transactions.steps import ORDER, Steps, message_counts

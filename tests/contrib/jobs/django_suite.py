@@ -14,8 +14,7 @@ from typing import Any
 import django
 import pytest
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connection as sql
-from django.db import transaction
+from django.db import connection as sql, transaction
 from django.test import TestCase, override_settings
 from django.utils.safestring import SafeString
 

@@ -10,8 +10,7 @@ from dramatiq.results import Results
 from taskiq.receiver import Receiver
 
 import gimmal
-from gimmal.contrib import dramatiq as for_dramatiq
-from gimmal.contrib import taskiq as for_taskiq
+from gimmal.contrib import dramatiq as for_dramatiq, taskiq as for_taskiq
 from tests.contrib.task_queues.celery_app import make_app
 from tests.contrib.task_queues.test_celery_workers import worker
 from tests.integration.full_node import RESULT, fill, small_node

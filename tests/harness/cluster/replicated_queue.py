@@ -11,8 +11,7 @@ from typing import Any
 
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
-from gimmal.store.queues import Settings
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import Settings, commands as queue_commands
 from gimmal.wire.messages import KeepAlive
 from tests.harness.cluster.data_planes import CLUSTER, DataPlanes, home
 

@@ -15,8 +15,7 @@ import gimmal
 from gimmal.client.admin.requests import ask_status
 from gimmal.hashing import key_slot, partition_of
 from gimmal.store import keys as kv
-from gimmal.store.queues import Settings
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import Settings, commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.testing import LocalCluster
 from gimmal.wire import limits, topics

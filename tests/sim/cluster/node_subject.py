@@ -16,8 +16,7 @@ from gimmal.replication.log import Log
 from gimmal.replication.replica import Replica
 from gimmal.store.queues.commands import CANCEL_GRANT, CONSUMER_LOST, GRANTING, LEASE_EXPIRED
 from gimmal.store.queues.replay import TRIM
-from gimmal.types import Entry as DataEntry
-from gimmal.types import Instant
+from gimmal.types import Entry as DataEntry, Instant
 from gimmal.wire.commands import COMMANDS
 from tests.sim.cluster.subject import UNREGISTERED, Entry, Identity, RaftState, ReplicaState
 

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 from gimmal.cluster.table import Table
 from gimmal.node.core import NodeCore
-from gimmal.types import Entry as DataEntry
-from gimmal.types import Instant
+from gimmal.types import Entry as DataEntry, Instant
 
 if TYPE_CHECKING:
     from tests.sim.cluster.host import Host

@@ -11,8 +11,7 @@ from random import Random
 from typing import Any, Final
 
 from gimmal.cluster.bootstrap import Bootstrapper
-from gimmal.cluster.meta import commands as meta_commands
-from gimmal.cluster.meta import rows
+from gimmal.cluster.meta import commands as meta_commands, rows
 from gimmal.cluster.meta.fencing import Fencing
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.raft import Raft, journal

@@ -15,15 +15,12 @@ from gimmal.store.sessions import Sessions
 from gimmal.types import Entry
 from tests.changes import Change
 from tests.harness.cluster.replicated_queue import ReplicatedQueue
-from tests.sim.cluster import plan as kinds
-from tests.sim.cluster import queue_workload
+from tests.sim.cluster import plan as kinds, queue_workload
 from tests.sim.cluster.plan import Plan
 from tests.sim.mutants.directed import of_test, with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
-from tests.unit.client.queues import test_consumer as consumer
-from tests.unit.client.queues import test_queue_flows
-from tests.unit.node.queues import test_lost_before_failover as failover
-from tests.unit.node.queues import test_queue_dispatcher as dispatcher
+from tests.unit.client.queues import test_consumer as consumer, test_queue_flows
+from tests.unit.node.queues import test_lost_before_failover as failover, test_queue_dispatcher as dispatcher
 
 _LEDGER: Final = ("queue messages are neither lost nor duplicated",)
 _MOSTLY_LATE: Final[Change] = (queue_workload, "_WEIGHTS", lambda usual: {**usual, queue_workload.LATE: 100})

@@ -20,8 +20,7 @@ from tests.harness.cluster.awaited import SimulatedClient
 from tests.sim.mutants.directed import of_test
 from tests.sim.mutants.mutant import always
 from tests.unit.node.data import test_read_snapshots as read_snapshots
-from tests.unit.node.transactions import test_transaction_reads as reads
-from tests.unit.node.transactions import test_versioned_reads as versioned_reads
+from tests.unit.node.transactions import test_transaction_reads as reads, test_versioned_reads as versioned_reads
 from tests.unit.store.test_collections import Direct
 
 

@@ -14,8 +14,7 @@ from itertools import count
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from gimmal.cluster.meta import commands as meta_commands
-from gimmal.cluster.meta import rows
+from gimmal.cluster.meta import commands as meta_commands, rows
 from gimmal.cluster.meta.commands import Restored
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.table import NodeRow
@@ -35,11 +34,11 @@ from tests.sim.mutants.mutant import Mutant, always
 from tests.sim.violation import RECOVERY
 from tests.unit.replication import (
     test_freed_entries,
+    test_replica_manager_catch_up as catch_up,
     test_replication_rules,
     test_snapshot_transfer,
     test_verify_leader,
 )
-from tests.unit.replication import test_replica_manager_catch_up as catch_up
 
 # -- commit ---------------------------------------------------------------------------------------------------------
 

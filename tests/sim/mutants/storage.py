@@ -10,8 +10,7 @@ from gimmal.replication.disk_stream import DiskStream
 from gimmal.replication.leader_state import LeaderState
 from gimmal.replication.replica import Replica
 from tests.sim.mutants.mutant import Mutant, always
-from tests.unit.cluster.meta import test_displaced_replicas as displaced
-from tests.unit.cluster.meta import test_returned_replicas as returned
+from tests.unit.cluster.meta import test_displaced_replicas as displaced, test_returned_replicas as returned
 from tests.unit.node.storage import test_slow_disks, test_stored_node
 
 

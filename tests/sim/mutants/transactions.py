@@ -26,8 +26,7 @@ from gimmal.store import changes, engine
 from gimmal.store.changes import RecentKeys
 from gimmal.store.keys import Keys, Refused
 from gimmal.store.memory import growth
-from gimmal.store.transactions import checkpoints, commands
-from gimmal.store.transactions import steps as step_execution
+from gimmal.store.transactions import checkpoints, commands, steps as step_execution
 from gimmal.store.transactions.commands import ABORT, DECLINE, FINISH, FORGET, RESOLVE
 from gimmal.store.transactions.state import Transactions
 from gimmal.store.transactions.steps import _Budget
@@ -43,17 +42,17 @@ from tests.sim.cluster.transactions.workload import ATOMIC, IN_PLACE, SERIALIZAB
 from tests.sim.mutants.directed import of_test, with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
 from tests.unit.client.pool import test_batches, test_second_runs
-from tests.unit.node.transactions import test_advisory_locks as reserving
-from tests.unit.node.transactions import test_commit_order as order
-from tests.unit.node.transactions import test_draining as draining
-from tests.unit.node.transactions import test_overload as overload
-from tests.unit.node.transactions import test_raised_limits as raised
-from tests.unit.node.transactions import test_transaction_protocol as protocol
-from tests.unit.node.transactions import test_versioned_reads as versioned_reads
+from tests.unit.node.transactions import (
+    test_advisory_locks as reserving,
+    test_commit_order as order,
+    test_draining as draining,
+    test_overload as overload,
+    test_raised_limits as raised,
+    test_transaction_protocol as protocol,
+    test_versioned_reads as versioned_reads,
+)
 from tests.unit.security import test_access as access
-from tests.unit.store import test_large_transactions as large
-from tests.unit.store import test_read_versions as read_versions
-from tests.unit.store import test_transactions
+from tests.unit.store import test_large_transactions as large, test_read_versions as read_versions, test_transactions
 from tests.unit.store.queues import test_checkpoints
 
 _SAFETY: Final = (ATOMIC, SERIALIZABLE)

@@ -6,8 +6,7 @@ import random
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.testing import ConsistencyViolation
 from tests.checkers.history import Ending, History, Kind, Operation, Row

@@ -3,8 +3,7 @@
 from collections.abc import Iterable
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.testing import ConsistencyViolation
 from tests.checkers.queue_rules import LimitLedger, RetentionLedger, ScheduleLedger

@@ -6,8 +6,7 @@ from typing import Any
 import pytest
 
 from gimmal.cli import main
-from gimmal.cli.admin import meta_group
-from gimmal.cli.admin import recover as command
+from gimmal.cli.admin import meta_group, recover as command
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Outcome
 from gimmal.errors import NoRoute

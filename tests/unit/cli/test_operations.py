@@ -10,9 +10,7 @@ from typing import Any
 import pytest
 
 from gimmal.cli import main
-from gimmal.cli.admin import nodes
-from gimmal.cli.admin import nodes as rebalance
-from gimmal.cli.admin import status as doctor
+from gimmal.cli.admin import nodes, nodes as rebalance, status as doctor
 from gimmal.cli.admin.preflight import obstacles
 from gimmal.cli.admin.redundancy import notes
 from gimmal.cli.admin.report import ClusterReport, NodeReport

@@ -16,8 +16,7 @@ from typing import Annotated, Any, Literal, NamedTuple, NewType, Optional, Typed
 
 import pydantic
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.client.keys.cached import CacheSettings, Entries, Miss
 from gimmal.client.keys.identity import CallIds, Names

@@ -8,8 +8,7 @@ from uuid import UUID
 
 import msgpack
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.client.queues.headers import split
 from gimmal.client.values import Values

@@ -17,8 +17,7 @@ from math import ceil, floor
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.hashing import Assignment, Member, Plans, plan, planning
 from gimmal.hashing.leaders import choose_leaders

@@ -4,8 +4,7 @@ import random
 from collections.abc import Sequence
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.hashing import VIRTUAL_NODES_PER_WEIGHT, WEIGHT_MAX, Member, Ring
 from gimmal.hashing.steps import run

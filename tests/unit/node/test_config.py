@@ -5,8 +5,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.cluster.meta.parameters import LOST_AFTER_S
 from gimmal.cluster.meta.state import REFUSE, START_EMPTY

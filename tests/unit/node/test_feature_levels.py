@@ -25,8 +25,7 @@ from gimmal.cluster.raft import JournalCorrupt, read_journal
 from gimmal.errors import ConfigError, RemoteProtocolError, WrongType
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.leader.closed_store import ClosedStore
-from gimmal.store import collection
-from gimmal.store import keys as kv
+from gimmal.store import collection, keys as kv
 from gimmal.store.queues.peek import INSPECT, QUEUE_HEALTH
 from gimmal.store.transactions.commands import commit_command, prepare_command
 from gimmal.wire import codec

@@ -7,8 +7,7 @@ import pytest
 
 from gimmal.node.clients import PeerMemory, Usage
 from gimmal.store import keys as kv
-from gimmal.store.queues import Settings
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import Settings, commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION, ReplyCache, reply_cache_of
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal, Reply, Request

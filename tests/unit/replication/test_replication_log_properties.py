@@ -7,8 +7,7 @@ copy appends of an epoch is what its writer has, without a gap; and any copy may
 from dataclasses import dataclass, field
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.replication.log import Log
 from gimmal.store.numbers import NOOP

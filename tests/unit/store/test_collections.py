@@ -18,8 +18,7 @@ from gimmal.client.sync.collections import Collections
 from gimmal.client.values import Values
 from gimmal.errors import CommandError, GimmalError, InvalidArgument, NotAnInteger, TooLarge, WrongType
 from gimmal.node.data.read_snapshots import ReadSnapshots
-from gimmal.store import collection, members, snapshot, sorted_map
-from gimmal.store import keys as kv
+from gimmal.store import collection, keys as kv, members, snapshot, sorted_map
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.types import Command

@@ -5,8 +5,7 @@ from itertools import product
 
 import pytest
 
-from gimmal.store import keys as kv
-from gimmal.store import lists, members
+from gimmal.store import keys as kv, lists, members
 from gimmal.store.collection import HASH, SORTED_SET, pack_score
 from gimmal.store.footprint import Footprint
 from gimmal.store.sessions import ReplyCache

@@ -10,8 +10,7 @@ from gimmal.client.admin.restore import _load_collections
 from gimmal.client.core.calls import Call
 from gimmal.client.transactions.advisory_locks import AdvisoryLock
 from gimmal.errors import InvalidArgument, TooLarge
-from gimmal.store import keys as kv
-from gimmal.store import lists, positions, snapshot, sorted_map
+from gimmal.store import keys as kv, lists, positions, snapshot, sorted_map
 from gimmal.store.collection import LIST
 from gimmal.store.footprint import Footprint
 from gimmal.store.members import LOAD_COLLECTION

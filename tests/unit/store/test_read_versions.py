@@ -4,8 +4,7 @@ from random import Random
 
 import pytest
 
-from gimmal.store import keys as kv
-from gimmal.store import members, snapshot
+from gimmal.store import keys as kv, members, snapshot
 from gimmal.store.changes import CHECKSUMS_BYTES_MAX
 from gimmal.store.collection import SET
 from gimmal.store.engine import backup_chunks

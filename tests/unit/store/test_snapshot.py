@@ -10,13 +10,11 @@ from typing import Any
 
 import pytest
 
-from gimmal.store import keys as kv
-from gimmal.store import snapshot
+from gimmal.store import keys as kv, snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import VERSION_BYTES
-from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues import snapshot as queue_snapshot
+from gimmal.store.queues import commands as queue_commands, snapshot as queue_snapshot
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, pack_value, unpack_tree

@@ -3,11 +3,9 @@
 from typing import Any
 
 import pytest
-from hypothesis import example, given
-from hypothesis import strategies as st
+from hypothesis import example, given, strategies as st
 
-from gimmal.store import keys as kv
-from gimmal.store import snapshot
+from gimmal.store import keys as kv, snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import NOOP

@@ -5,8 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from gimmal.store import keys as kv
-from gimmal.store import members, snapshot
+from gimmal.store import keys as kv, members, snapshot
 from gimmal.store.collection import SET
 from gimmal.store.engine import Engine, backup_chunks
 from gimmal.store.footprint import Footprint

@@ -5,13 +5,11 @@ from dataclasses import fields
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from hypothesis.strategies import SearchStrategy
 
 from gimmal.errors import RemoteProtocolError
-from gimmal.store import cache
-from gimmal.store import keys as kv
+from gimmal.store import cache, keys as kv
 from gimmal.store.channels import PUBLISH
 from gimmal.store.engine import READ_CHUNK
 from gimmal.store.numbers import SKIP_NUMBERS

@@ -4,8 +4,7 @@ from collections import defaultdict
 from dataclasses import fields
 from typing import Any, get_type_hints
 
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from hypothesis.strategies import SearchStrategy
 
 from gimmal.errors import RemoteProtocolError

@@ -5,8 +5,7 @@ from typing import Any
 import pytest
 
 from gimmal.errors import LocalProtocolError
-from gimmal.store import keys as kv
-from gimmal.store import numbers
+from gimmal.store import keys as kv, numbers
 from gimmal.store.engine import READ_CHUNK
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Entry

@@ -17,8 +17,7 @@ from gimmal.client.admin.backup_files import BackupError
 from gimmal.store.collection import Collection
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.queues import Queues
-from gimmal.store.queues import snapshot as queue_snapshot
+from gimmal.store.queues import Queues, snapshot as queue_snapshot
 from gimmal.wire.messages import Wire
 from tests.sim.cluster.checks.replica_checks import PartitionHistory
 from tests.sim.violation import Violation

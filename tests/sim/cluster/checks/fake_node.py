@@ -3,8 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from gimmal.cluster.table import ALIVE, Addresses, NodeRow, PartitionRow, Table
-from gimmal.types import Entry as DataEntry
-from gimmal.types import Incarnation
+from gimmal.types import Entry as DataEntry, Incarnation
 from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.host import Host, Settings
 from tests.sim.cluster.subject import UNREGISTERED, Entry, Identity, RaftState, ReplicaState

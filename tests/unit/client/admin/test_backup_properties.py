@@ -1,8 +1,7 @@
 """Keys and queues that are loaded from a backup are as they were, and later numbers are higher than all in it."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.client.admin.restore import key_commands
 from gimmal.store import keys as kv

@@ -12,8 +12,7 @@ from gimmal.client.admin.backup_files import BackupError
 from gimmal.client.arguments import QueueName
 from gimmal.client.core.calls import Call
 from gimmal.node.data import scans
-from gimmal.store import keys as kv
-from gimmal.store import lists
+from gimmal.store import keys as kv, lists
 from gimmal.store.engine import Engine, backup_chunks
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands as queue_commands

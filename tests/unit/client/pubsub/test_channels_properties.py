@@ -3,8 +3,7 @@
 from collections.abc import Sequence
 
 import pytest
-from hypothesis import example, given
-from hypothesis import strategies as st
+from hypothesis import example, given, strategies as st
 
 from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.node.pubsub.broadcaster import REPEAT_MAX_S, Stream

@@ -4,8 +4,7 @@ import math
 from itertools import count
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.queues.feed import ACK, HOLD_S, POISON_HOLD_S, PREFETCH, RELEASE, UNSTARTED, Feed, Wanted

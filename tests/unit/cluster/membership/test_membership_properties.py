@@ -4,8 +4,7 @@ import random
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from gimmal.cluster.membership import Profile, Rumor, State
 from gimmal.cluster.membership.dissemination import Dissemination

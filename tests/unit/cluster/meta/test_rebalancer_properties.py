@@ -1,8 +1,7 @@
 """Whatever joins, fails and is drained: replicas end where the plan wants them, and nothing moves after that."""
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
+from hypothesis import given, settings, strategies as st
 
 from gimmal.cluster.meta import commands
 from gimmal.cluster.table import ALIVE, FENCED

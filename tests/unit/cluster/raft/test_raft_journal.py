@@ -14,11 +14,11 @@ from gimmal.cluster.raft import (
     Snapshot,
     Stored,
     Unsaved,
+    journal as records,
     read_journal,
     rewritten,
     save_of,
 )
-from gimmal.cluster.raft import journal as records
 from gimmal.errors import ConfigError
 
 ME = Identity(b"0123456789abcdef", "n1/00ff")

@@ -6,8 +6,7 @@ import pytest
 
 from gimmal.client.collections import reads, writes
 from gimmal.node.data.memory import MemoryLimits
-from gimmal.store import keys as kv
-from gimmal.store import lists, members
+from gimmal.store import keys as kv, lists, members
 from gimmal.store.collection import HASH, SET, SORTED_SET, pack_score
 from gimmal.store.transactions.commands import ID_BYTES, commit_command
 from gimmal.types import Command

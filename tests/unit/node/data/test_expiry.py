@@ -5,8 +5,7 @@ from math import inf
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.node.data.expiry import Expiry, expire_if_due
 from gimmal.store import keys as kv

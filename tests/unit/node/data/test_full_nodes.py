@@ -6,8 +6,7 @@ import pytest
 
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.data.memory import MemoryLimits, Policy
-from gimmal.wire import messages as client_messages
-from gimmal.wire import peer_messages as messages
+from gimmal.wire import messages as client_messages, peer_messages as messages
 from gimmal.wire.codec import pack_value
 from gimmal.wire.limits import PARTITIONS_MAX
 from tests.harness.cluster.data_planes import DataPlanes, set_

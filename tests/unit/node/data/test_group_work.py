@@ -6,8 +6,7 @@ import pytest
 
 from gimmal.client.queues import admin
 from gimmal.node.data.memory import MemoryLimits
-from gimmal.store.queues import Settings
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import Settings, commands as queue_commands
 from gimmal.store.queues.shard import GROUP_BYTES, PER_GROUP_BYTES, message_bytes
 from gimmal.types import Command
 from gimmal.wire import limits

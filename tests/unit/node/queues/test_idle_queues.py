@@ -6,8 +6,7 @@ import pytest
 
 from gimmal.store import footprint
 from gimmal.store.engine import Engine
-from gimmal.store.queues import Settings, loading
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import Settings, commands as queue_commands, loading
 from gimmal.store.queues.shard import message_bytes
 from gimmal.store.snapshot import SnapshotReader, chunks
 from gimmal.wire import limits

@@ -8,8 +8,7 @@ import pytest
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.leader import timers
 from gimmal.node.queues.scheduler import Scheduler
-from gimmal.store.queues import Shard
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import Shard, commands as queue_commands
 from gimmal.store.queues.schedules import LIST_SCHEDULES, SCHEDULE, UNSCHEDULE, Fired, fire_command
 from gimmal.wire import limits
 from gimmal.wire.commands import is_request

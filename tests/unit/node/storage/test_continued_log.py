@@ -10,8 +10,7 @@ from random import Random
 
 import pytest
 
-from gimmal.node.storage import files as log_files
-from gimmal.node.storage import wal
+from gimmal.node.storage import files as log_files, wal
 from gimmal.node.storage.files import DiskFull, LogFiles
 from gimmal.replication import disk_stream
 from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts

@@ -11,8 +11,7 @@ import gimmal
 from gimmal.client.admin.backup import Backup
 from gimmal.client.admin.backup_files import BackupError
 from gimmal.client.admin.restore import check_backup
-from gimmal.store import keys as kv
-from gimmal.store import snapshot
+from gimmal.store import keys as kv, snapshot
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.peer_messages import Append, SnapshotChunk
 from tests import data, formats

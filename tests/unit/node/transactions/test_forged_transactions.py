@@ -5,8 +5,7 @@ from random import Random
 import pytest
 
 from gimmal.client.core.calls import GatherCall
-from gimmal.store import keys as kv
-from gimmal.store import members
+from gimmal.store import keys as kv, members
 from gimmal.store.collection import SET
 from gimmal.store.queues.commands import produce_command, shard_key
 from gimmal.store.transactions.commands import ABORT, ID_BYTES, commit_command, prepare_command

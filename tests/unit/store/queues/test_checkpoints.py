@@ -6,8 +6,7 @@ from typing import Any
 import pytest
 
 from gimmal.client.queues.headers import encode_headers
-from gimmal.store import keys as kv
-from gimmal.store import snapshot
+from gimmal.store import keys as kv, snapshot
 from gimmal.store.queues.commands import CREATE_GROUP, UPDATE, Outcome
 from gimmal.store.queues.peek import CANCEL_RUNNING, CHECKPOINT_HEADER, GET_PROGRESS
 from gimmal.store.transactions.checkpoints import CANCELLED, CHECKPOINT

@@ -3,8 +3,7 @@
 import sys
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.store.queues import dedup
 from gimmal.store.queues.dedup import DedupIds, Original

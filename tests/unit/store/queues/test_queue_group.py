@@ -2,8 +2,7 @@
 
 import pytest
 
-from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues import group as group_module
+from gimmal.store.queues import commands as queue_commands, group as group_module
 from gimmal.store.queues.group import backoff_ms
 from gimmal.wire import limits
 from tests.unit.store.queues.queue_partition import ADA, BOB, DEFAULT, DONE, QUEUE, STALE, QueuePartition

@@ -10,8 +10,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.store.memory.growth import growth
 from gimmal.store.numbers import SKIP_NUMBERS
-from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues import loading
+from gimmal.store.queues import commands as queue_commands, loading
 from gimmal.store.queues.loading import LOAD_MESSAGES, LOAD_QUEUE
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.snapshot import SnapshotReader

@@ -6,8 +6,7 @@ import tracemalloc
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues.finished import BLOCK_LENGTH, COMPLETED, Endings, FinishedMessages

@@ -8,8 +8,7 @@ import pytest
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import SKIP_NUMBERS
-from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues import snapshot
+from gimmal.store.queues import commands as queue_commands, snapshot
 from gimmal.store.queues.loading import LOAD_CURSOR, content_commands, queue_command
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE, READ_RETAINED, TRIM
 from gimmal.store.queues.shard import PER_GROUP_BYTES, SHARED_BYTES

@@ -7,8 +7,7 @@ import pytest
 from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.queues import commands as queue_commands
-from gimmal.store.queues import snapshot as queue_snapshot
+from gimmal.store.queues import commands as queue_commands, snapshot as queue_snapshot
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.queue_settings import Settings

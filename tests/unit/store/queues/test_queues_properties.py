@@ -10,16 +10,14 @@ from collections import defaultdict
 from typing import Any
 
 import pytest
-from hypothesis import settings
-from hypothesis import strategies as st
+from hypothesis import settings, strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
-from gimmal.store.queues import Settings
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import Settings, commands as queue_commands
 from gimmal.store.queues.finished import FINISHED_BYTES
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree

@@ -1,8 +1,7 @@
 """`ReadyMessages` behaves like a set that is searched for the next message, and never examines all of them."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.store.queues import ordering
 from gimmal.store.queues.ordering import MessageGroups, ReadyMessages, ready_numbers

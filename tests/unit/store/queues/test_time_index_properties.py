@@ -1,8 +1,7 @@
 """The timetable of delayed and expiring messages against a dict that is searched from end to end."""
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from gimmal.store.queues import time_index
 from gimmal.store.queues.time_index import TimeIndex
