@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import zmq
 
@@ -42,6 +42,10 @@ from gimmal.wire.messages import (
 )
 
 _RETRY_AFTER_S: Final = 0.02
+
+
+_TextsByPartition: TypeAlias = dict[int, dict[str, str]]
+"""For some partitions, what each node has reported about its replica."""
 
 
 def ask_status(address: str, timeout: float, key: KeySource = None) -> NodeStatus:
@@ -173,7 +177,7 @@ class ReplicasReport:
     """
 
     equal: int
-    differing: dict[int, dict[str, str]]
+    differing: _TextsByPartition
     unsettled: dict[int, dict[str, int]]
 
     @property
@@ -197,7 +201,7 @@ def compare_replicas(
         RemoteProtocolError: the reply is not that of a gimmal node of this version.
     """
     digests_by_node: dict[str, dict[int, tuple[int, bytes]]] = {}
-    compared: dict[int, dict[str, str]] = {}  # by partition: the digest (hex) of each node
+    compared: _TextsByPartition = {}  # by partition: the digest (hex) of each node
 
     def on_page(count: int) -> None:
         done = count + sum(map(len, digests_by_node.values()))
@@ -216,10 +220,10 @@ def compare_replicas(
 
 
 def _compare(
-    digests_by_node: Mapping[str, Mapping[int, tuple[int, bytes]]], compared: dict[int, dict[str, str]]
+    digests_by_node: Mapping[str, Mapping[int, tuple[int, bytes]]], compared: _TextsByPartition
 ) -> ReplicasReport:
     """Add the results of one attempt to `compared`, and return the report of all attempts so far."""
-    differing: dict[int, dict[str, str]] = {}
+    differing: _TextsByPartition = {}
     unsettled: dict[int, dict[str, int]] = {}
     partitions = sorted({*compared}.union(*digests_by_node.values()))
     for partition in partitions:

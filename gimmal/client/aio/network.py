@@ -9,10 +9,10 @@ import math
 import os
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from gimmal.client.cluster_info import Cluster, cluster_info
-from gimmal.client.core.calls import Call
+from gimmal.client.core.calls import Call, Calls
 from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Deadline, Flow, StartStep
 from gimmal.client.local.reads import LocalReads
 from gimmal.client.net.diagnosis import FirstTable
@@ -260,7 +260,7 @@ class AsyncNetworkClient(Driver):
             for address in self._watched.values():  # connecting may have consumed a signal
                 self._loop.call_soon(self._look, address)
 
-    def _settle(self, finished: list[Call[Any]]) -> None:
+    def _settle(self, finished: Calls) -> None:
         if self.core.table is not None and not self._table_arrived.done():
             self._table_arrived.set_result(None)
         for call in finished:

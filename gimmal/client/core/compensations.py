@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from gimmal.client.core.calls import UNANSWERED, Call
+from gimmal.client.core.calls import UNANSWERED, Call, Calls
 from gimmal.errors import ClientClosed
 from gimmal.wire import limits
 
@@ -31,12 +31,12 @@ class Compensations:
         self.calls[compensation] = None
         return compensation
 
-    def follow_up(self) -> list[Call[Any]]:
+    def follow_up(self) -> Calls:
         """Return the compensations that are done and now have a further command. The caller starts them.
 
         They remain the same objects, so that a thread that waits for one also waits for its further command.
         """
-        again: list[Call[Any]] = []
+        again: Calls = []
         for compensation in [one for one in self.calls if one.is_done]:
             del self.calls[compensation]  # first: after an interrupt, no items are put back twice
             command = compensation.follow_up.then(compensation) if compensation.follow_up is not None else None

@@ -13,7 +13,7 @@ import math
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.client.core.calls import Call
+from gimmal.client.core.calls import Call, Calls
 from gimmal.client.core.cluster_check import ClusterCheck, may_succeed
 from gimmal.client.core.compensations import Compensations
 from gimmal.client.core.pending import REFRESH_WHILE_WAITING_S, SLOW_AFTER_S, PendingOperations
@@ -205,9 +205,9 @@ class ClientCore:
         if call.parts and call.first:
             self._pending_operations.forget(call, self._now)
 
-    def interrupt(self, call: Call[Any], error: GimmalError) -> list[Call[Any]]:
+    def interrupt(self, call: Call[Any], error: GimmalError) -> Calls:
         """End the open operations of a call with an error; return the call if that ends it."""
-        finished: list[Call[Any]] = []
+        finished: Calls = []
         self._pending_operations.has_abandoned = True
         for number in call.open_numbers():
             if number in self._call_by_number:
@@ -258,9 +258,9 @@ class ClientCore:
         """Return whether any operation is not just queued."""
         return len(self._call_by_number) > sum(len(link.queue) for link in self._routes.links.values())
 
-    def abort(self, why: str) -> list[Call[Any]]:
+    def abort(self, why: str) -> Calls:
         """End all calls with `ClientClosed`, and return them."""
-        finished: list[Call[Any]] = []
+        finished: Calls = []
         self._pending_operations.has_abandoned = True
         for number in list(self._call_by_number):
             finished += self._pending_operations.fail(number, ClientClosed(why))
@@ -404,11 +404,11 @@ class ClientCore:
 
     # -- in ---------------------------------------------------------------------------------------------------
 
-    def receive(self, address: str, message: Message, now: float) -> list[Call[Any]]:
+    def receive(self, address: str, message: Message, now: float) -> Calls:
         """Handle a message from a node; return the calls that are done."""
         self._now = now
         self._silent_since = math.inf
-        finished: list[Call[Any]] = []
+        finished: Calls = []
         table, check = self.table, self.cluster_check
         if table is not None and (message.cluster != table.cluster or check.foreign or address in check.unchecked):
             self._check_cluster(address, message, table)
@@ -435,11 +435,11 @@ class ClientCore:
         for compensation in self.compensations.follow_up():
             self.start(compensation, limits.TIMEOUT_MAX_S, self._now)
 
-    def _on_reply(self, address: str, reply: Reply) -> list[Call[Any]]:
+    def _on_reply(self, address: str, reply: Reply) -> Calls:
         link = self._routes.links.get(address)
         if link is not None and reply.flow_token:
             link.flow_token = reply.flow_token
-        finished: list[Call[Any]] = []
+        finished: Calls = []
         call_by_number = self._call_by_number
         for number, result in zip(reply.numbers, reply.results):  # noqa: B905 - a keyword is not compiled
             if number in call_by_number:  # no function call until it is stored: an interrupt could come in between
@@ -463,9 +463,9 @@ class ClientCore:
 
     # -- the table --------------------------------------------------------------------------------------------
 
-    def _on_table_rows(self, address: str, message: TableRows) -> list[Call[Any]]:
+    def _on_table_rows(self, address: str, message: TableRows) -> Calls:
         tree, table = message.table, self.table
-        finished: list[Call[Any]] = []
+        finished: Calls = []
         if table is not None and message.cluster != table.cluster:
             finished = self._on_other_cluster(address, message)
         elif tree is not None:
@@ -494,7 +494,7 @@ class ClientCore:
         """Send table requests. A node of this cluster replies with the changes, another one with its whole table."""
         self._outbox += [(address, FetchTable(*self._header(self._routes.links[address]))) for address in addresses]
 
-    def _on_other_cluster(self, address: str, message: TableRows) -> list[Call[Any]]:
+    def _on_other_cluster(self, address: str, message: TableRows) -> Calls:
         """Continue in the cluster of this table if this one has ended; return the calls that end with it."""
         assert self.table is not None, "without a table, the client takes any"
         if not self.cluster_check.has_ended(address, self._connected(), self._now):
@@ -521,10 +521,10 @@ class ClientCore:
     def _connected(self) -> list[str]:
         return [address for address, link in self._routes.links.items() if link.is_ready]
 
-    def _on_table_reply(self, address: str, *, is_ours: bool) -> list[Call[Any]]:
+    def _on_table_reply(self, address: str, *, is_ours: bool) -> Calls:
         """Handle a node's reply to a table request. `is_ours` is true if the node belongs to this cluster."""
         asked_at = self._table_refresh.on_reply(address, self.table.version if self.table is not None else 0, self._now)
-        finished: list[Call[Any]] = []
+        finished: Calls = []
         if is_ours and asked_at is not None:
             finished += self._refresh_waiters.on_reply(asked_at)
         if self._refresh_waiters:
@@ -532,7 +532,7 @@ class ClientCore:
             ask(self._now)
         return finished
 
-    def _adopt(self, table: Table) -> list[Call[Any]]:
+    def _adopt(self, table: Table) -> Calls:
         """Route by a newer table; return the calls that end with it."""
         finished = self._pending_operations.adopt(table, self.table, self._now)
         if self._call_by_number:
@@ -573,7 +573,7 @@ class ClientCore:
         own_at = min(asks_at, checks_at)
         return min(own_at, self._pending_operations.next_deadline())
 
-    def tick(self, now: float) -> list[Call[Any]]:
+    def tick(self, now: float) -> Calls:
         """Do what is due; return the calls whose deadline has passed."""
         self._now = now
         finished = self._check_deadlines(now) if self._check_at <= now else []
@@ -593,7 +593,7 @@ class ClientCore:
             self._follow_up()
         return finished
 
-    def _check_deadlines(self, now: float) -> list[Call[Any]]:
+    def _check_deadlines(self, now: float) -> Calls:
         """Check every call, a few times per second. So no call needs a timer of its own."""
         finished, check_at = self._pending_operations.check_deadlines(now, self.why_not_ready)
         if self._silent_since <= now and not self._connected():

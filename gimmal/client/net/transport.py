@@ -17,11 +17,11 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from random import SystemRandom
-from typing import Any, Final
+from typing import Final
 
 import zmq
 
-from gimmal.client.core.calls import Call
+from gimmal.client.core.calls import Calls
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.core.routing import Link
 from gimmal.client.deliveries import Deliveries
@@ -178,7 +178,7 @@ class Transport:
             self._seed_search.stop()
             self._seed_search = None
 
-    def abort(self, why: str) -> list[Call[Any]]:
+    def abort(self, why: str) -> Calls:
         """End all calls with `ClientClosed`; tell the nodes where this client waits, or has messages or sessions."""
         partitions = self.deliveries.partitions() if self.deliveries is not None else ()
         if self.deliveries is not None and partitions:
@@ -268,7 +268,7 @@ class Transport:
 
     # -- in ---------------------------------------------------------------------------------------------------
 
-    def receive(self, address: str) -> tuple[list[Call[Any]], bool]:
+    def receive(self, address: str) -> tuple[Calls, bool]:
         """Handle received messages of a node; return the calls that are done, and whether more frames may be left."""
         socket = self._socket_by_address.get(address)
         if socket is None:
@@ -287,7 +287,7 @@ class Transport:
         finished = self._take(address)
         return finished, self._confirm(address, socket) or bool(events & _POLLIN)
 
-    def receive_blocking(self, address: str) -> list[Call[Any]] | None:
+    def receive_blocking(self, address: str) -> Calls | None:
         """Wait up to 2 ms for a message of a node; return None if none arrives.
 
         Waiting inside ZeroMQ is the fastest way to a reply, but no other thread can use the socket meanwhile.
@@ -310,10 +310,10 @@ class Transport:
             _send(socket, self._window_by_address[address], encode(Request(b"", 0, 0, 0, link.flow_token, 0, ())))
         return True
 
-    def _take(self, address: str) -> list[Call[Any]]:
+    def _take(self, address: str) -> Calls:
         """Handle the received frames. After an interrupt, the same frame is handled again."""
         now = time.monotonic()
-        finished: list[Call[Any]] = []
+        finished: Calls = []
         received = self._received_by_address[address]
         while received:
             try:

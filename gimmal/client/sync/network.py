@@ -26,7 +26,7 @@ from types import BuiltinFunctionType
 from typing import Any, Final, TypeVar
 
 from gimmal.client.cluster_info import Cluster, cluster_info
-from gimmal.client.core.calls import Call
+from gimmal.client.core.calls import Call, Calls
 from gimmal.client.flows import (
     BACKGROUND_TIMEOUT_S,
     BackgroundStep,
@@ -485,7 +485,7 @@ class NetworkClient(Driver):
         self._unread -= addresses
         self._update_sockets()
 
-    def _release(self, finished: list[Call[Any]]) -> None:
+    def _release(self, finished: Calls) -> None:
         for call in finished:
             waiter = self._waiting.get(call)
             if waiter is not None:
