@@ -12,7 +12,7 @@ most one reply per `_REPLY_EVERY_S`.
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from gimmal.cluster.table import Table
+from gimmal.cluster.table import NodeRow, Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import BLANK, FetchRows, Rows, ToPeer
@@ -45,6 +45,10 @@ class TableSync:
     def version(self) -> int:
         """The version of the table; 0 if there is none."""
         return self.table.version if self.table is not None else 0
+
+    def node(self, name: str) -> NodeRow | None:
+        """Return the row of a node, or None if it has none or there is no table yet."""
+        return self.table.node(name) if self.table is not None else None
 
     def on_heard(self, version: int, source: str, now: float, *, is_urgent: bool = False) -> None:
         """Schedule a fetch if the node at address `source` has a later version; without a delay if it is urgent."""

@@ -290,7 +290,7 @@ class MetaMember:
 
     def _row_of(self, node: Incarnation) -> NodeRow | None:
         """Return the row of a node if it has this incarnation."""
-        row = self.group.table.node(node.name) if self.group.table is not None else None
+        row = self.group.state.nodes.get(node.name)
         return row if row is not None and row.incarnation == node.number else None
 
     def _grant(self) -> None:
@@ -359,7 +359,7 @@ class MetaMember:
 
     def _on_restarted(self, command: tuple[Any, ...]) -> None:
         """Fence the earlier process of a node sooner if the command to register a later one has its replicas."""
-        row = self.group.table.node(command[1][0]) if self.group.table is not None else None
+        row = self.group.state.nodes.get(command[1][0])
         if row is not None and row.status == ALIVE and row.uuid in dict(commands.read_restored(command).starts[:-1]):
             self.autopilot.fencing.on_replaced(row.name, row.incarnation)
 

@@ -165,8 +165,8 @@ class PeerAddresses:
         known = self._voter_search.address_of(voter) or self._meta.group.address_of(voter)
         if known:
             return known
-        name, table = node_name(voter), self.table_sync.table
-        row = table.node(name) if table is not None else None
+        name = node_name(voter)
+        row = self.table_sync.node(name)
         if row is not None and row.voter == voter != self._me.voter:
             return row.peer  # also if that voter has taken this node's name: an election may need the votes of both
         return self.of_node(name)
@@ -180,8 +180,7 @@ class PeerAddresses:
 
     def of_sender(self, message: PeerMessage) -> str:
         """Return the address of a message's sender; if it has another incarnation than in the table, of the leader."""
-        table = self.table_sync.table
-        row = table.node(message.sender) if table is not None else None
+        row = self.table_sync.node(message.sender)
         is_current = row is None or row.incarnation == message.source
         return (self.of_node(message.sender) if is_current else "") or self._meta_client.believed
 
@@ -491,7 +490,7 @@ class ControlPlane:
         self._on_lifecycle(self.lifecycle.on_hello(message, self.addresses.of_meta_leader(now), now), now)
 
     def _on_reply(self, message: messages.MetaReply | messages.HeartbeatReply, now: float) -> None:
-        row = self.table.node(message.sender) if self.table is not None else None
+        row = self.table_sync.node(message.sender)
         if row is not None and row.incarnation == message.source:  # another process of this name may lack the journal
             self.voter_contact.on_heard(row.voter, row.peer, now)
         self._on_lifecycle(self.lifecycle.on_answer(message, self.addresses.of_node(message.sender), now), now)
@@ -581,7 +580,7 @@ class ControlPlane:
         self.meta.slow_nodes.receive(message, self.event_log, now)
 
     def _on_large_transaction(self, message: LargeTransaction, now: float) -> None:
-        if self.table is not None and self.table.node(message.sender) is not None:
+        if self.table_sync.node(message.sender) is not None:
             self.meta.grace.on_large_transaction(message.sender, message.busy_ms / 1000, now)
 
     def _on_meta(self, events: Sequence[MetaEvent], now: float) -> None:

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cluster.table import ALIVE, SHARED_INCARNATION, Table
+from gimmal.cluster.table import ALIVE, SHARED_INCARNATION, PartitionRow, Table
 from gimmal.errors import DIVERGED_ADVICE, RemoteProtocolError
 from gimmal.node.clients import Caller, Clients, Header, Replies
 from gimmal.node.cluster_clock import HybridClock
@@ -547,10 +547,12 @@ class DataPlane:
             client.on_sent(_DIGEST_BYTES * len(ends))
             self.send(peer, LogEnds(*self.header(), ends))
 
+    def _rows(self) -> tuple[PartitionRow, ...]:
+        return self.table.partitions if self.table is not None else ()
+
     def _under_replicated_count(self) -> int:
         """Return how many partitions of this node lack an in-sync replica, here or on another node."""
-        rows = self.table.partitions if self.table is not None else ()
-        return sum(len(row.in_sync) < len(row.replicas) and self.name in row.assigned for row in rows)
+        return sum(len(row.in_sync) < len(row.replicas) and self.name in row.assigned for row in self._rows())
 
     def lacks_only(self, slow: tuple[Incarnation, ...]) -> bool:
         """Return whether all partitions of this node commit, and lack no replicas but those of other, slow nodes."""
@@ -571,15 +573,15 @@ class DataPlane:
 
     def _count_out_of_sync(self) -> int:
         """Return how many replicas of this node have yet to catch up with a leader."""
-        rows = self.table.partitions if self.table is not None else ()
         me = Incarnation(self.name, self.incarnation)
-        return sum(row.leader is not None and self.name in row.replicas and me not in row.in_sync for row in rows)
+        return sum(
+            row.leader is not None and self.name in row.replicas and me not in row.in_sync for row in self._rows()
+        )
 
     def _count_filling(self) -> int:
         """Return how many replicas are being added to this node and are not in sync yet."""
-        rows = self.table.partitions if self.table is not None else ()
         me = Incarnation(self.name, self.incarnation)
-        return sum(self.name in row.adding and me not in row.in_sync for row in rows)
+        return sum(self.name in row.adding and me not in row.in_sync for row in self._rows())
 
     def status(self) -> NodeStatus:
         """Return the part of the node's status that describes its replicas and clients."""

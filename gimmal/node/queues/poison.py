@@ -11,10 +11,10 @@ import heapq
 from collections.abc import Iterator, Mapping
 
 from gimmal.node.leader.background import BackgroundWork
+from gimmal.node.queues.timers import find_group
 from gimmal.node.queues.wait_queue import GroupRef
 from gimmal.store.queues import Queues
 from gimmal.store.queues.commands import GRANT, GRANT_TOGETHER
-from gimmal.store.queues.group import Group
 from gimmal.wire import limits
 
 
@@ -37,22 +37,17 @@ class PoisonMessages:
                     self._work.add(self._search(group_ref, search))
 
     def _search(self, group_ref: GroupRef, search: object) -> Iterator[None]:
-        group = self._find(group_ref)
+        group = find_group(self._led, group_ref)
         for number in [*group.in_flight, *group.requeued] if group is not None else ():
             if self._searches.get(group_ref) is not search:
                 return
-            group = self._find(group_ref)
+            group = find_group(self._led, group_ref)
             delivery = group.delivery_of(number) if group is not None else None
             if delivery is not None and delivery.lost:
                 self._add(group_ref, number, delivery.lost)
             yield
         if self._searches.get(group_ref) is search:
             del self._searches[group_ref]
-
-    def _find(self, group_ref: GroupRef) -> Group | None:
-        queues = self._led.get(group_ref.partition)
-        shard = queues.shards.get(group_ref.shard) if queues is not None else None
-        return shard.groups.get(group_ref.group) if shard is not None else None
 
     def next_deadline(self) -> float:
         """Return when to call `tick`."""

@@ -26,6 +26,13 @@ from gimmal.types import Command, Instant, PlacedCommand
 from gimmal.wire import limits
 
 
+def find_group(led: Mapping[int, Queues], group_ref: GroupRef) -> Group | None:
+    """Return a consumer group, or None if it was deleted or this node no longer leads its partition."""
+    queues = led.get(group_ref.partition)
+    shard = queues.shards.get(group_ref.shard) if queues is not None else None
+    return shard.groups.get(group_ref.group) if shard is not None else None
+
+
 class _Leases(NamedTuple):
     """Messages of one group whose leases end together. `lease` is the sequence number of their GRANT or EXTEND."""
 
@@ -52,10 +59,10 @@ class MessageLeases:
 
     def start(self, group_ref: GroupRef, numbers: Iterable[int], now_s: float) -> None:
         """Start the leases of messages that were granted or extended."""
-        found = self._find(group_ref)
-        if found is None:
+        group = find_group(self._led, group_ref)
+        if group is None:
             return
-        shard, group = found
+        shard = self._led[group_ref.partition].shards[group_ref.shard]
         alike: dict[tuple[int, int], list[int]] = {}
         for number in numbers:
             delivery = group.in_flight.get(number)
@@ -77,10 +84,9 @@ class MessageLeases:
                     self._work.add(self._restart(GroupRef(partition, key, name), self._terms[partition], seq, now_s))
 
     def _restart(self, group_ref: GroupRef, term: int, seq: int, now_s: float) -> Iterator[None]:
-        found = self._find(group_ref)
-        if found is None:
+        group = find_group(self._led, group_ref)
+        if group is None:
             return
-        _, group = found
         numbers = list(group.in_flight)
         for first in range(0, len(numbers), limits.DELIVERIES_MAX):
             if term != self._terms[group_ref.partition]:
@@ -131,20 +137,13 @@ class MessageLeases:
 
     def _in_flight_for(self, leases: _Leases) -> Mapping[int, Delivery]:
         """Return the messages in flight in the group of a timer; none if the timer is of an earlier term."""
-        found = self._find(leases.group_ref)
-        if found is None or leases.term != self._terms.get(leases.group_ref.partition, 0):
+        group = find_group(self._led, leases.group_ref)
+        if group is None or leases.term != self._terms.get(leases.group_ref.partition, 0):
             return {}
-        _, group = found
         return group.in_flight
 
     def _push(self, at_s: float, group_ref: GroupRef, lease: int, numbers: tuple[int, ...]) -> None:
         self._ends.set_by(_Leases(group_ref, self._terms.get(group_ref.partition, 0), lease, numbers), at_s)
-
-    def _find(self, group_ref: GroupRef) -> tuple[Shard, Group] | None:
-        queues = self._led.get(group_ref.partition)
-        shard = queues.shards.get(group_ref.shard) if queues is not None else None
-        group = shard.groups.get(group_ref.group) if shard is not None else None
-        return (shard, group) if shard is not None and group is not None else None
 
 
 _RETRY_AFTER_S: Final = 1.0

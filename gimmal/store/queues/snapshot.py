@@ -300,7 +300,7 @@ class SnapshotReader:
 
     def finish(self, footprint: Footprint) -> Queues:
         """Return the complete queues, which the caller then owns, and count them in `footprint`."""
-        _check(self._shard is None, "a shard without END")
+        require(self._shard is None, "a shard without END")
         footprint.pin(self.queues.footprint.pinned_bytes)
         footprint.failure_bytes += self.queues.footprint.failure_bytes
         self.queues.footprint = footprint
@@ -318,11 +318,11 @@ class SnapshotReader:
     # -- shards
 
     def _take_shard(self, item: Wire) -> None:
-        _check(self._shard is None, "SHARD before the END of another shard")
+        require(self._shard is None, "SHARD before the END of another shard")
         _, key, settings, base, last = item
-        _check(queue_commands.SHARD.accepts(key) and STORED.accepts(settings), "malformed shard")
-        _check(_COUNT_OR_TIME.accepts(base) and POSITIVE.accepts(last) and base <= last, "malformed shard")
-        _check(key not in self.queues.shards, "malformed shard")
+        require(queue_commands.SHARD.accepts(key) and STORED.accepts(settings), "malformed shard")
+        require(_COUNT_OR_TIME.accepts(base) and POSITIVE.accepts(last) and base <= last, "malformed shard")
+        require(key not in self.queues.shards, "malformed shard")
         self._shard = self.queues.shards[key] = Shard(Settings(*settings), base, self.queues.footprint)
         self._shard.last = last
         self._count = 1
@@ -330,13 +330,13 @@ class SnapshotReader:
     def _take_used(self, item: Wire) -> None:
         _, until_ms = item
         shard = self._whole_shard()
-        _check(POSITIVE.accepts(until_ms) and not shard.used_until_ms, "malformed time of use")
+        require(POSITIVE.accepts(until_ms) and not shard.used_until_ms, "malformed time of use")
         shard.used_until_ms = until_ms
 
     def _take_workers(self, item: Wire) -> None:
         (_,) = item
         shard = self._whole_shard()
-        _check(not shard.expects_workers, "workers are expected twice")
+        require(not shard.expects_workers, "workers are expected twice")
         shard.expects_workers = True
 
     def _take_deaths(self, item: Wire) -> None:
@@ -346,28 +346,28 @@ class SnapshotReader:
     def _take_declared(self, item: Wire) -> None:
         _, choices, is_provisional = item
         shard = self._whole_shard()
-        _check(CHOICES.accepts(choices) and type(is_provisional) is bool, "malformed choices")
-        _check(not shard.records_endings, "a shard is declared twice")
+        require(CHOICES.accepts(choices) and type(is_provisional) is bool, "malformed choices")
+        require(not shard.records_endings, "a shard is declared twice")
         shard.choices, shard.is_provisional = choices, is_provisional
         shard.record_endings()
 
     def _take_schedule(self, item: Wire) -> None:
         _, name, *fields = item
         shard, schedule = self._whole_shard(), Schedule(*fields)
-        _check(_SCHEDULE_FIELDS.accepts(item[1:]) and schedules.is_rule(schedule.rule), "malformed schedule")
-        _check(schedules.is_in_order(schedule.fired), "malformed schedule")
-        _check(name not in shard.schedules and len(shard.schedules) < limits.SCHEDULES_MAX, "malformed schedule")
+        require(_SCHEDULE_FIELDS.accepts(item[1:]) and schedules.is_rule(schedule.rule), "malformed schedule")
+        require(schedules.is_in_order(schedule.fired), "malformed schedule")
+        require(name not in shard.schedules and len(shard.schedules) < limits.SCHEDULES_MAX, "malformed schedule")
         shard.put_schedule(name, schedule)
 
     def _take_dedup(self, item: Wire) -> None:
         _, dedup_id, number, until_ms = item
         shard = self._whole_shard()
-        _check(KEY.accepts(dedup_id), "malformed dedup id")
-        _check(
+        require(KEY.accepts(dedup_id), "malformed dedup id")
+        require(
             POSITIVE.accepts(number) and number <= shard.last and _COUNT_OR_TIME.accepts(until_ms), "malformed dedup id"
         )
-        _check(dedup_id not in shard.dedup, "duplicate dedup id")
-        _check(not shard.messages, "a dedup id after the messages")
+        require(dedup_id not in shard.dedup, "duplicate dedup id")
+        require(not shard.messages, "a dedup id after the messages")
         shard.remember(dedup_id, number, until_ms)
         self._dedup_ids[number // _NUMBERS_PER_TABLE][number] = dedup_id
 
@@ -375,11 +375,11 @@ class SnapshotReader:
         _, number, payload, group_key, created_ms, (due_ms, expires_ms, priority) = item[:6]
         (scheduled_ms,) = item[6:] or (0,)
         shard = self._whole_shard()
-        _check(type(number) is int and shard.base < number <= shard.last, "malformed message")
-        _check(number not in shard.messages, "malformed message")
-        _check(VALUE.accepts(payload) and queue_commands.LABEL.accepts(group_key), "malformed message")
-        _check(_COUNT_OR_TIME.accepts_all((created_ms, due_ms, expires_ms, scheduled_ms)), "malformed message")
-        _check(queue_commands.PRIORITY.accepts(priority), "malformed message")
+        require(type(number) is int and shard.base < number <= shard.last, "malformed message")
+        require(number not in shard.messages, "malformed message")
+        require(VALUE.accepts(payload) and queue_commands.LABEL.accepts(group_key), "malformed message")
+        require(_COUNT_OR_TIME.accepts_all((created_ms, due_ms, expires_ms, scheduled_ms)), "malformed message")
+        require(queue_commands.PRIORITY.accepts(priority), "malformed message")
         dedup_id = self._dedup_ids[number // _NUMBERS_PER_TABLE].pop(number, b"")
         message = Message(
             number, payload, group_key, dedup_id, created_ms, DeliveryOptions(due_ms, expires_ms, priority)
@@ -392,8 +392,8 @@ class SnapshotReader:
         retained = self._whole_shard().retained
         if retained is None:
             raise ValueError("invalid snapshot: retained messages without retention")
-        _check(POSITIVE.accepts(first) and POSITIVE.accepts(count) and count <= _NUMBERS_PER_ITEM, "malformed range")
-        _check(not retained.count_from(first), "not in order")
+        require(POSITIVE.accepts(first) and POSITIVE.accepts(count) and count <= _NUMBERS_PER_ITEM, "malformed range")
+        require(not retained.count_from(first), "not in order")
         for message in map(self._message, range(first, first + count)):
             self._need(message)
             retained.add(message)
@@ -409,9 +409,9 @@ class SnapshotReader:
         shard = self._shard
         if shard is None:
             raise ValueError("invalid snapshot: END without SHARD")
-        _check(type(count) is int and count == self._count, "items of a shard are missing")
+        require(type(count) is int and count == self._count, "items of a shard are missing")
         self._end_group()
-        _check(self._needed_count == len(shard.messages), "a message without a group")
+        require(self._needed_count == len(shard.messages), "a message without a group")
         self._shard, self._needed_count, self._dedup_ids = None, 0, defaultdict(dict)
 
     # -- groups
@@ -422,9 +422,9 @@ class SnapshotReader:
         shard = self._shard
         if shard is None:
             raise ValueError("invalid snapshot: GROUP without SHARD")
-        _check(queue_commands.GROUP.accepts(name), "malformed group")
-        _check(name not in shard.groups and len(shard.groups) < limits.GROUPS_MAX, "malformed group")
-        _check(TOTALS.accepts(totals) and type(is_claimed) is bool, "malformed group")
+        require(queue_commands.GROUP.accepts(name), "malformed group")
+        require(name not in shard.groups and len(shard.groups) < limits.GROUPS_MAX, "malformed group")
+        require(TOTALS.accepts(totals) and type(is_claimed) is bool, "malformed group")
         self._group = shard.add_group(name, is_claimed=is_claimed)
         self._group.restore_totals(totals)
 
@@ -432,7 +432,7 @@ class SnapshotReader:
         _, cursor = item
         shard, group = self._shard, self._in_group()
         assert shard is not None
-        _check(type(cursor) is int and not group.cursor and shard.may_set_cursor(group, cursor), "malformed cursor")
+        require(type(cursor) is int and not group.cursor and shard.may_set_cursor(group, cursor), "malformed cursor")
         group.cursor = cursor
 
     def _in_group(self) -> Group:
@@ -443,14 +443,14 @@ class SnapshotReader:
     def _place(self, number: Any) -> Message:
         """Mark a message as unsettled in the group. Raises ValueError if it was marked before or is a dead letter."""
         message = self._message(number)
-        _check(number not in self._open and number not in self._in_group().dead, "a message in two states")
+        require(number not in self._open and number not in self._in_group().dead, "a message in two states")
         self._open.add(message.number)
         self._need(message)
         return message
 
     def _need(self, message: Message) -> None:
         group = self._group
-        _check(group is None or not group.will_replay(message.number), "a message that its cursor has not reached")
+        require(group is None or not group.will_replay(message.number), "a message that its cursor has not reached")
         self._needed_count += not message.needed_by
         message.needed_by += 1
         if group is not None:
@@ -459,7 +459,7 @@ class SnapshotReader:
     def _place_waiting(self, number: Any) -> Message:
         """Mark a message as ready, delayed or behind another one."""
         message, group = self._place(number), self._in_group()
-        _check(not group.requeued and not group.in_flight, "a waiting message after the deliveries")
+        require(not group.requeued and not group.in_flight, "a waiting message after the deliveries")
         if message.expires_ms:
             group.expire_at(number, message.expires_ms)
         return message
@@ -483,7 +483,7 @@ class SnapshotReader:
         ready = self._in_group().ready
         for number in numbers:
             message = self._place_waiting(number)
-            _check(self._last_ready < number, "not in order")
+            require(self._last_ready < number, "not in order")
             self._last_ready = number
             self._match(message)
             ready.add(message.number, message.priority)
@@ -494,16 +494,16 @@ class SnapshotReader:
         for due_ms, number in zip(numbers[::2], numbers[1::2], strict=True):
             message = self._place_waiting(number)
             self._match(message)
-            _check(_COUNT_OR_TIME.accepts(due_ms) and due_ms > 0, "malformed time")
-            _check(group.delayed.last() < (due_ms, number), "not in order")
+            require(_COUNT_OR_TIME.accepts(due_ms) and due_ms > 0, "malformed time")
+            require(group.delayed.last() < (due_ms, number), "not in order")
             group.delay(message.number, due_ms)
 
     def _take_message_group(self, item: Wire) -> None:
         _, key, numbers = item
         group = self._in_group()
-        _check(KEY.accepts(key), "malformed group key")
+        require(KEY.accepts(key), "malformed group key")
         for number in numbers:
-            _check(self._message(number).group_key == key, "a message in the message group of another group key")
+            require(self._message(number).group_key == key, "a message in the message group of another group key")
             if group.message_groups.add(key, number):
                 self._match(self._message(number))
             else:
@@ -514,12 +514,12 @@ class SnapshotReader:
         group = self._in_group()
         message = self._message(number)
         is_first = number not in group.requeued and number not in group.in_flight and number not in group.dead
-        _check(is_first and place in (_WAITS, _IS_IN_FLIGHT, _IS_DEAD), "malformed delivery")
+        require(is_first and place in (_WAITS, _IS_IN_FLIGHT, _IS_DEAD), "malformed delivery")
         delivery = _read_delivery(counts, identity, failures)
         if place == _WAITS:
-            _check(number in self._open, "a delivery of a settled message")
+            require(number in self._open, "a delivery of a settled message")
             is_behind = group.message_groups.waits(message.group_key, number)
-            _check(not (is_behind and delivery.token), "a delivered message behind another one in its message group")
+            require(not (is_behind and delivery.token), "a delivered message behind another one in its message group")
             if delivery.is_redriven:
                 group.expiring.remove(number)
             if delivery.has_failed:
@@ -528,13 +528,13 @@ class SnapshotReader:
         elif place == _IS_IN_FLIGHT:
             numbers = delivery.token, delivery.attempts, delivery.lease, delivery.request
             is_in_flight = min(numbers) > 0 and len(delivery.client) > 0
-            _check(is_in_flight, "a message in flight without a client")
+            require(is_in_flight, "a message in flight without a client")
             self._match(self._place(number))
             group.footprint.pin_failures(delivery.text_bytes)
             group.in_flight[number] = delivery
             group.by_client.setdefault(delivery.client, {}).setdefault(delivery.request, []).append(number)
         else:
-            _check(number not in self._open, "a dead letter that is also unsettled")
+            require(number not in self._open, "a dead letter that is also unsettled")
             self._need(message)
             group.store(group.dead, number, delivery)
 
@@ -542,21 +542,21 @@ class SnapshotReader:
         _, numbers = item
         group = self._in_group()
         count = len(group.finished) + len(numbers) // 2
-        _check(count <= FINISHED_MAX, "too many tokens")
+        require(count <= FINISHED_MAX, "too many tokens")
         for number, token in zip(numbers[::2], numbers[1::2], strict=True):
-            _check(POSITIVE.accepts(number) and _COUNT_OR_TIME.accepts(token), "malformed token")
+            require(POSITIVE.accepts(number) and _COUNT_OR_TIME.accepts(token), "malformed token")
             group.finish(number, token)
-        _check(len(group.finished) == count, "a message with two tokens")
+        require(len(group.finished) == count, "a message with two tokens")
 
     def _take_endings(self, item: Wire) -> None:
         _, index, at_ms, codes = item
         endings, footprint = self._in_group().endings, self.queues.footprint
-        _check(_COUNT_OR_TIME.accepts(index) and _COUNT_OR_TIME.accepts(at_ms), "malformed endings")
-        _check(type(codes) is bytes and len(codes) == BLOCK_LENGTH, "malformed endings")
-        _check(endings is not None and endings.load(index, at_ms, codes, footprint), "unexpected endings")
+        require(_COUNT_OR_TIME.accepts(index) and _COUNT_OR_TIME.accepts(at_ms), "malformed endings")
+        require(type(codes) is bytes and len(codes) == BLOCK_LENGTH, "malformed endings")
+        require(endings is not None and endings.load(index, at_ms, codes, footprint), "unexpected endings")
 
     def _end_group(self) -> None:
-        _check(not self._unmatched, "a message group without exactly one first message")
+        require(not self._unmatched, "a message group without exactly one first message")
         self._group, self._open, self._unmatched, self._last_ready = None, set(), set(), 0
 
     # Functions, not bound methods: a reference cycle would keep the snapshot reader alive until the next garbage
@@ -587,22 +587,22 @@ class SnapshotReader:
 def _read_delivery(counts: Wire, identity: Wire, failures: Wire) -> Delivery:
     delivery = Delivery()
     *numbers, is_redriven = counts
-    _check(all(map(_COUNT_OR_TIME.accepts, numbers)) and type(is_redriven) is bool, "malformed delivery")
+    require(all(map(_COUNT_OR_TIME.accepts, numbers)) and type(is_redriven) is bool, "malformed delivery")
     for name, count in zip(_COUNTS, counts, strict=True):
         setattr(delivery, name, count)
     delivery.client, delivery.consumer, delivery.request = identity
-    _check(_COUNT_OR_TIME.accepts(delivery.request), "malformed delivery")
-    _check(delivery.retries + delivery.lost <= delivery.attempts <= delivery.grants, "malformed delivery")
-    _check(
+    require(_COUNT_OR_TIME.accepts(delivery.request), "malformed delivery")
+    require(delivery.retries + delivery.lost <= delivery.attempts <= delivery.grants, "malformed delivery")
+    require(
         type(delivery.client) is bytes and len(delivery.client) in (0, queue_commands.CLIENT_BYTES), "malformed client"
     )
-    _check(queue_commands.CONSUMER.accepts(delivery.consumer), "malformed consumer")
-    _check(len(failures) <= limits.FAILURES_MAX, "too many failures")
-    _check(_FAILURE.accepts_all(failures), "malformed failure")
+    require(queue_commands.CONSUMER.accepts(delivery.consumer), "malformed consumer")
+    require(len(failures) <= limits.FAILURES_MAX, "too many failures")
+    require(_FAILURE.accepts_all(failures), "malformed failure")
     delivery.set_failures([Failure(consumer, CAUSES[cause], text, at_ms) for consumer, cause, text, at_ms in failures])
     return delivery
 
 
-def _check(is_right: bool, otherwise: str) -> None:  # noqa: FBT001
+def require(is_right: bool, otherwise: str) -> None:  # noqa: FBT001
     if not is_right:
         raise ValueError(f"invalid snapshot: {otherwise}")

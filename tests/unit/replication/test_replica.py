@@ -241,7 +241,7 @@ def test_an_aligned_replica_is_not_truncated_in_the_same_epoch() -> None:
     assert replica.align(2, 1)
     assert epochs_of(replica) == "1155"
     assert not replica.align(7, 5), "the leader assumes a longer log"
-    assert replica.history() == ((0, 0), (1, 2), (5, 4))
+    assert replica.log.history() == ((0, 0), (1, 2), (5, 4))
 
 
 def aligned(epochs: str = "115") -> Replica:
