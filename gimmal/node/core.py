@@ -258,7 +258,7 @@ class NodeCore:
     def drain(self) -> list[ToClient]:
         """Return and clear the (client, message) pairs to be sent."""
         if self.control.has_work:
-            for peer, (outcome, value, text) in self.control.drain_for_operators():
+            for peer, (outcome, value, text) in self.control.admin_requests.drain():
                 reply = AdminReply(*self.data.header(), int(outcome), value, text[: limits.TEXT_BYTES_MAX])
                 self.data.send(peer, reply)
         replies = self.data.drain()

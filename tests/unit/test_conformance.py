@@ -455,7 +455,7 @@ def test_a_write_stays_within_its_estimate_and_the_limits(spec: Spec) -> None:
         assert after.size_bytes - before.size_bytes <= max(0, size_bytes)
         for limits in (MemoryLimits(max_entries=before.entries), MemoryLimits(max_memory_bytes=before.size_bytes)):
             full = Replicated()
-            full.plane.serving.components.memory._limits = limits
+            full.plane.serving.components.memory.limits = limits
             reply = full.send(command)
             usage = usage_of(full.engine)
             assert usage.entries <= (limits.max_entries or _NO_LIMIT) + admitted_entries

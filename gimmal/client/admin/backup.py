@@ -125,20 +125,15 @@ class BackupWriter:
         self.cluster = cluster
         self._mark = mark
         self._started_ms = started_ms
-        self._size_bytes = self._frame_count = 0
+        self.size_bytes = self._frame_count = 0  # written so far
         self._states: dict[int, _State] = {}
         self._checks: dict[int, StateCheck] = {}
         header = _HEADER.pack(_MAGIC, _FORMAT, cluster, mark)
         self._append(header + _CRC.pack(crc32(header)))
 
-    @property
-    def size_bytes(self) -> int:
-        """The bytes written so far."""
-        return self._size_bytes
-
     def _append(self, data: bytes) -> None:
         self._write(data)
-        self._size_bytes += len(data)
+        self.size_bytes += len(data)
 
     def _append_frame(self, payload: bytes) -> None:
         self._frame_count += 1
@@ -148,7 +143,7 @@ class BackupWriter:
         """Add chunk `index` of the state of a partition. Chunk 0 replaces all earlier ones."""
         before = self._states[partition].offsets if index else ()
         assert len(before) == index, "chunks are added in order"
-        self._states[partition] = _State(number, (*before, self._size_bytes))
+        self._states[partition] = _State(number, (*before, self.size_bytes))
         self._append_frame(chunk)
         if not index:
             self._checks[partition] = StateCheck()

@@ -20,32 +20,8 @@ from gimmal.cluster.meta.fencing import Fencing, FencingInput, Suspicions
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.meta.rebalancer import Rebalancer
 from gimmal.cluster.meta.voters import Voters, voters_wanted
-from gimmal.cluster.raft import Configuration, Raft
+from gimmal.cluster.raft import Configuration
 from gimmal.cluster.table import ALIVE, FENCED, NodeRow, Table
-
-
-def removal_commands(
-    view: FencingInput, configuration: Configuration, fencing: Fencing, parameters: AutopilotParameters, now: float
-) -> list[tuple[object, ...]]:
-    """Return the REMOVE_NODE commands to propose now."""
-    if not view.is_settled:  # an earlier proposal may be in progress
-        return []
-    live = sum(row.status == ALIVE and row.effective_weight > 0 for row in view.table.nodes)
-    lacks_voters = live < 3 and len(configuration.voters) > 1
-
-    def is_due(row: NodeRow) -> bool:
-        if row.status != FENCED or row.voter in configuration.members:
-            return False
-        fenced_for_s = now - fencing.fenced_since.get(row.name, now)
-        if row.effective_weight:
-            return fenced_for_s >= parameters.forget_after_s and not lacks_voters
-        return fencing.has_ended(row) or fenced_for_s >= parameters.remove_after_s
-
-    return [
-        (commands.REMOVE_NODE, row.name, row.incarnation)
-        for row in view.table.nodes
-        if is_due(row) and not any(row.name in partition.assigned for partition in view.table.partitions)
-    ]
 
 
 class ReturnedElections:
@@ -111,6 +87,25 @@ class Autopilot:
         """Return when to ask for proposals next."""
         return min(self.fencing.next_deadline(), self.rebalancer.next_deadline())
 
-    def removal_commands(self, view: FencingInput, raft: Raft, now: float) -> list[tuple[object, ...]]:
+    def removal_commands(
+        self, view: FencingInput, configuration: Configuration, now: float
+    ) -> list[tuple[object, ...]]:
         """Return the REMOVE_NODE commands to propose now."""
-        return removal_commands(view, raft.configuration, self.fencing, self._parameters, now)
+        if not view.is_settled:  # an earlier proposal may be in progress
+            return []
+        live = sum(row.status == ALIVE and row.effective_weight > 0 for row in view.table.nodes)
+        lacks_voters = live < 3 and len(configuration.voters) > 1
+
+        def is_due(row: NodeRow) -> bool:
+            if row.status != FENCED or row.voter in configuration.members:
+                return False
+            fenced_for_s = now - self.fencing.fenced_since.get(row.name, now)
+            if row.effective_weight:
+                return fenced_for_s >= self._parameters.forget_after_s and not lacks_voters
+            return self.fencing.has_ended(row) or fenced_for_s >= self._parameters.remove_after_s
+
+        return [
+            (commands.REMOVE_NODE, row.name, row.incarnation)
+            for row in view.table.nodes
+            if is_due(row) and not any(row.name in partition.assigned for partition in view.table.partitions)
+        ]

@@ -396,7 +396,7 @@ class MetaMember:
             fencing = self.autopilot.fencing.due_commands(view, suspicions, now)
             removal = [
                 (code, name, number)
-                for code, name, number in self.autopilot.removal_commands(view, raft, now)
+                for code, name, number in self.autopilot.removal_commands(view, raft.configuration, now)
                 if not self.shut_out.delays_removal(self.group.state.nodes[str(name)], now)
             ]
             for command in (*fencing, *removal, *self.autopilot.elections.due_commands(table, now)):

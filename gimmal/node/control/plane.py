@@ -214,7 +214,7 @@ class ControlPlane:
         self.addresses = PeerAddresses(self.lifecycle, self.meta, self.table_sync)
         self.voter_contact = self.lifecycle.voter_search.contact
         self.latency = LatencyReporter(config.tolerated_latency_s, now)
-        self._admin_requests = AdminRequests(self.lifecycle.meta_client)
+        self.admin_requests = AdminRequests(self.lifecycle.meta_client)
         self._rng = rng
         self._tolerated_latency_s = config.tolerated_latency_s
         self._meta_leader = ""
@@ -356,17 +356,13 @@ class ControlPlane:
         ]
 
     def operate(self, peer: bytes, command: Command, now: float) -> None:
-        """Forward an operator's command to the meta group; the result comes with `drain_for_operators`."""
+        """Forward an operator's command to the meta group; the result comes with `admin_requests.drain`."""
         self.has_work = True
-        self._admin_requests.add(peer, command, "" if self.incarnation else self.lifecycle.reason_for_clients(), now)
+        self.admin_requests.add(peer, command, "" if self.incarnation else self.lifecycle.reason_for_clients(), now)
 
     def enable_level(self, level: int, now: float) -> None:
         """Request a feature level without an operator. The node learns the result from the table."""
         self._request((ENABLE_LEVEL, level), now)
-
-    def drain_for_operators(self) -> list[tuple[bytes, Result]]:
-        """Return and clear the (client, result) pairs of operators' commands."""
-        return self._admin_requests.drain()
 
     # -- in ---------------------------------------------------------------------------------------------------------
 
@@ -510,7 +506,7 @@ class ControlPlane:
                 self._update_membership(now)
             elif isinstance(event, RequestCompleted):
                 if event.command[0] in FROM_OPERATORS:
-                    self._admin_requests.on_answered(event.command, event.result)
+                    self.admin_requests.on_answered(event.command, event.result)
             elif isinstance(event, ClusterAbandoned):
                 self.table_sync = self.addresses.table_sync = TableSync(self._rng)
             elif isinstance(event, RegistrationLost):
@@ -628,7 +624,7 @@ class ControlPlane:
         if self.meta.next_deadline() <= now:
             self._on_meta(self.meta.tick(self.incarnation, self, now), now)
         self.table_sync.tick(now)
-        self._admin_requests.tick(now)
+        self.admin_requests.tick(now)
         return True
 
     def _search_voters(self, now: float) -> None:
@@ -672,7 +668,7 @@ class ControlPlane:
             self.membership.next_deadline() if self.membership is not None else math.inf,
             self.meta.next_deadline(),
             self.table_sync.next_deadline(),
-            self._admin_requests.next_deadline(),
+            self.admin_requests.next_deadline(),
         )
 
     # -- out --------------------------------------------------------------------------------------------------------

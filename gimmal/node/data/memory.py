@@ -178,7 +178,7 @@ class MemoryLimiter(Component):
         super().__init__(leadership)
         self.receives = [KeptData]
         self.executes = {KEPT_PERCENT: Runs.AT_ONCE}
-        self._limits = limits
+        self.limits = limits
         self._memory_usage = memory_usage
         self._me = leadership.me.name
         self.is_limited = limits.is_limited
@@ -187,18 +187,13 @@ class MemoryLimiter(Component):
         self._report_at_s = inf
 
     @property
-    def limits(self) -> MemoryLimits:
-        """The limits of the node."""
-        return self._limits
-
-    @property
     def used(self) -> float:
         """The part of its limits that the kept data of the node takes."""
         return self.used_by(self._memory_usage.total)
 
     def used_by(self, footprint: Footprint) -> float:
         """Return the part of the limits that the kept data of a footprint takes."""
-        limits = self._limits
+        limits = self.limits
         entries, size_bytes = limits.kept(footprint)
         return max(entries / (limits.max_entries or inf), size_bytes / (limits.max_memory_bytes or inf))
 
@@ -211,11 +206,11 @@ class MemoryLimiter(Component):
     @property
     def restore_percent(self) -> int:
         """The part of each limit that a backup may take. A restore writes as a worker, but `lru` would evict keys."""
-        return _RESTORE_PERCENT if self._limits.policy == "refuse" else 100
+        return _RESTORE_PERCENT if self.limits.policy == "refuse" else 100
 
     def parts_of(self, footprint: Footprint) -> dict[str, int]:
         """Return the three parts of the node's memory, and how close it is to refusing writes."""
-        _, kept_bytes = self._limits.kept(footprint)
+        _, kept_bytes = self.limits.kept(footprint)
         return {
             "cache_bytes": footprint.size_bytes - kept_bytes,
             "kept_key_bytes": kept_bytes - footprint.pinned_bytes,
@@ -225,10 +220,10 @@ class MemoryLimiter(Component):
 
     def room_below(self, percent: int) -> int:
         """Return by how many bytes the kept data is below a part of `max_memory`."""
-        limit_bytes = self._limits.max_memory_bytes
+        limit_bytes = self.limits.max_memory_bytes
         if limit_bytes is None:
             return INTEGER_MAX
-        _, kept_bytes = self._limits.kept(self._memory_usage.total)
+        _, kept_bytes = self.limits.kept(self._memory_usage.total)
         return _ceiling(limit_bytes, percent) - kept_bytes
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
@@ -253,7 +248,7 @@ class MemoryLimiter(Component):
         `waited_s` is how long it has waited already, and `replicas` are the nodes that would store it.
         """
         # With `lru`, the keys that a write replaces may be evicted before it is applied.
-        added = added_by(_NO_KEYS if self._limits.policy == "lru" else engine.keys, engine.queues, command)
+        added = added_by(_NO_KEYS if self.limits.policy == "lru" else engine.keys, engine.queues, command)
         if added is None or command[0] == MARK_AS_CACHE:  # a mark takes memory, but leaves less kept data
             return None
         percent = ceiling_percent(engine.keys, command, is_worker=is_worker)
@@ -272,7 +267,7 @@ class MemoryLimiter(Component):
 
     def _compare(self, added: Footprint, percent: int, waited_s: float, excused_bytes: int) -> Rejection | None:
         """Return the rejection of new data, if it does not fit beside the kept data below a ceiling."""
-        limits, usage = self._limits, self._memory_usage
+        limits, usage = self.limits, self._memory_usage
         kept_entries, kept_bytes = limits.kept(usage.total)
         upcoming_entries, upcoming_bytes = limits.kept(usage.upcoming)
         own_entries, own_bytes = limits.kept(usage.own_upcoming)
@@ -324,7 +319,7 @@ class MemoryLimiter(Component):
 
     def _is_eviction_behind(self) -> bool:
         """Return whether much cache is above the limits, because writes arrive faster than it is evicted."""
-        limits, usage = self._limits, self._memory_usage
+        limits, usage = self.limits, self._memory_usage
         total, upcoming, leaving = usage.total, usage.upcoming, usage.leaving
         kept_entries, kept_bytes = limits.kept(total)  # workers may have taken these above the limits
         return (
@@ -348,7 +343,7 @@ class MemoryLimiter(Component):
         """Report to the leaders of this node's replicas while it is nearly full, and once more when that ends."""
         if not self.is_limited:
             return
-        now_s, replica_manager, limits = self.leadership.now.seconds, self.leadership.replica_manager, self._limits
+        now_s, replica_manager, limits = self.leadership.now.seconds, self.leadership.replica_manager, self.limits
         entries, size_bytes = limits.kept(self._memory_usage.total)
         ceiling_bytes = _ceiling(limits.max_memory_bytes or size_bytes, WORKER_MESSAGES_PERCENT)
         if size_bytes > ceiling_bytes:  # as on a leader, write sessions and bookkeeping do not stop workers
@@ -393,7 +388,7 @@ class MemoryLimiter(Component):
     def _adds_no_kept_data(self, engine: Engine, command: Command, added: Footprint) -> bool:
         if COMMANDS[command[0]].has_steps:
             return adds_nothing(engine.keys, engine.queues, self.leadership.now.unix_ms, steps_of(command))
-        return self._limits.kept(added) == (0, 0)
+        return self.limits.kept(added) == (0, 0)
 
     # -- transactions ---------------------------------------------------------------------------------------------
 

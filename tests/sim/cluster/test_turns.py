@@ -32,7 +32,7 @@ def left_behind(core: NodeCore) -> list[object]:
             serving.tick()
             found.append(replica_manager.drain(data._now))
     if not control.has_work:
-        messages: list[object] = [control.meta.unsaved(), control.drain_for_operators(), control._suggested_transfers]
+        messages: list[object] = [control.meta.unsaved(), control.admin_requests.drain(), control._suggested_transfers]
         control._collect(messages)  # type: ignore[arg-type]
         found += messages
     if not data.has_work and not control.has_work:

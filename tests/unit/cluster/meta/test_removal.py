@@ -4,7 +4,7 @@ import pytest
 
 from gimmal.cluster.membership import MemberJoined
 from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.autopilot import Autopilot, AutopilotParameters, FencingInput, removal_commands
+from gimmal.cluster.meta.autopilot import Autopilot, AutopilotParameters, FencingInput
 from gimmal.cluster.meta.commands import Outcome
 from gimmal.cluster.meta.fencing import Fencing
 from gimmal.cluster.raft import Configuration
@@ -33,16 +33,16 @@ def fenced(name: str = "d", weight: int = -1) -> Meta:
 
 def due(meta: Meta, now: float, configuration: Configuration = VOTERS, *, is_settled: bool = True) -> list[str]:
     """Apply the removals that are proposed `now` seconds after the fencing; return the names."""
-    fencing = Fencing(PARAMETERS)
-    fencing.start(0.0)
-    fencing.due_commands(FencingInput(ME, meta.table, is_settled), Suspicions(), 0.0)
-    return apply_due(meta, fencing, now, configuration, is_settled=is_settled)
+    autopilot = Autopilot(PARAMETERS)
+    autopilot.start(0.0)
+    autopilot.fencing.due_commands(FencingInput(ME, meta.table, is_settled), Suspicions(), 0.0)
+    return apply_due(meta, autopilot, now, configuration, is_settled=is_settled)
 
 
 def apply_due(
-    meta: Meta, fencing: Fencing, now: float, configuration: Configuration = VOTERS, *, is_settled: bool = True
+    meta: Meta, autopilot: Autopilot, now: float, configuration: Configuration = VOTERS, *, is_settled: bool = True
 ) -> list[str]:
-    proposed = removal_commands(FencingInput(ME, meta.table, is_settled), configuration, fencing, PARAMETERS, now)
+    proposed = autopilot.removal_commands(FencingInput(ME, meta.table, is_settled), configuration, now)
     for command in proposed:
         assert meta.do(*command).outcome == Outcome.DONE
     return [str(name) for _, name, _ in proposed]
@@ -74,11 +74,11 @@ def test_a_node_with_weight_0_is_removed_when_its_process_has_ended() -> None:
     for weight, expected in ((0, ["d"]), (-1, [])):
         for end in (Fencing.on_connection_refused, Fencing.on_leaving):
             meta = fenced(weight=weight)
-            fencing = Fencing(PARAMETERS)
-            fencing.start(0.0)
-            assert apply_due(meta, fencing, 1.0) == []
-            end(fencing, "d", meta.incarnation("d"), 1.0)
-            assert apply_due(meta, fencing, 1.0) == expected
+            autopilot = Autopilot(PARAMETERS)
+            autopilot.start(0.0)
+            assert apply_due(meta, autopilot, 1.0) == []
+            end(autopilot.fencing, "d", meta.incarnation("d"), 1.0)
+            assert apply_due(meta, autopilot, 1.0) == expected
 
 
 def test_a_node_with_a_replica_or_a_vote_stays() -> None:

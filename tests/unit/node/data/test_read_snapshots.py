@@ -135,7 +135,7 @@ def test_a_full_node_keeps_a_read_snapshot() -> None:
         client.core.start(commands.one(writes.zadd("k", {name: NAMES.index(name)}, None, 0)), 5.0, world.now)
     world.run(0.2)
     for core in world.cores.values():
-        core.serving.components.memory._limits = MemoryLimits(max_memory_bytes=1)
+        core.serving.components.memory.limits = MemoryLimits(max_memory_bytes=1)
 
     def run_and_delete(page: Call[Any]) -> Flow[Any]:
         result = yield page

@@ -54,7 +54,7 @@ class FullCluster:
         self.client.call(Commands.set, "ballast", bytes(LIMIT_BYTES - self.used_bytes() - 200))
         world.run(0.2)
         for core in world.cores.values():
-            core.serving.components.memory._limits = MemoryLimits(max_memory_bytes=LIMIT_BYTES)
+            core.serving.components.memory.limits = MemoryLimits(max_memory_bytes=LIMIT_BYTES)
 
     def used_bytes(self) -> int:
         return max(core.serving.replica_manager.footprint.size_bytes for core in self.world.cores.values())
@@ -191,7 +191,7 @@ def test_a_declined_copy_of_a_logged_commit_is_not_answered_before_its_steps_are
     world, (participant, coordinator) = full.world, led_apart(full.world, 2)
     low, high = keys_in(world, participant, coordinator, prefix="new")
     for core in world.cores.values():
-        core.serving.components.memory._limits = MemoryLimits(max_memory_bytes=10**9)
+        core.serving.components.memory.limits = MemoryLimits(max_memory_bytes=10**9)
     full.client.incr(f"{{{high}}}other")  # opens the session
     world.run(0.2)
     world.peer_fate = lambda address, frame: DROP if type(decode(frame)) is TransactionCommands else 0.05
@@ -200,7 +200,7 @@ def test_a_declined_copy_of_a_logged_commit_is_not_answered_before_its_steps_are
     replica = leader.serving.served[coordinator]
     while not (full.client.sent_operations(COMMIT) and replica.log.last > replica.commit):
         world.run(0.002)
-    leader.serving.components.memory._limits = MemoryLimits(max_memory_bytes=1)
+    leader.serving.components.memory.limits = MemoryLimits(max_memory_bytes=1)
     address, request = next(one for one in full.client.requests if has(COMMIT)(one[1]))
     world.send(address, full.client, encode(request), is_to_node=True)
     world.run(0.5)
