@@ -48,6 +48,10 @@ _TextsByPartition: TypeAlias = dict[int, dict[str, str]]
 """For some partitions, what each node has reported about its replica."""
 
 
+_Digests: TypeAlias = dict[int, tuple[int, bytes]]
+"""The log position and the digest of each replica of a node, by partition."""
+
+
 def ask_status(address: str, timeout: float, key: KeySource = None) -> NodeStatus:
     """Return the status of a node: its name, state and counters.
 
@@ -63,7 +67,7 @@ def ask_status(address: str, timeout: float, key: KeySource = None) -> NodeStatu
 
 def ask_digests(
     address: str, timeout: float, key: KeySource = None, on_page: Callable[[int], None] = lambda _: None
-) -> dict[int, tuple[int, bytes]]:
+) -> _Digests:
     """Return (log position, digest of the state) of each replica on a node, by partition.
 
     `on_page` gets the number of digests that have arrived so far.
@@ -72,7 +76,7 @@ def ask_digests(
         NoRoute: the node did not reply within `timeout` seconds.
         RemoteProtocolError: the reply is not that of a gimmal node of this version.
     """
-    found: dict[int, tuple[int, bytes]] = {}
+    found: _Digests = {}
     upcoming = 0
     give_up_at = time.monotonic() + timeout
     while upcoming >= 0:
@@ -91,14 +95,14 @@ def ask_digests(
     return found
 
 
-def ask_log_ends(address: str, timeout: float, key: KeySource = None) -> LogEnds:
+def ask_log_ends(address: str, timeout: float) -> LogEnds:
     """Return the ends of the logs on a node. The header has the incarnation and the table of its replicas.
 
     Raises:
         NoRoute: the node did not reply within `timeout` seconds.
         RemoteProtocolError: the reply is not that of a gimmal node of this version.
     """
-    message = _ask(address, FetchLogEnds(b"", 0, 0, 0), timeout, key)
+    message = _ask(address, FetchLogEnds(b"", 0, 0, 0), timeout)
     if isinstance(message, LogEnds):
         return message
     raise RemoteProtocolError(f"request for the ends of logs to {address}: unexpected reply {message}")
@@ -200,7 +204,7 @@ def compare_replicas(
         NoRoute: a node did not reply within `timeout` seconds.
         RemoteProtocolError: the reply is not that of a gimmal node of this version.
     """
-    digests_by_node: dict[str, dict[int, tuple[int, bytes]]] = {}
+    digests_by_node: dict[str, _Digests] = {}
     compared: _TextsByPartition = {}  # by partition: the digest (hex) of each node
 
     def on_page(count: int) -> None:

@@ -19,6 +19,7 @@ from gimmal.client.values import Values, unreadable
 from gimmal.errors import Conflict, GimmalError, InvalidArgument, TooLarge
 from gimmal.store import keys as kv, members
 from gimmal.store.collection import HASH, LIST, SCORE_BYTES, SET, SORTED_SET, STREAM, kind_in, pack_score, score_of
+from gimmal.store.sorted_map import Columns
 from gimmal.store.transactions.bulk import REMOVE_RANGE_AT_ONCE
 from gimmal.wire import limits
 
@@ -161,9 +162,7 @@ def stored_values(commands: Commands, key: object, kind: int, names: Iterable[ob
     return found
 
 
-def stored_items(
-    commands: Commands, key: object, kind: int, member_range: MemberRange
-) -> Flow[tuple[list[bytes], list[bytes]]]:
+def stored_items(commands: Commands, key: object, kind: int, member_range: MemberRange) -> Flow[Columns]:
     """Return the sort keys in a range at one moment, and the stored values of a hash or list."""
     front = members.READ_RANGE, encode_key(key), kind, tuple(member_range)
     for _ in range(_ATTEMPTS_MAX):

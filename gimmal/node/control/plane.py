@@ -57,7 +57,7 @@ from gimmal.node.control.meta_member import MetaMember, node_name
 from gimmal.node.event_log import EventLog, table_changes
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
-from gimmal.types import Command, Incarnation, NodeStatus
+from gimmal.types import Command, NodeStatus
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.component_messages import (
     CacheShare,
@@ -68,7 +68,7 @@ from gimmal.wire.component_messages import (
     TransactionCommands,
 )
 from gimmal.wire.limits import TEXT_BYTES_MAX
-from gimmal.wire.peer_messages import PeerMessage, ToPeer
+from gimmal.wire.peer_messages import PeerMessage, ToNode, ToPeer
 
 if TYPE_CHECKING:
     from random import Random
@@ -682,7 +682,7 @@ class ControlPlane:
         self.has_work = True
         self._on_meta(self.meta.on_saved(now), now)
 
-    def drain(self, of_replicas: Sequence[tuple[Incarnation, PeerMessage]]) -> list[ToPeer]:
+    def drain(self, of_replicas: Sequence[ToNode]) -> list[ToPeer]:
         """Return and clear the (peer address, message) pairs to be sent, those of local replicas first.
 
         This ends the turn.

@@ -55,7 +55,7 @@ from gimmal.wire.messages import (
     ToClient,
     WorkerRequest,
 )
-from gimmal.wire.peer_messages import BLANK, LogsCompared, PeerMessage, SizeReport
+from gimmal.wire.peer_messages import BLANK, LogsCompared, PeerMessage, SizeReport, ToNode
 
 if TYPE_CHECKING:
     from random import Random
@@ -365,7 +365,7 @@ class DataPlane:
             )
             self._log_lines.append(("error", text))
 
-    def drain_for_nodes(self, now: Instant) -> list[tuple[Incarnation, PeerMessage]]:
+    def drain_for_nodes(self, now: Instant) -> list[ToNode]:
         """Return and clear the messages to replicas on other nodes. This ends the turn."""
         if not self.has_work:
             return []

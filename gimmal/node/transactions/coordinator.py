@@ -25,7 +25,7 @@ from gimmal.store.transactions.steps import Steps
 from gimmal.types import Command, Incarnation, Instant, PlacedCommand
 from gimmal.wire import limits
 from gimmal.wire.component_messages import TransactionCommands
-from gimmal.wire.peer_messages import BLANK, PeerMessage
+from gimmal.wire.peer_messages import BLANK, ToNode
 
 RESEND_AFTER_S: Final = 0.2
 _CHECK_EVERY_S: Final = 0.05
@@ -190,7 +190,7 @@ class Coordinator:
                 self._reply(decided)
                 self._propose(partition, (FORGET, transaction, decided.participants))
 
-    def drain(self, table: Table) -> list[tuple[Incarnation, PeerMessage]]:
+    def drain(self, table: Table) -> list[ToNode]:
         """Return and clear the messages for other leaders. A command for a partition without one is dropped."""
         by_leader: dict[Incarnation, list[PlacedCommand]] = {}
         for partition, command in self.outbox:
@@ -199,7 +199,7 @@ class Coordinator:
                     if member.name == row.leader != self._leadership.me.name:
                         by_leader.setdefault(member, []).append((partition, command))
         self.outbox.clear()
-        messages: list[tuple[Incarnation, PeerMessage]] = []
+        messages: list[ToNode] = []
         for leader, commands in by_leader.items():
             for start in range(0, len(commands), limits.TRANSACTION_COMMANDS_MAX):
                 batch = tuple(commands[start : start + limits.TRANSACTION_COMMANDS_MAX])
