@@ -12,7 +12,7 @@ import tokenize
 from pathlib import Path
 from typing import Final
 
-TOKENS_MAX: Final = 321_404
+TOKENS_MAX: Final = 320_000
 _PACKAGE: Final = Path(__file__).resolve().parent.parent / "gimmal"
 
 
