@@ -248,13 +248,9 @@ class MetaMember:
             self.uuid, self._boot_id, syncs_writes=self._syncs_writes, is_damaged=is_damaged
         )
 
-    def on_bound(self, cluster: bytes) -> None:
-        """Make the membership in a cluster permanent: save it in the journal, also without a vote."""
-        self.cluster = cluster
-
     def on_registered(self, cluster: bytes, incarnation: int) -> None:
         """Save the membership in a cluster, and that it has registered this process."""
-        self.on_bound(cluster)
+        self.cluster = cluster
         self.starts = self.starts.after_registration(incarnation) if self.starts is not None else None
 
     # -- in ---------------------------------------------------------------------------------------------------------
@@ -264,7 +260,7 @@ class MetaMember:
         events = self._follow(self.group.receive(message, now), now)
         self._grant()
         if not self.cluster and self.group.raft.unsaved() is not None:
-            self.on_bound(message.cluster)  # a voter belongs to the cluster in which it has voted
+            self.cluster = message.cluster  # a voter belongs to the cluster in which it has voted
         return events
 
     def on_heartbeat(self, message: Heartbeat, address: str, leader: str, now: float) -> None:

@@ -351,11 +351,6 @@ class DataPlane:
             if type(message) is LogsCompared:
                 self._log_diverged(message.sender)
 
-    @property
-    def diverged_partitions(self) -> list[int]:
-        """The partitions whose replica here keeps committed entries that the leader lacks, in order."""
-        return self.serving.replica_manager.diverged()
-
     def _log_diverged(self, leader: str) -> None:
         partitions = self.serving.replica_manager.take_newly_diverged()
         if partitions:
@@ -615,7 +610,7 @@ class DataPlane:
             **replica_manager.status(),
             "stalled_partitions": named_partitions(replica_manager.stalled()),
             "unleased_partitions": named_partitions(self.serving.leadership.without_contact()),
-            "diverged_partitions": named_partitions(self.diverged_partitions),
+            "diverged_partitions": named_partitions(self.serving.replica_manager.diverged()),
             **self._clients.memory.status(),
             **(self.disk.status() if self.disk is not None else {}),
         }

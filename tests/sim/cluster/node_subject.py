@@ -162,7 +162,7 @@ class NodeInspector:
         return self._data.serving.replica_manager.replicas[partition].engine.digest()
 
     def reports_loss(self) -> bool:
-        return bool(self._data.diverged_partitions) or self._control.lifecycle.has_forgotten_table
+        return bool(self._data.serving.replica_manager.diverged()) or self._control.lifecycle.has_forgotten_table
 
     def _duplicates(self) -> int:
         serving = self._data.serving

@@ -228,7 +228,7 @@ def test_a_running_node_logs_once_and_reports_that_it_has_diverged() -> None:
         planes.run(1.0)
     replica = planes.replica("n2", b"k")
     assert list(replica.engine.keys.records) == [b"k"]
-    assert planes["n2"].diverged_partitions == [replica.partition]
+    assert planes["n2"].serving.replica_manager.diverged() == [replica.partition]
     assert planes["n2"].status()["replicas_diverged"] == 1
     ((level, text),) = planes["n2"].log_lines()
     assert (level, SEE_DISASTER_RECOVERY in text) == ("error", True)

@@ -198,7 +198,7 @@ class Damage:
         world = self._world
         world.plan_in(_STEP_EVERY_S, self.give_up_diverged_writes)
         for host in members(world):
-            diverged = host.core.data.diverged_partitions if host.core is not None else []
+            diverged = host.core.data.serving.replica_manager.diverged() if host.core is not None else []
             is_expected = diverged and self._unnoticed_losses.issuperset(diverged)
             if is_expected and self._budget.may_crash(host) and self._budget.may_retire(host):
                 world.counts["diverged_nodes_emptied"] += 1

@@ -115,7 +115,7 @@ def test_a_node_with_silent_seeds_accepts_the_invitation_of_a_cluster_that_has_o
 
 def test_a_member_without_a_table_names_its_cluster_to_clients() -> None:
     node = Node("d", join=("b:7701",), is_durable=True)
-    node.core.control.meta.on_bound(OTHER_CLUSTER)
+    node.core.control.meta.cluster = OTHER_CLUSTER
     node.core.receive(b"client", FetchTable(b"", 0, 0, 0), node.instant)
     ((_, reply),) = node.core.drain()
     assert reply.cluster == OTHER_CLUSTER
