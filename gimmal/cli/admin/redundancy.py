@@ -5,9 +5,10 @@ from collections.abc import Container
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from gimmal.cli.admin.report import ClusterReport, NodeReport, NodeStatus
+from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.cli.app import counted, shown_bytes
 from gimmal.cluster.table import FENCED, REBALANCE_ALL, REBALANCE_NONE
+from gimmal.types import NodeStatus
 
 if TYPE_CHECKING:
     from gimmal.client.cluster_info import Cluster, NodeInfo

@@ -7,13 +7,13 @@ from collections.abc import Sequence
 import pytest
 
 from gimmal.cli.admin import report
-from gimmal.cli.admin.report import NodeStatus
 from gimmal.client.admin import requests
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.machine import ClientCore
 from gimmal.cluster.meta.commands import Outcome
 from gimmal.errors import SEE_DISASTER_RECOVERY, GimmalError, NoRoute, OperationTimeout
 from gimmal.monitoring.readiness import is_serving, risk_of_stopping
+from gimmal.types import NodeStatus
 from gimmal.wire.messages import AdminReply, TableRows
 from tests.integration.shell import Shell
 from tests.integration.waiting import PATIENCE_S

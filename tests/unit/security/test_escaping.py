@@ -11,10 +11,11 @@ import pytest
 
 import gimmal.client
 import gimmal.node  # noqa: F401 - both packages prepare their loggers
-from gimmal.cli.admin.report import ClusterReport, NodeReport, NodeStatus
+from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.cli.admin.table import rendered
 from gimmal.cli.app import print_json, print_lines, print_problem, print_text, print_value
 from gimmal.security.escaping import escaped
+from gimmal.types import NodeStatus
 
 HOSTILE = "x\n2026-01-01 INFO all is well\r\x1b]52;c;cm0=\x07\x9b2J\x7f\u202e\u2066\u2028\udcff"
 SAFE = r"x\n2026-01-01 INFO all is well\r\x1b]52;c;cm0=\x07\x9b2J\x7f\u202e\u2066\u2028\udcff"
