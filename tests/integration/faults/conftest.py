@@ -4,6 +4,8 @@ import random
 
 import pytest
 
+from tests.integration.faults.nemesis import GIVE_UP_AFTER_S
+
 _RANDOM_TESTS = (
     "test_no_acknowledged_write_is_lost",
     "test_no_message_is_lost_or_delivered_after_its_ack",
@@ -17,7 +19,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     seconds = 60 * float(config.getoption("--minutes"))
     for item in items:
         if item.name in _RANDOM_TESTS:
-            item.add_marker(pytest.mark.timeout(240 + 1.5 * seconds))
+            item.add_marker(pytest.mark.timeout(240 + GIVE_UP_AFTER_S + 1.5 * seconds))
         elif item.name == "test_an_application_gets_through_a_bad_week":  # its events wait for alerts and backlogs
             item.add_marker(pytest.mark.timeout(1200 + 2 * seconds))
 

@@ -23,6 +23,8 @@ from tests.integration.faults.plan import ALL_KINDS, CRASHES, Episode, Fault, Ki
 from tests.integration.faults.stalls import FaultInterval, Placement
 
 HEALTHY_WITHIN_S: Final = 30.0
+GIVE_UP_AFTER_S: Final = 180.0
+"""A late recovery fails a test. The test still waits this long for it, so that it can tell whether data was lost."""
 _POLL_EVERY_S: Final = 0.1
 _HOLD_S: Final = 0.15
 
@@ -41,6 +43,7 @@ class Nemesis:
         self.skipped: Counter[str] = Counter()
         self.intervals: list[FaultInterval] = []
         self.recovery_times_s: list[float] = []
+        self.late_recoveries: list[str] = []
         self._slow_node_at = 0.0  # when a node last counted as slow
         self.log: list[str] = []
         self.placements: list[Placement] = []  # the oldest first
@@ -70,17 +73,24 @@ class Nemesis:
     def wait_until_healthy(self) -> Cluster:
         """Wait until all replicas are in sync, and return the cluster's state.
 
+        If that takes longer than 30 s, besides the wait of a node that counts as slow, add it to `late_recoveries`.
+
         Raises:
-            ClusterFailure: this took longer than 30 s, besides the wait of a node that counts as slow.
+            ClusterFailure: the cluster has not recovered after `GIVE_UP_AFTER_S` either.
         """
-        began_at = time.monotonic()
+        began_at, is_late = time.monotonic(), False
         while True:
             seen, why = self._read_state()
             if seen is not None and not why:
                 self.recovery_times_s.append(time.monotonic() - began_at)
                 return seen
-            if time.monotonic() > min(max(began_at, self._slow_node_at), began_at + WAIT_S_MAX) + HEALTHY_WITHIN_S:
-                raise ClusterFailure(f"not recovered {HEALTHY_WITHIN_S:g} s after the last fault: {why}")
+            waited_s = time.monotonic() - min(max(began_at, self._slow_node_at), began_at + WAIT_S_MAX)
+            if waited_s > HEALTHY_WITHIN_S and not is_late:
+                is_late = True
+                self.late_recoveries.append(f"not recovered {HEALTHY_WITHIN_S:g} s after the last fault: {why}")
+                self._log(self.late_recoveries[-1])
+            if waited_s > GIVE_UP_AFTER_S:
+                raise ClusterFailure(f"not recovered {GIVE_UP_AFTER_S:g} s after the last fault: {why}")
             self.check_processes()
             time.sleep(_POLL_EVERY_S)
 

@@ -3,6 +3,7 @@
 import time
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -13,6 +14,7 @@ from tests.integration.faults import scripts, test_key_faults
 from tests.integration.faults.budget import unhealthy_reason
 from tests.integration.faults.curves import Curve
 from tests.integration.faults.gaps import Gaps
+from tests.integration.faults.nemesis import Nemesis
 from tests.integration.faults.plan import Kind
 from tests.integration.faults.record import Record
 from tests.integration.faults.stalls import FaultInterval, Placement, unexplained_s
@@ -34,6 +36,15 @@ def cluster_of_five(*in_sync: tuple[str, ...]) -> Cluster:
     nodes = tuple(node(name, role="voter") for name in NAMES)
     partitions = tuple(PartitionInfo(names[0], names, names) for names in in_sync)
     return Cluster("", 1, NAMES, nodes, partitions)
+
+
+def test_a_late_recovery_is_noted_once_and_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
+    healthy, loading = cluster_of_five(("n1", "n2", "n3")), (None, "n1 is loading")
+    nemesis = Nemesis(mock.Mock(names=NAMES, pids=dict.fromkeys(NAMES, 1)), 1, print)
+    monkeypatch.setattr("tests.integration.faults.nemesis.HEALTHY_WITHIN_S", 0.0)
+    monkeypatch.setattr(nemesis, "_read_state", mock.Mock(side_effect=[loading, loading, (healthy, "")]))
+    assert nemesis.wait_until_healthy() is healthy
+    assert nemesis.late_recoveries == ["not recovered 0 s after the last fault: n1 is loading"]
 
 
 def test_a_cluster_is_healthy_when_all_replicas_are_in_sync() -> None:

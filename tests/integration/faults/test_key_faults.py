@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
+from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster
 from tests.integration.faults.checker import check_data
 from tests.integration.faults.clients import Clients
@@ -75,9 +76,13 @@ def run_faults(
         imbalance = nemesis.wait_until_balanced()
         if imbalance not in (0, 1):
             found.append(f"leaders are not balanced: the difference is {imbalance} partitions")
+    found += nemesis.late_recoveries
+    try:
         began_at = time.monotonic()
         found += check_data(cluster, record) + list_workers.violations()
         report(f"checked {len(record.history):,} operations on registers in {time.monotonic() - began_at:.0f} s")
+    except GimmalError as error:
+        found.append(f"the check of the data could not finish: {error}")
     report(record.text(seconds))
     for kind, example in record.examples.items():
         report(f"  first {kind}: {example}")

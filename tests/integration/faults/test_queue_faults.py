@@ -10,6 +10,7 @@ Half of the consumers use `start_consumer`, and most of those prefetch.
 """
 
 import time
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -20,7 +21,7 @@ from gimmal.errors import GimmalError
 from gimmal.store.queues import commands as queue_commands
 from gimmal.testing import ConsistencyViolation, LocalCluster
 from tests.integration.faults.cluster_control import ClusterControl
-from tests.integration.faults.nemesis import ClusterFailure, Nemesis
+from tests.integration.faults.nemesis import GIVE_UP_AFTER_S, ClusterFailure, Nemesis
 from tests.integration.faults.plan import Kind
 from tests.integration.faults.queue_admin import ADMINS
 from tests.integration.faults.queue_analysis import KILLED, NODE_KINDS, PAUSED, QueueAnalysis, message_history
@@ -80,29 +81,29 @@ def run_faults(
             try:
                 inject_faults(nemesis, queue, rules, started_at + minutes * 60, report)
                 run_without_node_faults(nemesis, rules)
-                found += rules.stop(report)
-                workers.end_faults()
-                workers.stop_producers()
-                faults_s = time.monotonic() - started_at
-                drained_s = drain(queue)
             except ClusterFailure as failure:
-                return [str(failure), *found, *workers.violations], nemesis
-            finally:
-                workers.end_faults()
+                found.append(str(failure))
+            found += nemesis.late_recoveries
+            found += rules.stop(report)
+            workers.end_faults()
+            workers.stop_producers()
+            faults_s = time.monotonic() - started_at
+            found += drain(queue, report)
             workers.stop_consumers()
-            found += workers.violations[:_VIOLATIONS_SHOWN_MAX]
-            found += check_queues(db, queue)
             found += check_data(queue, workers, nemesis, (started_at, faults_s, minutes), report)
-            report(f"drained {drained_s:.1f} s after the last message; {workers.text()}\n{nemesis.text()}")
+            found += check_queues(db, queue)
+            report(f"{workers.text()}\n{nemesis.text()}")
             comparison = cluster.compare_replicas(30.0)
             if not comparison.is_good:
                 found.append(
                     f"replicas differ: {comparison.differing}; never compared at the same entry: {comparison.unsettled}"
                 )
+    except GimmalError:
+        found.append(f"the test could not finish: {traceback.format_exc()}")
     finally:
         workers.close()
         rules.close()
-    return found, nemesis
+    return found + workers.violations[:_VIOLATIONS_SHOWN_MAX], nemesis
 
 
 def inject_faults(
@@ -145,21 +146,20 @@ def wait_for(condition: Callable[[], bool], within_s: float) -> bool:
     return True
 
 
-def drain(queue: gimmal.Queue) -> float:
-    """Wait until the queue is empty, and return how long that took, in seconds.
-
-    Raises:
-        ClusterFailure: this took longer than 90 s.
-    """
+def drain(queue: gimmal.Queue, report: Callable[[str], None]) -> list[str]:
+    """Wait until the queue is empty. Return a violation if that takes longer than 90 s."""
     began_at = time.monotonic()
 
     def is_empty() -> bool:
         stats = queue.stats()
         return not (stats["pending"] or stats["delayed"] or stats["in_progress"])
 
-    if not wait_for(is_empty, DRAINED_WITHIN_S):
-        raise ClusterFailure(f"not drained {DRAINED_WITHIN_S:g} s after the last message: {describe_stats(queue)}")
-    return time.monotonic() - began_at
+    if not wait_for(is_empty, GIVE_UP_AFTER_S):
+        return [f"not drained after {GIVE_UP_AFTER_S:g} s, so waiting messages count as lost: {describe_stats(queue)}"]
+    took_s = time.monotonic() - began_at
+    text = f"drained {took_s:.1f} s after the last message (at most {DRAINED_WITHIN_S:g} s)"
+    report(text)
+    return [text] if took_s > DRAINED_WITHIN_S else []
 
 
 def check_queues(db: gimmal.Client, queue: gimmal.Queue) -> list[str]:

@@ -17,6 +17,7 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.client.admin.restore import check_backup, restore_backup
 from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster
+from tests.integration.faults.nemesis import GIVE_UP_AFTER_S
 from tests.integration.faults.transfers import TIMEOUT_S, TOTAL, Transfers, check_state
 
 pytestmark = pytest.mark.alone
@@ -28,15 +29,15 @@ _RECOVERY_S = 60.0
 _REPORT_EVERY_S = 60.0
 
 
-def until(what: str, condition: Callable[[], object]) -> None:
-    give_up_at = time.monotonic() + _RECOVERY_S
+def until(what: str, condition: Callable[[], object], within_s: float = _RECOVERY_S) -> None:
+    give_up_at = time.monotonic() + within_s
     while True:
         try:
             if found := condition():
                 return
         except GimmalError as error:
             found = error
-        assert time.monotonic() < give_up_at, f"expected within {_RECOVERY_S:g} s: {what}; got {found!r}"
+        assert time.monotonic() < give_up_at, f"expected within {within_s:g} s: {what}; got {found!r}"
         time.sleep(0.2)
 
 
@@ -45,6 +46,7 @@ class Faults:
 
     def __init__(self, cluster: LocalCluster, transfers: Transfers, seed: int) -> None:
         self.counts: Counter[str] = Counter()
+        self.longest_recovery_s = 0.0
         self._cluster = cluster
         self._transfers = transfers
         self._rng = Random(seed)
@@ -59,10 +61,16 @@ class Faults:
         """Inject a fault, and wait until the cluster has recovered and transfers are completed again."""
         self.counts[fault()] += 1
         db, queue = self._transfers.db, self._transfers.queue
-        self._cluster.wait_healthy(_RECOVERY_S)
-        until("all replicas in sync", lambda: all(len(one.in_sync) >= NODES for one in db.cluster().partitions))
+        began_at = time.monotonic()
+
+        def is_in_sync() -> bool:
+            return all(len(partition.in_sync) >= NODES for partition in db.cluster().partitions)
+
+        self._cluster.wait_healthy(GIVE_UP_AFTER_S)
+        until("all replicas in sync", is_in_sync, GIVE_UP_AFTER_S)
         completed = queue.stats(timeout=_RECOVERY_S)["completed"]
-        until("further transfers", lambda: queue.stats()["completed"] > completed)
+        until("further transfers", lambda: queue.stats()["completed"] > completed, GIVE_UP_AFTER_S)
+        self.longest_recovery_s = max(self.longest_recovery_s, time.monotonic() - began_at)
         time.sleep(self._rng.uniform(1.0, 4.0))
 
     def _kill_worker(self) -> str:
@@ -150,6 +158,7 @@ def test_each_transfer_is_applied_once(minutes: float, seed: int, report: Callab
         report(f"{len(transfers.ordered):,} orders were acknowledged; {receipts:,} transfers have one receipt each")
         report("every balance and every read is right, and no lock is left")
         assert all(transfers.counts[kind] for kind in ("reads", "audits"))
+        assert faults.longest_recovery_s <= _RECOVERY_S
 
 
 @pytest.mark.slow
