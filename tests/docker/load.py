@@ -22,7 +22,7 @@ from tests.docker.containers import ContainerCluster
 from tests.docker.queue_load import QueueLoad
 from tests.integration.faults.checker import check_data
 from tests.integration.faults.clients import Clients
-from tests.integration.faults.plan import Kind
+from tests.integration.faults.plan import Kind, describe
 from tests.integration.faults.record import Record
 from tests.integration.faults.scripts import PROBE_TIMEOUTS
 from tests.integration.faults.stalls import FaultInterval
@@ -34,15 +34,18 @@ _POLL_EVERY_S: Final = 0.05
 class Load:
     """Clients and queue workers in operation."""
 
-    def __init__(self, record: Record, queue_load: QueueLoad) -> None:
+    def __init__(self, record: Record, queue_load: QueueLoad, report: Callable[[str], None]) -> None:
         self.intervals: list[FaultInterval] = []
         self._record = record
         self._queue_load = queue_load
+        self._report = report
+        self.started_at = time.monotonic()
 
     @contextlib.contextmanager
-    def fault(self, kind: Kind, *nodes: str) -> Iterator[None]:
-        """Record a fault, for the report of the time without writes."""
+    def fault(self, kind: Kind, *nodes: str, description: str = "") -> Iterator[None]:
+        """Announce a fault, and record it for the report of the time without writes."""
         began_at = time.monotonic()
+        self._report(f"{began_at - self.started_at:7.1f} s  {description or describe(kind, nodes)}")
         yield
         self.intervals.append(FaultInterval(kind, nodes, began_at, time.monotonic()))
 
@@ -73,8 +76,8 @@ def under_load(cluster: ContainerCluster, report: Callable[[str], None]) -> Iter
         client.delete_many(list(client.scan()))  # the ledgers start empty
     record, queue_load = Record(cluster.partitions), QueueLoad(cluster)
     clients = Clients(cluster, random.SystemRandom().getrandbits(32), record)
-    load = Load(record, queue_load)
-    began_at = time.monotonic()
+    load = Load(record, queue_load, report)
+    report(f"\nclients use keys, counters and a queue on {len(cluster.names)} containers")
     clients.start()
     queue_load.start()
     violations: list[str] = []
@@ -86,9 +89,13 @@ def under_load(cluster: ContainerCluster, report: Callable[[str], None]) -> Iter
     finally:
         clients.stop()
         violations += queue_load.finish()
-    report(f"{record.text(time.monotonic() - began_at)}; {queue_load.done:,} messages")
-    report("".join(f"{kind}: {load.longest_gap_s(kind):.2f} s without a write; " for kind in _kinds(load.intervals)))
-    violations += check_data(cluster, record)
+    report(record.text(time.monotonic() - load.started_at))
+    for kind in _kinds(load.intervals):
+        if gap_s := load.longest_gap_s(kind):
+            report(f"{kind}: the longest time without a write to a partition was {gap_s:.2f} s")
+    if not violations:
+        report(f"checked: {queue_load.done:,} messages are completed, and none is lost or was delivered after its ack")
+    violations += check_data(cluster, record, report)
     assert not violations, "\n\n".join(violations)
 
 

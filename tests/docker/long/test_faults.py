@@ -82,7 +82,8 @@ def test_a_network_partition(cluster: ContainerCluster, one_way: bool, report: R
 
 def test_a_partition_between_two_of_three_nodes(cluster: ContainerCluster, report: Report) -> None:
     first, second, _ = cluster.names
-    with under_load(cluster, report) as load, load.fault(Kind.CUT, first, second):
+    description = f"cut the link between {first} and {second}"
+    with under_load(cluster, report) as load, load.fault(Kind.CUT, first, second, description=description):
         cluster.partition([first], [second])
         time.sleep(FAULT_S)
         cluster.heal()
@@ -91,7 +92,8 @@ def test_a_partition_between_two_of_three_nodes(cluster: ContainerCluster, repor
 @pytest.mark.parametrize(("delay_s", "loss"), [(DELAY_S, 0.0), (0.0, LOSS)], ids=["late", "lost"])
 def test_delayed_and_lost_packets(cluster: ContainerCluster, delay_s: float, loss: float, report: Report) -> None:
     first, *others = cluster.names
-    with under_load(cluster, report) as load, load.fault(Kind.SLOW, first):
+    description = f"delay the packets of {first} by {delay_s:g} s, and drop {loss:.0%} of them"
+    with under_load(cluster, report) as load, load.fault(Kind.SLOW, first, description=description):
         for other in others:
             cluster.slow(first, other, delay_s, loss=loss)
             cluster.slow(other, first, delay_s, loss=loss)
@@ -127,7 +129,7 @@ def test_a_full_disk_stops_one_node_and_loses_no_write(images: Images, report: R
         with under_load(cluster, report) as load:
             cluster.container("n1").exec_run(["sh", "-c", "cat /dev/zero >/data/full"])
             joining = cluster.add_node()
-            with load.fault(Kind.KILL, "n1"):
+            with load.fault(Kind.KILL, "n1", description="fill the disk of n1"):
                 while "n1" in cluster.pids:  # each restart of a node is journaled, until the journal exceeds the disk
                     cluster.stop(joining)
                     cluster.start(joining)

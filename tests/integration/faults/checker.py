@@ -1,6 +1,6 @@
 """Final checks after fault injection: no acknowledged write is lost, and all results are linearizable."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
@@ -17,9 +17,10 @@ _AT_ONCE: Final = 500
 _VIOLATIONS_SHOWN_MAX: Final = 10
 
 
-def check_data(cluster: ClusterControl, record: Record) -> list[str]:
+def check_data(cluster: ClusterControl, record: Record, report: Callable[[str], None]) -> list[str]:
     """Read all data after the clients have stopped and the cluster has recovered. Return the violations."""
     found = list(record.violations[:_VIOLATIONS_SHOWN_MAX])
+    acknowledged = record.acknowledged  # without the final reads
     with cluster.connect(timeout=30.0) as client:
         _read_registers(client, record)
         found += _counters(client, record)
@@ -28,12 +29,20 @@ def check_data(cluster: ClusterControl, record: Record) -> list[str]:
         check_linearizability(record.history).raise_if_wrong()
     except (ConsistencyViolation, Undecided) as error:
         found.append(str(error))
+    if not found:
+        report(f"checked: none of the writes among {acknowledged:,} acknowledged operations is lost")
+        report(f"checked: {len(record.history):,} reads and writes of shared keys are linearizable")
+        report(f"checked: {len(record.counters)} counters have each acknowledged increment exactly once")
+    return found + check_replicas(cluster, report)
+
+
+def check_replicas(cluster: ClusterControl, report: Callable[[str], None]) -> list[str]:
+    """Return a violation unless the replicas of each partition have the same data."""
     comparison = cluster.compare_replicas(30.0)
     if not comparison.is_good:
-        found.append(
-            f"replicas differ: {comparison.differing}; never compared at the same entry: {comparison.unsettled}"
-        )
-    return found
+        return [f"replicas differ: {comparison.differing}; never compared at the same entry: {comparison.unsettled}"]
+    report(f"checked: the replicas of all {comparison.equal} partitions are equal")
+    return []
 
 
 def _read_registers(client: Client, record: Record) -> None:

@@ -19,7 +19,7 @@ from gimmal.cluster.slow_nodes import WAIT_S_MAX
 from gimmal.errors import GimmalError, NoRoute
 from tests.integration.faults.budget import leader_imbalance, pair_to_kill, survives, unhealthy_reason
 from tests.integration.faults.cluster_control import ClusterControl
-from tests.integration.faults.plan import ALL_KINDS, CRASHES, Episode, Fault, Kind, episodes
+from tests.integration.faults.plan import ALL_KINDS, CRASHES, Episode, Fault, Kind, describe, episodes
 from tests.integration.faults.stalls import FaultInterval, Placement
 
 HEALTHY_WITHIN_S: Final = 30.0
@@ -129,7 +129,6 @@ class Nemesis:
         if any(fault.kind in CRASHES for fault in episode.faults):
             self.wait_until_healthy()
         began_at = time.monotonic()
-        self._log(str(episode))
         moments = [(fault.at_s, self._begin, fault) for fault in episode.faults]
         moments += [(fault.at_s + fault.lasts_s, self._end, fault) for fault in episode.faults]
         for at_s, act, fault in sorted(moments, key=lambda moment: moment[0]):
@@ -154,6 +153,8 @@ class Nemesis:
             self._cut(fault)
         self._active[fault] = now
         self.injected[fault.kind] += 1
+        delay = f" by {fault.delay_s:.2f} s" if fault.delay_s else ""
+        self._log(f"{describe(fault.kind, self._down.get(fault, fault.nodes))}{delay}, for {fault.lasts_s:.1f} s")
 
     def _end(self, fault: Fault) -> None:
         began_at = self._active.pop(fault, None)

@@ -48,32 +48,38 @@ class Fault(NamedTuple):
     lasts_s: float
     delay_s: float = 0.0
 
-    def __str__(self) -> str:
-        delay = f" by {self.delay_s:.2f} s" if self.delay_s else ""
-        return f"{self.kind}{delay} of {' '.join(self.nodes)} at {self.at_s:.2f} s for {self.lasts_s:.2f} s"
-
 
 class Episode(NamedTuple):
     """Faults that belong together, and a pause after them."""
 
-    number: int
     faults: tuple[Fault, ...]
     pause_s: float
 
-    def __str__(self) -> str:
-        return f"episode {self.number}: " + "; ".join(map(str, self.faults))
+
+def describe(kind: Kind, nodes: tuple[str, ...]) -> str:
+    """Return what a fault does to these nodes, for someone who watches a test."""
+    names = " and ".join(nodes)
+    return {
+        Kind.KILL: f"kill {names}",
+        Kind.KILL_TWO: f"kill {names} at once",
+        Kind.RESTART: f"shut down {names}",
+        Kind.PAUSE: f"freeze {names}",
+        Kind.ISOLATE: f"cut {names} off from the other nodes",
+        Kind.ISOLATE_ALL: f"cut {names} off from all nodes and clients",
+        Kind.CUT: f"cut {names} off from the other nodes",
+        Kind.CUT_ONE_WAY: f"drop what the other nodes get from {names}",
+        Kind.SLOW: f"delay the packets from {' to '.join(nodes)}",
+    }[kind]
 
 
 def episodes(seed: int, names: tuple[str, ...], kinds: tuple[Kind, ...] = ALL_KINDS) -> Iterator[Episode]:
     """Yield the episodes of a seed, for these nodes and kinds of faults."""
     rng = random.Random(seed)
     deck: list[Kind] = []
-    number = 0
     while True:
         if not deck:
             deck = rng.sample(kinds, len(kinds))
-        number += 1
-        yield _episode(number, [deck.pop(), *_further_faults(kinds, rng)], names, rng)
+        yield _episode([deck.pop(), *_further_faults(kinds, rng)], names, rng)
 
 
 def _further_faults(kinds: tuple[Kind, ...], rng: random.Random) -> list[Kind]:
@@ -83,10 +89,10 @@ def _further_faults(kinds: tuple[Kind, ...], rng: random.Random) -> list[Kind]:
     return rng.choices([kind for kind in kinds if kind not in CRASHES], k=rng.choice((1, 1, 2)))
 
 
-def _episode(number: int, kinds: list[Kind], names: tuple[str, ...], rng: random.Random) -> Episode:
+def _episode(kinds: list[Kind], names: tuple[str, ...], rng: random.Random) -> Episode:
     faults = [_fault(kind, names, rng, is_first=position == 0) for position, kind in enumerate(kinds)]
     faults.sort(key=lambda fault: fault.at_s)
-    return Episode(number, tuple(faults), round(rng.uniform(*_BETWEEN_S), 2))
+    return Episode(tuple(faults), round(rng.uniform(*_BETWEEN_S), 2))
 
 
 def _fault(kind: Kind, names: tuple[str, ...], rng: random.Random, *, is_first: bool) -> Fault:

@@ -50,7 +50,7 @@ def run_faults(
     """Run clients and faults, wait for recovery, and return the violations."""
     record = Record(PARTITIONS)
     started_at = reported_at = time.monotonic()
-    nemesis = Nemesis(cluster, seed, report if minutes > 1 else lambda line: None)
+    nemesis = Nemesis(cluster, seed, report)
     clients, list_workers = Clients(cluster, seed, record), ListWorkers(cluster, seed, record)
 
     def report_progress() -> None:
@@ -78,9 +78,7 @@ def run_faults(
             found.append(f"leaders are not balanced: the difference is {imbalance} partitions")
     found += nemesis.late_recoveries
     try:
-        began_at = time.monotonic()
-        found += check_data(cluster, record) + list_workers.violations()
-        report(f"checked {len(record.history):,} operations on registers in {time.monotonic() - began_at:.0f} s")
+        found += check_data(cluster, record, report) + list_workers.violations()
     except GimmalError as error:
         found.append(f"the check of the data could not finish: {error}")
     report(record.text(seconds))

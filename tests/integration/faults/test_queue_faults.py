@@ -20,6 +20,7 @@ import gimmal
 from gimmal.errors import GimmalError
 from gimmal.store.queues import commands as queue_commands
 from gimmal.testing import ConsistencyViolation, LocalCluster
+from tests.integration.faults.checker import check_replicas
 from tests.integration.faults.cluster_control import ClusterControl
 from tests.integration.faults.nemesis import GIVE_UP_AFTER_S, ClusterFailure, Nemesis
 from tests.integration.faults.plan import Kind
@@ -65,7 +66,7 @@ def run_faults(
     cluster: ClusterControl, seed: int, minutes: float, report: Callable[[str], None]
 ) -> tuple[list[str], Nemesis]:
     """Run workers and faults, drain the queue, and return the violations."""
-    nemesis = Nemesis(cluster, seed, report if minutes > 1 else lambda line: None, NODE_KINDS)
+    nemesis = Nemesis(cluster, seed, report, NODE_KINDS)
     workers = WorkerProcesses(cluster.seeds, seed, 1.0 if minutes > 1 else SHORT_RATE)
     rules = RuleQueues(cluster)
     found: list[str] = []
@@ -93,11 +94,7 @@ def run_faults(
             found += check_data(queue, workers, nemesis, (started_at, faults_s, minutes), report)
             found += check_queues(db, queue)
             report(f"{workers.text()}\n{nemesis.text()}")
-            comparison = cluster.compare_replicas(30.0)
-            if not comparison.is_good:
-                found.append(
-                    f"replicas differ: {comparison.differing}; never compared at the same entry: {comparison.unsettled}"
-                )
+            found += check_replicas(cluster, report)
     except GimmalError:
         found.append(f"the test could not finish: {traceback.format_exc()}")
     finally:
@@ -207,6 +204,8 @@ def check_data(
             *(*result.shared, *result.twice, *result.acked_twice),
         )
         found += [message_history(element, workers.started) for element in elements[:_HISTORIES_SHOWN_MAX]]
+    else:
+        report(f"checked: none of {len(analysis.elements):,} messages is lost, or was delivered after its ack")
     if result.unexplained:
         found.append(f"{len(result.unexplained)} messages were redelivered without a reason")
     settled = stats["completed"] + stats["dead_letter"] + stats["expired"]
