@@ -5,7 +5,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check
 LOCKED := --constraint constraints.txt --build-constraint constraints.txt
-GROUPS := cli test bench docs packaging dev
+GROUPS := cli test docker bench docs packaging dev
 PYTHON ?=
 ARGS ?=
 TESTS =
@@ -30,6 +30,13 @@ schedules = $(if $(SEED),--seed $(SEED),--first $(or $(FIRST),1) \
 
 # Options of the fault tests: their duration, and the seed of a plan to repeat.
 plan = --minutes $(or $(MINUTES),$(1)) $(if $(SEED),--fault-seed $(SEED))
+
+# `make faults-docker` runs a selection of tests on the source. FULL=1 runs all, and compiles the image unless COMPILED= is given.
+FULL =
+$(if $(filter-out 1,$(FULL)),$(error FULL is 1 or empty))
+DOCKER_TESTS := $(if $(FULL),tests/docker,tests/docker/test_containers.py \
+    tests/docker/long/test_faults.py::test_a_network_partition tests/docker/long/test_random_faults.py)
+COMPILED_IMAGE := $(if $(filter file,$(origin COMPILED)),$(FULL),$(COMPILED))
 
 # Docker has the compose command as a plugin or as a separate program.
 COMPOSE = $(if $(shell docker compose version 2>/dev/null),docker compose,docker-compose) \
@@ -137,8 +144,11 @@ faults-moves: $(VENV)/.dev $(PACKAGE) ## kill nodes of the meta group, and nodes
 	@$(RUN) -m pytest tests/integration/cluster/test_meta_group.py tests/integration/cluster/test_rebalancing.py \
 	    --tries $(or $(TRIES),30) --timeout 1800 -v $(ARGS)
 
-faults-docker: $(VENV)/.dev $(PACKAGE) ## inject faults into containers and their network (MINUTES=5, TRIES=10, SEED=7)
-	@$(RUN) -m pytest tests/docker --tries $(or $(TRIES),10) $(call plan,5) -v $(ARGS)
+faults-docker: $(VENV)/.docker $(PACKAGE) ## kill containers and cut their links, in about ten minutes (MINUTES=1, SEED=7; FULL=1 runs all, with MINUTES=5, TRIES=10)
+	@$(if $(FULL),,$(if $(TRIES),$(error only the tests of FULL=1 repeat a fault TRIES times)))
+	@$(BIN)/python compose/base_image.py >/dev/null
+	@$(RUN) -m pytest $(DOCKER_TESTS) $(if $(COMPILED_IMAGE),,--source-image) \
+	    --tries $(or $(TRIES),10) $(call plan,$(if $(FULL),5,1)) -v $(ARGS)
 
 faults-kubernetes: $(VENV)/.dev $(PACKAGE) ## run the guide for Kubernetes under load (CONTEXT=kind-kind IMAGE=gimmal:test)
 	@$(if $(and $(CONTEXT),$(IMAGE)),,$(error name a context of kubectl, and an image that its cluster can run: CONTEXT=kind-kind IMAGE=gimmal:test))
@@ -210,7 +220,8 @@ $(GROUPS:%=$(VENV)/.%): $(VENV)/.%: pyproject.toml $(VENV)/.pip
 	@touch $@ $(included.$*:%=$(VENV)/.%)
 
 included.test := cli
-included.dev := cli test bench
+included.docker := cli test
+included.dev := cli test docker bench
 
 # The pip that comes with Python can be too old for dependency groups.
 $(VENV)/.pip: constraints.txt $(VENV)/.created

@@ -21,8 +21,13 @@ _SKIPPED: Final = "TESTS WITH CONTAINERS WERE SKIPPED"
 @pytest.fixture(scope="session")
 def images(pytestconfig: pytest.Config) -> Images:
     """The images, built from this source."""
+    is_compiled = not pytestconfig.getoption("--source-image")
+    # The fixture `report` lasts for one test, so this one cannot use it.
+    if capture := pytestconfig.pluginmanager.get_plugin("capturemanager"):
+        with capture.global_and_fixture_disabled():
+            print(f"\nBuilding the images ({'several minutes' if is_compiled else 'a minute'}, once) ...", flush=True)
     try:
-        return build_images(compiled=not pytestconfig.getoption("--source-image"))
+        return build_images(compiled=is_compiled)
     except NoImagesError as reason:
         if ("CI" in os.environ or pytestconfig.option.require_programs) and _has_engine():
             pytest.fail(f"there is a container engine, but no image: {reason}")

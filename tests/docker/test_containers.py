@@ -1,7 +1,7 @@
 """No acknowledged write is lost when one of three containers is killed, paused or disconnected under load.
 
 `make test-all` runs these tests if there is a container engine, on an image without compiled modules.
-`make faults-docker` runs all of `tests/docker`.
+`make faults-docker` adds partitions and random faults, and with `FULL=1` it runs all of `tests/docker`.
 """
 
 import subprocess

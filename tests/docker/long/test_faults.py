@@ -1,4 +1,4 @@
-"""Faults of containers and of their network: `make faults-docker`.
+"""Faults of containers and of their network: `make faults-docker FULL=1`.
 
 `--tries` is the number of repetitions of each measurement, 10 by default in that target. After a container is killed,
 writes must continue within 3 s.

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.compiled import is_compiled
 from tests.docker.containers import ContainerCluster
 from tests.docker.images import Images
 from tests.integration.faults import test_key_faults, test_queue_faults
@@ -24,7 +25,8 @@ def test_random_faults_in_containers(
 ) -> None:
     given = request.config.getoption("--fault-seed")
     seed = random.SystemRandom().getrandbits(32) if given is None else int(given)
-    again = f'make faults-docker SEED={seed} MINUTES={minutes:g} ARGS="-k random_faults"'
+    form = " COMPILED=1" if is_compiled() else " FULL=1" if images.is_compiled else ""
+    again = f'make faults-docker{form} SEED={seed} MINUTES={minutes:g} ARGS="-k random_faults"'
     report(f"\nfaults of seed {seed}; to repeat this plan: {again}")
     with ContainerCluster(
         images.node, images.tools, test_key_faults.NODES, partitions=test_key_faults.PARTITIONS, data_dir=seed % 2 == 0
