@@ -9,6 +9,7 @@ workers are checked. A limited, a scheduled and a retained queue run beside it (
 Half of the consumers use `start_consumer`, and most of those prefetch.
 """
 
+import os
 import time
 import traceback
 from collections.abc import Callable
@@ -39,7 +40,9 @@ DELIVERS_WITHIN_S = 3.0
 DRAINED_WITHIN_S = 90.0
 QUIET_S = 18.0
 QUIET_EVERY_EPISODES = 8
-SHORT_RATE = 0.4
+SHORT_PACE = 0.4
+LONG_PACE = min(1.0, (os.cpu_count() or 1) / NODES)
+"""The full load needs a core for each node. With fewer, the time limits would measure how long nodes wait for one."""
 _BEGINS_WITHIN_S = 30.0
 _REPORT_EVERY_S = 10.0
 _VIOLATIONS_SHOWN_MAX = 10
@@ -67,7 +70,7 @@ def run_faults(
 ) -> tuple[list[str], Nemesis]:
     """Run workers and faults, drain the queue, and return the violations."""
     nemesis = Nemesis(cluster, seed, report, NODE_KINDS)
-    workers = WorkerProcesses(cluster.seeds, seed, 1.0 if minutes > 1 else SHORT_RATE)
+    workers = WorkerProcesses(cluster.seeds, seed, LONG_PACE if minutes > 1 else SHORT_PACE)
     rules = RuleQueues(cluster)
     found: list[str] = []
     try:
