@@ -1,8 +1,9 @@
 """Support for running the tests on the compiled wheel: `make test COMPILED=1`.
 
 Compiled modules call each other directly and contain the values of `Final` constants, so tests cannot replace these. A
-test that tries this with `monkeypatch` is skipped. Tests that do it in another way, or that would leave a client open
-by that, have the mark `source_only`. Compiled code reads a constant without `Final` at run time, so tests can patch it.
+test that tries this with `monkeypatch` is skipped, and `tests.changes` raises an error. Tests that do it without
+`monkeypatch`, or that would leave a client open by a skip, have the mark `source_only`. Compiled code reads a constant
+without `Final` at run time, so tests can patch it.
 
 A test with processes, or with `wheel_only`, fails without the mark: nothing else makes CI run it on the source.
 """
@@ -10,6 +11,7 @@ A test with processes, or with `wheel_only`, fails without the mark: nothing els
 import re
 import sys
 import tomllib
+from functools import cache
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from types import ModuleType
@@ -42,7 +44,12 @@ def is_patchable(target: object, name: str, value: object = None, *_: object) ->
     """Return whether a patch sets a constant without `Final` to a value of its type, which compiled code enforces."""
     if not isinstance(target, ModuleType) or not name.isupper() or type(value) is not type(vars(target).get(name)):
         return False
-    source = (ROOT / f"{target.__name__.replace('.', '/')}.py").read_text("utf-8")
+    return _is_declared_without_final(target, name)
+
+
+@cache  # the simulators ask for each schedule
+def _is_declared_without_final(module: ModuleType, name: str) -> bool:
+    source = (ROOT / f"{module.__name__.replace('.', '/')}.py").read_text("utf-8")
     return re.search(rf"^{name} = ", source, re.MULTILINE) is not None
 
 

@@ -12,13 +12,18 @@ import pytest
 
 from gimmal import errors
 from gimmal.client.local.reads import LocalReads
+from gimmal.replication import replica
+from gimmal.replication.log import Log
 from gimmal.system.shared_records import ENTRIES_AT, HITS_BYTES, RecordReader
+from tests.changes import NeedsSourceError, changed
 from tests.compiled import ROOT, is_compiled, listed_modules
 from tests.harness.cluster.serial_cluster import SerialClient, SerialCluster
 
 pytestmark = pytest.mark.also_compiled
 
 SOURCE = {"PYTHONPATH": str(ROOT)}
+
+needs_wheel = pytest.mark.skipif(not is_compiled(), reason="it needs the compiled wheel: make test COMPILED=1")
 
 
 def unsafe_constructs(source: str) -> list[str]:
@@ -102,7 +107,30 @@ def test_the_tests_use_the_wheel_if_it_is_on_the_path() -> None:
     assert {is_compiled(importlib.import_module(name)) for name in listed_modules()} == {is_on_path}
 
 
-@pytest.mark.skipif(not is_compiled(), reason="it needs the compiled wheel: make test COMPILED=1")
+@needs_wheel
+@pytest.mark.parametrize(("owner", "name"), [(Log, "compact"), (replica, "NUMBERS_PER_EPOCH")])
+def test_a_replacement_that_compiled_code_would_ignore_is_refused(owner: object, name: str) -> None:
+    with pytest.raises(NeedsSourceError, match=name), changed(((owner, name, lambda original: original),)):
+        pass
+
+
+@needs_wheel
+@pytest.mark.parametrize(("simulator", "seeds"), [("tests.sim.replication", 50), ("tests.sim.cluster.leases", 5)])
+def test_a_smaller_simulator_has_the_same_results_as_with_the_source(simulator: str, seeds: int) -> None:
+    script = f"""
+from {simulator}.runner import SCHEDULES
+for seed in range({seeds}):
+    violation, trace = SCHEDULES.replay(seed)
+    print(seed, trace.digest, violation)
+"""
+    compiled, source = (
+        subprocess.check_output([sys.executable, "-c", script], env=os.environ | environment, text=True)
+        for environment in ({}, SOURCE)
+    )
+    assert compiled == source
+
+
+@needs_wheel
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_a_schedule_has_the_same_trace_as_with_the_source(seed: int) -> None:

@@ -20,7 +20,7 @@ from concurrent.futures import Future, ProcessPoolExecutor
 from dataclasses import dataclass, field
 from typing import Final, Generic, NoReturn, Protocol, TypeAlias, TypeVar
 
-from tests.changes import Change
+from tests.changes import Change, NeedsSourceError
 from tests.sim.violation import Violation
 
 _PROGRESS_EVERY_S: Final = 10.0
@@ -101,7 +101,7 @@ class Schedules(Generic[T]):
     def _play(self, seed: int, trace: T | None, changes: tuple[Change, ...]) -> Counter[str]:
         try:
             return self.play(seed, trace, changes)
-        except Violation:
+        except (Violation, NeedsSourceError):
             raise
         except Exception as error:
             raise Violation("no error in a node", f"{type(error).__name__}: {error}") from error

@@ -9,8 +9,7 @@
 - "nothing is lost": a complete replica is always electable.
 """
 
-from collections.abc import Callable
-from typing import Any
+from typing import Any, SupportsIndex
 
 from gimmal.cluster.table import Table
 from gimmal.replication.log import Log
@@ -24,24 +23,32 @@ from tests.sim.replication.clients import SHARED, Ops
 from tests.sim.violation import Violation, require
 
 
-class CompactedEntries:
-    """Entries that logs have compacted since the last check: a leader may commit and compact in one turn."""
+class WatchedEntries(list[Entry]):
+    """The entries of a log, which keep what is compacted, because a replica may commit and compact in one call.
 
-    def __init__(self) -> None:
-        self._pieces: dict[Log, list[Entry]] = {}
+    A replacement of `Log.compact` could record the same, but compiled code would not call it.
+    """
 
-    def recording(self, original: Callable[[Log, int], None]) -> Callable[[Log, int], None]:
-        """Return the replacement of `Log.compact`."""
+    def __init__(self, entries: list[Entry]) -> None:
+        super().__init__(entries)
+        self._compacted: list[Entry] = []
 
-        def compact(log: Log, upto: int) -> None:
-            self._pieces.setdefault(log, []).extend(log.entries[: max(0, upto - log.base)])
-            original(log, upto)
+    def __delitem__(self, index: SupportsIndex | slice) -> None:
+        if isinstance(index, slice) and index.start is None:  # a truncation deletes from the other end
+            self._compacted += self[index]
+        super().__delitem__(index)
 
-        return compact
+    def take_compacted(self) -> list[Entry]:
+        """Return and clear the entries that were compacted since the last call."""
+        compacted, self._compacted = self._compacted, []
+        return compacted
 
-    def take(self, log: Log) -> list[Entry]:
-        """Return and clear the recorded entries below the base of a log."""
-        return self._pieces.pop(log, [])
+
+def _watched_entries(log: Log) -> WatchedEntries:
+    """Return the entries of a log, and start to watch them if the log is new."""
+    if not isinstance(log.entries, WatchedEntries):
+        log.entries = WatchedEntries(log.entries)
+    return log.entries
 
 
 class CommittedLog:
@@ -59,8 +66,7 @@ class CommittedLog:
 class Ledger:
     """Records committed entries and compares them. It does not depend on messages."""
 
-    def __init__(self, partitions: int, ops: Ops, compacted: CompactedEntries) -> None:
-        self._compacted = compacted
+    def __init__(self, partitions: int, ops: Ops) -> None:
         self.records = [CommittedLog() for _ in range(partitions)]
         self._ops = ops
         self._replies: dict[int, Any] = {}
@@ -70,17 +76,17 @@ class Ledger:
     def check_commits(self, replica_manager: ReplicaManager, seen: dict[int, int]) -> None:
         """Check the entries committed by a node since the last call; `seen` has its last commit indexes."""
         for partition, replica in replica_manager.replicas.items():
+            entries = _watched_entries(replica.log)
             before = seen.get(partition, 0)
             if replica.commit == before:
                 continue
             if replica.commit < before:
                 raise Violation("committed is final", f"{_name(replica)} went back to {replica.commit} from {before}")
             seen[partition] = replica.commit
-            self._check_commit(replica, before)
+            self._check_commit(replica, before, entries.take_compacted())
 
-    def _check_commit(self, replica: Replica, before: int) -> None:
+    def _check_commit(self, replica: Replica, before: int, compacted: list[Entry]) -> None:
         log, record = replica.log, self.records[replica.partition]
-        compacted = self._compacted.take(log)
         base = log.base - len(compacted)
         start = max(before, base)
         entries = [*compacted, *log.entries[: replica.commit - log.base]]

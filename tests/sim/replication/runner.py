@@ -4,9 +4,7 @@ from collections import Counter
 from typing import Final
 
 from gimmal.replication import append_pipeline, disk_stream, replica, replica_manager, snapshot_transfer
-from gimmal.replication.log import Log
 from tests.changes import Change, changed
-from tests.sim.replication.ledger import CompactedEntries
 from tests.sim.replication.plan import Plan, draw_plan
 from tests.sim.replication.recovery import recover
 from tests.sim.replication.trace import Trace
@@ -34,9 +32,9 @@ def run_schedule(seed: int, trace: Trace | None = None, without: tuple[Change, .
     Raises:
         Violation: a check failed.
     """
-    plan, compacted = draw_plan(seed), CompactedEntries()
-    with changed(((Log, "compact", compacted.recording), *_sizes(plan), *without)):
-        world = World(plan, compacted, trace)
+    plan = draw_plan(seed)
+    with changed((*_sizes(plan), *without)):
+        world = World(plan, trace)
         world.run()
         recover(world)
     return world.counts

@@ -27,7 +27,7 @@ from tests.harness.cluster.meta_states import Meta
 from tests.harness.replicas.stored_log import StoredLog
 from tests.sim.replication import plan, request_hooks
 from tests.sim.replication.clients import SHARED, Client, Ops, Request
-from tests.sim.replication.ledger import CompactedEntries, Ledger
+from tests.sim.replication.ledger import Ledger
 from tests.sim.replication.node import Node
 from tests.sim.replication.row_checks import RowChecks
 from tests.sim.replication.trace import Trace, described
@@ -73,7 +73,7 @@ class Read(NamedTuple):
 class World:
     """Runs the schedule of a plan. `run` raises `Violation`, or returns counters."""
 
-    def __init__(self, schedule_plan: plan.Plan, compacted: CompactedEntries, trace: Trace | None = None) -> None:
+    def __init__(self, schedule_plan: plan.Plan, trace: Trace | None = None) -> None:
         self.plan = schedule_plan
         self.rng = Random(schedule_plan.seed)
         self.trace = trace
@@ -86,7 +86,7 @@ class World:
         self.tables = [self.meta.table]
         self.partitions = range(len(schedule_plan.holders))
         self.ops = Ops()
-        self.ledger = Ledger(len(schedule_plan.holders), self.ops, compacted)
+        self.ledger = Ledger(len(schedule_plan.holders), self.ops)
         self.clients = [Client(name, len(schedule_plan.holders), self.ops) for name in ("one", "two")]
         self.logs = {name: StoredLog() for name in schedule_plan.names} if schedule_plan.stores_replicas else {}
         self.nodes = {name: self._new_node(name, 1) for name in self.names}
