@@ -19,7 +19,7 @@ from tests.integration.cluster.test_replicas import has_all_in_sync, has_balance
 from tests.integration.waiting import wait_until
 
 PARTITIONS = 64
-CHANNELS = 5_000
+ZMQ_QUEUE_DEFAULT = 1_000  # messages
 RESUMES_WITHIN_S = 3.0
 RETURNS_WITHIN_S = 5.0
 COUNTED = ("received", "missed", "unknown")
@@ -98,10 +98,12 @@ def test_a_node_that_stops_and_returns_causes_no_gap(cluster: LocalCluster, trie
 
 
 @pytest.mark.slow
-def test_5_000_channels_of_a_client_survive_restarts(
+def test_many_channels_of_a_client_survive_restarts(
     cluster: LocalCluster, report: Callable[[str], None], full: bool
 ) -> None:
-    names = [f"channel:{number}" for number in range(CHANNELS)]
+    """A third of the channels, with two topics each, is more than ZeroMQ would queue for one node by default."""
+    count = 5_000 if full else 2 * ZMQ_QUEUE_DEFAULT
+    names = [f"channel:{number}" for number in range(count)]
     heard = dict.fromkeys(names, -1)
     returns = []
 
@@ -112,7 +114,7 @@ def test_5_000_channels_of_a_client_survive_restarts(
     async def use() -> None:
         async with cluster.connect_async(timeout=60.0) as client, cluster.connect_async(timeout=60.0) as publisher:
             await asyncio.gather(*(client.subscribe(name, hear) for name in names))
-            nodes = cluster.names if full else [await asyncio.to_thread(busiest, cluster)]
+            nodes = cluster.names if full else [await asyncio.to_thread(busiest, cluster, names)]
 
             async def publish(name: str, number: int) -> int:
                 try:
@@ -135,13 +137,13 @@ def test_5_000_channels_of_a_client_survive_restarts(
                 await asyncio.to_thread(wait_until_whole, cluster)
                 await all_hear(2 * number)  # now from the node that is back
                 receivers = await asyncio.gather(*(publish(name, 2 * number) for name in names))
-                assert Counter(receivers) == {1: CHANNELS}
+                assert Counter(receivers) == {1: count}
 
     asyncio.run(use())
-    report(f"\n  restart of a node until all {CHANNELS:,} channels were heard again: {told(returns)}")
+    report(f"\n  restart of a node until all {count:,} channels were heard again: {told(returns)}")
     assert not full or max(returns) < RETURNS_WITHIN_S
 
 
-def busiest(cluster: LocalCluster) -> str:
+def busiest(cluster: LocalCluster, channels: list[str]) -> str:
     """Return the name of the node that leads most channels."""
-    return Counter(cluster.leader_of(f"channel:{number}") for number in range(CHANNELS)).most_common(1)[0][0]
+    return Counter(map(cluster.leader_of, channels)).most_common(1)[0][0]

@@ -217,7 +217,7 @@ def test_garbage_on_the_port(cluster: LocalCluster, address: str) -> None:
 def test_a_flood_of_subscriptions_ends_with_who_made_it(cluster: LocalCluster, address: str, full: bool) -> None:
     flood = [
         topics.receiver_of(number.to_bytes(topics.TOKEN_BYTES, "big"), topics.topic_of(topics.CHANNEL, b"%d" % number))
-        for number in range(50_000)
+        for number in range(50_000 if full else 12_500)
     ]
     with normal_use(cluster):
         sizes = []

@@ -18,6 +18,7 @@ MARGIN = 8 * MB
 """What memory of a node may vary by, whoever listens: buffers of ZeroMQ and of the allocator."""
 PAYLOAD = 1_000
 BATCH = 500
+WARM_UP = 5_000
 LONG_S = 60.0
 SINGLE = 100
 SLOWER_MAX = 2.0
@@ -60,7 +61,7 @@ class Talk:
 def test_a_subscriber_that_stops_reading_costs_its_node_and_the_others_little(
     cluster: LocalCluster, report: Callable[[str], None], full: bool
 ) -> None:
-    total = 60_000
+    total = 60_000 if full else WARM_UP + 2 * (BACKLOG + MARGIN) // PAYLOAD
     with (
         listening(cluster.seeds, "news", total) as slow,
         cluster.connect(timeout=LONG_S) as db,
@@ -68,7 +69,7 @@ def test_a_subscriber_that_stops_reading_costs_its_node_and_the_others_little(
         other.subscribe("news") as subscription,
     ):
         talk = Talk(db, subscription)
-        while talk.count < 5_000:
+        while talk.count < WARM_UP:
             talk.publish(BATCH)  # so that all buffers there will be are there
         p99_before_ms = talk.p99_ms()
         before = memory_bytes(cluster)

@@ -15,6 +15,7 @@ import gimmal
 from gimmal.client.admin.requests import ask_status
 from gimmal.errors import ClientClosed, ConfigError, GimmalError, NoRoute, OperationTimeout
 from gimmal.testing import LocalCluster
+from gimmal.wire.limits import UNREAD_REPLY_BYTES_MAX
 from tests.integration.waiting import wait_until
 
 LARGE = 8 * 1024 * 1024 - 5  # with msgpack's header the largest value there can be
@@ -35,8 +36,8 @@ def moved(cluster: LocalCluster) -> int:
 
 
 @pytest.mark.slow
-def test_100_tasks_count_exactly(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
-    each = 200
+def test_100_tasks_count_exactly(gimmal_cluster: LocalCluster, gimmal_prefix: str, full: bool) -> None:
+    each = 200 if full else 50
 
     async def count() -> tuple[list[Any], dict[str, int]]:
         async with gimmal_cluster.connect_async(timeout=LONG_S) as db:
@@ -149,23 +150,27 @@ def test_the_largest_values(gimmal_cluster: LocalCluster, db: gimmal.Client, gim
 
 
 @pytest.mark.slow
-def test_200_mib_in_one_call(gimmal_cluster: LocalCluster, db: gimmal.Client, gimmal_prefix: str) -> None:
+def test_many_large_values_at_once(
+    gimmal_cluster: LocalCluster, db: gimmal.Client, gimmal_prefix: str, full: bool
+) -> None:
     """More than a node sends ahead of what was read: the client reads, and asks again for the rest by itself."""
     value = bytes(1024 * 1024)
-    keys = [f"{gimmal_prefix}{{one node}}{i}" for i in range(100)] + [f"{gimmal_prefix}{i}" for i in range(100)]
-    for i in range(0, 200, 10):
+    above_limit = UNREAD_REPLY_BYTES_MAX * 5 // 4 // len(value)
+    spread = [f"{gimmal_prefix}{i}" for i in range(120 if full else 20)]
+    keys = [f"{gimmal_prefix}{{one node}}{i}" for i in range(above_limit)] + spread
+    for i in range(0, len(keys), 10):
         db.set_many(dict.fromkeys(keys[i : i + 10], value))
-    assert db.get_many(keys[100:]) == dict.fromkeys(keys[100:], value)
+    assert db.get_many(spread) == dict.fromkeys(spread, value)
 
     async def all_at_once() -> bool:
         async with gimmal_cluster.connect_async(timeout=LONG_S) as other:
             found = await asyncio.gather(*map(other.get, keys))
-            return found == [value] * 200
+            return found == [value] * len(keys)
 
     assert asyncio.run(all_at_once())
     with ThreadPoolExecutor(20) as pool:
-        assert list(pool.map(db.get, keys)) == [value] * 200
-    assert db.delete_many(keys) == 200
+        assert list(pool.map(db.get, keys)) == [value] * len(keys)
+    assert db.delete_many(keys) == len(keys)
 
 
 # -- the end of a client ------------------------------------------------------------------------------------

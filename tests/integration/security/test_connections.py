@@ -179,7 +179,7 @@ def test_the_first_bytes_of_a_long_handshake_take_no_huge_page(monkeypatch: pyte
 
 @pytest.mark.slow
 @pytest.mark.parametrize("port", ["client", "peer"])
-def test_5000_idle_connections_of_another_address(port: str, report: Callable[[str], None]) -> None:
+def test_many_idle_connections_of_another_address(port: str, report: Callable[[str], None], full: bool) -> None:
     def measure() -> tuple[float, float]:
         began_at = time.monotonic()
         gimmal.connect(cluster.addresses["n1"], key_file=cluster._key, timeout=60).close()
@@ -194,7 +194,7 @@ def test_5000_idle_connections_of_another_address(port: str, report: Callable[[s
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
         _, usual_s = measure()
         host, _, number = getattr(cluster._places["n1"], port).rpartition(":")
-        for _ in range(5_000):
+        for _ in range(5_000 if full else NodeConfig().connections_per_address * 5 // 4):
             idle = stack.enter_context(socket.create_connection((host, int(number)), 60, ("127.0.0.9", 0)))
             idle.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # frees its port at the end
         ask_status(cluster.addresses["n1"], 60, cluster._key)  # it waits behind the new connections

@@ -97,13 +97,14 @@ def test_requests_that_arrive_faster_than_a_node_processes_them(cluster: LocalCl
     enemy.close()
 
 
-def test_a_client_of_gimmal_is_never_too_far_ahead() -> None:
-    """It starts 200 MB of writes at once."""
+def test_a_client_of_gimmal_is_never_too_far_ahead(full: bool) -> None:
+    """It starts more writes at once than a node lets wait in a connection."""
+    writes = (3 if full else 2) * limits.INPUT_BYTES_MAX // limits.VALUE_BYTES_MAX + 1
 
     async def write(cluster: LocalCluster) -> None:
         async with gimmal.connect_async(cluster.seeds, timeout=LONG_S) as db:
             value = bytes(limits.VALUE_BYTES_MAX - 16)
-            assert all(await asyncio.gather(*[db.set("key", value) for _ in range(25)]))
+            assert all(await asyncio.gather(*[db.set("key", value) for _ in range(writes)]))
 
     with LocalCluster(nodes=3, partitions=1, data_dir=True, storage="disk") as cluster:
         asyncio.run(write(cluster))
