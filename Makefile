@@ -17,6 +17,8 @@ CONTEXT =
 COMPILED ?= $(if $(filter up bench bench-scale,$(MAKECMDGOALS)),1)
 $(if $(filter-out 1,$(COMPILED)),$(error COMPILED is 1 or empty))
 BUILT := build/wheel
+# MYPYC_OPT_LEVEL=1 compiles sooner, to slower code. The stamp names the level, so a target without it compiles again.
+BUILT_STAMP := $(BUILT)/.built$(MYPYC_OPT_LEVEL:%=-O%)
 INSTALLED := build/compiled
 PACKAGE := $(if $(COMPILED),$(INSTALLED)/.installed)
 RUN := $(if $(COMPILED),tools/with-wheel) $(BIN)/python
@@ -176,7 +178,7 @@ bench-membership: $(VENV)/.bench $(PACKAGE) ## simulate failure detection with u
 docs: $(VENV)/.docs ## build the documentation into build/site (ARGS=serve shows it in a browser)
 	@$(BIN)/zensical $(or $(ARGS),build --clean --strict)
 
-wheel: $(VENV)/.packaging $(BUILT)/.built ## build an sdist, a pure wheel and a compiled wheel into dist (needs a C compiler)
+wheel: $(VENV)/.packaging $(BUILT_STAMP) ## build an sdist, a pure wheel and a compiled wheel into dist (needs a C compiler)
 	@rm -rf dist
 	@$(BIN)/python -m build --quiet --dependency-constraints-txt constraints.txt --outdir dist .
 ifeq ($(shell uname),Linux)
@@ -199,15 +201,15 @@ clean: ## remove .venv, caches and build products
 	find gimmal tests benchmarks -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # A wheel contains the README and the licence, but only one for dist has to be compiled again for them.
-$(BUILT)/.built: $(if $(filter wheel,$(MAKECMDGOALS)),README.md LICENSE)
-$(BUILT)/.built: $(VENV)/.pip pyproject.toml tools/compile_wheel.py $(shell find gimmal -type f -not -name '*.pyc')
+$(BUILT_STAMP): $(if $(filter wheel,$(MAKECMDGOALS)),README.md LICENSE)
+$(BUILT_STAMP): $(VENV)/.pip pyproject.toml tools/compile_wheel.py $(shell find gimmal -type f -not -name '*.pyc')
 	@$(needs_compiler)
 	@echo "Compiling gimmal into $(BUILT) (a few minutes) ..."
 	@rm -rf $(BUILT)
 	@HATCH_BUILD_HOOKS_ENABLE=true $(PIP) wheel $(LOCKED) --no-deps --wheel-dir $(BUILT) .
 	@touch $@
 
-$(INSTALLED)/.installed: $(BUILT)/.built
+$(INSTALLED)/.installed: $(BUILT_STAMP)
 	@rm -rf $(INSTALLED)
 	@$(PIP) install --no-deps --target $(INSTALLED) $(BUILT)/*.whl
 	@touch $@

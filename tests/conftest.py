@@ -50,11 +50,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tries", type=int, default=1, help="number of repetitions of measured tests")
     parser.addoption("--minutes", type=float, default=0.25, help="duration of random faults, in minutes")
     parser.addoption("--away", type=float, default=3.0, help="seconds for which a node is stopped before it catches up")
-    parser.addoption(
-        "--full", action="store_true", help="test channels and rebalancing at full size, and check time limits"
-    )
+    parser.addoption("--full", action="store_true", help="run the tests of volume at full size, and check time limits")
     parser.addoption("--fault-seed", type=int, help="seed of the fault plan; random by default")
     parser.addoption("--upgrade-from", metavar="COMMIT", help="start of the rolling upgrade; default: last release")
+    parser.addoption("--demo-output", type=Path, help="a file with the output of make demo; by default a test runs it")
     parser.addoption("--examples-url", help="the cluster for the tests of the examples; by default they start one")
     parser.addoption("--kube-context", help="the context of kubectl in which tests/kubernetes creates its namespace")
     parser.addoption("--kube-image", help="the image of gimmal for tests/kubernetes")

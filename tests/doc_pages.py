@@ -38,7 +38,6 @@ OPERATORS = frozenset(("|", "||", "&&", ";", "&"))
 ASKS_A_CLUSTER = frozenset(("get", "set", "del", "incr", "ttl", "count", "queue", "publish", "status", "health"))
 ASKS_A_CLUSTER |= {"keys", "drain", "forget", "weight", "replicas", "rebalance", "doctor"}
 ASKS_A_CLUSTER |= {"backup", "restore", "export", "import"}
-STANDS_FOR = {"make demo": "gimmal demo"}
 GROUPS = frozenset(("queue", "auth"))
 """Subcommands of gimmal that have subcommands."""
 
@@ -47,7 +46,7 @@ TAGS = {
     "python": """All blocks of a page run in order as one script. `127.0.0.1:7700`, alone or with more addresses after
         commas, stands for the seeds of the cluster. A block with `test_...` functions runs alone, under pytest.
         A block with `title="worker.py"` is a file that the reader writes, and `python worker.py` runs it.""",
-    "console": """Lines with `$ ` are commands, the others are their output. Those of `ASKS_A_CLUSTER` and `STANDS_FOR`
+    "console": """Lines with `$ ` are commands, the others are their output. Those of `ASKS_A_CLUSTER`
         run after the Python of the page and must print this output; `...` stands for any text. They find the cluster
         by the address in the command, else by GIMMAL_URL. All other commands are checked as in `bash`.""",
     "bash": "Commands that must exist: the target, the subcommand and its options, the file, the extra.",
@@ -179,10 +178,8 @@ def words_of(command: str) -> list[list[str]]:
 
 
 def runs_for_real(command: Command) -> bool:
-    """Return whether a command of a `console` block runs: it sends requests to a cluster, or is in `STANDS_FOR`."""
+    """Return whether a command of a `console` block runs: it sends requests to a cluster."""
     simple = words_of(command.text)
-    if command.text in STANDS_FOR:
-        return True
     asking = [words for words in simple if words[0] == "gimmal" and set(words[1:2]) & ASKS_A_CLUSTER]
     if asking and len(simple) > 1:
         raise NotUnderstoodError(f"line {command.line}: {command.text!r}: one gimmal command per line, please")
@@ -390,8 +387,7 @@ def run_page(page: str, seeds: str, directory: Path) -> None:
 
 def run_command(command: Command, seeds: str, directory: Path) -> None:
     """Run one gimmal command and compare its output with the page."""
-    text = STANDS_FOR.get(command.text, command.text)
-    words = shlex.split(SEEDS.sub(seeds, text), comments=True)
+    words = shlex.split(SEEDS.sub(seeds, command.text), comments=True)
     while "=" in words[0]:
         del words[0]
     done = run_tool(words, directory, GIMMAL_URL=seeds)

@@ -48,8 +48,8 @@ def _name(path: Path) -> str:
 
 
 def _marks_of(page: Path) -> list[pytest.MarkDecorator]:
-    """The output on these pages is different if a node stalls."""
-    return [pytest.mark.alone] if _name(page) in ("docs/tutorial/demo.md", "docs/how-to/operations.md") else []
+    """The output on this page is different if a node stalls."""
+    return [pytest.mark.alone] if _name(page) == "docs/how-to/operations.md" else []
 
 
 @pytest.mark.parametrize("path", [*PAGES, ARCHITECTURE, ROOT / "CHANGELOG.md", ROOT / "SECURITY.md"], ids=_name)
@@ -68,6 +68,20 @@ def test_the_examples_of_a_page_run(path: Path, tmp_path: Path) -> None:
         return
     with seeds_for(page) as seeds:
         doc_pages.run_page(page, seeds, tmp_path)
+
+
+@pytest.mark.alone
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_the_demo_prints_what_its_page_shows(pytestconfig: pytest.Config, tmp_path: Path) -> None:
+    (block,) = doc_pages.blocks_of((ROOT / "docs/tutorial/demo.md").read_text(encoding="utf-8"))
+    (command,) = doc_pages.commands_of(block)
+    if file := pytestconfig.getoption("--demo-output"):
+        printed = file.read_text(encoding="utf-8")
+    else:
+        printed = doc_pages.run_tool(["gimmal", "demo"], tmp_path).stdout
+    complaint = doc_pages.complaint_about_output(command, 0, printed)
+    assert complaint is None, complaint
 
 
 @pytest.mark.parametrize("path", [*PAGES, *sorted((ROOT / "examples").rglob("*.py"))], ids=_name)

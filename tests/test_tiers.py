@@ -14,7 +14,7 @@ pytestmark = pytest.mark.rules
 
 
 def test_ci_runs_each_stage_once() -> None:
-    commands = re.findall(r"^make .*", (ROOT / ".ci/run").read_text(encoding="utf-8"), re.MULTILINE)
+    commands = re.findall(r"^make [^|\n]*", (ROOT / ".ci/run").read_text(encoding="utf-8"), re.MULTILINE)
     environment = {"PATH": os.environ["PATH"], "MAKEFLAGS": "--dry-run"}  # without the variables of a make around us
     printed = subprocess.check_output(["bash", "-ec", "\n".join(commands)], cwd=ROOT, env=environment, text=True)
     second_tier = [stage.name for stage in SECOND_TIER] * printed.count("-m tests.tiers")

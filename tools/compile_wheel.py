@@ -58,6 +58,7 @@ def compile_modules(modules: dict[str, list[str]]) -> list[Path]:
     for extension in extensions:
         extension.include_dirs.append(str(_BUILD / "c" / "gimmal"))  # mypyc omits it for a library inside a package
         extension.extra_compile_args = [*extension.extra_compile_args, "-fvisibility=hidden"]  # for direct calls
+        extension.extra_compile_args.append("-Wno-error")  # warnings about generated code differ between levels
     build = _ParallelBuild(Distribution({"ext_modules": extensions, "packages": []}))
     build.build_lib, build.build_temp = str(_BUILD / "lib"), str(_BUILD / "objects")
     build.force = True  # objects of an earlier build may have other options
