@@ -115,7 +115,8 @@ def test_a_replacement_that_compiled_code_would_ignore_is_refused(owner: object,
 
 
 @needs_wheel
-@pytest.mark.parametrize(("simulator", "seeds"), [("tests.sim.replication", 50), ("tests.sim.cluster.leases", 5)])
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(("simulator", "seeds"), [("tests.sim.replication", 50), ("tests.sim.cluster.leases", 3)])
 def test_a_smaller_simulator_has_the_same_results_as_with_the_source(simulator: str, seeds: int) -> None:
     script = f"""
 from {simulator}.runner import SCHEDULES

@@ -4,6 +4,7 @@ The digest covers each delivered message, byte for byte, and each event of the w
 that a schedule is deterministic. Schedules run without a trace; a seed that fails is replayed with one.
 """
 
+import dataclasses
 from collections import deque
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
@@ -69,10 +70,10 @@ def _line_of(time: float, source: "Machine", target: "Machine", message: Message
 
 
 def _described(message: Message) -> str:
-    slots = [slot for kind in reversed(type(message).__mro__) for slot in getattr(kind, "__slots__", ())]
+    names = [field.name for field in dataclasses.fields(message)]
     fields = ", ".join(
         f"{name}={getattr(message, name)!r}"
-        for name in slots[_HEADER_FIELDS - (not isinstance(message, PeerMessage)) :]
+        for name in names[_HEADER_FIELDS - (not isinstance(message, PeerMessage)) :]
     )
     header = f"inc {message.source}>{message.destination}, table {message.table_version}"
     text = f"{type(message).__name__}({fields})"

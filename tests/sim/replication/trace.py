@@ -1,5 +1,6 @@
 """Trace of a schedule: its last events, and a digest of all."""
 
+import dataclasses
 from collections import deque
 from collections.abc import Callable
 from hashlib import blake2b
@@ -38,6 +39,6 @@ def described(message: object) -> str:
     """Return a message as text, without its header."""
     if not isinstance(message, PeerMessage):
         return str(message)
-    slots = [slot for kind in reversed(type(message).__mro__) for slot in getattr(kind, "__slots__", ())]
-    fields = ", ".join(f"{name}={getattr(message, name)!r}" for name in slots[len(BLANK) :])
+    names = [field.name for field in dataclasses.fields(message)]
+    fields = ", ".join(f"{name}={getattr(message, name)!r}" for name in names[len(BLANK) :])
     return f"{type(message).__name__}({fields})"
