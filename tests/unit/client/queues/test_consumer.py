@@ -38,6 +38,7 @@ from gimmal.errors import (
     StaleLease,
 )
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.peek import CHECKPOINT_HEADER
 from gimmal.wire.queue_settings import Settings, given_of
 
 PATIENCE_S = 10.0
@@ -340,6 +341,13 @@ def test_only_new_messages_slow_a_consumer_down_on_a_full_store(caplog: pytest.L
     core.end_handler(message(10), None, 0.0)
     assert core.end_handler(message(11), full, 60.0)[1] == pauses_s[0]
     assert levels(caplog)["WARNING"] == 2
+
+
+def test_a_long_job_continues_soon_after_an_outage_however_often_it_was_delivered() -> None:
+    core = ConsumerCore(queue_shards(), Values(), ConsumerOptions("me", "default", 1, None, pass_message=False))
+    job = replace(message(1), attempts=50, headers={CHECKPOINT_HEADER: "done"})
+    settlement, _ = core.end_handler(job, NoRoute("no leader"), 0.0)
+    assert settlement == (queue_commands.RELEASE_LATER, 5_000)
 
 
 def test_the_traceback_of_a_handler_is_logged(run: Any, caplog: pytest.LogCaptureFixture) -> None:
