@@ -6,6 +6,7 @@ VERSION chooses the release: the second one adds a field and a job. The shop cha
 import hashlib
 import os
 import signal
+import time
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,6 +15,9 @@ from tests.integration.faults.week.journal import Journal
 
 VERSION = int(os.environ.get("VERSION", "1"))
 PAYLOAD_BYTES = 10_000
+BILL_EVERY_S = 2.0
+DECLINES_PER_S_MAX = 10
+"""`on_dead` copies the arguments of each dead job, and a full node has no room for a copy of the whole backlog."""
 PERMISSIONS = {
     "read": ["session:*", "shop.*", "lock:stock", "applied:*"],
     "write": ["session:*", "shop.*", "lock:stock", "applied:*"],
@@ -28,9 +32,11 @@ SALE = Path("sale")
 CRAWLER = Path("crawler")
 BANK_IS_DOWN = Path("bank-is-down")
 BANK_DECLINES = Path("bank-declines")
+WEEK_IS_OVER = Path("week-is-over")
 
 app = gimmal.App("shop")
 journal = Journal(Path())
+moments_with_decline: set[int] = set()
 
 
 def payload_of(name: str) -> bytes:
@@ -52,14 +58,45 @@ def write_offer(customer: str, number: int) -> bytes:
     return payload_of(f"{customer}-{number}")
 
 
-@app.job(transaction=True, result_ttl=86_400)
+def write_invoice(tx: gimmal.Transaction, name: str) -> None:
+    """Take the next number. Two jobs get the same one, or leave a gap, unless all run in one serial order."""
+    number = tx.get("shop.invoices", 0) + 1
+    tx.set("shop.invoices", number)
+    tx.set(f"shop.invoice:{name}", number)
+
+
+@app.job(transaction=True)
+def apologize(tx: gimmal.Transaction, order: Order) -> None:
+    assert order.basket == payload_of(order.name)
+    tx.incr(f"shop.apologies:{order.name} {app.message.headers['dead-job']}")
+
+
+@app.job(transaction=True, result_ttl=86_400, on_dead=apologize)
 def charge(tx: gimmal.Transaction, order: Order) -> str:
     """Return a receipt, which is the name of the order."""
     assert order.basket == payload_of(order.name)
+    write_invoice(tx, order.name)
     call_bank(order)
     tx.incr(f"applied:{order.name}")
     journal.add("charged", order.name, VERSION)
     return order.name
+
+
+@app.job(transaction=True)
+def bill_members(tx: gimmal.Transaction, letter: bytes, done: int = 0) -> None:
+    """The long job. It runs for the whole week, and competes with the orders for the numbers of invoices."""
+    assert letter == payload_of("letter")
+    while True:
+        name = f"member-{done}"
+        write_invoice(tx, name)
+        tx.incr(f"applied:{name}")
+        done += 1
+        app.checkpoint(done=done)
+        journal.add("billed", name)
+        if WEEK_IS_OVER.exists():
+            tx.set("shop.members", done)
+            return
+        time.sleep(BILL_EVERY_S)
 
 
 if VERSION > 1:
@@ -100,6 +137,8 @@ def call_bank(order: Order) -> None:
     if BANK_IS_DOWN.exists():
         journal.add("bank", order.name, "down")
         raise ConnectionError("the bank is down")
-    if BANK_DECLINES.exists():
+    moment = int(time.monotonic() * DECLINES_PER_S_MAX)
+    if BANK_DECLINES.exists() and moment not in moments_with_decline:
+        moments_with_decline.add(moment)
         journal.add("bank", order.name, "declined")
         raise gimmal.Reject("the bank has declined")

@@ -25,11 +25,18 @@ class Contents(NamedTuple):
     receipt_by_id: dict[str, str]
     sessions: set[str]
     mails: set[str]
+    invoice_by_name: dict[str, int]
+    apologies: dict[str, int]  # by the order and the id of the dead job
+    members: int | None  # the steps that the long job has counted, once it has ended
 
 
 def violations_of_week(journal: list[Entry], events: list[Event], contents: Contents) -> list[str]:
     return [
         *jobs_take_effect_once(journal, contents),
+        *readers_form_one_order(journal, contents),
+        *the_long_job_takes_each_step(journal, contents),
+        *each_death_has_one_apology(journal, contents),
+        *jobs_have_met_faults(journal),
         *sessions_stay(journal, contents),
         *_listed("accepted jobs of RQ have not run", unsent_mails(journal)),
         *late_jobs_run(journal),
@@ -44,9 +51,12 @@ def violations_of_week(journal: list[Entry], events: list[Event], contents: Cont
 
 
 def violations_of_backup(before: list[Entry], restored: Contents) -> list[str]:
-    """`before` is the journal at the start of the backup."""
+    """`before` is the journal at the start of the backup, with the dead letters that the backup has."""
     return [
         *jobs_take_effect_once(before, restored),
+        *readers_form_one_order(before, restored),
+        *the_long_job_takes_each_step(before, restored),
+        *each_death_has_one_apology(before, restored),
         *sessions_stay(before, restored),
         *_listed("waiting jobs of RQ are missing", unsent_mails(before) - restored.mails),
     ]
@@ -67,6 +77,48 @@ def jobs_take_effect_once(journal: list[Entry], contents: Contents) -> Iterator[
         "jobs have no result, or that of another job",
         (one.name for one in select(journal, "id of charge") if contents.receipt_by_id.get(one.detail) != one.name),
     )
+
+
+def readers_form_one_order(journal: list[Entry], contents: Contents) -> Iterator[str]:
+    """Each has read the number of the one before it. A run that has not committed must leave no trace."""
+    invoices = contents.invoice_by_name
+    readers = {one.name for one in select(journal, "id of charge") + select(journal, "billed")}
+    yield from _listed("jobs have no invoice", (readers & contents.applied.keys()) - invoices.keys())
+    yield from _listed("invoices belong to no job", invoices.keys() - contents.applied.keys())
+    neighbours = pairwise([0, *sorted(invoices.values())])
+    yield from _listed(
+        "invoices repeat or skip a number", (f"{then} after {one}" for one, then in neighbours if then != one + 1)
+    )
+
+
+def the_long_job_takes_each_step(journal: list[Entry], contents: Contents) -> Iterator[str]:
+    """If it begins again instead of continuing, `jobs_take_effect_once` reports the steps that it repeats."""
+    if contents.members is None:
+        yield "the long job has not ended"
+        return
+    counted = {f"member-{number}" for number in range(contents.members)}
+    applied = {name for name in contents.applied if name.startswith("member-")}
+    yield from _listed("steps of the long job have had no effect", (counted | _names(journal, "billed", OK)) - applied)
+    yield from _listed("steps of the long job have no checkpoint", applied - counted)
+
+
+def each_death_has_one_apology(journal: list[Entry], contents: Contents) -> Iterator[str]:
+    """The operator notes each dead letter before retrying it, so a job that has died twice counts twice."""
+    deaths, apologies = Counter(one.name for one in select(journal, "dead")), Counter(contents.apologies)
+    yield from _listed("deaths were not followed by on_dead", deaths - apologies)
+    yield from _listed("jobs have had on_dead more often than they have died", apologies - deaths)
+
+
+def jobs_have_met_faults(journal: list[Entry]) -> Iterator[str]:
+    """Otherwise the checks of `on_dead` and of the long job would prove nothing."""
+    if not select(journal, "dead"):
+        yield "no job has died"
+    left = {one.process for one, then in pairwise(select(journal, "billed")) if one.process != then.process}
+    killed = {one.detail for one in select(journal, "killed")}
+    if not left & killed:
+        yield "the long job has never continued after a kill"
+    if not left - killed:
+        yield "the long job has never continued after a SIGTERM"
 
 
 def late_jobs_run(journal: list[Entry]) -> Iterator[str]:
@@ -129,7 +181,7 @@ def calls_fail_only_for_a_reason(journal: list[Entry], events: list[Event]) -> I
 def nothing_stands_still(journal: list[Entry], events: list[Event]) -> Iterator[str]:
     """Without this check, a shop that does nothing would pass most of the others."""
     first_s, last_s = min(event.start_s for event in events), max(event.end_s for event in events)
-    for kind in (*STEADY_CALLS, "schedule", "heard"):
+    for kind in (*STEADY_CALLS, "schedule", "billed", "heard"):
         backlogs = _backlogs_that_stop(kind, events)
         for from_s, to_s in pairwise(sorted([first_s, *(one.at_s for one in select(journal, kind, OK)), last_s])):
             excused_s = sum(max(0.0, min(to_s, each.end_s) - max(from_s, each.start_s)) for each in backlogs)
@@ -156,9 +208,8 @@ def nodes_fit_their_machines(journal: list[Entry]) -> Iterator[str]:
 
 
 def _backlogs_that_stop(kind: str, events: list[Event]) -> list[Event]:
-    return [
-        event for event in events if event.kind == WORKERS_AWAY and kind in ("order", "inquire", "mail", "schedule")
-    ]
+    needs_workers = kind in ("order", "inquire", "mail", "schedule", "billed")
+    return [event for event in events if event.kind == WORKERS_AWAY and needs_workers]
 
 
 def _is_in(entry: Entry, event: Event, extra_s: float = 0.0) -> bool:

@@ -15,7 +15,7 @@ from tests.integration.faults.gauges import status_of
 from tests.integration.faults.week import plan
 from tests.integration.faults.week.application import BANK_DECLINES, BANK_IS_DOWN, CRAWLER, SALE
 from tests.integration.faults.week.checks import violations_of_backup
-from tests.integration.faults.week.journal import FULL, select
+from tests.integration.faults.week.journal import FULL, OK, select
 from tests.integration.faults.week.plan import Event, Kind
 from tests.integration.faults.week.production import NEWSLETTERS, Production, Site, wait_for
 
@@ -54,12 +54,18 @@ def fail_the_bank(production: Production, event: Event) -> None:
             production.wait_for_next("bank", "declined", count=3)
         production.wait_for_alerts(event.kind.alerts, event.node)
     finally:
-        production.run("queue", "redrive", "shop.charge")
+        production.retry_dead_charges()
 
 
 def deploy(production: Production, _event: Event) -> None:
     production.deploy()
     production.wait_for_next("charged", production.version)
+
+
+def kill_a_worker(production: Production, _event: Event) -> None:
+    """If the workers are away, this hits them when they have just begun with the backlog."""
+    wait_for(production.kill_the_long_job, "a kill has hit the long job")
+    production.wait_for_next("billed", OK)
 
 
 def slow_down_a_disk(production: Production, event: Event) -> None:
@@ -107,12 +113,15 @@ def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
     """Workers at the other site finish the restored jobs, so each earlier order takes effect once there too."""
     directory = Path(tempfile.mkdtemp(prefix="elsewhere-", dir=production.directory))
     file = directory / "backup.gimmal"
-    before = production.journal.read()
-    production.run("backup", str(file))
+    with production.retrying:  # so each death is either in the journal, or a dead letter in the backup
+        before = production.journal.read()
+        production.run("backup", str(file))
     with ExitStack() as stack:
         elsewhere = Site(stack, directory, nodes=1)
         elsewhere.run("restore", str(file))
-        elsewhere.db.queue("shop.charge").redrive()
+        elsewhere.retry_dead_charges()
+        before += select(elsewhere.journal.read(), "dead")
+        elsewhere.let_the_long_job_end()
         with elsewhere.worker(production.version):
             wait_for(lambda: not elsewhere.backlog(), "the restored jobs have run")
         elsewhere.run_jobs_of_rq(NEWSLETTERS)
@@ -135,6 +144,7 @@ ACTION_BY_KIND: dict[Kind, Callable[[Production, Event], None]] = {
     plan.WORKERS_AWAY: send_the_workers_away,
     plan.BANK_FAILS: fail_the_bank,
     plan.DEPLOYMENT: deploy,
+    plan.WORKER_CRASH: kill_a_worker,
     plan.SLOW_DISK: slow_down_a_disk,
     plan.RESTARTS: restart_all_nodes,
     plan.JOIN: add_a_node,

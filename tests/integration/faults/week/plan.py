@@ -23,13 +23,26 @@ CACHE_FILLS = Kind("the cache fills", 70, 2)
 WORKERS_AWAY = Kind("the workers are away", 130, 2, ("GimmalMemoryNearlyFull", "GimmalWritesRefused"))
 BANK_FAILS = Kind("a dependency fails", 70, 2, ("GimmalNewDeadLetters",))
 DEPLOYMENT = Kind("the application is deployed", 15, 4)
+WORKER_CRASH = Kind("a worker is killed", 10, 3)
 SLOW_DISK = Kind("a disk turns slow", 80, 2, ("GimmalSlowNode",))
 RESTARTS = Kind("all nodes restart in turn", 40, 1)
 JOIN = Kind("a node joins", 30, 1)
 CRASH = Kind("a node is killed and comes back", 30, 1)
 LONG_CRASH = Kind("a node is killed and stays down", 340, 1, ("GimmalNodeDown",))
 BACKUP = Kind("a backup is restored elsewhere", 25, 3)
-KINDS = (CACHE_FILLS, WORKERS_AWAY, BANK_FAILS, DEPLOYMENT, SLOW_DISK, RESTARTS, JOIN, CRASH, LONG_CRASH, BACKUP)
+KINDS = (
+    CACHE_FILLS,
+    WORKERS_AWAY,
+    BANK_FAILS,
+    DEPLOYMENT,
+    WORKER_CRASH,
+    SLOW_DISK,
+    RESTARTS,
+    JOIN,
+    CRASH,
+    LONG_CRASH,
+    BACKUP,
+)
 
 # Three replicas tolerate one missing node, and the guide for operators says to stop no node while another is slow.
 _NEVER_TOGETHER = ({RESTARTS, CRASH, LONG_CRASH}, {RESTARTS, SLOW_DISK})

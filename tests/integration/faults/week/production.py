@@ -1,6 +1,8 @@
 """All that runs during the week: the cluster, the gateway, Prometheus, and the processes of the shop."""
 
 import os
+import re
+import signal
 import subprocess
 import sys
 import threading
@@ -20,7 +22,7 @@ from tests.contrib.gateway.gateway_process import gateway
 from tests.doc_pages import ROOT
 from tests.integration.faults.gauges import MIB, resident_mib, status_of
 from tests.integration.faults.week import application
-from tests.integration.faults.week.application import PERMISSIONS, payload_of
+from tests.integration.faults.week.application import PERMISSIONS, WEEK_IS_OVER, payload_of
 from tests.integration.faults.week.checks import Contents
 from tests.integration.faults.week.journal import Entry, Journal, select
 from tests.integration.monitoring.prometheus import prometheus, query, write_targets
@@ -51,6 +53,11 @@ def wait_for(condition: Callable[[], object], what: str) -> None:
     wait_until(holds, what, LONG_PATIENCE_S, every_s=1.0)
 
 
+def _processes_of(worker: Worker) -> list[int]:
+    """Return the ids of the processes that have become ready, the oldest first."""
+    return [int(pid) for pid in re.findall(r"\[(\d+)\] process ready", worker.log)]
+
+
 class Site:
     """A cluster and its gateway, with credentials for the shop and its operator. It runs until `stack` closes."""
 
@@ -64,6 +71,7 @@ class Site:
         self._operator_url = self.url_for("operator", admin=True)
         self.journal = Journal(directory)
         self.version = 1
+        self.retrying = threading.Lock()
         self._services = stack.enter_context(ExitStack())
         self._redis_url = self._start_gateway()
 
@@ -80,13 +88,25 @@ class Site:
         done = subprocess.run(command, capture_output=True, text=True, timeout=LONG_PATIENCE_S, check=False)
         assert done.returncode == 0, f"gimmal {' '.join(words)}: {done.stdout}{done.stderr}"
 
+    def retry_dead_charges(self) -> None:
+        """Note the dead letters, and retry exactly those."""
+        with self.retrying:
+            while letters := self.db.queue("shop.charge").dead_letters():
+                for letter in letters:
+                    self.journal.add("dead", f"{letter.payload['order']['name']} {letter.id}")
+                self.run("queue", "redrive", "shop.charge", f"--limit={len(letters)}")
+
+    def let_the_long_job_end(self) -> None:
+        (self.directory / WEEK_IS_OVER).touch()
+
     @contextmanager
-    def worker(self, version: int) -> Iterator[None]:
+    def worker(self, version: int) -> Iterator[Worker]:
         with Worker(self.directory, self.shop_url, application.__name__, VERSION=str(version)) as worker:
             worker.wait_for("process ready")
-            yield
+            yield worker
             assert worker.stop() == 0, "gimmal worker has failed"
-            assert worker.log.count("process ready") == 1, "gimmal worker had to replace its process"
+            killed = {one.detail for one in select(self.journal.read(), "killed")}
+            assert len(set(_processes_of(worker)) - killed) == 1, "gimmal worker had to replace its process"
 
     @contextmanager
     def _process(self, name: str, *arguments: str) -> Iterator["subprocess.Popen[bytes]"]:
@@ -156,6 +176,9 @@ class Site:
             receipt_by_id=dict(self._receipts(journal)),
             sessions={name for name, value in below("session:").items() if value == payload_of(name)},
             mails={key.removeprefix(_JOBS_OF_RQ) for key in self.db.scan(_JOBS_OF_RQ)},
+            invoice_by_name=below("shop.invoice:"),
+            apologies=below("shop.apologies:"),
+            members=self.db.get("shop.members"),
         )
 
 
@@ -176,6 +199,7 @@ class Production(Site):
         self._workers = self._services.enter_context(ExitStack())
         self._webs = [self._services.enter_context(ExitStack()) for _ in range(2)]
         self.start_workers()
+        self.db.queue("shop.bill_members").produce({"letter": payload_of("letter")})
         self._replace_webs()
         wait_for(lambda: len(query(self._prometheus_url, "up == 1")) == 3, "Prometheus scrapes all nodes")
 
@@ -199,6 +223,18 @@ class Production(Site):
             self._has_workers = False
             self._workers.close()
 
+    def kill_the_long_job(self) -> bool:
+        """Kill the process of the long job, and wait for its replacement. Return whether that has hit the job."""
+        with self._changing_workers:
+            steps, processes = select(self.journal.read(), "billed"), _processes_of(self._worker)
+            if not (self._has_workers and steps and steps[-1].process == processes[-1]):
+                return False
+            self.journal.add("killed", "worker", processes[-1])
+            os.kill(processes[-1], signal.SIGKILL)
+            self._worker.wait_for("process ready", len(processes) + 1)
+            # After a conflict, the job is back in its queue for a moment.
+            return bool(re.search(f"process {processes[-1]} exited: .* bill_members", self._worker.log))
+
     def stop_webs(self) -> None:
         self._has_webs = False
         for web in self._webs:
@@ -210,7 +246,7 @@ class Production(Site):
     def _replace_workers(self) -> None:
         with self._workers.pop_all():  # the old ones stop when the new ones run
             self._workers.enter_context(self._worker_of_rq())
-            self._workers.enter_context(self.worker(self.version))
+            self._worker: Worker = self._workers.enter_context(self.worker(self.version))
 
     def _replace_webs(self) -> None:
         for web in self._webs:

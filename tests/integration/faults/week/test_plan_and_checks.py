@@ -21,10 +21,23 @@ from tests.integration.faults.week.plan import (
 
 EVENTS = [Event(0, 20, WORKERS_AWAY), Event(10, 100, SLOW_DISK, "n2")]
 NAMES = [str(second) for second in range(100)]
-CONTENTS = Contents(applied=dict.fromkeys(NAMES, 1), receipt_by_id={"0-1": "7"}, sessions=set(NAMES), mails=set())
+MEMBERS = [f"member-{second}" for second in range(100)]
+INVOICES = {name: number for number, name in enumerate([*MEMBERS, "8", "7"], 1)}
+CONTENTS = Contents(
+    applied=dict.fromkeys(NAMES + MEMBERS, 1),
+    receipt_by_id={"0-1": "7"},
+    sessions=set(NAMES),
+    mails=set(),
+    invoice_by_name=INVOICES,
+    apologies={"7 0-1": 1},
+    members=len(MEMBERS),
+)
 JOURNAL = [
     *(Entry(kind, name, OK, int(name)) for name in NAMES for kind in (*STEADY_CALLS, "schedule", "heard", "mailed")),
+    *(Entry("billed", name, OK, second, process=second // 10) for second, name in enumerate(MEMBERS)),
+    Entry("killed", "worker", 1, 30),
     Entry("id of charge", "7", "0-1"),
+    Entry("dead", "7 0-1", OK, 30),
     *[Entry("inquire", "during the backlog", LATE, 15)] * 10,
     Entry("offered", "during the backlog"),
     Entry("order", "refused", FULL, 15),
@@ -67,6 +80,9 @@ def test_a_good_week_has_no_violation() -> None:
         ([Entry("id of charge", "8", "0-1")], "that of another job"),
         ([Entry("inquire", "new", LATE, 50), Entry("offered", "new")] * 10, "too many"),
         ([Entry("inquire", "new", LATE, 15)], "never run"),
+        ([Entry("billed", "member-100")], "long job have had no effect"),
+        ([Entry("killed", "worker", process) for process in range(10)], "after a SIGTERM"),
+        ([Entry("dead", "7 0-1")], "not followed by on_dead"),
         ([Entry("mail", "new")], "RQ have not run"),
         ([Entry("login", "new")], "sessions are lost"),
         ([Entry("holds lock", "second", 2), Entry("holds lock", "first", 1)], "shared the lock"),
@@ -89,7 +105,37 @@ def test_a_bad_entry_is_a_violation(added: list[Entry], expected: str) -> None:
     assert expected in violation
 
 
-@pytest.mark.parametrize(("kind", "expected"), [("alert", "has not fired"), ("schedule", "stood still")])
+@pytest.mark.parametrize(
+    ("contents", "expected"),
+    [
+        (CONTENTS._replace(invoice_by_name=INVOICES | {"7": 101}), "101 after 101"),
+        (CONTENTS._replace(invoice_by_name=INVOICES | {"7": 103}), "103 after 101"),
+        (CONTENTS._replace(invoice_by_name=INVOICES | {"refused": 103}), "belong to no job"),
+        (CONTENTS._replace(invoice_by_name={}), "have no invoice"),
+        (CONTENTS._replace(applied=CONTENTS.applied | {"member-0": 2}), "more than once"),
+        (CONTENTS._replace(members=None), "has not ended"),
+        (CONTENTS._replace(members=101), "long job have had no effect"),
+        (CONTENTS._replace(members=99), "no checkpoint"),
+        (CONTENTS._replace(apologies={}), "not followed by on_dead"),
+        (CONTENTS._replace(apologies={"7 0-1": 2}), "more often than they have died"),
+        (CONTENTS._replace(apologies={"7 0-1": 1, "8 0-2": 1}), "more often than they have died"),
+    ],
+)
+def test_bad_contents_are_a_violation_also_in_a_backup(contents: Contents, expected: str) -> None:
+    (violation,) = violations_of_week(JOURNAL, EVENTS, contents)
+    assert expected in violation
+    assert violations_of_backup(JOURNAL, contents) == [violation]
+
+
+def test_a_week_without_a_death_is_a_violation() -> None:
+    journal = [one for one in JOURNAL if one.kind != "dead"]
+    assert violations_of_week(journal, EVENTS, CONTENTS._replace(apologies={})) == ["no job has died"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"),
+    [("alert", "has not fired"), ("schedule", "stood still"), ("billed", "stood still"), ("killed", "after a kill")],
+)
 def test_silence_is_a_violation(kind: str, expected: str) -> None:
     (violation,) = violations_of_week([one for one in JOURNAL if one.kind != kind or one.at_s < 30], EVENTS, CONTENTS)
     assert expected in violation

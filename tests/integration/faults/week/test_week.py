@@ -18,9 +18,9 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from tests.integration.faults.gauges import leftovers
-from tests.integration.faults.week.checks import CALLS, unsent_mails, violations_of_week
+from tests.integration.faults.week.checks import CALLS, Contents, unsent_mails, violations_of_week
 from tests.integration.faults.week.events import ACTION_BY_KIND
-from tests.integration.faults.week.journal import select
+from tests.integration.faults.week.journal import Entry, select
 from tests.integration.faults.week.plan import SHORTEST_WEEK_S, WEEK_S, Event, draw_plan
 from tests.integration.faults.week.production import LONG_PATIENCE_S, Production, wait_for
 from tests.integration.waiting import PATIENCE_S
@@ -44,6 +44,15 @@ def test_an_application_gets_through_a_bad_week(
             report(week.summary())
         if week.violations:
             pytest.fail("\n".join([*week.violations, f"The journal and the logs are in {directory}"]), pytrace=False)
+
+
+def _summary_of_jobs(journal: list[Entry], contents: Contents) -> str:
+    processes, kills = len({one.process for one in select(journal, "billed")}), len(select(journal, "killed"))
+    return (
+        f"the long job: {contents.members} steps in {processes} processes, {kills} of them killed\n"
+        f"on_dead: {sum(contents.apologies.values())} times for {len(select(journal, 'dead'))} deaths\n"
+        f"jobs and steps that read: {len(contents.invoice_by_name):,}"
+    )
 
 
 class Week:
@@ -82,12 +91,15 @@ class Week:
         production, cluster, db = self._production, self._production.cluster, self._production.db
         with self._checking("the last jobs"):
             production.stop_webs()
+            production.let_the_long_job_end()
             wait_for(lambda: not production.backlog() and not unsent_mails(production.journal.read()), "all have run")
         with self._checking("stopping the shop"):
             production.stop_shop()
         with self._checking("reading the data"):
             journal = production.journal.read()
-            self.violations += violations_of_week(journal, self._happened, production.contents(journal))
+            contents = production.contents(journal)
+            self.violations += violations_of_week(journal, self._happened, contents)
+            self._report(_summary_of_jobs(journal, contents))
         with self._checking("the replicas"):
             cluster.wait_healthy()
             cluster.wait_balanced(LONG_PATIENCE_S)
