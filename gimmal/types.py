@@ -3,7 +3,7 @@
 from typing import Any, Final, NamedTuple, TypeAlias
 
 Command: TypeAlias = tuple[Any, ...]
-"""`(code, *arguments)`: one operation on a partition. `gimmal.wire.commands` defines codes and arguments."""
+"""`(code, *arguments)`: one operation on a partition (`gimmal.wire.commands`), or one for the meta group."""
 
 PlacedCommand: TypeAlias = tuple[int, Command]
 """`(partition, command)`: a command and where it goes."""

@@ -13,7 +13,6 @@ from gimmal.cluster.table import FENCED, Table
 Level: TypeAlias = Literal["info", "warning", "error"]
 
 LogLine: TypeAlias = tuple[Level, str]
-"""`(level, text)`."""
 
 _SILENCE_S: Final = 60.0
 _SUBJECTS_MAX: Final = 256

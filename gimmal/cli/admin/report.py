@@ -27,8 +27,6 @@ _STORAGE: Final = ("storage", "fsync", "disk_bytes", "disk_free_bytes", "disk_wr
 _AHEAD_MIN, _AHEAD_MAX = "time_ahead_min_ms", "time_ahead_max_ms"
 """Added to a status: how far the node's time is ahead of this machine's monotonic clock, at least and at most."""
 
-"""A node's reply to a status request: its name, state and counters."""
-
 
 @dataclass(frozen=True, slots=True)
 class NodeReport:

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
 import zmq
 
@@ -23,7 +23,7 @@ from gimmal.client.admin.progress import SILENT, Progress
 from gimmal.client.net.sockets import NodeSockets, Socket
 from gimmal.client.options import KeySource, find_key
 from gimmal.errors import NoRoute, OperationTimeout, PermissionDenied, RemoteProtocolError
-from gimmal.types import NodeStatus
+from gimmal.types import Command, NodeStatus
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import (
@@ -44,9 +44,8 @@ from gimmal.wire.messages import (
 _RETRY_AFTER_S: Final = 0.02
 
 
-_TextsByPartition: TypeAlias = dict[int, dict[str, str]]
-"""For some partitions, what each node has reported about its replica."""
-
+_DigestsByPartition: TypeAlias = dict[int, dict[str, str]]
+"""For some partitions, the digest (hex) of each node's replica."""
 
 _Digests: TypeAlias = dict[int, tuple[int, bytes]]
 """The log position and the digest of each replica of a node, by partition."""
@@ -108,7 +107,7 @@ def ask_log_ends(address: str, timeout: float) -> LogEnds:
     raise RemoteProtocolError(f"request for the ends of logs to {address}: unexpected reply {message}")
 
 
-def send_admin_command(address: str, command: tuple[Any, ...], timeout: float, key: KeySource = None) -> AdminReply:
+def send_admin_command(address: str, command: Command, timeout: float, key: KeySource = None) -> AdminReply:
     """Have the meta group decide on a command, and return the result.
 
     Raises:
@@ -181,7 +180,7 @@ class ReplicasReport:
     """
 
     equal: int
-    differing: _TextsByPartition
+    differing: _DigestsByPartition
     unsettled: dict[int, dict[str, int]]
 
     @property
@@ -205,7 +204,7 @@ def compare_replicas(
         RemoteProtocolError: the reply is not that of a gimmal node of this version.
     """
     digests_by_node: dict[str, _Digests] = {}
-    compared: _TextsByPartition = {}  # by partition: the digest (hex) of each node
+    compared: _DigestsByPartition = {}
 
     def on_page(count: int) -> None:
         done = count + sum(map(len, digests_by_node.values()))
@@ -223,11 +222,9 @@ def compare_replicas(
     return report
 
 
-def _compare(
-    digests_by_node: Mapping[str, Mapping[int, tuple[int, bytes]]], compared: _TextsByPartition
-) -> ReplicasReport:
+def _compare(digests_by_node: Mapping[str, _Digests], compared: _DigestsByPartition) -> ReplicasReport:
     """Add the results of one attempt to `compared`, and return the report of all attempts so far."""
-    differing: _TextsByPartition = {}
+    differing: _DigestsByPartition = {}
     unsettled: dict[int, dict[str, int]] = {}
     partitions = sorted({*compared}.union(*digests_by_node.values()))
     for partition in partitions:

@@ -18,7 +18,7 @@ from gimmal.cluster.membership.members import Members
 from gimmal.cluster.membership.parameters import MembershipParameters
 from gimmal.cluster.membership.rumor import Rumor, State
 from gimmal.wire.codec import pack_tree
-from gimmal.wire.peer_messages import BLANK, Ack, Gossip, Nack, PeerMessage, Ping, PingRequest, View, ViewDigest
+from gimmal.wire.peer_messages import BLANK, Ack, Gossip, Nack, Ping, PingRequest, ToPeer, View, ViewDigest
 
 
 class _Queued:
@@ -121,9 +121,9 @@ class Outbox:
         self._members = members
         self._parameters = parameters
         self.rumors = Dissemination(parameters.rumor_bytes_max)
-        self._messages: list[tuple[str, PeerMessage]] = []
+        self._messages: list[ToPeer] = []
 
-    def drain(self) -> list[tuple[str, PeerMessage]]:
+    def drain(self) -> list[ToPeer]:
         """Return and clear the (member, message) pairs to send."""
         outbox, self._messages = self._messages, []
         return outbox

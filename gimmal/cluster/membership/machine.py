@@ -25,7 +25,7 @@ from gimmal.cluster.membership.prober import ROUND_TRIPS_KEPT, LocalHealth, Prob
 from gimmal.cluster.membership.rumor import REFUTATION_MAX, Profile, Rumor, State, rank, read_rumor
 from gimmal.cluster.membership.suspicion import Suspicion, Terms
 from gimmal.wire import limits
-from gimmal.wire.peer_messages import Ack, Gossip, Nack, PeerMessage, Ping, PingRequest, View, ViewDigest
+from gimmal.wire.peer_messages import Ack, Gossip, Nack, PeerMessage, Ping, PingRequest, ToPeer, View, ViewDigest
 
 if TYPE_CHECKING:
     from random import Random
@@ -249,7 +249,7 @@ class Membership:
             self._send_health_at,
         )
 
-    def drain(self) -> list[tuple[str, PeerMessage]]:
+    def drain(self) -> list[ToPeer]:
         """Return and clear the (member, message) pairs to send."""
         return self._outbox.drain()
 

@@ -25,7 +25,7 @@ from gimmal.cluster.lease import ANSWERED_WITHIN_S, LEASE_S, MARGIN_S
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.table import ALIVE, NodeRow, Table
-from gimmal.types import Incarnation
+from gimmal.types import Command, Incarnation
 
 _ACCUSERS: Final = 2
 _CHECK_EVERY_S: Final = 0.1
@@ -292,7 +292,7 @@ class Fencing:
         return is_steady and is_recent and is_running and suspicions.is_well(row.name)
 
 
-def _by_node(command: tuple[Any, ...]) -> list[tuple[object, ...]]:
+def _by_node(command: Command) -> list[tuple[object, ...]]:
     """Return a FENCE of several nodes as one command for each node, and other commands for one node as they are."""
     code, *pairs = command
     return [(code, name, incarnation) for name, incarnation in zip(pairs[::2], pairs[1::2], strict=False)]

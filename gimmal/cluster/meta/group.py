@@ -72,7 +72,7 @@ class TableChanged(NamedTuple):
 Event: TypeAlias = Decided | TableChanged | BecameLeader | SteppedDown | JournalFault
 
 
-def genesis(configuration: Configuration, bootstrap: tuple[Any, ...], unix_ms: int = 0) -> Snapshot:
+def genesis(configuration: Configuration, bootstrap: Command, unix_ms: int = 0) -> Snapshot:
     """Return the initial snapshot of a new cluster: the state after its BOOTSTRAP command.
 
     Its versions and tokens begin at a number made from the time, `unix_ms`. Clients may still have those of a cluster
@@ -135,7 +135,7 @@ class MetaGroup:
         self.raft = Raft(voter, stored, parameters, rng, now)
         self.state = MetaState.from_wire(stored.snapshot.state) if stored.snapshot.index else MetaState()
         self._applied = stored.snapshot.index
-        self._waiting: dict[int, tuple[int, Ticket, tuple[Any, ...]]] = {}  # index -> (term, ticket, command)
+        self._waiting: dict[int, tuple[int, Ticket, Command]] = {}  # index -> (term, ticket, command)
 
     @property
     def table(self) -> Table | None:

@@ -36,7 +36,7 @@ from gimmal.cluster.table import ALIVE, COMPLETE, DAMAGED, UNSYNCED, NodeRow, Ta
 from gimmal.errors import RemoteProtocolError
 from gimmal.node.control.latency import KnownSlowNodes
 from gimmal.node.control.shut_out import ShutOutNodes
-from gimmal.types import Incarnation, NodeStatus
+from gimmal.types import Command, Incarnation, NodeStatus
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import (
     BLANK,
@@ -133,7 +133,7 @@ class MetaMember:
         self._journal_bytes = self._next_journal_bytes = found.length
         self._saved_identity = found.identity  # as the journal has it; another identity rewrites the journal
         identity = found.identity or Identity(_NO_CLUSTER, f"{config.name}/{uuid.hex()}")
-        self.cluster = identity.cluster if identity.cluster != _NO_CLUSTER else b""
+        self.cluster = identity.cluster if identity.cluster != _NO_CLUSTER else b""  # saved also without a vote
         self.voter = identity.voter
         self.level = identity.level
         self.uuid = uuid
@@ -336,7 +336,7 @@ class MetaMember:
         if result is not None:
             self._reply(ticket, result, leader)
 
-    def _lone_predecessor(self, command: tuple[Any, ...]) -> NodeRow | None:
+    def _lone_predecessor(self, command: Command) -> NodeRow | None:
         """Return the earlier process of this node, if it may be fenced at once to let this one register.
 
         That needs a cluster without other nodes or voters. The earlier process has then granted its own leases, from
@@ -353,7 +353,7 @@ class MetaMember:
     def _is_alone(self) -> bool:
         return len(self.group.state.nodes) == 1 and self.group.raft.is_only_voter
 
-    def _on_restarted(self, command: tuple[Any, ...]) -> None:
+    def _on_restarted(self, command: Command) -> None:
         """Fence the earlier process of a node sooner if the command to register a later one has its replicas."""
         row = self.group.state.nodes.get(command[1][0])
         if row is not None and row.status == ALIVE and row.uuid in dict(commands.read_restored(command).starts[:-1]):

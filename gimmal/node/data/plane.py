@@ -610,7 +610,7 @@ class DataPlane:
             **replica_manager.status(),
             "stalled_partitions": named_partitions(replica_manager.stalled()),
             "unleased_partitions": named_partitions(self.serving.leadership.without_contact()),
-            "diverged_partitions": named_partitions(self.serving.replica_manager.diverged()),
+            "diverged_partitions": named_partitions(replica_manager.diverged()),
             **self._clients.memory.status(),
             **(self.disk.status() if self.disk is not None else {}),
         }

@@ -96,7 +96,7 @@ class ConsumerLiveness:
     def __init__(self, led: Mapping[int, Queues]) -> None:
         self._led = led
         self._heard_at_s: dict[bytes, float] = {}
-        self._watches: dict[bytes, dict[_Place, _Watch]] = {}  # by client, then (partition, shard)
+        self._watches: dict[bytes, dict[_Place, _Watch]] = {}  # by client
         # The watched clients that have asked for messages: by (partition, shard), each with its groups.
         self._askers: dict[_Place, dict[bytes, set[bytes]]] = {}
         self._watches_until_sweep = SWEEP_FROM

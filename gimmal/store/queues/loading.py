@@ -21,16 +21,7 @@ from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
 from gimmal.store.keys import Refused
-from gimmal.store.queues.commands import (
-    CONSUMER,
-    GROUP,
-    LABEL,
-    MESSAGE_BYTES,
-    PART,
-    PRIORITY,
-    REASON,
-    SHARD,
-)
+from gimmal.store.queues.commands import CONSUMER, GROUP, LABEL, MESSAGE_BYTES, PART, PRIORITY, REASON, SHARD
 from gimmal.store.queues.declaring import CHOICES, COLLECT_DEATHS
 from gimmal.store.queues.finished import BLOCK_BYTES, BLOCK_LENGTH, BLOCKS_MAX
 from gimmal.store.queues.group import TOTALS, Group

@@ -604,5 +604,6 @@ def _read_delivery(counts: Wire, identity: Wire, failures: Wire) -> Delivery:
 
 
 def require(is_right: bool, otherwise: str) -> None:  # noqa: FBT001
+    """Refuse a snapshot unless a condition holds."""
     if not is_right:
         raise ValueError(f"invalid snapshot: {otherwise}")

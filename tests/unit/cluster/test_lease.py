@@ -4,8 +4,6 @@ from math import inf
 
 from gimmal.cluster.lease import DRIFT_MAX, LEASE_S, MARGIN_S, Lease
 
-TINY = 1e-6
-
 
 def granted(*, sent_at: float = 10.0, version: int = 5) -> Lease:
     lease = Lease()
@@ -16,9 +14,8 @@ def granted(*, sent_at: float = 10.0, version: int = 5) -> Lease:
 
 def test_a_node_without_a_grant_has_no_lease() -> None:
     lease = Lease()
-    assert lease.valid_until(5) <= 0.0
+    assert lease.valid_until(5) == -inf
     lease.on_sent(7, 10.0)
-    assert lease.valid_until(5) <= 10.0
     assert lease.valid_until(5) == -inf
 
 
@@ -26,8 +23,6 @@ def test_a_lease_begins_when_the_heartbeat_was_sent_and_allows_for_clock_drift()
     lease = granted(sent_at=10.0)
     end = 10.0 + LEASE_S * (1 - DRIFT_MAX)
     assert lease.valid_until(5) == end
-    assert end - TINY < lease.valid_until(5)
-    assert end >= lease.valid_until(5)
 
 
 def test_the_meta_group_waits_longer_than_any_lease_with_clock_drift() -> None:
