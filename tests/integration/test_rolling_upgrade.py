@@ -6,11 +6,14 @@ they run. The later release is a copy of this code with a new write: `tests.inte
 
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -29,9 +32,12 @@ from gimmal.errors import FeatureNotEnabled, GimmalError
 from gimmal.system import interpreter
 from gimmal.system.ports import free_ports
 from gimmal.testing import CounterLedger, LocalCluster, QueueLedger, SetLedger, TransactionLedger
-from tests.integration import next_release, upgrade_data
+from tests.doc_pages import ROOT
+from tests.integration import next_release, upgrade_data, upgrade_jobs
 from tests.integration.earlier_code import export_package
+from tests.integration.upgrade_jobs import EFFECTS, KINDS, Effect
 from tests.integration.waiting import PATIENCE_S, wait_until
+from tests.integration.worker.workers import Worker
 
 _PARTITIONS = 16
 _ROUNDS_PER_STEP = 10
@@ -45,13 +51,18 @@ class Code(NamedTuple):
     root: Path
     version: str
 
+    @property
+    def python_path(self) -> str:
+        """Where a process finds this package, and the modules of the tests."""
+        return f"{self.root}{os.pathsep}{ROOT}"
+
     def for_new_nodes(self) -> AbstractContextManager[object]:
         """Let `LocalCluster` start nodes with this code. It gives them the package in which `interpreter` is."""
         return patch.object(interpreter, "__file__", str(self.root / "gimmal" / "system" / "interpreter.py"))
 
     def start(self, *arguments: str | Path, **options: Any) -> subprocess.Popen[bytes]:
         """Start Python with this code."""
-        environment = os.environ | {"PYTHONPATH": str(self.root)}
+        environment = os.environ | {"PYTHONPATH": self.python_path}
         return subprocess.Popen([sys.executable, "-P", *arguments], env=environment, **options)
 
     def run(self, *arguments: str | Path) -> None:
@@ -214,26 +225,61 @@ def check_queue(db: Client, rounds: list[dict[str, Any]]) -> None:
     assert queue.stats()["completed"] == len(consumed) == len(rounds)
 
 
+def effects_in(db: Client, start: int = 0) -> list[Effect]:
+    return [Effect(*fields) for fields in db.lrange(EFFECTS, start, -1)]
+
+
+def check_jobs(db: Client, rounds: list[dict[str, Any]]) -> None:
+    """Check that each job was applied once, and that each one that reads has seen the one before it."""
+    names = [name for one in rounds for name in upgrade_jobs.names_in(one["element"])]
+    queues = [db.queue(f"{upgrade_jobs.app.name}.{kind}") for kind in KINDS]
+    wait_until(lambda: all(one.stats()["completed"] == len(names) for one in queues), "all jobs are completed")
+    effects = effects_in(db)
+    assert sorted((one.kind, one.name) for one in effects) == sorted(product(KINDS, names))
+    assert [one.ticket for one in effects if one.ticket is not None] == list(range(1, len(names) + 1))
+
+
+def count_jobs(effects: list[Effect]) -> str:
+    counts = Counter((one.worker, one.kind) for one in effects)
+    return ", ".join(f"{worker} ran {count} that {kind}" for (worker, kind), count in sorted(counts.items()))
+
+
 class Upgrade:
-    """Three nodes that start with `old` code, under load from clients of both codes. `stack` ends all of them."""
+    """Three nodes that start with `old` code, and clients and workers of both codes. `stack` ends all of them."""
 
     def __init__(self, stack: ExitStack, old: Code, new: Code, directory: Path) -> None:
         with old.for_new_nodes():
             self.cluster = stack.enter_context(
                 LocalCluster(3, partitions=_PARTITIONS, data_dir=True, network_faults=False)
             )
+        url = f"gimmal://{self.cluster.seeds}?timeout={PATIENCE_S}"
+        self.db = stack.enter_context(gimmal.connect(url))
+        self._releases = old.version, new.version
+        self._workers = [
+            stack.enter_context(Worker(directory, url, upgrade_jobs.__name__, "--quiet", PYTHONPATH=code.python_path))
+            for code in (old, new)
+        ]
         self._loads = [
             stack.enter_context(load_of(code, self.cluster.seeds, directory / f"{name} client"))
             for name, code in (("old", old), ("new", new))
         ]
         self.rounds: list[dict[str, Any]] = []  # of all clients, after `finish`
         self._versions = dict.fromkeys(self.cluster.names, old.version)
+        for worker in self._workers:
+            worker.wait_for("process ready")
         self.run_load()
 
     def run_load(self) -> None:
         assert status_of(self.cluster, "version") == self._versions
+        start, wanted = self.db.llen(EFFECTS), set(product(KINDS, self._releases, self._releases))
         for load in self._loads:
             load.wait_for_progress()
+        wait_until(
+            lambda: {(one.kind, one.producer, one.worker) for one in effects_in(self.db, start)} == wanted,
+            "each worker has run both kinds of jobs for each client",
+            2 * PATIENCE_S,
+            every_s=0.2,
+        )
 
     def install(self, name: str, code: Code) -> None:
         """Restart a node with other code, and let the load continue for a while."""
@@ -255,12 +301,16 @@ class Upgrade:
         cluster = self.cluster
         rounds = self.rounds = [one for load in self._loads for one in load.finish()]
         cluster.wait_balanced()
-        with cluster.connect(timeout=PATIENCE_S) as db:
-            check_data(db, rounds)
-            check_queue(db, rounds)
+        check_data(self.db, rounds)
+        check_queue(self.db, rounds)
+        check_jobs(self.db, rounds)
+        for worker in self._workers:
+            assert worker.stop() == 0
+            # A worker repeats a call for which the store was unavailable, so only its log shows that failure.
+            assert not re.findall(r".*(?: ERROR |failed|unavailable).*", worker.log)
         check_replicas(cluster)
         check_nodes(cluster)
-        return f"{len(rounds)} rounds of all kinds of writes, no failed call"
+        return f"{len(rounds)} rounds of all kinds of writes, {self.db.llen(EFFECTS)} jobs applied once, no failed call"
 
 
 def check_single_messages(cluster: LocalCluster) -> None:
@@ -329,12 +379,13 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, 
                 check_long_jobs_are_refused(upgrade.cluster)
         with upgrade.paused():
             check_replicas(upgrade.cluster)
+        before = effects_in(upgrade.db)
         assert cli.main(["features", "--enable", str(version.FEATURE_LEVEL), "--seeds", upgrade.cluster.seeds]) == 0
         upgrade.run_load()
         assert old_gateway.lrange("restarted", 0, -1) == [b"n1", b"n2", b"n2", b"n2", b"n3"]
-        with upgrade.cluster.connect(timeout=PATIENCE_S) as db:
-            wait_until(lambda: any(map(db.is_cache, db.scan("cached:"))), "the clients mark results as cache")
+        wait_until(lambda: any(map(upgrade.db.is_cache, upgrade.db.scan("cached:"))), "results are marked as cache")
         summary = upgrade.finish()
+        after = effects_in(upgrade.db, len(before))
         assert cli.main(["backup", str(tmp_path / "new backup"), "--seeds", upgrade.cluster.seeds]) == 0
         check_resting_data(upgrade.cluster)
     with restored_from(tmp_path / "old backup") as restored:
@@ -342,9 +393,12 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, 
     with restored_from(tmp_path / "new backup") as restored, restored.connect(timeout=PATIENCE_S) as db:
         check_resting_data(restored)
         check_data(db, upgrade.rounds)
+        check_jobs(db, upgrade.rounds)
         counts = db.queue("jobs").stats()
         assert (counts["pending"], counts["completed"]) == (0, len(upgrade.rounds))
     report(f"upgrade from {old.version} to {PRESENT.version}: {summary}")
+    report(f"jobs before feature level {version.FEATURE_LEVEL}: {count_jobs(before)}")
+    report(f"jobs from then on: {count_jobs(after)}")
 
 
 @pytest.mark.slow
@@ -387,8 +441,7 @@ def test_a_new_write_works_only_after_the_upgrade_and_the_step_of_the_operator(
 ) -> None:
     with ExitStack() as stack:
         upgrade = Upgrade(stack, PRESENT, later, tmp_path)
-        cluster = upgrade.cluster
-        db = stack.enter_context(cluster.connect(timeout=PATIENCE_S))
+        cluster, db = upgrade.cluster, upgrade.db
         enable = "features", "--enable", str(next_release.LEVEL), "--seeds", cluster.seeds
 
         def count_refusals(text: str) -> int:

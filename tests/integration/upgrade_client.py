@@ -14,6 +14,7 @@ import time
 from typing import Any
 
 import gimmal
+from tests.integration import upgrade_jobs
 
 _PAUSE_S = 0.1
 _TIMEOUT_S = 30.0
@@ -21,6 +22,7 @@ _ACCOUNTS = 8
 
 
 def _round(db: gimmal.Client, element: str, number: int) -> dict[str, Any]:
+    result_by_id = upgrade_jobs.enqueue_round(element)
     assert db.set(f"key:{element}", element, nx=True), "the write was applied twice"
     begun_at = time.monotonic()
     counter = db.incr("counter"), begun_at, time.monotonic()
@@ -49,6 +51,8 @@ def _round(db: gimmal.Client, element: str, number: int) -> dict[str, Any]:
         for message in queue.consume_many(1, timeout=_TIMEOUT_S):
             queue.ack(message)
             consumed.append((message.payload, message.id, message.token))
+    for job_id, result in result_by_id.items():
+        assert upgrade_jobs.read.result(job_id, _TIMEOUT_S) == result
     return {"counter": counter, "field": field, "amounts": amounts, "produced": produced, "consumed": consumed}
 
 
@@ -68,7 +72,8 @@ def _echo(db: gimmal.Client, subscription: gimmal.Subscription, channel: str, la
 
 def main(seeds: str, name: str) -> None:
     print(json.dumps(gimmal.__version__), flush=True)
-    with gimmal.connect(seeds, timeout=_TIMEOUT_S) as db, db.subscribe(name) as subscription:
+    upgrade_jobs.app.url = f"gimmal://{seeds}?timeout={_TIMEOUT_S}"
+    with upgrade_jobs.app.db as db, db.subscribe(name) as subscription:
         published = 0
         for number in itertools.count():
             published = _echo(db, subscription, name, published)
