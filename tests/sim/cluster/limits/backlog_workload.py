@@ -17,7 +17,7 @@ from typing import Final
 
 from gimmal.client.arguments import parse_queue_name
 from gimmal.client.commands import Commands
-from gimmal.client.deliveries import Message
+from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.flows import Flow, with_role
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
 from gimmal.client.queues.shards import QueueCache, QueueShards
@@ -156,7 +156,8 @@ class BacklogWorkload:
                 )
                 for number, token, attempts, retries, *_, payload in rows:
                     error = yield from with_role(self._handle(unpadded(payload)), is_worker=True)
-                    message = Message(str(number), payload, 0.0, attempts, retries)
+                    receipt = Receipt(shard, _GROUP, 0, number, token, client)
+                    message = Message(str(number), payload, 0.0, attempts, retries, _receipt=receipt)
                     (code, *details), pause_s = consumer.end_handler(message, error, self._world.now)
                     yield pause_s
                     yield queue_call(code, shard, _GROUP, client, ((number, token),), *details)
