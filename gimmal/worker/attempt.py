@@ -74,6 +74,9 @@ class Attempt:
         self._in_worker = in_worker
         self._checkpoints: Checkpoints | None = None  # of the latest run
         self._completion: TransactionBuffer | None = None  # set if the latest run has returned; it has the ack
+        # A commit that needs a partition that is down would hold up the batches of jobs that run beside this one.
+        self._errors_left_to_consumer = _LEFT_TO_CONSUMER + UNREACHABLE if handling.is_sequential else _LEFT_TO_CONSUMER
+        handling.holds_up_next = job.is_transactional and handling.is_sequential
 
     def make(self) -> None:
         job = self._job
@@ -94,7 +97,7 @@ class Attempt:
             if job.result_ttl_s is not None:
                 with job.app.db.transaction() as tx:
                     self._complete(tx, value)
-        except self._errors_left_to_consumer():
+        except self._errors_left_to_consumer:
             if not self._leave_commit():
                 raise
 
@@ -120,7 +123,7 @@ class Attempt:
             if job.result_ttl_s is not None:
                 async with (await job.app.db_async()).transaction() as tx:
                     self._complete(tx, value)
-        except self._errors_left_to_consumer():
+        except self._errors_left_to_consumer:
             if not self._leave_commit():
                 raise
 
@@ -195,13 +198,8 @@ class Attempt:
         self._completion = tx._view.buffer
         if self._completion.has_checks and time.monotonic() > handling.reads_until:
             return
-        # Jobs that run one at a time have to see the writes of those before them.
-        if fits_batch(handling.message, self._completion) and not (job.is_transactional and handling.is_sequential):
+        if fits_batch(handling.message, self._completion) and not handling.holds_up_next:
             tx._is_committed_elsewhere = self._leave_commit()
-
-    def _errors_left_to_consumer(self) -> tuple[type[gimmal.GimmalError], ...]:
-        """A commit that needs a partition that is down would hold up batches, but sequential jobs form none."""
-        return _LEFT_TO_CONSUMER + UNREACHABLE if self._handling.is_sequential else _LEFT_TO_CONSUMER
 
     def _leave_commit(self) -> bool:
         """Let the consumer commit what the function has returned, however long that takes. Return whether it will."""

@@ -163,14 +163,16 @@ class PooledConsumer(AsyncConsumer):
     def _end(self, message: Message, settlement: Settlement) -> None:
         """If the handler has returned and left a transaction, commit that in place of the ack."""
         handling = self._handlings.pop(receipt_in(message), None)
+        returned = handling if settlement is ACK else None
         if receipt_in(message) in self._feed.second_views:
-            self._end_second_run(message, handling if settlement is ACK else None)
+            self._end_second_run(message, returned)
             return
-        if handling is not None and settlement is ACK and handling.buffer is None:
-            self._log_completed(handling)
+        if returned and not returned.buffer:
+            self._log_completed(returned)
         with self._shared.lock:
-            if handling is not None and settlement is ACK and handling.buffer is not None:
-                self._batches.add(handling, alone=not fits_batch(message, handling.buffer))
+            if returned and returned.buffer:
+                self._batches.add(returned, alone=not fits_batch(message, returned.buffer))
+                self._feed.awaits_commit = returned.holds_up_next
                 settlement = UNCOMMITTED
             self._feed.end(message, settlement, time.monotonic())
             needs_loop = self._on_changed()
@@ -303,6 +305,9 @@ class PooledConsumer(AsyncConsumer):
 
     def _on_commit_ended(self, _: object) -> None:
         self._committer = None
+        with self._shared.lock:
+            if not self._batches.waiting:  # a commit that waits for room holds up no job, because it may never fit
+                self._feed.awaits_commit = False
         self._wake()
 
 

@@ -51,6 +51,7 @@ class SharedFeed(Feed):
         self.concurrency = slots  # the slots that it has without a quota
         self.quota: int | None = None  # a feed with a quota above 0 is in the line, or has a reserved thread
         self.without_room: set[Receipt] = set()  # of the `UNCOMMITTED` messages
+        self.awaits_commit = False  # until that has ended, only second runs start
         self.second_runs: SecondRuns | None = None  # while a batch waits for them
         self.second_views: dict[Receipt, View] = {}  # of the `UNCOMMITTED` messages that are running again
         self._turns = turns
@@ -66,7 +67,8 @@ class SharedFeed(Feed):
         """A poison message can be taken at once, because `Turns.may_start` waits for the settlements."""
         if self.running_count() >= self._slots:  # a second run may have taken the slot of a ready message
             return 0
-        return len(self._ready) + (self.second_runs is not None and self.second_runs.has_next)
+        first_runs = 0 if self.awaits_commit else len(self._ready)
+        return first_runs + (self.second_runs is not None and self.second_runs.has_next)
 
     @property
     def is_quiet(self) -> bool:

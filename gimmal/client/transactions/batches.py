@@ -55,6 +55,7 @@ class Handling:
     started_at: float
     buffer: TransactionBuffer | None = None  # the transaction, with the ack, that the handler leaves to its consumer
     is_sequential: bool = False  # the consumer runs one handler at a time
+    holds_up_next: bool = False  # the next handler has to see the writes of this one, so it waits for the commit
     is_stopping: Callable[[], bool] = lambda: False
     is_terminating: Callable[[], bool] = lambda: False  # its process will not wait for it to finish
     suspend_time_limit: Callable[[], object] = lambda: None

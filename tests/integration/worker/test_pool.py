@@ -10,9 +10,12 @@ import gimmal
 from gimmal.client.deliveries import Receipt
 from gimmal.client.flows import Flow
 from gimmal.client.pool.threads import ConsumerPool
-from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions, Failures
+from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
+from gimmal.client.queues.settle import Failures
 from gimmal.client.transactions.batches import Batches, Handling, fits_batch
+from gimmal.client.transactions.buffer import TransactionBuffer
 from gimmal.testing import LocalCluster
+from gimmal.worker.attempt import Attempt
 from tests.integration.waiting import PATIENCE_S, wait_until
 
 
@@ -106,6 +109,55 @@ def test_a_commit_across_partitions_is_repeated_only_while_its_queue_is_down_too
     monkeypatch.setattr(ConsumerCore, "renew", failing_renew)
     asyncio.run(main())
     assert runs == deliveries
+
+
+@pytest.mark.parametrize("error", [gimmal.NoRoute("the store is down"), gimmal.Overloaded("a backup is running")])
+@pytest.mark.parametrize("has_conflict", [False, True])
+def test_a_sequential_job_waits_for_the_repeated_commit_of_the_one_before_it(
+    error: gimmal.GimmalError,
+    has_conflict: bool,
+    gimmal_cluster: LocalCluster,
+    gimmal_prefix: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    app, key = gimmal.App(gimmal_prefix.rstrip(":"), f"gimmal://{gimmal_cluster.seeds}"), f"{gimmal_prefix}count"
+    commit, errors, runs = TransactionBuffer.commit, [error] * 4, []
+
+    @app.job(transaction=True)
+    def count(tx: gimmal.Transaction, number: int) -> None:
+        tx.set(key, app.db.get(key, 0) + 1)  # no commit checks this read
+        if has_conflict and not tx.get(f"{key}:changed"):
+            app.db.set(f"{key}:changed", True)
+        runs.append(number)
+
+    def failing_commit(buffer: TransactionBuffer, *arguments: Any) -> Flow[None]:
+        if errors:
+            raise errors.pop()
+        yield from commit(buffer, *arguments)
+
+    def failing_renew(core: ConsumerCore, receipts: list[Receipt]) -> Flow[Failures]:
+        yield from ()
+        return dict.fromkeys(receipts, error)
+
+    def handle(handling: Handling) -> None:
+        Attempt(count._definition, handling, asyncio.run, in_worker=True).make()
+
+    async def main() -> None:
+        async with gimmal_cluster.connect_async() as db, asyncio.timeout(PATIENCE_S):
+            queue, pool = db.queue(count.queue.name), ConsumerPool(1, logging.DEBUG)
+            await pool.start_consumer(queue, handle, ConsumerOptions(None, "default", 1, None, pass_message=True))
+            while (await queue.stats())["completed"] < 2:
+                await asyncio.sleep(0.05)
+            pool.stop()
+
+    monkeypatch.setattr(TransactionBuffer, "commit", failing_commit)
+    monkeypatch.setattr(ConsumerCore, "renew", failing_renew)
+    with app.db:
+        count.enqueue_many([{"number": 1}, {"number": 2}])
+        asyncio.run(main())
+        assert app.db.get(key) == 2
+        assert has_conflict or runs == [1, 2]
+        count.queue.delete()
 
 
 def test_an_outdated_job_that_gets_no_second_run_may_still_join_batches(
