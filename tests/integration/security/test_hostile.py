@@ -37,6 +37,7 @@ from gimmal.wire.messages import (
 )
 from tests.integration.waiting import wait_until
 
+FRAMES = 100_000
 ROUNDS = 8
 MB: Final = 1024 * 1024
 LONG_S = 60.0
@@ -247,8 +248,7 @@ def is_wrong(frames: tuple[bytes, ...], cluster_id: bytes) -> bool:
 
 
 @pytest.mark.slow
-def test_many_hostile_messages(cluster: LocalCluster, enemy: Enemy, full: bool) -> None:
-    count = 100_000 if full else 25_000
+def test_100_000_hostile_messages(cluster: LocalCluster, enemy: Enemy) -> None:
     seed = secrets.randbits(32)
     rng = random.Random(seed)
     print(f"seed {seed}")
@@ -261,7 +261,7 @@ def test_many_hostile_messages(cluster: LocalCluster, enemy: Enemy, full: bool) 
         enemy.finish()
         before, memory_before = protocol_errors(cluster), memory_bytes(cluster)
         wrong = right = 0
-        for number in range(count):
+        for number in range(FRAMES):
             message = hostile_frames(rng, valid)
             if is_wrong(message, cluster_id):
                 wrong += 1
@@ -275,8 +275,8 @@ def test_many_hostile_messages(cluster: LocalCluster, enemy: Enemy, full: bool) 
         enemy.finish()
         assert protocol_errors(cluster) - before == wrong, f"seed {seed}"
         assert memory_bytes(cluster) - memory_before < 20 * MB, f"seed {seed}"
-    assert wrong > count / 2
-    assert right > count / 50
+    assert wrong > FRAMES / 2
+    assert right > FRAMES / 50
     assert enemy.problems > wrong / 2  # some may have been dropped: this enemy reads only now and then
     minutes = int(ask_status(cluster.addresses["n1"], 5.0)["uptime_s"]) // 60
     assert 1 <= cluster.logs("n1").count("malformed message from client") <= 1 + minutes
