@@ -88,7 +88,7 @@ class Nemesis:
             if waited_s > HEALTHY_WITHIN_S and not is_late:
                 is_late = True
                 self.late_recoveries.append(f"not recovered {HEALTHY_WITHIN_S:g} s after the last fault: {why}")
-                self._log(self.late_recoveries[-1])
+                self.note(self.late_recoveries[-1])
             if waited_s > GIVE_UP_AFTER_S:
                 raise ClusterFailure(f"not recovered {GIVE_UP_AFTER_S:g} s after the last fault: {why}")
             self.check_processes()
@@ -154,7 +154,7 @@ class Nemesis:
         self._active[fault] = now
         self.injected[fault.kind] += 1
         delay = f" by {fault.delay_s:.2f} s" if fault.delay_s else ""
-        self._log(f"{describe(fault.kind, self._down.get(fault, fault.nodes))}{delay}, for {fault.lasts_s:.1f} s")
+        self.note(f"{describe(fault.kind, self._down.get(fault, fault.nodes))}{delay}, for {fault.lasts_s:.1f} s")
 
     def _end(self, fault: Fault) -> None:
         began_at = self._active.pop(fault, None)
@@ -206,7 +206,7 @@ class Nemesis:
             self._cluster.stop(name)
         except NoRoute as error:
             self.skipped["SIGTERM that became SIGKILL after 10 s"] += 1
-            self._log(str(error))
+            self.note(str(error))
         return (name,)
 
     def _kill_two(self, preferred: tuple[str, ...]) -> tuple[str, ...]:
@@ -246,7 +246,8 @@ class Nemesis:
 
     # -- reports --------------------------------------------------------------------------------------------
 
-    def _log(self, text: str) -> None:
+    def note(self, text: str) -> None:
+        """Report a line and keep it in `log`, with the seconds since the start."""
         line = f"{time.monotonic() - self._started_at:7.1f} s  {text}"
         self.log.append(line)
         self._report(line)

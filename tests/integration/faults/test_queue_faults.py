@@ -83,7 +83,7 @@ def run_faults(
                 return [f"no message was completed within {_BEGINS_WITHIN_S:g} s", *workers.violations], nemesis
             started_at = time.monotonic()
             try:
-                inject_faults(nemesis, queue, rules, started_at + minutes * 60, report)
+                inject_faults(nemesis, queue, rules, started_at + minutes * 60)
                 run_without_node_faults(nemesis, rules)
             except ClusterFailure as failure:
                 found.append(str(failure))
@@ -106,10 +106,8 @@ def run_faults(
     return found + workers.violations[:_VIOLATIONS_SHOWN_MAX], nemesis
 
 
-def inject_faults(
-    nemesis: Nemesis, queue: gimmal.Queue, rules: RuleQueues, until: float, report: Callable[[str], None]
-) -> None:
-    started_at = reported_at = time.monotonic()
+def inject_faults(nemesis: Nemesis, queue: gimmal.Queue, rules: RuleQueues, until: float) -> None:
+    reported_at = time.monotonic()
     episodes = 0
 
     def after_episode() -> None:
@@ -119,7 +117,7 @@ def inject_faults(
             run_without_node_faults(nemesis, rules)
         if time.monotonic() > reported_at + _REPORT_EVERY_S:
             reported_at = time.monotonic()
-            report(f"{reported_at - started_at:7.1f} s  {describe_stats(queue)}")
+            nemesis.note(describe_stats(queue))
 
     nemesis.inject_faults(until, after_episode)
 
