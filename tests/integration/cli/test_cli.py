@@ -17,6 +17,7 @@ from gimmal.cli import app, main
 from gimmal.client.admin.requests import ask_status
 from gimmal.errors import NoRoute
 from gimmal.testing import LocalCluster
+from tests.integration.node.test_node_process import free_addresses
 from tests.integration.shell import Shell
 from tests.integration.waiting import wait_until
 
@@ -351,11 +352,9 @@ def clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name)
 
 
-@pytest.fixture
-def port() -> str:
-    """The address of a node that has ended."""
-    with LocalCluster(nodes=1) as cluster:
-        return cluster.addresses["n1"]
+def node_command(client: str, peer: str, pubsub: str) -> list[str]:
+    """Return a command that needs none of the default ports, because the cluster of `make up` may have them."""
+    return [sys.executable, "-m", "gimmal", "node", "--client", client, "--peer", peer, "--pubsub", pubsub]
 
 
 def is_serving(address: str) -> bool:
@@ -367,10 +366,11 @@ def is_serving(address: str) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("clean_environment")
-def test_a_node_takes_settings_from_flags_environment_and_file(port: str, tmp_path: Path) -> None:
+def test_a_node_takes_settings_from_flags_environment_and_file(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('name = "from-file"\npolicy = "refuse"\nmax_entries = 1\n', encoding="utf-8")
-    command = [sys.executable, "-m", "gimmal", "node", "--json", "--config", str(file), "--client", port]
+    port, peer, pubsub = free_addresses(3)
+    command = [*node_command(port, peer, pubsub), "--json", "--config", str(file)]
     # Whom clients ask is none of a node's settings, and does not disturb it.
     environment = {**os.environ, "GIMMAL_POLICY": "lru", "GIMMAL_NAME": "no", "GIMMAL_URL": NO_NODE}
     with subprocess.Popen(
@@ -393,7 +393,7 @@ def test_a_node_takes_settings_from_flags_environment_and_file(port: str, tmp_pa
 @pytest.mark.usefixtures("clean_environment")
 def test_a_port_in_use_is_one_line_and_status_2(gimmal_cluster: LocalCluster) -> None:
     address = gimmal_cluster.addresses["n1"]
-    command = [sys.executable, "-m", "gimmal", "node", "--client", address]
+    command = node_command(address, *free_addresses(2))
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)
     assert done.stderr.startswith(f"ConfigError: node node1 cannot listen on {address}: Address already in use")
