@@ -2,7 +2,7 @@
 
 from typing import Final
 
-PROGRAM_VERSION: Final = "0.5.0"
+PROGRAM_VERSION: Final = "0.6.0.dev0"
 
 NEEDS_WSL: Final = "gimmal does not run on Windows itself. Install and run it in WSL, or in a Linux container"
 
@@ -15,7 +15,7 @@ TOO_OLD: Final = (
 )
 """The end of an error about a cluster that began below `OLDEST_LEVEL`. Its logs may have commands that are retired."""
 
-FEATURE_LEVEL = 4
+FEATURE_LEVEL = 5
 """The highest feature level that this code supports. A release that adds commands raises it by one.
 
 A cluster uses the commands of a level only after the operator has enabled it, because until then some nodes may run the

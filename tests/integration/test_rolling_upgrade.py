@@ -41,8 +41,8 @@ from tests.integration.worker.workers import Worker
 
 _PARTITIONS = 16
 _ROUNDS_PER_STEP = 10
-_UPGRADE_FROM = "7da9c53f"
-"""The tag or the commit of the release before this one, 0.4.0."""
+_UPGRADE_FROM = "f8f37231"
+"""The tag or the commit of the release before this one, 0.5.0."""
 
 
 class Code(NamedTuple):
@@ -326,25 +326,6 @@ def check_single_messages(cluster: LocalCluster) -> None:
         queue.delete()
 
 
-def check_long_jobs_are_refused(cluster: LocalCluster) -> None:
-    """Check that they fail with advice while their feature level is not enabled."""
-    app = gimmal.App("long", url=f"gimmal://{cluster.seeds}?timeout={PATIENCE_S}")
-    export = app.job(lambda row=0: app.checkpoint(row=1), name="export")
-    with app.db as db:
-        job_id = export.enqueue()
-        with pytest.raises(gimmal.FeatureNotEnabled, match="gimmal features"):
-            export.cancel(job_id)
-        with pytest.raises(gimmal.FeatureNotEnabled, match="gimmal features"):
-            app.drain()
-        assert export.progress(job_id) == {}
-        app.job(lambda: None, name="encode", on_dead=export)
-        with pytest.raises(gimmal.FeatureNotEnabled, match="gimmal features"):
-            app.drain()
-        for queue in db.queues():
-            if queue.name.startswith("long."):
-                db.queue(queue.name).delete()
-
-
 def check_backups(cluster: LocalCluster, old: Code, file: Path) -> None:
     """Check that each release backs up a cluster with nodes of both, and that the other one accepts the file."""
     for writer, reader in ((PRESENT, old), (old, PRESENT)):
@@ -375,8 +356,6 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, 
             if name == "n1":
                 check_backups(upgrade.cluster, old, tmp_path / "backup")
                 check_single_messages(upgrade.cluster)
-            if name in ("n1", "n3"):
-                check_long_jobs_are_refused(upgrade.cluster)
         with upgrade.paused():
             check_replicas(upgrade.cluster)
         before = effects_in(upgrade.db)

@@ -10,9 +10,6 @@ import gimmal
 
 EFFECTS = "upgrade.effects"
 _PER_ROUND = 3  # of each kind, so that they share commits and have conflicts
-_ONE_ATTEMPT: gimmal.QueueSettings = (
-    {"max_attempts": 1} if "max_attempts" in gimmal.QueueSettings.__optional_keys__ else {"max_retries": 1}  # in 0.4.0
-)
 
 app = gimmal.App("upgrade")
 
@@ -31,13 +28,13 @@ def _payload_of(name: str) -> bytes:
     return hashlib.shake_128(name.encode()).digest(10_000)
 
 
-@app.job(transaction=True, **_ONE_ATTEMPT)
+@app.job(transaction=True, max_attempts=1)
 async def write(tx: gimmal.AsyncTransaction, name: str, producer: str, payload: bytes) -> None:
     assert payload == _payload_of(name)
     tx.rpush(EFFECTS, list(Effect("write", name, producer, gimmal.__version__)))
 
 
-@app.job(transaction=True, result_ttl=3_600, **_ONE_ATTEMPT)
+@app.job(transaction=True, result_ttl=3_600, max_attempts=1)
 def read(tx: gimmal.Transaction, name: str, producer: str, payload: bytes) -> str:
     assert payload == _payload_of(name)
     ticket = tx.get("upgrade.tickets", 0) + 1
