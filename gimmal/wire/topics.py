@@ -4,22 +4,35 @@
     p len pattern   messages of the channels that match a pattern, sent by every node
     r token topic   one subscription to the topic (token: 8 random bytes); the node confirms it under this topic
     n               a heartbeat every second, with the node's table version
+    l random        the name of a link, which is one connection of a subscriber
 
-A client subscribes to `c` or `p` first, then to `r`. The confirmation proves that the first subscription is active.
-After a reconnect ZeroMQ repeats all subscriptions in sorted order, which is why `r` sorts last.
+When a connection closes, libzmq visits each byte of the topics of all connections. So a socket subscribes only to the
+name of its link, and the node puts that name before each topic. The client sends its receivers as *events*: the byte
+`SUBSCRIBED` or `UNSUBSCRIBED`, then the topic `r`. Protocol: `docs/explanation/channels.md#links`.
 """
 
 import re
 import zlib
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from gimmal.wire import limits
 
+if TYPE_CHECKING:
+    from random import Random
+
 CHANNEL: Final = b"c"
 HEARTBEAT: Final = b"n"
+LINK: Final = b"l"
 PATTERN: Final = b"p"
 RECEIVER: Final = b"r"
 
+SUBSCRIBED: Final = b"\1"
+UNSUBSCRIBED: Final = b"\0"
+
+LINKS_LEVEL: Final = 5
+"""The feature level from which all nodes know the names of links, and relay for clients without keys."""
+
+LINK_BYTES: Final = 10
 TOKEN_BYTES: Final = 8
 TOPIC_BYTES_MAX: Final = 1 + TOKEN_BYTES + 3 + limits.CHANNEL_BYTES_MAX
 
@@ -46,6 +59,25 @@ def literal_prefix(pattern: bytes) -> bytes:
     """Return the bytes before the first wildcard of a pattern. All matching channels begin with them."""
     found = _LITERAL.match(pattern)
     return _ESCAPED.sub(rb"\1", found[0]) if found else b""
+
+
+def new_link(rng: "Random") -> bytes:
+    """Return a random name for a link.
+
+    It begins with octal digits: where two topics part, libzmq also visits all unused bytes between theirs.
+    """
+    return LINK + b"%05o" % rng.getrandbits(15) + rng.randbytes(4)
+
+
+def is_link(topic: bytes) -> bool:
+    """Return whether a topic is the name of a link."""
+    return topic[:1] == LINK and len(topic) == LINK_BYTES
+
+
+def is_receiver_event(event: bytes) -> bool:
+    """Return whether an event adds or removes a well-formed receiver."""
+    is_change = event[:1] in (SUBSCRIBED, UNSUBSCRIBED)
+    return is_change and event[1:2] == RECEIVER and name_in(topic_received(event[1:])) is not None
 
 
 def effort_of(event: bytes) -> int:

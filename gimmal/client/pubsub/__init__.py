@@ -4,6 +4,5 @@
 into the `Inbox` of each subscription. The user takes it from a `Subscription` or an `AsyncSubscription`.
 
 A client subscribes at every node with a replica of the channel's partition, since each may be the next leader and then
-publishes at once. It subscribes to patterns at every node. With the permission to some channels only, it uses
-`RelayLinks`.
+publishes at once. It subscribes to patterns at every node. `subscriber` decides that, and has a `Link` to each node.
 """

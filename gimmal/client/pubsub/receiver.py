@@ -4,11 +4,6 @@ It runs in the application's event loop, or for threads in that of a `ReceiverTh
 
 If the inbox of a subscription is more than half full, the receiver pauses, so that messages wait at the nodes. If the
 user has not caught up within `PAUSE_MAX_S`, the receiver continues, and that subscription drops messages instead.
-
-A client with a key subscribes at the client addresses of nodes, by `RelayLinks`. A node replies to the first
-`Subscribe` of each connection. A client that may subscribe to all channels then continues at the pub/sub address. Other
-clients send all their receivers, and from then on the changes. ZeroMQ reconnects without notice, so a link sends a
-`Subscribe` every second. Protocol: `docs/explanation/channels.md`.
 """
 
 import asyncio
@@ -18,8 +13,7 @@ import math
 import os
 import time
 import weakref
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from functools import partial
 from random import SystemRandom
 from typing import Final, Protocol
@@ -29,69 +23,12 @@ import zmq
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.net.sockets import NodeSockets, Socket
 from gimmal.client.pubsub.inbox import Inbox
+from gimmal.client.pubsub.link import Link, Way
 from gimmal.client.pubsub.subscriber import Action, SocketAction, Subscriber, SubscriptionState
 from gimmal.errors import ClientClosed, NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.wire import limits, topics
-from gimmal.wire.codec import decode, encode
-from gimmal.wire.messages import FROM_RELAYS, TO_SUBSCRIBERS, Message, Relayed, Subscribe, SubscribeReply
-
-
-@dataclass(slots=True)
-class RelayLink:
-    """The connection to one node. `subscribed` has the topics that a SUB socket would have."""
-
-    client_address: str
-    socket: Socket
-    subscribed: set[bytes] = field(default_factory=set)
-    is_relaying: bool = False
-    _events: list[bytes] = field(default_factory=list)
-
-    def change(self, topic: bytes, *, is_subscribed: bool) -> None:
-        """Add or remove a topic with the next `flush`."""
-        (self.subscribed.add if is_subscribed else self.subscribed.discard)(topic)
-        if self.is_relaying and topic[:1] == topics.RECEIVER:
-            self._events.append(bytes([is_subscribed]) + topic)
-
-    def subscribe_all(self) -> None:
-        """Send all receivers, for a new connection."""
-        self.is_relaying = True
-        self._events += [b"\1" + topic for topic in self.subscribed if topic[:1] == topics.RECEIVER]
-        self.flush()
-
-    def flush(self) -> None:
-        """Send the changes; without any, an empty message."""
-        events, self._events = self._events, []
-        for begin in range(0, max(1, len(events)), limits.SUBSCRIBE_MAX):
-            message = Subscribe(b"", 0, 0, 0, tuple(events[begin : begin + limits.SUBSCRIBE_MAX]))
-            with contextlib.suppress(zmq.Again):  # there is no connection, and the next one gets all receivers
-                self.socket.send(encode(message), zmq.NOBLOCK)
-
-
-class RelayLinks:
-    """The links of one client, `by_address`: the pub/sub address of the node. Arguments are those of `NodeSockets`."""
-
-    def __init__(
-        self, options: Mapping[zmq.SocketOption, int], on_found: Callable[[], None], key: ClientKey | None
-    ) -> None:
-        self.sockets = NodeSockets(zmq.DEALER, options, on_found, key)
-        self.by_address: dict[str, RelayLink] = {}
-
-    def open(self, address: str, client_address: str) -> Socket:
-        """Open a link to a client address that has none. Raises NoRoute if no descriptor is left."""
-        link = self.by_address[address] = RelayLink(client_address, self.sockets.open(client_address))
-        return link.socket
-
-    def addresses_at(self, client_address: str) -> list[str]:
-        """Return the pub/sub addresses whose links use a client address."""
-        return [address for address, link in self.by_address.items() if link.client_address == client_address]
-
-    def close(self, address: str) -> None:
-        """Close a link, if there is one."""
-        link = self.by_address.pop(address, None)
-        if link is not None:
-            self.sockets.close(link.client_address)
-
+from gimmal.wire.messages import Message, SubscribeReply
 
 logger = logging.getLogger("gimmal.client")
 
@@ -135,13 +72,17 @@ class Receiver:
         self._find_source = find_source
         self._loop = asyncio.get_running_loop()
         self._pid = os.getpid()
-        self._subscriber = Subscriber(source.core.table, source.core.network, SystemRandom(), time.monotonic())
-        self._sockets = NodeSockets(zmq.SUB, _OPTIONS, partial(_wake, weakref.ref(self)), source.key)
-        self._relays = RelayLinks(_OPTIONS, partial(_wake, weakref.ref(self)), source.key)
-        self._key = source.key
+        core, key = source.core, source.key
+        self._subscriber = Subscriber(
+            source.core.table, core.network, SystemRandom(), time.monotonic(), has_key=key is not None
+        )
+        self._direct = NodeSockets(zmq.XSUB, _OPTIONS, partial(_wake, weakref.ref(self)), key)
+        self._relayed = NodeSockets(zmq.DEALER, _OPTIONS, partial(_wake, weakref.ref(self)), key)
+        self._sockets: dict[Link, Socket] = {}
+        self._scheduled: set[Link] = set()  # links for which the loop will call `_receive`
         self._confirmations: dict[SubscriptionState, asyncio.Future[None]] = {}
         self._half_full: dict[Inbox, float] = {}  # until when each may pause the receiver
-        self._paused: set[str] = set()  # nodes that are not read from at present
+        self._paused: set[Link] = set()  # links that are not read from at present
         self._timer: asyncio.TimerHandle | None = None
         self._refresh_at = self._warn_at = -math.inf
         self._is_closed = False
@@ -208,10 +149,10 @@ class Receiver:
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
-        for address in [*self._sockets.by_address, *self._relays.by_address]:
-            self._disconnect(address)
-        self._sockets.close_all()
-        self._relays.sockets.close_all()
+        for link in list(self._sockets):
+            self._disconnect(link)
+        self._direct.close_all()
+        self._relayed.close_all()
         if self._loop.is_closed():
             return  # and with it all futures
         for inbox in self._subscriber.inboxes():
@@ -224,10 +165,8 @@ class Receiver:
 
     def _finish_turn(self) -> None:
         """Apply the actions on sockets, and set the timer for the next turn."""
-        actions = self._subscriber.take_actions()
-        for action in actions:
+        for action in self._subscriber.take_actions():
             self._apply(action)
-        self._flush({action.address: None for action in actions})
         at = self._subscriber.next_deadline()
         if self._subscriber.needs_table_refresh:
             at = min(at, time.monotonic() + _REFRESH_WITHIN_S)
@@ -238,12 +177,6 @@ class Receiver:
             self._timer = None
         if at < math.inf:
             self._timer = self._loop.call_at(at, self._tick)
-
-    def _flush(self, addresses: Iterable[str]) -> None:
-        for address in addresses:
-            if address in self._relays.by_address:
-                self._relays.by_address[address].flush()
-            self._loop.call_soon(self._receive, address)  # using a socket may consume the signal of a message
 
     def _tick(self) -> None:
         self._timer = None
@@ -265,73 +198,52 @@ class Receiver:
             self._refresh_at = now + _REFRESH_EVERY_S
             source.request_table_refresh()
         self._subscriber.tick(now)
-        self._flush(self._relays.by_address)
         self._finish_turn()
 
-    def _receive(self, address: str) -> None:
+    def _receive_soon(self, link: Link) -> None:
+        if link not in self._scheduled:
+            self._scheduled.add(link)
+            self._loop.call_soon(self._receive, link)
+
+    def _receive(self, link: Link) -> None:
         """Handle the messages of a node, unless an inbox requires a pause."""
-        socket = self._socket_of(address)
-        if socket is None:
-            return
+        self._scheduled.discard(link)
         now = time.monotonic()
-        receive, get = socket.recv, socket.getsockopt
-        link = self._relays.by_address.get(address)
-        try:
-            for _ in range(_MESSAGES_PER_TURN):
-                if self._half_full and self._must_pause(now):
-                    self._pause_reading(address, socket)
-                    return
-                if link is not None:
-                    self._take_relayed(address, link, receive(_NOBLOCK), now)
-                    if socket.closed:
-                        break
-                    continue
-                topic = receive(_NOBLOCK)
-                frame = receive(_NOBLOCK) if get(_RCVMORE) else b""
-                while get(_RCVMORE):
-                    receive(_NOBLOCK)
-                    frame = b""
-                self._take(address, topic, frame, now)
-        except zmq.Again:
-            return
-        self._loop.call_soon(self._receive, address)
+        for _ in range(_MESSAGES_PER_TURN):
+            socket = self._sockets.get(link)  # a greeting may have replaced the link
+            if socket is None:
+                return
+            if self._half_full and self._must_pause(now):
+                self._pause_reading(link)
+                return
+            try:
+                frames = [socket.recv(_NOBLOCK)]
+            except zmq.Again:
+                return
+            while socket.getsockopt(_RCVMORE):
+                frames.append(socket.recv(_NOBLOCK))
+            self._take(link, frames, now)
+        self._receive_soon(link)
 
-    def _take_relayed(self, address: str, link: RelayLink, frame: bytes, now: float) -> None:
+    def _take(self, link: Link, frames: list[bytes], now: float) -> None:
         try:
-            message = decode(frame, FROM_RELAYS)
+            topic, message = link.decode(frames)
         except RemoteProtocolError as error:
-            self._on_invalid(address, error, now)
+            if now >= self._warn_at:
+                self._warn_at = now + _WARN_EVERY_S
+                logger.warning("invalid publication from node at %s: %s", link.address, error)
             return
-        if isinstance(message, Relayed):
-            self._take(address, message.topic, message.frame, now)
-        elif isinstance(message, SubscribeReply) and message.may_use_pubsub and not link.is_relaying:
-            self._use_pubsub(address, link)
-        else:
-            link.subscribe_all()
-
-    def _on_invalid(self, address: str, error: RemoteProtocolError, now: float) -> None:
-        if now >= self._warn_at:
-            self._warn_at = now + _WARN_EVERY_S
-            logger.warning("invalid publication from node at %s: %s", address, error)
-
-    def _take(self, address: str, topic: bytes, frame: bytes, now: float) -> None:
-        try:
-            message = decode(frame, TO_SUBSCRIBERS)
-            subscription = self._subscriber.receive(address, topic, message, now)
-        except RemoteProtocolError as error:
-            self._on_invalid(address, error, now)
-            return
+        subscription = self._subscriber.receive(link.node, topic, message, now)
         if subscription is not None:
             self._settle(subscription)
-        if topic == topics.HEARTBEAT:
-            self._on_heartbeat(address, message, now)
+        elif topic == topics.HEARTBEAT:
+            self._on_heartbeat(link, message, now)
+        elif type(message) is SubscribeReply:
+            self._finish_turn()
 
-    def _on_heartbeat(self, address: str, heartbeat: Message, now: float) -> None:
-        if not self._subscriber.is_right_node(address, heartbeat.source):
-            if (link := self._relays.by_address.get(address)) is not None:
-                self._relays.sockets.check_name(link.client_address, heartbeat.cluster, heartbeat.source, now)
-            else:
-                self._sockets.check_name(address, heartbeat.cluster, heartbeat.source, now)
+    def _on_heartbeat(self, link: Link, heartbeat: Message, now: float) -> None:
+        if not self._subscriber.is_right_node(link.node, heartbeat.source):
+            self._sockets_for(link).check_name(link.address, heartbeat.cluster, heartbeat.source, now)
         if self._subscriber.needs_table_refresh:
             self._finish_turn()
 
@@ -358,71 +270,47 @@ class Receiver:
             del self._half_full[inbox]
         return any(now < until and inbox.is_half_full for inbox, until in self._half_full.items())
 
-    def _pause_reading(self, address: str, socket: "zmq.Socket[bytes]") -> None:
+    def _pause_reading(self, link: Link) -> None:
         """Stop reading from a node for 2 ms. Its descriptor is not watched meanwhile: it would signal all the time."""
-        if address not in self._paused:
-            self._paused.add(address)
-            self._loop.remove_reader(_descriptor(socket))
-            self._loop.call_later(_RESUME_AFTER_S, self._resume_reading, address)
+        if link not in self._paused:
+            self._paused.add(link)
+            self._loop.remove_reader(_descriptor(self._sockets[link]))
+            self._loop.call_later(_RESUME_AFTER_S, self._resume_reading, link)
 
-    def _resume_reading(self, address: str) -> None:
-        self._paused.discard(address)
-        socket = self._socket_of(address)
-        if socket is not None:
-            self._loop.add_reader(_descriptor(socket), self._receive, address)
-            self._receive(address)
+    def _resume_reading(self, link: Link) -> None:
+        self._paused.discard(link)
+        if link in self._sockets:
+            self._loop.add_reader(_descriptor(self._sockets[link]), self._receive, link)
+            self._receive(link)
 
     # -- sockets --------------------------------------------------------------------------------------------------
 
     def _apply(self, action: SocketAction) -> None:
-        kind, address, topic = action
+        kind, link, frames = action
         if kind is Action.CONNECT:
-            self._connect(address)
-            return
-        socket = self._socket_of(address)
-        if socket is None:
-            return  # its address is invalid
-        if kind is not Action.DISCONNECT and address in self._relays.by_address:
-            self._relays.by_address[address].change(topic, is_subscribed=kind is Action.SUBSCRIBE)
-        elif kind is Action.SUBSCRIBE:
-            socket.setsockopt(zmq.SUBSCRIBE, topic)
-        elif kind is Action.UNSUBSCRIBE:
-            socket.setsockopt(zmq.UNSUBSCRIBE, topic)
+            self._connect(link)
+        elif link not in self._sockets:
+            return  # it will be found silent, and replaced
+        elif kind is Action.DISCONNECT:
+            self._disconnect(link)
         else:
-            self._disconnect(address)
+            with contextlib.suppress(zmq.Again):  # there is no connection, and the next one gets all receivers
+                for frame in frames:
+                    self._sockets[link].send(frame, _NOBLOCK)
+            self._receive_soon(link)  # using a socket may consume the signal of a message
 
-    def _socket_of(self, address: str) -> "zmq.Socket[bytes] | None":
-        link = self._relays.by_address.get(address)
-        return link.socket if link is not None else self._sockets.by_address.get(address)
+    def _sockets_for(self, link: Link) -> NodeSockets:
+        return self._direct if link.way is Way.DIRECT else self._relayed
 
-    def _connect(self, address: str) -> None:
-        """Connect to a pub/sub address; with a key, first to the client address of its node."""
+    def _connect(self, link: Link) -> None:
+        for previous in [one for one in self._sockets if one.address == link.address]:
+            self._disconnect(previous)  # a node has kept its client address, and got another pub/sub address
         try:
-            if self._key is None:
-                socket = self._sockets.open(address)
-            elif (client_address := self._subscriber.client_address_of(address)) is not None:
-                for previous in self._relays.addresses_at(client_address):
-                    self._disconnect(previous)
-                socket = self._relays.open(address, client_address)
-            else:
-                return
+            socket = self._sockets[link] = self._sockets_for(link).open(link.address)
         except NoRoute as error:
             logger.warning("subscribe: %s", error)
             return
-        self._loop.add_reader(_descriptor(socket), self._receive, address)
-
-    def _use_pubsub(self, address: str, link: RelayLink) -> None:
-        """Replace a link by a socket to the pub/sub address, unless no descriptor is left."""
-        try:
-            socket = self._sockets.open(address)
-        except NoRoute:
-            link.subscribe_all()
-            return
-        self._loop.remove_reader(_descriptor(link.socket))
-        self._relays.close(address)
-        for topic in sorted(link.subscribed):  # receivers come last
-            socket.setsockopt(zmq.SUBSCRIBE, topic)
-        self._loop.add_reader(_descriptor(socket), self._receive, address)
+        self._loop.add_reader(_descriptor(socket), self._receive, link)
 
     def wake(self) -> None:
         """Connect to names in the next turn of the event loop. Any thread may call this."""
@@ -430,18 +318,17 @@ class Receiver:
             self._loop.call_soon_threadsafe(self._connect_found)
 
     def _connect_found(self) -> None:
-        self._relays.sockets.connect_found()
-        self._flush(self._relays.by_address)
-        self._sockets.connect_found()
-        for address in self._sockets.by_address:
-            self._receive(address)  # connecting may have consumed the signal of a message
+        self._direct.connect_found()
+        self._relayed.connect_found()
+        for link in self._sockets:
+            link.probe()
+            self._receive_soon(link)  # connecting may have consumed the signal of a message
+        if not self._is_closed:
+            self._finish_turn()
 
-    def _disconnect(self, address: str) -> None:
-        socket = self._socket_of(address)
-        if socket is not None:
-            self._loop.remove_reader(_descriptor(socket))
-            self._sockets.close(address)
-            self._relays.close(address)
+    def _disconnect(self, link: Link) -> None:
+        self._loop.remove_reader(_descriptor(self._sockets.pop(link)))
+        self._sockets_for(link).close(link.address)
 
 
 def _wake(find: "weakref.ref[Receiver]") -> None:

@@ -2,25 +2,26 @@
 
 Inputs are the cluster table, messages and the time; outputs are `SocketAction`s. A subscription is *confirmed* when the
 leaders of all its partitions have replied: from then on it misses no message without a `Gap`. An unconfirmed
-subscription asks again, with a new token. A node that is silent for 5 s gets a new connection.
+subscription asks again. A node that is silent for 5 s gets a new `Link`, which changes nothing at the other nodes.
 
 A `SequenceCheck` checks the messages of one topic. Protocol: `docs/explanation/channels.md`.
 """
 
 import math
-from collections import Counter
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from gimmal.client.arguments import name_text
+from gimmal.client.pubsub.link import Link, Way
 from gimmal.client.pubsub.sequence_check import MessageSink, SequenceCheck
 from gimmal.cluster.table import ALIVE, SHARED_INCARNATION, Table
 from gimmal.errors import GimmalError, NoRoute, Overloaded, PermissionDenied
 from gimmal.hashing import SLOTS, key_slot
 from gimmal.timing.backoff import backoff_s
 from gimmal.wire import topics
-from gimmal.wire.messages import ErrorCode, ErrorReply, Message, Publication
+from gimmal.wire.messages import ErrorCode, ErrorReply, Message, Publication, SubscribeReply
 
 if TYPE_CHECKING:
     from random import Random
@@ -41,31 +42,34 @@ class Action(Enum):
 
     CONNECT = auto()
     DISCONNECT = auto()
-    SUBSCRIBE = auto()
-    UNSUBSCRIBE = auto()
+    SEND = auto()
 
 
 class SocketAction(NamedTuple):
-    """An action on the socket to an address, with the topic to subscribe to or unsubscribe from."""
+    """An action on the socket of a link, with the frames to send."""
 
     action: Action
-    address: str
-    topic: bytes = b""
+    link: Link
+    frames: tuple[bytes, ...] = ()
 
 
 class SubscriptionState:
     """One subscription. `unconfirmed` has the partitions whose leaders have not replied; `error` ends it."""
 
-    __slots__ = ("attempts", "error", "inbox", "retry_at", "token", "topic", "unconfirmed")
+    __slots__ = ("attempts", "error", "inbox", "receiver", "retry_at", "topic", "unconfirmed")
 
-    def __init__(self, topic: bytes, inbox: MessageSink, unconfirmed: set[int]) -> None:
+    def __init__(self, topic: bytes, token: bytes, inbox: MessageSink, unconfirmed: set[int], now: float) -> None:
         self.topic = topic
+        self.receiver = topics.receiver_of(token, topic)
         self.inbox = inbox
         self.unconfirmed = unconfirmed
-        self.token = b""
-        self.retry_at = 0.0
-        self.attempts = 0
+        self.retry_at = now + RETRY_S
+        self.attempts = 1
         self.error: GimmalError | None = None
+
+    def explain(self, reason: str) -> str:
+        """Return the text of an error about this subscription."""
+        return f"subscribe {name_text(topics.name_in(self.topic) or b'')!r}: {reason}"
 
     def raise_error(self) -> None:
         """Raise the error that has ended the subscription, if there is one, and only once."""
@@ -79,23 +83,30 @@ class SubscriptionState:
         return not self.unconfirmed
 
 
-class Subscriber:
-    """All subscriptions of one client. Times are monotonic seconds."""
+@dataclass(slots=True)
+class _Placement:
+    """The receivers of one partition, or of all patterns, and the nodes whose links have all of them."""
 
-    def __init__(self, table: Table, network: str, rng: "Random", now: float) -> None:
+    receivers: dict[bytes, None] = field(default_factory=dict)
+    nodes: dict[str, float] = field(default_factory=dict)  # until when; infinity while the node has a replica
+
+
+class Subscriber:
+    """All subscriptions of one client. Times are monotonic seconds, and a node is named by its pub/sub address."""
+
+    def __init__(self, table: Table, network: str, rng: "Random", now: float, *, has_key: bool = False) -> None:
         self.table = table
+        self.links: dict[str, Link] = {}  # by node; each has a receiver
         self._network = network
         self._rng = rng
         self._now = now
+        self._first_way = Way.ASKING if has_key else Way.DIRECT
         self._checks: dict[bytes, SequenceCheck] = {}  # by topic
-        self._subscription_by_token: dict[bytes, SubscriptionState] = {}  # by token
+        self._subscriptions: dict[bytes, SubscriptionState] = {}  # by receiver
+        self._placements: dict[int | None, _Placement] = {}  # by partition; None for patterns
         self._unconfirmed: dict[SubscriptionState, None] = {}
         self._waiting: dict[SequenceCheck, float] = {}  # since when each waits for messages of a previous leader
-        self._leaving: dict[bytes, float] = {}  # topics with addresses of removed replicas: the last removal
-        self._addresses: dict[bytes, tuple[str, ...]] = {}  # by topic
-        self._nodes: dict[int | None, tuple[str, ...]] = {}  # by partition (None: all nodes), filled on demand
-        self._links: dict[str, float] = {}  # time of the last message or connection, by address
-        self._uses: Counter[str] = Counter()  # number of topics, by address
+        self._silent: set[str] = set()  # nodes of `links` that have sent nothing since they were found silent
         self._actions: list[SocketAction] = []
         self._newest_version = table.version
         self._is_cluster_replaced = False  # a node belongs to another cluster now
@@ -108,51 +119,47 @@ class Subscriber:
         self._now = now
         partition = self._partition_of(topic)
         partitions = set(range(len(self.table.partitions))) if partition is None else {partition}
-        subscription = SubscriptionState(topic, inbox, partitions)
-        check = self._checks.get(topic)
-        if check is None:
-            check = self._checks[topic] = SequenceCheck()
-            self._subscribe(topic, self._nodes_for(topic))
-        check.inboxes[inbox] = None
+        subscription = SubscriptionState(topic, self._rng.randbytes(topics.TOKEN_BYTES), inbox, partitions, now)
+        if topic not in self._checks:
+            self._checks[topic] = SequenceCheck()
+        self._checks[topic].inboxes[inbox] = None
+        self._subscriptions[subscription.receiver] = subscription
         self._unconfirmed[subscription] = None
-        self._request_confirmation(subscription)
+        self._place(subscription.receiver, partition)
+        self._check_at = min(self._check_at, subscription.retry_at)
         return subscription
 
     def end(self, subscription: SubscriptionState) -> None:
         """End a subscription."""
-        check = self._checks.get(subscription.topic)
-        if check is None or subscription.inbox not in check.inboxes:
+        if self._subscriptions.pop(subscription.receiver, None) is None:
             return
-        addresses = self._addresses[subscription.topic]
         self._unconfirmed.pop(subscription, None)
-        self._forget_token(subscription)
+        check = self._checks[subscription.topic]
         del check.inboxes[subscription.inbox]
         if not check.inboxes:
-            del self._checks[subscription.topic], self._addresses[subscription.topic]
-            self._leaving.pop(subscription.topic, None)
+            del self._checks[subscription.topic]
             self._waiting.pop(check, None)
-            self._add_actions(Action.UNSUBSCRIBE, addresses, subscription.topic)
-            self._release_nodes(addresses)
+        partition = self._partition_of(subscription.topic)
+        placement = self._placements[partition]
+        del placement.receivers[subscription.receiver]
+        for node in placement.nodes:
+            self._unsubscribe_at(node, subscription.receiver)
+        if not placement.receivers:
+            del self._placements[partition]
+        if not self._subscriptions:
+            self._check_at = math.inf
 
     def inboxes(self) -> list[MessageSink]:
         """Return the inboxes of all subscriptions."""
-        return [inbox for check in self._checks.values() for inbox in check.inboxes]
+        return [subscription.inbox for subscription in self._subscriptions.values()]
 
-    def _request_confirmation(self, subscription: SubscriptionState) -> None:
-        """Ask the leaders for a confirmation, under a new token."""
-        if subscription.token:
-            self._forget_token(subscription)
-        subscription.token = self._rng.randbytes(topics.TOKEN_BYTES)
-        self._subscription_by_token[subscription.token] = subscription
-        subscription.retry_at = self._now + backoff_s(subscription.attempts, RETRY_S, RETRY_MAX_S)
-        subscription.attempts += 1
-        receiver = topics.receiver_of(subscription.token, subscription.topic)
-        self._add_actions(Action.SUBSCRIBE, self._addresses[subscription.topic], receiver)
-
-    def _forget_token(self, subscription: SubscriptionState) -> None:
-        del self._subscription_by_token[subscription.token]
-        receiver = topics.receiver_of(subscription.token, subscription.topic)
-        self._add_actions(Action.UNSUBSCRIBE, self._addresses[subscription.topic], receiver)
+    def _place(self, receiver: bytes, partition: int | None) -> None:
+        if partition not in self._placements:
+            self._placements[partition] = _Placement(nodes=dict.fromkeys(self._nodes_for(partition), math.inf))
+        placement = self._placements[partition]
+        placement.receivers[receiver] = None
+        for node in placement.nodes:
+            self._subscribe_at(node, receiver)
 
     # -- nodes ----------------------------------------------------------------------------------------------------
 
@@ -161,44 +168,31 @@ class Subscriber:
 
         The last messages of nodes that have lost their replicas may be in flight. So their subscriptions end later.
         """
-        is_new_cluster = table.cluster != self.table.cluster
-        if is_new_cluster:
-            self._newest_version, self._is_cluster_replaced = table.version, False
-            for check in self._checks.values():
-                check.on_new_cluster()
-        before = {topic: self._nodes_for(topic) for topic in self._leaving}
-        self.table = table
-        self._nodes = {}
-        wanted = {}
-        for topic in self._checks:
-            nodes = wanted[topic] = self._nodes_for(topic)
-            removed = [address for address in self._addresses[topic] if address not in nodes]
-            if removed and not is_new_cluster:
-                if topic not in before or not {*before[topic]} <= {*nodes}:
-                    self._leaving[topic] = self._now
-                wanted[topic] = (*nodes, *removed)
-        self._move(wanted)
+        before, self.table = self.table, table
+        if table.cluster != before.cluster:
+            self._on_new_cluster()
+            return
+        for partition, placement in self._placements.items():
+            nodes = {node: min(until, self._now + LATE_S) for node, until in placement.nodes.items()}
+            for node in self._nodes_for(partition):
+                if node not in nodes:
+                    for receiver in placement.receivers:
+                        self._subscribe_at(node, receiver)
+                nodes[node] = math.inf
+            placement.nodes = nodes
 
-    def _move(self, wanted: dict[bytes, tuple[str, ...]]) -> None:
-        """Change the addresses at which topics are subscribed."""
-        receivers: dict[bytes, list[bytes]] = {}
-        for subscription in self._subscription_by_token.values() if wanted else ():
-            receivers.setdefault(subscription.topic, []).append(
-                topics.receiver_of(subscription.token, subscription.topic)
-            )
-        for topic, after in wanted.items():
-            before = self._addresses[topic]
-            if before == after:
-                continue
-            removed = [address for address in before if address not in after]
-            self._subscribe(topic, after)
-            for name in (topic, *receivers.get(topic, ())):
-                self._add_actions(Action.UNSUBSCRIBE, removed, name)
-                if name != topic:
-                    self._add_actions(Action.SUBSCRIBE, [address for address in after if address not in before], name)
-            self._release_nodes(removed)
+    def _on_new_cluster(self) -> None:
+        """Subscribe anew, because the cluster may have other partitions and another feature level."""
+        self._newest_version, self._is_cluster_replaced = self.table.version, False
+        for check in self._checks.values():
+            check.on_new_cluster()
+        for node in list(self.links):
+            self._disconnect(node)
+        self._placements = {}
+        for subscription in self._subscriptions.values():
+            self._place(subscription.receiver, self._partition_of(subscription.topic))
 
-    def client_address_of(self, address: str) -> str | None:
+    def _client_address_of(self, address: str) -> str | None:
         """Return the client address of the node with a pub/sub address; None if the table has no such node."""
         rows = sorted(self.table.nodes, key=lambda row: row.status != ALIVE)
         found = (row.addresses(self._network) for row in rows)
@@ -215,89 +209,105 @@ class Subscriber:
             return None
         return key_slot(topics.name_in(topic) or b"") // (SLOTS // len(self.table.partitions))
 
-    def _nodes_for(self, topic: bytes) -> tuple[str, ...]:
-        """Return the addresses of all nodes that publish a topic, or will if they become the leader."""
-        partition = self._partition_of(topic)
-        if partition in self._nodes:
-            return self._nodes[partition]
+    def _nodes_for(self, partition: int | None) -> list[str]:
+        """Return the nodes that publish the channels of a partition, or will as its leader; for None, all nodes."""
         if partition is None:
-            rows = [row for row in self.table.nodes if row.status == ALIVE]
-        else:
-            names = self.table.partitions[partition].assigned
-            rows = [row for name in names if (row := self.table.node(name)) is not None]
-        found = [row.addresses(self._network) for row in rows]
-        nodes = tuple(dict.fromkeys(addresses.pubsub for addresses in found if addresses is not None))
-        self._nodes[partition] = nodes
-        return nodes
+            return self._nodes_named([row.name for row in self.table.nodes if row.status == ALIVE])
+        return self._nodes_named(self.table.partitions[partition].assigned)
 
-    def _subscribe(self, topic: bytes, addresses: tuple[str, ...]) -> None:
-        before = self._addresses.get(topic, ())
-        self._addresses[topic] = addresses
-        added = [address for address in addresses if address not in before]
-        for address in added:
-            self._uses[address] += 1
-            if address not in self._links:
-                self._links[address] = self._now
-                self._add_actions(Action.CONNECT, (address,))
-                self._add_actions(Action.SUBSCRIBE, (address,), topics.HEARTBEAT)
-        self._add_actions(Action.SUBSCRIBE, added, topic)
-        self._check_at = min(self._check_at, self._now + RETRY_S)
+    def _nodes_named(self, names: Iterable[str]) -> list[str]:
+        found = [row.addresses(self._network) for name in names if (row := self.table.node(name)) is not None]
+        return [addresses.pubsub for addresses in found if addresses is not None]
 
-    def _release_nodes(self, addresses: Iterable[str]) -> None:
-        """Remove one use of each node; disconnect from nodes without a use."""
-        for address in addresses:
-            self._uses[address] -= 1
-            if not self._uses[address]:
-                del self._uses[address], self._links[address]
-                self._add_actions(Action.DISCONNECT, (address,))
-        if not self._checks:
-            self._check_at = math.inf
+    # -- links ----------------------------------------------------------------------------------------------------
 
-    def _add_actions(self, action: Action, addresses: Iterable[str], topic: bytes = b"") -> None:
-        self._actions += [SocketAction(action, address, topic) for address in addresses]
+    def _subscribe_at(self, node: str, receiver: bytes) -> None:
+        if node not in self.links:
+            self._connect(node, self._first_way)
+        self.links[node].add(receiver)
+
+    def _unsubscribe_at(self, node: str, receiver: bytes) -> None:
+        self.links[node].remove(receiver)
+        if not self.links[node].receivers:
+            self._disconnect(node)
+
+    def _connect(self, node: str, way: Way) -> None:
+        """Open a link to a node. It replaces the present one, and takes over its receivers."""
+        address = node if way is Way.DIRECT else self._client_address_of(node)
+        if address is None:
+            return  # the node has left the table, so its present link is closed soon
+        receivers = self._disconnect(node).receivers if node in self.links else {}
+        name = topics.new_link(self._rng) if self.table.level >= topics.LINKS_LEVEL else b""
+        link = self.links[node] = Link(node, address, way, name, receivers, self._now)
+        self._actions.append(SocketAction(Action.CONNECT, link))
+
+    def _disconnect(self, node: str) -> Link:
+        link = self.links.pop(node)
+        self._silent.discard(node)
+        self._actions.append(SocketAction(Action.DISCONNECT, link))
+        return link
 
     # -- in -------------------------------------------------------------------------------------------------------
 
-    def receive(self, address: str, topic: bytes, message: Message, now: float) -> SubscriptionState | None:
-        """Handle a message of a node; return the subscription that it confirms or ends."""
-        if address not in self._links:
+    def receive(self, node: str, topic: bytes, message: Message, now: float) -> SubscriptionState | None:
+        """Handle a message of a node; return the subscription that it confirms or ends. A greeting causes actions."""
+        link = self.links.get(node)
+        if link is None:
+            return None
+        self._now = now
+        if type(message) is SubscribeReply:
+            self._on_greeting(link, may_use_pubsub=message.may_use_pubsub)
             return None
         if type(message) is ErrorReply and message.fault == ErrorCode.FORBIDDEN:
-            return self._on_forbidden(topic, message.text)
+            return self._on_refusal(link, topic, message)
         if message.cluster != self.table.cluster:
             self._is_cluster_replaced = True
             return None
-        self._links[address] = self._now = now
+        link.heard_at = now
+        self._silent.discard(node)
         if message.table_version > self._newest_version:
             self._newest_version = message.table_version
+        if type(message) is ErrorReply:
+            return self._on_refusal(link, topic, message)
         if type(message) is Publication:
-            if topic[:1] != topics.RECEIVER:
-                check = self._checks.get(topic)
-                if check is not None:
-                    self._pass(check, message)
-                return None
-            return self._on_confirmation(address, topic, message)
-        subscription = self._subscription_by_token.get(topics.token_of(topic))
-        if type(message) is ErrorReply and subscription in self._unconfirmed:
-            assert subscription is not None, "the token is known"
-            subscription.error = Overloaded(f"subscribe: {address} accepts no more subscriptions: {message.text}")
-            return subscription
+            if topic[:1] == topics.RECEIVER:
+                return self._on_confirmation(topic, message)
+            if (check := self._checks.get(topic)) is not None:
+                self._pass(check, message)
         return None
 
-    def _on_forbidden(self, receiver: bytes, reason: str) -> SubscriptionState | None:
-        subscription = self._subscription_by_token.get(topics.token_of(receiver))
-        if subscription is not None:
-            name = name_text(topics.name_in(subscription.topic) or b"")
-            subscription.error = PermissionDenied(f"subscribe {name!r}: {reason}")
+    def _on_greeting(self, link: Link, *, may_use_pubsub: bool) -> None:
+        link.heard_at = self._now
+        if link.way is Way.ASKING and may_use_pubsub:
+            self._connect(link.node, Way.DIRECT)
+        elif link.way is Way.DIRECT and not may_use_pubsub:
+            self._connect(link.node, Way.RELAYED)
+        else:
+            link.send_all()
+
+    def _on_refusal(self, link: Link, receiver: bytes, refusal: ErrorReply) -> SubscriptionState | None:
+        subscription = self._subscriptions.get(receiver)
+        if subscription is None:
+            return None
+        if refusal.fault == ErrorCode.FORBIDDEN:
+            subscription.error = PermissionDenied(subscription.explain(refusal.text))
+        elif subscription.is_confirmed and not self._publishes(link.node, subscription.topic):
+            link.repeat_later(receiver)  # no message is missed until this node leads
+            return None
+        else:
+            reason = f"{link.address} accepts no more subscriptions: {refusal.text}"
+            subscription.error = Overloaded(subscription.explain(reason))
         return subscription
+
+    def _publishes(self, node: str, topic: bytes) -> bool:
+        partition = self._partition_of(topic)
+        return partition is None or node in self._nodes_named([self.table.partitions[partition].leader or ""])
 
     def fail_all(self, reason: str) -> list[SubscriptionState]:
         """Give each subscription a `NoRoute` as its error; return them, to be ended."""
-        subscriptions = list(self._subscription_by_token.values())
-        for subscription in subscriptions:
-            name = name_text(topics.name_in(subscription.topic) or b"")
-            subscription.error = NoRoute(f"subscribe {name!r}: {reason}")
-        return subscriptions
+        for subscription in self._subscriptions.values():
+            subscription.error = NoRoute(subscription.explain(reason))
+        return list(self._subscriptions.values())
 
     def _pass(self, check: SequenceCheck, publication: Publication) -> None:
         # While addresses change hands, the messages of one node may arrive over another connection, or over two.
@@ -307,8 +317,8 @@ class Subscriber:
         elif self._waiting:
             self._waiting.pop(check, None)
 
-    def _on_confirmation(self, address: str, topic: bytes, publication: Publication) -> SubscriptionState | None:
-        subscription = self._subscription_by_token.get(topics.token_of(topic))
+    def _on_confirmation(self, receiver: bytes, publication: Publication) -> SubscriptionState | None:
+        subscription = self._subscriptions.get(receiver)
         if subscription is None:
             return None
         self._pass(self._checks[subscription.topic], publication)
@@ -336,36 +346,36 @@ class Subscriber:
         hung_s = now - self._check_at
         if hung_s < 0:
             return
-        self._links = {address: min(now, heard_at + hung_s) for address, heard_at in self._links.items()}
         self._waiting = {check: min(now, since + hung_s) for check, since in self._waiting.items()}
         for check in [check for check, since in self._waiting.items() if since + LATE_S <= now]:
             del self._waiting[check]
             check.stop_waiting()
-        left = [topic for topic, since in self._leaving.items() if since + LATE_S <= now]
-        for topic in left:
-            del self._leaving[topic]
-        self._move({topic: self._nodes_for(topic) for topic in left})
-        for subscription in [subscription for subscription in self._unconfirmed if subscription.retry_at <= now]:
-            self._request_confirmation(subscription)
-        silent = [address for address, heard_at in self._links.items() if heard_at + SILENT_S <= now]
-        if silent:
-            self._reconnect(silent)
+        self._leave_former_replicas()
+        self._repeat_unconfirmed()
+        for link in list(self.links.values()):
+            link.heard_at = min(now, link.heard_at + hung_s)
+            if link.heard_at + SILENT_S <= now:
+                self._connect(link.node, self._first_way)
+                self._silent.add(link.node)
+            else:
+                link.tick()
         self._check_at = now + (RETRY_S if self._unconfirmed else _CHECK_EVERY_S)
 
-    def _reconnect(self, addresses: list[str]) -> None:
-        for address in addresses:
-            self._links[address] = self._now
-            self._add_actions(Action.DISCONNECT, (address,))
-            self._add_actions(Action.CONNECT, (address,))
-            self._add_actions(Action.SUBSCRIBE, (address,), topics.HEARTBEAT)
-        for topic, wanted in self._addresses.items():
-            self._add_actions(Action.SUBSCRIBE, [address for address in addresses if address in wanted], topic)
-        for subscription in list(self._subscription_by_token.values()):
-            wanted = self._addresses[subscription.topic]
-            here = [address for address in addresses if address in wanted]
-            if here:  # new token: a node that still has the old connection ignores a repeated one
-                self._add_actions(Action.SUBSCRIBE, here, topics.receiver_of(subscription.token, subscription.topic))
-                self._request_confirmation(subscription)
+    def _leave_former_replicas(self) -> None:
+        for placement in self._placements.values():
+            for node in [node for node, until in placement.nodes.items() if until <= self._now]:
+                del placement.nodes[node]
+                for receiver in placement.receivers:
+                    self._unsubscribe_at(node, receiver)
+
+    def _repeat_unconfirmed(self) -> None:
+        """Ask again under the same token, so that the late confirmation of a busy node still counts."""
+        for subscription in self._unconfirmed:
+            if subscription.retry_at <= self._now:
+                subscription.retry_at = self._now + backoff_s(subscription.attempts, RETRY_S, RETRY_MAX_S)
+                subscription.attempts += 1
+                for node in self._placements[self._partition_of(subscription.topic)].nodes:
+                    self.links[node].repeat(subscription.receiver)
 
     # -- out ------------------------------------------------------------------------------------------------------
 
@@ -373,13 +383,15 @@ class Subscriber:
     def needs_table_refresh(self) -> bool:
         """Whether a node has a newer table than this client, or may have one.
 
-        The second is the case if a node belongs to another cluster, or if no node with a replica has an address in this
-        client's network.
+        The second is the case if a node belongs to another cluster, or if this client hears no node at all.
         """
         is_old = self._newest_version > self.table.version or self._is_cluster_replaced
-        return is_old or (bool(self._checks) and not self._links)
+        return is_old or (bool(self._checks) and len(self._silent) == len(self.links))
 
     def take_actions(self) -> list[SocketAction]:
         """Return the actions on sockets since the last call, in their order."""
         actions, self._actions = self._actions, []
+        for link in self.links.values():
+            if frames := link.drain():
+                actions.append(SocketAction(Action.SEND, link, tuple(frames)))
         return actions

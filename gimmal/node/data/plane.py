@@ -308,10 +308,12 @@ class DataPlane:
         self._outbox.append((peer, message))
 
     def on_subscription(self, event: bytes) -> None:
-        """Process a subscription event of the XPUB socket (`gimmal.node.pubsub`)."""
+        """Process that a receiver was added or removed (`gimmal.wire.topics`)."""
         self.has_work = True
-        if not self.broadcaster.on_event(event):
-            self.counters["protocol_errors"] += 1
+        self.broadcaster.on_event(event)
+
+    def on_malformed_subscription(self) -> None:
+        self.counters["protocol_errors"] += 1
 
     def on_slow_subscriber(self) -> None:
         """Count a subscriber that has begun to miss messages because its queue is full."""

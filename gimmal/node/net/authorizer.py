@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 from gimmal.node.net.authenticator import AccessControl
 from gimmal.node.net.connections import Connections
 from gimmal.node.net.listeners import Listeners
-from gimmal.node.net.relay import Relay
 from gimmal.node.net.sockets import KeyedClientSocket
+from gimmal.node.pubsub.routes import Routes
 from gimmal.security.access import Principal
 from gimmal.security.curve import CLIENTS, SUBSCRIBERS
 from gimmal.types import Command, Instant, NodeStatus, Operation
@@ -29,7 +29,6 @@ from gimmal.wire.messages import (
     Mark,
     Message,
     Request,
-    Subscribe,
 )
 from gimmal.wire.permissions import ADMIN, CONSUME, PRODUCE, WRITE
 
@@ -45,7 +44,7 @@ class Authorizer:
     """Checks the permissions of clients by the key of each message. The server reads the `authenticator`."""
 
     def __init__(
-        self, access: AccessControl, listeners: Listeners, connections: Connections, core: "NodeCore", relay: Relay
+        self, access: AccessControl, listeners: Listeners, connections: Connections, core: "NodeCore", routes: Routes
     ) -> None:
         assert isinstance(listeners.clients, KeyedClientSocket), "a node with keys reads them"
         assert listeners.authenticator is not None, "and has an authenticator"
@@ -55,7 +54,7 @@ class Authorizer:
         self._subscribers = listeners.subscribers
         self._connections = connections
         self._core = core
-        self._relay = relay
+        self._routes = routes
 
     def status(self) -> NodeStatus:
         """Return the part of the node's status about keys and permissions."""
@@ -75,7 +74,7 @@ class Authorizer:
 
     def _end_withdrawn(self) -> None:
         """End the connections and subscriptions of clients that have lost the permission to them."""
-        self._relay.update(self._access)
+        self._routes.check_permissions(self._access.client_of)
         for socket, domain, end in (
             (self._clients, CLIENTS, self._connections.end_client),
             (self._subscribers, SUBSCRIBERS, self._connections.end_subscriber),
@@ -100,14 +99,17 @@ class Authorizer:
             return  # its key was withdrawn, and its connection is ending
         if isinstance(message, Request):
             message = self._permitted(peer, message, client, now)
-        elif isinstance(message, Subscribe):
-            self._relay.receive(peer, message, self._clients.key_by_peer[peer], client)
-            return
         elif type(message) not in _FOR_ALL and not client.is_admin:
             text = self._explain(client, [ADMIN])
             self._clients.send(peer, encode(ErrorReply(b"", 0, 0, 0, int(ErrorCode.FORBIDDEN), text)))
             return
         self._core.receive(peer, message, now)
+
+    def receive_relayed(self, peer: bytes, descriptor: int, events: tuple[bytes, ...]) -> None:
+        """Pass the events of a `Subscribe` to the routes, with the permissions against which they check each one."""
+        key = self._clients.key_by_peer[peer]
+        if (client := self._access.client_of(key)) is not None:
+            self._routes.on_relayed(peer, descriptor, events, key, client)
 
     def may_subscribe(self, descriptor: int) -> bool:
         """Return whether the client of a connection to the XPUB still has the permission to it.

@@ -20,8 +20,9 @@ from gimmal.node.net.accepted import AcceptedConnection, DescriptorView, traffic
 from gimmal.node.net.handshake_log import FAILURES, HandshakeLog
 from gimmal.node.net.memory_watch import MemoryWatch
 from gimmal.node.net.peers import LINKS_MAX
-from gimmal.node.net.sockets import NO_CONNECTION, BoundSocket, ReceivingSocket, SubscriberSocket
+from gimmal.node.net.sockets import BoundSocket, ReceivingSocket, SubscriberSocket
 from gimmal.node.net.subscriber_pacing import SubscriberPacing
+from gimmal.node.pubsub.routes import NO_CONNECTION
 from gimmal.system.calls import OwnProcess, Traffic, unsent_bytes
 from gimmal.wire import limits
 

@@ -10,13 +10,7 @@ import zmq
 from gimmal.errors import ConfigError
 from gimmal.node.config import NodeConfig, is_loopback
 from gimmal.node.net.authenticator import AccessControl, Authenticator
-from gimmal.node.net.sockets import (
-    BoundSocket,
-    ClientSocket,
-    KeyedClientSocket,
-    KeyedSubscriberSocket,
-    SubscriberSocket,
-)
+from gimmal.node.net.sockets import BoundSocket, ClientSocket, KeyedClientSocket, SubscriberSocket
 from gimmal.security.curve import CLIENTS, NODES, SUBSCRIBERS, listening_options
 from gimmal.system.endpoints import NO_ADDRESS, bindable, look_up, numeric
 from gimmal.wire import limits
@@ -84,6 +78,6 @@ def open_listeners(context: _Context, config: NodeConfig, access: AccessControl 
     return Listeners(
         listen("client", partial(KeyedClientSocket, keys=options(CLIENTS))),
         listen("peer", partial(ClientSocket, keys=options(NODES))),
-        listen("pubsub", partial(KeyedSubscriberSocket, waiting_max=waiting_max, keys=options(SUBSCRIBERS))),
+        listen("pubsub", partial(SubscriberSocket, waiting_max=waiting_max, keys=options(SUBSCRIBERS))),
         authenticator,
     )

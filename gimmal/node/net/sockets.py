@@ -24,6 +24,7 @@ import zmq.backend
 
 from gimmal.compilation import mypyc_attr
 from gimmal.node.net.handshake_log import FAILURES
+from gimmal.node.pubsub.routes import EFFORT_PER_TURN, NO_CONNECTION
 from gimmal.wire import limits, topics
 
 _NUMBERS: Final = 2**32
@@ -106,8 +107,6 @@ _RECEIVE_BYTES_MAX: Final = 128 * 1024
 _FEW_FRAMES: Final = 4
 """To ask a socket so many times whether it has more costs as much as the exception of one that is empty."""
 
-EFFORT_MAX: Final = 4_096
-NO_CONNECTION: Final = -1
 _REFUSAL_BYTES_MAX: Final = 64 + 20
 """The greeting, and an ERROR of 12 bytes. A READY in its place has at least 28: https://rfc.zeromq.org/spec/23."""
 _WELCOME_BYTES: Final = 170
@@ -340,7 +339,8 @@ class SubscriberSocket(BoundSocket):
 
     def __init__(self, context: _Context, address: str, waiting_max: int, keys: Options = _NO_KEYS) -> None:
         size_max = _EVENT_BYTES_MAX + limits.ENCRYPTION_BYTES
-        options = {zmq.MAXMSGSIZE: size_max, zmq.SNDHWM: waiting_max, zmq.XPUB_NODROP: 1}
+        # Without XPUB_VERBOSE, a connection with a topic would hide later ones with the same, as after a reconnect.
+        options = {zmq.MAXMSGSIZE: size_max, zmq.SNDHWM: waiting_max, zmq.XPUB_NODROP: 1, zmq.XPUB_VERBOSE: 1}
         super().__init__(context, address, zmq.XPUB, {**options, **keys})
         self.times_empty = 0
         self.is_behind = False
@@ -358,31 +358,28 @@ class SubscriberSocket(BoundSocket):
         An event comes with the descriptor of its connection, or with `NO_CONNECTION` if that has ended.
         """
         received: list[tuple[bytes, int]] = []
-        effort, self.is_behind = 0, True
+        self.is_behind = True
         try:
-            while effort < EFFORT_MAX:
+            for _ in range(EFFORT_PER_TURN):
                 frame = self._socket.recv(_NOBLOCK, copy=False)
-                event = frame.bytes
-                received.append((event, self._source_of(frame)))
-                effort += topics.effort_of(event)
+                received.append((frame.bytes, self._source_of(frame)))
         except zmq.Again:
             self.times_empty, self.is_behind = self.times_empty + 1, False
             return received, False
         return received, True
 
-    def send(self, topic: bytes, frame: bytes) -> bool:
+    def send(self, topic: bytes, frame: bytes | zmq.Frame) -> bool:
         """Send a message to all subscribers of a topic; return False if a subscriber with a full queue misses it."""
         try:
-            self._socket.send(topic, _NOBLOCK_SNDMORE)
-        except (
-            zmq.Again
-        ):  # XPUB_NODROP refuses the send if one queue is full; without it, the others receive the message
+            send_frame(self._socket, topic, _NOBLOCK_SNDMORE)
+        except zmq.Again:
+            # XPUB_NODROP refuses the send if one queue is full. Without it, the others receive the message.
             self._socket.setsockopt(zmq.XPUB_NODROP, 0)
-            self._socket.send(topic, _NOBLOCK_SNDMORE)
-            self._socket.send(frame, _NOBLOCK)
+            send_frame(self._socket, topic, _NOBLOCK_SNDMORE)
+            send_frame(self._socket, frame, _NOBLOCK)
             self._socket.setsockopt(zmq.XPUB_NODROP, 1)
             return False
-        self._socket.send(frame, _NOBLOCK)
+        send_frame(self._socket, frame, _NOBLOCK)
         return True
 
 
@@ -418,11 +415,3 @@ class KeyedClientSocket(ClientSocket):
         peer = frame.bytes
         self.key_by_peer[peer] = _key_of(frame)
         return peer
-
-
-class KeyedSubscriberSocket(SubscriberSocket):
-    """A `SubscriberSocket` for clients with keys."""
-
-    def __init__(self, context: _Context, address: str, waiting_max: int, keys: Options) -> None:
-        # Without XPUB_VERBOSE, the first subscription to a topic would hide the connections of all others.
-        super().__init__(context, address, waiting_max, {**keys, zmq.XPUB_VERBOSE: 1})

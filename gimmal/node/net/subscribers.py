@@ -4,7 +4,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from gimmal.node.clients import Usage
-from gimmal.wire import limits
+from gimmal.node.pubsub.routes import NO_CONNECTION
+from gimmal.wire import limits, topics
 
 CHECK_AFTER_BYTES: Final = 4 * 1024 * 1024
 """Published bytes after which the subscribers are checked. Their queues cannot grow by more in this time."""
@@ -52,7 +53,6 @@ class SubscriberBacklog:
 
 
 _BYTES_PER_BYTE: Final = 50
-_NO_CONNECTION: Final = -1
 
 
 class TopicMemory:
@@ -69,11 +69,11 @@ class TopicMemory:
     def on_event(self, event: bytes, descriptor: int) -> bool:
         """Process a subscription event of a connection; return whether the connection exceeds its limit."""
         topic, peer = event[1:], descriptor
-        if event[:1] == b"\1":
+        if event[:1] == topics.SUBSCRIBED:
             if topic not in self._owners:
                 self._owners[topic] = peer
                 self.usage.add(peer, _BYTES_PER_BYTE * len(topic))
-        elif topic in self._owners:
+        elif event[:1] == topics.UNSUBSCRIBED and topic in self._owners:
             peer = self._owners.pop(topic)
             self.usage.subtract(peer, _BYTES_PER_BYTE * len(topic))
-        return descriptor != _NO_CONNECTION and self.usage.is_exceeded_by(descriptor)
+        return descriptor != NO_CONNECTION and self.usage.is_exceeded_by(descriptor)

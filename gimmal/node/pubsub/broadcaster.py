@@ -4,9 +4,9 @@ A new receiver (`gimmal.wire.topics`) gets a confirmation with the number of the
 for a channel from the leader, for a pattern from every node. A node confirms only while it has a lease. A client
 without a confirmation subscribes again.
 
-ZeroMQ reports subscriptions and their ends, also of broken connections. A topic without receivers is dropped after 60
-s, or at once if there are too many. A receiver that returns later finds a new series, and reports a gap of unknown
-size.
+`gimmal.node.pubsub.routes` reports which receivers there are, and takes the messages to their connections. A topic
+without receivers is dropped after 60 s, or at once if there are too many. A receiver that returns later finds a new
+series, and reports a gap of unknown size.
 """
 
 import heapq
@@ -139,7 +139,8 @@ _LEADS_PER_MESSAGE: Final = 1_000
 _FEW_STREAMS: Final = limits.FAN_OUT_BYTES_MAX // limits.MESSAGE_BYTES_MAX
 _BYTES_PER_COST: Final = 16
 _COST_PER_PAYLOAD: Final = 50
-_SUBSCRIBED_OR_NOT: Final = (b"\1", b"\0")
+_SENT_BYTES_PER_COST: Final = 256
+_TIMERS_PER_TURN: Final = 512
 
 
 class Broadcaster:
@@ -149,6 +150,7 @@ class Broadcaster:
         self.now_s = 0.0
         self.slots_per_partition = SLOTS
         self.receivers = 0
+        self.is_fan_out_behind = False  # the caller sets it while too many drained messages are unsent
         self._turn_cost = 0  # of matching and of fan-out in this turn, in the unit of `Patterns.cost_of`
         self._led: dict[int, int] = {}  # epochs by partition
         self._newly_led: dict[int, None] = {}
@@ -169,40 +171,30 @@ class Broadcaster:
 
     # -- subscriptions --------------------------------------------------------------------------------------------
 
-    def on_event(self, event: bytes) -> bool:
-        """Handle a subscription event of the XPUB socket: byte 1 (subscribed) or 0 (unsubscribed), then the topic.
+    def on_event(self, event: bytes) -> None:
+        """Add or remove a receiver. One that is added again gets another confirmation."""
+        receiver = event[1:]
+        topic = topics.topic_received(receiver)
+        name = topics.name_in(topic)
+        assert name is not None, "the event was checked"
+        if event[:1] == topics.SUBSCRIBED:
+            self._on_receiver(receiver, topic, name)
+        else:
+            self._on_gone(receiver, topic, name)
 
-        Return False if the event is malformed.
-        """
-        topic = event[1:]
-        if event[:1] not in _SUBSCRIBED_OR_NOT:
-            return False
-        if topic[:1] != topics.RECEIVER:
-            return topic == topics.HEARTBEAT or topics.name_in(topic) is not None
-        received = topics.topic_received(topic)
-        name = topics.name_in(received)
-        if name is None:
-            return False
-        if event[0]:
-            return self._on_receiver(topic, received, name)
-        self._on_gone(topic, received, name)
-        return True
-
-    def _on_receiver(self, receiver: bytes, topic: bytes, name: bytes) -> bool:
+    def _on_receiver(self, receiver: bytes, topic: bytes, name: bytes) -> None:
         stream = self._find(topic, name)
-        is_new_pattern = stream is None and topic[:1] == topics.PATTERN
-        if self.receivers >= limits.RECEIVERS_MAX or (is_new_pattern and len(self._patterns) >= limits.PATTERNS_MAX):
+        if stream is None and topic[:1] == topics.PATTERN and len(self._patterns) >= limits.PATTERNS_MAX:
             self._refused.append(receiver)
-            return True
+            return
         if stream is None:
             stream = self._add(topic, name)
         if not self.receivers:
             self._heartbeat_at_s = self.now_s + REPEAT_S
         token = topics.token_of(receiver)
-        self.receivers += token not in stream.receivers  # with keys, repeated subscriptions are reported too
+        self.receivers += token not in stream.receivers
         stream.receivers.add(token)
         self._unconfirmed[receiver] = stream
-        return True
 
     def _on_gone(self, receiver: bytes, topic: bytes, name: bytes) -> None:
         stream = self._find(topic, name)
@@ -327,9 +319,9 @@ class Broadcaster:
         """Whether this turn has time for another message.
 
         The first message on a channel is compared with all patterns, which takes up to 5 ms. Each matching pattern
-        needs its own publication.
+        needs its own publication. Publishers also wait for the fan-out, whose queue would otherwise have no limit.
         """
-        return self._turn_cost < limits.MATCHING_TURN_MAX
+        return self._turn_cost < limits.MATCHING_TURN_MAX and not self.is_fan_out_behind
 
     def reset_turn_limits(self) -> None:
         self._turn_cost = 0
@@ -356,6 +348,8 @@ class Broadcaster:
                 stream.add(partition, self._led[partition], channel, payloads)
             else:
                 stream.number += len(payloads)  # a receiver that reconnects detects these as lost
+        if receivers > _FEW_STREAMS:
+            self._turn_cost += receivers * sum(map(len, payloads)) // _SENT_BYTES_PER_COST
         return receivers
 
     def _limit_fan_out(self, streams: tuple[Stream, ...], payloads: tuple[bytes, ...]) -> tuple[Stream, ...]:
@@ -400,7 +394,9 @@ class Broadcaster:
         self.now_s = now_s
         if is_leased and (self._newly_led or self._unconfirmed or self._last_sent):
             self._announce_leaders()
-        while self._due and self._due[0][0] <= now_s:
+        timers = 0
+        while self._due and self._due[0][0] <= now_s and timers < _TIMERS_PER_TURN:
+            timers += 1
             due_s, _, stream = heapq.heappop(self._due)
             if due_s == stream.due_s:
                 stream.due_s = math.inf
@@ -506,7 +502,7 @@ class Broadcaster:
             (topic, Publication(cluster, source, destination, version, *rest)) for topic, rest in self._outbox
         ]
         for receiver in self._refused:
-            text = f"the node has reached {limits.RECEIVERS_MAX} subscriptions or {limits.PATTERNS_MAX} patterns"
+            text = f"the node has reached {limits.PATTERNS_MAX} patterns"
             outbox.append((receiver, ErrorReply(cluster, source, destination, version, int(ErrorCode.TOO_MANY), text)))
         self._outbox, self._refused = [], []
         return outbox

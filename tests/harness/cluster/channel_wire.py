@@ -1,9 +1,10 @@
 """Broadcasters of some nodes and the subscriber of one client, with simulated sockets that a test can disconnect.
 
-The simulated sockets behave as XPUB and SUB: a node is notified of the first subscription to a topic and of the end of
-the last; a new connection subscribes to all topics again, sorted; a message goes to the subscribers of its prefixes.
+The simulated sockets behave as XPUB and XSUB: a new connection subscribes to all topics again, sorted; a node is
+notified of the topics of a connection that closes; a message goes to the subscribers of its prefixes.
 """
 
+from collections import Counter
 from dataclasses import replace
 from random import Random
 
@@ -12,12 +13,14 @@ from gimmal.client.pubsub.subscriber import Action, Subscriber, SubscriptionStat
 from gimmal.cluster.table import Table
 from gimmal.hashing import SLOTS, key_slot
 from gimmal.node.pubsub.broadcaster import Broadcaster
+from gimmal.node.pubsub.routes import NO_CONNECTION, Routes
 from gimmal.wire import topics
-from gimmal.wire.codec import decode, encode
-from gimmal.wire.messages import TO_SUBSCRIBERS, Message
+from gimmal.wire.codec import encode
+from gimmal.wire.messages import Message
 from tests.harness.cluster.tables import static_nodes, static_table
 
 SLOTS_PER_PARTITION = SLOTS // 4
+_DESCRIPTOR = 7
 
 
 def partition_of(channel: bytes) -> int:
@@ -32,6 +35,20 @@ def table_of(*names: str, version: int = 1) -> Table:
     return replace(table, partitions=rows, version=version)
 
 
+def send_on_xsub(subscribed: Counter[bytes], frame: bytes) -> bool:
+    """Count the subscriptions of a socket as an XSUB does, and return whether it passes a frame on."""
+    kind, topic = frame[:1], frame[1:]
+    if kind == topics.SUBSCRIBED:
+        subscribed[topic] += 1
+    elif kind == topics.UNSUBSCRIBED:
+        assert topic in subscribed
+        subscribed[topic] -= 1
+        if subscribed[topic]:
+            return False
+        del subscribed[topic]
+    return True
+
+
 class Node:
     """A node with a lease, and the topics of the client if it is connected."""
 
@@ -41,13 +58,14 @@ class Node:
         self.incarnation = incarnation - 1
         self.start_again()
         self.is_leased = True
-        self.topics: dict[bytes, int] | None = None  # number of subscriptions; None: not connected
+        self.topics: dict[bytes, None] | None = None  # None: not connected
 
     def start_again(self) -> None:
         """Start a new incarnation without the state of the one before."""
         self.incarnation += 1
         self.broadcaster = Broadcaster(topics.first_series(self.name))
         self.broadcaster.slots_per_partition = SLOTS_PER_PARTITION
+        self.routes = Routes(self.name, self.header)
 
     def header(self) -> tuple[bytes, int, int, int]:
         return self.table.cluster, self.incarnation, 0, self.table.version
@@ -59,6 +77,11 @@ class Node:
         self.broadcaster.tick(now, is_leased=self.is_leased)
         return self.broadcaster.drain(self.header)
 
+    def report_receivers(self) -> None:
+        while events := self.routes.take_events():
+            for event in events:
+                self.broadcaster.on_event(event)
+
 
 class Wire:
     """Nodes by pub/sub address, and one client. `now` is the time on all of them."""
@@ -67,7 +90,8 @@ class Wire:
         self.now = 100.0
         self.nodes = {row.networks[0][1].pubsub: Node(table, row.name, row.incarnation) for row in table.nodes}
         self.subscriber = Subscriber(table, table.nodes[0].networks[0][0], Random(1), self.now)
-        self.wanted: dict[str, dict[bytes, int]] = {}  # subscriptions of the client's sockets
+        self.wanted: dict[str, Counter[bytes]] = {}  # subscriptions of the client's sockets
+        self.sent: Counter[str] = Counter()  # frames that the client has given to each socket
         self.loses = False
         self._cut: set[str] = set()
 
@@ -102,7 +126,8 @@ class Wire:
 
     def _end_connection(self, node: Node) -> None:
         for topic in node.topics or ():
-            node.broadcaster.on_event(b"\0" + topic)
+            node.routes.on_direct(topics.UNSUBSCRIBED + topic, NO_CONNECTION)
+        node.report_receivers()
         node.topics = None
 
     def connect(self, name: str) -> None:
@@ -113,43 +138,45 @@ class Wire:
         address = next(address for address in self.nodes if address.startswith(f"{name}:"))
         self.nodes[address].topics = {}
         for topic in sorted(self.wanted[address]):
-            self._subscribe(address, topic)
+            self._send(self.nodes[address], topics.SUBSCRIBED + topic)
         self.settle()
 
     def _execute_actions(self) -> bool:
         actions = self.subscriber.take_actions()
-        for action, address, topic in actions:
+        for action, link, frames in actions:
+            address, node = link.address, self.nodes[link.address]
             if action is Action.CONNECT:
                 assert address not in self.wanted, f"{address} is connected already"
-                self.wanted[address] = {}
-                self.nodes[address].topics = None if address.partition(":")[0] in self._cut else {}
+                self.wanted[address] = Counter()
+                node.topics = None if node.name in self._cut else {}
             elif action is Action.DISCONNECT:
                 del self.wanted[address]
-                self._end_connection(self.nodes[address])
-            elif action is Action.SUBSCRIBE:
-                assert topic not in self.wanted[address], "subscribed twice; a SUB socket counts subscriptions"
-                self.wanted[address][topic] = 1
-                if self.nodes[address].topics is not None:
-                    self._subscribe(address, topic)
-            else:
-                del self.wanted[address][topic]
-                node = self.nodes[address]
-                if node.topics is not None:
-                    del node.topics[topic]
-                    assert node.broadcaster.on_event(b"\0" + topic)
+                self._end_connection(node)
+            self.sent[address] += len(frames)
+            for frame in frames:
+                if send_on_xsub(self.wanted[address], frame):
+                    self._send(node, frame)
         return bool(actions)
 
-    def _subscribe(self, address: str, topic: bytes) -> None:
-        node = self.nodes[address]
-        assert node.topics is not None
-        node.topics[topic] = 1
-        assert node.broadcaster.on_event(b"\1" + topic), "the broadcaster refuses the subscription"
+    def _send(self, node: Node, frame: bytes) -> None:
+        if node.topics is None:
+            return
+        if frame[:1] == topics.SUBSCRIBED:
+            node.topics[frame[1:]] = None
+        elif frame[:1] == topics.UNSUBSCRIBED:
+            del node.topics[frame[1:]]
+        assert node.routes.on_direct(frame, _DESCRIPTOR), "the frame is malformed"
 
     def _deliver(self) -> bool:
         has_sent = False
         for address, node in self.nodes.items():
-            for topic, message in node.turn(self.now):
-                has_sent = True
-                if not self.loses and node.topics and any(map(topic.startswith, node.topics)):
-                    self.subscriber.receive(address, topic, decode(encode(message), TO_SUBSCRIBERS), self.now)
+            node.report_receivers()
+            node.routes.publish(node.turn(self.now))
+            replies, deliveries = node.routes.take_replies(), node.routes.take_deliveries()
+            has_sent |= bool(replies or deliveries)
+            for topic, message, links in replies if self.loses else replies + deliveries:
+                for first in [link.name + topic for link in links]:
+                    if first.startswith(tuple(node.topics or ())):
+                        received = self.subscriber.links[address].decode([first, encode(message)])
+                        self.subscriber.receive(address, *received, self.now)
         return has_sent

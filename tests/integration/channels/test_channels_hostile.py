@@ -15,10 +15,8 @@ import zmq
 
 import gimmal
 from gimmal.client.admin.requests import ask_status
-from gimmal.node.net.sockets import SubscriberSocket
-from gimmal.system.ports import free_places
 from gimmal.testing import LocalCluster
-from gimmal.wire import limits, topics
+from gimmal.wire import topics
 from tests.integration.security.test_hostile import MB, memory_bytes
 from tests.integration.waiting import wait_until
 
@@ -230,23 +228,3 @@ def test_a_flood_of_subscriptions_ends_with_who_made_it(cluster: LocalCluster, a
             wait_until(lambda: fact(cluster, "subscriptions") == 2, "they are gone with their socket")
         if full:  # what is remembered for a minute has reached its limit
             assert sizes[-1] - sizes[-3] < 8 * MB, "it does not add up"
-
-
-def test_a_flood_of_patterns_is_taken_in_small_batches() -> None:
-    """Each may take a node some milliseconds, and others wait for the end of the turn."""
-    tangled = topics.topic_of(topics.PATTERN, b"*a" * (limits.CHANNEL_BYTES_MAX // 2))
-    flood = [topics.receiver_of(number.to_bytes(topics.TOKEN_BYTES, "big"), tangled) for number in range(20)]
-    (place,) = free_places(1)
-    with zmq.Context() as context:
-        listening = SubscriberSocket(context, place.pubsub, waiting_max=1)
-        try:
-            with enemy(place.pubsub, zmq.SUB) as raw:
-                for topic in flood:
-                    raw.subscribe(topic)
-                batches: list[int] = []
-                while sum(batches) < len(flood):
-                    events, _ = listening.receive()
-                    batches.append(len(events))
-                assert max(batches) <= 2
-        finally:
-            listening.close()

@@ -12,7 +12,8 @@ import zmq
 from gimmal import ChannelMessage, Gap, Subscription
 from gimmal.client.admin.requests import ask_status
 from gimmal.client.options import find_key
-from gimmal.client.pubsub.receiver import Receiver, RelayLink
+from gimmal.client.pubsub.link import Link, Way
+from gimmal.client.pubsub.receiver import Receiver
 from gimmal.errors import PermissionDenied
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import KeyPair
@@ -85,25 +86,25 @@ def test_a_client_receives_the_granted_channels_only(cluster: LocalCluster) -> N
 
 def test_a_client_with_all_channels_uses_the_pubsub_address(cluster: LocalCluster) -> None:
     with cluster.connect(timeout=PATIENCE_S) as admin, admin.subscribe("direct") as direct:
-        assert not direct._receiver._receiver._relays.by_address
+        assert not direct._receiver._receiver._relayed.by_address
 
 
 @pytest.mark.slow
 def test_the_pubsub_address_gets_the_key_that_the_client_address_has(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    switches, switch = [], Receiver._use_pubsub
+    ways, connect = [], Receiver._connect
 
-    def count(receiver: Receiver, address: str, link: RelayLink) -> None:
-        switches.append(address)
-        switch(receiver, address, link)
+    def count(receiver: Receiver, link: Link) -> None:
+        ways.append(link.way)
+        connect(receiver, link)
 
-    monkeypatch.setattr(Receiver, "_use_pubsub", count)
+    monkeypatch.setattr(Receiver, "_connect", count)
     key = find_key(cluster.new_key_file("rotating", subscribe=True))
     assert key is not None
     both = replace(key, cluster=(KeyPair.create().public, *key.cluster))
     with cluster.connect(key_file=both, timeout=PATIENCE_S) as client, client.subscribe("rotating"):
-        assert len(switches) == 1
+        assert ways == [Way.ASKING, Way.DIRECT]
 
 
 def test_narrower_permissions_end_only_the_subscriptions_outside(cluster: LocalCluster) -> None:
@@ -140,24 +141,27 @@ def test_a_client_that_loses_the_permission_to_all_channels_keeps_the_granted_on
         assert kept.get(PATIENCE_S) == ("c", "later")
 
 
-def test_a_new_connection_gets_all_subscriptions(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_direct", [False, True])
+def test_a_new_connection_gets_all_subscriptions(
+    is_direct: bool, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("gimmal.client.pubsub.subscriber.SILENT_S", float("inf"))
-    key = cluster.new_key_file("broken", subscribe=["e"])
+    key = cluster.new_key_file(f"broken{is_direct:d}", subscribe=is_direct or ["e"])
 
     async def use() -> None:
         async with cluster.connect_async(key_file=key, timeout=PATIENCE_S) as client:
             subscription = await client.subscribe("e")
-            (link,) = subscription._receiver._relays.by_address.values()
-            link.socket.disconnect(f"tcp://{link.client_address}")
+            ((link, socket),) = subscription._receiver._sockets.items()
+            socket.disconnect(f"tcp://{link.address}")
             published = []
 
             def has_ended() -> bool:
-                link.socket.poll(0)
+                socket.poll(0)
                 published.append(admin.publish("e", "lost"))
                 return not published[-1]
 
             wait_until(has_ended, "the connection has ended")
-            link.socket.connect(f"tcp://{link.client_address}")
+            socket.connect(f"tcp://{link.address}")
             assert await subscription.get(PATIENCE_S) == Gap("e", len(published))
 
     with cluster.connect(timeout=PATIENCE_S) as admin:

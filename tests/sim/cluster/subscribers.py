@@ -1,7 +1,7 @@
-"""Simulated subscriptions: each client runs a real `Subscriber`, with simulated SUB sockets.
+"""Simulated subscriptions: each client runs a real `Subscriber` and each node real `Routes`, with simulated sockets.
 
-SUB and XPUB behave as in libzmq. A SUB repeats its subscriptions on each new connection, sorted. An XPUB reports the
-first subscription to a topic and the end of the last one, and sends each message to all subscribers of a prefix of its
+XSUB and XPUB behave as in libzmq. An XSUB repeats its subscriptions on each new connection, sorted. An XPUB reports
+each subscription to a topic and the end of the last one, and sends each message to all subscribers of a prefix of its
 topic. Each connection buffers a few messages; if it is full, later ones are dropped until half of them are read.
 
 Connections behave as in `tests/sim/cluster/client.py`, but the two ends detect a failure independently: the client
@@ -17,9 +17,11 @@ from typing import TYPE_CHECKING, Final
 from gimmal.client.core.calls import Call
 from gimmal.client.pubsub.sequence_check import MessageSink
 from gimmal.client.pubsub.subscriber import Action, Subscriber, SubscriptionState
+from gimmal.node.pubsub.routes import NO_CONNECTION, Delivery, Routes
 from gimmal.wire import topics
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.messages import TO_SUBSCRIBERS, Message
+from gimmal.wire.messages import Message, SubscribeReply
+from tests.harness.cluster.channel_wire import send_on_xsub
 from tests.sim.cluster.host import NEVER, Host
 
 if TYPE_CHECKING:
@@ -43,6 +45,7 @@ class Pipe:
     address: str
     host: Host
     generation: int
+    descriptor: int
     topics: tuple[bytes, ...] = ()
     pending_events: list[list[bytes] | None] = field(default_factory=list)
     is_ready: bool = False
@@ -55,9 +58,9 @@ class Pipe:
 
 @dataclass(slots=True, eq=False)
 class Socket:
-    """A SUB socket: its subscriptions, and its connection if there is one."""
+    """An XSUB socket: its subscriptions, and its connection if there is one."""
 
-    wanted: dict[bytes, None] = field(default_factory=dict)
+    wanted: Counter[bytes] = field(default_factory=Counter)
     pipe: Pipe | None = None
 
 
@@ -84,7 +87,7 @@ class Subscribers:
         self._seed = seed
         self._rng = Random(f"subscribers {seed}")
         self._pipes: dict[Host, list[Pipe]] = {}
-        self._subscriber_counts: dict[Host, Counter[bytes]] = {}  # number of connections by node and topic
+        self._routes: dict[Host, Routes] = {}
         self.on_event: Callable[[Host, bytes], None] = lambda host, event: None
         self.on_publication: Callable[[Host, bytes, Message], None] = lambda host, topic, message: None
 
@@ -110,26 +113,19 @@ class Subscribers:
     # -- a client's turn ------------------------------------------------------------------------------------------
 
     def _process_output(self, reader: Reader) -> None:
-        events_by_address: dict[str, list[bytes]] = {}
-        for action, address, topic in reader.subscriber.take_actions():
+        for action, link, frames in reader.subscriber.take_actions():
+            address = link.address
             if action is Action.CONNECT:
                 assert address not in reader.sockets, "the socket is connected already"
                 socket = reader.sockets[address] = Socket()
                 self._connect(reader, address, socket)
             elif action is Action.DISCONNECT:
-                events_by_address.pop(address, None)
                 self._close(reader.sockets.pop(address).pipe)
-            elif action is Action.SUBSCRIBE:
-                assert topic not in reader.sockets[address].wanted, "a second subscription would need a second end"
-                reader.sockets[address].wanted[topic] = None
-                events_by_address.setdefault(address, []).append(b"\1" + topic)
             else:
-                del reader.sockets[address].wanted[topic]
-                events_by_address.setdefault(address, []).append(b"\0" + topic)
-        for address, events in events_by_address.items():
-            pipe = reader.sockets[address].pipe
-            if pipe is not None and pipe.is_ready:
-                self._send_events(pipe, events)
+                socket = reader.sockets[address]
+                events = [frame for frame in frames if send_on_xsub(socket.wanted, frame)]
+                if socket.pipe is not None and socket.pipe.is_ready:
+                    self._send_events(socket.pipe, events)
         self._arm(reader)
 
     def _arm(self, reader: Reader) -> None:
@@ -170,7 +166,7 @@ class Subscribers:
         ):
             self._world.plan_in(self._rng.uniform(*_RECONNECT_AFTER_S), lambda: self._connect(reader, address, socket))
             return
-        pipe = socket.pipe = Pipe(reader, address, host, host.generation)
+        pipe = socket.pipe = Pipe(reader, address, host, host.generation, self._counts["subscriber_connections"])
         self._pipes.setdefault(host, []).append(pipe)
         self._counts["subscriber_connections"] += 1
         self._world.plan_in(2 * self._world.network.delay_s(), lambda: self._on_ready(pipe, socket))
@@ -211,7 +207,7 @@ class Subscribers:
 
     def on_crash(self, host: Host) -> None:
         """Break all connections to a process that has crashed."""
-        self._subscriber_counts.pop(host, None)
+        self._routes.pop(host, None)
         for pipe in self._pipes.pop(host, ()):
             self._break(pipe)
 
@@ -242,40 +238,51 @@ class Subscribers:
             if host.generation != pipe.generation or not host.is_up or pipe not in self._pipes[host]:
                 return
             if events is None:
-                self._update_topics(pipe, [b"\0" + topic for topic in pipe.topics])
+                self._update_topics(pipe, [b"\0" + topic for topic in pipe.topics], NO_CONNECTION)
                 self._pipes[host].remove(pipe)
             elif not pipe.is_broken:
-                self._update_topics(pipe, events)
+                self._update_topics(pipe, events, pipe.descriptor)
 
-    def _update_topics(self, pipe: Pipe, events: list[bytes]) -> None:
-        """Report topics with a first subscriber, and topics without any, to the node."""
-        host, known = pipe.host, dict.fromkeys(pipe.topics)
-        core, subscriber_counts = host.core, self._subscriber_counts.setdefault(host, Counter())
+    def _update_topics(self, pipe: Pipe, frames: list[bytes], descriptor: int) -> None:
+        """Pass the frames that an XPUB would report to the routes of the node."""
+        host, core = pipe.host, pipe.host.core
         assert core is not None
-        for event in events:
-            topic = event[1:]
-            if event[0]:
-                known[topic] = None
-                subscriber_counts[topic] += 1
-            else:
-                del known[topic]
-                subscriber_counts[topic] -= 1
-            if subscriber_counts[topic] == event[0]:  # the first subscription, or the end of the last one
+        if host not in self._routes:
+            self._routes[host] = Routes(core.name, core.data.header)
+        routes = self._routes[host]
+        for frame in frames:
+            kind, topic = frame[:1], frame[1:]
+            if kind == topics.SUBSCRIBED and topic not in pipe.topics:
+                pipe.topics += (topic,)
+            elif kind == topics.UNSUBSCRIBED:
+                pipe.topics = tuple(other for other in pipe.topics if other != topic)
+                if any(topic in other.topics for other in self._pipes[host]):
+                    continue
+            assert routes.on_direct(frame, descriptor), "the frame is malformed"
+        while events := routes.take_events():
+            for event in events:
                 self.on_event(host, event)
                 core.data.on_subscription(event)
-        pipe.topics = tuple(known)
+        self._fan_out(host, routes.take_replies(), self._world.now)
         self._world.poke(host)
 
     # -- publications ---------------------------------------------------------------------------------------------
 
     def on_publications(self, host: Host, publications: list[tuple[bytes, Message]], at: float) -> None:
         """Send the messages that a node publishes."""
-        pipes = self._pipes.get(host, ())
         for topic, message in publications:
             self.on_publication(host, topic, message)
-            for pipe in list(pipes):
-                if topic.startswith(pipe.topics) and not pipe.is_broken:
-                    self._send(pipe, topic, message, at)
+        if (routes := self._routes.get(host)) is not None:
+            routes.publish(publications)
+            while deliveries := routes.take_deliveries():
+                self._fan_out(host, deliveries, at)
+
+    def _fan_out(self, host: Host, deliveries: list[Delivery], at: float) -> None:
+        for topic, message, links in deliveries:
+            for link in links:
+                for pipe in list(self._pipes[host]):
+                    if (link.name + topic).startswith(pipe.topics) and not pipe.is_broken:
+                        self._send(pipe, topic, message, at)
 
     def _send(self, pipe: Pipe, topic: bytes, message: Message, at: float) -> None:
         if pipe.is_full or pipe.buffered >= BUFFER_MAX:
@@ -290,7 +297,7 @@ class Subscribers:
         pipe.buffered += 1
         pipe.to_client_at = max(arrival, pipe.to_client_at, reader.reads_after)
         if self._world.network.conditions.uses_codec:
-            message = decode(encode(message), TO_SUBSCRIBERS)
+            message = decode(encode(message))
         self._world.plan(pipe.to_client_at, lambda: self._deliver(pipe, topic, message))
 
     def _deliver(self, pipe: Pipe, topic: bytes, message: Message) -> None:
@@ -305,5 +312,5 @@ class Subscribers:
         confirmed = reader.subscriber.receive(pipe.address, topic, message, world.now)
         if confirmed is not None:
             reader.on_confirmed(confirmed)
-        if topic == topics.HEARTBEAT and reader.subscriber.needs_table_refresh:
+        if type(message) is SubscribeReply or (topic == topics.HEARTBEAT and reader.subscriber.needs_table_refresh):
             self._process_output(reader)

@@ -26,9 +26,13 @@ class StaticNetworkClient:
             for number, address in enumerate(addresses)
         ]
         table = static_table(b"c" * 16, nodes, partitions=4)
-        self.core = SimpleNamespace(table=table, network=DEFAULT_NETWORK)
+        check = SimpleNamespace(conflict="", unchecked=())
+        self.core = SimpleNamespace(table=table, network=DEFAULT_NETWORK, cluster_check=check)
         self.receiver: Any = None
         self.key = None
+
+    def request_table_refresh(self) -> None:
+        pass
 
 
 class PublishingNode:
@@ -50,10 +54,14 @@ class PublishingNode:
         self._context.term()
 
     def turn(self) -> None:
-        for event, _ in self._socket.receive()[0]:
-            self.broadcaster.on_event(event)
-        for topic, message in self._node.turn(time.monotonic()):
-            self._socket.send(topic, encode(message))
+        routes = self._node.routes
+        for frame, descriptor in self._socket.receive()[0]:
+            routes.on_direct(frame, descriptor)
+        self._node.report_receivers()
+        routes.publish(self._node.turn(time.monotonic()))
+        for topic, message, links in routes.take_replies() + routes.take_deliveries():
+            for link in links:
+                self._socket.send(link.name + topic, encode(message))
 
     def wait_until(self, condition: Callable[[], bool], what: str) -> None:
         """Run the node until a condition holds."""

@@ -15,14 +15,14 @@ from tests.harness.cluster.channel_wire import Wire, partition_of, table_of
 NEWS = b"news"
 
 
-@pytest.fixture
-def wire() -> Wire:
-    return two_nodes()
+@pytest.fixture(params=[topics.LINKS_LEVEL - 1, topics.LINKS_LEVEL], ids=["unnamed links", "named links"])
+def wire(request: pytest.FixtureRequest) -> Wire:
+    return two_nodes(request.param)
 
 
-def two_nodes() -> Wire:
+def two_nodes(level: int = topics.LINKS_LEVEL) -> Wire:
     """Return two nodes; the first leads all partitions."""
-    wire = Wire(table_of("a", "b"))
+    wire = Wire(replace(table_of("a", "b"), level=level))
     for partition in range(4):
         wire.node("a").broadcaster.lead(partition, 1)
     return wire
@@ -348,6 +348,7 @@ def test_a_subscription_continues_in_the_cluster_that_replaces_its_own(wire: Wir
     needed = [wire.subscriber.needs_table_refresh]
     wire.subscriber.adopt(table)
     assert [*needed, wire.subscriber.needs_table_refresh] == [True, False]
+    wire.settle()
     wire.node("a").publish(NEWS, b"new")
     wire.settle()
     assert events_of(inbox) == [b"0", b"1", b"2", Gap("news", None), b"new"]
@@ -393,15 +394,16 @@ STRANGE = (
 
 @pytest.mark.parametrize("event", STRANGE)
 def test_malformed_topics_are_refused_and_use_no_memory(event: bytes) -> None:
-    broadcaster = Broadcaster()
-    assert not broadcaster.on_event(event)
-    assert broadcaster.receivers == 0
+    routes = two_nodes().node("a").routes
+    for frame in (event, b"l123456789" + event):
+        assert not routes.on_direct(frame, 1)
+    assert not routes.has_work
 
 
 def test_an_unsubscribe_without_a_subscription_is_ignored() -> None:
     broadcaster = Broadcaster()
-    assert broadcaster.on_event(b"\1" + topics.receiver_of(b"12345678", TOPIC))
-    assert broadcaster.on_event(b"\0" + topics.receiver_of(b"87654321", TOPIC))
+    broadcaster.on_event(b"\1" + topics.receiver_of(b"12345678", TOPIC))
+    broadcaster.on_event(b"\0" + topics.receiver_of(b"87654321", TOPIC))
     assert broadcaster.receivers == 1
 
 

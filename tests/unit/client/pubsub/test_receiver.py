@@ -14,6 +14,7 @@ from gimmal.client.aio.network import AsyncNetworkClient
 from gimmal.client.aio.subscription import AsyncSubscription
 from gimmal.client.pubsub import receiver, subscriber
 from gimmal.client.pubsub.inbox import Inbox
+from gimmal.client.pubsub.link import Link
 from gimmal.client.pubsub.receiver import Receiver
 from gimmal.client.pubsub.subscriber import SubscriptionState
 from gimmal.client.values import Values
@@ -65,9 +66,9 @@ def test_a_full_inbox_causes_no_busy_loop(
     reads = []
     receive = Receiver._receive
 
-    def count(self: Receiver, address: str) -> None:
-        reads.append(address)
-        receive(self, address)
+    def count(self: Receiver, link: Link) -> None:
+        reads.append(link)
+        receive(self, link)
 
     monkeypatch.setattr(Receiver, "_receive", count)
 
@@ -108,7 +109,7 @@ def test_a_new_subscription_gets_no_older_messages(node: PublishingNode) -> None
         for payload in (b"1", b"2"):
             node.publish(NEWS, payload)
             node.turn()
-        (socket,) = receiver._sockets.by_address.values()
+        (socket,) = receiver._sockets.values()
         assert socket.poll(int(1_000 * TIMEOUT_S)), "the messages wait in the socket, which has no reader now"
         receiver.end(listener)
         inbox = Inbox("news", 10, "drop_oldest")
@@ -125,7 +126,7 @@ def test_a_confirmation_that_waits_in_the_socket_at_the_timeout_counts(
 
     async def use(receiver: Receiver) -> None:
         await subscribed(node, receiver, Inbox("news", 10, "drop_oldest"))  # the connection stays open
-        (socket,) = receiver._sockets.by_address.values()
+        (socket,) = receiver._sockets.values()
         listening = asyncio.ensure_future(receiver.listen(TOPIC, Inbox("news", 10, "drop_oldest"), 0.05))
         await asyncio.sleep(0)
         begin = time.monotonic()
@@ -205,6 +206,6 @@ def test_a_receiver_can_be_closed_after_its_event_loop() -> None:
     receiver, waiting = loop.run_until_complete(begin(StaticNetworkClient(UNUSED_ADDRESS)))
     loop.close()
     receiver.close()
-    assert receiver._sockets.is_closed
+    assert receiver._direct.is_closed
     for task in waiting:
         task._log_destroy_pending = False  # the warning is expected here

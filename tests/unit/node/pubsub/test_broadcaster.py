@@ -19,10 +19,10 @@ def test_the_number_of_remembered_channels_without_subscribers_is_limited(monkey
     broadcaster = Broadcaster()
     for number in range(100):
         name = b"%d" % number
-        assert broadcaster.on_event(b"\1" + receiver(name))
-        assert broadcaster.on_event(b"\0" + receiver(name))
+        broadcaster.on_event(b"\1" + receiver(name))
+        broadcaster.on_event(b"\0" + receiver(name))
     assert 0 < channels_of(broadcaster) <= 10
-    assert broadcaster.on_event(b"\1" + receiver(b"99"))
+    broadcaster.on_event(b"\1" + receiver(b"99"))
     broadcaster.tick(2 * DROP_AFTER_S, is_leased=True)
     assert channels_of(broadcaster) == 1
 
@@ -32,9 +32,9 @@ def test_remembered_patterns_do_not_displace_channels(monkeypatch: pytest.Monkey
     broadcaster = Broadcaster()
     for number in range(100):
         pattern = receiver(b"%d*" % number, topics.PATTERN)
-        assert broadcaster.on_event(b"\1" + pattern)
+        broadcaster.on_event(b"\1" + pattern)
         assert broadcaster.receivers == 1
-        assert broadcaster.on_event(b"\0" + pattern)
+        broadcaster.on_event(b"\0" + pattern)
 
 
 def test_a_repeated_subscription_counts_once() -> None:

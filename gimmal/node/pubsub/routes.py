@@ -1,0 +1,306 @@
+"""The table of routes of a node: which connections of subscribers get the messages of a topic. No I/O.
+
+The `Broadcaster` numbers the messages of each topic, and knows no connections. This table stands between it and the
+sockets. A connection is a `Link`, on which a client adds and removes receivers (`gimmal.wire.topics`). A receiver gives
+its link three routes: for its own confirmation, for its channel or pattern, and for heartbeats.
+
+Each change costs the same, whatever other links hold. Work that comes in bulk is spread over turns, so that the node
+keeps serving: the receivers of closed links, the events for the broadcaster, and the fan-out of messages.
+
+Protocol: `docs/explanation/channels.md#links`.
+"""
+
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from gimmal.security.access import Principal
+from gimmal.wire import limits, topics
+from gimmal.wire.messages import ErrorCode, ErrorReply, Message, SubscribeReply, ToClient
+from gimmal.wire.permissions import SUBSCRIBE
+
+NO_CONNECTION: Final = -1
+"""The descriptor of an event whose connection has closed."""
+
+EFFORT_PER_TURN: Final = 512
+"""Subscription events in one turn, as `topics.effort_of` counts them."""
+
+SENDS_PER_TURN = 2_048
+_SENDS_PER_ENCODING: Final = 4  # to encode a message takes about as long as to send it so often
+_TURNS_BEHIND_MAX: Final = 8
+_RECEIVER_BYTES: Final = 2_000
+_TEXT_MAX: Final = 300
+
+
+class Link:
+    """The connection of one subscriber.
+
+    A *direct* link is a connection to the pub/sub address, and its `name` is the topic that it subscribes to.
+    A *relayed* link is a connection to the client address, and its `name` is the identity that the socket has given it.
+    """
+
+    def __init__(self, name: bytes, descriptor: int, *, is_relayed: bool) -> None:
+        self.name = name
+        self.descriptor = descriptor
+        self.is_relayed = is_relayed
+        self.receivers: dict[bytes, None] = {}
+        self.key = ""  # the public key of `client`
+        self.client: Principal | None = None  # permits all `receivers`; None if the link may have any
+        self.is_open = True
+        self.is_slow = False  # its queue was full at the last send
+
+
+class Delivery(NamedTuple):
+    """A message to send to some links."""
+
+    topic: bytes
+    message: Message
+    links: list[Link]
+
+
+class Routes:
+    """The links of the node `node_name`. `header` returns the first fields of its messages.
+
+    While `has_work` is true, the caller has to call the three `take` methods once in each turn.
+    """
+
+    def __init__(self, node_name: str, header: Callable[[], tuple[bytes, int, int, int]]) -> None:
+        self._node_name = node_name
+        self._header = header
+        self._direct: dict[bytes, Link] = {}  # open links, by name
+        self._relayed: dict[bytes, Link] = {}  # likewise
+        # Below feature level 5, and in 0.5.0, clients subscribe to each topic in ZeroMQ. They share this link.
+        self._unnamed = Link(b"", NO_CONNECTION, is_relayed=False)
+        self._closed: deque[Link] = deque()  # exactly the closed links that still have receivers
+        self._routes: dict[bytes, dict[Link, int]] = {}  # by topic: how many receivers of each link need it
+        self._receiver_count = 0
+        self._entry_count = 0  # counts a receiver once for each link: after a reconnect, the old one may be open too
+        self._changed: OrderedDict[bytes, None] = OrderedDict()  # receivers whose event the broadcaster has yet to get
+        self._reported: set[bytes] = set()  # receivers that the broadcaster has
+        self._replies: list[Delivery] = []
+        self._unsent: deque[Delivery] = deque()
+        self._unsent_cost = 0  # the sum of `_cost_of`
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self._closed or self._changed or self._replies or self._unsent)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether so many messages are unsent that publishers have to wait."""
+        return self._unsent_cost > _TURNS_BEHIND_MAX * SENDS_PER_TURN
+
+    @property
+    def size_bytes(self) -> int:
+        """An estimate of the memory that the subscriptions take, here and in the broadcaster."""
+        return self._entry_count * _RECEIVER_BYTES
+
+    @property
+    def relayed_descriptors(self) -> list[int]:
+        return [link.descriptor for link in self._relayed.values()]
+
+    # -- direct links ---------------------------------------------------------------------------------------------
+
+    def on_direct(self, frame: bytes, descriptor: int) -> bool:
+        """Process a frame from the pub/sub address. Return False if it is malformed."""
+        kind, topic = frame[:1], frame[1:]
+        if kind == topics.LINK:
+            link, event = self._direct.get(frame[: topics.LINK_BYTES]), frame[topics.LINK_BYTES :]
+            if not topics.is_receiver_event(event):
+                return False
+            if link is not None and link.descriptor == descriptor:  # else it is left from an earlier connection
+                self._apply(link, event)
+        elif kind not in (topics.SUBSCRIBED, topics.UNSUBSCRIBED):
+            return False
+        elif topics.is_link(topic) and kind == topics.SUBSCRIBED:
+            self._open_direct(topic, descriptor)
+        elif topics.is_link(topic):
+            if topic in self._direct and descriptor in (NO_CONNECTION, self._direct[topic].descriptor):
+                self._close(self._direct.pop(topic))
+        elif topics.is_receiver_event(frame):
+            self._apply(self._unnamed, frame)
+        else:
+            return topic == topics.HEARTBEAT or topics.name_in(topic) is not None
+        return True
+
+    def _open_direct(self, name: bytes, descriptor: int) -> None:
+        # ZeroMQ reconnects under the same name. Changes may have been lost in between, so the link starts empty.
+        if name in self._direct:
+            self._close(self._direct.pop(name))
+        link, has_room = Link(name, descriptor, is_relayed=False), len(self._direct) < limits.DIRECT_LINKS_MAX
+        if has_room:
+            self._direct[name] = link
+        self._greet(link, may_use_pubsub=has_room)
+
+    # -- relayed links --------------------------------------------------------------------------------------------
+
+    def on_relayed(
+        self, peer: bytes, descriptor: int, events: tuple[bytes, ...], key: str = "", client: Principal | None = None
+    ) -> None:
+        """Process a `Subscribe` from the client address. In a cluster with keys, `client` has the public `key`."""
+        link = self._relayed.get(peer)
+        if link is None:
+            link = self._relayed[peer] = Link(peer, descriptor, is_relayed=True)
+            link.key, link.client = key, client
+            is_admitted = client is None or client.may_subscribe_to_all
+            self._greet(link, may_use_pubsub=is_admitted and len(self._direct) < limits.DIRECT_LINKS_MAX)
+        for event in events:
+            self._apply(link, event)
+
+    def on_client_closed(self, peer: bytes) -> None:
+        """Process that a connection to the client address has closed."""
+        if peer in self._relayed:
+            self._close(self._relayed.pop(peer))
+
+    def check_permissions(self, client_of: Callable[[str], Principal | None]) -> None:
+        """End the relayed subscriptions that are no longer permitted. `client_of` finds the client of a public key."""
+        for link in list(self._relayed.values()):
+            client = client_of(link.key)
+            if client is None:
+                self.on_client_closed(link.name)  # the authorizer closes its connection
+            elif client != link.client:
+                link.client = client
+                for receiver in list(link.receivers):
+                    if not self._check_permission(link, receiver):
+                        self._remove(link, receiver)
+
+    # -- all links ------------------------------------------------------------------------------------------------
+
+    def _greet(self, link: Link, *, may_use_pubsub: bool) -> None:
+        """Tell a client that its link is new, so that it sends all its receivers."""
+        self._replies.append(Delivery(b"", SubscribeReply(*self._header(), may_use_pubsub), [link]))
+
+    def _close(self, link: Link) -> None:
+        link.is_open = False
+        if link.receivers:
+            self._closed.append(link)
+
+    def _apply(self, link: Link, event: bytes) -> None:
+        receiver = event[1:]
+        if event[:1] == topics.UNSUBSCRIBED:
+            if receiver in link.receivers:
+                self._remove(link, receiver)
+        elif receiver in link.receivers:
+            self._changed[receiver] = None  # the client asks for another confirmation
+        elif self._check_permission(link, receiver) and self._check_limits(link, receiver):
+            link.receivers[receiver] = None
+            self._count(link, receiver, 1)
+
+    def _remove(self, link: Link, receiver: bytes) -> None:
+        del link.receivers[receiver]
+        self._count(link, receiver, -1)
+
+    def _remove_one_closed(self) -> None:
+        link = self._closed[0]
+        receiver, _ = link.receivers.popitem()
+        self._count(link, receiver, -1)
+        if not link.receivers:
+            self._closed.popleft()
+
+    def _count(self, link: Link, receiver: bytes, change: int) -> None:
+        """Add (1) or remove (-1) the routes of a receiver, and queue its event for the broadcaster."""
+        routes = self._routes
+        was_known = receiver in routes
+        for topic in (receiver, topics.topic_received(receiver), topics.HEARTBEAT):
+            links = routes.setdefault(topic, {})
+            links[link] = links.get(link, 0) + change
+            if not links[link]:
+                del links[link]
+                if not links:
+                    del routes[topic]
+        self._entry_count += change
+        if was_known != (receiver in routes):
+            self._receiver_count += change
+        if receiver in routes or receiver in self._reported:
+            self._changed[receiver] = None
+        else:
+            del self._changed[receiver]
+
+    def _check_permission(self, link: Link, receiver: bytes) -> bool:
+        """Return whether a link may have a receiver; otherwise refuse it."""
+        client = link.client
+        if client is None or client.may_subscribe_to(topics.topic_received(receiver)):
+            return True
+        text = f"{client.explain([SUBSCRIBE])[:_TEXT_MAX]} (access file of node {self._node_name})"
+        self._refuse(link, receiver, ErrorCode.FORBIDDEN, text)
+        return False
+
+    def _check_limits(self, link: Link, receiver: bytes) -> bool:
+        """Return whether there is room for another receiver of a link; otherwise refuse it."""
+        while self._closed and self._is_full_for(receiver):  # as in a deployment, when new processes follow old ones
+            self._remove_one_closed()
+        if self._is_full_for(receiver):
+            reason = f"the node has reached {limits.RECEIVERS_MAX} subscriptions"
+        elif len(link.receivers) >= limits.LINK_RECEIVERS_MAX and link is not self._unnamed:
+            reason = f"this client has reached {limits.LINK_RECEIVERS_MAX} subscriptions there"
+        else:
+            return True
+        self._refuse(link, receiver, ErrorCode.TOO_MANY, reason)
+        return False
+
+    def _is_full_for(self, receiver: bytes) -> bool:
+        if receiver in self._routes:  # a client that reconnects keeps its subscriptions, also on a full node
+            return self._entry_count >= 2 * limits.RECEIVERS_MAX
+        return self._receiver_count >= limits.RECEIVERS_MAX
+
+    def _refuse(self, link: Link, receiver: bytes, code: ErrorCode, text: str) -> None:
+        self._replies.append(Delivery(receiver, ErrorReply(*self._header(), int(code), text), [link]))
+
+    # -- turns ----------------------------------------------------------------------------------------------------
+
+    def take_events(self) -> list[bytes]:
+        """Return one turn's events for `Broadcaster.on_event`."""
+        for _ in range(EFFORT_PER_TURN):
+            if not self._closed:
+                break
+            self._remove_one_closed()
+        events: list[bytes] = []
+        effort = 0
+        while self._changed and effort < EFFORT_PER_TURN:
+            receiver = self._changed.popitem(last=False)[0]
+            if receiver in self._routes:
+                self._reported.add(receiver)
+                events.append(topics.SUBSCRIBED + receiver)
+            else:
+                self._reported.remove(receiver)
+                events.append(topics.UNSUBSCRIBED + receiver)
+            effort += topics.effort_of(events[-1])
+        return events
+
+    def take_replies(self) -> list[Delivery]:
+        """Return greetings and refusals. A client cannot detect their loss, so a link that loses one must be closed."""
+        replies, self._replies = self._replies, []
+        return replies
+
+    def publish(self, publications: list[ToClient]) -> None:
+        """Queue the (topic, message) pairs of the broadcaster for the links that have their topics."""
+        for topic, message in publications:
+            links = self._routes.get(topic)
+            if links is None:
+                continue
+            delivery = Delivery(topic, message, list(links))
+            self._unsent_cost += _cost_of(delivery)
+            if topic == topics.HEARTBEAT:  # behind a long fan-out, other clients would take the node for silent
+                self._unsent.appendleft(delivery)
+            else:
+                self._unsent.append(delivery)
+
+    def take_deliveries(self) -> list[Delivery]:
+        """Return the messages that one turn sends, in their order. Clients detect the loss of one by its numbers."""
+        deliveries: list[Delivery] = []
+        room = SENDS_PER_TURN
+        while self._unsent and room > 0:
+            delivery = self._unsent.popleft()
+            self._unsent_cost -= _cost_of(delivery)
+            topic, message, links = delivery
+            if len(links) > room:
+                self._unsent.appendleft(Delivery(topic, message, links[room:]))
+                self._unsent_cost += _cost_of(self._unsent[0])
+            routed = self._routes.get(topic, {})  # a link may have lost its permission while the message waited
+            deliveries.append(Delivery(topic, message, [one for one in links[:room] if one.is_open and one in routed]))
+            room -= _cost_of(delivery)
+        return deliveries
+
+
+def _cost_of(delivery: Delivery) -> int:
+    return _SENDS_PER_ENCODING + len(delivery.links)
