@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 CLIENT = Path(__file__).resolve().parent.parent / "gimmal" / "client"
-_NAMES = "cached", "collections", "keys", "lock", "operations", "queue", "queue_admin", "transaction"
+_NAMES = "cached", "collections", "keys", "lock", "operations", "pages", "queue", "queue_admin", "transaction"
 SOURCES = tuple(CLIENT / "aio" / f"{name}.py" for name in _NAMES)
 
 HEADER = "# Generated from aio/{name} by `python tools/unasync.py`. Change that file, not this one.\n"
@@ -17,8 +17,10 @@ REPLACEMENTS = (
     (r"\basync (?=def\b|with\b|for\b)", ""),
     (r" *@must_be_awaited\n", ""),
     (r"\banext\b", "next"),
-    (r"\bAwaitable\[(\w+)\]", r"\1"),
-    (r"\b__a(?=enter__|exit__)", "__"),
+    (r"\bAwaitable\[(\w+(?:\[\w+\])?)\]", r"\1"),
+    (r"\b__a(?=enter__|exit__|iter__|next__)", "__"),
+    (r"\baclose\b", "close"),
+    (r"\bStopAsyncIteration\b", "StopIteration"),
     (r"\bfrom asyncio import Future\b", "from concurrent.futures import Future"),
     (r"\bimport asyncio\b", "import threading"),
     (r"\basyncio\.current_task\b", "threading.get_ident"),
