@@ -7,10 +7,12 @@ Also checks the arguments of `publish` and `subscribe`.
 
 import logging
 import threading
+from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import repeat
+from itertools import accumulate, islice, repeat
+from operator import itemgetter
 from typing import Any, Final, Generic, Literal, NamedTuple, TypeAlias
 
 from gimmal.client.arguments import check_function, name_bytes, name_text
@@ -45,15 +47,20 @@ logger = logging.getLogger("gimmal.client")
 Overflow: TypeAlias = Literal["drop_oldest", "drop_newest"]
 
 PENDING_MAX: Final = 10_000_000
+PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Bytes of the unread payloads of one subscription."""
+
 _BATCHES: Final = 100
+_BATCH_BYTES: Final = PENDING_BYTES_MAX // _BATCHES
+_payload_of: Final = itemgetter(1)
 
 
 class Inbox:
-    """The events of a subscription to `name`: up to `max_pending` messages, and the gaps between them.
+    """The events of a subscription to `name`: messages, up to `max_pending` and `PENDING_BYTES_MAX`, and gaps.
 
-    One thread adds events, other threads take them. `wake` is called after each change, `on_half_full` when more than
-    half of the room is used. Messages are taken in batches, which needs the lock once for each batch. A message in the
-    batch still counts, but is not dropped any more.
+    One thread adds events, other threads take them. `wake` is called after each change. `on_half_full` is called when
+    more than half of the room is used, and again only after the inbox has been empty. Messages are taken in batches,
+    which needs the lock once for each batch. A message in the batch still counts, but is not dropped any more.
     """
 
     def __init__(self, name: str | bytes, max_pending: int, overflow: Overflow) -> None:
@@ -71,34 +78,46 @@ class Inbox:
         self._gaps = 0  # among the events
         self._batch: deque[Any] = deque()
         self._batch_size = max(1, max_pending // _BATCHES)
+        self._events_bytes = 0
+        self._batch_bytes = 0  # when it was filled
+        self._was_half_full = False
 
     @property
     def is_half_full(self) -> bool:
         """Whether more than half of the room is used."""
-        return 2 * self._pending > self._max_pending
+        return 2 * self._pending > self._max_pending or 2 * self._pending_bytes > PENDING_BYTES_MAX
 
     @property
     def _pending(self) -> int:
         """The number of messages."""
         return len(self._batch) + len(self._events) - self._gaps
 
+    @property
+    def _pending_bytes(self) -> int:
+        return self._events_bytes + (self._batch_bytes if self._batch else 0)
+
     def __bool__(self) -> bool:
         return bool(self._batch or self._events)
 
     def put(self, channel: bytes, payloads: tuple[bytes, ...]) -> None:
         """Add messages. If there is no room, drop the oldest or the newest, and add a gap in their place."""
+        size_bytes, missed = sum(map(len, payloads)), 0
         with self._lock:
-            was_half_full = self.is_half_full
-            excess = min(self._pending + len(payloads) - self._max_pending, len(payloads))
-            missed = 0
-            if excess > 0 and self._drops_newest:
-                payloads, missed = payloads[: len(payloads) - excess], excess
-            elif excess > 0:
-                payloads = self._drop_oldest(excess, payloads)
+            if not self:
+                self._was_half_full = False
+            if not self._has_room(len(payloads), size_bytes):
+                if self._drops_newest:
+                    count = self._count_fitting(payloads)
+                    payloads, missed = payloads[:count], len(payloads) - count
+                else:
+                    payloads = self._drop_oldest(payloads, size_bytes)
+                size_bytes = sum(map(len, payloads))
             self._events.extend(zip(repeat(name_text(channel)), payloads))
+            self._events_bytes += size_bytes
             if missed:
                 self._put_gap(missed)
-        if self.is_half_full and not was_half_full:
+        if not self._was_half_full and self.is_half_full:
+            self._was_half_full = True
             self.on_half_full(self)
         self.wake()
 
@@ -107,7 +126,7 @@ class Inbox:
         with self._lock:
             self._events.clear()
             self._batch.clear()
-            self._gaps = 0
+            self._gaps = self._events_bytes = 0
 
     def end(self) -> None:
         """Accept no more events. Those in the inbox can still be taken."""
@@ -123,8 +142,7 @@ class Inbox:
     def take(self) -> Any:
         """Remove and return the next event: (channel, payload), a `Gap`, or None if there is none.
 
-        A signal handler may raise an exception after each call, so steps that belong together are one call. If it
-        happens between the two steps for a gap, the gap counts as a message until it is taken.
+        A signal handler may raise an exception after each call, so no call separates steps that belong together.
         """
         events = self._events
         while True:
@@ -140,7 +158,11 @@ class Inbox:
                         self._gaps -= 1
                         return events.popleft()
                     count = 1 if self._gaps else min(self._batch_size, len(events))
-                    self._batch.extend(map(deque.popleft, repeat(events, count)))
+                    count = min(count, 1 + len(events) * _BATCH_BYTES // max(1, self._events_bytes))
+                    self._batch_bytes = sum(map(len, map(_payload_of, islice(events, count))))
+                    moved = map(deque.popleft, repeat(events, count))
+                    self._events_bytes -= self._batch_bytes
+                    self._batch.extend(moved)
 
     def _put_gap(self, missed: int | None) -> None:
         events = self._events
@@ -150,21 +172,32 @@ class Inbox:
             self._gaps += 1
         events.append(Gap(self.name, missed))
 
-    def _drop_oldest(self, count: int, payloads: tuple[bytes, ...]) -> tuple[bytes, ...]:
-        """Drop `count` messages, the oldest first; return the rest of `payloads`, which are the newest."""
+    def _has_room(self, count: int, size_bytes: int) -> bool:
+        return self._pending + count <= self._max_pending and self._pending_bytes + size_bytes <= PENDING_BYTES_MAX
+
+    def _count_fitting(self, payloads: Iterable[bytes]) -> int:
+        """Return for how many of the first payloads there is room."""
+        by_bytes = bisect_right(list(accumulate(map(len, payloads))), PENDING_BYTES_MAX - self._pending_bytes)
+        return min(by_bytes, self._max_pending - self._pending)
+
+    def _drop_oldest(self, payloads: tuple[bytes, ...], size_bytes: int) -> tuple[bytes, ...]:
+        """Drop the oldest messages until new payloads fit. Return these, or the last ones if they are too many."""
         events = self._events
         missed: int | None = 0
-        while events and (count or type(events[0]) is Gap):
+        while events and (type(events[0]) is Gap or not self._has_room(len(payloads), size_bytes)):
             event = events.popleft()
             if type(event) is Gap:
                 missed = _add_missed(missed, event.missed)
                 self._gaps -= 1
             else:
                 missed = _add_missed(missed, 1)
-                count -= 1
-        events.appendleft(Gap(self.name, _add_missed(missed, count)))
-        self._gaps += 1
-        return payloads[count:]
+                self._events_bytes -= len(_payload_of(event))
+        skipped = len(payloads) - self._count_fitting(reversed(payloads))
+        missed = _add_missed(missed, skipped)
+        if missed != 0:  # a reader needs no lock for its batch, and may just have made the room
+            events.appendleft(Gap(self.name, missed))
+            self._gaps += 1
+        return payloads[skipped:]
 
 
 def _add_missed(missed: int | None, more: int | None) -> int | None:

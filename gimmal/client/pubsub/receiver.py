@@ -1,9 +1,6 @@
 """The network I/O of a client's subscriptions: connects to nodes, and receives their published messages.
 
 It runs in the application's event loop, or for threads in that of a `ReceiverThread`.
-
-If the inbox of a subscription is more than half full, the receiver pauses, so that messages wait at the nodes. If the
-user has not caught up within `PAUSE_MAX_S`, the receiver continues, and that subscription drops messages instead.
 """
 
 import asyncio
@@ -24,6 +21,7 @@ from gimmal.client.core.machine import ClientCore
 from gimmal.client.net.sockets import NodeSockets, Socket
 from gimmal.client.pubsub.inbox import Inbox
 from gimmal.client.pubsub.link import Link, Way
+from gimmal.client.pubsub.pauses import Pauses
 from gimmal.client.pubsub.subscriber import Action, SocketAction, Subscriber, SubscriptionState
 from gimmal.errors import ClientClosed, NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
@@ -32,7 +30,6 @@ from gimmal.wire.messages import Message, SubscribeReply
 
 logger = logging.getLogger("gimmal.client")
 
-PAUSE_MAX_S: Final = 0.5
 _RESUME_AFTER_S: Final = 0.002
 _MESSAGES_PER_TURN: Final = 500
 """Takes some milliseconds. With a low limit, a busy event loop would receive too slowly."""
@@ -81,7 +78,7 @@ class Receiver:
         self._sockets: dict[Link, Socket] = {}
         self._scheduled: set[Link] = set()  # links for which the loop will call `_receive`
         self._confirmations: dict[SubscriptionState, asyncio.Future[None]] = {}
-        self._half_full: dict[Inbox, float] = {}  # until when each may pause the receiver
+        self._pauses = Pauses()
         self._paused: set[Link] = set()  # links that are not read from at present
         self._timer: asyncio.TimerHandle | None = None
         self._refresh_at = self._warn_at = -math.inf
@@ -132,7 +129,7 @@ class Receiver:
         if self._loop.is_closed() or self._pid != os.getpid():
             return  # a child process shares the selector, and would end the parent's subscription
         subscription.inbox.end()
-        self._half_full = {inbox: until for inbox, until in self._half_full.items() if inbox is not subscription.inbox}
+        self._pauses.forget(subscription.inbox)
         if not self._is_closed:
             self._subscriber.end(subscription)
             self._finish_turn()
@@ -213,7 +210,7 @@ class Receiver:
             socket = self._sockets.get(link)  # a greeting may have replaced the link
             if socket is None:
                 return
-            if self._half_full and self._must_pause(now):
+            if self._pauses.deadlines and self._pauses.is_paused(now):
                 self._pause_reading(link)
                 return
             try:
@@ -261,14 +258,7 @@ class Receiver:
     # -- slow subscriptions ---------------------------------------------------------------------------------------
 
     def _on_half_full(self, inbox: Inbox) -> None:
-        """Allow an inbox to pause the receiver for up to `PAUSE_MAX_S`."""
-        self._half_full.setdefault(inbox, time.monotonic() + PAUSE_MAX_S)
-
-    def _must_pause(self, now: float) -> bool:
-        """Return whether an inbox is more than half full and may still pause the receiver."""
-        for inbox in [inbox for inbox in self._half_full if not inbox]:
-            del self._half_full[inbox]
-        return any(now < until and inbox.is_half_full for inbox, until in self._half_full.items())
+        self._pauses.on_half_full(inbox, time.monotonic())
 
     def _pause_reading(self, link: Link) -> None:
         """Stop reading from a node for 2 ms. Its descriptor is not watched meanwhile: it would signal all the time."""

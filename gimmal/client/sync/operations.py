@@ -329,7 +329,7 @@ class Operations(Collections):
             pattern: treat `channel` as a glob pattern, with `*`, `?` and `[a-z]`.
             on_gap: a function to call with each `Gap`. Without it, gaps appear in the iteration, or are logged if there
                 is a `callback`.
-            max_pending: the maximum number of unread messages that the client buffers.
+            max_pending: the maximum number of unread messages that the client buffers. They may take up to 64 MiB.
             overflow: which messages to drop when the buffer is full: "drop_oldest" or "drop_newest". A `Gap` takes
                 their place.
             timeout: how long to wait for the subscription to be set up, in seconds.

@@ -12,7 +12,7 @@ import pytest
 from gimmal.client.aio.client import AsyncClient
 from gimmal.client.aio.network import AsyncNetworkClient
 from gimmal.client.aio.subscription import AsyncSubscription
-from gimmal.client.pubsub import receiver, subscriber
+from gimmal.client.pubsub import pauses, receiver, subscriber
 from gimmal.client.pubsub.inbox import Inbox
 from gimmal.client.pubsub.link import Link
 from gimmal.client.pubsub.receiver import Receiver
@@ -83,7 +83,7 @@ def test_a_full_inbox_causes_no_busy_loop(
         begin = time.monotonic()
         other.publish(NEWS, b"2")
         other.turn()
-        await asyncio.sleep(receiver.PAUSE_MAX_S / 2)
+        await asyncio.sleep(pauses.PAUSE_MAX_S / 2)
         assert len(reads) <= 10 + 2 * (time.monotonic() - begin) / receiver._RESUME_AFTER_S
 
     run(use, node, other)
@@ -97,7 +97,7 @@ def test_an_ended_subscription_leaves_no_half_full_inbox_behind(node: Publishing
         node.publish(NEWS, b"1")
         await node.until(lambda: inbox.is_half_full, "the inbox is half full")
         receiver.end(listener)
-        assert not receiver._half_full
+        assert not receiver._pauses.deadlines
 
     run(use, node)
 

@@ -1,0 +1,38 @@
+"""Decides when a client stops reading from its nodes, so that the application can catch up with a burst. No I/O.
+
+While an inbox is more than half full, further messages wait at the nodes instead of being dropped. That delays all
+subscriptions of the client, and is in vain if the inbox's reader is stuck. So each pause has a limit, and each recent
+pause that has reached its limit halves that of the next one. Any number of stuck readers thus cause less than twice
+`PAUSE_MAX_S` of pauses within `_REMEMBER_S`.
+"""
+
+from collections import deque
+from typing import Final
+
+from gimmal.client.pubsub.inbox import Inbox
+
+PAUSE_MAX_S: Final = 0.5
+_REMEMBER_S: Final = 10.0
+
+
+class Pauses:
+    """The pauses of one client. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self.deadlines: dict[Inbox, float] = {}  # until when each inbox may pause the client
+        self._expired_at: deque[float] = deque()
+
+    def on_half_full(self, inbox: Inbox, now: float) -> None:
+        while self._expired_at and self._expired_at[0] + _REMEMBER_S <= now:
+            self._expired_at.popleft()
+        self.deadlines[inbox] = now + PAUSE_MAX_S * 0.5 ** len(self._expired_at)
+
+    def forget(self, ended: object) -> None:
+        self.deadlines = {inbox: until for inbox, until in self.deadlines.items() if inbox is not ended}
+
+    def is_paused(self, now: float) -> bool:
+        unread = {inbox: until for inbox, until in self.deadlines.items() if inbox}
+        self.deadlines = {inbox: until for inbox, until in unread.items() if now < until}
+        if len(self.deadlines) < len(unread):
+            self._expired_at.append(now)
+        return any(inbox.is_half_full for inbox in self.deadlines)
