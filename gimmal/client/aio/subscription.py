@@ -138,3 +138,8 @@ class AsyncSubscription(ProcessBound, Generic[Value_co]):
 
     async def __aexit__(self, *_: object) -> None:
         await self.unsubscribe()
+
+
+def ignore_failovers(subscription: AsyncSubscription) -> None:
+    """Let a subscription report no `Gap` for an ordinary failover (`gimmal.client.pubsub.sequence_check`)."""
+    subscription._inbox.reports_failovers = False

@@ -71,6 +71,7 @@ class Inbox:
         self.wake: Callable[[], None] = lambda: None
         self.on_half_full: Callable[[Inbox], None] = lambda inbox: None
         self.is_over = False  # no more events are added
+        self.reports_failovers = True
         self._max_pending = max_pending
         self._drops_newest = overflow == "drop_newest"
         self._lock = threading.Lock()
@@ -138,6 +139,11 @@ class Inbox:
         with self._lock:
             self._put_gap(missed)
         self.wake()
+
+    def put_failover(self) -> None:
+        """Add the gap of an ordinary failover, unless the subscriber prefers not to know."""
+        if self.reports_failovers:
+            self.put_gap(None)
 
     def take(self) -> Any:
         """Remove and return the next event: (channel, payload), a `Gap`, or None if there is none.

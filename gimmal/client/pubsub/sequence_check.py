@@ -5,6 +5,9 @@ first message of a higher epoch on, those of lower ones are dropped. After a lea
 announces the last number of the previous one. If messages of the previous leader are still in flight, those of the new
 leader wait for them. Otherwise the last number is unknown, and so is the size of the gap.
 
+Such a gap is an *ordinary failover* if nothing shows a loss: the previous leader was heard until recently, and no
+message of the new one is missing. Only the last messages of the failed node can then be lost.
+
 Protocol: `docs/explanation/channels.md`.
 """
 
@@ -15,6 +18,9 @@ from gimmal.wire.messages import Publication
 
 NodeId: TypeAlias = int
 """The number by which a node marks its series."""
+
+LONG_BREAK_S: Final = 30.0
+"""A leader repeats its last number every 10 s. A much longer silence was more than the time of a failover."""
 
 _EARLY_MAX: Final = 1_000
 """Publications of a new leader that wait for messages of the previous one."""
@@ -34,6 +40,9 @@ class MessageSink(Protocol):
     def put_gap(self, missed: int | None) -> None:
         """Add a gap of `missed` messages; None if their number is unknown."""
 
+    def put_failover(self) -> None:
+        """Add the gap of an ordinary failover, whose size is unknown."""
+
     def end(self) -> None:
         """End the subscription."""
 
@@ -41,11 +50,12 @@ class MessageSink(Protocol):
 class SequenceTracker:
     """The position in the messages of one node: `series`, `next` number, and the parts of a long message."""
 
-    __slots__ = ("next", "parts", "series")
+    __slots__ = ("heard_at", "next", "parts", "series")
 
     def __init__(self, series: tuple[int, int], first: int) -> None:
         self.series = series
         self.next = first
+        self.heard_at = 0.0
         self.parts: list[bytes] = []
 
 
@@ -60,14 +70,16 @@ class SequenceCheck:
         self._epochs: dict[int, int] = {}
         self._leaders: dict[int, NodeId] = {}
         self._early: dict[NodeId, list[Publication]] = {}  # of new leaders, by node
+        self._now = 0.0  # when the last publication has arrived
 
     @property
     def is_waiting(self) -> bool:
         """Whether messages of a new leader wait for those of the previous one."""
         return bool(self._early)
 
-    def receive(self, node: NodeId, publication: Publication) -> None:
+    def receive(self, node: NodeId, publication: Publication, now: float) -> None:
         """Check a publication of a node, and put its messages and gaps into the inboxes."""
+        self._now = now
         if node in self._early or self._is_early(node, publication):
             early = self._early.setdefault(node, [])
             early.append(publication)
@@ -78,7 +90,7 @@ class SequenceCheck:
         for waiting in list(self._early):
             if waiting in self._early and not self._is_early(waiting, self._early[waiting][0]):
                 for early_publication in self._early.pop(waiting):
-                    self.receive(waiting, early_publication)
+                    self.receive(waiting, early_publication, now)
 
     def stop_waiting(self) -> None:
         """Continue with the new leaders. Messages of previous ones that have not arrived become gaps."""
@@ -95,6 +107,7 @@ class SequenceCheck:
     def _accept(self, node: NodeId, publication: Publication) -> None:
         series, first, groups = (publication.source, publication.series), publication.first, publication.groups
         tracker = self._trackers.get(node)
+        is_complete = first == (tracker.next if tracker is not None and tracker.series == series else 1)
         if tracker is None:
             is_rest = publication.part > 0  # of a message from before this subscription
             tracker = self._trackers[node] = SequenceTracker(series, first + is_rest)
@@ -104,6 +117,7 @@ class SequenceCheck:
             tracker = self._trackers[node] = SequenceTracker(series, first)
         elif first < tracker.next:
             return
+        tracker.heard_at = self._now
         if publication.parts > 1:
             payload = _join(tracker, publication)
             if payload is None:
@@ -115,12 +129,25 @@ class SequenceCheck:
             known = self._epochs.get(partition, 0)
             if epoch > known:
                 if known:
-                    is_next = epoch == known + 1
-                    self._put_gap(self._missed_before(publication, partition, node) if is_next else None)
+                    self._on_new_epoch(
+                        publication, partition, node, is_next=epoch == known + 1, is_complete=is_complete
+                    )
                 self._epochs[partition], self._leaders[partition] = epoch, node
             if epoch >= known and payloads:
                 for inbox in self.inboxes:
                     inbox.put(channel, payloads)
+
+    def _on_new_epoch(
+        self, publication: Publication, partition: int, node: NodeId, *, is_next: bool, is_complete: bool
+    ) -> None:
+        """Report what is missing before an epoch. `is_complete`: no message of the new leader's series is."""
+        missed = self._missed_before(publication, partition, node) if is_next else None
+        is_recent = self._now < self._trackers[self._leaders[partition]].heard_at + LONG_BREAK_S
+        if missed is None and is_complete and is_recent and not self._outstanding(publication, partition):
+            for inbox in self.inboxes:
+                inbox.put_failover()
+        else:
+            self._put_gap(missed)
 
     def _is_early(self, node: NodeId, publication: Publication) -> bool:
         """Return whether the previous leader of a partition has sent messages that have not arrived."""

@@ -311,7 +311,7 @@ class Subscriber:
 
     def _pass(self, check: SequenceCheck, publication: Publication) -> None:
         # While addresses change hands, the messages of one node may arrive over another connection, or over two.
-        check.receive(topics.node_of_series(publication.series), publication)
+        check.receive(topics.node_of_series(publication.series), publication, self._now)
         if check.is_waiting:
             self._waiting.setdefault(check, self._now)
         elif self._waiting:

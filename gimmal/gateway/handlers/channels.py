@@ -2,14 +2,15 @@
 
 Each subscription of a connection is one of the gimmal client, with a task that forwards its messages.
 
-The protocol has no event for missed messages: Redis only loses them with the connection. So a `Gap` ends it.
+The protocol has no event for missed messages: Redis only loses them with the connection. So a `Gap` closes it.
+An ordinary failover does not: it rarely loses a message, and a client would miss many while it reconnects.
 """
 
 import asyncio
 import logging
 from typing import Final
 
-from gimmal.client.aio.subscription import AsyncSubscription
+from gimmal.client.aio.subscription import AsyncSubscription, ignore_failovers
 from gimmal.client.pubsub.inbox import Gap, channel_bytes
 from gimmal.errors import GimmalError
 from gimmal.gateway.arguments import has_string_form, string_of
@@ -44,6 +45,7 @@ async def subscribe(kind: bytes, context: CommandContext, first: bytes, *more: b
                 silent = Unsupported(f"{shown(name)} stays silent: there are no keyspace events", kind="events")
                 context.connection.log_refusal(kind + b"subscribe", silent)
             subscription = await context.connection.db.subscribe(name, pattern=kind == PATTERN)
+            ignore_failovers(subscription)
             start = (b"pmessage", name) if kind == PATTERN else (b"message",)
             subscriptions[kind, name] = (
                 subscription,

@@ -8,6 +8,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -45,6 +46,15 @@ def test_a_blocked_pop_takes_no_item_for_a_client_that_has_left(client: Any, por
         client.rpush("b", "first", "second")
         assert [replies.readline().strip() for _ in range(5)][2::2] == [b"b", b"first"]
     assert client.lrange("b", 0, -1) == [b"second"]
+
+
+def test_a_subscriber_is_disconnected_after_a_counted_loss(port: int, cluster: LocalCluster) -> None:
+    unreadable: Any = SimpleNamespace(dumps=lambda value: b"\xc1", loads=bytes)
+    with raw(port) as subscriber, cluster.connect(serializer=unreadable) as db:
+        subscriber.sendall(requests("SUBSCRIBE lossy"))
+        assert b"subscribe" in subscriber.recv(100)
+        db.publish("lossy", object())
+        assert subscriber.recv(100) == b""
 
 
 def test_a_pop_leaves_an_item_that_is_no_word(client: Any, cluster: LocalCluster) -> None:
@@ -437,7 +447,8 @@ def test_a_cluster_client_routes_to_leaders_and_continues_after_a_failure() -> N
         assert b"psubscribe" in subscriber.recv(100)
         cluster.kill(cluster.leader_of("k0"))
         assert {client.incr(key) for key in keys} == {2}
-        assert subscriber.recv(100) == b"", "it may have missed messages"
+        assert client.publish("k0", "after") == 1
+        assert subscriber.recv(100).endswith(b"after\r\n"), "a failover keeps the subscriber"
 
 
 @pytest.mark.slow

@@ -35,10 +35,10 @@ def _without_repetition(original: Any) -> Any:
 def _without_gap(original: Any) -> Any:
     """Let a subscriber continue with a new leader as if it had received all messages of the previous one."""
 
-    def receive(check: SequenceCheck, node: NodeId, publication: "Publication") -> None:
+    def receive(check: SequenceCheck, node: NodeId, publication: "Publication", now: float) -> None:
         for partition, epoch, _, _ in publication.groups:
             check._epochs[partition] = max(epoch, check._epochs.get(partition, 0))
-        original(check, node, publication)
+        original(check, node, publication, now)
 
     return receive
 

@@ -16,25 +16,25 @@ def test_a_gap_of_a_pattern_is_reported_even_if_a_replaced_leader_sends_next() -
     """The old leader of one partition may still lead the other, which may have sent the lost message."""
     check, inbox = SequenceCheck(), Inbox("*", 10, "drop_oldest")
     check.inboxes[inbox] = None
-    check.receive(1, publication(1, (0, 1, b"", ()), (1, 1, b"", ())))
-    check.receive(2, publication(1, (0, 2, b"", ()), source=2))  # it leads partition 0 now
+    check.receive(1, publication(1, (0, 1, b"", ()), (1, 1, b"", ())), 0.0)
+    check.receive(2, publication(1, (0, 2, b"", ()), source=2), 0.0)  # it leads partition 0 now
     assert inbox.take() == Gap("*", None)
-    check.receive(1, publication(1, (0, 1, b"x", (b"late",))))
+    check.receive(1, publication(1, (0, 1, b"x", (b"late",))), 0.0)
     assert inbox.take() is None
-    check.receive(1, publication(3, (0, 1, b"x", (b"late",))))
+    check.receive(1, publication(3, (0, 1, b"x", (b"late",))), 0.0)
     assert inbox.take() == Gap("*", 1)
 
 
 def test_a_node_that_returns_causes_no_gap_if_it_had_transferred_its_leaderships() -> None:
     check, inbox = SequenceCheck(), Inbox("*", 10, "drop_oldest")
     check.inboxes[inbox] = None
-    check.receive(1, publication(1, (0, 1, b"", ())))
+    check.receive(1, publication(1, (0, 1, b"", ())), 0.0)
     transferred = publication(1, (0, 2, b"", ()), source=2)
     transferred.last_sent = ((0, 1, 1, 0),)
-    check.receive(2, transferred)
-    check.receive(1, publication(1, source=3))  # it was restarted
+    check.receive(2, transferred, 0.0)
+    check.receive(1, publication(1, source=3), 0.0)  # it was restarted
     assert inbox.take() is None
-    check.receive(2, publication(1, (0, 2, b"", ()), source=4))  # the leader has lost its state
+    check.receive(2, publication(1, (0, 2, b"", ()), source=4), 0.0)  # the leader has lost its state
     assert inbox.take() == Gap("*", None)
 
 
