@@ -8,7 +8,6 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -27,6 +26,7 @@ from gimmal.gateway.settings import Settings
 from gimmal.hashing import key_slot
 from gimmal.security.key_files import cluster_key_text
 from gimmal.security.key_pairs import ClusterKey, KeyPair
+from gimmal.store.channels import PUBLISH
 from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
 from tests.contrib.gateway.gateway_process import gateway
@@ -49,11 +49,10 @@ def test_a_blocked_pop_takes_no_item_for_a_client_that_has_left(client: Any, por
 
 
 def test_a_subscriber_is_disconnected_after_a_counted_loss(port: int, cluster: LocalCluster) -> None:
-    unreadable: Any = SimpleNamespace(dumps=lambda value: b"\xc1", loads=bytes)
-    with raw(port) as subscriber, cluster.connect(serializer=unreadable) as db:
+    with raw(port) as subscriber, cluster.connect() as db:
         subscriber.sendall(requests("SUBSCRIBE lossy"))
         assert b"subscribe" in subscriber.recv(100)
-        db.publish("lossy", object())
+        db._run(db._commands.one((PUBLISH, b"lossy", (b"\xc1",))), None)  # no client can decode it
         assert subscriber.recv(100) == b""
 
 
