@@ -386,6 +386,13 @@ def _load(options: Options) -> App:
     return app
 
 
+def _refuse_greenlets() -> None:
+    """Exit if threads have become greenlets, because the two event loops of this process cannot share one thread."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_module_patched("threading"):
+        sys.exit("gimmal worker needs real threads: let only the web server call gevent's monkey.patch_all()")
+
+
 def _stop_with(supervisor: socket.socket) -> None:
     with suppress(ConnectionError):
         supervisor.recv(1)  # it sends nothing, so this returns when it has exited
@@ -399,7 +406,10 @@ def _main() -> None:
     # A process that a job forks, as in a `multiprocessing.Pool`, has to exit on SIGTERM as usual.
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     faulthandler.enable()
-    app = _load(options)
+    try:
+        app = _load(options)
+    finally:  # a late patch can also break the import itself
+        _refuse_greenlets()
     configure_logging()
     _enable_loggers()
     try:

@@ -253,7 +253,7 @@ class AsyncClient(AsyncOperations, ProcessBound):
         """Return the receiver of this client's subscriptions. The first call creates it."""
         network_client.check_loop()
         if self._receiver is None:
-            self._receiver = Receiver(weakref.ref(network_client))
+            self._receiver = Receiver(weakref.ref(network_client), asyncio.get_running_loop())
             network_client.call_on_close(self._receiver.close)
         return self._receiver
 

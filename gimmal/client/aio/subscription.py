@@ -11,6 +11,7 @@ from gimmal.client.numbers import Duration, wait_limit_s
 from gimmal.client.pubsub.inbox import ChannelMessage, Gap, Inbox, take_event
 from gimmal.client.typed import Value_co
 from gimmal.client.values import Values
+from gimmal.errors import GimmalError
 
 if TYPE_CHECKING:
     from gimmal.client.pubsub.receiver import Receiver
@@ -54,7 +55,7 @@ class AsyncSubscription(ProcessBound, Generic[Value_co]):
     async def _begin(self, receiver: "Receiver", topic: bytes, timeout: float) -> None:
         """Subscribe; return when every later message will arrive."""
         self._receiver = receiver
-        self._state = await receiver.listen(topic, self._inbox, timeout)
+        self._state = await listen(receiver, topic, self._inbox, timeout)
 
     def _start_calling(self, callback: Callable[[Any], Any]) -> None:
         """Call `callback` with the payload of each message from now on, in a task; await it if necessary."""
@@ -98,6 +99,7 @@ class AsyncSubscription(ProcessBound, Generic[Value_co]):
 
         Raises:
             PermissionDenied: the client has lost its permission for the channel, which ends the subscription.
+            Overloaded: after a reconnect or a failover, the channel's leader has no room, which also ends it.
         """
         wait_s = wait_limit_s(timeout)
         until = None if wait_s is None else asyncio.get_running_loop().time() + wait_s
@@ -138,6 +140,25 @@ class AsyncSubscription(ProcessBound, Generic[Value_co]):
 
     async def __aexit__(self, *_: object) -> None:
         await self.unsubscribe()
+
+
+async def listen(receiver: "Receiver", topic: bytes, inbox: Inbox, timeout: float) -> "SubscriptionState":
+    """Subscribe an inbox to a topic, and return when that is confirmed. `Receiver.listen` names the errors."""
+    outcome: asyncio.Future[GimmalError | None] = asyncio.get_running_loop().create_future()
+
+    def settle(error: GimmalError | None) -> None:
+        if not outcome.cancelled():
+            outcome.set_result(error)
+
+    subscription = receiver.listen(topic, inbox, timeout, settle)
+    try:
+        failure = await outcome
+    except BaseException:
+        receiver.end(subscription)
+        raise
+    if failure is not None:
+        raise failure
+    return subscription
 
 
 def ignore_failovers(subscription: AsyncSubscription) -> None:

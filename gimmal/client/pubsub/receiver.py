@@ -3,7 +3,6 @@
 It runs in the application's event loop, or for threads in that of a `ReceiverThread`.
 """
 
-import asyncio
 import contextlib
 import logging
 import math
@@ -13,7 +12,7 @@ import weakref
 from collections.abc import Callable
 from functools import partial
 from random import SystemRandom
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import zmq
 
@@ -21,9 +20,10 @@ from gimmal.client.core.machine import ClientCore
 from gimmal.client.net.sockets import NodeSockets, Socket
 from gimmal.client.pubsub.inbox import Inbox
 from gimmal.client.pubsub.link import Link, Way
+from gimmal.client.pubsub.loop import Loop, Timer
 from gimmal.client.pubsub.pauses import Pauses
 from gimmal.client.pubsub.subscriber import Action, SocketAction, Subscriber, SubscriptionState
-from gimmal.errors import ClientClosed, NoRoute, RemoteProtocolError
+from gimmal.errors import ClientClosed, GimmalError, NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.wire import limits, topics
 from gimmal.wire.messages import Message, SubscribeReply
@@ -56,18 +56,25 @@ class TableSource(Protocol):
         """Ask a node for a newer table, without waiting for it."""
 
 
+class _Waiter(NamedTuple):
+    """The caller of `Receiver.listen`, and its timeout."""
+
+    on_settled: Callable[[GimmalError | None], object]
+    timer: Timer
+
+
 class Receiver:
-    """Receives for all subscriptions of one client, in the running event loop.
+    """Receives for all subscriptions of one client, in the thread of an event loop.
 
     `find_source` returns the source of the cluster table; None if the client no longer exists.
     """
 
-    def __init__(self, find_source: Callable[[], TableSource | None]) -> None:
+    def __init__(self, find_source: Callable[[], TableSource | None], loop: Loop) -> None:
         source = find_source()
         if source is None or source.core.table is None:
             raise ClientClosed("this client was closed: connect a new one")
         self._find_source = find_source
-        self._loop = asyncio.get_running_loop()
+        self._loop = loop
         self._pid = os.getpid()
         core, key = source.core, source.key
         self._subscriber = Subscriber(
@@ -77,57 +84,53 @@ class Receiver:
         self._relayed = NodeSockets(zmq.DEALER, _OPTIONS, partial(_wake, weakref.ref(self)), key)
         self._sockets: dict[Link, Socket] = {}
         self._scheduled: set[Link] = set()  # links for which the loop will call `_receive`
-        self._confirmations: dict[SubscriptionState, asyncio.Future[None]] = {}
+        self._confirmations: dict[SubscriptionState, _Waiter] = {}
         self._pauses = Pauses()
         self._paused: set[Link] = set()  # links that are not read from at present
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: Timer | None = None
+        self._timer_at = math.inf
         self._refresh_at = self._warn_at = -math.inf
         self._is_closed = False
 
     # -- subscriptions --------------------------------------------------------------------------------------------
 
-    async def listen(self, topic: bytes, inbox: Inbox, timeout: float) -> SubscriptionState:
-        """Subscribe an inbox to a topic; return when every later message will reach it.
+    def listen(
+        self, topic: bytes, inbox: Inbox, timeout: float, on_settled: Callable[[GimmalError | None], object]
+    ) -> SubscriptionState:
+        """Begin to subscribe an inbox to a topic. Raises ClientClosed after `close`.
 
-        Raises:
-            NoRoute: not all leaders replied within `timeout` seconds.
-            Overloaded: a node accepts no more subscriptions.
-            PermissionDenied: the key of the client has no permission to this topic.
+        Unless the caller ends the subscription first, a later turn calls `on_settled` once: with None when every later
+        message will reach the inbox, or else with the error that has ended the subscription.
+
+        - `NoRoute`: not all leaders have replied within `timeout` seconds.
+        - `Overloaded`: a node accepts no more subscriptions.
+        - `PermissionDenied`: the key of the client has no permission for this topic.
+        - `ClientClosed`: the client was closed.
         """
         if self._is_closed:
             raise ClientClosed("this client was closed: connect a new one")
         inbox.on_half_full = self._on_half_full
         subscription = self._subscriber.listen(topic, inbox, time.monotonic())
-        confirmation = self._confirmations[subscription] = self._loop.create_future()
+        timer = self._loop.call_later(timeout, partial(self._time_out, subscription, timeout))
+        self._confirmations[subscription] = _Waiter(on_settled, timer)
         self._finish_turn()
-        try:
-            async with asyncio.timeout(timeout):
-                await confirmation
-        except TimeoutError:
-            if subscription.is_confirmed:
-                return subscription  # the loop was busy, and read the reply after the deadline
-            self.end(subscription)
-            missing = sorted(subscription.unconfirmed)
-            leaders = (
-                f"the leader of partition {missing[0]}"
-                if len(missing) == 1
-                else f"the leaders of {len(missing)} partitions"
-            )
-            raise NoRoute(
-                f"subscribe {inbox.name!r}: no reply from {leaders} within {timeout:g} s; check that the nodes run and "
-                "that their pub/sub addresses are reachable from here"
-            ) from None
-        except BaseException:
-            self.end(subscription)
-            raise
-        finally:
-            self._confirmations.pop(subscription, None)
         return subscription
+
+    def _time_out(self, subscription: SubscriptionState, timeout: float) -> None:
+        missing = sorted(subscription.unconfirmed)
+        leaders = f"leader of partition {missing[0]}" if len(missing) == 1 else f"leaders of {len(missing)} partitions"
+        advice = "check that the nodes run and that their pub/sub addresses are reachable from here"
+        subscription.error = NoRoute(
+            subscription.explain(f"no reply from the {leaders} within {timeout:g} s; {advice}")
+        )
+        self._settle(subscription)
 
     def end(self, subscription: SubscriptionState) -> None:
         """End a subscription."""
         if self._loop.is_closed() or self._pid != os.getpid():
             return  # a child process shares the selector, and would end the parent's subscription
+        if (waiter := self._confirmations.pop(subscription, None)) is not None:
+            waiter.timer.cancel()
         subscription.inbox.end()
         self._pauses.forget(subscription.inbox)
         if not self._is_closed:
@@ -137,7 +140,7 @@ class Receiver:
     def forget(self, subscription: SubscriptionState) -> None:
         """End a subscription in the next turn of the loop. The garbage collector may call this in any thread."""
         with contextlib.suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(self.end, subscription)
+            self._loop.call_soon_threadsafe(partial(self.end, subscription))
 
     def close(self) -> None:
         """End all subscriptions. Unconfirmed ones fail with `ClientClosed`."""
@@ -154,9 +157,9 @@ class Receiver:
             return  # and with it all futures
         for inbox in self._subscriber.inboxes():
             inbox.end()
-        for confirmation in self._confirmations.values():
-            if not confirmation.done():
-                confirmation.set_exception(ClientClosed("this client was closed"))
+        for subscription in list(self._confirmations):
+            subscription.error = ClientClosed("this client was closed")
+            self._settle(subscription)
 
     # -- turns ----------------------------------------------------------------------------------------------------
 
@@ -167,16 +170,13 @@ class Receiver:
         at = self._subscriber.next_deadline()
         if self._subscriber.needs_table_refresh:
             at = min(at, time.monotonic() + _REFRESH_WITHIN_S)
-        if self._timer is not None:
-            if self._timer.when() <= at:  # the clock of a loop is the monotonic one
-                return
-            self._timer.cancel()
-            self._timer = None
-        if at < math.inf:
-            self._timer = self._loop.call_at(at, self._tick)
+        if at < self._timer_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer, self._timer_at = self._loop.call_later(at - time.monotonic(), self._tick), at
 
     def _tick(self) -> None:
-        self._timer = None
+        self._timer, self._timer_at = None, math.inf
         if self._is_closed:
             return
         source = self._find_source()
@@ -200,7 +200,7 @@ class Receiver:
     def _receive_soon(self, link: Link) -> None:
         if link not in self._scheduled:
             self._scheduled.add(link)
-            self._loop.call_soon(self._receive, link)
+            self._loop.call_soon(partial(self._receive, link))
 
     def _receive(self, link: Link) -> None:
         """Handle the messages of a node, unless an inbox requires a pause."""
@@ -246,14 +246,12 @@ class Receiver:
 
     def _settle(self, subscription: SubscriptionState) -> None:
         """Confirm a subscription, or end it with its error."""
-        confirmation = self._confirmations.get(subscription)
-        if confirmation is not None and not confirmation.done():
-            if subscription.error is not None:
-                confirmation.set_exception(subscription.error)
-            else:
-                confirmation.set_result(None)
-        elif subscription.error is not None:
-            self.forget(subscription)
+        waiter, error = self._confirmations.pop(subscription, None), subscription.error
+        if error is not None:
+            self.end(subscription)
+        if waiter is not None:
+            waiter.timer.cancel()
+            waiter.on_settled(error)
 
     # -- slow subscriptions ---------------------------------------------------------------------------------------
 
@@ -265,12 +263,12 @@ class Receiver:
         if link not in self._paused:
             self._paused.add(link)
             self._loop.remove_reader(_descriptor(self._sockets[link]))
-            self._loop.call_later(_RESUME_AFTER_S, self._resume_reading, link)
+            self._loop.call_later(_RESUME_AFTER_S, partial(self._resume_reading, link))
 
     def _resume_reading(self, link: Link) -> None:
         self._paused.discard(link)
         if link in self._sockets:
-            self._loop.add_reader(_descriptor(self._sockets[link]), self._receive, link)
+            self._loop.add_reader(_descriptor(self._sockets[link]), partial(self._receive, link))
             self._receive(link)
 
     # -- sockets --------------------------------------------------------------------------------------------------
@@ -300,7 +298,7 @@ class Receiver:
         except NoRoute as error:
             logger.warning("subscribe: %s", error)
             return
-        self._loop.add_reader(_descriptor(socket), self._receive, link)
+        self._loop.add_reader(_descriptor(socket), partial(self._receive, link))
 
     def wake(self) -> None:
         """Connect to names in the next turn of the event loop. Any thread may call this."""

@@ -1,46 +1,24 @@
-"""Receives pub/sub messages for the blocking client: runs its `Receiver` in a thread with its own event loop."""
+"""Receives pub/sub messages for the blocking client: runs its `Receiver` in a thread with its own event loop.
 
-import asyncio
+Other threads wait for that thread in a `SimpleQueue`. A signal handler that raises an exception can leave the lock of a
+`concurrent.futures.Future` or a `Condition` locked, and all subscriptions would then wait for this lock for ever.
+"""
+
 import contextlib
 import threading
 import weakref
-from collections.abc import Callable, Coroutine
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Final, Generic, TypeVar
+from typing import Final
 
 from gimmal.client.net.sockets import check_descriptors
 from gimmal.client.pubsub.inbox import Inbox
+from gimmal.client.pubsub.loop import DESCRIPTORS, Callback, CallbackLoop
 from gimmal.client.pubsub.receiver import Receiver, TableSource
 from gimmal.client.pubsub.subscriber import SubscriptionState
 from gimmal.errors import ClientClosed
 
-T = TypeVar("T")
-
 _END_WITHIN_S: Final = 1.0
-_LOOP_DESCRIPTORS: Final = 4
-
-
-class _LoopCall(Generic[T]):
-    """Runs a coroutine in the event loop of another thread, and waits for its result.
-
-    A signal handler that raises an exception can leave the lock of a `concurrent.futures.Future` or a `Condition`
-    locked. The loop, and all subscriptions, would then wait for this lock forever. A `SimpleQueue` has no such lock.
-    """
-
-    def __init__(self, make: Callable[[], Coroutine[Any, Any, T]]) -> None:
-        self._make = make
-        self._done: SimpleQueue[asyncio.Task[T]] = SimpleQueue()
-        self.task: asyncio.Task[T] | None = None
-
-    def begin(self) -> None:
-        """Start the coroutine. Call this in the thread of the loop."""
-        self.task = asyncio.get_running_loop().create_task(self._make())
-        self.task.add_done_callback(self._done.put)
-
-    def result(self, timeout: float | None = None) -> T:
-        """Return the result in the other thread. Raises `queue.Empty` after `timeout` seconds."""
-        return self._done.get(timeout=timeout).result()
 
 
 class ReceiverThread:
@@ -50,78 +28,69 @@ class ReceiverThread:
     """
 
     def __init__(self, source: TableSource) -> None:
-        check_descriptors(_LOOP_DESCRIPTORS, "subscribe")
-        self._loop = asyncio.new_event_loop()
-        self._has_ended = False
-        self._thread = threading.Thread(target=self._run, name="gimmal-subscriptions", daemon=True)
-        self._thread.start()
-        find = weakref.ref(source, lambda _: self.close())
+        check_descriptors(DESCRIPTORS, "subscribe")
+        self._loop = CallbackLoop()
+        self._thread = threading.Thread(target=self._loop.run, name="gimmal-subscriptions", daemon=True)
         try:
-            self._receiver = self._submit(_LoopCall(partial(_make_receiver, find))).result()
+            self._receiver = Receiver(weakref.ref(source, lambda _: self.close()), self._loop)
         except BaseException:
-            self._loop.call_soon_threadsafe(self._loop.stop)
-            raise
-
-    def _run(self) -> None:
-        try:
-            self._loop.run_forever()
-            self._has_ended = True
-            self._loop.run_until_complete(_other_tasks())  # they end with `ClientClosed`
-        finally:
             self._loop.close()
+            raise
+        try:
+            self._thread.start()
+        except BaseException:
+            self.close()
+            raise
 
     def listen(self, topic: bytes, inbox: Inbox, timeout: float) -> SubscriptionState:
         """Subscribe an inbox to a topic; return when every later message will reach it."""
-        listening = _LoopCall(partial(self._receiver.listen, topic, inbox, timeout))
-        try:
-            return self._submit(listening).result()
-        except BaseException:  # a signal handler may raise anything
-            with contextlib.suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._give_up, listening)
-            raise
+        outcomes: SimpleQueue[Exception | None] = SimpleQueue()
+        begun: list[SubscriptionState] = []
 
-    def _give_up(self, listening: _LoopCall[SubscriptionState]) -> None:
-        """End a subscription whose `listen` was interrupted."""
-        task = listening.task
-        if task is not None and not task.cancel() and not task.cancelled() and task.exception() is None:
-            self._receiver.end(task.result())
+        def begin() -> None:
+            try:
+                begun.append(self._receiver.listen(topic, inbox, timeout, outcomes.put))
+            except Exception as error:  # noqa: BLE001 - the calling thread raises it
+                outcomes.put(error)
+
+        def give_up() -> None:
+            if begun:
+                self._receiver.end(begun[0])
+
+        try:
+            if not self._submit(begin):
+                raise ClientClosed("this client was closed: connect a new one")
+            if (failure := outcomes.get()) is not None:
+                raise failure
+        except BaseException:  # a signal handler may raise anything
+            self._submit(give_up)
+            raise
+        return begun[0]
 
     def end(self, subscription: SubscriptionState) -> None:
         """End a subscription; wait up to 1 s until the sockets have unsubscribed."""
-        with contextlib.suppress(ClientClosed, Empty):
-            self._submit(_LoopCall(partial(self._end, subscription))).result(_END_WITHIN_S)
-
-    async def _end(self, subscription: SubscriptionState) -> None:
-        self._receiver.end(subscription)
+        ended: SimpleQueue[None] = SimpleQueue()
+        self.forget(subscription)
+        if self._submit(partial(ended.put, None)):
+            with contextlib.suppress(Empty):
+                ended.get(timeout=_END_WITHIN_S)
 
     def forget(self, subscription: SubscriptionState) -> None:
         """End a subscription without waiting."""
         self._receiver.forget(subscription)
 
-    def _submit(self, call: _LoopCall[T]) -> _LoopCall[T]:
-        """Start a call in the loop, and return it. Raises ClientClosed if the loop has ended."""
-        with contextlib.suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(call.begin)
-            if not self._has_ended:  # else the call may never run
-                return call
-        raise ClientClosed("this client was closed: connect a new one")
+    def _submit(self, callback: Callback) -> bool:
+        """Run a callback in the thread. Return False if the loop is closed."""
+        try:
+            self._loop.call_soon_threadsafe(callback)
+        except RuntimeError:
+            return False
+        return True
 
     def close(self) -> None:
         """End all subscriptions, and the thread."""
-        if self._thread.is_alive():
-            with contextlib.suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._stop)
+        self._submit(self._stop)
 
     def _stop(self) -> None:
         self._receiver.close()
-        if not self._has_ended:
-            self._loop.stop()
-
-
-async def _other_tasks() -> None:
-    while others := asyncio.all_tasks() - {asyncio.current_task()}:
-        await asyncio.wait(others)
-
-
-async def _make_receiver(find_source: Callable[[], TableSource | None]) -> Receiver:
-    return Receiver(find_source)
+        self._loop.close()

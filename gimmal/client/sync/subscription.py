@@ -119,6 +119,7 @@ class Subscription(ProcessBound, Generic[Value_co]):
 
         Raises:
             PermissionDenied: the client has lost its permission for the channel, which ends the subscription.
+            Overloaded: after a reconnect or a failover, the channel's leader has no room, which also ends it.
         """
         if os.getpid() != self._pid:
             raise ClientClosed("this subscription belongs to another process: subscribe again in this one")
@@ -247,7 +248,7 @@ class _Callback:
 
 
 def _start_receiver(source: "TableSource") -> "ReceiverThread":
-    """Import the receiver at its first use: with asyncio, it would take a sixth of the start of each client."""
+    """Import the receiver at its first use, because most clients never subscribe."""
     check_descriptors(1, "subscribe")
     from gimmal.client.pubsub.receiver_thread import ReceiverThread  # noqa: PLC0415
 

@@ -11,7 +11,7 @@ import pytest
 
 from gimmal.client.aio.client import AsyncClient
 from gimmal.client.aio.network import AsyncNetworkClient
-from gimmal.client.aio.subscription import AsyncSubscription
+from gimmal.client.aio.subscription import AsyncSubscription, listen
 from gimmal.client.pubsub import pauses, receiver, subscriber
 from gimmal.client.pubsub.inbox import Inbox
 from gimmal.client.pubsub.link import Link
@@ -36,7 +36,7 @@ def node() -> Iterator[PublishingNode]:
 
 
 async def subscribed(node: PublishingNode, receiver: Receiver, inbox: Inbox, topic: bytes = TOPIC) -> SubscriptionState:
-    listening = asyncio.ensure_future(receiver.listen(topic, inbox, TIMEOUT_S))
+    listening = asyncio.ensure_future(listen(receiver, topic, inbox, TIMEOUT_S))
     await node.until(listening.done, "the subscription is confirmed")
     return listening.result()
 
@@ -44,7 +44,7 @@ async def subscribed(node: PublishingNode, receiver: Receiver, inbox: Inbox, top
 def run(use: Callable[[Receiver], Awaitable[None]], *nodes: PublishingNode) -> None:
     async def main() -> None:
         exchange: Any = StaticNetworkClient(*[node.address for node in nodes])
-        receiver = Receiver(lambda: exchange)
+        receiver = Receiver(lambda: exchange, asyncio.get_running_loop())
         try:
             await use(receiver)
         finally:
@@ -127,7 +127,7 @@ def test_a_confirmation_that_waits_in_the_socket_at_the_timeout_counts(
     async def use(receiver: Receiver) -> None:
         await subscribed(node, receiver, Inbox("news", 10, "drop_oldest"))  # the connection stays open
         (socket,) = receiver._sockets.values()
-        listening = asyncio.ensure_future(receiver.listen(TOPIC, Inbox("news", 10, "drop_oldest"), 0.05))
+        listening = asyncio.ensure_future(listen(receiver, TOPIC, Inbox("news", 10, "drop_oldest"), 0.05))
         await asyncio.sleep(0)
         begin = time.monotonic()
         while not socket.poll(1) or time.monotonic() < begin + 0.1:  # the event loop is blocked
@@ -193,7 +193,7 @@ def test_a_client_subscribes_in_its_own_event_loop_only() -> None:
 
 def test_a_receiver_can_be_closed_after_its_event_loop() -> None:
     async def begin(exchange: Any) -> tuple[Receiver, Any]:
-        receiver = Receiver(lambda: exchange)
+        receiver = Receiver(lambda: exchange, asyncio.get_running_loop())
         subscription = AsyncSubscription(exchange, Inbox("news", 10, "drop_oldest"), Values(None), None)
         waiting = (
             asyncio.ensure_future(subscription._begin(receiver, TOPIC, TIMEOUT_S)),

@@ -1,0 +1,134 @@
+"""The event loop in which the blocking client receives its subscriptions.
+
+A loop of asyncio would mark its thread as asynchronous. Under gevent, all greenlets share that mark: Django would
+refuse each SQL query, and no second loop could start. A `Receiver` needs only callbacks, so this loop has only those.
+"""
+
+import contextlib
+import heapq
+import logging
+import math
+import os
+import select
+import socket
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Final, Protocol, TypeAlias
+
+logger = logging.getLogger("gimmal.client")
+
+Callback: TypeAlias = Callable[[], object]
+
+DESCRIPTORS: Final = 2
+"""How many descriptors a `CallbackLoop` opens."""
+
+
+class Timer(Protocol):
+    """A callback that waits for its time."""
+
+    def cancel(self) -> None: ...
+
+
+class Loop(Protocol):
+    """What a `CallbackLoop` and a loop of asyncio have in common. The methods behave as in asyncio."""
+
+    def call_soon(self, callback: Callback, /) -> object: ...
+    def call_soon_threadsafe(self, callback: Callback, /) -> object: ...
+    def call_later(self, delay_s: float, callback: Callback, /) -> Timer: ...
+    def add_reader(self, descriptor: int, callback: Callback, /) -> None: ...
+    def remove_reader(self, descriptor: int, /) -> object: ...
+    def is_closed(self) -> bool: ...
+
+
+class _Timer:
+    def __init__(self, due_at: float, callback: Callback) -> None:
+        self.due_at = due_at
+        self._callback: Callback | None = callback
+
+    def __lt__(self, other: "_Timer") -> bool:
+        return self.due_at < other.due_at
+
+    def __call__(self) -> None:
+        if self._callback is not None:
+            self._callback()
+
+    def cancel(self) -> None:
+        self._callback = None
+
+
+class CallbackLoop:
+    """A `Loop` that one thread runs. It has no lock, because a signal handler could leave one locked."""
+
+    def __init__(self) -> None:
+        self._ready: deque[Callback] = deque()
+        self._timers: list[_Timer] = []  # a heap
+        self._readers: dict[int, Callback] = {}
+        self._poller = select.poll()
+        self._is_closed = False
+        self._wakeups, self._waker = socket.socketpair()
+        self._waker.settimeout(0)
+        self._wakeups.settimeout(0)
+        self.add_reader(self._wakeups.fileno(), self._read_wakeups)
+
+    def call_soon(self, callback: Callback) -> None:
+        self._ready.append(callback)
+
+    def call_soon_threadsafe(self, callback: Callback) -> None:
+        """Schedule a callback from any thread. It is certain to run unless this raises RuntimeError."""
+        self._ready.append(callback)
+        if self._is_closed:
+            raise RuntimeError("the loop is closed")
+        with contextlib.suppress(OSError):  # enough wakeups wait, or the loop has just closed
+            self._waker.send(b"\0")
+
+    def call_later(self, delay_s: float, callback: Callback) -> Timer:
+        timer = _Timer(time.monotonic() + delay_s, callback)
+        heapq.heappush(self._timers, timer)
+        return timer
+
+    def add_reader(self, descriptor: int, callback: Callback) -> None:
+        self._readers[descriptor] = callback
+        self._poller.register(descriptor, select.POLLIN)
+
+    def remove_reader(self, descriptor: int) -> None:
+        if self._readers.pop(descriptor, None) is not None:
+            self._poller.unregister(descriptor)
+
+    def is_closed(self) -> bool:
+        return self._is_closed
+
+    def close(self) -> None:
+        """Let `run` return after the callbacks that are ready. Call this in a callback, or before `run`."""
+        self._is_closed = True
+        self._wakeups.close()
+        self._waker.close()
+
+    def run(self) -> None:
+        """Run callbacks until the loop is closed."""
+        pid = os.getpid()
+        while not self._is_closed:
+            events = self._poller.poll(self._wait_ms())
+            if os.getpid() != pid:
+                return  # unlike a thread, a greenlet continues after a fork, but the sockets belong to the parent
+            self._ready.extend([self._readers[descriptor] for descriptor, _ in events])
+            while self._timers and self._timers[0].due_at <= time.monotonic():
+                self._ready.append(heapq.heappop(self._timers))
+            self._run_ready()
+        self._run_ready()
+
+    def _wait_ms(self) -> int | None:
+        if self._ready:
+            return 0
+        return max(0, math.ceil(1_000 * (self._timers[0].due_at - time.monotonic()))) if self._timers else None
+
+    def _run_ready(self) -> None:
+        for _ in range(len(self._ready)):
+            try:
+                self._ready.popleft()()
+            except Exception:
+                logger.exception("subscriptions: unexpected error")
+
+    def _read_wakeups(self) -> None:
+        with contextlib.suppress(OSError):  # the loop has just closed
+            self._wakeups.recv(4_096)
