@@ -244,6 +244,18 @@ class Postgres:
 
 
 @dataclass(frozen=True)
+class NatsServer:
+    """One server without JetStream."""
+
+    def start(self, stack: ExitStack) -> Servers:
+        """Start the server."""
+        (port,) = free_ports(1)
+        pid = spawn(stack, [find_program("nats-server"), *_flags({"addr": LOOPBACK, "port": port, "log": os.devnull})])
+        wait_for_ports(port)
+        return Servers([pid], [port], f"nats://{LOOPBACK}:{port}")
+
+
+@dataclass(frozen=True)
 class JetStream:
     """Three NATS servers, each named by its index. With `syncs_writes` they sync each write, which needs NATS 2.10."""
 

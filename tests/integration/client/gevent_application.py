@@ -30,10 +30,11 @@ def use_channels(seeds: str) -> None:
 
 def use_a_queue(db: gimmal.Client) -> None:
     queue, handled = db.queue("gevent"), SimpleQueue[gimmal.Message]()
-    with queue.start_consumer(handled.put):
-        queue.produce("job")
-        handled.get(timeout=_PATIENCE_S)
-        check_no_loop_runs()
+    consumer = queue.start_consumer(handled.put)
+    queue.produce("job")
+    handled.get(timeout=_PATIENCE_S)
+    check_no_loop_runs()
+    consumer.stop()
 
 
 def use_keys(db: gimmal.Client) -> None:
