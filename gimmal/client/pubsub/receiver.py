@@ -43,6 +43,8 @@ _OPTIONS: Final = {
     zmq.MAXMSGSIZE: limits.PLAIN_FRAME_BYTES_MAX + limits.ENCRYPTION_BYTES,
 }
 _NOBLOCK: Final = int(zmq.NOBLOCK)
+_EVENTS: Final = int(zmq.EVENTS)
+_POLLIN: Final = int(zmq.POLLIN)
 _RCVMORE: Final = int(zmq.RCVMORE)
 
 
@@ -117,6 +119,10 @@ class Receiver:
         return subscription
 
     def _time_out(self, subscription: SubscriptionState, timeout: float) -> None:
+        for link in list(self._sockets):  # if the loop was busy, the reply may have arrived in time
+            self._receive(link)
+        if subscription not in self._confirmations:
+            return
         missing = sorted(subscription.unconfirmed)
         leaders = f"leader of partition {missing[0]}" if len(missing) == 1 else f"leaders of {len(missing)} partitions"
         advice = "check that the nodes run and that their pub/sub addresses are reachable from here"
@@ -285,7 +291,8 @@ class Receiver:
             with contextlib.suppress(zmq.Again):  # there is no connection, and the next one gets all receivers
                 for frame in frames:
                     self._sockets[link].send(frame, _NOBLOCK)
-            self._receive_soon(link)  # using a socket may consume the signal of a message
+            if int(self._sockets[link].getsockopt(_EVENTS)) & _POLLIN:  # a send may consume the signal of a message
+                self._receive_soon(link)
 
     def _sockets_for(self, link: Link) -> NodeSockets:
         return self._direct if link.way is Way.DIRECT else self._relayed

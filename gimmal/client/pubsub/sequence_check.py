@@ -19,8 +19,8 @@ from gimmal.wire.messages import Publication
 NodeId: TypeAlias = int
 """The number by which a node marks its series."""
 
-LONG_BREAK_S: Final = 30.0
-"""A leader repeats its last number every 10 s. A much longer silence was more than the time of a failover."""
+LONG_BREAK_S: Final = 60.0
+"""A leader repeats its last number every 10 to 40 s. So this silence is longer than that of a failover."""
 
 _EARLY_MAX: Final = 1_000
 """Publications of a new leader that wait for messages of the previous one."""

@@ -130,6 +130,9 @@ REPEAT_S = 1.0
 REPEAT_MAX_S: Final = 10.0
 """Longest interval between repetitions of the last number. The interval doubles from `REPEAT_S`."""
 
+REPEATS_PER_S = 2_500
+"""With many receivers, that interval grows so that quiet channels cause no more repetitions than this: up to 40 s."""
+
 DROP_AFTER_S: Final = 60.0
 
 _LEASE_CHECK_INTERVAL_S: Final = 0.1
@@ -140,7 +143,7 @@ _FEW_STREAMS: Final = limits.FAN_OUT_BYTES_MAX // limits.MESSAGE_BYTES_MAX
 _BYTES_PER_COST: Final = 16
 _COST_PER_PAYLOAD: Final = 50
 _SENT_BYTES_PER_COST: Final = 256
-_TIMERS_PER_TURN: Final = 512
+_TIMERS_PER_TURN: Final = 128
 
 
 class Broadcaster:
@@ -424,15 +427,20 @@ class Broadcaster:
             else:
                 self._schedule(stream, left_s)
             return
+        if not self._publishes(stream):
+            return  # `_announce_leader` sets the timer again
         age_s = self.now_s - stream.published_at_s
         if age_s < REPEAT_S:
             self._schedule(stream, REPEAT_S - age_s)  # a message was sent since
             return
-        self._schedule(stream, min(age_s, REPEAT_MAX_S))
+        self._schedule(stream, min(age_s, max(REPEAT_MAX_S, self.receivers / REPEATS_PER_S)))
         if stream.slot < 0:
             self._announce(stream.topic, stream, self._leads(self._led) if is_leased else ())
-        elif is_leased and stream.slot // self.slots_per_partition in self._led:
+        elif is_leased:
             self._announce(stream.topic, stream, self._leads_for(stream))
+
+    def _publishes(self, stream: Stream) -> bool:
+        return stream.slot < 0 or stream.slot // self.slots_per_partition in self._led
 
     # -- announcements --------------------------------------------------------------------------------------------
 
@@ -442,11 +450,9 @@ class Broadcaster:
             self._announce_leaderships(newly_led)
         unconfirmed, self._unconfirmed = self._unconfirmed, {}
         for receiver, stream in unconfirmed.items():
-            self._schedule(stream, REPEAT_S)  # a receiver that reconnects may lose this confirmation
-            if stream.slot < 0:
-                self._announce(receiver, stream, self._leads(self._led))
-            elif stream.slot // self.slots_per_partition in self._led:
-                self._announce(receiver, stream, self._leads_for(stream))
+            if self._publishes(stream):
+                self._schedule(stream, REPEAT_S)  # a receiver that reconnects may lose this confirmation
+                self._announce(receiver, stream, self._leads(self._led) if stream.slot < 0 else self._leads_for(stream))
         self._last_sent = {}
 
     def _announce_leaderships(self, partitions: dict[int, None]) -> None:

@@ -22,11 +22,11 @@ from gimmal.wire.permissions import SUBSCRIBE
 NO_CONNECTION: Final = -1
 """The descriptor of an event whose connection has closed."""
 
-EFFORT_PER_TURN: Final = 512
+EFFORT_PER_TURN: Final = 256
 """Subscription events in one turn, as `topics.effort_of` counts them."""
 
 SENDS_PER_TURN = 2_048
-_SENDS_PER_ENCODING: Final = 4  # to encode a message takes about as long as to send it so often
+_SENDS_PER_ENCODING: Final = 10  # to encode a message takes about as long as to send it so often
 _TURNS_BEHIND_MAX: Final = 8
 _RECEIVER_BYTES: Final = 2_000
 _TEXT_MAX: Final = 300
@@ -249,14 +249,14 @@ class Routes:
     # -- turns ----------------------------------------------------------------------------------------------------
 
     def take_events(self) -> list[bytes]:
-        """Return one turn's events for `Broadcaster.on_event`."""
+        """Return one turn's events for `Broadcaster.on_event`. They cause messages, so they wait while `is_behind`."""
         for _ in range(EFFORT_PER_TURN):
             if not self._closed:
                 break
             self._remove_one_closed()
         events: list[bytes] = []
         effort = 0
-        while self._changed and effort < EFFORT_PER_TURN:
+        while self._changed and effort < EFFORT_PER_TURN and not self.is_behind:
             receiver = self._changed.popitem(last=False)[0]
             if receiver in self._routes:
                 self._reported.add(receiver)

@@ -1,4 +1,4 @@
-"""Memory of the broadcaster for ended subscriptions."""
+"""Memory and work of the broadcaster with many subscriptions."""
 
 import pytest
 
@@ -43,3 +43,35 @@ def test_a_repeated_subscription_counts_once() -> None:
     for change in (b"\1", b"\1", b"\0"):
         node.on_event(change + receiver)
     assert node.receivers == 0
+
+
+def with_channels(count: int, *, leads: bool) -> Broadcaster:
+    node = Broadcaster()
+    if leads:
+        node.lead(0, epoch=1)
+        node.tick(0.0, is_leased=True)
+    for number in range(count):
+        node.on_event(topics.SUBSCRIBED + receiver(b"%d" % number))
+    count_sent(node, 0.0)
+    return node
+
+
+def count_sent(node: Broadcaster, now_s: float) -> int:
+    node.tick(now_s, is_leased=True)
+    return sum(topic != topics.HEARTBEAT for topic, _ in node.drain(lambda: (b"", 0, 0, 0)))
+
+
+def test_quiet_channels_repeat_their_numbers_at_a_limited_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gimmal.node.pubsub.broadcaster.REPEATS_PER_S", 1)
+    node = with_channels(40, leads=True)
+    assert 40 < sum(count_sent(node, second) for second in range(120)) <= 120
+
+
+def test_timers_that_are_due_together_take_several_turns() -> None:
+    node = with_channels(300, leads=True)
+    counts = [count_sent(node, 2.0) for _ in range(10)]
+    assert max(counts) < sum(counts) == 300
+
+
+def test_a_follower_has_no_timer_for_a_channel() -> None:
+    assert not with_channels(3, leads=False)._due
