@@ -10,6 +10,6 @@ ratios within one run. Every reply is checked, and a missed target stays in the 
 | `workers`, `keys`, `queues`, `structures`, `channels` | the default suites: their rows, loads and clients |
 | `production` | a default suite with a memory limit, a disk and many client processes |
 | `storage`, `security` | the same loads with disks, and with encryption and permissions |
-| `failover`, `builds`, `placement`, `restart` | commands of their own |
+| `failover`, `builds`, `placement`, `restart`, `channels.churn`, `channels.redeploy` | commands of their own |
 | `summary`, `scale`, `membership`, `pages` | commands that write pages of the documentation |
 """
