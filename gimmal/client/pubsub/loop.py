@@ -64,12 +64,10 @@ class CallbackLoop:
         self._ready: deque[Callback] = deque()
         self._timers: list[_Timer] = []  # a heap
         self._readers: dict[int, Callback] = {}
-        self._poller = select.poll()
-        self._is_closed = False
+        self._is_stopped = self._is_closed = False
         self._wakeups, self._waker = socket.socketpair()
         self._waker.settimeout(0)
         self._wakeups.settimeout(0)
-        self.add_reader(self._wakeups.fileno(), self._read_wakeups)
 
     def call_soon(self, callback: Callback) -> None:
         self._ready.append(callback)
@@ -99,15 +97,22 @@ class CallbackLoop:
         return self._is_closed
 
     def close(self) -> None:
-        """Let `run` return after the callbacks that are ready. Call this in a callback, or before `run`."""
+        """Run the callbacks that are ready, and accept no others. Only the thread of the loop may call this."""
         self._is_closed = True
         self._wakeups.close()
         self._waker.close()
+        self._run_ready()
+
+    def stop(self) -> None:
+        """Let `run` return after this turn."""
+        self._is_stopped = True
 
     def run(self) -> None:
-        """Run callbacks until the loop is closed."""
+        """Run callbacks until `stop`."""
+        self._poller = select.poll()  # that of gevent works only in the thread that has created it
+        self.add_reader(self._wakeups.fileno(), self._read_wakeups)
         pid = os.getpid()
-        while not self._is_closed:
+        while not self._is_stopped:
             events = self._poller.poll(self._wait_ms())
             if os.getpid() != pid:
                 return  # unlike a thread, a greenlet continues after a fork, but the sockets belong to the parent
@@ -115,7 +120,6 @@ class CallbackLoop:
             while self._timers and self._timers[0].due_at <= time.monotonic():
                 self._ready.append(heapq.heappop(self._timers))
             self._run_ready()
-        self._run_ready()
 
     def _wait_ms(self) -> int | None:
         if self._ready:
@@ -130,5 +134,5 @@ class CallbackLoop:
                 logger.exception("subscriptions: unexpected error")
 
     def _read_wakeups(self) -> None:
-        with contextlib.suppress(OSError):  # the loop has just closed
+        with contextlib.suppress(OSError):  # the loop is closed
             self._wakeups.recv(4_096)

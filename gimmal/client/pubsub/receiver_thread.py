@@ -5,6 +5,8 @@ Other threads wait for that thread in a `SimpleQueue`. A signal handler that rai
 """
 
 import contextlib
+import os
+import sys
 import threading
 import weakref
 from functools import partial
@@ -30,7 +32,7 @@ class ReceiverThread:
     def __init__(self, source: TableSource) -> None:
         check_descriptors(DESCRIPTORS, "subscribe")
         self._loop = CallbackLoop()
-        self._thread = threading.Thread(target=self._loop.run, name="gimmal-subscriptions", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="gimmal-subscriptions", daemon=True)
         try:
             self._receiver = Receiver(weakref.ref(source, lambda _: self.close()), self._loop)
         except BaseException:
@@ -41,6 +43,20 @@ class ReceiverThread:
         except BaseException:
             self.close()
             raise
+
+    def _run(self) -> None:
+        pid = os.getpid()
+        try:
+            self._loop.run()
+        except (KeyboardInterrupt, SystemExit) as interrupt:
+            # Only under gevent does a signal handler run here. Its exception is meant for the main greenlet.
+            if (gevent := sys.modules.get("gevent")) is None:
+                raise
+            gevent.get_hub().handle_system_error(type(interrupt), interrupt)
+        finally:
+            if os.getpid() == pid:
+                self._receiver.close()
+                self._loop.close()
 
     def listen(self, topic: bytes, inbox: Inbox, timeout: float) -> SubscriptionState:
         """Subscribe an inbox to a topic; return when every later message will reach it."""
@@ -89,8 +105,4 @@ class ReceiverThread:
 
     def close(self) -> None:
         """End all subscriptions, and the thread."""
-        self._submit(self._stop)
-
-    def _stop(self) -> None:
-        self._receiver.close()
-        self._loop.close()
+        self._submit(self._loop.stop)

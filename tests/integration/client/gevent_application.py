@@ -3,8 +3,10 @@
 import asyncio
 import logging
 import os
+import signal
 import sys
 import time
+from contextlib import suppress
 from queue import SimpleQueue
 
 import gevent
@@ -57,11 +59,22 @@ def fork_with_a_subscription(db: gimmal.Client) -> None:
         assert os.waitpid(child, 0) == (child, 0)
 
 
+def interrupt_a_delivery(db: gimmal.Client) -> None:
+    subscription = db.subscribe("interrupted")
+    subscription._receiver._loop.call_soon_threadsafe(lambda: signal.raise_signal(signal.SIGINT))
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    with suppress(KeyboardInterrupt):
+        time.sleep(_PATIENCE_S)
+        sys.exit("Ctrl-C was lost")
+    assert subscription.get() is None
+
+
 def main(seeds: str) -> None:
     with gimmal.connect(seeds, timeout=_PATIENCE_S) as db:
         fork_with_a_subscription(db)
         uses = (use_channels, seeds), (use_channels, seeds), (use_a_queue, db), (use_keys, db)
         gevent.joinall([gevent.spawn(*use) for use in uses], raise_error=True)
+        interrupt_a_delivery(db)
 
 
 if __name__ == "__main__":
