@@ -50,12 +50,13 @@ class MessageSink(Protocol):
 class SequenceTracker:
     """The position in the messages of one node: `series`, `next` number, and the parts of a long message."""
 
-    __slots__ = ("heard_at", "next", "parts", "series")
+    __slots__ = ("has_skipped", "heard_at", "next", "parts", "series")
 
     def __init__(self, series: tuple[int, int], first: int) -> None:
         self.series = series
         self.next = first
         self.heard_at = 0.0
+        self.has_skipped = first > 1  # messages just before `next` were not received
         self.parts: list[bytes] = []
 
 
@@ -107,7 +108,6 @@ class SequenceCheck:
     def _accept(self, node: NodeId, publication: Publication) -> None:
         series, first, groups = (publication.source, publication.series), publication.first, publication.groups
         tracker = self._trackers.get(node)
-        is_complete = first == (tracker.next if tracker is not None and tracker.series == series else 1)
         if tracker is None:
             is_rest = publication.part > 0  # of a message from before this subscription
             tracker = self._trackers[node] = SequenceTracker(series, first + is_rest)
@@ -129,21 +129,22 @@ class SequenceCheck:
             known = self._epochs.get(partition, 0)
             if epoch > known:
                 if known:
-                    self._on_new_epoch(
-                        publication, partition, node, is_next=epoch == known + 1, is_complete=is_complete
-                    )
+                    self._on_new_epoch(publication, partition, node, is_next=epoch == known + 1)
                 self._epochs[partition], self._leaders[partition] = epoch, node
             if epoch >= known and payloads:
                 for inbox in self.inboxes:
                     inbox.put(channel, payloads)
+        tracker.has_skipped = False
 
-    def _on_new_epoch(
-        self, publication: Publication, partition: int, node: NodeId, *, is_next: bool, is_complete: bool
-    ) -> None:
-        """Report what is missing before an epoch. `is_complete`: no message of the new leader's series is."""
+    def _on_new_epoch(self, publication: Publication, partition: int, node: NodeId, *, is_next: bool) -> None:
+        """Report what is missing before an epoch."""
         missed = self._missed_before(publication, partition, node) if is_next else None
         is_recent = self._now < self._trackers[self._leaders[partition]].heard_at + LONG_BREAK_S
-        if missed is None and is_complete and is_recent and not self._outstanding(publication, partition):
+        is_transfer = any(number == partition for number, *_ in publication.last_sent)
+        shows_loss = self._trackers[node].has_skipped or (
+            is_transfer and self._outstanding(publication, partition) != 0
+        )
+        if missed is None and is_recent and not shows_loss:
             for inbox in self.inboxes:
                 inbox.put_failover()
         else:

@@ -7,7 +7,8 @@ import pytest
 from gimmal.client.pubsub.inbox import Gap, Inbox
 from gimmal.client.pubsub.sequence_check import LONG_BREAK_S
 from gimmal.wire import topics
-from tests.harness.cluster.channel_wire import Wire
+from gimmal.wire.messages import Publication
+from tests.harness.cluster.channel_wire import Wire, partition_of
 from tests.unit.client.pubsub.test_channels import NEWS, events_of, fail_over, two_nodes
 
 
@@ -47,6 +48,25 @@ def test_a_lost_message_of_the_new_leader_is_a_gap(wire: Wire, inbox: Inbox) -> 
     fail_over(wire, 2)
     wire.node("b").publish(NEWS, b"lost")
     wire.connect("b")
+    assert events_of(inbox) == [Gap("news", None)]
+
+
+def test_a_long_message_does_not_hide_the_loss_before_it(wire: Wire, inbox: Inbox) -> None:
+    wire.loses, long = True, bytes(50_000)
+    fail_over(wire, 2)
+    wire.node("b").publish(NEWS, b"lost")
+    wire.settle()
+    wire.loses = False
+    wire.node("b").publish(NEWS, long)
+    wire.settle()
+    assert events_of(inbox) == [Gap("news", None), long]
+
+
+def test_the_messages_of_a_leader_that_was_never_heard_are_a_gap(wire: Wire, inbox: Inbox) -> None:
+    partition, (topic,) = partition_of(NEWS), wire.subscriber._checks
+    leads, last_sent = ((partition, 3, NEWS, ()),), ((partition, 9, topics.first_series("c"), 500),)
+    announcement = Publication(*wire.node("b").header(), topics.first_series("b"), 1, 0, 1, leads, last_sent)
+    wire.subscriber.receive("b:3", topic, announcement, wire.now)
     assert events_of(inbox) == [Gap("news", None)]
 
 
