@@ -1,8 +1,8 @@
 """The connection on which a client subscribes at one node: the frames that it sends and receives. No I/O.
 
 A node greets each new connection with a `SubscribeReply`. The link then sends all its receivers, and from then on each
-change. So a node that cannot be reached costs no work for each subscription, and the receivers are complete again after
-ZeroMQ has reconnected without notice. Protocol: `docs/explanation/channels.md#links`.
+change. So a node that cannot be reached costs no work for each subscription. A second greeting means that ZeroMQ has
+reconnected without notice, and the link is then replaced. Protocol: `docs/explanation/channels.md#links`.
 """
 
 from enum import Enum, auto
@@ -38,7 +38,7 @@ class Link:
         self.receivers = receivers  # the oldest first, so that a full node refuses the newest
         self.heard_at = now
         self._refused: list[bytes] = []
-        self._is_open = False  # the node gets each change
+        self.is_open = False  # the node gets each change
         self._events: list[bytes] = []
         self._frames: list[bytes] = []
         if way is not Way.DIRECT:
@@ -69,8 +69,7 @@ class Link:
 
     def send_all(self) -> None:
         """Send all receivers, because the connection is new."""
-        self._is_open = True
-        self._refused = []
+        self.is_open = True
         self._events += [topics.SUBSCRIBED + receiver for receiver in self.receivers]
 
     def tick(self) -> None:
@@ -87,7 +86,7 @@ class Link:
             self._frames.append(_subscribe_frame([]))
 
     def _send(self, change: bytes, receiver: bytes) -> None:
-        if self._is_open:
+        if self.is_open:
             self._events.append(change + receiver)
 
     def drain(self) -> list[bytes]:

@@ -282,6 +282,9 @@ class Subscriber:
             self._connect(link.node, Way.DIRECT)
         elif link.way is Way.DIRECT and not may_use_pubsub:
             self._connect(link.node, Way.RELAYED)
+        elif link.is_open:
+            # Recent changes may have overtaken the other receivers, or another connection may have taken the name.
+            self._connect(link.node, link.way)
         else:
             link.send_all()
 

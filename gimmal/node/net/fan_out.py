@@ -27,7 +27,7 @@ class FanOut:
         self._on_slow = on_slow
 
     def send(self, delivery: Delivery) -> list[Link]:
-        """Send a message. Return the links that miss it because their queues are full."""
+        """Send a message. Return the links that may miss it because their queues are full."""
         topic, message, links = delivery
         frame = encode(message)
         self.sent_bytes += len(frame)
@@ -41,10 +41,12 @@ class FanOut:
                 is_sent = self._clients.send(link.name, relayed) or not self._clients.connections.is_open(link.name)
             else:
                 is_sent = self._subscribers.send(link.name + topic, direct)
-            if not is_sent:
+                if not is_sent:
+                    link.may_drop = True  # an XPUB reports only the first drop, and not when the queue has room again
+            if not is_sent or link.may_drop:
                 full.append(link)
-                if not link.is_slow:
-                    self._on_slow()
+            if not is_sent and not link.is_slow:
+                self._on_slow()
             link.is_slow = not is_sent
         return full
 

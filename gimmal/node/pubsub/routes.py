@@ -48,6 +48,7 @@ class Link:
         self.client: Principal | None = None  # permits all `receivers`; None if the link may have any
         self.is_open = True
         self.is_slow = False  # its queue was full at the last send
+        self.may_drop = False  # its queue may be full now, although a send succeeds
 
 
 class Delivery(NamedTuple):
@@ -68,13 +69,15 @@ class Routes:
         self._node_name = node_name
         self._header = header
         self._direct: dict[bytes, Link] = {}  # open links, by name
-        self._relayed: dict[bytes, Link] = {}  # likewise
+        self._direct_by_descriptor: dict[int, Link] = {}  # the same links
+        self._relayed: dict[bytes, Link] = {}  # open links, by name
         # Below feature level 5, and in 0.5.0, clients subscribe to each topic in ZeroMQ. They share this link.
         self._unnamed = Link(b"", NO_CONNECTION, is_relayed=False)
         self._closed: deque[Link] = deque()  # exactly the closed links that still have receivers
         self._routes: dict[bytes, dict[Link, int]] = {}  # by topic: how many receivers of each link need it
         self._receiver_count = 0
         self._entry_count = 0  # counts a receiver once for each link: after a reconnect, the old one may be open too
+        self._closed_count = 0  # the entries of `_closed`
         self._changed: OrderedDict[bytes, None] = OrderedDict()  # receivers whose event the broadcaster has yet to get
         self._reported: set[bytes] = set()  # receivers that the broadcaster has
         self._replies: list[Delivery] = []
@@ -116,7 +119,7 @@ class Routes:
             self._open_direct(topic, descriptor)
         elif topics.is_link(topic):
             if topic in self._direct and descriptor in (NO_CONNECTION, self._direct[topic].descriptor):
-                self._close(self._direct.pop(topic))
+                self._close_direct(self._direct[topic])
         elif topics.is_receiver_event(frame):
             self._apply(self._unnamed, frame)
         else:
@@ -126,11 +129,17 @@ class Routes:
     def _open_direct(self, name: bytes, descriptor: int) -> None:
         # ZeroMQ reconnects under the same name. Changes may have been lost in between, so the link starts empty.
         if name in self._direct:
-            self._close(self._direct.pop(name))
+            self._close_direct(self._direct[name])
+        if descriptor in self._direct_by_descriptor:  # with several links, a connection would evade their limits
+            self._close_direct(self._direct_by_descriptor[descriptor])
         link, has_room = Link(name, descriptor, is_relayed=False), len(self._direct) < limits.DIRECT_LINKS_MAX
         if has_room:
-            self._direct[name] = link
+            self._direct[name] = self._direct_by_descriptor[descriptor] = link
         self._greet(link, may_use_pubsub=has_room)
+
+    def _close_direct(self, link: Link) -> None:
+        del self._direct[link.name], self._direct_by_descriptor[link.descriptor]
+        self._close(link)
 
     # -- relayed links --------------------------------------------------------------------------------------------
 
@@ -172,6 +181,7 @@ class Routes:
 
     def _close(self, link: Link) -> None:
         link.is_open = False
+        self._closed_count += len(link.receivers)
         if link.receivers:
             self._closed.append(link)
 
@@ -183,6 +193,8 @@ class Routes:
         elif receiver in link.receivers:
             self._changed[receiver] = None  # the client asks for another confirmation
         elif self._check_permission(link, receiver) and self._check_limits(link, receiver):
+            if self._closed:  # so the clean-up cannot fall behind
+                self._remove_one_closed()
             link.receivers[receiver] = None
             self._count(link, receiver, 1)
 
@@ -193,6 +205,7 @@ class Routes:
     def _remove_one_closed(self) -> None:
         link = self._closed[0]
         receiver, _ = link.receivers.popitem()
+        self._closed_count -= 1
         self._count(link, receiver, -1)
         if not link.receivers:
             self._closed.popleft()
@@ -227,8 +240,6 @@ class Routes:
 
     def _check_limits(self, link: Link, receiver: bytes) -> bool:
         """Return whether there is room for another receiver of a link; otherwise refuse it."""
-        while self._closed and self._is_full_for(receiver):  # as in a deployment, when new processes follow old ones
-            self._remove_one_closed()
         if self._is_full_for(receiver):
             reason = f"the node has reached {limits.RECEIVERS_MAX} subscriptions"
         elif len(link.receivers) >= limits.LINK_RECEIVERS_MAX and link is not self._unnamed:
@@ -239,9 +250,10 @@ class Routes:
         return False
 
     def _is_full_for(self, receiver: bytes) -> bool:
+        open_count = self._entry_count - self._closed_count  # in a deployment, new processes follow old ones at once
         if receiver in self._routes:  # a client that reconnects keeps its subscriptions, also on a full node
-            return self._entry_count >= 2 * limits.RECEIVERS_MAX
-        return self._receiver_count >= limits.RECEIVERS_MAX
+            return open_count >= 2 * limits.RECEIVERS_MAX
+        return min(open_count, self._receiver_count) >= limits.RECEIVERS_MAX
 
     def _refuse(self, link: Link, receiver: bytes, code: ErrorCode, text: str) -> None:
         self._replies.append(Delivery(receiver, ErrorReply(*self._header(), int(code), text), [link]))

@@ -15,7 +15,7 @@ from gimmal.node.pubsub import routes
 from gimmal.node.run import serve
 from gimmal.node.server import Server
 from gimmal.system.ports import free_places
-from gimmal.wire import limits
+from gimmal.wire import limits, topics
 from gimmal.wire.messages import ErrorReply
 from tests.integration.waiting import PATIENCE_S
 
@@ -85,5 +85,17 @@ def test_a_link_that_misses_a_refusal_is_closed(monkeypatch: pytest.MonkeyPatch)
             monkeypatch.setattr(server._fan_out, "send", lose_once)
             with pytest.raises(gimmal.Overloaded):
                 await db.subscribe("second")
+
+    asyncio.run(use())
+
+
+def test_each_message_that_a_full_queue_drops_is_reported(is_relayed: bool) -> None:
+    async def use() -> None:
+        async with node() as (server, db), await db.subscribe("news"):
+            (link,) = server._routes._routes[topics.HEARTBEAT]
+            refusal = routes.Delivery(topics.RECEIVER, ErrorReply(b"", 0, 0, 0, 0, "x" * 4_000), [link])
+            while not server._fan_out.send(refusal):  # the client shares this thread, so it does not read
+                pass
+            assert is_relayed or server._fan_out.send(refusal) == [link]
 
     asyncio.run(use())

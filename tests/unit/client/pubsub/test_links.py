@@ -40,6 +40,16 @@ def test_an_unreachable_node_costs_nothing_for_each_subscription() -> None:
     assert wire.node("b").broadcaster.receivers == 20
 
 
+def test_a_client_whose_name_another_connection_takes_gets_a_new_one() -> None:
+    wire = two_nodes()
+    _, inbox = wire.listen(NEWS)
+    wire.node("a").routes.on_direct(topics.SUBSCRIBED + wire.subscriber.links["a:3"].name, 99)
+    wire.settle()
+    wire.node("a").publish(NEWS, b"1")
+    wire.settle()
+    assert events_of(inbox) == [b"1"]
+
+
 def test_a_client_that_hears_no_node_refreshes_its_table() -> None:
     wire, needed = two_nodes(), []
     wire.listen(NEWS)

@@ -169,6 +169,13 @@ def test_a_new_connection_of_a_link_starts_without_receivers() -> None:
     assert node.routes.take_events() == [UNSUBSCRIBED + receiver(1)]
 
 
+def test_a_connection_has_one_link() -> None:
+    node = Node(is_relayed=False)
+    node.subscribe(1, receiver(1))
+    node.routes.on_direct(SUBSCRIBED + name_of(2), 1)
+    assert node.publish() == []
+
+
 def test_a_connection_cannot_close_the_link_of_another() -> None:
     node = Node(is_relayed=False)
     node.subscribe(1, receiver(1))
