@@ -320,7 +320,7 @@ class NetworkClient(Driver):
         sent_to = self._transport.flush()
         self._reader = call
         self._unread.update(sent_to)
-        if is_alone:
+        if is_alone and type(time.sleep) is BuiltinFunctionType:  # under gevent, this wait would stop all greenlets
             self._wait_briefly(sent_to)
             if call.is_done:
                 self._reader = None  # no other thread can be waiting

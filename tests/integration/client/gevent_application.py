@@ -8,6 +8,7 @@ import sys
 import time
 from contextlib import suppress
 from queue import SimpleQueue
+from unittest.mock import patch
 
 import gevent
 
@@ -47,6 +48,14 @@ def use_keys(db: gimmal.Client) -> None:
     assert watcher.get().value == 1
 
 
+def poll_a_key(db: gimmal.Client) -> None:
+    """The other greenlets must run meanwhile, so the client must not wait inside ZeroMQ."""
+    with patch("gimmal.client.sync.network.NetworkClient._wait_briefly", side_effect=AssertionError):
+        gevent.spawn_later(0.05, db.set, "polled", 1)
+        while not db.get("polled"):
+            pass
+
+
 def fork_with_a_subscription(db: gimmal.Client) -> None:
     """The child inherits the greenlet of the subscriptions, which must leave the sockets to the parent."""
     with db.subscribe("forked") as subscription:
@@ -71,6 +80,7 @@ def interrupt_a_delivery(db: gimmal.Client) -> None:
 
 def main(seeds: str) -> None:
     with gimmal.connect(seeds, timeout=_PATIENCE_S) as db:
+        poll_a_key(db)
         fork_with_a_subscription(db)
         uses = (use_channels, seeds), (use_channels, seeds), (use_a_queue, db), (use_keys, db)
         gevent.joinall([gevent.spawn(*use) for use in uses], raise_error=True)
