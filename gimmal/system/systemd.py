@@ -10,6 +10,8 @@ import sys
 from contextlib import suppress
 from typing import Final
 
+from gimmal.system.stderr import unblock_stderr
+
 _PRIORITY_BY_LEVEL: Final = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}
 _DEBUG_PRIORITY: Final = 7
 
@@ -22,11 +24,21 @@ def notify(address: str, text: str) -> None:
 
 
 def log_to_stderr(level: int | str = logging.WARNING) -> None:
-    """Set up the logging of a process. Lines begin with their time and level, unless the journal stores these."""
+    """Set up the logging of a server, which never waits for the reader of its log.
+
+    Lines begin with their time and level, unless the journal stores these.
+    """
     line = "%(name)s: %(message)s"
-    handler = logging.StreamHandler()
     plain = logging.Formatter(f"%(asctime)s %(levelname)s {line}")
-    handler.setFormatter(_JournalFormatter(line) if _is_stderr_the_journal() else plain)
+    formatter = _JournalFormatter(line) if _is_stderr_the_journal() else plain
+
+    def dropped_notice(count: int) -> str:
+        text = f"log lines dropped: {count}, because standard error was not read in time"
+        return formatter.format(logging.LogRecord("gimmal", logging.WARNING, "", 0, text, None, None))
+
+    unblock_stderr(dropped_notice)
+    handler = logging.StreamHandler()
+    handler.setFormatter(formatter)
     logging.basicConfig(level=level, handlers=[handler])
 
 

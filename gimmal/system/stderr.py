@@ -1,0 +1,104 @@
+"""A standard error that never waits for its reader, so that a stuck log collector cannot stop a server.
+
+A thread does the writing. The descriptor cannot be made non-blocking instead, because other processes share that flag.
+Asking whether it is writable is not enough either: a long line, or another writer, can fill it after the answer.
+"""
+
+import atexit
+import io
+import os
+import select
+import stat
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
+
+BACKLOG_BYTES_MAX: Final = 1024 * 1024
+_EXIT_WAIT_S: Final = 2.0
+
+
+def unblock_stderr(dropped_notice: Callable[[int], str]) -> None:
+    """Put a `DroppingWriter` below `sys.stderr`. That also covers warnings, and the error with which a process exits.
+
+    A file has no reader to wait for. It stays as it is, and so has the last lines of a process that is killed.
+    A stream that the application has replaced stays too.
+    """
+    stream = sys.__stderr__
+    if stream is None or sys.stderr is not stream or stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
+        return
+    writer = DroppingWriter(stream.fileno(), dropped_notice)
+    sys.stderr = io.TextIOWrapper(writer, stream.encoding, stream.errors, line_buffering=True)
+    atexit.register(writer.wait_until_written, _EXIT_WAIT_S)
+
+
+class DroppingWriter(io.RawIOBase):
+    """Writes lines to a descriptor in a thread.
+
+    When `BACKLOG_BYTES_MAX` wait, it drops further lines until the reader has caught up. In their place, it writes the
+    line that `dropped_notice` returns for their number.
+    """
+
+    name = "<stderr>"
+
+    def __init__(self, descriptor: int, dropped_notice: Callable[[int], str]) -> None:
+        self._descriptor = descriptor
+        self._dropped_notice = dropped_notice
+        self._changed = threading.Condition()
+        self._backlog: deque[bytes] = deque()  # the first item is being written
+        self._backlog_bytes = 0
+        self._dropped_lines = 0
+        threading.Thread(target=self._write_backlog, name="gimmal-stderr", daemon=True).start()
+
+    def writable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def isatty(self) -> bool:
+        return os.isatty(self._descriptor)
+
+    def write(self, data: "ReadableBuffer", /) -> int:
+        lines = bytes(data)
+        with self._changed:
+            if self._dropped_lines or self._backlog_bytes >= BACKLOG_BYTES_MAX:
+                self._dropped_lines += lines.count(b"\n")
+            else:
+                self._append(lines)
+        return len(lines)
+
+    def wait_until_written(self, timeout_s: float) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: not self._backlog, timeout_s)
+
+    def _append(self, lines: bytes) -> None:
+        self._backlog.append(lines)
+        self._backlog_bytes += len(lines)
+        self._changed.notify_all()
+
+    def _write_backlog(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._backlog)
+                lines = self._backlog[0]
+            with suppress(OSError):  # the reader has closed its end, so there is nobody to tell
+                self._write_all(lines)
+            with self._changed:
+                self._backlog_bytes -= len(self._backlog.popleft())
+                if self._dropped_lines and not self._backlog:
+                    self._append(f"{self._dropped_notice(self._dropped_lines)}\n".encode())
+                    self._dropped_lines = 0
+                self._changed.notify_all()
+
+    def _write_all(self, data: bytes) -> None:
+        while data:
+            try:
+                data = data[os.write(self._descriptor, data) :]
+            except BlockingIOError:  # another process has made the descriptor non-blocking
+                select.select((), (self._descriptor,), ())

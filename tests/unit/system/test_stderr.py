@@ -1,0 +1,25 @@
+"""Writing to standard error never waits, and each line is either written or counted."""
+
+import os
+
+import pytest
+
+from gimmal.system.stderr import BACKLOG_BYTES_MAX, DroppingWriter
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_lines_that_nobody_reads_are_dropped_and_counted_in_their_place(is_blocking: bool) -> None:
+    source, sink = os.pipe()
+    os.set_blocking(sink, is_blocking)
+    writer = DroppingWriter(sink, "dropped {}".format)
+    lines = [b"%50000d\n" % number for number in range(4 * BACKLOG_BYTES_MAX // 100_000 * 2)]
+    with open(source, "rb") as reader, open(sink, "wb"):
+        for _ in range(2):
+            for first, second in zip(lines[::2], lines[1::2], strict=True):
+                writer.write(first + second)  # as a traceback: several lines, and more than the pipe holds
+            written = 0
+            while (line := reader.readline()) == lines[written]:
+                written += 1
+            assert written
+            assert line == b"dropped %d\n" % (len(lines) - written)
+        writer.wait_until_written(60)
