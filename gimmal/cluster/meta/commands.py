@@ -317,7 +317,7 @@ placement, so that it does not depend on the version of the planner."""
 
 def answer_without_entry(state: MetaState, command: Command) -> Result | None:
     """Return the result of a REGISTER that would change nothing, so that it needs no log entry; else None."""
-    if command[0] != REGISTER:
+    if command[0] not in REGISTERING:
         return None
     member = read_registration(command[1])
     known = state.nodes.get(member.name)
@@ -343,6 +343,7 @@ def _register(state: MetaState, index: int, command: Command) -> Result:
     known = state.nodes.get(member.name)
     state.nodes[member.name] = _node_row(member, index)
     if known is not None:
+        _update_seal(state, known, command)
         state.nodes[member.name] = state.nodes[member.name]._replace(assigned_weight=known.assigned_weight)
         _replace_replicas(state, index, known, read_restored(command))
     _reinstate_replicas(state, index, member, read_restored(command))
@@ -351,15 +352,30 @@ def _register(state: MetaState, index: int, command: Command) -> Result:
     return Result(Outcome.DONE, state.nodes[member.name].incarnation)
 
 
+def _update_seal(state: MetaState, known: NodeRow, command: Command) -> None:
+    """Note whether the process that replaces `known` has restored a sealed log.
+
+    A clean stop proves only that nothing was lost after it. It must not vouch for a log that was cut after an earlier
+    crash, and that still waits for its comparison.
+    """
+    has_stopped = command[0] == REGISTER_AFTER_STOP and known.uuid in dict(read_restored(command).starts[-2:-1])
+    if not has_stopped:
+        state.sealed -= {known.name}
+    elif all(replica.name != known.name for row in state.partitions for replica in row.returned):
+        state.sealed |= {known.name}
+
+
 def _replace_replicas(state: MetaState, index: int, known: NodeRow, restored: Restored) -> None:
     """Replace the replicas of an earlier incarnation by those that the node has restored, if they continue them."""
     older = Incarnation(known.name, known.incarnation)
     restored_state = dict(restored.starts).get(known.uuid)
     may_return = restored_state is None and (known.stores_replicas or state.nodes[known.name].stores_replicas)
+    has_new_directory = state.nodes[known.name].voter != known.voter and not (restored.incarnation or restored.ends)
+    is_replaced = has_new_directory and state.level >= COMMANDS[REGISTER_AFTER_STOP].level
     end_by_partition = {partition: (epoch, last) for partition, epoch, last in restored.ends}
     for partition, row in enumerate(state.partitions):
         if may_return and (displaced := displaced_from(row, known)) is not None:
-            state.displace(partition, displaced)
+            state.displace(partition, displaced._replace(is_replaced=is_replaced))
         epoch, last = end_by_partition.get(partition, (0, 0))
         replica = None if restored_state is None else ReturnedReplica(known.name, index, restored_state, epoch, last)
         state.write(index, partition, rows.with_restarted(rows.after_epoch(row, epoch), older, replica))
@@ -397,6 +413,13 @@ REGISTER: Final = _define(2, "register", _register, Proposer.NODE, Check(_is_reg
 """(registration), or (registration, restored) of a node that stores its replicas. Returns the incarnation.
 
 `restored` has the fields of `Restored`. A refusal has the value 0, or the feature level that the node lacks."""
+
+REGISTER_AFTER_STOP: Final = _define(
+    22, "register after stop", _register, Proposer.NODE, Check(_is_registration), since=5
+)
+"""As REGISTER, if the start before this one has stopped cleanly, and has noted in the journal where its log ends."""
+
+REGISTERING: Final = REGISTER, REGISTER_AFTER_STOP
 
 
 def _fence(state: MetaState, index: int, command: Command) -> Result:
@@ -475,6 +498,7 @@ def _remove_node(state: MetaState, index: int, command: Command) -> Result:
     if row.voter in state.voters or any(name in partition.assigned for partition in state.partitions):
         return _refused(f"cannot remove {name}: it has a vote or replicas")
     del state.nodes[name]
+    state.sealed -= {name}
     state.last_request_by_leader.pop(name, None)
     state.removed_at = index
     state.mark_changed(index)

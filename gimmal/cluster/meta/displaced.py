@@ -5,30 +5,42 @@ returned replicas, because the process with that name is empty. But the first da
 writes, until the partition commits without it or its loss is accepted. Until then the replica is *displaced*.
 
 Only the meta group knows displaced replicas. The table shows a partition that has no others as lost. One with too few
-returned replicas to compare has no leader, as if the nodes of the displaced ones were still down.
+returned replicas to compare has no leader, as if the nodes of the displaced ones were still down. `needs_comparison`
+has the exception, for a disk that was replaced after a clean stop.
 """
 
+from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
 
 from gimmal.cluster.table import COMPLETE, DAMAGED, NodeRow, PartitionRow, ReturnedReplica
 from gimmal.types import Incarnation
-from gimmal.wire.schema import BOOL, NATURAL, UUID, Int, Many, Row
+from gimmal.wire.schema import BOOL, NATURAL, UUID, Extended, Int, Many
 
 DISPLACED_MAX: Final = 16
 """Of one partition. Later ones are not remembered."""
 
 
 class DisplacedReplica(NamedTuple):
-    """The replica of the process `uuid`. It was in the ELR, or else a returned replica with the other fields."""
+    """The replica of the process `uuid`. It was in the ELR, or else a returned replica with its state and end.
+
+    `is_replaced` says that the next process of its node had a new data directory, and not an old copy.
+    """
 
     uuid: bytes
     was_eligible: bool
     state: int = COMPLETE
     epoch: int = 0
     last: int = 0
+    is_replaced: bool = False
+
+    def to_wire(self) -> tuple[object, ...]:
+        """Return the fields for a snapshot. Nodes below feature level 5 do not know the last one."""
+        return tuple(self) if self.is_replaced else self[:-1]
 
 
-_REPLICAS: Final = Many(Row(UUID, BOOL, Int(COMPLETE, DAMAGED), NATURAL, NATURAL), high=DISPLACED_MAX)
+_REPLICAS: Final = Many(
+    Extended(UUID, BOOL, Int(COMPLETE, DAMAGED), NATURAL, NATURAL, BOOL, required=5), high=DISPLACED_MAX
+)
 
 
 def read_displaced(trees: Any) -> tuple[DisplacedReplica, ...]:
@@ -47,6 +59,17 @@ def displaced_from(row: PartitionRow, node: NodeRow) -> DisplacedReplica | None:
                 node.uuid, was_eligible=False, state=replica.state, epoch=replica.epoch, last=replica.last
             )
     return DisplacedReplica(node.uuid, was_eligible=True) if incarnation in row.eligible else None
+
+
+def needs_comparison(row: PartitionRow, displaced: Sequence[DisplacedReplica], sealed: Collection[str]) -> bool:
+    """Return whether the displaced replicas of a partition may have acknowledged writes that its returned ones lack.
+
+    They have none if their disks were replaced, and one of the `sealed` nodes has returned with its whole log. An old
+    copy is worse than a new disk: it votes in the meta group, so the row itself may be out of date.
+    docs/explanation/consensus.md#a-replaced-disk has the proof.
+    """
+    has_sealed_log = any(replica.state == COMPLETE and replica.name in sealed for replica in row.returned)
+    return any(not (replica.is_replaced and has_sealed_log) for replica in displaced)
 
 
 def with_reinstated(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from gimmal.cluster.meta.commands import (
     COMMANDS,
-    REGISTER,
+    REGISTERING,
     Outcome,
     Result,
     apply,
@@ -149,7 +149,12 @@ class MetaGroup:
         entries, and a check of an ISR change takes long. So only registrations are checked.
         """
         for entry in reversed(self.raft.log.entries_from(self._applied + 1)):
-            if entry.kind == COMMAND and entry.payload[:1] == (REGISTER,) and is_well_formed(entry.payload):
+            if (
+                entry.kind == COMMAND
+                and entry.payload
+                and entry.payload[0] in REGISTERING
+                and is_well_formed(entry.payload)
+            ):
                 registration = read_registration(entry.payload[1])
                 if registration.voter == voter:
                     return registration.peer

@@ -11,13 +11,13 @@ from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from gimmal.cluster.meta import rows
-from gimmal.cluster.meta.displaced import DISPLACED_MAX, DisplacedReplica, read_displaced
+from gimmal.cluster.meta.displaced import DISPLACED_MAX, DisplacedReplica, needs_comparison, read_displaced
 from gimmal.cluster.table import ALIVE, REBALANCE_ALL, REPLICATION_FACTOR, NodeRow, PartitionRow, Table
 from gimmal.timing.calendar import Calendar
 from gimmal.types import Incarnation
 from gimmal.version import OLDEST_LEVEL
 from gimmal.wire import checks, limits
-from gimmal.wire.schema import NAME, NATURAL, OneOf
+from gimmal.wire.schema import NAME, NATURAL, Many, OneOf
 
 START_EMPTY: Final = "empty"
 REFUSE: Final = "refuse"
@@ -26,6 +26,8 @@ START_SINGLE_EMPTY: Final = "single"
 starts empty only if it has a single replica, and that was in memory."""
 
 ON_TOTAL_LOSS: Final = OneOf(START_EMPTY, REFUSE, START_SINGLE_EMPTY)
+
+_NAMES: Final = Many(NAME, low=0, high=limits.NODES_MAX)
 
 _DEPARTED_MAX: Final = 8
 """With more departed nodes, a partition begins a new epoch."""
@@ -50,6 +52,7 @@ class MetaState:
         self.partitions: list[PartitionRow] = []
         self.departed: dict[int, frozenset[str]] = {}  # partition -> nodes that have left it in its present epoch
         self.displaced: dict[int, tuple[DisplacedReplica, ...]] = {}  # by partition; no tuple is empty
+        self.sealed: frozenset[str] = frozenset()  # nodes that have restored their logs after a clean stop
         self.last_request_by_leader: dict[str, tuple[int, int, int]] = {}  # name -> (incarnation, number, result)
         self.led: Counter[str] = Counter()  # name -> partitions that it leads; `write` keeps it in step
 
@@ -87,9 +90,12 @@ class MetaState:
         table = self.table
         numbers = tuple((name, *numbers) for name, numbers in self.last_request_by_leader.items())
         departed = tuple((partition, tuple(sorted(names))) for partition, names in self.departed.items())
-        displaced = tuple((partition, tuple(map(tuple, found))) for partition, found in self.displaced.items())
+        displaced = tuple(
+            (partition, tuple(map(DisplacedReplica.to_wire, found))) for partition, found in self.displaced.items()
+        )
         settings = (self.replication_factor, self.on_total_loss)
-        return (table.to_wire() if table else None, *settings, self.voters, numbers, departed, displaced)
+        sealed = (tuple(sorted(self.sealed)),) if self.sealed else ()  # never below feature level 5
+        return (table.to_wire() if table else None, *settings, self.voters, numbers, departed, displaced, *sealed)
 
     @classmethod
     def from_wire(cls, tree: tuple[Any, ...]) -> "MetaState":
@@ -123,6 +129,10 @@ class MetaState:
             if not NATURAL.accepts(partition):
                 raise ValueError("displaced replicas must belong to a partition")
             state.displaced[partition] = read_displaced(trees)
+        sealed = rest[2] if len(rest) > 2 else ()
+        if not _NAMES.accepts(sealed):
+            raise ValueError("the nodes with sealed logs must be names")
+        state.sealed = frozenset(sealed)
         if table_tree is not None:
             table = Table.from_wire(table_tree)
             state.rebalancing, state.removed_at, state.calendar = table.rebalancing, table.removed_at, table.calendar
@@ -170,7 +180,8 @@ class MetaState:
 
     def _with_leader(self, partition: int, row: PartitionRow, may_lead: Collection[str]) -> PartitionRow:
         # A cluster that would continue without any replica does not wait.
-        awaits_displaced = self.on_total_loss != START_EMPTY and partition in self.displaced
+        displaced = () if self.on_total_loss == START_EMPTY else self.displaced.get(partition, ())
+        awaits_displaced = needs_comparison(row, displaced, self.sealed)
         return rows.with_leader(row, may_lead, self.least_busy, awaits_displaced=awaits_displaced)
 
     def may_start_empty(self, partition: int) -> bool:

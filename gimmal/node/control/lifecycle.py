@@ -35,7 +35,7 @@ from gimmal.cluster.bootstrap import (
 from gimmal.cluster.meta.client import MetaClient, RequestCompleted
 from gimmal.cluster.meta.commands import (
     ALTER_ISR,
-    REGISTER,
+    REGISTERING,
     TRANSFER_LEADERSHIP,
     Outcome,
     Registration,
@@ -506,7 +506,7 @@ class NodeLifecycle:
         if now < self._listens_until:
             self._registers_at = self._listens_until
             return
-        command: tuple[Any, ...] = (REGISTER, tuple(self.me))
+        command: tuple[Any, ...] = (self._meta.registration_code(), tuple(self.me))
         if (starts := self._meta.starts) is not None:
             earlier = starts.incarnation if len(starts.states) > 1 else 0  # with one start, it is this process's own
             command = (*command, tuple(Restored(starts.states, self._ends, earlier)))
@@ -579,7 +579,7 @@ class NodeLifecycle:
         if command[0] in (ALTER_ISR, TRANSFER_LEADERSHIP):
             _, _leader, incarnation, number, _changes = command
             return [RequestAnswered(number, table_version)] if incarnation == self.incarnation else []
-        if command[0] != REGISTER:
+        if command[0] not in REGISTERING:
             return [answer]
         if result.outcome == Outcome.DONE:
             return self._on_registered(result.value, now)

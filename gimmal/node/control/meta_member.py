@@ -138,6 +138,7 @@ class MetaMember:
         self.level = identity.level
         self.uuid = uuid
         self.starts = ProcessStarts.from_wire(identity.starts) if config.stores_replicas else None
+        self._follows_clean_stop = self.starts is not None and self.starts.has_stopped
         self.grace = Grace()
         self._parameters = RaftParameters(grace=self.grace)
         self.group = MetaGroup(self.voter, found.stored, self._parameters, rng, now)
@@ -248,9 +249,15 @@ class MetaMember:
             self.uuid, self._boot_id, syncs_writes=self._syncs_writes, is_damaged=is_damaged
         )
 
+    def registration_code(self) -> int:
+        """Return the code of the command with which this process registers."""
+        is_enabled = self.level >= commands.COMMANDS[commands.REGISTER_AFTER_STOP].level
+        return commands.REGISTER_AFTER_STOP if self._follows_clean_stop and is_enabled else commands.REGISTER
+
     def on_registered(self, cluster: bytes, incarnation: int) -> None:
         """Save the membership in a cluster, and that it has registered this process."""
         self.cluster = cluster
+        self._follows_clean_stop = False  # a further registration has no earlier start to report
         self.starts = self.starts.after_registration(incarnation) if self.starts is not None else None
 
     # -- in ---------------------------------------------------------------------------------------------------------
@@ -325,9 +332,9 @@ class MetaMember:
                 result = self._on_own_fencing(Incarnation(message.sender, message.source), now)
             elif command[0] == commands.TRANSFER_LEADERSHIP and self.group.table is not None:
                 command = self.autopilot.rebalancer.without_unsafe_transfers(command, self.group.table, now)
-            elif command[0] == commands.REGISTER and (predecessor := self._lone_predecessor(command)) is not None:
+            elif command[0] in commands.REGISTERING and (predecessor := self._lone_predecessor(command)) is not None:
                 result = self.group.request(None, (commands.FENCE, predecessor.name, predecessor.incarnation), now)
-            elif command[0] == commands.REGISTER:
+            elif command[0] in commands.REGISTERING:
                 self._on_restarted(command)
                 may_be_shut_out = is_up_to_date and message.has_replicas
                 if may_be_shut_out and (text := self.shut_out.on_register(self.group.state, command, now)):

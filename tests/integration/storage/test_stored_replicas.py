@@ -103,3 +103,20 @@ def test_a_deleted_log_is_not_an_empty_store(tmp_path: Path) -> None:
         assert "damaged: the folder was deleted" in other.log()
         with gimmal.connect(other.client) as client, pytest.raises(gimmal.GimmalError, match="no leader"):
             client.get("key", timeout=3)
+
+
+@pytest.mark.slow
+def test_a_disk_that_is_replaced_after_a_clean_stop_needs_no_operator(tmp_path: Path) -> None:
+    written = {f"key:{number}": number for number in range(50)}
+    with LocalCluster(3, data_dir=tmp_path, partitions=4) as cluster:
+        cluster.stop("n1")
+        with cluster.connect(timeout=60) as client:
+            client.set_many(written)
+        cluster.stop("n2")
+        cluster.kill("n3")
+        shutil.rmtree(tmp_path / "n3")
+        for name in cluster.names:
+            cluster.start(name)
+        with cluster.connect(timeout=60) as client:
+            assert client.get_many(written) == written
+            assert not any(partition.has_lost_writes for partition in client.cluster().partitions)

@@ -2,6 +2,8 @@
 
 These are two crashes, one move of replicas, one start without the volume, and one log that goes back. The real commands
 of the meta group decide. The model has only acknowledged writes, so a log is just their number.
+
+A second search has clean stops too. With a new disk, it must not only lose nothing, but also continue by itself.
 """
 
 import copy
@@ -13,7 +15,7 @@ import pytest
 
 from gimmal.cluster.meta import commands, rows
 from gimmal.cluster.meta.state import REFUSE, MetaState
-from gimmal.cluster.table import ALIVE, COMPLETE, PartitionRow
+from gimmal.cluster.table import ALIVE, COMPLETE, DAMAGED, PartitionRow
 from gimmal.types import Command
 from gimmal.version import FEATURE_LEVEL
 from tests.sim.enumerations.search import explore
@@ -28,11 +30,12 @@ class _Node(NamedTuple):
     process: str
     writes: int  # on its volume
     uuid: bytes  # of the last process that had the volume
+    has_stopped: bool = False  # whether that process has stopped cleanly
 
 
-def _registration(name: str, uuid: bytes) -> tuple[object, ...]:
+def _registration(name: str, uuid: bytes, directory: int = 1) -> tuple[object, ...]:
     networks = (("", (f"{name}:7700", f"{name}:7702")),)
-    return name, uuid, f"{name}/1", "", 1, f"{name}:7701", networks, True, FEATURE_LEVEL
+    return name, uuid, f"{name}/{directory}", "", 1, f"{name}:7701", networks, True, FEATURE_LEVEL
 
 
 @dataclass(frozen=True)
@@ -43,9 +46,11 @@ class _Partition:
     is_replicated: bool  # whether the last write has reached two disks
     index: int = 1  # of the last entry of the meta group
     writes: int = 1
-    crashes_left: int = 2
+    exits_left: int = 2
     may_cut_log: bool = True
     may_miss_volume: bool = True
+    may_stop: bool = False
+    has_crashed: bool = False
 
     @property
     def row(self) -> PartitionRow:
@@ -55,18 +60,22 @@ class _Partition:
         """Leave out the numbers that only grow. Of the lengths of logs, only their order matters."""
         row, lengths = self.row, sorted({0, self.writes, *(node.writes for node in self.nodes.values())})
         sets = [frozenset(one.name for one in members) for members in (row.in_sync, row.eligible, row.returned)]
-        nodes = [(node.process, lengths.index(node.writes)) for node in self.nodes.values()]
+        nodes = [(node.process, node.has_stopped, lengths.index(node.writes)) for node in self.nodes.values()]
         return (
             (row.leader, row.replicas, row.adding, row.removing, *sets),
-            (self.meta.may_lead(), len(self.meta.displaced.get(0, ()))),
+            (self.meta.may_lead(), tuple(one.state for one in self.meta.displaced.get(0, ()))),
+            (self.meta.sealed, frozenset(one.name for one in row.returned if one.state == DAMAGED)),
             (*nodes, len(lengths), self.is_replicated),
-            (self.target, self.crashes_left, self.may_cut_log, self.may_miss_volume),
+            (self.target, self.exits_left, self.may_cut_log, self.may_miss_volume, self.has_crashed),
         )
 
     def successors(self) -> Iterator[tuple[str, "_Partition"]]:
         row = self.row
         if row.leader is None and all(map(self._is_up, self.nodes)):
             raise Violation("a partition has a leader when all its disks are back", str(row))
+        are_all_running = all(node.process != _DOWN for node in self.nodes.values())
+        if row.leader is None and are_all_running and self.may_cut_log and not self.has_crashed:
+            raise Violation("a new disk after clean stops needs no operator", str(row))
         if row.leader is not None and self._is_up(row.leader):
             if self.nodes[row.leader].writes < self.writes:
                 raise Violation("a leader has all acknowledged writes", f"{row.leader} leads")
@@ -112,22 +121,27 @@ class _Partition:
         stopped = self._with(name, self.nodes[name]._replace(process=_DOWN))
         if not self._is_up(name):
             yield f"{name} is fenced", stopped._after((commands.FENCE, *self._member(name)))
-        elif self.crashes_left:
-            yield f"{name} crashes", replace(stopped, crashes_left=self.crashes_left - 1)
+        elif self.exits_left:
+            yield f"{name} crashes", replace(stopped, exits_left=self.exits_left - 1, has_crashed=True)
+            if self.may_stop:
+                sealed = self._with(name, self.nodes[name]._replace(process=_DOWN, has_stopped=True))
+                yield f"{name} stops cleanly", replace(sealed, exits_left=self.exits_left - 1)
 
     def _restarts(self, name: str) -> Iterator[tuple[str, "_Partition"]]:
         node, uuid = self.nodes[name], self.index.to_bytes(16)
-        register = commands.REGISTER, _registration(name, uuid)
+        register = commands.REGISTER_AFTER_STOP if node.has_stopped else commands.REGISTER, _registration(name, uuid)
 
         def restarted(writes: int) -> "_Partition":
-            restored = commands.Restored(starts=((node.uuid, COMPLETE),), ends=((0, 1, writes),))
+            state = DAMAGED if node.has_stopped and writes < node.writes else COMPLETE
+            restored = commands.Restored(starts=((node.uuid, state), (uuid, COMPLETE)), ends=((0, 1, writes),))
             return self._with(name, _Node(_UP, writes, uuid))._after((*register, tuple(restored)))
 
         yield f"{name} restarts", restarted(node.writes)
         if self.may_cut_log and node.writes and self.is_replicated and len(self.row.replicas) > 1:
             yield f"{name} restarts with a cut log", replace(restarted(0), may_cut_log=False)
         if self.may_miss_volume:
-            empty = self._with(name, node._replace(process=_WITHOUT_VOLUME))._after(register)
+            empty = self._with(name, node._replace(process=_WITHOUT_VOLUME))
+            empty = empty._after((commands.REGISTER, _registration(name, uuid, directory=2)))
             yield f"{name} starts without its volume", replace(empty, may_miss_volume=False)
 
     # -- the state --------------------------------------------------------------------------------------------
@@ -152,12 +166,21 @@ class _Partition:
         return replace(self, meta=meta, nodes=nodes, index=self.index + 1)
 
 
-@pytest.mark.parametrize(
-    ("replicas", "target"), [("abc", ""), ("a", "abc"), ("ab", "abc"), ("abc", "ab"), ("abc", "bcd")]
-)
-def test_no_order_of_events_loses_a_write(replicas: str, target: str) -> None:
+def _first_state(replicas: str, target: str) -> _Partition:
     nodes = {name: _Node(_UP, int(name in replicas), 16 * name.encode()) for name in sorted({*replicas, *target})}
     registrations = tuple(_registration(name, node.uuid) for name, node in nodes.items())
     meta = MetaState()
     commands.apply(meta, 1, (commands.BOOTSTRAP, bytes(16), 3, REFUSE, registrations, (tuple(range(len(replicas))),)))
-    assert explore(_Partition(meta, nodes, target, is_replicated=len(replicas) > 1)) > 1
+    return _Partition(meta, nodes, target, is_replicated=len(replicas) > 1)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "target"), [("abc", ""), ("a", "abc"), ("ab", "abc"), ("abc", "ab"), ("abc", "bcd")]
+)
+def test_no_order_of_events_loses_a_write(replicas: str, target: str) -> None:
+    assert explore(_first_state(replicas, target)) > 1
+
+
+@pytest.mark.parametrize(("replicas", "exits"), [("ab", 3), ("abc", 2)])
+def test_no_order_of_clean_stops_and_a_new_disk_loses_a_write(replicas: str, exits: int) -> None:
+    assert explore(replace(_first_state(replicas, ""), may_stop=True, exits_left=exits)) > 1

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from gimmal.cluster import slow_nodes
 from gimmal.cluster.membership.machine import Membership
-from gimmal.cluster.meta import rows
+from gimmal.cluster.meta import commands, rows
 from gimmal.cluster.meta.voters import Voters
 from gimmal.cluster.raft import Configuration, Raft, parameters
 from gimmal.cluster.table import Table
@@ -22,6 +22,18 @@ def _single_step(planner: Voters, raft: Raft, table: Table, now: float) -> Confi
 
 def _ignoring_displaced(original: Any) -> Any:
     return lambda *arguments, awaits_displaced: original(*arguments, awaits_displaced=False)
+
+
+def _as_after_a_stop(original: Any) -> Any:
+    return lambda state, known, command: original(state, known, (commands.REGISTER_AFTER_STOP, *command[1:]))
+
+
+def _as_if_sealed_before(original: Any) -> Any:
+    def update_seal(state: Any, known: Any, command: Any) -> None:
+        state.sealed |= {known.name}
+        original(state, known, command)
+
+    return update_seal
 
 
 def _waits_of_all_leaders(waits_us: Mapping[str, Mapping[str, int]]) -> dict[str, int]:
@@ -66,6 +78,20 @@ ENUMERATIONS: Final = (
         test_partition_leaders.test_no_order_of_events_loses_a_write,
         replicas="abc",
         target="",
+    ),
+    of_test(
+        "log of a crashed node counts as sealed",
+        (commands, "_update_seal", _as_after_a_stop),
+        test_partition_leaders.test_no_order_of_clean_stops_and_a_new_disk_loses_a_write,
+        replicas="abc",
+        exits=2,
+    ),
+    of_test(
+        "clean stop seals a log that was cut after an earlier crash",
+        (commands, "_update_seal", _as_if_sealed_before),
+        test_partition_leaders.test_no_order_of_clean_stops_and_a_new_disk_loses_a_write,
+        replicas="ab",
+        exits=3,
     ),
     of_test(
         "follower blamed for its slow leader",

@@ -10,7 +10,11 @@ from gimmal.replication.disk_stream import DiskStream
 from gimmal.replication.leader_state import LeaderState
 from gimmal.replication.replica import Replica
 from tests.sim.mutants.mutant import Mutant, always
-from tests.unit.cluster.meta import test_displaced_replicas as displaced, test_returned_replicas as returned
+from tests.unit.cluster.meta import (
+    test_displaced_replicas as displaced,
+    test_replaced_disk as replaced,
+    test_returned_replicas as returned,
+)
 from tests.unit.node.storage import test_slow_disks, test_stored_node
 
 
@@ -67,6 +71,10 @@ def _one_is_enough(original: Any) -> Any:
 
 def _ignores_displaced(original: Any) -> Any:
     return lambda *arguments, awaits_displaced: original(*arguments, awaits_displaced=False)
+
+
+def _as_replaced(original: Any) -> Any:
+    return lambda state, partition, replica: original(state, partition, replica._replace(is_replaced=True))
 
 
 def _keeps_its_place(original: Any) -> Any:
@@ -130,5 +138,10 @@ STORAGE: Final = (
         "restored replica leads without a comparison with a displaced one",
         ((rows, "with_leader", _ignores_displaced),),
         test=displaced.test_a_restored_log_waits_for_a_displaced_one_that_may_be_longer,
+    ),
+    Mutant(
+        "old copy of a directory counts as a replaced disk",
+        ((MetaState, "displace", _as_replaced),),
+        test=replaced.test_an_old_copy_is_no_new_disk,
     ),
 )

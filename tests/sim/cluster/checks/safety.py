@@ -7,7 +7,7 @@ from collections import Counter
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cluster.meta.commands import ALTER_ISR, REGISTER, Outcome
+from gimmal.cluster.meta.commands import ALTER_ISR, REGISTERING, Outcome
 from gimmal.cluster.table import Table
 from gimmal.wire import peer_messages
 from gimmal.wire.peer_messages import Genesis, MetaReply, MetaRequest
@@ -156,7 +156,7 @@ class Checks:
         self.observers[type(message)](host, message)
 
     def _on_request(self, host: "Host", message: MetaRequest) -> None:
-        if message.command[0] == REGISTER:
+        if message.command[0] in REGISTERING:
             self._registering[message.number] = None
         elif message.command[0] == ALTER_ISR and host.group == HOME:
             self.isr_requests[message.command] = None
