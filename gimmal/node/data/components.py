@@ -64,7 +64,9 @@ class Components:
         self.add(Since(leadership))
         self.add(Retention(leadership, self.admission.admits_work))
         details = self.add(FailureDetails(leadership, self.memory.room_below, memory_limits.max_memory_bytes))
-        self.queue_dispatcher = self.add(QueueDispatcher(leadership, self.admission.admits_work, details.fits))
+        self.queue_dispatcher = self.add(
+            QueueDispatcher(leadership, self.admission.admits_work, self.admission.admits_grant, details.fits)
+        )
         self.queue_health = self.add(QueueHealth(leadership, self.queue_dispatcher.liveness))
         self.add(Watches(leadership))
         self.scanner = self.add(Scanner(leadership))

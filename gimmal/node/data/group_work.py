@@ -3,7 +3,7 @@
 Each group has entries of its own for a message. So a command of a few kilobytes that adds or drops 1,000 messages can
 change 256,000 entries. Work is counted in messages times groups. These count in the same unit: writes of many
 members, a REMOVE_RANGE, and transactions (`change_work`, `removal_work` and `dry_run_work` of `gimmal.store.members`),
-and removals from lists (`gimmal.store.lists.costly_work`).
+and removals from lists (`gimmal.store.lists.costly_work`). So do deliveries, and commands that settle many of them.
 
 Every replica does this work when the command has committed, and many commands may commit in one turn. So a command
 counts from its proposal until the end of the turn in which it commits.
@@ -16,7 +16,17 @@ from gimmal.replication.replica import Replica
 from gimmal.store.cache import with_variants
 from gimmal.store.lists import COSTLY, PUSH, PUT_BACK, costly_work
 from gimmal.store.members import PUT_MEMBERS, REMOVE_MEMBERS, change_work, dry_run_work
-from gimmal.store.queues.commands import PRODUCE
+from gimmal.store.queues.commands import (
+    ACK,
+    EXTEND,
+    NACK,
+    PASS_ON,
+    PRODUCE,
+    RELEASE,
+    RELEASE_LATER,
+    RELEASE_UNSTARTED,
+    REVOKE,
+)
 from gimmal.store.transactions import bulk
 from gimmal.store.transactions.commands import COMMIT, PREPARE
 from gimmal.types import Command
@@ -24,8 +34,18 @@ from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, keys_of, steps_of
 
 _NAMING_MEMBERS: Final = with_variants(PUT_MEMBERS, REMOVE_MEMBERS, PUSH, PUT_BACK)
+_NAMING_DELIVERIES: Final = frozenset([ACK, NACK, REVOKE, RELEASE, RELEASE_UNSTARTED, RELEASE_LATER, PASS_ON, EXTEND])
 
-BATCHED: Final = frozenset([PRODUCE, *_NAMING_MEMBERS, *COSTLY, *bulk.REMOVALS, PREPARE, COMMIT])
+WORK_PER_DELIVERY: Final = 2
+"""What it takes to deliver a message, or to settle it."""
+
+WORK_PER_GRANT: Final = 64
+"""What a GRANT and its reply take besides their messages."""
+
+_DELIVERIES_COUNTED_MIN: Final = 200
+"""A command with fewer deliveries counts no work, so the acks of a usual consumer never wait."""
+
+BATCHED: Final = frozenset([PRODUCE, *_NAMING_DELIVERIES, *_NAMING_MEMBERS, *COSTLY, *bulk.REMOVALS, PREPARE, COMMIT])
 """The commands for `GroupWork.batch_of`."""
 
 
@@ -55,6 +75,9 @@ class GroupWork:
         """
         if command[0] in _NAMING_MEMBERS:
             return command, change_work(COMMANDS[command[0]].step_count(command))
+        if command[0] in _NAMING_DELIVERIES:
+            _, _, _, _, deliveries, *_ = command
+            return command, WORK_PER_DELIVERY * len(deliveries) if len(deliveries) >= _DELIVERIES_COUNTED_MIN else 0
         if command[0] in COSTLY:
             return command, costly_work(replica.engine.keys, command)
         if command[0] in bulk.REMOVALS:

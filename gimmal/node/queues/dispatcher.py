@@ -62,6 +62,8 @@ from gimmal.wire.messages import Refusal
 from gimmal.wire.peer_messages import BLANK, PeerMessage
 
 _RETRY_AFTER_S: Final = 0.2
+_DEFERRED_S: Final = 0.01
+_TOO_MANY_GRANTS: Final = "too many deliveries are in progress on this node; retry"
 _TOO_MANY_WAITING: Final = "cannot queue the consume request: too many requests of this client are waiting; retry"
 
 _FAILING: Final = frozenset([NACK, REVOKE, LEASE_EXPIRED, CONSUMER_LOST])
@@ -87,10 +89,17 @@ class QueueDispatcher(Component):
     """The consumers of one incarnation.
 
     `admit(partition, count)` returns whether this turn has time for a command that adds or drops so many messages.
-    If so, the command is proposed next. `fits(size_bytes)` returns whether there is memory for names of consumers.
+    If so, the command is proposed next. `admit_grant` is the same for a GRANT that delivers them.
+    `fits(size_bytes)` returns whether there is memory for names of consumers.
     """
 
-    def __init__(self, leadership: Leadership, admit: Callable[[int, int], bool], fits: Callable[[int], bool]) -> None:
+    def __init__(
+        self,
+        leadership: Leadership,
+        admit: Callable[[int, int], bool],
+        admit_grant: Callable[[int, int], bool],
+        fits: Callable[[int], bool],
+    ) -> None:
         super().__init__(leadership)
         self.executes = {CONSUME: Runs.AT_ONCE, CANCEL: Runs.AT_ONCE}
         self.prepares = MAKING_READY
@@ -99,6 +108,7 @@ class QueueDispatcher(Component):
         led = self._led = leadership.queues
         self._replies = leadership.replies
         self._admit = admit
+        self._admit_grant = admit_grant
         self._fits = fits
         self._waiting = WaitQueue(leadership.replies.memory.consumes)
         self._leases = MessageLeases(led)
@@ -108,7 +118,8 @@ class QueueDispatcher(Component):
         # When delayed messages are due, and messages expire, in Unix ms. A group can have several of these times.
         self._due: Timers[tuple[int, GroupRef]] = Timers()
         self._stalled: dict[GroupRef, None] = {}  # groups with ready or expired messages that have to wait
-        self._retry_stalled_at_s = math.inf
+        self._deferred: dict[GroupRef, None] = {}  # groups that wait in line for `admit_grant`
+        self._retry_stalled_at_s = math.inf  # of both
 
     @property
     def _now_s(self) -> float:
@@ -234,6 +245,8 @@ class QueueDispatcher(Component):
         self._waiting.remove(waiter)
         if wait_ms:
             self._replies.refuse(peer, number, Refusal.OVERLOADED, _TOO_MANY_WAITING)
+        elif group_ref in self._deferred:  # an empty reply would say that no message is ready
+            self._replies.refuse(peer, number, Refusal.OVERLOADED, _TOO_MANY_GRANTS)
         else:
             self._replies.add(peer, number, ())
 
@@ -315,7 +328,12 @@ class QueueDispatcher(Component):
                 self._stall(group_ref)
                 return
             requests = self._waiting.count(group_ref)
-            self._waiting.reserve(waiter, -(-left // requests))
+            share = min(waiter.max_messages, -(-left // requests))
+            if not group.cursor and (self._deferred or not self._admit_grant(group_ref.partition, share)):
+                self._deferred[group_ref] = None
+                self._retry_stalled_at_s = min(self._retry_stalled_at_s, self._now_s + _DEFERRED_S)
+                return
+            self._waiting.reserve(waiter, share)
             count = waiter.share if requests > 1 or is_paused else waiter.max_messages
             names_bytes = len(waiter.consumer) * (len(group.in_flight) + self._waiting.reserved[group_ref])
             name = waiter.consumer if self._fits(names_bytes) else b""
@@ -349,8 +367,7 @@ class QueueDispatcher(Component):
         return self._admit(group_ref.partition, min(self._shard_of(group_ref).backlog(group), limits.REPLAYED_MAX))
 
     def _stall(self, group_ref: GroupRef) -> None:
-        if not self._stalled:
-            self._retry_stalled_at_s = self._now_s + _RETRY_AFTER_S
+        self._retry_stalled_at_s = min(self._retry_stalled_at_s, self._now_s + _RETRY_AFTER_S)
         self._stalled[group_ref] = None
 
     def _ready_count(self, group: Group) -> int:
@@ -593,10 +610,12 @@ class QueueDispatcher(Component):
                     self.liveness.postpone(client, partition, shard, again_at_s, is_counted=is_counted)
 
     def _take_due_groups(self) -> Iterable[GroupRef]:
-        """Return the groups with due messages, or with a partition that refused writes `_RETRY_AFTER_S` ago."""
+        """Return the groups with due messages, and those that were stalled or deferred if their pause is over."""
         refs: dict[GroupRef, None] = {}
         if self._retry_stalled_at_s <= self._now_s:
-            refs, self._stalled, self._retry_stalled_at_s = self._stalled, {}, math.inf
+            deferred = list(self._deferred)  # the first one goes to the end, or it could take all room for ever
+            refs = dict.fromkeys([*deferred[1:], *deferred[:1], *self._stalled])
+            self._deferred, self._stalled, self._retry_stalled_at_s = {}, {}, math.inf
         for (_, group_ref), _ in self._due.take_due(self._now_ms):
             refs[group_ref] = None
         return refs

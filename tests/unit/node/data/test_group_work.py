@@ -1,6 +1,7 @@
 """The memory and the work that consumer groups multiply."""
 
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -74,6 +75,36 @@ def test_a_turn_adds_a_limited_number_of_entries_and_messages_keep_their_order(n
     results = [planes.replies[number] for number in numbers]
     assert list(map(len, results)) == [BATCH] * 4 + [1]
     assert results == sorted(results)
+
+
+def consume(group: int, *, wait_ms: int = 10_000) -> Command:
+    return queue_commands.CONSUME, SHARD, b"%d" % group, (bytes(16), b""), 1, (BATCH, wait_ms, 0, 0)
+
+
+@pytest.mark.slow
+def test_a_turn_delivers_and_settles_a_limited_number_of_messages() -> None:
+    planes = with_groups(DataPlanes("n1", "n2", "n3"))
+    planes.call("n1", produce(BATCH))
+    planes.run(0.05)
+    log = planes["n1"].serving.replica_manager.replicas[home(produce(1))].log
+
+    def replies_after_several_turns(commands: list[Command]) -> list[Any]:
+        before = log.last
+        numbers = planes.send("n1", *commands)
+        assert 0 < log.last - before < len(commands)
+        planes.run(0.5)
+        return [planes.replies[number] for number in numbers]
+
+    *delivered, impatient = replies_after_several_turns(
+        [*map(consume, range(GROUPS - 1)), consume(GROUPS - 1, wait_ms=0)]
+    )
+    assert [len(rows) for rows in delivered] == [BATCH] * (GROUPS - 1)
+    assert impatient == Refusal.OVERLOADED, "its group is not empty"
+    held = [tuple((number, token) for number, token, *_ in rows) for rows in delivered]
+    replies_after_several_turns(
+        [(queue_commands.ACK, SHARD, b"%d" % group, bytes(16), its) for group, its in enumerate(held)]
+    )
+    assert entries(planes, "n1") == BATCH
 
 
 def test_groups_count_before_their_creation_has_committed() -> None:
