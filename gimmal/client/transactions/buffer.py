@@ -128,10 +128,10 @@ class TransactionBuffer:
             if other is None or other[1][0] == CHECK or check < other:
                 self._checks[key, version] = check
 
-    def write(self, call: Call[Any]) -> None:
-        """Add the write of a call on one key."""
+    def write(self, call: Call[Any], bytes_min: int = 0) -> None:
+        """Add the write of a call on one key. It counts with at least `bytes_min`."""
         (step,) = call.parts
-        self._charge(step[1])
+        self._charge(step[1], bytes_min)
         self.writes.append(step)
 
     def produce(self, shards: QueueShards, options: DeliveryOptions, message: EncodedMessage) -> ProducedMessage:
@@ -180,8 +180,8 @@ class TransactionBuffer:
         """Count a step that the commit will add."""
         self._charge(step)
 
-    def _charge(self, step: Command) -> None:
-        size_bytes = self.size_bytes + step_bytes(step)
+    def _charge(self, step: Command, bytes_min: int = 0) -> None:
+        size_bytes = self.size_bytes + max(step_bytes(step), bytes_min)
         check_size(size_bytes)
         self.size_bytes = size_bytes
 

@@ -104,6 +104,18 @@ def test_a_read_of_too_many_keys_is_refused_before_it_is_sent(
     attempt(db, use)
 
 
+def test_fewer_writes_to_collections_fit_than_plain_ones(db: SimulatedClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "TRANSACTION_BYTES_MAX", limits.COLLECTION_WRITE_BYTES_MIN + limits.STEP_BYTES_MIN)
+
+    async def use(tx: AsyncTransaction) -> None:
+        tx.zadd("{k}board", {"ada": 1})
+        with pytest.raises(TooLarge):
+            tx.rpush("{k}list", 1)
+        tx.set("{k}plain", 1)
+
+    attempt(db, use)
+
+
 def test_a_read_of_a_replaced_key_asks_no_node(db: SimulatedClient) -> None:
     async def use(tx: AsyncTransaction) -> None:
         tx.set("a", 1, ttl=5)
