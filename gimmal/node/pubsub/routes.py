@@ -12,9 +12,8 @@ Protocol: `docs/explanation/channels.md#links`.
 
 from collections import OrderedDict, deque
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
-from gimmal.security.access import Principal
 from gimmal.wire import limits, topics
 from gimmal.wire.messages import ErrorCode, ErrorReply, Message, SubscribeReply, ToClient
 from gimmal.wire.permissions import SUBSCRIBE
@@ -32,6 +31,17 @@ _RECEIVER_BYTES: Final = 2_000
 _TEXT_MAX: Final = 300
 
 
+class Permissions(Protocol):
+    """What the routes need to know of a client with a key: a `gimmal.security.access.Principal`."""
+
+    @property
+    def may_subscribe_to_all(self) -> bool: ...
+
+    def may_subscribe_to(self, topic: bytes, /) -> bool: ...
+
+    def explain(self, permissions: list[str], /) -> str: ...
+
+
 class Link:
     """The connection of one subscriber.
 
@@ -45,7 +55,7 @@ class Link:
         self.is_relayed = is_relayed
         self.receivers: dict[bytes, None] = {}
         self.key = ""  # the public key of `client`
-        self.client: Principal | None = None  # permits all `receivers`; None if the link may have any
+        self.client: Permissions | None = None  # permits all `receivers`; None if the link may have any
         self.is_open = True
         self.is_slow = False  # its queue was full at the last send
         self.may_drop = False  # its queue may be full now, although a send succeeds
@@ -144,7 +154,7 @@ class Routes:
     # -- relayed links --------------------------------------------------------------------------------------------
 
     def on_relayed(
-        self, peer: bytes, descriptor: int, events: tuple[bytes, ...], key: str = "", client: Principal | None = None
+        self, peer: bytes, descriptor: int, events: tuple[bytes, ...], key: str = "", client: Permissions | None = None
     ) -> None:
         """Process a `Subscribe` from the client address. In a cluster with keys, `client` has the public `key`."""
         link = self._relayed.get(peer)
@@ -161,7 +171,7 @@ class Routes:
         if peer in self._relayed:
             self._close(self._relayed.pop(peer))
 
-    def check_permissions(self, client_of: Callable[[str], Principal | None]) -> None:
+    def check_permissions(self, client_of: Callable[[str], Permissions | None]) -> None:
         """End the relayed subscriptions that are no longer permitted. `client_of` finds the client of a public key."""
         for link in list(self._relayed.values()):
             client = client_of(link.key)
