@@ -75,6 +75,7 @@ class TransactionBuffer:
         self._acks: dict[Receipt, QueueShards] = {}
         self._checkpoint: PlacedStep | None = None  # in place of its one ack
         self.size_bytes = 0
+        self._extra_bytes = 0  # what slow writes count beyond their size: for the limit, but not for batches
 
     @property
     def has_checks(self) -> bool:
@@ -129,7 +130,7 @@ class TransactionBuffer:
                 self._checks[key, version] = check
 
     def write(self, call: Call[Any], bytes_min: int = 0) -> None:
-        """Add the write of a call on one key. It counts with at least `bytes_min`."""
+        """Add the write of a call on one key. Towards the size limit, it counts with at least `bytes_min`."""
         (step,) = call.parts
         self._charge(step[1], bytes_min)
         self.writes.append(step)
@@ -175,15 +176,18 @@ class TransactionBuffer:
         self._messages += other._messages
         self._acks |= other._acks
         self.size_bytes += other.size_bytes
+        self._extra_bytes += other._extra_bytes
 
     def leave_room(self, step: Command) -> None:
         """Count a step that the commit will add."""
         self._charge(step)
 
     def _charge(self, step: Command, bytes_min: int = 0) -> None:
-        size_bytes = self.size_bytes + max(step_bytes(step), bytes_min)
-        check_size(size_bytes)
-        self.size_bytes = size_bytes
+        size_bytes = step_bytes(step)
+        extra_bytes = self._extra_bytes + max(0, bytes_min - size_bytes)
+        check_size(self.size_bytes + size_bytes + extra_bytes)
+        self.size_bytes += size_bytes
+        self._extra_bytes = extra_bytes
 
     def commit(self, new_id: Callable[[], bytes], advisory_lock: AdvisoryLock | None = None) -> Flow[None]:
         """Apply all steps or none. Queues are declared first, and again if one was deleted."""

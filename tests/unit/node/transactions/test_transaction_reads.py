@@ -116,6 +116,16 @@ def test_fewer_writes_to_collections_fit_than_plain_ones(db: SimulatedClient, mo
     attempt(db, use)
 
 
+def test_a_write_to_a_collection_takes_no_more_room_in_a_group_commit_than_a_plain_one(db: SimulatedClient) -> None:
+    async def use(tx: AsyncTransaction) -> None:
+        tx.set("{k}plain", 1)
+        plain_bytes = tx._view.buffer.size_bytes
+        tx.rpush("{k}list", 1)
+        assert tx._view.buffer.size_bytes == 2 * plain_bytes
+
+    attempt(db, use)
+
+
 def test_a_read_of_a_replaced_key_asks_no_node(db: SimulatedClient) -> None:
     async def use(tx: AsyncTransaction) -> None:
         tx.set("a", 1, ttl=5)
