@@ -43,7 +43,7 @@ def test_a_block_of_25000_sets_commits_and_no_node_is_fenced(request: pytest.Fix
 def test_several_of_the_slowest_transactions_at_once_get_no_node_fenced(request: pytest.FixtureRequest) -> None:
     if not request.config.getoption("--full"):
         pytest.skip("it needs an idle machine: use --full")
-    tags, steps = "abcd", limits.TRANSACTION_STEPS_MAX
+    tags, steps = "abcd", limits.TRANSACTION_BYTES_MAX // limits.COLLECTION_WRITE_BYTES_MIN
     all_collected = Barrier(len(tags), timeout=120)
 
     def commit(tag: str) -> None:

@@ -147,7 +147,7 @@ READS: Final = (
     ),
     of_test(
         "a read misses the own writes",
-        (View, "write", lambda original: lambda view, call: view.buffer.write(call)),
+        (View, "write", lambda original: lambda view, *arguments: view.buffer.write(*arguments)),
         reads.test_the_removal_of_the_last_member_ends_the_key_and_its_time_to_live,
     ),
     of_test(
