@@ -20,7 +20,7 @@ from typing import Any, Final
 import gimmal
 from gimmal.client.arguments import check_outcome
 from gimmal.client.queues.headers import split
-from gimmal.client.transactions.batches import POSTPONED, UNREACHABLE, Handling, fits_batch
+from gimmal.client.transactions.batches import NO_ROOM, UNREACHABLE, Handling, fits_batch
 from gimmal.client.transactions.buffer import TransactionBuffer
 from gimmal.worker import django
 from gimmal.worker.checkpoints import CHECKPOINTS, AnyTransaction, Checkpoints
@@ -31,7 +31,8 @@ Runner = Callable[[Coroutine[Any, Any, Any]], Any]
 """Runs a coroutine in the event loop of the jobs, and returns its result."""
 
 MESSAGE: Final = ContextVar[gimmal.Message]("gimmal_message")
-_LEFT_TO_CONSUMER: Final = *POSTPONED, gimmal.StaleLease  # errors of the commit that are no failure of the job
+_LEFT_TO_CONSUMER: Final = *NO_ROOM, *UNREACHABLE, gimmal.StaleLease
+"""Errors of a commit that are no failure of the job. The consumer repeats the commit, which frees the job's thread."""
 _SUPPRESSED: Final = "a hook of `app.around` has suppressed the error of the job: let it raise the error again"
 
 
@@ -74,8 +75,6 @@ class Attempt:
         self._in_worker = in_worker
         self._checkpoints: Checkpoints | None = None  # of the latest run
         self._completion: TransactionBuffer | None = None  # set if the latest run has returned; it has the ack
-        # A commit that needs a partition that is down would hold up the batches of jobs that run beside this one.
-        self._errors_left_to_consumer = _LEFT_TO_CONSUMER + UNREACHABLE if handling.is_sequential else _LEFT_TO_CONSUMER
         handling.holds_up_next = job.is_transactional and handling.is_sequential
 
     def make(self) -> None:
@@ -97,7 +96,7 @@ class Attempt:
             if job.result_ttl_s is not None:
                 with job.app.db.transaction() as tx:
                     self._complete(tx, value)
-        except self._errors_left_to_consumer:
+        except _LEFT_TO_CONSUMER:
             if not self._leave_commit():
                 raise
 
@@ -123,7 +122,7 @@ class Attempt:
             if job.result_ttl_s is not None:
                 async with (await job.app.db_async()).transaction() as tx:
                     self._complete(tx, value)
-        except self._errors_left_to_consumer:
+        except _LEFT_TO_CONSUMER:
             if not self._leave_commit():
                 raise
 

@@ -330,11 +330,11 @@ class _Process:
     def _finish_commits(self) -> None:
         """Wait until the store has the outcomes of the jobs that have returned, because they would run again.
 
-        Without SIGTERM, a process waits for room as long as it takes: its successor would find none either.
+        Without SIGTERM, a process waits for its commits as long as it takes: its successor could not commit either.
         """
         give_up_at = time.monotonic() + self._options.shutdown_timeout_s
         while not self._pool.is_flushed and self._loop.check() and time.monotonic() < self._exit_at:
-            if time.monotonic() > give_up_at and not self._pool.waits_for_room:
+            if time.monotonic() > give_up_at and not self._pool.is_committing:
                 return
             self._pause()
 

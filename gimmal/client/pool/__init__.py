@@ -1,4 +1,5 @@
 """Consumers of many queues that share the threads of one process. `gimmal worker` is built on them.
 
-`turns` decides whose message runs next, `consumers` runs the messages of one queue, and `threads` has the pool itself.
+`turns` decides whose message runs next, `consumers` runs the messages of one queue, `committer` commits their
+transactions, and `threads` has the pool itself.
 """

@@ -72,10 +72,10 @@ class ConsumerPool:
             return all(feed.is_flushed for feed in self._consumers)
 
     @property
-    def waits_for_room(self) -> bool:
-        """Whether some of these commits have found the store full."""
+    def is_committing(self) -> bool:
+        """Whether the transaction of a handler that has returned still waits for its commit."""
         with self._lock:
-            return any(feed.without_room for feed in self._consumers)
+            return not all(consumer._committer.is_idle for consumer in self._consumers.values())
 
     def stop(self) -> None:
         """Stop all consumers, also those that start later, and let the threads exit. Any thread may call this.

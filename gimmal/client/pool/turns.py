@@ -52,6 +52,7 @@ class SharedFeed(Feed):
         self.quota: int | None = None  # a feed with a quota above 0 is in the line, or has a reserved thread
         self.without_room: set[Receipt] = set()  # of the `UNCOMMITTED` messages
         self.awaits_commit = False  # until that has ended, only second runs start
+        self.awaits_store = False  # a commit is being repeated, and further jobs would only pile up behind it
         self.second_runs: SecondRuns | None = None  # while a batch waits for them
         self.second_views: dict[Receipt, View] = {}  # of the `UNCOMMITTED` messages that are running again
         self._turns = turns
@@ -101,7 +102,7 @@ class SharedFeed(Feed):
     def wanted(self) -> Wanted | None:
         if self.quota is not None and self._is_returning():  # until they are back, the queue may look empty
             return None
-        return super().wanted() if len(self.without_room) < WITHOUT_ROOM_MAX else None
+        return None if self.awaits_store or len(self.without_room) >= WITHOUT_ROOM_MAX else super().wanted()
 
     def start_request(self) -> Wanted | None:
         if (wanted := super().start_request()) is not None:

@@ -7,6 +7,7 @@ number as the next.
 """
 
 import logging
+import time
 from types import FrameType
 
 from gimmal.client.deliveries import Message
@@ -25,9 +26,15 @@ class OutcomeLog:
     """Logs the attempts of one consumer. With the name of a `job`, the lines are the worker's."""
 
     def __init__(self, shards: QueueShards, job: str | None) -> None:
+        self.completed_level = logging.DEBUG
         self._shards = shards
         self._logger = logging.getLogger("gimmal.worker" if job else "gimmal.client")
         self._subject = f"job {job}" if job else f"consumer of queue {shards.name!r}: message"
+
+    def completed(self, message: Message, started_at: float) -> None:
+        """Log an attempt that has begun at a monotonic time, and has succeeded."""
+        if self._logger.isEnabledFor(self.completed_level):
+            self.log(self.completed_level, message, "completed", f"took {time.monotonic() - started_at:.3f} s")
 
     def failed(
         self, message: Message, cause: str, error: BaseException | None = None, stack: str | None = None

@@ -7,6 +7,9 @@ This is strictly serializable. A batch is an ordinary transaction, which takes e
 its members have read. Their steps are applied member by member. That is a serial order at that moment, unless a member
 has read what an earlier one writes. Then, and after a conflict, the batch `needs_order`, which `second_runs` gives it.
 Each member has the ack of its delivery, so it cannot be applied twice.
+
+A commit without a reply is therefore simply repeated. If it was applied, its own acks and writes make the repetition
+fail. The queue then tells that the messages are completed, so no handler runs again.
 """
 
 from collections.abc import Callable, Iterable
@@ -27,7 +30,6 @@ from gimmal.errors import (
     OperationTimeout,
     OutOfDisk,
     OutOfMemory,
-    Overloaded,
     Unavailable,
 )
 from gimmal.wire import limits
@@ -41,8 +43,6 @@ Deliveries that have ended with a failure of the handler do not count, because t
 
 UNREACHABLE: Final = Unavailable, OperationTimeout
 NO_ROOM: Final = OutOfMemory, OutOfDisk
-POSTPONED: Final = *NO_ROOM, Overloaded
-"""After these errors the same commit can succeed later: when there is room, or when a backup has ended."""
 
 DISCARDED: Final = Conflict("its reads were outdated, and it could not run again within its batch; nothing was applied")
 
@@ -81,7 +81,11 @@ class Handling:
 
 def fits_batch(message: Message, buffer: TransactionBuffer) -> bool:
     """Return whether the transaction that acknowledges a message may commit together with others."""
-    if not buffer.has_only_plain_checks or message.attempts - message.retry_count > _ATTEMPTS_MAX:
+    if (
+        buffer.may_be_applied
+        or not buffer.has_only_plain_checks
+        or message.attempts - message.retry_count > _ATTEMPTS_MAX
+    ):
         return False
     return buffer.size_bytes <= _MEMBER_BYTES_MAX and buffer.acks == [receipt_in(message)]
 
@@ -100,7 +104,6 @@ class Batch:
         self.is_open = False  # it takes further members
         self.is_contended = False  # the reads of a first run are outdated
         self.is_ordered = False  # it gets no second runs, or no further ones
-        self.was_shard_up = False  # it has answered after the latest commit that has failed
         self._written: set[bytes] = set()
         for member in members:
             has_room = self.add(member)
@@ -109,6 +112,11 @@ class Batch:
     @property
     def needs_order(self) -> bool:
         return self.is_contended and not self.is_ordered
+
+    @property
+    def acknowledged(self) -> list[Message]:
+        """The messages that its commit completes."""
+        return [run.message for run in self.members + self.second_runs if run.error is None]
 
     def add(self, member: Handling) -> bool:
         """Add a transaction, unless the batch would become too large. An empty batch takes any."""
@@ -165,15 +173,18 @@ class Batches:
         assert not batch.needs_order, "its members are in a serial order"
         try:
             yield from batch.advisory_lock.released_after(batch.buffer.commit(self._new_id, batch.advisory_lock))
-        except CommandError as refusal:  # one partition may refuse a step before another has made its checks
+        except (CommandError, Conflict) as refusal:
+            if batch.buffer.may_be_applied and (yield from batch.buffer.was_applied(batch.acknowledged)):
+                return
+            # One partition may refuse a step before another has made its checks.
             if batch.buffer.may_have_caused(refusal):
                 yield from batch.buffer.check_reads()
             raise
 
-    def end_commit(self, error: GimmalError | None) -> dict[Handling, BaseException | None]:
+    def end_commit(self, error: Exception | None) -> dict[Handling, BaseException | None]:
         """Return the transactions whose outcome is final, with their errors.
 
-        If a step was refused, both halves of the batch are tried next. So in the end only its own transaction fails.
+        If one member may have caused the error, both halves of the batch are tried next. So in the end it fails alone.
         Second runs are not part of them, because they depend on all members before them.
         """
         batch = self.waiting[0]
@@ -181,10 +192,16 @@ class Batches:
             batch.is_contended = True
             return {}
         del self.waiting[0]
-        is_refused = isinstance(error, CommandError | Conflict) and not isinstance(error, DataLost)
-        if not (is_refused and (batch.added_count > 1 or batch.second_runs)):
+        if not (_may_be_of_one_member(error) and (batch.added_count > 1 or batch.second_runs)):
             return {run: error or run.error for run in batch.members + batch.second_runs}
         middle = len(batch.members) // 2
         halves = batch.members[:middle], batch.members[middle:]
         self.waiting[:0] = [Batch(batch.shard, half, self._new_id) for half in halves if half]
         return dict.fromkeys(batch.second_runs, DISCARDED)
+
+
+def _may_be_of_one_member(error: Exception | None) -> bool:
+    """Return whether an error is a refused step or a bug, and not the state of the store or of the client."""
+    if isinstance(error, GimmalError):
+        return isinstance(error, CommandError | Conflict) and not isinstance(error, DataLost)
+    return error is not None

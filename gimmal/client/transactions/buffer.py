@@ -1,13 +1,14 @@
 """Buffers the writes, checks, messages and acks of a transaction until its commit, and enforces its size limits."""
 
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from gimmal.client.core.calls import Call, GatherCall
-from gimmal.client.deliveries import ProducedMessage, Receipt, format_id
+from gimmal.client.deliveries import Message, ProducedMessage, Receipt, format_id
 from gimmal.client.flows import Flow
 from gimmal.client.queues.commands import messages_command
+from gimmal.client.queues.peek import call_by_id, message_info
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, shard_of
 from gimmal.client.queues.settle import calls_for, revoked, settle_command
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
@@ -27,7 +28,7 @@ from gimmal.errors import (
 )
 from gimmal.store.keys import CHECK
 from gimmal.store.queues.commands import ACK
-from gimmal.store.queues.peek import FIND_MESSAGES
+from gimmal.store.queues.peek import FIND_MESSAGES, GET_MESSAGE
 from gimmal.store.transactions.checkpoints import CHECKPOINT
 from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.types import Command
@@ -76,6 +77,7 @@ class TransactionBuffer:
         self._checkpoint: PlacedStep | None = None  # in place of its one ack
         self.size_bytes = 0
         self._extra_bytes = 0  # what slow writes count beyond their size: for the limit, but not for batches
+        self.may_be_applied = False  # a commit of these steps has got no reply
 
     @property
     def has_checks(self) -> bool:
@@ -85,10 +87,6 @@ class TransactionBuffer:
     def has_only_plain_checks(self) -> bool:
         """Whether each check is the version that a read has found, unlike those of `tx.check` and `tx.ttl`."""
         return all(step[0] == CHECK and read in self.read_versions for read, (_, step) in self._checks.items())
-
-    @property
-    def has_messages(self) -> bool:
-        return bool(self._messages)
 
     @property
     def has_effects(self) -> bool:
@@ -177,6 +175,7 @@ class TransactionBuffer:
         self._acks |= other._acks
         self.size_bytes += other.size_bytes
         self._extra_bytes += other._extra_bytes
+        self.may_be_applied |= other.may_be_applied
 
     def leave_room(self, step: Command) -> None:
         """Count a step that the commit will add."""
@@ -203,16 +202,34 @@ class TransactionBuffer:
             try:
                 yield from commit([*self.key_steps, *messages, *acks], new_id, advisory_lock)
                 break
+            except OperationTimeout as timeout:
+                self.may_be_applied |= timeout.maybe_applied
+                raise
             except QueueNotFound:
                 if not attempts_left:
                     raise
                 for shards, info in infos.items():
                     shards.forget(info)
         if self._checkpoint is None:
-            for receipt, shards in self._acks.items():
-                shards.deliveries.remove([receipt])  # so its consumer does not settle it again
+            self._forget_deliveries()
         if lookups:
             yield from _find_ids(lookups)
+
+    def was_applied(self, acknowledged: Sequence[Message]) -> Flow[bool]:
+        """Return whether a commit without a reply has completed its messages, as far as their queue remembers."""
+        receipt, shards = next(iter(self._acks.items()))
+        statuses = yield from call_by_id(shards, GET_MESSAGE, receipt.group, acknowledged)
+        for message, status in zip(acknowledged, statuses, strict=True):
+            info = message_info(message.id, status)
+            if info.state != "completed" or info.attempts not in (message.attempts, None):  # None: too many to record
+                return False
+        self._forget_deliveries()
+        return True
+
+    def _forget_deliveries(self) -> None:
+        """Keep the consumer from settling the acknowledged messages again."""
+        for receipt, shards in self._acks.items():
+            shards.deliveries.remove([receipt])
 
     def may_have_caused(self, error: BaseException) -> bool:
         """Return whether an error may come from reads that do not fit together."""

@@ -54,14 +54,14 @@ class SecondRuns:
         except GimmalError:
             yield from batch.advisory_lock.release()
             raise
-        members = batch.members
-        batch.members, batch.buffer, batch.is_ordered = [], view.buffer, True
-        for member in members:
+        current: list[Handling] = []
+        for member in batch.members:
             if view.agrees_with(member.steps):
                 view.extend(member.steps)
-                batch.members.append(member)
+                current.append(member)
             else:
                 self.outdated.append(member)
+        batch.members, batch.buffer, batch.is_ordered = current, view.buffer, True
 
     @property
     def has_next(self) -> bool:

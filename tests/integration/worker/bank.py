@@ -22,7 +22,12 @@ def transfer(tx: gimmal.Transaction, number: int, source: str, target: str, read
 @app.job(transaction=True, max_attempts=1, lease=2)
 def add(tx: gimmal.Transaction, key: str) -> None:
     tx.incr(key)
-    print("added", app.message.id)
+    print(f"added {app.message.id}", flush=True)
+
+
+@app.job(result_ttl=600)
+def echo(text: str) -> str:
+    return text
 
 
 @app.job(transaction=True, max_attempts=1)

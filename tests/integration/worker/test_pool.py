@@ -2,126 +2,105 @@
 
 import asyncio
 import logging
+import re
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 import gimmal
-from gimmal.client.deliveries import Receipt
 from gimmal.client.flows import Flow
 from gimmal.client.pool.threads import ConsumerPool
-from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
-from gimmal.client.queues.settle import Failures
-from gimmal.client.transactions.batches import Batches, Handling, fits_batch
+from gimmal.client.queues.consumer_core import ConsumerOptions
+from gimmal.client.transactions.batches import Batches, Handling
 from gimmal.client.transactions.buffer import TransactionBuffer
+from gimmal.client.transactions.commit import commit
 from gimmal.testing import LocalCluster
 from gimmal.worker.attempt import Attempt
 from tests.integration.waiting import PATIENCE_S, wait_until
 
 
-@pytest.mark.parametrize("shards", [1, 4])
-def test_a_commit_is_repeated_unless_it_would_hold_up_other_shards(
-    shards: int,
-    gimmal_cluster: LocalCluster,
-    gimmal_prefix: str,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    commit, failures_left = Batches.commit, 3 if shards == 1 else 10**9
-    attempts: dict[str, int] = {}
+@pytest.fixture
+def app(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> Iterator[gimmal.App]:
+    app = gimmal.App(gimmal_prefix.rstrip(":"), f"gimmal://{gimmal_cluster.seeds}?timeout={PATIENCE_S}")
+    with app.db:
+        yield app
+        for job in app._jobs.values():
+            job.queue.delete()
 
-    def failing_in_shard_0(batches: Batches) -> Any:
-        nonlocal failures_left
-        if batches.waiting[0].shard == 0 and failures_left:
-            failures_left -= 1
-            raise gimmal.NoRoute("the shard is down")
-        yield from commit(batches)
+
+def work_off(job: gimmal.Job[..., Any], count: int, threads: int = 2) -> None:
+    """Run a job in a pool until so many have ended. Completions are logged as warnings."""
+
+    def handle(handling: Handling) -> None:
+        Attempt(job._definition, handling, asyncio.run, in_worker=True).make()
+
+    def have_ended() -> bool:
+        stats = job.queue.stats()
+        return stats["completed"] + stats["dead_letter"] == count and pool.is_flushed
 
     async def main() -> None:
-        async def handle(handling: Handling) -> None:
-            async with db.transaction() as tx:
-                tx.ack(handling.message)
-                if fits_batch(handling.message, tx._view.buffer):
-                    handling.buffer, tx._is_committed_elsewhere = tx._view.buffer, True
-            attempts[handling.message.id] = handling.message.attempts
-
-        async with gimmal_cluster.connect_async() as db:
-            queue = db.queue(gimmal_prefix, shards=shards)
-            for number in range(12):
-                await queue.produce(number)
-            pool = ConsumerPool(2, logging.WARNING)
-            await pool.start_consumer(queue, handle, ConsumerOptions(None, "default", 2, None, pass_message=True))
+        async with await job._definition.app.db_async():
+            options = ConsumerOptions(None, "default", threads, None, pass_message=True)
+            await pool.start_consumer(await job._definition.queue_async(), handle, options)
             try:
-                await asyncio.to_thread(wait_until, lambda: caplog.text.count("completed:") == 12, "all are completed")
+                await asyncio.to_thread(wait_until, have_ended, "all jobs have ended")
             finally:
                 pool.stop()
-            await queue.delete()
 
-    monkeypatch.setattr(Batches, "commit", failing_in_shard_0)
+    pool = ConsumerPool(threads, logging.WARNING)
     asyncio.run(main())
-    assert sum(count > 1 for count in attempts.values()) == (0 if shards == 1 else 3)
 
 
-@pytest.mark.parametrize(("failures_of_shard", "deliveries"), [(3, 1), (0, 2)], ids=["whole store", "other partition"])
-def test_a_commit_across_partitions_is_repeated_only_while_its_queue_is_down_too(
-    failures_of_shard: int,
-    deliveries: int,
-    gimmal_cluster: LocalCluster,
-    gimmal_prefix: str,
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize("lost", ["request", "reply"])
+@pytest.mark.parametrize("kind", ["sharded", "reads", "reads alone"])
+def test_only_the_commit_of_a_job_is_repeated(
+    kind: str, lost: str, app: gimmal.App, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The whole store returns just after the fourth commit has failed. Another partition outlasts a delivery."""
-    commit, renew, down = Batches.commit, ConsumerCore.renew, gimmal.NoRoute("the partition is down")
-    keys = [f"{gimmal_prefix}{number}" for number in range(8)]
-    runs = failures = 0
+    """If the reply is lost, each repetition conflicts with the job's own write, or finds its message settled."""
+    keys, runs, timeouts = [f"{app.name}:{number}" for number in range(4)], [], iter(range(3))
 
-    def failing_commit(batches: Batches) -> Flow[None]:
-        nonlocal failures
-        if runs == 1 and failures < 4:
-            failures += 1
-            raise down
-        yield from commit(batches)
+    @app.job(transaction=True, shards=2 if kind == "sharded" else 1)
+    def count(tx: gimmal.Transaction, key: str) -> None:
+        runs.append(key)
+        if kind != "sharded":
+            (tx.get if kind == "reads" else tx.ttl)(key)
+        tx.incr(key)
 
-    def failing_renew(core: ConsumerCore, receipts: list[Receipt]) -> Flow[Failures]:
-        return dict.fromkeys(receipts, down) if failures <= failures_of_shard else (yield from renew(core, receipts))
+    def timing_out(*arguments: Any) -> Flow[None]:
+        times_out = next(timeouts, None) is not None
+        if lost == "reply" or not times_out:
+            yield from commit(*arguments)
+        if times_out:
+            raise gimmal.OperationTimeout("no reply", maybe_applied=True)
 
-    async def main() -> None:
-        async def handle(handling: Handling) -> None:
-            nonlocal runs
-            runs += 1
-            async with db.transaction() as tx:
-                for key in keys:
-                    tx.incr(key)
-                tx.ack(handling.message)
-                handling.buffer, tx._is_committed_elsewhere = tx._view.buffer, True
+    monkeypatch.setattr("gimmal.client.transactions.buffer.commit", timing_out)
+    count.enqueue_many({"key": key} for key in keys)
+    work_off(count, len(keys))
+    assert sorted(runs) == keys
+    assert app.db.get_many(keys) == dict.fromkeys(keys, 1)
+    assert re.findall(r"message \S+ (.*): attempt", caplog.text) == ["completed"] * len(keys)
 
-        async with gimmal_cluster.connect_async() as db, asyncio.timeout(PATIENCE_S):
-            queue, pool = db.queue(gimmal_prefix), ConsumerPool(2, logging.DEBUG)
-            job_id = await queue.produce(0)
-            await pool.start_consumer(queue, handle, ConsumerOptions(None, "default", 2, None, pass_message=True))
-            while (await queue.get(job_id)).state != "completed":
-                await asyncio.sleep(0.05)
-            pool.stop()
-            assert await db.get_many(keys) == dict.fromkeys(keys, 1)
-            await queue.delete()
 
-    monkeypatch.setattr(Batches, "commit", failing_commit)
-    monkeypatch.setattr(ConsumerCore, "renew", failing_renew)
-    asyncio.run(main())
-    assert runs == deliveries
+def test_a_bug_in_a_commit_fails_only_the_job_that_causes_it(app: gimmal.App, monkeypatch: pytest.MonkeyPatch) -> None:
+    job, original = app.job(lambda number: None, result_ttl=60, max_attempts=1), Batches.commit
+
+    def with_bug(batches: Batches) -> Flow[None]:
+        assert all(member.message.payload != {"number": 17} for member in batches.waiting[0].members), "a bug"
+        return original(batches)
+
+    monkeypatch.setattr(Batches, "commit", with_bug)
+    ids = job.enqueue_many({"number": number} for number in range(30))
+    work_off(job, len(ids), threads=8)
+    assert [(letter.id, "a bug" in letter.error) for letter in job.queue.dead_letters()] == [(ids[17], True)]
 
 
 @pytest.mark.parametrize("error", [gimmal.NoRoute("the store is down"), gimmal.Overloaded("a backup is running")])
 @pytest.mark.parametrize("has_conflict", [False, True])
 def test_a_sequential_job_waits_for_the_repeated_commit_of_the_one_before_it(
-    error: gimmal.GimmalError,
-    has_conflict: bool,
-    gimmal_cluster: LocalCluster,
-    gimmal_prefix: str,
-    monkeypatch: pytest.MonkeyPatch,
+    error: gimmal.GimmalError, has_conflict: bool, app: gimmal.App, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    app, key = gimmal.App(gimmal_prefix.rstrip(":"), f"gimmal://{gimmal_cluster.seeds}"), f"{gimmal_prefix}count"
-    commit, errors, runs = TransactionBuffer.commit, [error] * 4, []
+    key, original, errors, runs = f"{app.name}:count", TransactionBuffer.commit, [error] * 4, []
 
     @app.job(transaction=True)
     def count(tx: gimmal.Transaction, number: int) -> None:
@@ -133,31 +112,13 @@ def test_a_sequential_job_waits_for_the_repeated_commit_of_the_one_before_it(
     def failing_commit(buffer: TransactionBuffer, *arguments: Any) -> Flow[None]:
         if errors:
             raise errors.pop()
-        yield from commit(buffer, *arguments)
-
-    def failing_renew(core: ConsumerCore, receipts: list[Receipt]) -> Flow[Failures]:
-        yield from ()
-        return dict.fromkeys(receipts, error)
-
-    def handle(handling: Handling) -> None:
-        Attempt(count._definition, handling, asyncio.run, in_worker=True).make()
-
-    async def main() -> None:
-        async with gimmal_cluster.connect_async() as db, asyncio.timeout(PATIENCE_S):
-            queue, pool = db.queue(count.queue.name), ConsumerPool(1, logging.DEBUG)
-            await pool.start_consumer(queue, handle, ConsumerOptions(None, "default", 1, None, pass_message=True))
-            while (await queue.stats())["completed"] < 2:
-                await asyncio.sleep(0.05)
-            pool.stop()
+        yield from original(buffer, *arguments)
 
     monkeypatch.setattr(TransactionBuffer, "commit", failing_commit)
-    monkeypatch.setattr(ConsumerCore, "renew", failing_renew)
-    with app.db:
-        count.enqueue_many([{"number": 1}, {"number": 2}])
-        asyncio.run(main())
-        assert app.db.get(key) == 2
-        assert has_conflict or runs == [1, 2]
-        count.queue.delete()
+    count.enqueue_many([{"number": 1}, {"number": 2}])
+    work_off(count, 2, threads=1)
+    assert app.db.get(key) == 2
+    assert has_conflict or runs == [1, 2]
 
 
 def test_an_outdated_job_that_gets_no_second_run_may_still_join_batches(

@@ -78,21 +78,23 @@ def test_one_permission_covers_an_app_and_a_missing_one_stops_the_start(tmp_path
 
 
 @pytest.mark.alone
-def test_a_partition_that_is_down_costs_no_job_an_attempt(tmp_path: Path) -> None:
+def test_a_partition_that_is_down_repeats_no_job_and_stops_no_other_kind(tmp_path: Path) -> None:
     """Each job has a single attempt, and its lease is shorter than the wait for the commit."""
     with LocalCluster(nodes=3, partitions=8, replicas=1, data_dir=True) as cluster, bank_on(cluster) as url:
         keys = {cluster.leader_of(f"bank.{number}"): f"bank.{number}" for number in range(50)}
         sound = keys.pop(cluster.leader_of_queue("bank.add"))
+        keys.pop(cluster.leader_of_queue("bank.echo"), None)
         node, unreachable = keys.popitem()
-        with Worker(tmp_path, f"{url}?timeout=2.5", bank.__name__, "--only=add") as worker:
+        with Worker(tmp_path, f"{url}?timeout=2.5", bank.__name__, "--only=add", "--only=echo") as worker:
             worker.wait_for("process ready")
             cluster.pause(node)
             ids = bank.add.queue.produce_many([{"key": key} for key in [sound] * 20 + [unreachable] + [sound] * 20])
-            worker.wait_for(r"job add \S+ completed", 40)
-            assert f"added {ids[20]}" in worker.log
+            worker.wait_for("commit failed, retrying")
+            assert bank.echo.result(bank.echo.enqueue("on"), PATIENCE_S) == "on"
             assert f"{ids[20]} completed" not in worker.log
             cluster.resume(node)
-            wait_until(lambda: ended(bank.add) == 41, "all jobs have ended", 2 * PATIENCE_S)
+            worker.wait_for(r"job add \S+ completed", 41)
+            assert [worker.log.count(f"added {job_id}") for job_id in ids] == [1] * 41
         assert bank.app.db.get_many([sound, unreachable]) == {sound: 40, unreachable: 1}
 
 

@@ -185,7 +185,7 @@ def outage(scene: Scene) -> None:
     time.sleep(2)  # for the timeouts of the other commits
     scene.cluster.resume("n1")
     repeated = {order for order, runs in scene.finish().items() if runs > 1}
-    assert repeated <= {order for word in ("reads", "large", "checkpoints") for order in scene.orders_named(word)}
+    assert repeated <= set(scene.orders_named("checkpoints")), "only a checkpoint without a reply ends its run"
     assert "is retrying" not in scene.worker.log
 
 

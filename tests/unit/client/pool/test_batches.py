@@ -99,6 +99,17 @@ def test_a_batch_whose_reply_was_lost_is_not_applied_again_and_takes_no_later_me
     assert scene.get("paid") == 3
 
 
+def test_a_job_that_another_delivery_has_completed_does_not_count_as_committed() -> None:
+    scene = Scene(1)
+    scene.handle(scene.messages[0])
+    scene.batches.close().buffer.may_be_applied = True
+    scene.queue.now(scene.queue.nack(scene.messages[0]))
+    scene.world.run(2.0)
+    (again,) = scene.queue.now(scene.queue.consume())
+    scene.queue.now(scene.queue.ack(again))
+    assert scene.commit() == {0: gimmal.StaleLease}
+
+
 def test_what_cannot_join_a_batch_commits_at_once() -> None:
     scene = Scene(8)
     checks, checks_version, reads_ttl, large, redelivered, retried, first, second = scene.messages
