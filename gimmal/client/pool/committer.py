@@ -30,7 +30,7 @@ from gimmal.client.queues.feed import UNSTARTED, receipt_in
 from gimmal.client.transactions.advisory_locks import random_id
 from gimmal.client.transactions.batches import DISCARDED, NO_ROOM, UNREACHABLE, Batch, Batches, Handling, fits_batch
 from gimmal.client.transactions.second_runs import SecondRuns
-from gimmal.errors import ClientClosed, StaleLease
+from gimmal.errors import ClientClosed, Conflict, StaleLease
 
 _POLL_S: Final = 0.005
 _REPEAT_AFTER_S: Final = 1.0
@@ -41,6 +41,9 @@ _TURN_S: Final = 1.5  # if the reservation of a batch ended before its commit, a
 _STALL_S_MAX: Final = 0.5
 _ALONE_S: Final = 10.0
 """If second runs are slow or find no thread, transactions that read commit by themselves for this long."""
+_DISCARDED_MAX: Final = 10_000
+"""How many jobs a consumer remembers whose second runs keep being discarded. They commit by themselves from then on.
+Their deliveries alone would not tell, because each `Snooze` is one too."""
 
 
 class Committer:
@@ -62,6 +65,7 @@ class Committer:
         self._batches = Batches(random_id)
         self._backoff = RetryBackoff(core.shards.name)
         self._alone_until = 0.0
+        self._discarded: dict[str, None] = {}  # ids of jobs, the oldest first
         self._grows_until = 0.0
         self._commit_s = 0.0  # of the last batch, with its waits: how slow the store is
         self._task: asyncio.Task[None] | None = None
@@ -78,7 +82,7 @@ class Committer:
 
     def reads_until(self, message: Message, started_at: float) -> float:
         """Return by when a job that reads has to end to join a batch; 0 if it has to commit by itself."""
-        if started_at <= self._alone_until or message._is_poison:
+        if started_at <= self._alone_until or message._is_poison or message.id in self._discarded:
             return 0.0
         return started_at + _READER_S_MAX + self._commit_s
 
@@ -169,8 +173,7 @@ class Committer:
         with self._lock:
             if runs.are_slow or (runs.outdated and not batch.second_runs):
                 self._alone_until = time.monotonic() + _ALONE_S
-                # Their deliveries do not count. Otherwise they would go on committing alone, and occupy the threads
-                # that later second runs need, whose members would then do the same.
+                # Their deliveries do not count, because the batch was too slow through no fault of theirs.
                 for member in runs.outdated:
                     self._feed.end_commit(receipt_in(member.message), UNSTARTED)
             elif runs.outdated:
@@ -202,6 +205,10 @@ class Committer:
         settlement, _ = self._core.end_handler(message, error, time.monotonic())
         with self._lock:
             self._feed.end_commit(receipt_in(message), settlement)
+            if isinstance(error, Conflict) and message.attempts - message.retry_count > 1:
+                self._discarded[message.id] = None
+                if len(self._discarded) > _DISCARDED_MAX:
+                    del self._discarded[next(iter(self._discarded))]
 
     def _wait_for_room(self, handling: Handling, error: Exception) -> None:
         """Repeat a commit later, and by itself. The others go on meanwhile, because they may fit."""

@@ -37,9 +37,6 @@ from gimmal.wire import limits
 _MEMBER_BYTES_MAX: Final = 32 * limits.STEP_BYTES_MIN  # a consumer holds hundreds of them
 _BATCH_BYTES_MAX: Final = limits.DELIVERIES_MAX * limits.STEP_BYTES_MIN
 _PARTITIONS_MAX: Final = 64  # if keys are contended, each one may cost a round trip
-_ATTEMPTS_MAX: Final = 2
-"""A later delivery commits by itself. It may need a partition that is down, and would hold up each of its batches.
-Deliveries that have ended with a failure of the handler do not count, because they say nothing about the store."""
 
 UNREACHABLE: Final = Unavailable, OperationTimeout
 NO_ROOM: Final = OutOfMemory, OutOfDisk
@@ -81,11 +78,7 @@ class Handling:
 
 def fits_batch(message: Message, buffer: TransactionBuffer) -> bool:
     """Return whether the transaction that acknowledges a message may commit together with others."""
-    if (
-        buffer.may_be_applied
-        or not buffer.has_only_plain_checks
-        or message.attempts - message.retry_count > _ATTEMPTS_MAX
-    ):
+    if buffer.may_be_applied or not buffer.has_only_plain_checks:
         return False
     return buffer.size_bytes <= _MEMBER_BYTES_MAX and buffer.acks == [receipt_in(message)]
 

@@ -141,7 +141,24 @@ def test_an_outdated_job_that_gets_no_second_run_may_still_join_batches(
             await has_run.wait()
             while (status := await queue.get(job_id)).state != "waiting":
                 await asyncio.sleep(0.05)
-            assert status.attempts == 0, "a job commits alone from its third delivery on"
+            assert status.attempts == 0
             await queue.delete()
 
     asyncio.run(main())
+
+
+def test_a_job_whose_second_runs_are_always_discarded_commits_by_itself(app: gimmal.App) -> None:
+    deliveries = set()
+
+    @app.job(transaction=True)
+    def outdated(tx: gimmal.Transaction) -> None:
+        tx.get(app.name)
+        if app.message.attempts in deliveries:
+            tx.set(f"{app.name}:large", bytes(50_000))  # no batch takes this
+        else:
+            deliveries.add(app.message.attempts)
+            app.db.incr(app.name)
+
+    job_id = outdated.enqueue()
+    work_off(outdated, 1)
+    assert outdated.status(job_id).state == "completed"

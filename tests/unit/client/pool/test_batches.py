@@ -111,16 +111,15 @@ def test_a_job_that_another_delivery_has_completed_does_not_count_as_committed()
 
 
 def test_what_cannot_join_a_batch_commits_at_once() -> None:
-    scene = Scene(8)
-    checks, checks_version, reads_ttl, large, redelivered, retried, first, second = scene.messages
+    scene = Scene(7)
+    checks, checks_version, reads_ttl, large, snoozed, first, second = scene.messages
     assert not scene.handle(checks, lambda tx: tx.check("limit"))
     assert not scene.handle(checks_version, lambda tx: tx.check("limit", 0))
     assert not scene.handle(reads_ttl, lambda tx: tx.ttl("limit"))
     assert not scene.handle(large, setting("large", bytes(50_000)))
-    assert not scene.handle(replace(redelivered, attempts=3))
-    assert scene.handle(replace(retried, attempts=9, retry_count=8)), "its own failures do not count"
+    assert scene.handle(replace(snoozed, attempts=9))
     assert not scene.handle(first, lambda tx: tx.ack(second))
-    assert (scene.get("paid"), scene.queue.counts().completed) == (6, 7)
+    assert (scene.get("paid"), scene.queue.counts().completed) == (5, 6)
 
 
 def test_a_postponed_commit_still_checks_what_it_has_read() -> None:
