@@ -334,19 +334,33 @@ def test_only_new_messages_slow_a_consumer_down_on_a_full_store(caplog: pytest.L
     full = OutOfMemory("full")
     pauses_s = [core.end_handler(message(number), full, 0.0)[1] for number in range(10)]
     assert 0 < pauses_s[0] < pauses_s[1] < pauses_s[-1] <= 1.0
-    assert core.end_handler(replace(message(1), attempts=50), full, 0.0) == (
-        (queue_commands.RELEASE_LATER, 60_000),
-        0.0,
-    )
+    assert core.end_handler(replace(message(1), attempts=50), full, 0.0)[1] == 0.0
     core.end_handler(message(10), None, 0.0)
     assert core.end_handler(message(11), full, 60.0)[1] == pauses_s[0]
     assert levels(caplog)["WARNING"] == 2
 
 
+@pytest.mark.parametrize("snoozes", [0, 50])
+@pytest.mark.parametrize(
+    ("fault", "delays_s"), [(OutOfMemory("full"), [30, 60, 60]), (NoRoute("no leader"), [0.2, 0.4, 0.8])]
+)
+def test_delays_follow_the_fault_and_not_earlier_snoozes(fault: Exception, delays_s: list[float], snoozes: int) -> None:
+    options = ConsumerOptions("me", "default", 1, None, pass_message=False)
+    options.job = "bill"
+    core = ConsumerCore(queue_shards(), Values(), options)
+    core.end_handler(message(2), fault, 0.0)
+    now = 3_600.0
+    for attempts, delay_s in enumerate(delays_s, snoozes + 1):
+        settlement, _ = core.end_handler(replace(message(1), attempts=attempts), fault, now)
+        assert settlement == (queue_commands.RELEASE_LATER, 1000 * delay_s)
+        now += delay_s
+
+
 def test_a_long_job_continues_soon_after_an_outage_however_often_it_was_delivered() -> None:
     core = ConsumerCore(queue_shards(), Values(), ConsumerOptions("me", "default", 1, None, pass_message=False))
     job = replace(message(1), attempts=50, headers={CHECKPOINT_HEADER: "done"})
-    settlement, _ = core.end_handler(job, NoRoute("no leader"), 0.0)
+    core.end_handler(job, NoRoute("no leader"), 0.0)
+    settlement, _ = core.end_handler(job, NoRoute("no leader"), 60.0)
     assert settlement == (queue_commands.RELEASE_LATER, 5_000)
 
 
