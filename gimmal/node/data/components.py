@@ -20,6 +20,7 @@ from gimmal.node.leader.throttle import Throttle
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.node.pubsub.publisher import Publisher
 from gimmal.node.queues.dates import Since
+from gimmal.node.queues.death_notices import NoticeLimiter
 from gimmal.node.queues.dispatcher import QueueDispatcher
 from gimmal.node.queues.failure_details import FailureDetails
 from gimmal.node.queues.health import QueueHealth
@@ -64,8 +65,9 @@ class Components:
         self.add(Since(leadership))
         self.add(Retention(leadership, self.admission.admits_work))
         details = self.add(FailureDetails(leadership, self.memory.room_below, memory_limits.max_memory_bytes))
+        notices = NoticeLimiter(leadership, self.memory.replicated_room_below, memory_limits.max_memory_bytes)
         self.queue_dispatcher = self.add(
-            QueueDispatcher(leadership, self.admission.admits_work, self.admission.admits_grant, details.fits)
+            QueueDispatcher(leadership, self.admission.admits_work, self.admission.admits_grant, details.fits, notices)
         )
         self.queue_health = self.add(QueueHealth(leadership, self.queue_dispatcher.liveness))
         self.add(Watches(leadership))

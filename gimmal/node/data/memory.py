@@ -5,6 +5,7 @@ node, and there is one rule: **a write is accepted if it fits beside the kept da
 write helps to empty the node, the higher its ceiling is. These are all thresholds, as a part of each limit:
 
      75 %  `status` and an alert warn *              the operator has time to act
+     85 %  fewer jobs with `on_dead` in flight *     each one that dies is copied, which cannot be refused
      90 %  no new messages or list items             a backlog stops its producers while logins still work
      90 %  no further replicas *                     the node needs the rest for new data
      95 %  none for a repair or a drain either *     they must be able to move a backlog that takes 90 %
@@ -225,6 +226,11 @@ class MemoryLimiter(Component):
             return INTEGER_MAX
         _, kept_bytes = self.limits.kept(self._memory_usage.total)
         return _ceiling(limit_bytes, percent) - kept_bytes
+
+    def replicated_room_below(self, percent: int) -> int:
+        """As `room_below`, but 0 if a follower has reported that it is above that part of its own limit."""
+        is_follower_above = any(report.memory_percent > percent for report in self._reports())
+        return 0 if is_follower_above else self.room_below(percent)
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         """Answer KEPT_PERCENT."""

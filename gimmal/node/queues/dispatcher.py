@@ -19,6 +19,7 @@ from gimmal.node.leader.component import Component, Runs, Write, codes_of
 from gimmal.node.leader.leadership import Leadership, Ticket, WriteTicket
 from gimmal.node.leader.timers import Timers
 from gimmal.node.queues.dates import date_of
+from gimmal.node.queues.death_notices import NoticeLimiter
 from gimmal.node.queues.liveness import ConsumerLiveness
 from gimmal.node.queues.poison import PoisonMessages
 from gimmal.node.queues.timers import IdleQueues, MessageLeases
@@ -99,6 +100,7 @@ class QueueDispatcher(Component):
         admit: Callable[[int, int], bool],
         admit_grant: Callable[[int, int], bool],
         fits: Callable[[int], bool],
+        notices: NoticeLimiter,
     ) -> None:
         super().__init__(leadership)
         self.executes = {CONSUME: Runs.AT_ONCE, CANCEL: Runs.AT_ONCE}
@@ -110,6 +112,7 @@ class QueueDispatcher(Component):
         self._admit = admit
         self._admit_grant = admit_grant
         self._fits = fits
+        self._notices = notices
         self._waiting = WaitQueue(leadership.replies.memory.consumes)
         self._leases = MessageLeases(led)
         self.liveness = ConsumerLiveness(led)
@@ -324,6 +327,10 @@ class QueueDispatcher(Component):
             is_paused = group.cursor > 0 and self._pauses_replay(group_ref, group)
             if is_paused:  # a GRANT replays only if it wants more than is ready
                 left = min(left, self._ready_count(group) - self._waiting.reserved[group_ref])
+            allowed = self._notices.deliveries_max(waiter, len(group.in_flight) + self._waiting.reserved[group_ref])
+            is_limited = allowed < waiter.max_messages
+            if is_limited:
+                left = min(left, allowed)
             if left <= 0 or not may_write or (group.cursor and not self._admits_replay(group_ref, group, waiter)):
                 self._stall(group_ref)
                 return
@@ -334,7 +341,7 @@ class QueueDispatcher(Component):
                 self._retry_stalled_at_s = min(self._retry_stalled_at_s, self._now_s + _DEFERRED_S)
                 return
             self._waiting.reserve(waiter, share)
-            count = waiter.share if requests > 1 or is_paused else waiter.max_messages
+            count = waiter.share if requests > 1 or is_paused or is_limited else waiter.max_messages
             names_bytes = len(waiter.consumer) * (len(group.in_flight) + self._waiting.reserved[group_ref])
             name = waiter.consumer if self._fits(names_bytes) else b""
             consumer, maxima = (waiter.client, name), (count, waiter.lease_ms)

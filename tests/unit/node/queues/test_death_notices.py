@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.store.queues.commands import DECLARE, NACK, REVOKE, notices_key
+from gimmal.store.queues.commands import ACK, DECLARE, NACK, REVOKE, notices_key
 from gimmal.store.queues.declaring import COLLECT_DEATHS
 from gimmal.store.queues.peek import RETRY
 from gimmal.wire import limits
@@ -17,8 +17,8 @@ from tests.harness.commands import consume_command
 GROUP, NOTICES = b"default", notices_key(SHARD)
 
 
-def with_notices(**settings: int) -> ReplicatedQueue:
-    queue = ReplicatedQueue("n1", "n2", "n3", max_memory_bytes=None, **settings)
+def with_notices(max_memory_bytes: int | None = None, **settings: int) -> ReplicatedQueue:
+    queue = ReplicatedQueue("n1", "n2", "n3", max_memory_bytes=max_memory_bytes, **settings)
     queue.planes.call(queue.leader, (DECLARE, NOTICES, given_of()))
     queue.planes.call(queue.leader, (COLLECT_DEATHS, NOTICES, True))
     return queue
@@ -81,3 +81,23 @@ def test_a_notice_is_never_too_large_for_a_snapshot() -> None:
     (number,) = queue.produce(bytes(limits.VALUE_BYTES_MAX))
     fail(queue, b"no")
     assert notices_of(queue, ask(queue)) == [(number, b"no", b"")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [3_000, 30_000])
+def test_a_backlog_dies_no_faster_than_its_notices_fit(size: int) -> None:
+    queue = with_notices(1_000_000, max_attempts=1)
+    queue.produce(*[bytes(size)] * (650_000 // size))
+    while queue.got(request := queue.consume(wait_ms=0, credit=256)):
+        queue.call(NACK, GROUP, *queue.held(request), (True, 0), b"no")
+    assert len(queue.produce(b"producers go on")) == 1
+    waiting = queue.consume()
+    queue.planes.call(queue.leader, (ACK, NOTICES, GROUP, BEN, queue.deliveries(ask(queue))))
+    queue.wait(0.5, ANNA)
+    assert queue.got(waiting) == [bytes(size)]
+
+
+def test_a_nearly_full_node_delivers_large_jobs_while_none_has_died() -> None:
+    queue = with_notices(1_000_000)
+    queue.produce(*[bytes(87_000)] * 10)
+    assert len(queue.got(queue.consume(most=4, credit=256))) == 4
