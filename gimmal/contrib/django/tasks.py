@@ -17,16 +17,19 @@ import secrets
 import socket
 import traceback
 from bisect import bisect_right
+from collections.abc import Callable
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
 import django
 from django.core.exceptions import ImproperlyConfigured
-from django.db import InterfaceError, OperationalError, connection
+from django.db import InterfaceError, OperationalError, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
@@ -94,9 +97,10 @@ class GimmalBackend(_Backend):
         self.app, self._jobs = _apps[key]
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
-        """Add a task to its queue, after the commit if an SQL transaction is open, and return its `TaskResult`."""
+        """Add a task to its queue, once all open SQL transactions have committed, and return its `TaskResult`."""
         self.validate_task(task)
         _task_at(task.module_path)
+        in_transaction = list(filter(_will_commit, connections.all(initialized_only=True)))
         record = _Record(
             token=secrets.token_urlsafe(12),
             path=task.module_path,
@@ -106,7 +110,7 @@ class GimmalBackend(_Backend):
             enqueued_at=timezone.now(),
             errors=[],
             worker_ids=[],
-            has_link=_will_commit(),
+            has_link=bool(in_transaction),
         )
         job = self._jobs[task.queue_name].using(
             priority=bisect_right(_PRIORITY_STEPS, task.priority),
@@ -130,7 +134,7 @@ class GimmalBackend(_Backend):
         if not record.has_link:
             return send()
         self._save(record, _UNCOMMITTED_S)  # if the store is down, this raises while the caller can still roll back
-        connection.on_commit(send)
+        _after_commits(in_transaction, send)
         return self._result(record, "", "READY")
 
     def get_result(self, result_id: str) -> Any:
@@ -247,7 +251,20 @@ class GimmalBackend(_Backend):
         return result
 
 
-def _will_commit() -> bool:
+def _after_commits(in_transaction: list[BaseDatabaseWrapper], action: Callable[[], object]) -> None:
+    """Call a function when the last of these connections commits, and never if one of them rolls back."""
+    uncommitted = set(in_transaction)
+
+    def on_commit(connection: BaseDatabaseWrapper) -> None:
+        uncommitted.remove(connection)
+        if not uncommitted:
+            action()
+
+    for connection in in_transaction:
+        connection.on_commit(partial(on_commit, connection))
+
+
+def _will_commit(connection: BaseDatabaseWrapper) -> bool:
     """Return whether Django will commit an open transaction. It never does in a `TestCase`, or without autocommit."""
     blocks = connection.atomic_blocks
     return bool(blocks) and connection.commit_on_exit and not any(block._from_testcase for block in blocks)

@@ -215,6 +215,16 @@ class TestTasks:
         found = shop.divide.get_result(result.id)
         assert (found.id, found.return_value) == (result.id, 2)
 
+    @pytest.mark.parametrize("rolled_back", [None, "default", "archive"])
+    def test_a_task_waits_for_all_databases(self, rolled_back: str | None, postgres: Postgres) -> None:
+        with transaction.atomic("archive"):
+            with transaction.atomic():
+                shop.divide.enqueue(6, 3)
+                transaction.set_rollback(rolled_back == "default")
+            assert backend.app.drain() == 0
+            transaction.set_rollback(rolled_back == "archive", "archive")
+        assert backend.app.drain() == (0 if rolled_back else 1)
+
     def test_a_task_can_end_before_any_worker_has_seen_it(self, postgres: Postgres) -> None:
         with transaction.atomic():
             result = shop.divide.enqueue(1)

@@ -31,7 +31,8 @@ class Order(models.Model):
 @receiver(connection_created)
 def log_connections(connection: Any, **_: object) -> None:
     """The server's own count would include connections that are closed, but whose processes have not exited yet."""
-    _connections.append(connection.connection)
+    if connection.alias == "default":
+        _connections.append(connection.connection)
     print(f"open connections: {sum(not one.closed for one in _connections.copy())}.")
 
 

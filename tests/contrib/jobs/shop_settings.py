@@ -8,7 +8,8 @@ DATABASES = {
         "ENGINE": "django.db.backends.postgresql",
         "NAME": "postgres",
         "CONN_MAX_AGE": int(os.environ.get("CONN_MAX_AGE", "0")),
-    }
+    },
+    "archive": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"},
 }
 TASKS = {
     "default": {"BACKEND": BACKEND, "OPTIONS": {"NAME": "tasks"}},
