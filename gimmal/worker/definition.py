@@ -22,6 +22,7 @@ from gimmal.wire.limits import RETRIES_MAX, TTL_MS_MAX
 from gimmal.worker.advice import advice_for
 
 T = TypeVar("T")
+Q = TypeVar("Q", bound="gimmal.Queue[Any] | gimmal.AsyncQueue[Any]")
 Around = Callable[[gimmal.Message], AbstractContextManager[object]]
 
 TIME_LIMIT_S: Final = 600.0
@@ -162,13 +163,19 @@ class Definition:
         return {name: arguments.get(name, one.default) for name, one in self.signature.parameters.items()}
 
     def queue(self) -> gimmal.Queue[dict[str, Any]]:
-        return self.app.db.queue(self.queue_name, type=self.payload_type, **self.settings)
+        return self.open_queue(self.app.db.queue, self.payload_type)
 
     async def queue_async(self) -> gimmal.AsyncQueue[dict[str, Any]]:
-        return (await self.app.db_async()).queue(self.queue_name, type=self.payload_type, **self.settings)
+        return self.open_queue((await self.app.db_async()).queue, self.payload_type)
 
     def queue_in(self, tx: gimmal.Transaction | gimmal.AsyncTransaction) -> Any:
-        return tx.queue(self.queue_name, type=self.payload_type, **self.settings)
+        return self.open_queue(tx.queue, self.payload_type)
+
+    def open_queue(self, queue_of_client: Callable[..., Q], payload_type: Any) -> Q:
+        """Return the job's queue. Workers choose its settings, or an old producer could undo a deployment."""
+        queue = queue_of_client(self.queue_name, type=payload_type, **self.settings)
+        queue._shards.defers_to_workers = True
+        return queue
 
     def result_key(self, job_id: str) -> str:
         """The hash tag is that of the job's shard, so that the result and the ack commit in a single partition."""

@@ -54,6 +54,8 @@ _REFRESH_TIMEOUT_S: Final = 0.5
 _STRAYS_TIMEOUT_S: Final = 2.0
 _DEFAULT_GROUP: Final = DEFAULT_GROUP.encode()
 _NO_CHOICE: Final = given_of()
+_BEFORE_ALL_WORKERS: Final = Chooser(age_ms=limits.INTEGER_MAX, is_complete=True)
+"""Its choices replace none of a worker. The next worker that starts or renews replaces or withdraws them."""
 
 _WHY_NOT_APPLIED: Final[dict[int, str]] = {
     Verdict.OVERRIDDEN: "the queue was changed with `update`",
@@ -190,9 +192,13 @@ class QueueCache:
 
 
 class QueueShards:
-    """The shards of one queue, for a handle whose user has asked for the settings `given`."""
+    """The shards of one queue, for a handle whose user has asked for the settings `given`.
+
+    The handle of a job `defers_to_workers`: its settings apply only until a worker declares its own.
+    """
 
     def __init__(self, queue_name: QueueName, given: Given, cache: QueueCache) -> None:
+        self.defers_to_workers = False
         self.queue_name = queue_name
         self.given = given
         self._cache = cache
@@ -209,7 +215,11 @@ class QueueShards:
 
     def for_client(self, cache: QueueCache) -> "QueueShards":
         """Return the same queue as a handle of the client that has `cache`."""
-        return self if cache is self._cache else QueueShards(self.queue_name, self.given, cache)
+        if cache is self._cache:
+            return self
+        shards = QueueShards(self.queue_name, self.given, cache)
+        shards.defers_to_workers = self.defers_to_workers
+        return shards
 
     @property
     def name(self) -> Any:
@@ -345,7 +355,8 @@ class QueueShards:
 
     def declare_completely(self) -> Flow[None]:
         """Declare the queue, and withdraw the settings that an earlier such call has given and this one omits."""
-        info = yield from with_role(self._choose(self.given, will_produce=False, is_complete=True), is_worker=True)
+        chooser = self._cache.chooser(is_complete=True)
+        info = yield from with_role(self._choose(self.given, chooser, will_produce=False), is_worker=True)
         info.declared.add(self.given)
         yield from with_role(self.ensure_declared(will_produce=False), is_worker=True)
 
@@ -360,7 +371,7 @@ class QueueShards:
         # The other shards may also lack an earlier change, whose reply was lost or whose sender has died.
         info = self._cache.get(self.queue_name.name)
         if info is None or info.declared_version != Settings(*stored).version:
-            info = yield from self._choose(_NO_CHOICE, will_produce=False)
+            info = yield from self._choose(_NO_CHOICE, Chooser(), will_produce=False)
         yield from self._declare(info, will_produce=False)
 
     def _declare(self, info: QueueInfo | None, *, will_produce: bool) -> Flow[QueueInfo]:
@@ -370,14 +381,15 @@ class QueueShards:
             if name in cache.lost_shards:
                 yield from self._restore(cache.lost_shards[name])
                 cache.lost_shards.pop(name, None)
+            chooser = _BEFORE_ALL_WORKERS if self.defers_to_workers else cache.chooser(is_complete=False)
             try:
-                info = yield from self._choose(self.given, will_produce=will_produce)
+                info = yield from self._choose(self.given, chooser, will_produce=will_produce)
             except QueueSettingsMismatch as error:
                 if self._agreed is None:
                     raise
                 # The handle was in use before. Its consumers would fail until their application is restarted.
                 logger.warning("queue %r was created again with other settings, using these: %s", self.name, error)
-                info = yield from self._choose(_NO_CHOICE, will_produce=will_produce)
+                info = yield from self._choose(_NO_CHOICE, Chooser(), will_produce=will_produce)
             info.declared.add(self.given)
             info.fresh_until = self.deliveries.clock() + info.fresh_s
         if missing := [shard for shard in range(info.count) if shard not in info.shards]:
@@ -392,15 +404,16 @@ class QueueShards:
         except QueueNotFound:
             return ()  # it was deleted meanwhile; the next command for shard 0 declares it again
 
-    def _choose(self, given: Given, *, will_produce: bool, is_complete: bool = False) -> Flow[QueueInfo]:
+    def _choose(self, given: Given, chooser: Chooser, *, will_produce: bool) -> Flow[QueueInfo]:
         """Send CHOOSE, and log each difference."""
-        command = choose_command(given, will_produce=will_produce, chooser=self._cache.chooser(is_complete=is_complete))
+        command = choose_command(given, will_produce=will_produce, chooser=chooser)
         settings, is_provisional, differences = yield from self.call_first(command)
         for place, stored, verdict in differences:
             row, value = TABLE[place], given[place]
             facts = self.name, row.name, row.shown(stored), row.shown(DEFAULTS[place] if value is None else value)
             if verdict in _WHY_NOT_APPLIED:
-                logger.warning("queue %r keeps %s=%s in place of %s: %s", *facts, _WHY_NOT_APPLIED[verdict])
+                level = logging.DEBUG if value is None and chooser is _BEFORE_ALL_WORKERS else logging.WARNING
+                logger.log(level, "queue %r keeps %s=%s in place of %s: %s", *facts, _WHY_NOT_APPLIED[verdict])
             else:
                 level = logging.INFO if verdict == Verdict.APPLIED else logging.WARNING
                 logger.log(level, "queue %r: changed %s from %s to %s", *facts)

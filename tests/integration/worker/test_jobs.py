@@ -395,3 +395,17 @@ def test_the_fixture_replaces_the_store_of_any_app(gimmal_store: str) -> None:
     price = app.cached(name="price")(lambda: 3)
     app.job(lambda: price() + 1).enqueue()
     assert app.drain() == gimmal.shared().count("shop.") == 1
+
+
+def test_the_settings_of_a_producer_last_only_until_a_worker_has_chosen(app: gimmal.App) -> None:
+    def after_an_old_producer() -> tuple[object, object]:
+        old = gimmal.App(app.name, app.url)
+        with gimmal.connect(app.url) as db, db.transaction() as tx:
+            old.job(lambda: None, name="send", max_length=50, max_attempts=3).enqueue_in(tx)
+        (settings,) = [queue.settings for queue in app.db.queues() if queue.name == send.queue.name]
+        return settings["max_length"], settings["max_attempts"]
+
+    send = app.job(lambda: None, name="send")
+    assert after_an_old_producer() == (50, 3)
+    app.db.declare_queue(send.queue.name, max_attempts=7)  # as a new worker does
+    assert after_an_old_producer() == (None, 7)

@@ -238,3 +238,10 @@ def test_a_renewal_creates_no_queue(world: QueueWorld) -> None:
     queue.now(queue.begin(queue.shards.delete()))
     with pytest.raises(QueueNotFound):
         keep_running(world, queue)
+
+
+def test_a_running_worker_withdraws_what_only_a_producer_of_jobs_has_chosen(world: QueueWorld) -> None:
+    running, canary = declare(world), world.client().queue("q", max_length=5)
+    canary.shards.defers_to_workers = True
+    canary.now(canary.produce("job"))
+    assert set(keep_running(world, running)) == {None}
