@@ -83,15 +83,18 @@ class Checkpoints:
     def _with_arguments(self, arguments: Mapping[str, object]) -> bytes:
         """Return the stored message with new arguments; unchanged if the function would get the same as before."""
         job, stored = self._job, self._handling.message._stored
-        values = job.queue()._values
+        values, plain = job.queue()._values, job.app.db._values
         headers, payload = split(stored)
         before = values.decode(payload)  # anew, because the function may have changed its arguments
         try:
-            payload = values.encode(before | arguments)
+            encoded = values.encode(before | arguments)
         except TypeError as error:
             raise TypeError(f"cannot store a checkpoint of {job.name}{job.signature}: {error}") from None
-        if job.with_defaults(values.decode(payload)) == job.with_defaults(before):
+        if job.with_defaults(values.decode(encoded)) == job.with_defaults(before):
             return stored
+        # The other arguments stay as they are stored, because they may have fields that only newer code knows.
+        changed = {name: value for name, value in plain.decode(encoded).items() if name in arguments}
+        payload = plain.encode(plain.decode(payload) | changed)
         names = sorted({*headers.pop(CHECKPOINT_HEADER, "").split(), *arguments})
         return join(encode_headers({CHECKPOINT_HEADER: " ".join(names), **headers}), payload)
 

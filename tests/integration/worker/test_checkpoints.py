@@ -255,3 +255,21 @@ def test_a_job_that_passes_its_headers_on_keeps_its_checkpoint_to_itself(app: gi
 
     export.enqueue()
     assert (app.drain(), app.drain()) == (1, 2)
+
+
+def test_old_code_keeps_a_new_field_through_a_checkpoint_and_a_death(app: gimmal.App) -> None:
+    @app.job
+    def refund(bill: Bill) -> None:
+        raise KeyError
+
+    @app.job(on_dead=refund)
+    def export(bill: Bill, row: int = 0) -> None:
+        app.checkpoint(row=1)
+        raise KeyError
+
+    newer = {"cents": 5, "currency": "EUR"}
+    app.db.queue(export.queue.name).produce({"bill": newer})
+    for name in (export.queue.name, refund.queue.name):
+        with pytest.raises(KeyError):
+            app.drain()
+        assert [letter.payload["bill"] for letter in app.db.queue(name).dead_letters()] == [newer]
