@@ -111,7 +111,7 @@ class App(Advising):
         """Within a job, store new values for some of its arguments. Each later attempt is called with them.
 
         With `transaction=True`, the steps so far commit together with them, and so are applied exactly once. If an
-        argument changes, the time limit starts again, and earlier failures and lost consumers no longer count.
+        argument changes, the time limit starts again. Earlier failures still count towards `max_attempts`.
 
         The function ends here if the job is cancelled, its worker stops or has lost it, or the commit fails. Then
         `finally` runs, but not `except Exception`. In a job that is called like a function, this does nothing.

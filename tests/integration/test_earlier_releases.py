@@ -22,7 +22,7 @@ from tests import data
 from tests.data.writer import TRANSFER
 from tests.examples import KEYS, SHARD
 from tests.harness.cluster.stored_node import PARTITIONS
-from tests.integration.waiting import PATIENCE_S
+from tests.integration.waiting import PATIENCE_S, wait_until
 from tests.unit.node.storage.test_formats import TOO_OLD, content_of, old_voter
 
 ALL = pytest.mark.parametrize("release", data.releases(), ids=lambda release: release.name)
@@ -136,3 +136,37 @@ def test_a_local_store_that_is_too_old_names_the_way_and_stays_as_it_is(tmp_path
     with pytest.raises(ConfigError, match=TOO_OLD):
         gimmal.open(tmp_path)
     assert content_of(directory) == before
+
+
+@pytest.mark.slow
+def test_long_jobs_follow_the_feature_level(tmp_path: Path) -> None:
+    def failures_after_a_checkpoint(level: int) -> int:
+        assert cli.main(["features", f"--enable={level}", "--seeds", cluster.seeds]) == 0
+        wait_until(lambda: db.cluster().feature_level == level, "the client knows the level")
+        export.enqueue()
+        export.queue.nack(export.queue.consume_many(1)[0], delay=0)
+        assert app.drain() == 1
+        return failures.pop()
+
+    (at_level_3,) = [release for release in data.releases() if release.name == "0.4.0"]
+    with LocalCluster(1, partitions=PARTITIONS, data_dir=data_directory_of(at_level_3, tmp_path).parent) as cluster:
+        app, failures = gimmal.App("long", f"gimmal://{cluster.seeds}?timeout={PATIENCE_S}"), list[int]()
+
+        @app.job
+        def export(row: int = 0) -> None:
+            app.checkpoint(row=1)
+            (stored,) = export.queue.peek(status="running")
+            assert stored.retry_count == app.message.retry_count
+            failures.append(stored.retry_count)
+
+        with app.db as db:
+            job_id = export.enqueue()
+            with pytest.raises(gimmal.FeatureNotEnabled, match="--enable 4"):
+                export.cancel(job_id)
+            with pytest.raises(gimmal.FeatureNotEnabled, match="--enable 4"):
+                app.drain()
+            assert export.progress(job_id) == {}
+            app.job(lambda: None, name="encode", on_dead=export)
+            with pytest.raises(gimmal.FeatureNotEnabled, match="--enable 4"):
+                app.drain()
+            assert [failures_after_a_checkpoint(level) for level in (4, 5)] == [0, 1]

@@ -29,9 +29,11 @@ from gimmal.client.admin.requests import ask_status
 from gimmal.client.admin.restore import restore_backup
 from gimmal.client.deliveries import without_suffix
 from gimmal.errors import FeatureNotEnabled, GimmalError
+from gimmal.store.transactions.checkpoints import CHECKPOINT
 from gimmal.system import interpreter
 from gimmal.system.ports import free_ports
 from gimmal.testing import CounterLedger, LocalCluster, QueueLedger, SetLedger, TransactionLedger
+from gimmal.wire.commands import COMMANDS
 from tests.doc_pages import ROOT
 from tests.integration import next_release, upgrade_data, upgrade_jobs
 from tests.integration.earlier_code import export_package
@@ -397,7 +399,9 @@ def test_a_checkpoint_enables_its_level_in_a_local_store(old: Code, tmp_path: Pa
     app = gimmal.App("shop", url=f"gimmal://{tmp_path / 'store'}")
     with app.db:
         app.job(lambda row=0: app.checkpoint(row=1), name="export").enqueue()
+        assert app.db.cluster().feature_level < COMMANDS[CHECKPOINT].level, "else this test cannot fail"
         assert app.drain() == 1
+        assert app.db.cluster().feature_level == COMMANDS[CHECKPOINT].level
 
 
 @pytest.fixture(scope="module")

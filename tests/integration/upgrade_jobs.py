@@ -29,9 +29,13 @@ def _payload_of(name: str) -> bytes:
 
 
 @app.job(transaction=True, max_attempts=1)
-async def write(tx: gimmal.AsyncTransaction, name: str, producer: str, payload: bytes) -> None:
+async def write(tx: gimmal.AsyncTransaction, name: str, producer: str, payload: bytes, is_done: bool = False) -> None:
+    """The first of each round commits with a checkpoint, whose command depends on the feature level."""
     assert payload == _payload_of(name)
-    tx.rpush(EFFECTS, list(Effect("write", name, producer, gimmal.__version__)))
+    if not is_done:
+        tx.rpush(EFFECTS, list(Effect("write", name, producer, gimmal.__version__)))
+    if name.endswith(".0"):
+        await app.checkpoint_async(is_done=True)
 
 
 @app.job(transaction=True, result_ttl=3_600, max_attempts=1)

@@ -155,6 +155,11 @@ class QueueCache:
         table = None if self._core is None else self._core.table
         return table is not None and table.level >= COMMANDS[code].level
 
+    def is_supported(self, code: int) -> bool:
+        """Return whether all nodes are known to run a release that has a command, even if its level is not enabled."""
+        table = None if self._core is None else self._core.table
+        return table is not None and all(node.max_level >= COMMANDS[code].level for node in table.nodes)
+
     def chooser(self, *, is_complete: bool) -> Chooser:
         """Describe this process for a CHOOSE. The microsecond of its start serves as its id.
 
@@ -212,6 +217,9 @@ class QueueShards:
 
     def is_enabled(self, code: int) -> bool:
         return self._cache.is_enabled(code)
+
+    def is_supported(self, code: int) -> bool:
+        return self._cache.is_supported(code)
 
     def for_client(self, cache: QueueCache) -> "QueueShards":
         """Return the same queue as a handle of the client that has `cache`."""

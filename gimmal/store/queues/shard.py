@@ -291,18 +291,17 @@ class Shard:
             notice = pack_tree((dead.number, failure.text, b""))
         self.produce([(notice, b"", b"")], DeliveryOptions(), failure.at_ms)
 
-    def checkpoint(self, name: bytes, number: int, payload: bytes) -> None:
-        """Replace the payload of a message in flight. If that changes it, its earlier failures no longer count."""
-        old, in_flight = self.messages[number], self.groups[name].in_flight
+    def checkpoint(self, number: int, payload: bytes) -> bool:
+        """Replace the payload of a message in flight. Return whether that has changed it."""
+        old = self.messages[number]
         if payload == old.payload:
-            return
-        # A snapshot in progress shares the message and its delivery.
+            return False
+        # A snapshot in progress shares the message.
         options = DeliveryOptions(old.due_ms, priority=old.priority)  # an expiry would drop a job that is half done
         new = self.messages[number] = Message(old.number, payload, old.group_key, old.dedup_id, old.created_ms, options)
         new.needed_by, new.scheduled_ms = old.needed_by, old.scheduled_ms
         self.footprint.pin(len(payload) - len(old.payload))
-        delivery = in_flight[number] = in_flight[number].copy()
-        delivery.retries = delivery.lost = 0
+        return True
 
     def expire(self, group: Group, now_ms: int) -> int:
         """Drop messages of a group whose expiry time has passed, 1,000 at most. Return their number."""

@@ -41,10 +41,13 @@ def checkpoint_refusal(queues: Queues, command: Command) -> Refused | None:
 
 
 def _checkpoint(queues: Queues, seq: int, now_ms: int, command: Command) -> Refused | None:
-    _, key, name, _client, delivery, payload = command
+    code, key, name, _client, (number, _), payload = command
     refused = checkpoint_refusal(queues, command)
-    if refused is None:
-        queues.shards[key].checkpoint(name, delivery[0], payload)
+    has_changed = refused is None and queues.shards[key].checkpoint(number, payload)
+    if has_changed and code == RESETTING_CHECKPOINT:
+        in_flight = queues.shards[key].groups[name].in_flight
+        delivery = in_flight[number] = in_flight[number].copy()  # a snapshot in progress shares it
+        delivery.retries = delivery.lost = 0
     return refused
 
 
@@ -54,13 +57,17 @@ def _checkpoint_growth(queues: Queues, command: Command) -> Added:
     return 0, 0 if message is None else len(payload) - len(message.payload)
 
 
-_ARGUMENTS: Final = SHARD, GROUP, CLIENT, Row(POSITIVE, POSITIVE), VALUE
-CHECKPOINT: Final = PART.write(
-    249, "checkpoint", _checkpoint, *_ARGUMENTS, permission=CONSUME, growth=_checkpoint_growth
-)
+def _checkpoint_row(code: int, name: str, level: int) -> int:
+    shapes = SHARD, GROUP, CLIENT, Row(POSITIVE, POSITIVE), VALUE
+    PART.write(code, name, _checkpoint, *shapes, permission=CONSUME, growth=_checkpoint_growth)
+    since(level, code)
+    as_step(code, since=level)
+    return code
 
-since(4, CHECKPOINT)
-as_step(CHECKPOINT, since=4)
 
-ON_DELIVERY: Final = ACK, CHECKPOINT
+CHECKPOINT: Final = _checkpoint_row(231, "save checkpoint", level=5)
+RESETTING_CHECKPOINT: Final = _checkpoint_row(249, "checkpoint", level=4)
+"""The checkpoint below level 5. It also resets the counts of failures, so a job that always fails may never die."""
+
+ON_DELIVERY: Final = ACK, CHECKPOINT, RESETTING_CHECKPOINT
 """The steps that need a delivery. No lock keeps that valid, so they belong to the COMMIT."""

@@ -9,7 +9,7 @@ from gimmal.client.queues.headers import encode_headers
 from gimmal.store import keys as kv, snapshot
 from gimmal.store.queues.commands import CREATE_GROUP, UPDATE, Outcome
 from gimmal.store.queues.peek import CANCEL_RUNNING, CHECKPOINT_HEADER, GET_PROGRESS
-from gimmal.store.transactions.checkpoints import CANCELLED, CHECKPOINT
+from gimmal.store.transactions.checkpoints import CANCELLED, CHECKPOINT, RESETTING_CHECKPOINT
 from gimmal.store.transactions.commands import commit_command, prepare_command
 from gimmal.types import Command
 from gimmal.wire.commands import is_request
@@ -25,8 +25,8 @@ def running() -> QueuePartition:
     return queue
 
 
-def step(queue: QueuePartition, payload: bytes) -> Command:
-    return CHECKPOINT, QUEUE, DEFAULT, ADA[0], queue.granted[0], payload
+def step(queue: QueuePartition, payload: bytes, code: int = CHECKPOINT) -> Command:
+    return code, QUEUE, DEFAULT, ADA[0], queue.granted[0], payload
 
 
 def commit(queue: QueuePartition, checkpoint: Command) -> Any:
@@ -35,12 +35,23 @@ def commit(queue: QueuePartition, checkpoint: Command) -> Any:
     return refusal
 
 
-def test_only_a_checkpoint_that_advances_renews_the_attempts() -> None:
+def test_a_job_that_reports_progress_before_each_failure_dies() -> None:
+    queue = running()
+    queue.vanish(ADA, is_counted=True)
+    for payload in (b"1", b"2"):
+        assert queue.grant() == [1]
+        assert commit(queue, step(queue, payload)) == 0
+        assert queue.delivery_of(queue.base + 1).lost == 1
+        queue.nack(1, token=queue.seq - 1)
+    assert [payload for _, payload, *_ in queue.letters()] == [b"2"]
+
+
+def test_below_level_5_a_checkpoint_that_advances_renews_the_attempts() -> None:
     queue = running()
     queue.vanish(ADA, is_counted=True)
     for payload in (b"1", b"2", b"a longer one", b"a longer one"):
         assert queue.grant() == [1]
-        assert commit(queue, step(queue, payload)) == 0
+        assert commit(queue, step(queue, payload, RESETTING_CHECKPOINT)) == 0
         assert queue.delivery_of(queue.base + 1).lost == 0
         queue.nack(1, token=queue.seq - 1)
     assert [payload for _, payload, *_ in queue.letters()] == [b"a longer one"]
@@ -80,13 +91,14 @@ def test_a_message_that_others_may_read_is_not_replaced(sharing: Command) -> Non
     assert commit(queue, step(queue, b"1")) == Refusal.INVALID
 
 
-def test_a_snapshot_in_progress_sees_no_later_checkpoint() -> None:
+@pytest.mark.parametrize("code", [CHECKPOINT, RESETTING_CHECKPOINT])
+def test_a_snapshot_in_progress_sees_no_later_checkpoint(code: int) -> None:
     queue = running()
     queue.nack(1)
     queue.grant()
     frozen = queue.engine.freeze()
     before = list(snapshot.chunks(frozen, 1_000))
-    assert commit(queue, step(queue, b"1")) == 0
+    assert commit(queue, step(queue, b"1", code)) == 0
     assert list(snapshot.chunks(frozen, 1_000)) == before
 
 
