@@ -33,6 +33,7 @@ Runner = Callable[[Coroutine[Any, Any, Any]], Any]
 MESSAGE: Final = ContextVar[gimmal.Message]("gimmal_message")
 _LEFT_TO_CONSUMER: Final = *NO_ROOM, *UNREACHABLE, gimmal.StaleLease
 """Errors of a commit that are no failure of the job. The consumer repeats the commit, which frees the job's thread."""
+_NO_HOOKS: Final = nullcontext()
 _SUPPRESSED: Final = "a hook of `app.around` has suppressed the error of the job: let it raise the error again"
 
 
@@ -176,7 +177,7 @@ class Attempt:
         MESSAGE.set(message)
         CHECKPOINTS.set(self._checkpoints)
         if not self._job.hooks:
-            return nullcontext()
+            return _NO_HOOKS
         with ExitStack() as stack:
             for hook in self._job.hooks:
                 stack.enter_context(hook(message))

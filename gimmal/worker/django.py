@@ -46,6 +46,8 @@ def _close_old_connections() -> None:
 
 def cleaning_up(function: Callable[P, T]) -> Callable[P, T]:
     """Return a function that also cleans up the connections of its thread, before and after the call."""
+    if not _is_used():
+        return function
 
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         _close_old_connections()
@@ -54,7 +56,7 @@ def cleaning_up(function: Callable[P, T]) -> Callable[P, T]:
         finally:
             _close_old_connections()
 
-    return call if _is_used() else function
+    return call
 
 
 def _close_broken_connections() -> None:

@@ -147,6 +147,9 @@ class _Process:
         self._is_stopping = True
         self._exit_at = min(self._exit_at, time.monotonic() + self._options.shutdown_timeout_s)
 
+    def _is_terminating(self) -> bool:
+        return self._exit_at < math.inf
+
     def _retire(self, reason: str) -> None:
         if not self._is_stopping:
             self._is_stopping = True
@@ -273,7 +276,7 @@ class _Process:
 
     def _begin(self, job: Definition, handling: Handling) -> slice | None:
         message = handling.message
-        handling.is_terminating = lambda: self._exit_at < math.inf
+        handling.is_terminating = self._is_terminating
         self._report(STARTED)  # if this job kills the process, that is no failure to start
         self._attempts[id(message)] = job
         return self._running.add(f"{job.name} {message.id}")

@@ -10,7 +10,6 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from typing import Final, NamedTuple
 
 from gimmal.client.aio.consumer import AsyncConsumer
@@ -111,19 +110,21 @@ class PooledConsumer(AsyncConsumer):
                     return
             yield _POLL_S
 
+    def _is_stopping(self) -> bool:
+        return self._feed.is_stopped
+
     def _begin(self, attempt: Attempt) -> Handling:
-        message, receipt = attempt.message, receipt_in(attempt.message)
-        handling = self._handlings[receipt] = Handling(
-            message,
-            attempt.started_at,
-            is_sequential=self._concurrency == 1,
-            is_stopping=lambda: self._feed.is_stopped,
-            suspend_time_limit=partial(self._watchdog.end, attempt),
-            restart_time_limit=partial(self._watchdog.restart, attempt),
-            reads_until=self._committer.reads_until(message, attempt.started_at),
-            view=self._feed.second_views.get(receipt),
-        )
-        attempt.is_tentative = handling.view is not None
+        message, started_at, watchdog = attempt.message, attempt.started_at, self._watchdog
+        receipt = receipt_in(message)
+        handling = self._handlings[receipt] = Handling(message, started_at)  # keywords would cost each job a dict
+        handling.is_sequential = self._concurrency == 1
+        handling.is_stopping = self._is_stopping
+        handling.suspend_time_limit = lambda: watchdog.end(attempt)
+        handling.restart_time_limit = lambda: watchdog.restart(attempt)
+        handling.reads_until = self._committer.reads_until(message, started_at)
+        if self._feed.second_views:
+            handling.view = self._feed.second_views.get(receipt)
+            attempt.is_tentative = handling.view is not None
         return handling
 
     async def _handle(self, message: Message, worker: "asyncio.Task[None] | None") -> None:

@@ -66,7 +66,7 @@ class SharedFeed(Feed):
     @property
     def ready_count(self) -> int:
         """A poison message can be taken at once, because `Turns.may_start` waits for the settlements."""
-        if self.running_count() >= self._slots:  # a second run may have taken the slot of a ready message
+        if len(self._running) >= self._slots:  # a second run may have taken the slot of a ready message
             return 0
         first_runs = 0 if self.awaits_commit else len(self._ready)
         return first_runs + (self.second_runs is not None and self.second_runs.has_next)
@@ -127,6 +127,8 @@ class SharedFeed(Feed):
 
     def end(self, message: Message, settlement: Settlement, now: float) -> None:
         super().end(message, settlement, now)
+        if settlement is UNCOMMITTED:
+            del self._ended[UNCOMMITTED]
         if message is self._turns.isolated:
             self._turns.isolate(None, now)
 
@@ -139,10 +141,6 @@ class SharedFeed(Feed):
         self._fill_slots(now)
         view, runs = self.second_views.pop(receipt), self.second_runs
         return runs is not None and runs.running is view and runs.end(run, now)
-
-    def _add_ended(self, receipt: Receipt, settlement: Settlement) -> None:
-        super()._add_ended(receipt, settlement)
-        self._ended.pop(UNCOMMITTED, None)
 
     def end_commit(self, receipt: Receipt, settlement: Settlement | None) -> None:
         """Finish a message that has ended as `UNCOMMITTED`. If its commit has failed, it may need a settlement."""
@@ -174,7 +172,7 @@ class Turns:
     @property
     def has_work(self) -> bool:
         """Whether a free thread should call `take`."""
-        return bool(self._line) and self.idle_count > len(self._reserved) and self.isolated is None
+        return self.idle_count > len(self._reserved) and bool(self._line) and self.isolated is None
 
     def on_changed(self, feed: SharedFeed) -> None:
         """Put a feed into the line if it needs a thread: at the front if one was reserved for it."""
@@ -182,13 +180,13 @@ class Turns:
             if feed.ready_count or not feed.quota:
                 del self._reserved[feed]
                 self._line = {feed: None} | self._line
-        elif feed.ready_count:
+        elif feed not in self._line and feed.ready_count:
             self._line[feed] = None
 
     def take(self, now: float) -> tuple[SharedFeed, Message] | None:
         """Return the next message for a free thread, or None. It may run as soon as `may_start` says so."""
         while self.has_work:
-            feed = min(self._line, key=SharedFeed.running_count)
+            feed = min(self._line, key=SharedFeed.running_count) if len(self._line) > 1 else next(iter(self._line))
             del self._line[feed]
             if (message := feed.take(now)) is not None:
                 if feed.ready_count or feed.quota is not None:

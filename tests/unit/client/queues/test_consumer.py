@@ -289,7 +289,7 @@ def test_an_error_without_a_text_or_traceback_does_not_stop_a_consumer(
 
 def test_a_handler_that_returns_acks_and_one_that_raises_nacks() -> None:
     core = ConsumerCore(queue_shards(), Values(), ConsumerOptions("me", "default", 1, None, pass_message=False))
-    assert core.settlement_for(message(1), None) == (queue_commands.ACK,)
+    assert core.end_handler(message(1), None, 0.0) == ((queue_commands.ACK,), 0.0)
     assert core.settlement_for(message(1), ValueError("no user")) == (
         queue_commands.NACK,
         (True, None),
