@@ -52,7 +52,10 @@ def cells(name: str, results: Results) -> list[str]:
     for ours in (metric.of(results[SOURCE]), metric.of(results[COMPILED])):
         factor = max(ours / theirs, theirs / ours)
         text = f"{template.format(ours)}, {factor:.{2 if factor < 1.1 else 1}f}\N{MULTIPLICATION SIGN}"
-        line.append(f"{text} faster" if (ours > theirs) == metric.more_is_better else f"**{text} slower**")
+        if (ours > theirs) != metric.more_is_better:
+            line.append(f"**{text} slower**")
+        else:
+            line.append(f"{text} faster" if workload.claims_lead else template.format(ours))
     return line
 
 

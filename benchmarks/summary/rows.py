@@ -29,12 +29,13 @@ class Workload(NamedTuple):
     title: str
     peer: str
     peer_title: str
+    claims_lead: bool = True  # False if the factor by which gimmal wins has not repeated on other machines
 
 
 WORKLOADS = {
     "worker": Workload("`gimmal worker` with a backlog", "dramatiq", "dramatiq"),
-    "pay-distinct": Workload("exactly-once jobs, on disk", "postgres", "PostgreSQL"),
-    "pay-read": Workload("exactly-once jobs that read, on disk", "postgres", "PostgreSQL"),
+    "pay-distinct": Workload("exactly-once jobs, on disk", "postgres", "PostgreSQL", claims_lead=False),
+    "pay-read": Workload("exactly-once jobs that read, on disk", "postgres", "PostgreSQL", claims_lead=False),
     "consumer": Workload("a queue consumer", "jetstream", "JetStream"),
     "stored-consumer": Workload("a queue consumer, on disk", "jetstream", "JetStream, not synced"),
     "celery-backlog": Workload("a Celery worker with a backlog", "redis-single", "Redis"),

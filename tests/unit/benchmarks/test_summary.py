@@ -15,7 +15,7 @@ def test_a_loss_is_bold_for_rates_and_for_times(name: str) -> None:
     operations = {PEER: 100, SOURCE: 50, COMPILED: 300}
     *_, source, compiled = cells(name, {column: [Round(each, 1.0, 0.0, [])] for column, each in operations.items()})
     assert source.endswith(", 2.0\N{MULTIPLICATION SIGN} slower**")
-    assert compiled.endswith(", 3.0\N{MULTIPLICATION SIGN} faster")
+    assert compiled.endswith(", 3.0\N{MULTIPLICATION SIGN} faster" if WORKLOADS[name].claims_lead else "300/s")
 
 
 def test_each_row_has_its_peer() -> None:
