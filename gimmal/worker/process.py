@@ -51,6 +51,7 @@ _DECLARE_EVERY_S: Final = 10.0  # settings count as abandoned after twice this t
 _BLOCKED_WARNING_S: Final = 5.0
 _ISOLATED_MAX_S: Final = 5.0
 _CLOSE_WITHIN_S: Final = 2.0
+_LAST_COMMIT_S: Final = 0.2  # commits have had the shutdown timeout, and leaving nodes that are down takes time too
 _LEASE_S: Final = 3 * TIME_LIMIT_S
 """No lease is renewed while a job blocks the event loop or holds the GIL. Nodes notice a crash without leases."""
 
@@ -350,7 +351,8 @@ class _Process:
                 self._loop.submit(lifespans.leave()).result(_CLOSE_WITHIN_S)
             except Exception:  # noqa: BLE001 - the application's code may raise anything
                 logger.exception("lifespan has failed, or has not ended within %g s", _CLOSE_WITHIN_S)
-        closing = [loop.submit(other.close(_CLOSE_WITHIN_S)) for loop, other in self._async_dbs.copy().items()]
+        within_s = _LAST_COMMIT_S if self._pool.is_committing else _CLOSE_WITHIN_S
+        closing = [loop.submit(other.close(within_s)) for loop, other in self._async_dbs.copy().items()]
         wait(closing, _CLOSE_WITHIN_S + 1)
         db.close(_CLOSE_WITHIN_S)
         timer = threading.Timer(_CLOSE_WITHIN_S, _exit_without_threads)
