@@ -317,17 +317,18 @@ class QueueDispatcher(Component):
                 continue
             if waiter.max_messages > waiter.free_slots and not self._shard_of(group_ref).allows_prefetch:
                 waiter.max_messages = waiter.free_slots  # the settings have changed while it waited
-                if not waiter.free_slots:
-                    self._waiting.remove(waiter)
-                    self._replies.add(waiter.caller.peer, waiter.operation_number, ())
-                    continue
+            allowed = self._notices.deliveries_max(waiter, len(group.in_flight) + self._waiting.reserved[group_ref])
+            if not waiter.free_slots and min(waiter.max_messages, allowed) <= 0:
+                # It may not prefetch. If it waited, it would hold up the requests for free slots, also its consumer's.
+                self._waiting.remove(waiter)
+                self._replies.add(waiter.caller.peer, waiter.operation_number, ())
+                continue
             left = self._unreserved(group_ref, group, coming)
             if left <= 0:
                 return
             is_paused = group.cursor > 0 and self._pauses_replay(group_ref, group)
             if is_paused:  # a GRANT replays only if it wants more than is ready
                 left = min(left, self._ready_count(group) - self._waiting.reserved[group_ref])
-            allowed = self._notices.deliveries_max(waiter, len(group.in_flight) + self._waiting.reserved[group_ref])
             is_limited = allowed < waiter.max_messages
             if is_limited:
                 left = min(left, allowed)

@@ -101,3 +101,11 @@ def test_a_nearly_full_node_delivers_large_jobs_while_none_has_died() -> None:
     queue = with_notices(1_000_000)
     queue.produce(*[bytes(87_000)] * 10)
     assert len(queue.got(queue.consume(most=4, credit=256))) == 4
+
+
+def test_a_request_that_only_prefetches_holds_up_no_free_slot() -> None:
+    queue = with_notices(1_000_000)
+    queue.produce(*[bytes(87_000)] * 10)
+    prefetching = queue.consume(most=0, credit=4)
+    assert queue.got(queue.consume(BEN)) == [bytes(87_000)]
+    assert queue.got(prefetching) == []
