@@ -7,7 +7,7 @@ in one partition, and the sweep visits only that one.
 
 from collections import Counter
 from itertools import accumulate
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from gimmal.client.arguments import key_text
 from gimmal.client.core.calls import Call
@@ -15,6 +15,7 @@ from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import Flow
 from gimmal.hashing import partition_of, prefix_slot
 from gimmal.store import keys as kv
+from gimmal.store.scan_cursors import stamp_of
 from gimmal.wire import limits
 
 _START: Final = 0, 0
@@ -22,11 +23,19 @@ _DELETED_AT_ONCE: Final = 4_096
 """Keys that the commands of one step delete: up to 9 ms of work for a node."""
 
 
+class Page(NamedTuple):
+    """Some keys of a partition, or their number. Pages with the same stamp have no key in common."""
+
+    partition: int
+    stamp: int
+    found: Any
+
+
 class Sweep:
     """A read of all keys with a prefix that is in progress. `code` is SCAN or COUNT.
 
-    Each partition that is not finished has a cursor: (position, removals). `gimmal.store.keys` explains why it misses
-    no key.
+    Each partition that is not finished has a cursor: (position, token). `gimmal.store.scan_cursors` explains why it
+    misses no key, and ends.
     """
 
     def __init__(self, code: int, prefix: bytes, core: ClientCore) -> None:
@@ -50,8 +59,8 @@ class Sweep:
         self._asked = {number: cursors[number] for number in self._first_of_each_leader(cursors)}
         return Call([(number, (self._code, self._prefix, *cursor)) for number, cursor in self._asked.items()], list)
 
-    def take(self, results: list[Any]) -> list[tuple[int, Any]]:
-        """Take the results of `next_call`; return (partition, keys or their number) for each page.
+    def take(self, results: list[Any]) -> list[Page]:
+        """Take the results of `next_call`, and return their pages.
 
         After a change of leaders, two nodes may return the same page. Only the first one counts.
         """
@@ -61,19 +70,19 @@ class Sweep:
             for partition in finished:
                 if cursors.get(partition) == (cursor if partition == asked else _START):
                     del cursors[partition]
-            for partition, position, removals, found in pages:
+            for partition, position, token, found in pages:
                 if cursors.get(partition) == (cursor if partition == asked else _START):
-                    taken.append((partition, found))
+                    taken.append(Page(partition, stamp_of(token), found))
                     if position < 0:
                         del cursors[partition]
                     else:
-                        cursors[partition] = position, removals
+                        cursors[partition] = position, token
         return taken
 
 
-def keys_in(pages: list[tuple[int, Any]], *, as_bytes: bool) -> list[str | bytes]:
+def keys_in(pages: list[Page], *, as_bytes: bool) -> list[str | bytes]:
     """Return the keys of pages: str, or bytes if they are not UTF-8 or `as_bytes` is set."""
-    return [key if as_bytes else key_text(key) for _, found in pages for key in found]
+    return [key if as_bytes else key_text(key) for page in pages for key in page.found]
 
 
 def count(prefix: bytes, core: ClientCore) -> Flow[int]:
@@ -85,8 +94,13 @@ def _count_by_partition(prefix: bytes, core: ClientCore) -> Flow[Counter[int]]:
     counts: Counter[int] = Counter()
     sweep = Sweep(kv.COUNT, prefix, core)
     while sweep.is_open:
-        for partition, number in sweep.take((yield sweep.next_call())):
-            counts[partition] += number
+        before = sweep.cursor_by_partition.copy()
+        for page in sweep.take((yield sweep.next_call())):
+            _, token = before[page.partition]
+            if before[page.partition] == _START or page.stamp == stamp_of(token):
+                counts[page.partition] += page.found
+            else:  # the page may have keys that were counted before
+                counts[page.partition], sweep.cursor_by_partition[page.partition] = 0, _START
     return counts
 
 
@@ -100,10 +114,10 @@ def delete(prefix: bytes, core: ClientCore) -> Flow[int]:
         sizes = accumulate(min(counts[partition], limits.SCAN_EXAMINED_MAX) for partition in cursors)
         chosen = [partition for partition, size in zip(cursors, sizes, strict=True) if size <= _DELETED_AT_ONCE]
         call = Call([(number, (kv.DELETE_PREFIX, prefix, *cursors[number])) for number in chosen], list)
-        for partition, (position, removals, number) in zip(chosen, (yield call), strict=True):
+        for partition, (position, token, number) in zip(chosen, (yield call), strict=True):
             deleted += number
             if position < 0:
                 del cursors[partition]
             else:
-                cursors[partition] = position, removals
+                cursors[partition] = position, token
     return deleted

@@ -171,7 +171,8 @@ async def scan_page(
         names, sweep.cursor_by_partition = position.names, position.cursor_by_partition.copy()
     if not names:
         pages = sweep.take(await database.db._run(sweep.next_call(), None))
-        names = [name for _, keys in pages for name in map(database.name_of, keys) if name and pattern.matches(name)]
+        found = [database.name_of(key) for page in pages for key in page.found]
+        names = [name for name in found if name and pattern.matches(name)]
     rest = ScanPosition(names[names_max:], sweep.cursor_by_partition)
     return names[:names_max], rest if rest.names or sweep.is_open else None
 

@@ -11,16 +11,16 @@ def set_many_command(pairs: tuple[bytes, ...], *, ttl_ms: int = 0) -> Command:
     return kv.SET_MANY, pairs, ttl_ms
 
 
-def scan_command(prefix: bytes, *, position: int = 0, removals: int = 0) -> Command:
-    return kv.SCAN, prefix, position, removals
+def scan_command(prefix: bytes, *, position: int = 0, token: int = 0) -> Command:
+    return kv.SCAN, prefix, position, token
 
 
-def count_command(prefix: bytes, *, position: int = 0, removals: int = 0) -> Command:
-    return kv.COUNT, prefix, position, removals
+def count_command(prefix: bytes, *, position: int = 0, token: int = 0) -> Command:
+    return kv.COUNT, prefix, position, token
 
 
-def delete_prefix_command(prefix: bytes, *, position: int = 0, removals: int = 0) -> Command:
-    return kv.DELETE_PREFIX, prefix, position, removals
+def delete_prefix_command(prefix: bytes, *, position: int = 0, token: int = 0) -> Command:
+    return kv.DELETE_PREFIX, prefix, position, token
 
 
 def consume_command(

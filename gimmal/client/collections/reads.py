@@ -6,7 +6,7 @@ All pages of a range show the same version of its key (`gimmal.node.data.read_sn
 each of its pages continues after the last member of the one before.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from gimmal.client.arguments import key_text
@@ -273,6 +273,23 @@ def remove_range(commands: Commands, key: object, member_range: MemberRange, kin
         )
 
 
+class MemberCursor(NamedTuple):
+    """The names that a scan has yet to read.
+
+    It ends at the name that was the last one when it began. Otherwise it could follow a writer for ever.
+    """
+
+    low: bytes = b""
+    last: bytes | None = None
+
+    def after(self, names: Sequence[bytes], last_now: object) -> "MemberCursor | None":
+        """Return the cursor after a result of SCAN_MEMBERS; None at the end."""
+        last = last_now if self.last is None and isinstance(last_now, bytes) else self.last
+        if not last_now or (last is not None and names[-1] >= last):
+            return None
+        return MemberCursor(names[-1] + b"\0", last)
+
+
 class Scan:
     """A pass over a collection in the order of its names. It finds each member that exists throughout exactly once."""
 
@@ -282,16 +299,17 @@ class Scan:
         self._values = values
         self._key = key
         self._kind = kind
-        self._low = b""
+        self._cursor = MemberCursor()
 
     def next_call(self) -> Call[list[Any]]:
         """Return the call for the next page: members or items; (field, value) or (member, score) for each."""
-        return self._commands.one((members.SCAN_MEMBERS, encode_key(self._key), self._kind, self._low), self._take)
+        command = members.SCAN_MEMBERS, encode_key(self._key), self._kind, self._cursor.low
+        return self._commands.one(command, self._take)
 
     def _take(self, results: list[Any]) -> list[Any]:
-        self.is_open, names, stored = results[0]
-        if names:
-            self._low = names[-1] + b"\0"
+        last_name, names, stored = results[0]
+        following = self._cursor.after(names, last_name)
+        self.is_open, self._cursor = following is not None, following or self._cursor
         if self._kind == SET:
             return list(map(key_text, names))
         if self._kind == LIST:

@@ -105,19 +105,20 @@ async def scan_members(kind: int, context: CommandContext, key: bytes, cursor: b
     """Return the next cursor and up to 1,000 members of a collection, each followed by its value or score."""
     number, pattern, _, _ = _arguments(cursor, rest)  # as in Redis, COUNT is only a hint
     cursors = context.connection.shared.cursors
-    low = cursors.position_of(number, key) if number else b""
+    position: reads.MemberCursor = cursors.position_of(number, key) if number else reads.MemberCursor()
     if context.is_plain:
         has_more, names, values = await context.read(
-            context.commands.one((members.SCAN_MEMBERS, encode_key(key), kind, low))
+            context.commands.one((members.SCAN_MEMBERS, encode_key(key), kind, position.low))
         )
     elif kind == SORTED_SET:  # a transaction reads it by scores, which may change between two pages
         values, _ = await context.read_items(key, kind)
         has_more, names = False, [sort_key[SCORE_BYTES:] for sort_key in values]
     else:
-        member_range = reads.MemberRange(low, stop=limits.MEMBERS_MAX)
+        member_range = reads.MemberRange(position.low, stop=limits.MEMBERS_MAX)
         names, values = await context.read_items(key, kind, member_range)
         has_more = len(names) == limits.MEMBERS_MAX
-    number = cursors.keep(key, names[-1] + b"\0", len(key) + len(names[-1])) if has_more else 0
+    after = position.after(names, has_more)
+    number = 0 if after is None else cursors.keep(key, after, len(key) + len(after.low) + len(after.last or b""))
     page: list[Reply] = []
     for index, name in enumerate(names):
         if pattern.matches(name):

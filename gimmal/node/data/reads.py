@@ -157,7 +157,7 @@ class Reads:
         leadership = self._leadership
         number, _, _, _, _, command = operation
         is_leased = leadership.is_leased and replica.leader_state is not None
-        pages = self._scanner.pages(replica, command, leadership.now.unix_ms, is_leased=is_leased)
+        pages = self._scanner.pages(replica, command, is_leased=is_leased)
         if pages is None:
             leadership.refuse.overloaded(caller, number, TOO_MANY_SCANS)
         else:

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from gimmal.cluster.table import Table
 from gimmal.hashing import prefix_slot
 from gimmal.node.clients import Caller
+from gimmal.node.data.listings import Listings
 from gimmal.node.leader.component import Component, Runs, Write
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.refusals import TOO_MANY_SCANS
@@ -46,6 +47,18 @@ class Scanner(Component):
         self.prepares = [DELETE_PREFIX]
         self._served = leadership.served
         self._steps_left = limits.SCAN_TURN_MAX
+        self._listings = Listings()
+
+    def on_not_led(self, partition: int) -> None:
+        self._listings.drop_partition(partition)
+
+    def next_deadline(self) -> float:
+        return self._listings.timers.next_at
+
+    def tick(self) -> None:
+        now_s = self.leadership.now.seconds
+        if self._listings.timers.next_at <= now_s:
+            self._listings.drop_one_abandoned(now_s)
 
     def end_turn(self) -> None:
         self._steps_left = limits.SCAN_TURN_MAX
@@ -65,17 +78,17 @@ class Scanner(Component):
         self._steps_left -= count
         return True
 
-    def pages(self, first: Replica, command: Command, now_ms: int, *, is_leased: bool) -> Any:
-        """Return the result of a `PAGED` read; None if the limit of this turn is reached.
+    def pages(self, first: Replica, command: Command, *, is_leased: bool) -> Any:
+        """Return the result of a `PAGED` read; None if it has to wait for a later turn, or for other counts.
 
         The result is `(finished, pages)`. `finished` has the numbers of partitions without further keys. A page is
-        `(partition, next position or -1, removals, keys or their number)`. The position and the removals of the command
+        `(partition, next position or -1, token, keys or their number)`. The position and the token of the command
         apply to the first partition; the others start at 0.
 
         With a lease, it includes the partitions with higher numbers that this node leads, until the limit is reached.
         The keys of a prefix with a hash tag are in one partition, so it includes no others.
         """
-        code, prefix, position, removals = command
+        code, prefix, position, token = command
         finished: list[int] = []
         pages: list[tuple[int, int, int, Any]] = []
         item_count = 0
@@ -88,11 +101,12 @@ class Scanner(Component):
             following = -1
             found: Any = ()
             if replica.engine.keys.records:
-                page_command = code, prefix, position, removals
-                self._steps_left -= replica.engine.steps_of(page_command)
-                following, removals, found = replica.read(page_command, now_ms)
+                page = self._page(replica, (code, prefix, position, token))
+                if page is None:
+                    break
+                following, token, found = page
             if found or following >= 0:
-                pages.append((replica.partition, following, removals, found))
+                pages.append((replica.partition, following, token, found))
                 found_count = len(found) if type(found) is tuple else 0
                 item_count += len(pages[-1]) + found_count
                 self._steps_left -= _FOUND_STEPS * found_count
@@ -101,20 +115,27 @@ class Scanner(Component):
                 item_count += 1
             if following >= 0:
                 break
-            position = removals = 0
+            position = token = 0
         return (tuple(finished), tuple(pages)) if finished or pages else None
+
+    def _page(self, replica: Replica, command: Command) -> tuple[int, int, Any] | None:
+        steps_before = self._listings.steps
+        page = self._listings.read(replica, command, self.leadership.now)
+        self._steps_left -= self._listings.steps - steps_before
+        return page
 
     def _after(self, partition: int) -> list[Replica]:
         return [self._served[number] for number in sorted(self._served) if number > partition]
 
     def prepare(self, write: Write) -> bool:
         """Replace a DELETE_PREFIX by a command with the keys that it finds, so that followers need not scan."""
-        if not self._may_read(write.replica, write.command):
+        page = self._page(write.replica, (SCAN, *write.command[1:])) if self._steps_left > 0 else None
+        if page is None:
             self.leadership.refuse.overloaded(write.caller, write.number, TOO_MANY_SCANS)
             return False
-        position, removals, keys = write.replica.read((SCAN, *write.command[1:]), self.leadership.now.unix_ms)
+        position, token, keys = page
         self._steps_left -= _REMOVAL_STEPS * len(keys)
-        write.command = DELETE_FOUND, keys, position, removals
+        write.command = DELETE_FOUND, keys, position, token
         return True
 
 

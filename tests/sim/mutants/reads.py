@@ -101,7 +101,7 @@ def _ignoring_timeouts(original: Any) -> Any:
 def _from_the_last_member(original: Any) -> Any:
     def take(scan: Scan, results: Any) -> Any:
         page = original(scan, results)
-        scan._low = scan._low[:-1]
+        scan._cursor = scan._cursor._replace(low=scan._cursor.low[:-1])
         return page
 
     return take

@@ -105,7 +105,7 @@ def test_a_partition_that_two_nodes_return_counts_once(client: FakeClient) -> No
     asked = sweep.next_call()
     assert [partition for partition, _ in asked.parts] == [0, 1]
     pages = [((0,), ((1, -1, 0, 7), (2, 5, 0, 3))), ((), ((1, -1, 0, 7), (2, 5, 0, 3)))]
-    assert sweep.take(pages) == [(1, 7), (2, 3)]
+    assert sweep.take(pages) == [(1, 0, 7), (2, 0, 3)]
     assert sweep.next_call().parts[0] == (2, count_command(b"", position=5))
 
 

@@ -267,10 +267,10 @@ def test_many(partition: Partition) -> None:
 
 def scan_all(partition: Partition, prefix: bytes = b"") -> list[bytes]:
     found: list[bytes] = []
-    position, removals = 0, partition.keys.removals
+    position, token = 0, 0
     while position >= 0:
-        position, removals, page = partition.read(*scan_command(prefix, position=position, removals=removals))
-        found += page
+        position, token, page = partition.read(*scan_command(prefix, position=position, token=token))
+        found[:0] = page
     return found
 
 
@@ -297,24 +297,35 @@ def test_a_scan_is_complete_when_earlier_keys_are_deleted(monkeypatch: pytest.Mo
     partition = Partition()
     for name in b"abcdef":
         partition.set(bytes([name]))
-    position, removals, first = partition.read(*scan_command(b""))
-    partition.write(kv.DELETE_MANY, (b"a", b"b"))
-    partition.set(b"a")
-    assert first == (b"a", b"b")
-    _, _, second = partition.read(*scan_command(b"", position=position, removals=removals))
+    position, token, first = partition.read(*scan_command(b""))
+    partition.write(kv.DELETE_MANY, (b"e", b"f"))
+    partition.set(b"e")
+    assert first == (b"e", b"f")
+    _, _, second = partition.read(*scan_command(b"", position=position, token=token))
     assert second == (b"c", b"d")
 
 
+def test_a_scan_begins_again_when_it_moves_to_or_from_a_node_that_scans_forwards(
+    partition: Partition, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "SCAN_EXAMINED_MAX", 2)
+    for name in b"abcdef":
+        partition.set(bytes([name]))
+    position, _, _ = first = partition.read(*scan_command(b""))
+    assert position == 0
+    assert partition.read(*scan_command(b"", position=2, token=3)) == first
+
+
 @pytest.mark.parametrize("position", [0, 5, 2**62, limits.INTEGER_MAX])
-@pytest.mark.parametrize("removals", [0, 1, 2**62, limits.INTEGER_MAX])
-def test_a_scan_accepts_any_cursor_and_count(position: int, removals: int) -> None:
+@pytest.mark.parametrize("token", [0, 1, 2**62, limits.INTEGER_MAX])
+def test_a_scan_accepts_any_cursor_and_count(position: int, token: int) -> None:
     """Both numbers come from the client; the reply is always a page."""
     partition = Partition()
     for name in b"abc":
         partition.set(bytes([name]))
     partition.write(*kv.delete_command(b"b"))
-    following, removed, found = partition.read(*scan_command(b"", position=position, removals=removals))
-    assert (following, removed) == (-1, 1)
+    following, _, found = partition.read(*scan_command(b"", position=position, token=token))
+    assert following == -1
     assert set(found) <= {b"a", b"c"}
 
 
@@ -328,8 +339,9 @@ def test_a_count_equals_the_number_of_scanned_keys(monkeypatch: pytest.MonkeyPat
     partition.now_ms += 10
     assert partition.read(*count_command(b"")) == (-1, 0, 19)
     monkeypatch.setattr(limits, "COUNT_EXAMINED_MAX", 7)
-    assert partition.read(*count_command(b"k")) == (7, 0, 3)
-    assert partition.read(*count_command(b"k", position=14)) == (-1, 0, 3)
+    position, token, first = partition.read(*count_command(b"k"))
+    _, _, second = partition.read(*count_command(b"k", position=position, token=token))
+    assert (first, second) == (4, 3)
 
 
 def test_a_scan_continues_after_its_keys_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -337,10 +349,10 @@ def test_a_scan_continues_after_its_keys_are_deleted(monkeypatch: pytest.MonkeyP
     partition = Partition()
     for name in b"aXbXXcXd":
         partition.set(b"%c%d" % (name, partition.seq))
-    position = removals = deleted = 0
+    position = token = deleted = 0
     while position >= 0:
-        position, removals, found = partition.read(*scan_command(b"X", position=position, removals=removals))
-        position, removals, count = partition.write(kv.DELETE_FOUND, found, position, removals)
+        position, token, found = partition.read(*scan_command(b"X", position=position, token=token))
+        position, token, count = partition.write(kv.DELETE_FOUND, found, position, token)
         deleted += count
     assert deleted == 4
     assert b"".join(key[:1] for key in partition.keys.records) == b"abcd"

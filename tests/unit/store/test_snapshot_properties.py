@@ -11,6 +11,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import NOOP
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.peek import DELETE_DEAD_LETTER, RETRY
+from gimmal.store.scan_cursors import cursor_of
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Entry
 from gimmal.wire import limits
@@ -150,7 +151,8 @@ def test_two_replicas_stay_equal_though_one_is_restored(log: list[Entry], points
         assert type(again) is type(result)
         assert copied.digest() == engine.digest()
         for position in (0, 1, 2, 5):
-            scan = scan_command(b"", position=position, removals=max(0, engine.keys.removals - position))
+            _, token = cursor_of(stamp=1, unread=position)
+            scan = scan_command(b"", token=token)
             assert copied.read(entry[1], scan) == engine.read(entry[1], scan)
     assert copied.keys.expires_at_ms == engine.keys.expires_at_ms
     engine.deleted.free()

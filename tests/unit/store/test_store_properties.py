@@ -44,7 +44,7 @@ class Scan:
     prefix: bytes
     owed: set[bytes]
     position: int = 0
-    removals: int = 0
+    token: int = 0
     found: set[bytes] = field(default_factory=set)
 
 
@@ -201,10 +201,10 @@ class StoreAgainstModel(RuleBasedStateMachine):
     @rule(prefix=st.sampled_from([b"a", b"ab", b"nothing"]))
     def delete_prefix(self, prefix: bytes) -> None:
         living = {key for key in self.model if key.startswith(prefix) and not self.is_dead(self.model[key])}
-        position = removals = deleted = 0
+        position = token = deleted = 0
         while position >= 0:
-            found = self.engine.read(self.now_ms, scan_command(prefix, position=position, removals=removals))
-            position, removals, count = self.apply(kv.DELETE_FOUND, found[2], *found[:2])
+            found = self.engine.read(self.now_ms, scan_command(prefix, position=position, token=token))
+            position, token, count = self.apply(kv.DELETE_FOUND, found[2], *found[:2])
             deleted += count
         assert deleted == len(living)
         for key in living:
@@ -284,11 +284,11 @@ class StoreAgainstModel(RuleBasedStateMachine):
     @rule(which=st.integers(0, 2))
     def next_page(self, which: int) -> None:
         scan = self.scans[which % len(self.scans)]
-        page = self.engine.read(self.now_ms, scan_command(scan.prefix, position=scan.position, removals=scan.removals))
-        if not scan.position:
+        page = self.engine.read(self.now_ms, scan_command(scan.prefix, position=scan.position, token=scan.token))
+        if not scan.token:
             living = sum(not self.is_dead(item) for item in self.model.values())
             assert self.engine.read(self.now_ms, count_command(b""))[2] == living
-        scan.position, scan.removals, found = page
+        scan.position, scan.token, found = page
         assert len(found) <= PAGE
         for key in found:
             assert key.startswith(scan.prefix)

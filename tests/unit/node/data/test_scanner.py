@@ -30,7 +30,7 @@ def test_a_scan_and_a_count_include_all_later_partitions_of_the_node(core: DataP
         is_included = partition <= place
         assert paged(core, scan_command(b"k"), partition) == (others, ((place, -1, 0, (b"k",)),) * is_included)
         assert paged(core, count_command(b""), partition) == (others, ((place, -1, 0, 1),) * is_included)
-    far = scan_command(b"", position=limits.INTEGER_MAX, removals=limits.INTEGER_MAX)
+    far = scan_command(b"", position=limits.INTEGER_MAX, token=limits.INTEGER_MAX)
     assert paged(core, far, place)[0][0] == place
 
 
@@ -42,17 +42,17 @@ def test_without_a_lease_a_scan_is_limited_to_one_partition(core: DataPlane) -> 
 def test_an_incomplete_page_ends_the_result(core: DataPlane, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SCAN_EXAMINED_MAX", 2)
     execute(core, *(set_(b"{%s}%d" % (tag, number)) for tag in (b"a", b"b", b"c", b"d") for number in range(3)))
-    position = removals = partition = 0
+    position = token = partition = 0
     found: list[bytes] = []
     while partition < PARTITIONS:
-        finished, pages = paged(core, scan_command(b"", position=position, removals=removals), partition)
+        finished, pages = paged(core, scan_command(b"", position=position, token=token), partition)
         assert all(following < 0 for _, following, _, _ in pages[:-1])
         for _, _, _, keys in pages:
             found += keys
         partition = max([*finished, *(page[0] for page in pages)])
-        position, removals = pages[-1][1:3] if pages and pages[-1][0] == partition else (-1, 0)
+        position, token = pages[-1][1:3] if pages and pages[-1][0] == partition else (-1, 0)
         if position < 0:
-            partition, position, removals = partition + 1, 0, 0
+            partition, position, token = partition + 1, 0, 0
     assert sorted(found) == [b"{%s}%d" % (tag, number) for tag in (b"a", b"b", b"c", b"d") for number in range(3)]
 
 

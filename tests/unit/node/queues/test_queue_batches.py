@@ -1,10 +1,12 @@
 """Operations on many messages run in steps, and their memory is freed."""
 
+from itertools import count
 from typing import Any
 
 import pytest
 
 from gimmal.client.queues import admin
+from gimmal.client.queues.commands import dead_letters_command
 from gimmal.node.leader import timers
 from gimmal.store.queues import commands as queue_commands
 from gimmal.wire import limits
@@ -53,6 +55,23 @@ def test_dead_letters_are_returned_after_the_last_one_was_removed(
         client.world.run(0.0005)
     queue.now(queue.begin(admin.redrive(queue.shards, b"default", 12)))
     assert 18 <= len(queue.now(trip)) <= 30
+
+
+def test_dead_letters_that_a_shard_repeats_do_not_count_for_the_limit(
+    client: QueueClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue = client.queue("q")
+    queue.now(queue.produce_many(range(12)))
+    for message in queue.now(queue.consume(most=12)):
+        queue.now(queue.nack(message, requeue=False))
+    pages = count()
+
+    def begin_anew_once(group: bytes, *, after: int, limit: int) -> Any:
+        return dead_letters_command(group, after=0 if next(pages) == 1 else after, limit=limit)
+
+    monkeypatch.setattr(admin, "LETTERS_MAX", 4)
+    monkeypatch.setattr(admin, "dead_letters_command", begin_anew_once)
+    assert len(queue.now(queue.begin(admin.dead_letters(queue.shards, b"default", 8, VALUES.decode)))) == 8
 
 
 @pytest.mark.parametrize(("limit", "expected"), [(None, 30), (17, 17), (100, 30)])
