@@ -46,7 +46,7 @@ def backup(
         bool, typer.Option("--check", help="Verify an existing backup and show its contents, instead of making one.")
     ] = False,
     consistent: Annotated[
-        bool, typer.Option(help="Pause transactions that span partitions until the backup is complete.")
+        bool, typer.Option(help="Pause all writes for a moment, so that the backup is one instant.")
     ] = True,
     from_data_dir: Annotated[
         bool, typer.Option("--from-data-dir", help="Read the data directories of stopped nodes instead of a cluster.")
@@ -57,12 +57,12 @@ def backup(
 ) -> int:
     """Back up all keys and queues to FILE.
 
-    Clients may keep writing meanwhile. Each partition is consistent in itself, but partitions are read one after the
-    other. The command checks that each partition is complete, and only then replaces an earlier FILE. To verify a
-    backup later, without contacting a cluster, use --check.
+    FILE has the data of one instant. Writes pause while the nodes freeze their data, for at most 3 s, and continue
+    while it is read. If a leader changes, the backup begins again. With --no-consistent, or below feature level 5,
+    partitions are read at different times, and the output says what FILE may lack.
 
-    Transactions that span partitions wait meanwhile, so that FILE has all of each or nothing. If the command is killed,
-    they resume within 10 s. With --no-consistent they do not wait, and the output says if FILE may have a part of one.
+    The command checks that each partition is complete, and only then replaces an earlier FILE. To verify a backup
+    later, without contacting a cluster, use --check.
 
     After a disaster, --from-data-dir reads the data directories of stopped nodes and leaves them unchanged. It needs
     neither a majority nor an intact journal. It exits with status 3 if it wrote FILE but cannot prove that FILE has
@@ -147,7 +147,8 @@ def summary(file: str, contents: "Contents") -> str:
     found = f"{counted(contents.keys, 'key')}, {counted(contents.queues, 'queue')}"
     messages = counted(contents.messages, "message")
     missing = f"; {counted(contents.missing_partitions, 'partition')} missing" if contents.missing_partitions else ""
-    parts = "" if contents.is_consistent else "; it may have only a part of a transaction"
+    instant = "" if contents.is_one_instant else "; it is not one instant"
+    parts = instant if contents.is_consistent else "; it may have only a part of a transaction"
     return f"{file}: {found} with {messages}, read at {begun} in {took_s:.1f} s{missing}{parts}"
 
 
@@ -165,7 +166,7 @@ def restore(
     """Load a backup into an empty cluster.
 
     The cluster may have any number of nodes and partitions. Stop your producers and consumers first. The command warns
-    if FILE may have only a part of a transaction.
+    if FILE is not one instant, or may have only a part of a transaction.
 
     Nothing is changed if FILE is incomplete or damaged, if it does not fit into the nodes' memory or disks, or if the
     cluster is not empty. If the restore is interrupted or fails with RestoreIncomplete, start again with --replace.

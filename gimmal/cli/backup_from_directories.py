@@ -152,6 +152,7 @@ def back_up_directories(directories: Sequence[Path], path: Path, progress: Progr
             now_ms(),
             salvage.partition_count,
             is_consistent=salvage.is_complete,
+            is_one_instant=salvage.is_complete,
             offset_ms=salvage.offset_ms,
             level=level,
         )

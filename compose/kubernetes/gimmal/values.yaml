@@ -58,7 +58,7 @@ backup:
   schedule: "0 3 * * *"
   timeZone: Etc/UTC
   keep: 7 # the volume needs room for one more
-  consistent: true # transactions that span partitions wait during a backup, so that it has none in part
+  consistent: true # writes pause for a moment, so that the backup is one instant
   storage:
     size: 4Gi
     className: ""

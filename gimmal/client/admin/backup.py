@@ -7,6 +7,7 @@ from beginning to end, so its destination may be a pipe. The format has big-endi
     frames      as in the log of a node (`gimmal.wire.segments`), numbered from 1
                     a packed chunk of the state of a partition (`gimmal.store.engine`)
                     `_TOO_OLD`, only in some backups of 0.3.0, which are refused
+                    `_ONE_INSTANT`, directly before the contents, if the backup is that
                     at the end, the contents: (started_ms, ended_ms, partitions, is_consistent, offset_ms, level)
 
 The contents have (number, offsets of its frames) for each partition: the highest number that it has used, as a
@@ -16,11 +17,12 @@ contents do not name belong to a state that was read again. A file without conte
 The states have the time of the cluster. `offset_ms` is how far its date was ahead of that.
 """
 
+import logging
 import math
 import secrets
 import struct
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
@@ -31,6 +33,7 @@ from gimmal import version
 from gimmal.client.admin.backup_check import Counts, StateCheck
 from gimmal.client.admin.backup_consistency import Pause, observed
 from gimmal.client.admin.backup_files import BackupError, destination
+from gimmal.client.admin.instant import InstantBackup, InstantLost, PauseId
 from gimmal.client.admin.progress import BYTES, SILENT, Progress
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
@@ -39,6 +42,7 @@ from gimmal.client.sync.client import Client
 from gimmal.cluster.table import Table
 from gimmal.errors import NotEnoughReplicas, OutOfDisk, RemoteProtocolError
 from gimmal.hashing import check_partitions
+from gimmal.store import backups
 from gimmal.store.engine import READ_CHUNK
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import Queues
@@ -51,6 +55,8 @@ from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.messages import Wire
 from gimmal.wire.schema import BOOL, LEVEL, NATURAL, Int, Many, Row
 from gimmal.wire.segments import MARK_BYTES, encode_frame, frame_at
+
+logger = logging.getLogger("gimmal.client")
 
 _MAGIC: Final = b"GIMMALBK"
 _FORMAT: Final = 2
@@ -67,12 +73,15 @@ _CONTENTS: Final = Row(_TIME_MS, _TIME_MS, Many(_STATE, high=limits.PARTITIONS_M
 _TOO_OLD: Final = pack_tree("began at level 1")
 """Marks the backup of a cluster that `Table.is_too_old`, if its feature level does not show that."""
 
+_ONE_INSTANT: Final = pack_tree("one instant")
+
 
 class Contents(NamedTuple):
     """What a backup has. The states of the partitions were read between two times, in Unix seconds.
 
     `missing_partitions` counts those of which no data directory had a replica. `is_consistent`: the backup is known to
-    have all of each transaction or nothing.
+    have all of each transaction or nothing. `is_one_instant`: besides, if it has a write, it has each write that
+    returned before that one began.
     """
 
     cluster: str
@@ -83,10 +92,17 @@ class Contents(NamedTuple):
     messages: int
     missing_partitions: int
     is_consistent: bool
+    is_one_instant: bool
 
 
 def contents_of(
-    cluster: bytes, times_ms: tuple[int, int], counts: Mapping[int, Counts], partitions: int, *, is_consistent: bool
+    cluster: bytes,
+    times_ms: tuple[int, int],
+    counts: Mapping[int, Counts],
+    partitions: int,
+    *,
+    is_consistent: bool,
+    is_one_instant: bool,
 ) -> Contents:
     """Return what a backup has. `counts` has an item for each partition that is not missing."""
     started_ms, ended_ms = times_ms
@@ -94,7 +110,15 @@ def contents_of(
     queues = {name for one in counts.values() for name in one.queues}
     missing = partitions - len(counts)
     return Contents(
-        cluster.hex(), started_ms / 1000, ended_ms / 1000, keys, len(queues), messages, missing, is_consistent
+        cluster.hex(),
+        started_ms / 1000,
+        ended_ms / 1000,
+        keys,
+        len(queues),
+        messages,
+        missing,
+        is_consistent,
+        is_one_instant,
     )
 
 
@@ -156,6 +180,7 @@ class BackupWriter:
         partitions: int = 0,
         *,
         is_consistent: bool = False,
+        is_one_instant: bool = False,
         offset_ms: int = 0,
         level: int = version.OLDEST_LEVEL,
     ) -> Contents:
@@ -165,10 +190,14 @@ class BackupWriter:
                 check.finish()
         partitions = partitions or len(self._states)
         states = tuple(tuple(self._states.get(partition, _State(0, ()))) for partition in range(partitions))
+        if is_one_instant:
+            self._append_frame(_ONE_INSTANT)
         self._append_frame(pack_tree((self._started_ms, ended_ms, states, is_consistent, offset_ms, level)))
         times_ms = self._started_ms, ended_ms
         counts = {partition: check.counts for partition, check in self._checks.items()}
-        return contents_of(self.cluster, times_ms, counts, partitions, is_consistent=is_consistent)
+        return contents_of(
+            self.cluster, times_ms, counts, partitions, is_consistent=is_consistent, is_one_instant=is_one_instant
+        )
 
 
 class PartitionBackup(NamedTuple):
@@ -185,8 +214,8 @@ class Backup:
     """A complete backup. `data` has the bytes of the file, or maps them into memory.
 
     `cluster` is the id of the cluster. The states were read between `started_ms` and `ended_ms`, in Unix milliseconds.
-    `is_consistent` is as in `Contents`. A time in the states plus `offset_ms` is a date. `level` is the feature level
-    that the cluster had.
+    `is_consistent` and `is_one_instant` are as in `Contents`. A time in the states plus `offset_ms` is a date. `level`
+    is the feature level that the cluster had.
 
     Raises:
         BackupError: the file is no backup, has a later format or feature level, or is incomplete, damaged or malformed.
@@ -218,6 +247,7 @@ class Backup:
             raise BackupError(f"it has {version.unsupported_level(self.level)}")
         if self.level < version.OLDEST_LEVEL or before_last == _TOO_OLD:
             raise BackupError(version.TOO_OLD)
+        self.is_one_instant = before_last == _ONE_INSTANT
         self._states = [_State(*state) for state in states]
 
     def _last_payloads(self) -> tuple[bytes, bytes]:
@@ -304,28 +334,36 @@ def _with_references(chunk: Wire, offset: int) -> Wire:
 
 
 class _Cursor(NamedTuple):
-    """The chunk of a partition that a backup needs next. Chunk 0 may be of any state, and decides `state_id`."""
+    """The chunk of a partition that a backup needs next. Without a `state_id`, chunk 0 freezes a state."""
 
     state_id: tuple[int, int] | None = None
     chunk_index: int = 0
 
 
-def read_states(core: ClientCore, reader: int, writer: BackupWriter, progress: Progress = SILENT) -> Flow[None]:
+def read_states(
+    core: ClientCore, reader: int, writer: BackupWriter, progress: Progress = SILENT, *, frozen: Sequence[PauseId] = ()
+) -> Flow[None]:
     """Add all states to a backup. `reader` is a random number, see `gimmal.node.data.scans`.
 
-    All chunks of a partition are of one state. If the leader does not have that state any more, for example because it
-    is a new leader, the partition begins again.
+    `frozen` names the states of an `InstantBackup`. Without it, each partition is frozen when its turn comes, and
+    begins again if the leader does not have that state any more, for example because it is a new leader.
 
     Raises:
+        InstantLost: a leader does not have its state of `frozen`.
         BackupError: a state is malformed, or the nodes have formed a new cluster meanwhile.
     """
     table = _table_of(core)
-    cursors = dict.fromkeys(range(len(table.partitions)), _Cursor())
+    code = backups.READ_FROZEN if frozen else READ_CHUNK
+    cursors = {number: _Cursor(frozen[number] if frozen else None) for number in range(len(table.partitions))}
     progress.begin("backup", BYTES)
     while cursors:
-        results = yield from _read_chunks(core, reader, cursors)
+        results = yield from _read_chunks(core, code, reader, cursors)
         _check_cluster(_table_of(core), writer)
         for partition, result in results.items():
+            if result is None and frozen:
+                raise InstantLost(
+                    f"a leader has changed, or has waited too long, before partition {partition} was read"
+                )
             if result is None:
                 cursors[partition] = _Cursor()
                 continue
@@ -338,10 +376,10 @@ def read_states(core: ClientCore, reader: int, writer: BackupWriter, progress: P
         progress.update(writer.size_bytes, 1 - len(cursors) / len(table.partitions))
 
 
-def _read_chunks(core: ClientCore, reader: int, cursors: Mapping[int, _Cursor]) -> Flow[dict[int, Any]]:
-    """Ask each leader for the next chunk of one partition. Return the results of READ_CHUNK by partition."""
+def _read_chunks(core: ClientCore, code: int, reader: int, cursors: Mapping[int, _Cursor]) -> Flow[dict[int, Any]]:
+    """Ask each leader for the next chunk of one partition. Return the results by partition."""
     asked = core.first_of_each_leader(cursors)
-    results = yield Call([(partition, (READ_CHUNK, reader, *cursors[partition])) for partition in asked], list)
+    results = yield Call([(partition, (code, reader, *cursors[partition])) for partition in asked], list)
     return dict(zip(asked, results, strict=True))
 
 
@@ -366,7 +404,8 @@ def back_up(
 ) -> Contents:
     """Write all keys and queues of a cluster to a `destination`. `timeout` is that of each request, in seconds.
 
-    With `consistent`, transactions over several partitions wait meanwhile. So the requests have no pauses between them.
+    With `consistent`, the backup is one instant. Below feature level 5 it only has whole transactions, and those over
+    several partitions wait until its end. In both cases it should end soon, so the requests have no pauses.
 
     Raises:
         BackupError: the cluster is too old, or the file cannot be written, or would not be complete or consistent.
@@ -379,7 +418,15 @@ def back_up(
         writer = new_writer(write, table.cluster)
         reader = secrets.randbits(62) or 1
         reading, partitions = read_states(core, reader, writer, progress), len(table.partitions)
-        if not consistent:
+        is_consistent = is_one_instant = consistent and table.level >= backups.LEVEL
+        if is_one_instant:
+            instant = InstantBackup(partitions, reader, _wait_for_next_attempt)
+            attempts = instant.run(lambda number, frozen: read_states(core, number, writer, progress, frozen=frozen))
+            try:
+                client._run_flow(attempts, timeout, extra_s=math.inf)
+            finally:
+                client._run_flow(instant.end(), timeout)
+        elif not consistent:
             is_consistent = client._run_flow(observed(_paced(reading), partitions), timeout, extra_s=math.inf)
         else:
             pause, is_consistent = Pause(partitions, reader, time.monotonic), True
@@ -392,8 +439,18 @@ def back_up(
         table = _table_of(core)
         _check_cluster(table, writer)
         return writer.finish(
-            now_ms(), is_consistent=is_consistent, offset_ms=table.calendar.offset_ms, level=table.level
+            now_ms(),
+            is_consistent=is_consistent,
+            is_one_instant=is_one_instant,
+            offset_ms=table.calendar.offset_ms,
+            level=table.level,
         )
+
+
+def _wait_for_next_attempt(reason: str) -> None:
+    """Leave the applications time between two pauses, so that a call with several steps meets only one."""
+    logger.warning("the backup begins again, because %s", reason)
+    time.sleep(backups.PAUSE_S)
 
 
 def new_writer(write: Callable[[bytes], object], cluster: bytes) -> BackupWriter:

@@ -1,4 +1,4 @@
-"""Transaction-consistent backups: detects whether a backup has split a transaction, or pauses commits to prevent it.
+"""For backups that are not one instant: detects a split transaction, or pauses commits to prevent that.
 
 `gimmal.store.transactions.backups` has the rule and the commands. Both flows run another flow that reads the states.
 """

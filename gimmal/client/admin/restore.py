@@ -131,6 +131,11 @@ def restore_backup(
                 "warning: the backup is not consistent. It may have only a part of a transaction, so the writes of an "
                 "exactly-once job may be missing, or be applied twice"
             )
+        elif not backup.is_one_instant:
+            logger.warning(
+                "warning: the backup is not one instant. If clients wrote while it was made, it may have a write "
+                "without an earlier one, such as a completed job without its work"
+            )
         _, footprints, layouts = inspect(backup, now_ms(), progress)
         if backup.level > core.table.level:
             raise FeatureNotEnabled(f"restore: {not_enabled('the backup', backup.level, core.table.level)}")
@@ -189,7 +194,14 @@ def inspect(backup: Backup, at_ms: int, progress: Progress = SILENT) -> Inspecti
         counts[state.partition] = Counts(len(state.frozen.records), names, _message_count(shards))
         del state, shards  # before the next one is read
     times_ms = backup.started_ms, backup.ended_ms
-    contents = contents_of(backup.cluster, times_ms, counts, backup.partition_count, is_consistent=backup.is_consistent)
+    contents = contents_of(
+        backup.cluster,
+        times_ms,
+        counts,
+        backup.partition_count,
+        is_consistent=backup.is_consistent,
+        is_one_instant=backup.is_one_instant,
+    )
     return Inspection(contents, footprints, layouts)
 
 

@@ -6,6 +6,7 @@
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from gimmal.node.data.admission import Admission
+from gimmal.node.data.backups import Backups
 from gimmal.node.data.eviction import Eviction
 from gimmal.node.data.expiry import Expiry
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
@@ -53,6 +54,7 @@ class Components:
         self.receivers: Final[dict[type[PeerMessage], Component]] = {}
 
         memory_usage = leadership.replica_manager.memory_usage or MemoryUsage()
+        self.backups = self.add(Backups(leadership))  # first, so that the writes that it resumes are not overtaken
         expiry = self.add(Expiry(leadership))
         self.add(SessionKeeper(leadership, rng))
         self.memory = self.add(MemoryLimiter(leadership, memory_limits, memory_usage))

@@ -24,7 +24,7 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.scans import TableResponder, row_count
 from gimmal.node.event_log import LogLine, RateLimit, named_partitions
 from gimmal.node.leader.closed_store import ClosedStore
-from gimmal.node.leader.leadership import Leadership
+from gimmal.node.leader.leadership import Leadership, unlimited_bytes
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.replication.controlled_shutdown import LeadershipTransfer, has_left
@@ -74,7 +74,7 @@ class DataPlane:
     """The replicas of a node and its clients. It has no clock and no sockets: time is an argument.
 
     `disk` is the stream to the disk; None if the node does not store its replicas. Set it before the first table,
-    and likewise `closed_store` and `shared_records` in the node of a local store.
+    and likewise `spare_bytes`, which measures free memory, and `closed_store` and `shared_records` in a local store.
     """
 
     def __init__(
@@ -96,6 +96,7 @@ class DataPlane:
         self.disk: DiskStream | None = None
         self.closed_store = ClosedStore()
         self.shared_records: RecordWriter | None = None
+        self.spare_bytes: Callable[[], int] = unlimited_bytes
         self.has_work = True
         self._wakes_at_s = -math.inf  # as of the end of the last turn with work
         self._ticks_at_s = -math.inf
@@ -130,6 +131,7 @@ class DataPlane:
         leadership = Leadership(replica_manager, self._replies, self.counters)
         leadership.closed_store = self.closed_store
         leadership.shared_records = self.shared_records
+        leadership.spare_bytes = self.spare_bytes
         components = Components(leadership, self._memory_limits, self.broadcaster, self._rng)
         return OperationHandler(leadership, components, self.clock)
 

@@ -4,7 +4,7 @@ A node that computes for seconds without a heartbeat would be fenced.
 
 - `Scanner` answers reads of many keys or messages, and finds the keys that a DELETE_PREFIX deletes. All of them
   together examine at most `limits.SCAN_TURN_MAX` keys and messages in one turn.
-- `StateReaders` sends the state of partitions to clients that make a backup, one chunk for each request.
+- `StateReaders` sends one partition after the other to a backup that is not one instant, one chunk for each request.
 - `TableResponder` sends the table, and `DigestResponder` the digests of replicas.
 """
 
@@ -146,10 +146,10 @@ CHUNK_ITEMS = 1_000
 READERS_MAX: Final = 4
 KEPT_S: Final = 30.0
 
-_TOO_MANY: Final = Refused(Refusal.OVERLOADED, f"{READERS_MAX} backups are being made on this node; retry")
+TOO_MANY_BACKUPS: Final = Refused(Refusal.OVERLOADED, f"{READERS_MAX} backups are being made on this node; retry")
 
 
-class _FrozenState:
+class FrozenState:
     """The frozen state of one partition, and the last result that was read from it."""
 
     def __init__(self, replica: Replica) -> None:
@@ -160,18 +160,22 @@ class _FrozenState:
         self.read_at_s = 0.0
         self._number = highest_number(replica.engine, replica.commit)
         self._chunks: Iterator[Wire] = backup_chunks(replica.engine, CHUNK_BYTES, CHUNK_ITEMS)
-        self._upcoming: Wire | None = next(self._chunks)
+        self._upcoming: Wire | None = None
 
     @property
     def is_read(self) -> bool:
         """Whether the last chunk was sent."""
-        return self._upcoming is None
+        return self.index >= 0 and self._upcoming is None
 
-    def advance(self) -> None:
-        """Pack the next chunk. After the last one there is no result."""
-        chunk, self._upcoming = self._upcoming, next(self._chunks, None)
-        self.index += 1
-        self.result = None if chunk is None else (self._number, self._upcoming is None, pack_tree(chunk))
+    def chunk(self, index: int) -> tuple[int, bool, bytes] | None:
+        """Return (number, is_last, packed chunk) for the next index or the last one; None for any other."""
+        if index == self.index + 1:
+            chunk = self._upcoming if index else next(self._chunks)
+            self.index, self._upcoming = index, next(self._chunks, None)
+            self.result = None if chunk is None else (self._number, self._upcoming is None, pack_tree(chunk))
+            if self._upcoming is None:
+                self._chunks = iter([])  # a compiled generator keeps its variables, and so the state, after its end
+        return self.result if index == self.index else None
 
 
 class StateReaders(Component):
@@ -196,7 +200,7 @@ class StateReaders(Component):
     def __init__(self, leadership: Leadership) -> None:
         super().__init__(leadership)
         self.executes = {READ_CHUNK: Runs.AS_READ}
-        self._states: dict[int, _FrozenState] = {}
+        self._states: dict[int, FrozenState] = {}
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         number, _, _, _, _, command = operation
@@ -219,15 +223,13 @@ class StateReaders(Component):
         if state is None and len(self._states) >= READERS_MAX:
             self._states = {other: kept for other, kept in self._states.items() if not kept.is_read}
             if len(self._states) >= READERS_MAX:
-                return _TOO_MANY
+                return TOO_MANY_BACKUPS
         if index == 0 and not (state is not None and state.replica is replica and state.index == 0):
-            state = self._states[reader] = _FrozenState(replica)
-        if state is None or state.replica is not replica or index not in (state.index, state.index + 1):
+            state = self._states[reader] = FrozenState(replica)
+        if state is None or state.replica is not replica:
             return None
         state.read_at_s = now_s
-        if index > state.index:
-            state.advance()
-        return state.result
+        return state.chunk(index)
 
     def tick(self) -> None:
         """Free the states that were not read for `KEPT_S`."""

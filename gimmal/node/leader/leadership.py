@@ -8,7 +8,7 @@ twice. etcd's raft hands out its commits in the same way, with `Ready`.
 
 import math
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from gimmal.cluster.lease import LEASE_S
@@ -37,6 +37,11 @@ _NO_ORIGIN: Final = (0, 0, 0)
 
 _CHECK_LOG_TIME_S: Final = 1.0
 """The time of the logs runs a little faster or slower than the timers do. So no timer waits longer than this for it."""
+
+
+def unlimited_bytes() -> int:
+    """Return the spare memory of a node that does not measure it, as in a simulation."""
+    return limits.INTEGER_MAX
 
 
 class Resumed(NamedTuple):
@@ -69,6 +74,7 @@ class Leadership:
         self.slots_per_partition = SLOTS
         self.closed_store = ClosedStore()
         self.shared_records: RecordWriter | None = None  # of a local store
+        self.spare_bytes: Callable[[], int] = unlimited_bytes  # by how much the process can still grow
 
         # These three have the same partitions, because only `add` and `remove` change them. A partition keeps its
         # epoch and its engine for as long as it is served.

@@ -8,6 +8,7 @@
     GROUP_WORK           writes for many groups or large collections        `GroupWork` has room for them
     DECISION_WORK        such COMMITs with participants, before those       the same
     (CATCH_UP, ...)      a client's writes that outrun a follower           `Throttle` lets them continue
+    BACKUP_PAUSE         all writes, while a backup freezes the partitions  `Backups` ends the pause
     NEXT_TURN            PUBLISH, once the limit of a turn is used up       a later turn has time for them
 
 Operations with the same condition leave in the order of their arrival. All count towards one memory limit of their
@@ -27,6 +28,7 @@ FREE_MEMORY: Final = "free memory"
 GROUP_WORK: Final = "group work"
 DECISION_WORK: Final = "decision work"
 CATCH_UP: Final = "catch up"
+BACKUP_PAUSE: Final = "backup pause"
 NEXT_TURN: Final = "next turn"
 TO_TAKE: Final = "to take"
 

@@ -1,6 +1,7 @@
 """The commands for transaction-consistent backups: they pause a partition's commit decisions, and detect new ones.
 
-A backup reads one partition after the other. It has all of each transaction or nothing if
+Below feature level 5, or with `--no-consistent`, a backup reads one partition after the other. It has all of each
+transaction or nothing if
 
 - before its first state, no coordinator has a decision that a participant may not have finished, and
 - after its last state, no coordinator has made another decision.

@@ -11,7 +11,9 @@ import gimmal
 from gimmal.cli import main
 from gimmal.client.admin.backup import BackupWriter
 from gimmal.client.admin.backup_consistency import Pause
+from gimmal.store import backups
 from gimmal.testing import LocalCluster
+from gimmal.version import FEATURE_LEVEL
 from tests.integration.waiting import PATIENCE_S, wait_until
 from tests.integration.worker.workers import Worker
 
@@ -47,6 +49,11 @@ def seeds() -> Iterator[str]:
             yield cluster.seeds
 
 
+@pytest.fixture
+def _below_level_5(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backups, "LEVEL", FEATURE_LEVEL + 1)
+
+
 def before_each_chunk(action: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> None:
     add = BackupWriter.add
 
@@ -57,6 +64,7 @@ def before_each_chunk(action: Callable[[], object], monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(BackupWriter, "add", act_and_add)
 
 
+@pytest.mark.usefixtures("_below_level_5")
 def test_jobs_wait_beyond_their_time_limit_and_the_timeout(
     seeds: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -91,8 +99,10 @@ def test_a_restore_warns_if_a_transaction_may_be_split(
     assert main(["backup", file, "--seeds", seeds, "--no-consistent" if is_busy else "--consistent"]) == 0
     assert main(["restore", file, "--seeds", seeds, "--replace"]) == 0
     assert ("the backup is not consistent" in caplog.text) == is_busy
+    assert "not one instant" not in caplog.text
 
 
+@pytest.mark.usefixtures("_below_level_5")
 def test_a_backup_that_cannot_log_its_pause_names_the_way_out(
     seeds: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -102,3 +112,13 @@ def test_a_backup_that_cannot_log_its_pause_names_the_way_out(
     monkeypatch.setattr(Pause, "_renew", refuse)
     assert main(["backup", str(tmp_path / "file"), "--seeds", seeds]) == 1
     assert "--no-consistent" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("_below_level_5")
+def test_a_backup_below_level_5_does_not_claim_to_be_one_instant(
+    seeds: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    assert main(["backup", str(tmp_path / "file"), "--seeds", seeds]) == 0
+    assert "not one instant" in capsys.readouterr().out
+    assert main(["restore", str(tmp_path / "file"), "--seeds", seeds, "--replace"]) == 0
+    assert "not one instant" in caplog.text

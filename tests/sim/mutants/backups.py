@@ -1,12 +1,13 @@
 """Mutants of the rules for backups of a running cluster."""
 
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from gimmal.client.admin.backup_consistency import Pause
+from gimmal.node.data.handler import OperationHandler
 from gimmal.node.data.scans import StateReaders
 from tests.sim.cluster import plan as kinds
-from tests.sim.cluster.checks.backup_checks import ONE_STATE, READABLE
+from tests.sim.cluster.checks.backup_checks import ONE_INSTANT, ONE_STATE, READABLE
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.plan import Machine, Plan, with_routine
 from tests.sim.cluster.transactions.workload import CONSISTENT
@@ -23,7 +24,27 @@ def _backups(plan: Plan) -> Plan:
     return with_routine(calm, [kinds.BACKUPS, kinds.SMALL_CHUNKS])
 
 
+def _pausing_only_transactions(admits: Any) -> Any:
+    def admits_others(
+        handler: OperationHandler, replica: Any, caller: Any, operation: Any, spec: Any, wait_s: float
+    ) -> Any:
+        backups = handler.components.backups
+        is_pausing, backups.is_pausing = backups.is_pausing, backups.is_pausing and spec.has_steps
+        is_admitted = admits(handler, replica, caller, operation, spec, wait_s)
+        backups.is_pausing = is_pausing
+        return is_admitted
+
+    return admits_others
+
+
 BACKUPS: Final = (
+    Mutant(
+        "backup pauses only transactions",
+        ((OperationHandler, "_admits", _pausing_only_transactions),),
+        detected_by=(ONE_INSTANT,),
+        workload=_backups,
+        has_recovery=False,
+    ),
     Mutant(
         "leader continues a backup from another state",
         ((StateReaders, "_keeps", always(True)),),

@@ -7,10 +7,12 @@ It cannot compare a partition that was lost, or whose history has a gap: a singl
 an entry within one turn. Such states only have to be readable.
 """
 
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Final
+from operator import itemgetter
+from typing import Final, NamedTuple
 
 from gimmal.client.admin.backup import Backup, PartitionBackup
 from gimmal.client.admin.backup_files import BackupError
@@ -24,6 +26,15 @@ from tests.sim.violation import Violation
 
 READABLE: Final = "a backup can be read"
 ONE_STATE: Final = "a backup has one state of each partition"
+ONE_INSTANT: Final = "a backup is one instant"
+
+
+class _Write(NamedTuple):
+    """An entry of a client, and the step of the simulation in which it has committed."""
+
+    step: int
+    partition: int
+    seq: int
 
 
 @contextmanager
@@ -68,6 +79,31 @@ class BackupChecks:
         self._counts["backup_states_without_history"] += len(states) - len(found)
         return found
 
+    def check_order(self, states: Sequence[PartitionBackup]) -> None:
+        """Raise Violation if a backup has a client's write, and lacks one that has committed before it.
+
+        That is stricter than the promise, because a write begins before its commit and returns after it. Pass only
+        states that `compare` has found. This method advances the engines that it has returned.
+        """
+        included: list[_Write] = []
+        missing: list[_Write] = []
+        for state in states:
+            partition = state.partition
+            history, engine = self._histories[partition], self._engines[partition]
+            included += _writes(history, self._committed_at_start[partition] + 1, self._applied[partition])
+            # A state can recur. The backup lacks only the entries after its last occurrence for certain.
+            while (seq := self._applied[partition] + 1) in history.committed:
+                engine.apply(seq, history.committed[seq].entry)
+                self._applied[partition] = seq
+                if _has_state(engine, state):
+                    missing = [write for write in missing if write.partition != partition]
+                else:
+                    missing += _writes(history, seq, seq)
+        if included and missing:
+            self._counts["backup_orders_compared"] += 1
+            if min(missing).step < max(included).step:
+                raise Violation(ONE_INSTANT, f"it has {max(included)}, and lacks {min(missing)}")
+
     def _replay_until(self, state: PartitionBackup) -> bool:
         """Apply entries until the engine of a partition has this state. Return False if its history is unknown."""
         partition = state.partition
@@ -89,6 +125,15 @@ class BackupChecks:
             engine.apply(seq, history.committed[seq].entry)
             self._applied[partition] = seq
         return True
+
+
+def _writes(history: PartitionHistory, first: int, last: int) -> Iterator[_Write]:
+    """Yield the writes of clients among some entries."""
+    for seq in range(first, last + 1):
+        _, _, session, _, _, _ = history.committed[seq].entry
+        if session:
+            step, _ = history.commit_steps[bisect_left(history.commit_steps, seq, key=itemgetter(1))]
+            yield _Write(step, history.number, seq)
 
 
 def _has_state(engine: Engine, state: PartitionBackup) -> bool:

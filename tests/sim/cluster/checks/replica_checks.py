@@ -41,6 +41,8 @@ class PartitionHistory:
     number: int
     committed: dict[int, Known] = field(default_factory=dict)
     committed_max: int = 0  # the highest commit index, even if `committed` lacks that entry
+    # The order in which entries of all partitions were seen to commit: (step, new `committed_max`).
+    commit_steps: list[tuple[int, int]] = field(default_factory=list)
     leader_by_epoch: dict[int, Incarnation] = field(default_factory=dict)
     current_leaders: dict[int, tuple["Host", int]] = field(default_factory=dict)  # epoch -> (leader, its incarnation)
     uncommitted: dict["Host", Sequence[Entry]] = field(default_factory=dict)  # of each replica, at its last check
@@ -57,6 +59,7 @@ class ReplicaChecks:
 
     def __init__(self, counts: "Counter[str]") -> None:
         self._counts = counts
+        self._step = 0  # counts the turns of all hosts
         self._histories: dict[int, PartitionHistory] = {}
         self.latest_leader: tuple[Host | None, int, int] = (None, 0, 0)  # with its partition and epoch
         self.on_lost: Callable[[int], None] = lambda partition: None
@@ -112,6 +115,7 @@ class ReplicaChecks:
 
     def on_turn(self, host: "Host") -> None:
         """Check the replicas of a host that have changed."""
+        self._step += 1
         inspector, known = host.inspector, host.replicas
         assert inspector is not None
         for partition in [number for number in known if not inspector.has_replica(number)]:
@@ -140,7 +144,9 @@ class ReplicaChecks:
         known = history.committed.get(base)
         if known is not None and known.entry[0] != base_epoch:
             self._differs(host, history, base, f"of epoch {base_epoch}", known)
-        history.committed_max = max(history.committed_max, state.commit)
+        if state.commit > history.committed_max:
+            history.committed_max = state.commit
+            history.commit_steps.append((self._step, state.commit))
         commit_before = before.commit if before is not None and before.log == state.log else 0
         if before is not None and before.log == state.log and base > commit_before:
             # A turn has committed and compacted these. If the last one is of the epoch of the base, it replaced none.

@@ -1,13 +1,14 @@
 """Backups of the running cluster, one after the other, with the flows and the writer of `gimmal backup`.
 
 A backup may fail while there are faults. One that succeeds is compared with the history, and if it says that it is
-consistent, it must have all of each transaction or nothing. The backup at the end of the schedule has to succeed.
+consistent, it must have all of each transaction or nothing. One of one instant must also have the writes in their
+order. The backup at the end of the schedule has to succeed.
 
 A backup is short, so random faults rarely hit it. Therefore some get a fault of their own: a leader's reply is late,
 while its partition changes and gets another leader. The client asks that one too, and either reply may arrive first.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
 from random import Random
@@ -15,12 +16,14 @@ from typing import Any, Final
 
 from gimmal.client.admin.backup import BackupWriter, read_states
 from gimmal.client.admin.backup_consistency import Pause, observed
+from gimmal.client.admin.instant import InstantBackup, PauseId
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow, intercepted
 from gimmal.client.values import Values
 from gimmal.cluster.lease import LEASE_S
 from gimmal.errors import GimmalError
+from gimmal.store.backups import FREEZE, PAUSE_WRITES
 from gimmal.wire.segments import MARK_BYTES
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.checks.backup_checks import BackupChecks, requiring_readable
@@ -40,9 +43,13 @@ _FIRST_AT_S: Final = 5.0
 _BETWEEN_BACKUPS_S: Final = 1.5
 _BETWEEN_CALLS_S: Final = (0.0, 0.01, 0.05)
 _TIMEOUT_S: Final = 10.0
-_PAUSING_SHARE: Final = 0.3
+_INSTANT, _PAUSING, _PLAIN = "backups_of_one_instant", "backups_with_pause", "backups_without_pause"
+_KINDS: Final = (_INSTANT, _INSTANT, _PAUSING, _PLAIN, _PLAIN)
 _DISTURBED_SHARE: Final = 0.7
 _DISTURBED_CALLS: Final = (0, 0, 0, 0, 1, 2, 6)  # the first one freezes a state on each leader
+_DISTURBED_INSTANT_CALLS: Final = (1, 1, 2, 2, 3, 4, 6)  # 1 to 3 are those of the pause
+_STAGGERED_SHARE: Final = 0.5
+_STAGGERED_S: Final = 0.2
 _LATE_BY_S: Final = (0.5, 2.5, 3.5)
 
 
@@ -109,13 +116,23 @@ class Backups:
     def _back_up(self, machine: ClientMachine, *, must_succeed: bool) -> Flow[None]:
         world, rng, table, file = self._world, self._rng, machine.core.table, bytearray()
         assert table is not None
-        reader, pauses = 1 + rng.getrandbits(61), rng.random() < _PAUSING_SHARE
+        reader, kind = 1 + rng.getrandbits(61), rng.choice(_KINDS)
         writer = BackupWriter(file.extend, table.cluster, rng.randbytes(MARK_BYTES), int(1000 * world.now))
-        reading = self._read(machine, reader, writer)
-        world.note(f"{machine.name} begins a backup{', and pauses transactions' if pauses else ''}")
+        reading = self._disturbed(machine, _read(machine, writer, reader), _DISTURBED_CALLS)
+        world.note(f"{machine.name} begins one of the {kind}")
         self._checks.on_start()
         try:
-            is_consistent = yield from self._paused(reading, reader) if pauses else observed(reading, PARTITIONS)
+            if kind == _INSTANT:
+                instant = InstantBackup(PARTITIONS, reader, world.note)
+                attempts = intercepted(instant.run(partial(_read, machine, writer)), partial(self._stagger, machine))
+                is_consistent = yield from _ended(
+                    self._disturbed(machine, attempts, _DISTURBED_INSTANT_CALLS), instant.end()
+                )
+            elif kind == _PAUSING:
+                pause = Pause(PARTITIONS, reader, lambda: world.now)
+                is_consistent = yield from _ended(pause.around(reading, _TIMEOUT_S), pause.end())
+            else:
+                is_consistent = yield from observed(reading, PARTITIONS)
         except GimmalError as error:
             if must_succeed:
                 world.report(Violation(SUCCEEDS, repr(error)))
@@ -124,23 +141,13 @@ class Backups:
             return
         with requiring_readable():
             writer.finish(int(1000 * world.now), is_consistent=is_consistent, level=table.level)
-        world.counts["backups_with_pause" if pauses else "backups_without_pause"] += 1
+        world.counts[kind] += 1
         world.note(f"the backup has {len(file)} bytes")
-        self._check(bytes(file), is_consistent=is_consistent)
+        self._check(bytes(file), is_consistent=is_consistent, is_one_instant=kind == _INSTANT)
 
-    def _paused(self, reading: Flow[None], reader: int) -> Flow[bool]:
-        pause = Pause(PARTITIONS, reader, lambda: self._world.now)
-        try:
-            yield from pause.around(reading, _TIMEOUT_S)
-        except GimmalError:  # not `finally`: a flow that the end of a schedule closes must not yield
-            yield from pause.end()
-            raise
-        yield from pause.end()
-        return True
-
-    def _read(self, machine: ClientMachine, reader: int, writer: BackupWriter) -> Flow[None]:
-        """Read all states, maybe with a fault during one of the calls."""
-        disturbed = self._rng.choice(_DISTURBED_CALLS) if self._rng.random() < _DISTURBED_SHARE else None
+    def _disturbed(self, machine: ClientMachine, flow: Flow[None], calls: Sequence[int]) -> Flow[None]:
+        """Run a flow, maybe with a fault during one of these calls."""
+        disturbed = self._rng.choice(calls) if self._rng.random() < _DISTURBED_SHARE else None
         numbers = count()
 
         def run_call(call: Call[Any]) -> Flow[Any]:
@@ -149,17 +156,32 @@ class Backups:
                 self._disturb(machine, partition)
             return (yield call)
 
-        with requiring_readable():
-            yield from intercepted(read_states(machine.core, reader, writer), run_call)
+        yield from intercepted(flow, run_call)
 
-    def _check(self, file: bytes, *, is_consistent: bool) -> None:
+    def _check(self, file: bytes, *, is_consistent: bool, is_one_instant: bool) -> None:
         states = self._checks.read(file)
         if not self._world.checks.is_suspended:
             engines = self._checks.compare(states)
             if is_consistent and len(engines) == PARTITIONS:
                 self._check_atomic(engines)
+            if is_one_instant:
+                self._checks.check_order([state for state in states if state.partition in engines])
 
     # -- its fault --------------------------------------------------------------------------------------------
+
+    def _stagger(self, machine: ClientMachine, call: Call[Any]) -> Flow[Any]:
+        """Let a call of the pause reach one leader late. Meanwhile write to some partition, and then to one of its."""
+        world, rng = self._world, self._rng
+        partition, (code, *_) = rng.choice(call.parts)
+        until = world.now + _STAGGERED_S
+        if code in (PAUSE_WRITES, FREEZE) and rng.random() < _STAGGERED_SHARE and until < self._plan.heal_at:
+            for host in members(world):
+                if host.name == _leader_of(machine, partition):
+                    link = world.network.link(machine, host.address)
+                    link.clogged_until = max(link.clogged_until, until)
+            world.plan_in(_STAGGERED_S / 4, partial(self._add_key, rng.randrange(PARTITIONS)))
+            world.plan_in(_STAGGERED_S / 2, partial(self._add_key, partition))
+        return (yield call)
 
     def _disturb(self, machine: ClientMachine, partition: int) -> None:
         """Delay the replies of a partition's leader to a client, and make another node the leader meanwhile."""
@@ -204,6 +226,22 @@ class Backups:
         elif not self._faults.is_over:
             world.note(f"{leader.name} is cut off from the other nodes until {until:.3f}")
             self._faults.cut(both_ways((leader, other) for other in members(world)), until - world.now)
+
+
+def _read(machine: ClientMachine, writer: BackupWriter, reader: int, frozen: Sequence[PauseId] = ()) -> Flow[None]:
+    with requiring_readable():
+        yield from read_states(machine.core, reader, writer, frozen=frozen)
+
+
+def _ended(backup: Flow[None], end: Flow[None]) -> Flow[bool]:
+    """Run a consistent backup, and then its `end`."""
+    try:
+        yield from backup
+    except GimmalError:  # not `finally`: a flow that the end of a schedule closes must not yield
+        yield from end
+        raise
+    yield from end
+    return True
 
 
 def _leader_of(machine: ClientMachine, partition: int) -> str | None:

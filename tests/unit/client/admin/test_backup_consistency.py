@@ -117,7 +117,7 @@ def test_transactions_wait_for_a_long_backup_without_locks(scene: Scene, kills_c
     world.run(4.0)
     assert is_settled(world)
     assert isinstance(impatient.error(), Overloaded)
-    assert "a backup with --consistent has paused" in str(impatient.error())
+    assert "a backup has paused" in str(impatient.error())
     assert scene.until_done(Steps(scene.user).incr(*keys_in(world, 7, prefix="other")).commit()).result() is None
     scene.until_done(backup).result()
     assert (waiting.is_done, scene.values_in_backup()) == (False, [0, 0])

@@ -1,0 +1,262 @@
+"""The leader's part of a backup of one instant: pauses writes, freezes states, and keeps these until they are read.
+
+`gimmal.store.backups` has the commands. A backup is never wrong because of what happens here, and never harms the node.
+Instead the node *gives it up*: it resumes the writes, frees the states, and answers all further requests with None or
+a refusal. It does so when
+
+- the pause has lasted `PAUSE_S`, or the client's connection closes during it;
+- it stops leading a partition that is not read yet;
+- the memory runs short, because frozen states keep each value that is overwritten or deleted;
+- the client has stopped reading.
+
+Only the writes of clients pause. The commands of leaders continue, because they have to finish transactions.
+"""
+
+import math
+from typing import Final
+
+from gimmal.node.clients import Caller
+from gimmal.node.data.scans import READERS_MAX, TOO_MANY_BACKUPS, FrozenState
+from gimmal.node.leader.component import Component, Runs
+from gimmal.node.leader.leadership import Leadership, Resumed
+from gimmal.node.leader.purgatory import BACKUP_PAUSE
+from gimmal.replication.replica import Replica
+from gimmal.store.backups import END_BACKUP, FREEZE, PAUSE_S, PAUSE_WRITES, READ_FROZEN, RESUME_WRITES
+from gimmal.store.keys import Refused
+from gimmal.types import Operation
+from gimmal.wire.messages import Refusal
+
+KEPT_S: Final = 600.0
+"""Time without a request after which a backup is given up. Its destination may block for a long time."""
+
+IDLE_S: Final = 5.0
+"""The same if its connection has closed, or if another backup needs its place."""
+
+FROZEN_PER_TURN = 250_000
+"""Items after which a turn freezes no further partition."""
+
+_ITEM_BYTES: Final = 64  # the most that an item takes in the copy of a table
+_ALLOWED_BYTES_MIN: Final = 16 * 1024 * 1024  # so that a node that is short of memory can still save a little data
+_CHECK_EVERY_S: Final = 0.02
+_ENDED_MAX: Final = 256
+
+_TOO_MANY_WRITES: Final = "too many writes wait for the pause of a backup; retry"
+
+
+class _Partition:
+    """What a backup has of one partition. `waiter` is the PAUSE_WRITES or FREEZE that has no reply yet."""
+
+    def __init__(self, replica: Replica) -> None:
+        self.replica = replica
+        self.pause_id = replica.epoch, replica.log.last
+        self.is_paused = True
+        self.state: FrozenState | None = None
+        self.waiter: Resumed | None = None
+
+    def is_quiet(self) -> bool:
+        """Return whether all writes from before the pause are applied, also by the participants of transactions."""
+        _, last = self.pause_id
+        return self.replica.commit >= last and not self.replica.engine.transactions.decisions
+
+
+class _Backup:
+    """One backup on this node. It is given up if the spare memory falls below `spare_bytes_min`."""
+
+    def __init__(self, pause_until_s: float, spare_bytes_min: int) -> None:
+        self.pause_until_s = pause_until_s
+        self.spare_bytes_min = spare_bytes_min
+        self.partitions: dict[int, _Partition] = {}
+        self.paused_count = 0  # of these
+        self.last_read: FrozenState | None = None
+        self.peer = b""  # empty if the connection has closed
+        self.asked_at_s = 0.0
+
+    def ends_at_s(self) -> float:
+        if self.paused_count:
+            return self.pause_until_s if self.peer else -math.inf
+        return self.asked_at_s + (KEPT_S if self.peer else IDLE_S)
+
+
+class Backups(Component):
+    """The backups of one incarnation, by their numbers. While `is_pausing`, the handler passes writes to `delay`."""
+
+    def __init__(self, leadership: Leadership) -> None:
+        super().__init__(leadership)
+        self.executes = {
+            PAUSE_WRITES: Runs.AS_READ,
+            FREEZE: Runs.AT_ONCE,
+            RESUME_WRITES: Runs.AS_READ,  # a leader that was replaced must not confirm its pause
+            READ_FROZEN: Runs.AT_ONCE,
+            END_BACKUP: Runs.AT_ONCE,
+        }
+        self.is_pausing = False
+        self._backups: dict[int, _Backup] = {}
+        self._ended: dict[int, Refused | None] = {}  # with the reply to late requests, which must not pause again
+        self._dropped: list[FrozenState] = []  # each turn frees one
+        self._pause_until_s = 0.0
+        self._check_at_s = 0.0
+
+    def delay(self, caller: Caller, operation: Operation) -> None:
+        """Keep a write until the pause ends."""
+        if not self.leadership.purgatory.add_once(BACKUP_PAUSE, caller, operation, self.leadership.now.seconds):
+            self.leadership.refuse.overloaded(caller, operation[0], _TOO_MANY_WRITES)
+
+    # -- requests -------------------------------------------------------------------------------------------------
+
+    def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
+        number, partition, _, _, _, command = operation
+        code, backup_id, *arguments = command
+        if code == END_BACKUP:
+            self._give_up(backup_id)
+        elif code == PAUSE_WRITES and backup_id not in self._ended and not self._pause(backup_id, replica):
+            self.leadership.reply(caller, number, TOO_MANY_BACKUPS)
+            return
+        backup = self._backups.get(backup_id)
+        found = None if backup is None else backup.partitions.get(partition)
+        if backup is None or found is None or (arguments and arguments[0] != found.pause_id):
+            self.leadership.reply(caller, number, self._ended.get(backup_id))
+            return
+        backup.peer, backup.asked_at_s = caller.peer, self.leadership.now.seconds
+        if code == RESUME_WRITES:
+            if found.is_paused:
+                found.is_paused, backup.paused_count = False, backup.paused_count - 1
+            self.leadership.reply(caller, number, found.pause_id)
+        elif code == READ_FROZEN:
+            _, index = arguments
+            self.leadership.reply(caller, number, _read(backup, found, index))
+        elif found.state is not None or not found.is_paused:  # a repeated request
+            self.leadership.reply(caller, number, found.pause_id)
+        elif code == FREEZE or found.waiter is None or found.waiter.operation[0] == number:  # else it is a late copy
+            found.waiter = Resumed(caller, operation)
+
+    def _pause(self, backup_id: int, replica: Replica) -> bool:
+        """Add a partition to a backup, which may be new. Return False if there are too many."""
+        backup, now_s = self._backups.get(backup_id), self.leadership.now.seconds
+        if backup is None:
+            if not self._make_room():
+                return False
+            # Backups that overlap share the end of the pause, so that no write waits longer.
+            until_s = self._pause_until_s if self.is_pausing else now_s + PAUSE_S
+            spare_bytes_min = min(0, self.leadership.spare_bytes() - _ALLOWED_BYTES_MIN)
+            backup = self._backups[backup_id] = _Backup(until_s, spare_bytes_min)
+        if replica.partition not in backup.partitions:
+            backup.partitions[replica.partition] = _Partition(replica)
+            backup.paused_count += 1
+            if not self.is_pausing:
+                self.is_pausing, self._pause_until_s = True, backup.pause_until_s
+        return True
+
+    def _make_room(self) -> bool:
+        for backup_id, backup in list(self._backups.items()):
+            if len(self._backups) >= READERS_MAX and backup.asked_at_s + IDLE_S <= self.leadership.now.seconds:
+                self._give_up(backup_id)
+        return len(self._backups) < READERS_MAX
+
+    def _answer_waiters(self, backup_id: int, backup: _Backup) -> None:
+        """Answer each PAUSE_WRITES whose partition is quiet, and as many FREEZE as one turn has time for."""
+        frozen_count, room_bytes = 0, 0
+        for found in backup.partitions.values():
+            waiter = found.waiter
+            if waiter is None or not found.is_quiet():
+                continue
+            number, _, _, _, _, command = waiter.operation
+            if command[0] == FREEZE:
+                if frozen_count >= FROZEN_PER_TURN:
+                    self._check_at_s = -math.inf
+                    return
+                if not frozen_count:
+                    room_bytes = self.leadership.spare_bytes() - backup.spare_bytes_min
+                engine = found.replica.engine
+                frozen_count += 1 + engine.item_count + len(engine.keys.expires_at_ms) + len(engine.keys.cache)
+                if frozen_count * _ITEM_BYTES > room_bytes:
+                    self._give_up_for_memory(backup_id)
+                    return
+                found.state = FrozenState(found.replica)
+            found.waiter = None
+            self.leadership.reply(waiter.caller, number, found.pause_id)
+
+    # -- the end of a backup --------------------------------------------------------------------------------------
+
+    def _give_up(self, backup_id: int, refused: Refused | None = None) -> None:
+        """End a backup. The next `tick` resumes the writes."""
+        self._ended.setdefault(backup_id, refused)
+        if len(self._ended) > _ENDED_MAX:
+            del self._ended[next(iter(self._ended))]
+        backup = self._backups.pop(backup_id, None)
+        if backup is None:
+            return
+        for found in backup.partitions.values():
+            if found.waiter is not None:
+                self.leadership.reply(found.waiter.caller, found.waiter.operation[0], refused)
+            if found.state is not None and not found.state.is_read:
+                self._dropped.append(found.state)
+
+    def _give_up_for_memory(self, backup_id: int) -> None:
+        text = f"{self.leadership.me.name} has too little memory to keep the frozen data until it is read"
+        self.leadership.event_log.log("warning", f"backup given up: {text}")
+        self._give_up(backup_id, Refused(Refusal.OUT_OF_MEMORY, text))
+
+    def on_not_led(self, partition: int) -> None:
+        for backup_id, backup in list(self._backups.items()):
+            found = backup.partitions.get(partition)
+            if found is not None and (found.is_paused or found.state is None or not found.state.is_read):
+                self._give_up(backup_id)
+
+    def on_connection_ended(self, peer: bytes) -> None:
+        for backup in self._backups.values():
+            if backup.peer == peer:
+                backup.peer = b""
+
+    # -- time -----------------------------------------------------------------------------------------------------
+
+    def next_deadline(self) -> float:
+        if self._dropped or (self.is_pausing and not self._needs_pause()):
+            return -math.inf
+        due_s = self._check_at_s if self.is_pausing else math.inf
+        for backup in self._backups.values():
+            due_s = min(due_s, backup.ends_at_s())
+        return due_s
+
+    def _needs_pause(self) -> bool:
+        return any(backup.paused_count > 0 for backup in self._backups.values())
+
+    def tick(self) -> None:
+        if self._dropped:
+            self._dropped.pop()
+        if not self._backups and not self.is_pausing:
+            return
+        now_s = self.leadership.now.seconds
+        checks_memory = self._check_at_s <= now_s  # it needs no timer, because each turn with a write has a `tick`
+        if checks_memory:
+            self._check_at_s = now_s + _CHECK_EVERY_S
+        for backup_id, backup in list(self._backups.items()):
+            if backup.ends_at_s() <= now_s:
+                self._give_up(backup_id)
+            elif checks_memory and self.leadership.spare_bytes() < backup.spare_bytes_min:
+                self._give_up_for_memory(backup_id)
+            elif backup.paused_count:
+                self._answer_waiters(backup_id, backup)
+        if self.is_pausing and not self._needs_pause():
+            self.is_pausing = False
+            self._resume_writes()
+
+    def _resume_writes(self) -> None:
+        """Resume the writes of each client by their numbers: an earlier one may first have waited for a lock."""
+        by_peer: dict[bytes, dict[int, Resumed]] = {}
+        for caller, operation, _ in self.leadership.purgatory.take(BACKUP_PAUSE):
+            if self.leadership.now.seconds < caller.deadline_s:
+                by_peer.setdefault(caller.peer, {})[operation[0]] = Resumed(caller, operation)
+        self.leadership.resume([writes[number] for writes in by_peer.values() for number in sorted(writes)])
+
+
+def _read(backup: _Backup, found: _Partition, index: int) -> object:
+    """Return the result of a READ_FROZEN, which has the shape of that of READ_CHUNK."""
+    state, before = found.state, backup.last_read
+    result = None if state is None else state.chunk(index)
+    if result is None:
+        return None
+    if before is not None and before is not state and before.is_read:
+        before.result = None  # the client has gone on, so it does not request that chunk again
+    backup.last_read = state
+    number, is_last, chunk = result
+    return found.pause_id, number, is_last, chunk
