@@ -6,6 +6,7 @@ from typing import Any, TypeVar, overload
 
 from gimmal.client import pops
 from gimmal.client.aio.keys import AsyncKeys
+from gimmal.client.aio.pages import AsyncPages, Page
 from gimmal.client.collections import lists, reads, writes
 from gimmal.client.collections.lists import End, Side
 from gimmal.client.collections.reads import KeyType
@@ -45,11 +46,13 @@ class AsyncCollections(AsyncKeys):
         count: int = await self._run(self._commands.one(command), timeout)
         return count
 
-    async def _scan_members(self, key: Key, kind: int, timeout: Duration | None, type: Any = ANY) -> AsyncIterator[Any]:
+    def _scan_members(self, key: Key, kind: int, timeout: Duration | None, type: Any = ANY) -> AsyncIterator[Any]:
         scan = reads.Scan(self._commands, self._values.typed(type), key, kind)
-        while scan.is_open:
-            for item in await self._run(scan.next_call(), timeout):
-                yield item
+
+        async def fetch() -> Page[Any]:
+            return scan.take(await self._run(scan.next_call(), timeout)) if scan.is_open else None
+
+        return AsyncPages(fetch)
 
     async def _pop(self, key: Key, count: int | None, type: Any, timeout: Duration | None, *, is_right: bool) -> Any:
         decode = pops.decoder(self._values.typed(type))

@@ -248,7 +248,7 @@ def scanned_contents(commands: Commands, values: Values, key: object) -> Flow[Co
         return found
     scan, items = Scan(commands, values, key, found.kind), []
     while scan.is_open:
-        items += yield scan.next_call()
+        items += scan.take((yield scan.next_call()))
     value = items if found.kind == LIST else set(items) if found.kind == SET else dict(items)
     return found._replace(value=value) if items else None
 
@@ -302,14 +302,19 @@ class Scan:
         self._cursor = MemberCursor()
 
     def next_call(self) -> Call[list[Any]]:
-        """Return the call for the next page: members or items; (field, value) or (member, score) for each."""
+        """Return the call for the next page. Only `take` moves on, so a call that is cancelled loses nothing."""
         command = members.SCAN_MEMBERS, encode_key(self._key), self._kind, self._cursor.low
-        return self._commands.one(command, self._take)
+        return self._commands.one(command, list)
 
-    def _take(self, results: list[Any]) -> list[Any]:
+    def take(self, results: list[Any]) -> list[Any]:
+        """Take the results of `next_call`. Return members or items; (field, value) or (member, score) for each."""
         last_name, names, stored = results[0]
+        page = self._decode(names, stored)
         following = self._cursor.after(names, last_name)
         self.is_open, self._cursor = following is not None, following or self._cursor
+        return page
+
+    def _decode(self, names: Sequence[bytes], stored: Sequence[bytes]) -> list[Any]:
         if self._kind == SET:
             return list(map(key_text, names))
         if self._kind == LIST:

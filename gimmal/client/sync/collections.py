@@ -12,6 +12,7 @@ from gimmal.client.collections.reads import KeyType
 from gimmal.client.commands import Key
 from gimmal.client.numbers import Duration
 from gimmal.client.sync.keys import Keys
+from gimmal.client.sync.pages import Page, Pages
 from gimmal.client.typed import ANY, Default, TypeForm, Value
 from gimmal.store.collection import HASH, LIST, SET, SORTED_SET, score_of
 from gimmal.types import Command
@@ -48,8 +49,11 @@ class Collections(Keys):
 
     def _scan_members(self, key: Key, kind: int, timeout: Duration | None, type: Any = ANY) -> Iterator[Any]:
         scan = reads.Scan(self._commands, self._values.typed(type), key, kind)
-        while scan.is_open:
-            yield from self._run(scan.next_call(), timeout)
+
+        def fetch() -> Page[Any]:
+            return scan.take(self._run(scan.next_call(), timeout)) if scan.is_open else None
+
+        return Pages(fetch)
 
     def _pop(self, key: Key, count: int | None, type: Any, timeout: Duration | None, *, is_right: bool) -> Any:
         decode = pops.decoder(self._values.typed(type))

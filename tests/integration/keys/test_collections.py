@@ -185,3 +185,11 @@ def test_backups_keep_members_and_ttl_with_another_number_of_partitions(tmp_path
             assert restore_backup(db, path, PATIENCE_S, replace=True) == (len(expected), 0, 0)
             assert contents_of(db) == expected
             assert [round(db.ttl(key), -3) for key in ("board", "files", "tags:0")] == [4_000, 7_000, 0]
+
+
+def test_a_scan_reads_a_large_page_before_a_large_last_name(gimmal_cluster: LocalCluster) -> None:
+    with gimmal_cluster.connect(timeout=PATIENCE_S) as db:
+        db.hset("large names", "a" * 2 * MIB, bytes(7 * MIB))
+        db.hset("large names", "z" * 8 * MIB, 1)
+        assert [len(field) for field, _ in db.hscan_iter("large names")] == [2 * MIB, 8 * MIB]
+        db.delete("large names")

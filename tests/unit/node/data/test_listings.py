@@ -142,5 +142,5 @@ def test_a_scan_of_a_collection_does_not_follow_a_writer(scene: Scene) -> None:
     append_page()
     for _ in range(2):
         append_page()
-        found += scene.run(as_flow(scan.next_call()))[0]
+        found += scan.take(scene.run(as_flow(scan.next_call()))[0])
     assert (scan.is_open, len(set(found))) == (False, 2 * limits.MEMBERS_MAX)
