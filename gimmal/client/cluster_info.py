@@ -1,11 +1,14 @@
 """The description of a cluster that `db.cluster()` returns: the state of its nodes and partitions."""
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from gimmal.client.core.address_book import advice_for_unreachable
 from gimmal.client.core.machine import ClientCore
-from gimmal.cluster.table import ALIVE, COMPLETE, REBALANCE_ALL, Addresses
+from gimmal.cluster.table import ALIVE, COMPLETE, FENCED, REBALANCE_ALL, Addresses
+from gimmal.errors import NoRoute
 from gimmal.version import OLDEST_LEVEL
 
 VOTER: Final = "voter"
@@ -28,6 +31,8 @@ class NodeInfo:
         partitions_held: how many replicas it has, including those that are being added.
         partitions_in_sync: how many of its replicas are in sync.
         max_feature_level: the highest feature level that its release supports.
+        address: the `host:port` at which this client reaches it. That is a seed if the node is behind a forwarded port,
+            and empty if it has no address in the client's network.
     """
 
     name: str
@@ -41,6 +46,7 @@ class NodeInfo:
     partitions_held: int
     partitions_in_sync: int = 0
     max_feature_level: int = OLDEST_LEVEL
+    address: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +109,14 @@ class Cluster:
     feature_level: int = OLDEST_LEVEL
 
 
+def addresses_of_alive(nodes: Iterable[NodeInfo]) -> dict[str, str]:
+    """Return the address of each node that is not fenced, by name. Raises NoRoute if some are unreachable."""
+    alive = [node for node in nodes if node.state != FENCED]
+    if unreachable := [node.name for node in alive if node.state != ALIVE]:
+        raise NoRoute(f"{advice_for_unreachable(unreachable)}; otherwise check that the nodes run")
+    return {node.name: node.address for node in alive}
+
+
 def cluster_info(core: ClientCore) -> Cluster:
     """Return the cluster as a connected client sees it."""
     table = core.table
@@ -127,6 +141,7 @@ def cluster_info(core: ClientCore) -> Cluster:
                 partitions_held=held[row.name],
                 partitions_in_sync=in_sync[row.name],
                 max_feature_level=row.max_level,
+                address=core.address_book.address_of(row),
             )
             for row in table.nodes
         ),

@@ -31,10 +31,11 @@ class Addresses(NamedTuple):
 
     def is_seed(self, seeds: Iterable[str]) -> bool:
         """Return whether the client address is one of the seeds. `localhost` stands for a loopback address."""
-        return _with_localhost(self.client) in [_with_localhost(seed) for seed in seeds]
+        return with_localhost(self.client) in [with_localhost(seed) for seed in seeds]
 
 
-def _with_localhost(address: str) -> str:
+def with_localhost(address: str) -> str:
+    """Return an address in the form for comparisons, in which loopback is `localhost`."""
     host, _, port = address.rpartition(":")
     return f"localhost:{port}" if host in ("127.0.0.1", "[::1]") else address
 

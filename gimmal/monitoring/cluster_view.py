@@ -21,19 +21,25 @@ _SHOWN: Final = (
 )
 
 
-class ClusterView:
-    """Describes a cluster. `key` returns the key for requests to its nodes, at their addresses in `network`."""
+def _default_address(node: NodeRow) -> str:
+    (_, default), *_ = node.networks
+    return default.client
 
-    def __init__(self, key: Callable[[], KeySource], network: str = "") -> None:
+
+class ClusterView:
+    """Describes a cluster. `key` returns the key for requests to its nodes, and `address_of` where to send them."""
+
+    def __init__(self, key: Callable[[], KeySource], address_of: Callable[[NodeRow], str] = _default_address) -> None:
         self._key = key
-        self._network = network
+        self._address_of = address_of
         self._threads = ThreadPoolExecutor(_CONCURRENT_REQUESTS, "gimmal-http-status")
 
     async def describe(self, table: Table | None, own: NodeStatus) -> dict[str, Any]:
         """Return the cluster as JSON data. `own` is the status of the node that serves the page, or empty."""
         nodes, partitions = (table.nodes, table.partitions) if table is not None else ((), ())
+        cluster = table.cluster.hex() if table is not None else ""
         at_s = time.monotonic()
-        statuses = await asyncio.gather(*(self._status(row, own) for row in nodes))
+        statuses = await asyncio.gather(*(self._status(row, cluster, own) for row in nodes))
         return {
             "name": own.get("name"),
             "at_s": at_s,
@@ -42,23 +48,23 @@ class ClusterView:
             "nodes": list(map(_node, nodes, statuses)),
         }
 
-    async def _status(self, row: NodeRow, own: NodeStatus) -> NodeStatus:
-        (_, default), *_ = row.networks
-        address, _ = row.addresses(self._network) or default
+    async def _status(self, row: NodeRow, cluster: str, own: NodeStatus) -> NodeStatus:
+        address = self._address_of(row) or _default_address(row)
         if row.name == own.get("name"):
             status = own
         elif row.status == ALIVE:
-            status = await asyncio.wrap_future(self._threads.submit(self._fetch_status, row.name, address))
+            status = await asyncio.wrap_future(self._threads.submit(self._fetch_status, cluster, row.name, address))
         else:
             status = {"state": DOWN}
         return status | {"address": address}
 
-    def _fetch_status(self, name: str, address: str) -> NodeStatus:
+    def _fetch_status(self, cluster: str, name: str, address: str) -> NodeStatus:
         try:
             status = ask_status(address, _TIMEOUT_S, self._key())
         except GimmalError:
             status = {}
-        return status if status.get("name") == name else {"state": "unreachable"}
+        is_right_node = status.get("name") == name and status.get("cluster") in ("", cluster)
+        return status if is_right_node else {"state": "unreachable"}
 
 
 def _node(row: NodeRow, status: NodeStatus) -> dict[str, Any]:

@@ -45,7 +45,7 @@ class Dashboard:
         _, port = self._listener.getsockname()
         self.url = f"http://127.0.0.1:{port}/{self._token}/"
         self._core = db._network_client.core
-        self._cluster = ClusterView(lambda: None, self._core.network)  # the command's key is in the environment
+        self._cluster = ClusterView(lambda: None, self._core.address_book.address_of)  # the key is in the environment
         self._client = ClientThreads(lambda: db, _THREADS)
         self._handlers = page_handlers(self._client, self._nodes, partial(self._client.run, overview))
         for name, action in _ACTIONS.items():

@@ -60,9 +60,15 @@ def test_redis_gateway(namespace: Namespace, load: Load) -> None:
 
 
 def test_laptop(namespace: Namespace, load: Load) -> None:
-    commands, print_password, forward = GUIDE["Look from a laptop"]
+    commands, forward_clients, own_commands, print_password, forward = GUIDE["Look from a laptop"]
     wait_until(lambda: not load.call("differing", {"visits:home": 1}), "the guide's job has run")
     assert namespace.run(commands).endswith("\n1\n")
+    with namespace.started(f"{forward_clients}wait"):
+        for port in re.findall(r"(\d+):7700", forward_clients):
+            namespace.wait_for_output(f"GIMMAL_KEY_FILE=cluster.key gimmal health --node 127.0.0.1:{port}", "serving")
+        output = namespace.run(own_commands)
+        assert output.count(" serving ") == 3
+        assert "\n1\n" in output
     login = base64.b64encode(f"anybody:{namespace.run(print_password).strip()}".encode()).decode()
     with namespace.started(forward.replace(" 7703", " :7703")) as process:  # from any free port
         assert process.stdout is not None

@@ -37,13 +37,11 @@ def nodes_behind(seeds: tuple[str, ...], timeout: float) -> Iterator[str]:
         cluster = fetch_cluster(",".join(seeds), min(timeout, _SEARCH_TIMEOUT_S))
     except GimmalError:
         return
-    for node in cluster.nodes:
-        if (address := address_for(node, seeds, cluster)) not in seeds:
-            yield address
+    yield from (node.address for node in cluster.nodes if node.state == "alive" and node.address not in seeds)
 
 
-def address_for(row: "NodeInfo", seeds: tuple[str, ...], cluster: "Cluster") -> str:
-    """Return a node's client address in the network of the seeds, which is the one that a client uses."""
+def advertised_address(row: "NodeInfo", seeds: tuple[str, ...], cluster: "Cluster") -> str:
+    """Return the client address that a node advertises in the network of the seeds."""
     for other in cluster.nodes:
         for network, addresses in other.addresses.items():
             if addresses.is_seed(seeds) and network in row.addresses:

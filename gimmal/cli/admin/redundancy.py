@@ -158,6 +158,7 @@ def notes(report: ClusterReport) -> list[str]:
         "start it with --join and without its data. See docs/how-to/recovery.md"
         for node in report.foreign
     ]
+    found += _forwarded(report)
     expected = min(factor, len(usable))
     counts = Counter(len(row.in_sync) for row in cluster.partitions if 0 < len(row.in_sync) < expected)
     for count, number in sorted(counts.items()):
@@ -187,6 +188,19 @@ def notes(report: ClusterReport) -> list[str]:
     if len(usable) < factor:
         found.append(f"the replication factor is {factor}: it needs {counted(factor - len(usable), 'more node')}")
     return report.missing_files + found
+
+
+def _forwarded(report: ClusterReport) -> list[str]:
+    """Return lines if nodes reply only at seeds. Without tunnels, that means that their `advertise` is wrong."""
+    from gimmal.client.core.address_book import advice_for_unreachable  # noqa: PLC0415 - see gimmal.cli
+
+    rows = [(node, node.row) for node in report.nodes if node.row is not None]
+    forwarded = [row.name for node, row in rows if node.address not in [one.client for one in row.addresses.values()]]
+    if not forwarded:
+        return []
+    silent = [row.name for node, row in rows if not node.status and _is_alive(row)]
+    line = f"reached at a seed, because the advertised address does not work from here: {', '.join(forwarded)}"
+    return [line, advice_for_unreachable(silent)] if silent else [line]
 
 
 def too_few_partitions(cluster: "Cluster") -> list[str]:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cli.admin.meta_group import address_for, fetch_cluster, nodes_behind
+from gimmal.cli.admin.meta_group import advertised_address, fetch_cluster, nodes_behind
 from gimmal.errors import DIVERGED_ADVICE, GimmalError, NoRoute, RemoteProtocolError
 from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state
 from gimmal.types import NodeStatus
@@ -246,6 +246,7 @@ def fetch_report(seeds: str | tuple[str, ...], timeout: float) -> ClusterReport:
         ConfigError: the key in the environment cannot be used.
         NoRoute: no node replied.
     """
+    from gimmal.client.core.address_book import choose_address  # noqa: PLC0415
     from gimmal.client.net.diagnosis import (  # noqa: PLC0415
         explain,
         summary,
@@ -268,7 +269,7 @@ def fetch_report(seeds: str | tuple[str, ...], timeout: float) -> ClusterReport:
         return ClusterReport(None, tuple(NodeReport(one, None, status_by_address.get(one, {})) for one in seeds))
     for _ in range(_ROUNDS_MAX):  # the table of a partitioned node is old: another node may have a newer one
         cluster = fetch_cluster(_newest(status_by_address), timeout)
-        address_by_name = {row.name: address_for(row, seeds, cluster) for row in cluster.nodes}
+        address_by_name = {row.name: advertised_address(row, seeds, cluster) for row in cluster.nodes}
         others = [address for address in address_by_name.values() if address not in asked]
         asked.update(others)
         status_by_address |= _fetch_status(others, timeout)
@@ -280,14 +281,15 @@ def fetch_report(seeds: str | tuple[str, ...], timeout: float) -> ClusterReport:
         for address, node_status in status_by_address.items()
         if node_status.get("cluster") not in (None, "", cluster.id)
     }
-    address_by_name |= _moved(address_by_name, status_by_address, cluster)
+    node_at = {at: str(one["name"]) for at, one in status_by_address.items() if one.get("cluster") == cluster.id}
     reports = []
     for row in cluster.nodes:
-        address = address_by_name[row.name]
+        address = choose_address(row.name, address_by_name[row.name], node_at, node_at)
         node_status = status_by_address.get(address, {}) if address not in foreign else {}
         is_same_node = node_status.get("name", row.name) == row.name  # another node may use the address of a failed one
         reports.append(NodeReport(address, row, node_status if is_same_node else {}))
-    return ClusterReport(cluster, tuple(reports), tuple(foreign.values()))
+    in_use = {*seeds, *(report.address for report in reports)}
+    return ClusterReport(cluster, tuple(reports), tuple(one for one in foreign.values() if one.address in in_use))
 
 
 def _ask_seeds(seeds: tuple[str, ...], timeout: float) -> tuple[dict[str, NodeStatus], list[str]]:
@@ -302,21 +304,6 @@ def _ask_seeds(seeds: tuple[str, ...], timeout: float) -> tuple[dict[str, NodeSt
         has_cluster = wait([statuses], _SEARCH_AFTER_S).done and _newest(statuses.result())
         others = [] if has_cluster else list(nodes_behind(seeds, timeout))
         return statuses.result(), others
-
-
-def _moved(
-    address_by_name: dict[str, str], status_by_address: dict[str, NodeStatus], cluster: "Cluster"
-) -> dict[str, str]:
-    """Return the addresses of the nodes that reply during an outage, but not where the table has them.
-
-    The table cannot learn new addresses then. At other times it is right, and clients do not reach such a node either.
-    """
-    own = {address: one for address, one in status_by_address.items() if one.get("cluster") == cluster.id}
-    if not outage(own.values()):
-        return {}
-    name_by_address = {address: str(one["name"]) for address, one in own.items()}
-    silent = {name for name, address in address_by_name.items() if name_by_address.get(address) != name}
-    return {name: address for address, name in name_by_address.items() if name in silent}
 
 
 def _fetch_status(addresses: Sequence[str], timeout: float) -> dict[str, NodeStatus]:

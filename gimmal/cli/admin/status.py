@@ -295,11 +295,10 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
     """
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.admin.requests import compare_replicas  # noqa: PLC0415
+    from gimmal.client.cluster_info import addresses_of_alive  # noqa: PLC0415
 
     cluster = fetch_cluster(seeds, timeout)
-    address_by_name = {
-        node.name: next(iter(node.addresses.values())).client for node in cluster.nodes if node.state == "alive"
-    }
+    address_by_name = addresses_of_alive(cluster.nodes)
     replicas = sum(node.partitions_held for node in cluster.nodes if node.name in address_by_name)
     with shown_progress() as progress:
         report = compare_replicas(address_by_name, timeout, progress=progress, replicas=replicas)

@@ -30,6 +30,7 @@ from gimmal.client.admin.redis_layouts import BackupLayouts
 from gimmal.client.admin.requests import ask_status
 from gimmal.client.admin.restored_times import with_moved_times
 from gimmal.client.arguments import name_text
+from gimmal.client.cluster_info import addresses_of_alive
 from gimmal.client.collections.writes import batches
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
@@ -37,7 +38,7 @@ from gimmal.client.core.workers import as_worker
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow
 from gimmal.client.sync.client import Client
-from gimmal.cluster.table import ALIVE, Table
+from gimmal.cluster.table import Table
 from gimmal.errors import CommandError, FeatureNotEnabled, GimmalError, OutOfDisk, OutOfMemory
 from gimmal.hashing import key_slot, partition_of
 from gimmal.store import keys as kv, lists, members
@@ -328,13 +329,8 @@ def check_evictions(before: Statuses, after: Statuses) -> None:
 
 def _statuses(client: Client, names: Container[str], timeout: float) -> Statuses:
     """Return the status of those nodes that are alive."""
-    core = client._current_core()
-    assert core.table is not None, "a client has a table when it is connected"
-    return {
-        node.name: ask_status(addresses.client, timeout, client._key)
-        for node in core.table.nodes
-        if node.name in names and node.status == ALIVE and (addresses := node.addresses(core.network)) is not None
-    }
+    nodes = [node for node in client.cluster(timeout=timeout).nodes if node.name in names]
+    return {name: ask_status(address, timeout, client._key) for name, address in addresses_of_alive(nodes).items()}
 
 
 def _wait_until_freed(client: Client, needs: Mapping[str, Footprint], timeout: float) -> None:

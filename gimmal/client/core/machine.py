@@ -13,6 +13,7 @@ import math
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
+from gimmal.client.core.address_book import AddressBook
 from gimmal.client.core.calls import Call, Calls
 from gimmal.client.core.cluster_check import ClusterCheck, may_succeed
 from gimmal.client.core.compensations import Compensations
@@ -33,10 +34,13 @@ from gimmal.wire.messages import (
     Disconnect,
     ErrorCode,
     ErrorReply,
+    FetchStatus,
     FetchTable,
     Message,
+    Refusal,
     Reply,
     Request,
+    Status,
     TableRows,
     WorkerRequest,
 )
@@ -64,7 +68,9 @@ class ClientCore:
         self.problem_by_address: dict[str, str] = {}  # why nodes do not serve this client, the latest last
         self.counters: Counter[str] = Counter()
         self.compensations = Compensations()
-        self._routes = Routes(seeds, network, now)
+        self.address_book = AddressBook(seeds, network)
+        self._routes = Routes(self.address_book, now)
+        self._routed_by: object = ({}, ())  # `forwarded` and `on_trial` of the address book, as the routes have them
         self._rng = rng
         self._now = now
         self._next_number = 1
@@ -73,6 +79,7 @@ class ClientCore:
         self._enter_cluster()
         self._errors = ErrorBuilder(self._routes)
         self._refresh_waiters = RefreshWaiters()
+        self._refreshed_at = -math.inf  # when the last table request that has a reply was sent, until calls learn it
         self._spares_until = -math.inf  # the last deadline of a call with a `spare_share`
         self._has_workers = False  # whether a worker has ever written through this client
         self._stuck_at = math.inf  # when to request a table because operations cannot be sent
@@ -100,7 +107,7 @@ class ClientCore:
     @property
     def network(self) -> str:
         """The named address set by which this client reaches nodes; empty before there is a table."""
-        return self._routes.network
+        return self.address_book.network or ""
 
     @property
     def why_not_ready(self) -> str:
@@ -120,11 +127,15 @@ class ClientCore:
 
     def is_reachable(self, node: NodeRow) -> bool:
         """Return whether a node has a writable socket, or one that was opened less than 1 s ago."""
-        return any(
-            link.is_ready or self._now - link.opened_at < _CONNECTS_WITHIN_S
-            for _, addresses in node.networks
-            if (link := self._routes.links.get(addresses.client)) is not None
-        )
+        link = self._routes.links.get(self.address_book.address_of(node))
+        if link is None or link.is_foreign:
+            return False
+        is_connecting = self._now - link.opened_at < _CONNECTS_WITHIN_S
+        return link.is_ready or (is_connecting and not self.address_book.forwarded)  # else a check has waited for it
+
+    def has_open_checks(self) -> bool:
+        """Return whether the next `tick` depends on sockets on which no call may be waiting."""
+        return bool(self.cluster_check.unchecked) or self.address_book.due_at < math.inf
 
     # -- calls ------------------------------------------------------------------------------------------------
 
@@ -365,6 +376,7 @@ class ClientCore:
         if link is not None:
             if not link.is_ready and self.table is not None:
                 self.cluster_check.ask_soon(self._now)
+                self.address_book.on_connected(address, self._now)
             link.is_ready = True
             self._silent_since = math.inf
             self._table_refresh.on_ready(self._now)
@@ -382,6 +394,7 @@ class ClientCore:
         if link.is_ready:
             link.is_ready = False
             self.cluster_check.on_disconnected(link.address, self._now)
+            self.address_book.on_disconnected(link.address)
 
     def on_connection_replaced(self, address: str, now: float) -> None:
         """Send the operations in flight again without waiting for their timeout: no reply can arrive."""
@@ -419,6 +432,9 @@ class ClientCore:
             finished = self._on_table_rows(address, message)  # type: ignore[arg-type]
         elif kind is ErrorReply:
             self._on_problem(address, message)  # type: ignore[arg-type]
+        elif isinstance(message, Status):
+            self.address_book.on_reply(address, message.cluster, str(dict(message.status).get("name", "")), now)
+            finished = self._update_addresses()
         table = self.table
         if (
             table is not None
@@ -456,10 +472,32 @@ class ClientCore:
                 if release is not None:
                     self.start(release, limits.TIMEOUT_MAX_S, self._now)
         if reply.refusals:
+            _, reason, _ = reply.refusals[0]
+            if reason == Refusal.MOVED and self.table is not None and reply.table_version == self.table.version:
+                self.address_book.on_wrong_node()
             finished += self._pending_operations.on_refusals(address, reply, self._now)
         if self._write_sessions.held:
             self._pending_operations.release_held()
         return finished
+
+    # -- addresses --------------------------------------------------------------------------------------------
+
+    def _update_addresses(self) -> Calls:
+        """Send the requests of the address book, and route by its decisions; return the calls that are done."""
+        book, table = self.address_book, self.table
+        if table is None:
+            return []
+        before = [book.address_of(node) for node in table.nodes]
+        for address in book.tick(self._connected(), self._now):
+            self._outbox.append((address, FetchStatus(b"", 0, 0, 0)))  # without a cluster, so that any node replies
+        finished: Calls = []
+        if self._routed_by != (book.forwarded, book.on_trial):
+            for node, address in zip(table.nodes, before, strict=True):
+                if address != book.address_of(node):
+                    self.on_connection_replaced(address, self._now)
+            finished = self._adopt(table)
+            self._routed_by = book.forwarded, book.on_trial
+        return finished if book.is_checking else finished + self._end_refreshes()
 
     # -- the table --------------------------------------------------------------------------------------------
 
@@ -487,7 +525,11 @@ class ClientCore:
         """If a node does not belong to this cluster any more, ask all nodes for the table of theirs."""
         if message.cluster == table.cluster:
             self._pending_operations.is_cut_off = False  # the cluster has not ended after all
-        if address in self._routes.links and self.cluster_check.on_message(address, message.cluster, table.cluster):
+        link = self._routes.links.get(address)
+        if link is None:
+            return
+        link.is_foreign = message.cluster not in (b"", table.cluster)
+        if self.cluster_check.on_message(address, message.cluster, table.cluster):
             self._ask_for_cluster(self._connected())
 
     def _ask_for_cluster(self, addresses: list[str]) -> None:
@@ -510,6 +552,8 @@ class ClientCore:
         before, in_flight = self._pending_operations, self._pending_operations.in_flight()
         self.on_new_cluster()
         self._enter_cluster()
+        for link in self._routes.links.values():
+            link.is_foreign = False
         finished = self._adopt(table)
         for call in before.end(in_flight, "its cluster no longer exists, and the client continues in another one"):
             if call.is_done:
@@ -526,10 +570,26 @@ class ClientCore:
         asked_at = self._table_refresh.on_reply(address, self.table.version if self.table is not None else 0, self._now)
         finished: Calls = []
         if is_ours and asked_at is not None:
-            finished += self._refresh_waiters.on_reply(asked_at)
+            self._refreshed_at = asked_at
+            if self.address_book.due_at <= self._now:
+                finished = self._update_addresses()
+            if self.address_book.is_checking:  # those who ask for the table go on to use its addresses
+                return finished
+            return finished + self._end_refreshes()
         if self._refresh_waiters:
             ask = self._table_refresh.request_now if is_ours else self._table_refresh.request
             ask(self._now)
+        return finished
+
+    def _end_refreshes(self) -> Calls:
+        """Return the calls that have waited for the last table request, and ask again for those that began later."""
+        if self._refreshed_at == -math.inf:
+            return []
+        finished: Calls = []
+        finished += self._refresh_waiters.on_reply(self._refreshed_at)
+        self._refreshed_at = -math.inf
+        if self._refresh_waiters:
+            self._table_refresh.request_now(self._now)
         return finished
 
     def _adopt(self, table: Table) -> Calls:
@@ -557,6 +617,7 @@ class ClientCore:
 
     def _fetch_table(self, now: float) -> None:
         """Ask a reachable node for the table, or for its changes."""
+        self.address_book.request_check(now)
         address = self._table_refresh.pick_node(self._connected(), now)
         if address is not None:
             cluster, source, destination, version = self._header(self._routes.links[address])
@@ -571,7 +632,8 @@ class ClientCore:
         asks_at = min(self._table_refresh.at, self.cluster_check.ask_at)
         checks_at = min(self._check_at, self._stuck_at)
         own_at = min(asks_at, checks_at)
-        return min(own_at, self._pending_operations.next_deadline())
+        others_at = min(self.address_book.due_at, self._pending_operations.next_deadline())
+        return min(own_at, others_at)
 
     def tick(self, now: float) -> Calls:
         """Do what is due; return the calls whose deadline has passed."""
@@ -584,6 +646,8 @@ class ClientCore:
                 self._table_refresh.request(now)
         if self._table_refresh.at <= now:
             self._fetch_table(now)
+        if self.address_book.due_at <= now:
+            finished += self._update_addresses()
         if self.cluster_check.ask_at <= now:
             self.cluster_check.forget_stopped_seeds(self._connected(), now)
             self._ask_for_cluster(self.cluster_check.to_ask(self._connected(), now))
@@ -599,6 +663,8 @@ class ClientCore:
         if self._silent_since <= now and not self._connected():
             failed, fails_at = self._pending_operations.fail_fast(self._silent_since, now, self.why_not_ready)
             finished, check_at = finished + failed, min(check_at, fails_at)
+        if self._refresh_waiters.next_deadline() <= now:
+            finished += self._end_refreshes()  # a call that has its table does not fail for a check of addresses
         finished += self._refresh_waiters.fail(lambda call: self._errors.no_cluster_info(call, self.why_not_ready), now)
         self._check_at = min(check_at, self._refresh_waiters.next_deadline())
         return finished

@@ -19,6 +19,7 @@ from collections.abc import Container
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
+from gimmal.client.core.address_book import advice_for_unreachable
 from gimmal.client.core.calls import Call
 from gimmal.client.core.routing import NOWHERE, Link, Routes
 from gimmal.client.core.write_sessions import WriteSession
@@ -272,10 +273,14 @@ class ErrorBuilder:
         return with_advice(error, _maybe_applied(call), separator="; ")
 
     def explain_outage(self, error: GimmalError) -> None:
-        """Add to the text of an error that this client misses most voters. It cannot know whether they are down."""
-        if isinstance(error, Unavailable | OperationTimeout) and (missing := self._routes.describe_missing_majority()):
+        """Add to the text of an error which nodes this client misses. It cannot know whether they are down."""
+        if not isinstance(error, Unavailable | OperationTimeout):
+            return
+        if unreachable := self._routes.unreachable_nodes():
+            error.args = (f"{error}; {advice_for_unreachable(unreachable)}",)
+        if missing := self._routes.describe_missing_majority():
             advice = "the others are down, or not reachable from here: run `gimmal status` on the machine of a node"
-            error.args = (f"{error}; {missing} at the addresses that they advertise, so {advice}",)
+            error.args = (f"{error}; {missing}, so {advice}",)
 
     # -- when time is up ----------------------------------------------------------------------------------------
 

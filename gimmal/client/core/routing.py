@@ -6,8 +6,8 @@ Operations go to the partition's leader. Reads with `consistency="any"` take tur
 from collections.abc import Collection, Iterable
 from typing import Final
 
+from gimmal.client.core.address_book import AddressBook
 from gimmal.cluster.table import ALIVE, DAMAGED, PartitionRow, Table
-from gimmal.errors import ConfigError
 from gimmal.types import Operation
 
 
@@ -15,6 +15,7 @@ class Link:
     """The connection to one node, since `opened_at`. Operations wait in `queue` until the socket is writable.
 
     `is_watched` is set while the node may delay a reply: then the client must notice a lost connection.
+    `is_foreign` is set while another cluster replies at the address.
     `name_error` says why the host name of the address does not resolve; else it is empty.
     """
 
@@ -23,6 +24,7 @@ class Link:
         "deadline",
         "flow_token",
         "incarnation",
+        "is_foreign",
         "is_ready",
         "is_watched",
         "name_error",
@@ -34,6 +36,7 @@ class Link:
         self.address = address
         self.opened_at = now
         self.incarnation = 0
+        self.is_foreign = False
         self.is_ready = False
         self.is_watched = False
         self.name_error = ""
@@ -52,26 +55,20 @@ class Routes:
     `links` is replaced, never changed. The owner of the sockets compares its identity to notice a change.
     """
 
-    def __init__(self, seeds: Iterable[str], network: str | None, now: float) -> None:
-        self._seeds = tuple(seeds)
-        self._network = network
+    def __init__(self, address_book: AddressBook, now: float) -> None:
+        self._address_book = address_book
         self._nowhere = Link(NOWHERE, now)
-        self.links: dict[str, Link] = {address: Link(address, now) for address in self._seeds}
+        self.links: dict[str, Link] = {address: Link(address, now) for address in address_book.seeds}
         self.by_partition: list[tuple[Link, int]] = []  # the link to its leader, and its epoch
         self._node_name_by_address: dict[str, str] = {}
         self._table: Table | None = None
         self._link_by_name: dict[str, Link] = {}  # of alive nodes
         self._links_by_partition: dict[int, tuple[Link, ...]] = {}  # to its replicas, filled on demand
 
-    @property
-    def network(self) -> str:
-        """The named address set by which this client reaches nodes; empty before there is a table."""
-        return self._network or ""
-
     def add_seed(self, address: str, now: float) -> None:
         """Add a seed, and a link to it."""
-        if address not in self._seeds:
-            self._seeds += (address,)
+        if address not in self._address_book.seeds:
+            self._address_book.seeds += (address,)
             self.links = {address: Link(address, now), **self.links}
 
     def all_links(self) -> list[Link]:
@@ -108,14 +105,27 @@ class Routes:
     def addresses_of_replicas(self, partitions: Iterable[int]) -> list[str]:
         """Return the addresses of all nodes that have replicas of partitions or get one, failed nodes included.
 
-        A failed node may be back and lead before this client has the newer table. Any thread may call this.
+        A failed node may be back and lead before this client has the newer table. Likewise, it may not know yet
+        which node is behind a forwarded port now, so with forwarded nodes all seeds count. Any thread may call this.
         """
-        table = self._table
-        if table is None or self._network is None:
+        table, book = self._table, self._address_book
+        if table is None:
             return []
         names = {name for partition in partitions for name in table.partitions[partition].assigned}
-        rows = [row for row in table.nodes if row.name in names]
-        return [addresses.client for row in rows if (addresses := row.addresses(self._network)) is not None]
+        addresses = [book.address_of(row) for row in table.nodes if row.name in names]
+        if book.forwarded:
+            addresses.extend(book.seeds)
+        return [address for address in dict.fromkeys(addresses) if address]
+
+    def unreachable_nodes(self) -> list[str]:
+        """Return the names of the alive nodes without a connection of their own, if the client has any connection."""
+        if not any(link.is_ready for link in self.links.values()):
+            return []
+        return [
+            name
+            for name, link in self._link_by_name.items()
+            if not link.is_ready or link.is_foreign or self._node_name_by_address[link.address] != name
+        ]
 
     def describe_missing_majority(self) -> str:
         """Return how many voters are reachable, if some node is and most voters are not; else an empty text."""
@@ -143,7 +153,7 @@ class Routes:
         assert table is not None, "partitions come with a table"
         row = table.partitions[partition]
         if row.leader is not None:
-            return f"its leader {row.leader} has no address in network {self._network!r}"
+            return f"its leader {row.leader} has no address in network {self._address_book.network!r}"
         candidates = [member.name for member in (*row.in_sync, *row.eligible)]
         if row.returned:
             names = ", ".join(replica.name for replica in row.returned)
@@ -160,28 +170,30 @@ class Routes:
         return f"no leader: its replicas are on failed nodes {', '.join(candidates)}"
 
     def adopt(self, table: Table, now: float) -> list[Operation]:
-        """Route by a new table; return the operations that were queued, to be routed again.
+        """Route by a new table or new addresses; return the operations that were queued, to be routed again.
 
         Raises:
             ConfigError: no node has an address in the client's network.
         """
-        if self._network is None or not self.by_partition:
-            self._network = self._choose_network(table)
+        book = self._address_book
+        book.adopt(table, now)
         self._table = table
-        links = {address: self.links.get(address) or Link(address, now) for address in self._seeds}
+        links = {address: self.links.get(address) or Link(address, now) for address in (*book.seeds, *book.on_trial)}
         link_by_name: dict[str | None, Link] = {}
         self._node_name_by_address, self._link_by_name, self._links_by_partition = {}, {}, {}
-        for row in sorted(table.nodes, key=lambda row: row.status == ALIVE):  # alive nodes come last
-            addresses = row.addresses(self._network)
-            if addresses is None or (row.status != ALIVE and addresses.client not in self.links):
+        # Of several nodes with one address, the last one counts: an alive one, and that which has replied there.
+        for row in sorted(table.nodes, key=lambda row: (row.status == ALIVE, row.name in book.forwarded)):
+            address = book.address_of(row)
+            if not address or (row.status != ALIVE and address not in self.links):
                 continue
-            address = addresses.client
             link = links.get(address) or self.links.get(address) or Link(address, now)
             link.incarnation = row.incarnation
             links[address] = link_by_name[row.name] = link
             if row.status == ALIVE:
                 self._link_by_name[row.name] = link
             self._node_name_by_address[address] = row.name
+        for address in links.keys() - self._node_name_by_address.keys():
+            links[address].incarnation = 0
         queued: list[Operation] = []
         for link in self.all_links():
             queued += link.queue
@@ -192,18 +204,6 @@ class Routes:
             (link_by_name.get(_node_to_ask(row, link_by_name), self._nowhere), row.epoch) for row in table.partitions
         ]
         return queued
-
-    def _choose_network(self, table: Table) -> str:
-        known = list(dict.fromkeys(name for row in table.nodes for name, _ in row.networks))
-        if self._network is not None:
-            if self._network not in known:
-                raise ConfigError(f"no node has an address in network {self._network!r}; known: {', '.join(known)}")
-            return self._network
-        for row in table.nodes:
-            for name, addresses in row.networks:
-                if addresses.is_seed(self._seeds):
-                    return name
-        return known[0]
 
 
 def _node_to_ask(row: PartitionRow, known: Collection[str | None]) -> str | None:

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
+from gimmal.client.core.address_book import AddressBook
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.net.sockets import NodeSockets
 from gimmal.client.per_process import PerProcess
@@ -130,7 +131,7 @@ def _run(
                 partitions = deliveries.partitions()
                 kept = [address for address in sockets.by_address if address in core.links]
                 _connect(sockets, kept + (core.addresses_of_replicas(partitions) if partitions else []))
-                keepalive_by_address = _keepalives(sockets.by_address, core.table, core.network, deliveries.client)
+                keepalive_by_address = _keepalives(sockets.by_address, core.table, core.address_book, deliveries.client)
                 disconnect = encode(Disconnect(core.table.cluster, 0, 0, core.table.version, deliveries.client))
             for address in list(sockets.by_address):
                 keepalive = keepalive_by_address[address]
@@ -149,12 +150,11 @@ def _run(
         sockets.close_all()
 
 
-def _keepalives(addresses: Iterable[str], table: Table, network: str, client: bytes) -> dict[str, KeepAlive]:
+def _keepalives(addresses: Iterable[str], table: Table, book: AddressBook, client: bytes) -> dict[str, KeepAlive]:
     """Return the keepalive for each address."""
     incarnations = {
-        found.client: row.incarnation
+        book.address_of(row): row.incarnation
         for row in sorted(table.nodes, key=lambda row: row.incarnation)  # the latest node at an address counts
-        if (found := row.addresses(network)) is not None
     }
     return {
         address: KeepAlive(table.cluster, 0, incarnations.get(address, 0), table.version, client)

@@ -305,7 +305,7 @@ class NetworkClient(Driver):
         is_alone, self._last_thread = self._last_thread == thread, thread
         now = time.monotonic()
         if self.core.next_deadline() <= now:  # with fast replies, no other call to `tick` happens
-            if self.core.cluster_check.unchecked and self._reader is None:  # nor a look at the other sockets
+            if self.core.has_open_checks() and self._reader is None:  # nor a look at the other sockets
                 self._receive_all(self._poller.addresses)
             self._release(self.core.tick(now))
         self.core.start(call, timeout, now)
@@ -473,6 +473,7 @@ class NetworkClient(Driver):
             now = time.monotonic()
             if core.next_deadline() <= now:
                 self._release(core.tick(now))
+                self._update_sockets()  # a node may have another address now
             self._unread.update(self._transport.flush())
 
     def _receive_all(self, addresses: set[str]) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import zmq
 
+from gimmal.client.core.address_book import AddressBook
 from gimmal.client.deliveries import Deliveries, Receipt
 from gimmal.client.net.keepalive import EVERY_S, Keepalive, _watch_end_of_process
 from gimmal.cluster.table import SHARED_INCARNATION
@@ -31,7 +32,7 @@ class FakeSession:
 
     def __init__(self, addresses: list[str]) -> None:
         self.table: Any = SimpleNamespace(cluster=CLUSTER, version=9, nodes=())
-        self.network = DEFAULT_NETWORK
+        self.address_book = AddressBook((), DEFAULT_NETWORK)
         self.addresses = addresses
         self.requested: list[frozenset[int]] = []
 
