@@ -25,6 +25,7 @@ from gimmal.client.core.calls import Calls
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.core.routing import Link
 from gimmal.client.deliveries import Deliveries
+from gimmal.client.net.cluster_changes import log_changes
 from gimmal.client.net.diagnosis import RefusedLinks
 from gimmal.client.net.seeds import SeedSearch
 from gimmal.client.net.send_window import SendWindow
@@ -321,7 +322,10 @@ class Transport:
                 if type(message) is Mark:
                     self._window_by_address[address].on_mark_returned(message.position)
                 else:
+                    table = self.core.table
                     finished += self.core.receive(address, message, now)
+                    if self.core.table is not table:
+                        log_changes(table, self.core.table)
                     if _may_be_wrong_node(self.core.links.get(address), message):
                         self._sockets.check_name(address, message.cluster, message.source, now)
             except RemoteProtocolError as error:

@@ -62,6 +62,16 @@ def test_threads_go_on_counting_when_a_leader_is_gone(trio: LocalCluster, fault:
         assert db.get_many(keys) == acknowledged
 
 
+@pytest.mark.slow
+def test_a_failover_leaves_a_line_in_the_log(trio: LocalCluster, caplog: pytest.LogCaptureFixture) -> None:
+    with trio.connect(timeout=LONG_S) as db, caplog.at_level("INFO", "gimmal.client"):
+        leader = trio.leader_of("key")
+        trio.kill(leader)
+        db.set("key", 1)
+    (line,) = [one for one in caplog.messages if f"node {leader} is down" in one]
+    assert f"{trio.leader_of('key')} takes over" in line
+
+
 class Interrupted(Exception):
     """What a signal handler raises, as that of Ctrl-C does."""
 
