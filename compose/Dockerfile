@@ -33,7 +33,10 @@ FROM ${BASE_IMAGE}
 RUN groupadd --gid 10001 gimmal \
     && useradd --uid 10001 --gid 10001 --no-create-home --shell /usr/sbin/nologin gimmal \
     && install --directory --owner=gimmal --group=gimmal /data
-ENV PATH=/opt/gimmal/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
+# The defaults of a node are in a file, because variables would take precedence over the settings in a file of the user.
+RUN printf 'listen = "0.0.0.0"\ndata_dir = "/data"\n' > /etc/gimmal.toml
+VOLUME /data
+ENV GIMMAL_CONFIG=/etc/gimmal.toml PATH=/opt/gimmal/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 USER 10001
 EXPOSE 7700 7701 7702
 # Docker 20.10 does not end a check after its timeout. On a busy machine, checks would accumulate.

@@ -16,6 +16,7 @@ core of a node uses `NodeConfig` too, so only `load_config` and `read_settings` 
 
 import os
 import re
+import socket
 import tomllib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -266,7 +267,7 @@ _SHORT_FORMS: Final = {
     "advertise": Setting(
         Parser("HOST[:PORT]", _parse_advertise),
         "Address of the node for others, if it listens on 0.0.0.0, [::] or behind NAT.",
-        "--listen",
+        "--listen; a single node guesses it",
     ),
 }
 
@@ -483,8 +484,37 @@ def load_config(
         ConfigError: a source cannot be read, or has an unknown setting or an invalid value.
     """
     settings = read_settings(flags, environment, file)
-    config = NodeConfig(**settings)
-    return config if "name" in settings else replace(config, name=_default_name(config), has_default_name=True)
+    guessed = _addresses_of_single_node(settings)
+    config = NodeConfig(**settings, **guessed)
+    if "name" in settings:
+        return config
+    return replace(config, name=config.name if guessed else _default_name(config), has_default_name=True)
+
+
+def _addresses_of_single_node(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the advertised addresses that a node on all interfaces lacks, unless it has to meet other nodes.
+
+    A machine may have several, so this is a guess. Clients use their seed if it is wrong, but nodes could not.
+    """
+    if "join" in settings or settings.get("expect", 1) > 1:
+        return {}
+    guessed = {}
+    for kind in _PORT_OFFSETS:
+        host, _, port = settings.get(kind, "").rpartition(":")
+        if host in _WILDCARDS and f"advertise_{kind}" not in settings:
+            guessed[f"advertise_{kind}"] = f"{_own_address()}:{port}"
+    return guessed
+
+
+def _own_address() -> str:
+    """Return the address of the interface that has the default route; loopback if there is none."""
+    try:
+        with socket.socket(type=socket.SOCK_DGRAM) as probe:
+            probe.connect(("192.0.2.1", CLIENT_PORT))  # reserved for examples. UDP only looks up the route here
+            host, _ = probe.getsockname()
+            return str(host)
+    except OSError:
+        return "127.0.0.1"
 
 
 def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file: Path | None) -> dict[str, Any]:

@@ -149,8 +149,8 @@ def _check_exposure(config: NodeConfig) -> None:
     danger = f"node {config.name} without a key file serves every application that reaches {config.exposed_address}"
     if not config.insecure:
         raise ConfigError(
-            f"{danger}. Give it a key file (gimmal auth new cluster, then --cluster-key-file), or use --insecure if "
-            "all applications in this network are trusted"
+            f"{danger}. Give it a key file (gimmal auth new cluster, then --cluster-key-file, or its content in "
+            f"{CLUSTER_KEY}), or use --insecure (GIMMAL_INSECURE=true) if all applications in this network are trusted"
         )
     logger.warning("%s", danger)
 

@@ -364,14 +364,22 @@ def test_duplicate_seeds_are_removed() -> None:
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "*", "[::]"])
 @pytest.mark.parametrize("setting", ["client", "peer", "pubsub"])
-def test_a_wildcard_address_requires_an_advertised_address(setting: str, host: str) -> None:
-    said = complaint({setting: f"{host}:7"})
+def test_a_wildcard_address_in_a_cluster_requires_an_advertised_address(setting: str, host: str) -> None:
+    said = complaint({setting: f"{host}:7", "join": "other"})
+    assert complaint({setting: f"{host}:7", "expect": 3}) == said
     assert f"{setting!r} is a wildcard address ({host}:7)" in said
     assert f"set 'advertise' or 'advertise_{setting}' to an address that other machines can reach" in said
     config = load_config({setting: f"{host}:7", f"advertise_{setting}": "n1.example:8"}, {})
     node = registration_of(config, UUID, "voter")
     (_, default), *_ = node.networks
     assert "n1.example:8" in (default.client, node.peer, default.pubsub)
+
+
+def test_a_single_node_on_all_interfaces_guesses_the_addresses_that_it_lacks() -> None:
+    config = load_config({"listen": "0.0.0.0:8000", "advertise_client": "db.example:9"}, {})
+    host, _, port = config.advertised_peer.rpartition(":")
+    assert host != "0.0.0.0"
+    assert (config.name, config.advertise_client, port) == ("node1", "db.example:9", "8001")
 
 
 def test_each_socket_needs_its_own_address() -> None:
