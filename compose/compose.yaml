@@ -1,6 +1,8 @@
 # A cluster of three nodes. To add more: docker compose up -d --scale extra=2. Before you remove them, drain them.
 # To add a gateway for Redis clients: docker compose --profile redis up -d.
 #
+# The image has plain Python. For faster nodes, which take minutes to compile: COMPILED=1 docker compose up -d --build.
+#
 # Usage: README.md. Settings: .env. Works with `docker compose` and with `docker-compose` 1.29.
 
 x-container: &container
@@ -10,7 +12,7 @@ x-container: &container
     dockerfile: compose/Dockerfile
     args:
       BASE_IMAGE: ${BASE_IMAGE:-python:3.13-slim}
-      COMPILED: ${COMPILED-1}
+      COMPILED: ${COMPILED:-}
   # A node writes to its volume only, and needs no capabilities.
   read_only: true
   cap_drop: [ALL]
@@ -98,8 +100,8 @@ services:
 
   # Further nodes: extra-1, extra-2, ... They share a volume, with a directory each. Docker's name server has the number of
   # a container: PROJECT-extra-2.NETWORK. They advertise this name, because the host name changes with each new container.
-  # Their ports cannot be published, because a container does not know its port on the host. So clients on the host use the
-  # container's address in the bridge network, which Linux routes.
+  # Clients on the host use the container's address in the bridge network, which Linux routes. Docker Desktop does not:
+  # there, add the port that Docker has chosen for each to the seeds.
   extra:
     <<: *node
     scale: 0
@@ -113,6 +115,7 @@ services:
         --networks "internal=$$name:7700/$$name:7702,host=$$1:7700/$$1:7702"
     environment:
       <<: *settings
+    ports: ["127.0.0.1::7700"]
     volumes: ["extra:/data", *secrets]
 
   # Makes the key file and the password of the gateway, and exits. Without the profile, the cluster has no such client.
