@@ -26,8 +26,7 @@ _SUITE: Final = "trixie"
 _PYTHON: Final = "3.13"
 """The version of python3 in the suite."""
 _MIRROR: Final = "http://deb.debian.org/debian"
-_PACKAGES: Final = ("python3", "python3-venv", "iproute2", "nftables")
-"""Nodes do not use the last two. The tests in `tests/docker` inject network faults with them."""
+_PACKAGES: Final = ("python3", "python3-venv")
 _LEFT_OUT: Final = ("/usr/share/doc/*", "/usr/share/man/*", "/usr/share/locale/*", "/usr/share/info/*")
 _WHEELS: Final = "usr/share/wheels"
 

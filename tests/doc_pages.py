@@ -112,6 +112,11 @@ def script_of(blocks: list[Block]) -> str:
     return "\n".join(lines) + "\n"
 
 
+def needs_containers(code: str) -> bool:
+    """Return whether an example starts containers. `tests/docker/test_as_a_user.py` runs those."""
+    return "ContainerCluster(" in code or "DockerContainer(" in code
+
+
 def is_pytest(block: Block) -> bool:
     """Return whether a Python block defines tests."""
     return any(
@@ -375,7 +380,7 @@ def run_page(page: str, seeds: str, directory: Path) -> None:
     done = run_tool([sys.executable, str(script)], directory)
     assert done.returncode == 0, f"the page's Python failed; line numbers are those of the page\n{done.stdout}"
     for block in blocks:
-        if block.tag == "python" and is_pytest(block):
+        if block.tag == "python" and is_pytest(block) and not needs_containers(block.text):
             tests = directory / f"test_line_{block.line}.py"
             tests.write_text(SEEDS.sub(seeds, block.text), encoding="utf-8")
             done = run_tool([sys.executable, "-m", "pytest", "-p", "no:cacheprovider", str(tests)], directory)

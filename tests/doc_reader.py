@@ -15,7 +15,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from gimmal.testing.local_cluster import tail_of
+from gimmal.testing.cluster import tail_of
 from tests import doc_pages
 from tests.doc_pages import Block, Command
 from tests.integration.waiting import wait_until

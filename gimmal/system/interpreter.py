@@ -12,7 +12,9 @@ from typing import IO, Any
 from gimmal.errors import ConfigError
 
 
-def start_module(arguments: Sequence[str], output: IO[bytes], **options: Any) -> "subprocess.Popen[bytes]":
+def start_module(
+    arguments: Sequence[str], output: IO[bytes] | int, *, stdin: int = subprocess.DEVNULL, **options: Any
+) -> "subprocess.Popen[bytes]":
     """Start `python -m` with these arguments and `options` of `Popen`. Both of its streams go to `output`.
 
     It finds the packages on `sys.path`, as pex and Bazel need it. It does not get the variables `GIMMAL_...`, which
@@ -27,7 +29,7 @@ def start_module(arguments: Sequence[str], output: IO[bytes], **options: Any) ->
     try:
         return subprocess.Popen(  # noqa: S603 - our own interpreter and module
             [executable, "-P", "-m", *arguments],
-            stdin=subprocess.DEVNULL,
+            stdin=stdin,
             stdout=output,
             stderr=subprocess.STDOUT,
             env=environment,

@@ -1,7 +1,7 @@
 """Tools for tests of programs that use gimmal: local clusters, and consistency checkers.
 
-`LocalCluster` starts real nodes, and `plugin` provides them as pytest fixtures. `CounterLedger`, `SetLedger`,
-`QueueLedger` and `TransactionLedger` find lost and duplicate data.
+`LocalCluster` starts real nodes, `plugin` provides them as pytest fixtures, and `ContainerCluster` runs them in Docker.
+`CounterLedger`, `SetLedger`, `QueueLedger` and `TransactionLedger` find lost and duplicate data.
 
 pytest imports this package wherever gimmal is installed, so its modules are loaded when they are first used.
 """
@@ -14,10 +14,12 @@ if TYPE_CHECKING:
     from gimmal.testing.checkers.queue_ledger import QueueLedger, QueueResult
     from gimmal.testing.checkers.transaction_ledger import TransactionLedger, TransactionResult
     from gimmal.testing.checkers.violation import ConsistencyViolation
+    from gimmal.testing.containers.cluster import ContainerCluster
     from gimmal.testing.local_cluster import LocalCluster
 
 __all__ = [
     "ConsistencyViolation",
+    "ContainerCluster",
     "CounterLedger",
     "CounterResult",
     "LocalCluster",
@@ -31,6 +33,7 @@ __all__ = [
 
 _NAMES_BY_MODULE = {
     "checkers.ledgers": ("CounterLedger", "CounterResult", "SetLedger", "SetResult"),
+    "containers.cluster": ("ContainerCluster",),
     "local_cluster": ("LocalCluster",),
     "checkers.queue_ledger": ("QueueLedger", "QueueResult"),
     "checkers.transaction_ledger": ("TransactionLedger", "TransactionResult"),

@@ -1,11 +1,10 @@
-"""Waits until the nodes of a `LocalCluster` have reached a state, and explains what they lack."""
+"""Waits until the nodes of a test cluster have reached a state, and explains what they lack."""
 
 import contextlib
-import subprocess
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Final, Protocol
 
 from gimmal.client.admin.balance import imbalance
 from gimmal.client.admin.requests import ask_status, send_admin_command
@@ -23,6 +22,21 @@ from gimmal.types import NodeStatus
 _ASK_TIMEOUT_S: Final = 2.0
 _ADMIN_TIMEOUT_S: Final = 5.0
 _ASK_AGAIN_S: Final = 0.02
+
+
+class NodeProcess(Protocol):
+    """The part of `subprocess.Popen` that a container can provide too."""
+
+    pid: int
+
+    def poll(self) -> int | None:
+        """Return the exit status, or minus the number of a signal; None while it runs."""
+
+    def send_signal(self, number: int, /) -> None:
+        """Send a signal, unless it has exited."""
+
+    def wait(self, timeout: float | None = None) -> int:
+        """Wait until it has exited. Raises `subprocess.TimeoutExpired`."""
 
 
 class NotYet(Exception):
@@ -44,7 +58,7 @@ class NodeChecks:
     def __init__(
         self,
         places: Mapping[str, NodeAddresses],
-        processes: "Mapping[str, subprocess.Popen[bytes]]",
+        processes: Mapping[str, NodeProcess],
         shown_log: Callable[[str], str],
         key: KeySource,
         on_slow: Callable[[], None],

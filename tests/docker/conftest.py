@@ -12,7 +12,7 @@ import pytest
 # their containers themselves.
 os.environ.setdefault("TESTCONTAINERS_RYUK_DISABLED", "true")
 
-from tests.docker.containers import ContainerCluster
+from tests.docker.containers import HarshCluster
 from tests.docker.images import Images, NoImagesError, build_images
 
 _SKIPPED: Final = "TESTS WITH CONTAINERS WERE SKIPPED"
@@ -41,9 +41,9 @@ def _has_engine() -> bool:
 
 
 @pytest.fixture(scope="module")
-def cluster(images: Images) -> Iterator[ContainerCluster]:
+def cluster(images: Images) -> Iterator[HarshCluster]:
     """Three nodes for the tests of a module. Each test must leave them healthy."""
-    with ContainerCluster(images.node, images.tools) as three:
+    with HarshCluster(images.node) as three:
         yield three
 
 

@@ -8,17 +8,15 @@ from typing import Final, NamedTuple
 ROOT: Final = Path(__file__).resolve().parents[2]
 NODE: Final = "gimmal-tests"
 SOURCE_NODE: Final = "gimmal-tests-source"
-TOOLS: Final = "gimmal-tests-tools"
 BUILD_S: Final = 900
 """Add this to the timeout of a test that may be the first to need the images: compiling takes 7 minutes of slow CPU."""
 
 
 class Images(NamedTuple):
-    """`node` is the image of users, `base` its base image, and `tools` injects network faults."""
+    """`node` is the image of users, and `base` its base image."""
 
     base: str
     node: str
-    tools: str
     is_compiled: bool
 
 
@@ -36,8 +34,7 @@ def build_images(*, compiled: bool) -> Images:
     base = find_base_image()
     node, arguments = (NODE, []) if compiled else (SOURCE_NODE, ["--build-arg", "COMPILED="])
     build_image(base, node, "compose/Dockerfile", *arguments, ".")
-    build_image(base, TOOLS, "tests/docker/tools/Dockerfile", "tests/docker/tools")
-    return Images(base, node, TOOLS, compiled)
+    return Images(base, node, compiled)
 
 
 def find_base_image() -> str:

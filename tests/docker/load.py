@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from tests.docker.containers import ContainerCluster
+from tests.docker.containers import HarshCluster
 from tests.docker.queue_load import QueueLoad
 from tests.integration.faults.checker import check_data
 from tests.integration.faults.clients import Clients
@@ -70,7 +70,7 @@ class Load:
 
 
 @contextlib.contextmanager
-def under_load(cluster: ContainerCluster, report: Callable[[str], None]) -> Iterator[Load]:
+def under_load(cluster: HarshCluster, report: Callable[[str], None]) -> Iterator[Load]:
     """Run clients during the block. Then wait for recovery, and fail if a check does."""
     with cluster.connect(timeout=30.0) as client:
         client.delete_many(list(client.scan()))  # the ledgers start empty
@@ -84,7 +84,7 @@ def under_load(cluster: ContainerCluster, report: Callable[[str], None]) -> Iter
     try:
         load.wait_until_all_is_written()
         yield load
-        cluster.wait_until_healthy()
+        cluster.wait_in_sync()
         load.wait_until_all_is_written()
     finally:
         clients.stop()

@@ -10,7 +10,7 @@ from typing import Any, Final
 import gimmal
 from gimmal.errors import GimmalError, OperationTimeout, StaleLease
 from gimmal.testing import QueueLedger
-from tests.docker.containers import ContainerCluster
+from tests.docker.containers import HarshCluster
 
 SETTINGS: Final[dict[str, Any]] = {"shards": 4, "lease": 20.0, "backoff": 0.1, "backoff_max": 1.0, "max_attempts": 50}
 _PRODUCERS: Final = 2
@@ -24,7 +24,7 @@ _DRAINED_WITHIN_S: Final = 60.0
 class QueueLoad:
     """Uses a queue of its own from `start` to `finish`."""
 
-    def __init__(self, cluster: ContainerCluster) -> None:
+    def __init__(self, cluster: HarshCluster) -> None:
         self.done = 0
         self.errors: Counter[str] = Counter()
         self._ledger = QueueLedger()

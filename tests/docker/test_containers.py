@@ -11,7 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.compiled import listed_modules
-from tests.docker.containers import ContainerCluster
+from tests.docker.containers import HarshCluster
 from tests.docker.images import BUILD_S, Images
 from tests.docker.load import under_load
 from tests.integration.faults.plan import Kind
@@ -22,7 +22,7 @@ PAUSE_S = 3.0
 pytestmark = pytest.mark.timeout(BUILD_S + 120)
 
 
-def test_no_write_is_lost_when_a_container_is_killed(cluster: ContainerCluster, report: Callable[[str], None]) -> None:
+def test_no_write_is_lost_when_a_container_is_killed(cluster: HarshCluster, report: Callable[[str], None]) -> None:
     with under_load(cluster, report) as load:
         leader = cluster.leader_of(KEY)
         with load.fault(Kind.KILL, leader):
@@ -33,7 +33,7 @@ def test_no_write_is_lost_when_a_container_is_killed(cluster: ContainerCluster, 
 
 
 @pytest.mark.slow
-def test_no_write_is_lost_when_a_container_is_paused(cluster: ContainerCluster, report: Callable[[str], None]) -> None:
+def test_no_write_is_lost_when_a_container_is_paused(cluster: HarshCluster, report: Callable[[str], None]) -> None:
     with under_load(cluster, report) as load:
         leader = cluster.leader_of(KEY)
         with load.fault(Kind.PAUSE, leader):
@@ -44,7 +44,7 @@ def test_no_write_is_lost_when_a_container_is_paused(cluster: ContainerCluster, 
 
 @pytest.mark.slow
 def test_no_write_is_lost_when_a_container_is_disconnected(
-    cluster: ContainerCluster, report: Callable[[str], None]
+    cluster: HarshCluster, report: Callable[[str], None]
 ) -> None:
     with under_load(cluster, report) as load:
         leader = cluster.leader_of(KEY)

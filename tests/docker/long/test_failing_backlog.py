@@ -13,7 +13,7 @@ from gimmal.client.queues.settle import receipt_of, settle
 from gimmal.errors import OutOfMemory
 from gimmal.store.queues.commands import NACK
 from gimmal.store.queues.message import FRAMES_HEADING
-from tests.docker.containers import ContainerCluster
+from tests.docker.containers import HarshCluster
 from tests.docker.images import BUILD_S, Images
 
 MAX_MEMORY_MIB = 64
@@ -27,7 +27,7 @@ _RETURNS_MEMORY_S = 45.0
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(BUILD_S + 3_600)]
 
 
-def resident_mib(cluster: ContainerCluster) -> dict[str, float]:
+def resident_mib(cluster: HarshCluster) -> dict[str, float]:
     """Return the memory of each node, without mapped files: the kernel drops those when a container is nearly full."""
     pids = cluster.pids
     assert tuple(pids) == cluster.names, "a node was killed"
@@ -51,9 +51,7 @@ def test_a_full_backlog_fails_restarts_and_drains_within_the_limit(
     images: Images, allocator: str, report: Callable[[str], None], *, full: bool
 ) -> None:
     with (
-        ContainerCluster(
-            images.node, images.tools, data_dir=True, max_memory_mib=MAX_MEMORY_MIB, allocator=allocator
-        ) as cluster,
+        HarshCluster(images.node, data_dir=True, max_memory_mib=MAX_MEMORY_MIB, allocator=allocator) as cluster,
         cluster.connect(timeout=60.0) as client,
     ):
         empty_mib, ratios = resident_mib(cluster), list[float]()
@@ -85,7 +83,7 @@ def test_a_full_backlog_fails_restarts_and_drains_within_the_limit(
             cluster.kill(name)
         for name in cluster.names:
             cluster.start(name)
-        cluster.wait_until_healthy(_WAIT_S)
+        cluster.wait_in_sync(_WAIT_S)
         measure("restarted")
 
         assert queue.redrive() == count

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.docker.containers import ContainerCluster
+from tests.docker.containers import HarshCluster
 from tests.docker.images import Images
 from tests.docker.load import Load, under_load
 from tests.integration.faults.plan import Kind
@@ -30,17 +30,17 @@ def tries(request: pytest.FixtureRequest) -> int:
 
 
 @pytest.fixture(params=[False, True], ids=["in memory", "with volumes"])
-def cluster(request: pytest.FixtureRequest, images: Images) -> Iterator[ContainerCluster]:
+def cluster(request: pytest.FixtureRequest, images: Images) -> Iterator[HarshCluster]:
     """New nodes for each test, because the time for which a slow node is kept out doubles with each of its faults."""
-    with ContainerCluster(images.node, images.tools, data_dir=request.param) as three:
+    with HarshCluster(images.node, data_dir=request.param) as three:
         yield three
 
 
-def test_writes_continue_within_3_s_after_a_kill(cluster: ContainerCluster, tries: int, report: Report) -> None:
+def test_writes_continue_within_3_s_after_a_kill(cluster: HarshCluster, tries: int, report: Report) -> None:
     with under_load(cluster, report) as load:
         for number in range(tries):
             name = cluster.names[number % len(cluster.names)]
-            cluster.wait_until_healthy()
+            cluster.wait_in_sync()
             with load.fault(Kind.KILL, name):
                 cluster.kill(name)
                 load.wait_until_all_is_written()
@@ -48,20 +48,20 @@ def test_writes_continue_within_3_s_after_a_kill(cluster: ContainerCluster, trie
     assert load.longest_gap_s(Kind.KILL) <= WRITES_WITHIN_S
 
 
-def test_a_container_paused_for_10_s(cluster: ContainerCluster, report: Report) -> None:
+def test_a_container_paused_for_10_s(cluster: HarshCluster, report: Report) -> None:
     with under_load(cluster, report) as load:
         for name in cluster.names:
-            cluster.wait_until_healthy()
+            cluster.wait_in_sync()
             with load.fault(Kind.PAUSE, name):
                 cluster.pause(name)
                 time.sleep(FAULT_S)
                 cluster.resume(name)
 
 
-def test_a_container_disconnected_for_10_s(cluster: ContainerCluster, report: Report) -> None:
+def test_a_container_disconnected_for_10_s(cluster: HarshCluster, report: Report) -> None:
     with under_load(cluster, report) as load:
         for name in cluster.names:
-            cluster.wait_until_healthy()
+            cluster.wait_in_sync()
             with load.fault(Kind.ISOLATE_ALL, name):
                 cluster.disconnect(name)
                 time.sleep(FAULT_S)
@@ -69,18 +69,18 @@ def test_a_container_disconnected_for_10_s(cluster: ContainerCluster, report: Re
 
 
 @pytest.mark.parametrize("one_way", [False, True], ids=["both ways", "one way"])
-def test_a_network_partition(cluster: ContainerCluster, one_way: bool, report: Report) -> None:
+def test_a_network_partition(cluster: HarshCluster, one_way: bool, report: Report) -> None:
     first, *others = cluster.names
     with under_load(cluster, report) as load:
         for side in ([first], others):
-            cluster.wait_until_healthy()
+            cluster.wait_in_sync()
             with load.fault(Kind.CUT_ONE_WAY if one_way else Kind.CUT, *side):
                 cluster.partition(side, [name for name in cluster.names if name not in side], one_way=one_way)
                 time.sleep(FAULT_S)
                 cluster.heal()
 
 
-def test_a_partition_between_two_of_three_nodes(cluster: ContainerCluster, report: Report) -> None:
+def test_a_partition_between_two_of_three_nodes(cluster: HarshCluster, report: Report) -> None:
     first, second, _ = cluster.names
     description = f"cut the link between {first} and {second}"
     with under_load(cluster, report) as load, load.fault(Kind.CUT, first, second, description=description):
@@ -90,42 +90,42 @@ def test_a_partition_between_two_of_three_nodes(cluster: ContainerCluster, repor
 
 
 @pytest.mark.parametrize(("delay_s", "loss"), [(DELAY_S, 0.0), (0.0, LOSS)], ids=["late", "lost"])
-def test_delayed_and_lost_packets(cluster: ContainerCluster, delay_s: float, loss: float, report: Report) -> None:
+def test_delayed_and_lost_packets(cluster: HarshCluster, delay_s: float, loss: float, report: Report) -> None:
     first, *others = cluster.names
     description = f"delay the packets of {first} by {delay_s:g} s, and drop {loss:.0%} of them"
     with under_load(cluster, report) as load, load.fault(Kind.SLOW, first, description=description):
         for other in others:
-            cluster.slow(first, other, delay_s, loss=loss)
-            cluster.slow(other, first, delay_s, loss=loss)
+            cluster.degrade(first, other, delay_s, loss=loss)
+            cluster.degrade(other, first, delay_s, loss=loss)
         time.sleep(FAULT_S)
         cluster.heal()
 
 
-def test_a_rolling_restart_fails_no_operation(cluster: ContainerCluster, report: Report) -> None:
+def test_a_rolling_restart_fails_no_operation(cluster: HarshCluster, report: Report) -> None:
     with under_load(cluster, report) as load:
         for name in cluster.names:
             restart(cluster, load, name, cluster.start)
     assert not load.errors
 
 
-def test_a_rolling_restart_in_new_containers_fails_no_operation(cluster: ContainerCluster, report: Report) -> None:
+def test_a_rolling_restart_in_new_containers_fails_no_operation(cluster: HarshCluster, report: Report) -> None:
     with under_load(cluster, report) as load:
         for name in cluster.names:
             restart(cluster, load, name, cluster.replace)
     assert not load.errors
 
 
-def restart(cluster: ContainerCluster, load: Load, name: str, start: Callable[[str], None]) -> None:
+def restart(cluster: HarshCluster, load: Load, name: str, start: Callable[[str], None]) -> None:
     """Stop a node with SIGTERM, restart it, and wait until all replicas are in sync."""
     with load.fault(Kind.RESTART, name):
         cluster.stop(name)
-        assert cluster.exit_status(name) == 0, f"{name} had to be killed\n{cluster.logs(name)[-2_000:]}"
+        assert cluster.container(name).wait()["StatusCode"] == 0, cluster.log_tail(name)
         start(name)
-        cluster.wait_until_healthy()
+        cluster.wait_in_sync()
 
 
 def test_a_full_disk_stops_one_node_and_loses_no_write(images: Images, report: Report) -> None:
-    with ContainerCluster(images.node, images.tools, small_disk=("n1", SMALL_DISK)) as cluster:
+    with HarshCluster(images.node, small_disk=("n1", SMALL_DISK)) as cluster:
         with under_load(cluster, report) as load:
             cluster.container("n1").exec_run(["sh", "-c", "cat /dev/zero >/data/full"])
             joining = cluster.add_node()
@@ -135,5 +135,5 @@ def test_a_full_disk_stops_one_node_and_loses_no_write(images: Images, report: R
                     cluster.start(joining)
                     cluster.wait_until_serving(joining)
                 load.wait_until_all_is_written()
-            cluster.start("n1")  # with an empty disk
+            cluster.restart("n1")  # with an empty disk
         assert "No space left on device" in cluster.logs("n1")

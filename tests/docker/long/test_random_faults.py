@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.compiled import is_compiled
-from tests.docker.containers import ContainerCluster
+from tests.docker.containers import HarshCluster
 from tests.docker.images import Images
 from tests.integration.faults import test_key_faults, test_queue_faults
 
@@ -28,8 +28,8 @@ def test_random_faults_in_containers(
     form = " COMPILED=1" if is_compiled() else " FULL=1" if images.is_compiled else ""
     again = f'make faults-docker{form} SEED={seed} MINUTES={minutes:g} ARGS="-k random_faults"'
     report(f"\nfaults of seed {seed}; to repeat this plan: {again}")
-    with ContainerCluster(
-        images.node, images.tools, test_key_faults.NODES, partitions=test_key_faults.PARTITIONS, data_dir=seed % 2 == 0
+    with HarshCluster(
+        images.node, test_key_faults.NODES, partitions=test_key_faults.PARTITIONS, data_dir=seed % 2 == 0
     ) as cluster:
         found, nemesis = suite.run_faults(cluster, seed, minutes, report)
         if found:

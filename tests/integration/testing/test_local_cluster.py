@@ -290,3 +290,18 @@ def test_its_nodes_import_neither_the_command_line_nor_pydantic(
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     with LocalCluster(1, partitions=16) as cluster, cluster.connect(timeout=60) as db:
         assert db.incr("count") == 1
+
+
+def test_invalid_faults_are_refused_and_not_written(gimmal_cluster: LocalCluster) -> None:
+    before = gimmal_cluster._faults.file.read_bytes()
+    with pytest.raises(InvalidArgument, match="node n1 is in both groups"):
+        gimmal_cluster.partition(("n1", "n2"), ("n3", "n1"))
+    for groups in (((), ("n1",)), (("n1",), ())):
+        with pytest.raises(InvalidArgument, match="a group is empty"):
+            gimmal_cluster.partition(*groups, one_way=True)
+    with pytest.raises(InvalidArgument, match="from node n1 to itself"):
+        gimmal_cluster.slow("n1", "n1", 1.0)
+    for delay in (-0.1, 60.1, float("nan"), float("inf")):
+        with pytest.raises(InvalidArgument, match="from 0 and at most 60"):
+            gimmal_cluster.slow("n1", "n2", delay)
+    assert gimmal_cluster._faults.file.read_bytes() == before

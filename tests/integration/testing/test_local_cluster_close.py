@@ -1,5 +1,6 @@
 """However a `LocalCluster` ends, it leaves no process and no file."""
 
+import inspect
 import itertools
 import json
 import os
@@ -42,7 +43,7 @@ def test_close_leaves_no_process_and_no_file(directories: Path) -> None:
 
 def interrupted_close(cluster: LocalCluster, line: int) -> bool:
     """Close a cluster with a Ctrl-C before the given line of what closes it; False if it has fewer lines."""
-    files = (local_cluster.__file__, processes.__file__)
+    files = (inspect.getfile(LocalCluster.close), local_cluster.__file__, processes.__file__)
     lines_left = line
 
     def trace(frame: FrameType, event: str, _argument: object) -> "TraceFunction | None":

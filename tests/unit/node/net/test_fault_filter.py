@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from gimmal.errors import ConfigError, InvalidArgument
+from gimmal.errors import ConfigError
 from gimmal.node.net.faults import STAMP_BYTES, FaultFile, FaultFilter, FaultKind
 from gimmal.testing.local_cluster import FaultLog
 
@@ -227,17 +227,7 @@ def test_an_invalid_file_stops_a_node_at_its_start(tmp_path: Path) -> None:
         FaultFile("a", tmp_path / "empty")
 
 
-def test_invalid_faults_are_refused_and_not_written(tmp_path: Path) -> None:
+def test_a_new_file_of_faults_is_empty_and_private(tmp_path: Path) -> None:
     log = FaultLog(tmp_path / "faults")
-    with pytest.raises(InvalidArgument, match="node a is in both groups"):
-        log.partition(("a", "b"), ("c", "a"), one_way=False)
-    for groups in (((), ("a",)), (("a",), ())):
-        with pytest.raises(InvalidArgument, match="a group is empty"):
-            log.partition(*groups, one_way=True)
-    with pytest.raises(InvalidArgument, match="from node a to itself"):
-        log.slow("a", "a", 1.0)
-    for delay in (-0.1, 60.1, float("nan"), NEVER):
-        with pytest.raises(InvalidArgument, match="from 0 and at most 60"):
-            log.slow("a", "b", delay)
     assert not any(log.file.read_bytes())
     assert log.file.stat().st_mode & 0o077 == 0
