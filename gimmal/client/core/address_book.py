@@ -85,6 +85,11 @@ class AddressBook:
         return addresses.client if addresses is not None else ""
 
     @property
+    def is_undecided(self) -> bool:
+        """Whether a check is planned or has not ended."""
+        return self._check_at < math.inf or self.is_checking
+
+    @property
     def is_checking(self) -> bool:
         """Whether a check may be about to change an address."""
         if self._decide_at < math.inf:

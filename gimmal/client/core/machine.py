@@ -133,6 +133,10 @@ class ClientCore:
         is_connecting = self._now - link.opened_at < _CONNECTS_WITHIN_S
         return link.is_ready or (is_connecting and not self.address_book.forwarded)  # else a check has waited for it
 
+    def unreachable_nodes(self) -> list[str]:
+        """Return the names of the alive nodes to which no address leads, for error texts. Any thread may call this."""
+        return self._routes.unreachable_nodes()
+
     def has_open_checks(self) -> bool:
         """Return whether the next `tick` depends on sockets on which no call may be waiting."""
         return bool(self.cluster_check.unchecked) or self.address_book.due_at < math.inf
@@ -488,7 +492,7 @@ class ClientCore:
         if table is None:
             return []
         before = [book.address_of(node) for node in table.nodes]
-        for address in book.tick(self._connected(), self._now):
+        for address in book.tick(self.connected(), self._now):
             self._outbox.append((address, FetchStatus(b"", 0, 0, 0)))  # without a cluster, so that any node replies
         finished: Calls = []
         if self._routed_by != (book.forwarded, book.on_trial):
@@ -530,7 +534,7 @@ class ClientCore:
             return
         link.is_foreign = message.cluster not in (b"", table.cluster)
         if self.cluster_check.on_message(address, message.cluster, table.cluster):
-            self._ask_for_cluster(self._connected())
+            self._ask_for_cluster(self.connected())
 
     def _ask_for_cluster(self, addresses: list[str]) -> None:
         """Send table requests. A node of this cluster replies with the changes, another one with its whole table."""
@@ -539,7 +543,7 @@ class ClientCore:
     def _on_other_cluster(self, address: str, message: TableRows) -> Calls:
         """Continue in the cluster of this table if this one has ended; return the calls that end with it."""
         assert self.table is not None, "without a table, the client takes any"
-        if not self.cluster_check.has_ended(address, self._connected(), self._now):
+        if not self.cluster_check.has_ended(address, self.connected(), self._now):
             return []
         table = Table.from_wire(message.table)
         if not may_succeed(table, self.table):
@@ -562,7 +566,8 @@ class ClientCore:
                 self.start(call, call.deadline - self._now, self._now)
         return finished
 
-    def _connected(self) -> list[str]:
+    def connected(self) -> list[str]:
+        """Return the addresses with a writable socket. Any thread may call this."""
         return [address for address, link in self._routes.links.items() if link.is_ready]
 
     def _on_table_reply(self, address: str, *, is_ours: bool) -> Calls:
@@ -618,7 +623,7 @@ class ClientCore:
     def _fetch_table(self, now: float) -> None:
         """Ask a reachable node for the table, or for its changes."""
         self.address_book.request_check(now)
-        address = self._table_refresh.pick_node(self._connected(), now)
+        address = self._table_refresh.pick_node(self.connected(), now)
         if address is not None:
             cluster, source, destination, version = self._header(self._routes.links[address])
             version = 0 if self._needs_whole_table else version
@@ -649,8 +654,8 @@ class ClientCore:
         if self.address_book.due_at <= now:
             finished += self._update_addresses()
         if self.cluster_check.ask_at <= now:
-            self.cluster_check.forget_stopped_seeds(self._connected(), now)
-            self._ask_for_cluster(self.cluster_check.to_ask(self._connected(), now))
+            self.cluster_check.forget_stopped_seeds(self.connected(), now)
+            self._ask_for_cluster(self.cluster_check.to_ask(self.connected(), now))
         if self._write_sessions.held:
             self._pending_operations.release_held()
         if self.compensations.calls:
@@ -660,7 +665,7 @@ class ClientCore:
     def _check_deadlines(self, now: float) -> Calls:
         """Check every call, a few times per second. So no call needs a timer of its own."""
         finished, check_at = self._pending_operations.check_deadlines(now, self.why_not_ready)
-        if self._silent_since <= now and not self._connected():
+        if self._silent_since <= now and not self.connected():
             failed, fails_at = self._pending_operations.fail_fast(self._silent_since, now, self.why_not_ready)
             finished, check_at = finished + failed, min(check_at, fails_at)
         if self._refresh_waiters.next_deadline() <= now:

@@ -123,8 +123,8 @@ class Routes:
             return []
         return [
             name
-            for name, link in self._link_by_name.items()
-            if not link.is_ready or link.is_foreign or self._node_name_by_address[link.address] != name
+            for name, link in self._link_by_name.copy().items()  # another thread may be in `adopt`
+            if not link.is_ready or link.is_foreign or self._node_name_by_address.get(link.address) != name
         ]
 
     def describe_missing_majority(self) -> str:

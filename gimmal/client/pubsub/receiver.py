@@ -16,6 +16,7 @@ from typing import Final, NamedTuple, Protocol
 
 import zmq
 
+from gimmal.client.core.address_book import advice_for_unreachable
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.net.sockets import NodeSockets, Socket
 from gimmal.client.pubsub.inbox import Inbox
@@ -82,6 +83,8 @@ class Receiver:
         self._subscriber = Subscriber(
             source.core.table, core.network, SystemRandom(), time.monotonic(), has_key=key is not None
         )
+        self._address_book = core.address_book
+        self._subscriber.forward(core.address_book.forwarded)
         self._direct = NodeSockets(zmq.XSUB, _OPTIONS, partial(_wake, weakref.ref(self)), key)
         self._relayed = NodeSockets(zmq.DEALER, _OPTIONS, partial(_wake, weakref.ref(self)), key)
         self._sockets: dict[Link, Socket] = {}
@@ -125,7 +128,9 @@ class Receiver:
             return
         missing = sorted(subscription.unconfirmed)
         leaders = f"leader of partition {missing[0]}" if len(missing) == 1 else f"leaders of {len(missing)} partitions"
-        advice = "check that the nodes run and that their pub/sub addresses are reachable from here"
+        advice = "check that the nodes run"
+        if (source := self._find_source()) is not None and (unreachable := source.core.unreachable_nodes()):
+            advice += f"; {advice_for_unreachable(unreachable)}"
         subscription.error = NoRoute(
             subscription.explain(f"no reply from the {leaders} within {timeout:g} s; {advice}")
         )
@@ -174,7 +179,9 @@ class Receiver:
         for action in self._subscriber.take_actions():
             self._apply(action)
         at = self._subscriber.next_deadline()
-        if self._subscriber.needs_table_refresh:
+        book = self._address_book
+        may_move = book.is_undecided or book.forwarded is not self._subscriber.forwarded
+        if self._subscriber.needs_table_refresh or (may_move and self._confirmations):
             at = min(at, time.monotonic() + _REFRESH_WITHIN_S)
         if at < self._timer_at:
             if self._timer is not None:
@@ -193,14 +200,17 @@ class Receiver:
         table = source.core.table
         if table is not None and table is not self._subscriber.table:
             self._subscriber.adopt(table)
+        if (forwarded := self._address_book.forwarded) is not self._subscriber.forwarded:
+            self._subscriber.forward(forwarded)
         check = source.core.cluster_check
         for subscription in self._subscriber.fail_all(check.conflict) if check.conflict else ():
             self._settle(subscription)
         # A client for threads reads from its seeds only during a call.
-        if (self._subscriber.needs_table_refresh or check.unchecked) and now >= self._refresh_at:
+        needs_seeds = check.unchecked or self._address_book.is_undecided or self._subscriber.doubts_addresses
+        if (self._subscriber.needs_table_refresh or needs_seeds) and now >= self._refresh_at:
             self._refresh_at = now + _REFRESH_EVERY_S
             source.request_table_refresh()
-        self._subscriber.tick(now)
+        self._subscriber.tick(now, source.core.connected())
         self._finish_turn()
 
     def _receive_soon(self, link: Link) -> None:

@@ -4,11 +4,14 @@ Inputs are the cluster table, messages and the time; outputs are `SocketAction`s
 leaders of all its partitions have replied: from then on it misses no message without a `Gap`. An unconfirmed
 subscription asks again. A node that is silent for 5 s gets a new `Link`, which changes nothing at the other nodes.
 
+A node that the `AddressBook` reaches at a seed gets a relayed link there. So does a node whose client address works
+while its pub/sub address never has.
+
 A `SequenceCheck` checks the messages of one topic. Protocol: `docs/explanation/channels.md`.
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -33,6 +36,9 @@ SILENT_S: Final = 5.0
 
 LATE_S: Final = 2.0
 """How long messages of a previous leader may be in flight after the next one has announced itself."""
+
+RELAY_AFTER_S: Final = 2.0
+"""How long a pub/sub address has for its first reply."""
 
 _CHECK_EVERY_S: Final = 1.0
 
@@ -92,11 +98,15 @@ class _Placement:
 
 
 class Subscriber:
-    """All subscriptions of one client. Times are monotonic seconds, and a node is named by its pub/sub address."""
+    """All subscriptions of one client. Times are monotonic seconds.
+
+    A node is named by its pub/sub address, or by its seed if it is in `forwarded`.
+    """
 
     def __init__(self, table: Table, network: str, rng: "Random", now: float, *, has_key: bool = False) -> None:
         self.table = table
         self.links: dict[str, Link] = {}  # by node; each has a receiver
+        self.forwarded: Mapping[str, str] = {}  # as in the address book
         self._network = network
         self._rng = rng
         self._now = now
@@ -107,9 +117,10 @@ class Subscriber:
         self._unconfirmed: dict[SubscriptionState, None] = {}
         self._waiting: dict[SequenceCheck, float] = {}  # since when each waits for messages of a previous leader
         self._silent: set[str] = set()  # nodes of `links` that have sent nothing since they were found silent
+        self._proven: set[str] = set()  # pub/sub addresses at which this cluster has ever replied
         self._actions: list[SocketAction] = []
         self._newest_version = table.version
-        self._is_cluster_replaced = False  # a node belongs to another cluster now
+        self._foreign: set[str] = set()  # nodes of `links` at which another cluster has replied
         self._check_at = math.inf
 
     # -- subscriptions --------------------------------------------------------------------------------------------
@@ -169,6 +180,7 @@ class Subscriber:
         The last messages of nodes that have lost their replicas may be in flight. So their subscriptions end later.
         """
         before, self.table = self.table, table
+        self._proven.intersection_update(self._nodes_named([row.name for row in table.nodes]))
         if table.cluster != before.cluster:
             self._on_new_cluster()
             return
@@ -181,9 +193,14 @@ class Subscriber:
                 nodes[node] = math.inf
             placement.nodes = nodes
 
+    def forward(self, forwarded: Mapping[str, str]) -> None:
+        """Use the seeds that the address book has chosen for some nodes, by their names."""
+        self.forwarded = forwarded
+        self.adopt(self.table)
+
     def _on_new_cluster(self) -> None:
         """Subscribe anew, because the cluster may have other partitions and another feature level."""
-        self._newest_version, self._is_cluster_replaced = self.table.version, False
+        self._newest_version = self.table.version
         for check in self._checks.values():
             check.on_new_cluster()
         for node in list(self.links):
@@ -210,14 +227,26 @@ class Subscriber:
         return key_slot(topics.name_in(topic) or b"") // (SLOTS // len(self.table.partitions))
 
     def _nodes_for(self, partition: int | None) -> list[str]:
-        """Return the nodes that publish the channels of a partition, or will as its leader; for None, all nodes."""
+        """Return the nodes that publish the channels of a partition, or will as its leader; for None, all nodes.
+
+        All forwarded nodes count, because a tunnel may lead to another one after a reconnect, without a sign.
+        """
         if partition is None:
-            return self._nodes_named([row.name for row in self.table.nodes if row.status == ALIVE])
-        return self._nodes_named(self.table.partitions[partition].assigned)
+            names = [row.name for row in self.table.nodes if row.status == ALIVE]
+        else:
+            names = list(self.table.partitions[partition].assigned)
+        return self._nodes_named(dict.fromkeys([*names, *self.forwarded]))
 
     def _nodes_named(self, names: Iterable[str]) -> list[str]:
-        found = [row.addresses(self._network) for name in names if (row := self.table.node(name)) is not None]
-        return [addresses.pubsub for addresses in found if addresses is not None]
+        nodes = []
+        for name in names:
+            row = self.table.node(name)
+            addresses = row.addresses(self._network) if row is not None else None
+            if name in self.forwarded:
+                nodes.append(self.forwarded[name])
+            elif addresses is not None and addresses.client not in self.forwarded.values():  # else another is there
+                nodes.append(addresses.pubsub)
+        return nodes
 
     # -- links ----------------------------------------------------------------------------------------------------
 
@@ -234,6 +263,8 @@ class Subscriber:
     def _connect(self, node: str, way: Way) -> None:
         """Open a link to a node. It replaces the present one, and takes over its receivers."""
         address = node if way is Way.DIRECT else self._client_address_of(node)
+        if node in self.forwarded.values():
+            address, way = node, Way.RELAYED
         if address is None:
             return  # the node has left the table, so its present link is closed soon
         receivers = self._disconnect(node).receivers if node in self.links else {}
@@ -243,6 +274,7 @@ class Subscriber:
 
     def _disconnect(self, node: str) -> Link:
         link = self.links.pop(node)
+        self._foreign.discard(node)
         self._silent.discard(node)
         self._actions.append(SocketAction(Action.DISCONNECT, link))
         return link
@@ -255,13 +287,18 @@ class Subscriber:
         if link is None:
             return None
         self._now = now
+        if node not in self._proven and link.way is Way.DIRECT and message.cluster == self.table.cluster:
+            self._proven.add(node)
         if type(message) is SubscribeReply:
+            if link.way is Way.DIRECT and message.cluster not in (b"", self.table.cluster):
+                self._foreign.add(node)  # it does not get the names of the channels
+                return None
             self._on_greeting(link, may_use_pubsub=message.may_use_pubsub)
             return None
         if type(message) is ErrorReply and message.fault == ErrorCode.FORBIDDEN:
             return self._on_refusal(link, topic, message)
         if message.cluster != self.table.cluster:
-            self._is_cluster_replaced = True
+            self._foreign.add(node)
             return None
         link.heard_at = now
         self._silent.discard(node)
@@ -340,10 +377,11 @@ class Subscriber:
         """Return when to call `tick` next; infinity without subscriptions."""
         return self._check_at
 
-    def tick(self, now: float) -> None:
+    def tick(self, now: float, connected: Container[str] = ()) -> None:
         """Repeat unconfirmed requests, reconnect to silent nodes, and stop waiting for messages of previous leaders.
 
         If this process was suspended, that time does not count as silence: messages from it are still to be read.
+        `connected` has the client addresses that the client reaches.
         """
         self._now = now
         hung_s = now - self._check_at
@@ -360,9 +398,17 @@ class Subscriber:
             if link.heard_at + SILENT_S <= now:
                 self._connect(link.node, self._first_way)
                 self._silent.add(link.node)
+            elif self._needs_relay(link, connected):
+                self._connect(link.node, Way.RELAYED)
             else:
                 link.tick()
         self._check_at = now + (RETRY_S if self._unconfirmed else _CHECK_EVERY_S)
+
+    def _needs_relay(self, link: Link, connected: Container[str]) -> bool:
+        if link.way is not Way.DIRECT or link.node in self._proven or self._now < link.heard_at + RELAY_AFTER_S:
+            return False
+        has_relay = self._first_way is Way.ASKING or self.table.level >= topics.LINKS_LEVEL
+        return has_relay and (self._client_address_of(link.node) or "") in connected
 
     def _leave_former_replicas(self) -> None:
         for placement in self._placements.values():
@@ -388,8 +434,15 @@ class Subscriber:
 
         The second is the case if a node belongs to another cluster, or if this client hears no node at all.
         """
-        is_old = self._newest_version > self.table.version or self._is_cluster_replaced
+        is_old = self._newest_version > self.table.version or bool(self._foreign)
         return is_old or (bool(self._checks) and len(self._silent) == len(self.links))
+
+    @property
+    def doubts_addresses(self) -> bool:
+        """Whether a node may be silent because it needs another address. A table refresh checks these too."""
+        oldest = next(iter(self._unconfirmed), None)
+        is_late = oldest is not None and oldest.attempts > 1 and not self._proven.issuperset(self.links)
+        return is_late or bool(self.forwarded and self._silent)
 
     def take_actions(self) -> list[SocketAction]:
         """Return the actions on sockets since the last call, in their order."""

@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from queue import SimpleQueue
 
 import pytest
 
@@ -23,6 +24,7 @@ from gimmal.monitoring.dashboard import Dashboard
 from gimmal.testing import LocalCluster
 from gimmal.wire.limits import CLIENT_SILENCE_S
 from tests.integration.client.test_seeds import port_of
+from tests.integration.node.test_node_process import node
 from tests.integration.shell import Shell
 from tests.integration.waiting import PATIENCE_S, wait_until
 
@@ -123,11 +125,24 @@ def test_a_subscriber_hears_only_its_own_cluster(
                     assert await db.publish(channel, "ours") == 1
                     message = await asyncio.wait_for(anext(subscription), PATIENCE_S)
                     assert not isinstance(message, gimmal.Gap)
-                    assert message.value == "ours"
+                    assert message.payload == "ours"
             await db.set_many(VALUES)
 
     channels = name_on_each_node(cluster)
     asyncio.run(use())
+
+
+def test_a_subscriber_needs_only_the_client_port(other: LocalCluster, tmp_path: Path) -> None:
+    heard: SimpleQueue[str] = SimpleQueue()
+    with node(tmp_path, "--partitions=4", f"--advertise-pubsub={other._places['n1'].pubsub}") as one:
+        one.wait_until_serving()
+        with (
+            gimmal.connect(one.client, timeout=PATIENCE_S) as db,
+            other.connect() as stranger,
+            db.subscribe("news", lambda *message: heard.put(str(message))),
+        ):
+            assert (stranger.publish("news", "theirs"), db.publish("news", "ours")) == (0, 1)
+            assert "ours" in heard.get(timeout=PATIENCE_S)
 
 
 def test_a_seed_that_is_down_at_first(tunnels: list[Tunnel]) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 import zmq
 
+from gimmal.client.core.address_book import AddressBook
 from gimmal.node.net.sockets import SubscriberSocket
 from gimmal.wire.codec import encode
 from tests.harness.cluster.channel_wire import Node, table_of
@@ -27,7 +28,14 @@ class StaticNetworkClient:
         ]
         table = static_table(b"c" * 16, nodes, partitions=4)
         check = SimpleNamespace(conflict="", unchecked=())
-        self.core = SimpleNamespace(table=table, network=DEFAULT_NETWORK, cluster_check=check)
+        self.core = SimpleNamespace(
+            table=table,
+            network=DEFAULT_NETWORK,
+            cluster_check=check,
+            address_book=AddressBook((), DEFAULT_NETWORK),
+            connected=list,
+            unreachable_nodes=list,
+        )
         self.receiver: Any = None
         self.key = None
 

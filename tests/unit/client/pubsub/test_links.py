@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from gimmal.client.pubsub.link import Way
-from gimmal.client.pubsub.subscriber import RETRY_MAX_S, SILENT_S
+from gimmal.client.pubsub.subscriber import RELAY_AFTER_S, RETRY_MAX_S, SILENT_S
 from gimmal.errors import Overloaded
 from gimmal.wire import limits, topics
 from gimmal.wire.messages import SubscribeReply
@@ -79,6 +79,23 @@ def test_a_client_that_the_pubsub_address_refuses_stays_at_the_client_address() 
     link = wire.subscriber.links["a:3"]
     assert (link.way, link.address) == (Way.RELAYED, "a:1")
     assert subscription.receiver in link.drain()[-1]
+
+
+@pytest.mark.parametrize(
+    ("has_replied", "connected", "way"),
+    [(False, ["a:1"], Way.RELAYED), (False, [], Way.DIRECT), (True, ["a:1"], Way.DIRECT)],
+)
+def test_the_relay_replaces_a_pubsub_address_that_has_never_worked(
+    has_replied: bool, connected: list[str], way: Way
+) -> None:
+    wire = two_nodes()
+    if has_replied:
+        wire.listen(NEWS)
+    wire.disconnect("a")
+    wire.listen(NEWS)
+    wire.wait(RELAY_AFTER_S, step_s=0.5)
+    wire.subscriber.tick(wire.subscriber.next_deadline(), connected)
+    assert wire.subscriber.links["a:3"].way is way
 
 
 def fill_during_a_break(wire: Wire, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
