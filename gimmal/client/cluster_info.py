@@ -110,9 +110,14 @@ class Cluster:
 
 
 def addresses_of_alive(nodes: Iterable[NodeInfo]) -> dict[str, str]:
-    """Return the address of each node that is not fenced, by name. Raises NoRoute if some are unreachable."""
+    """Return the address of each node that is not fenced, by name.
+
+    Raises:
+        NoRoute: a node has no address, or lacks a seed while others are behind forwarded ports.
+    """
     alive = [node for node in nodes if node.state != FENCED]
-    if unreachable := [node.name for node in alive if node.state != ALIVE]:
+    needs_seeds = any(node.address not in [one.client for one in node.addresses.values()] for node in alive)
+    if needs_seeds and (unreachable := [node.name for node in alive if node.state != ALIVE]):
         raise NoRoute(f"{advice_for_unreachable(unreachable)}; otherwise check that the nodes run")
     return {node.name: node.address for node in alive}
 

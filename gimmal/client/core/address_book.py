@@ -63,6 +63,7 @@ class AddressBook:
         self._advertised: dict[str, str] = {}  # by name; empty for a node without an address in the network
         self._candidates: list[str] = []  # the seeds that may be forwarded ports
         self._suspects_loopback = False
+        self._has_connected: set[str] = set()
         # The current check:
         self._began_at = -math.inf
         self._check_count = 0
@@ -108,6 +109,7 @@ class AddressBook:
         advertised = {node.name: self._advertised_by(node) for node in table.nodes}
         if (table.cluster, advertised) != (self._cluster, self._advertised):
             self._cluster, self._advertised = table.cluster, advertised
+            self._has_connected.intersection_update(advertised.values())
             self._find_candidates()
             self._schedule_check(now + _FIRST_CHECK_AFTER_S)
 
@@ -155,6 +157,7 @@ class AddressBook:
 
     def on_connected(self, address: str, now: float) -> None:
         """Ask a new connection which node it is, if that matters."""
+        self._has_connected.add(address)
         if address in self._unasked or address in self.on_trial or (self._check_count and address in self._candidates):
             self._unasked.add(address)
             self.due_at = now
@@ -172,7 +175,9 @@ class AddressBook:
         if advertised and advertised not in self._node_at and name not in self.forwarded:
             if advertised not in self._asked_at:
                 self._unasked.add(advertised)
-            self._decide_at = now + min(_WAIT_MIN_S + _ROUND_TRIPS * round_trip_s, _WAIT_MAX_S)
+            # After a restart of the node, a load balancer may just be the first to reconnect.
+            wait_s = _WAIT_MAX_S if advertised in self._has_connected else _WAIT_MIN_S + _ROUND_TRIPS * round_trip_s
+            self._decide_at = now + min(wait_s, _WAIT_MAX_S)
 
     def tick(self, connected: Collection[str], now: float) -> list[str]:
         """Update `forwarded` and `on_trial`. Return the addresses to ask for their node's name now."""

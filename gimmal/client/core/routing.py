@@ -115,6 +115,8 @@ class Routes:
         addresses = [book.address_of(row) for row in table.nodes if row.name in names]
         if book.forwarded:
             addresses.extend(book.seeds)
+            # A seed may be a load balancer, which has only been faster than the advertised address.
+            addresses += [at for at, link in self.links.items() if at in book.on_trial and not link.is_foreign]
         return [address for address in dict.fromkeys(addresses) if address]
 
     def unreachable_nodes(self) -> list[str]:

@@ -81,6 +81,22 @@ def test_a_load_balancer_gets_no_operation_while_the_advertised_addresses_work(d
     assert {address for address, message in client.requests if isinstance(message, Request)} == set(ADVERTISED)
 
 
+def test_a_load_balancer_that_reconnects_first_is_not_taken_for_a_tunnel() -> None:
+    world = Tunnels()
+    world.disconnected.clear()
+    client = world.connect(["t:1"])
+    world.run(10.0)
+    world.disconnected.add("h1:1")
+    client.look()
+    world.run(0.5)
+    assert addresses(client) == ADVERTISED
+
+
+def test_keepalives_go_to_every_address_that_may_lead_to_a_forwarded_node() -> None:
+    client = Tunnels().connect(TUNNELS)
+    assert set(client.core.addresses_of_replicas([0])) == {*TUNNELS, *ADVERTISED}
+
+
 def test_seeds_that_nodes_advertise_are_not_asked_for_their_names() -> None:
     world = Tunnels()
     world.disconnected.clear()
