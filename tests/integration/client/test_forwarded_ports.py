@@ -11,7 +11,7 @@ import socket
 import socketserver
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from queue import SimpleQueue
@@ -21,6 +21,7 @@ import pytest
 import gimmal
 from gimmal.client.admin.requests import ask_status
 from gimmal.monitoring.dashboard import Dashboard
+from gimmal.system.ports import NodeAddresses
 from gimmal.testing import LocalCluster
 from gimmal.wire.limits import CLIENT_SILENCE_S
 from tests.integration.client.test_seeds import port_of
@@ -59,20 +60,19 @@ class Tunnel(socketserver.ThreadingTCPServer):
 
 
 class HiddenCluster(LocalCluster):
-    """Each partition has one replica, so that no other node can stand in for its leader."""
+    """Three nodes that advertise the client and pub/sub addresses which a function of their name and place returns.
 
-    def __init__(self, other: LocalCluster) -> None:
-        client, _, pubsub, _ = other._places["n1"]
-        self._advertised = {
-            "n1": (client, pubsub),
-            "n2": ("n2.invalid:7700", "n2.invalid:7702"),
-            "n3": ("127.0.0.1:1", "127.0.0.1:2"),
-        }
+    Each partition has one replica, so that no other node can stand in for its leader.
+    """
+
+    def __init__(self, advertised: Callable[[str, NodeAddresses], Sequence[str]]) -> None:
+        self._advertised = advertised
         super().__init__(partitions=4, replicas=1)
 
     def _start_all(self) -> None:
         self._places.update(zip(self.names, self._new_places(3), strict=True))
-        for name, (client, pubsub) in self._advertised.items():
+        for name, place in self._places.items():
+            client, pubsub = self._advertised(name, place)
             advertised = f"--advertise-client={client}", f"--advertise-pubsub={pubsub}"
             self._launch(name, ["--expect=3", *self._join_flags(self.names), *advertised])
         self.wait_healthy()
@@ -86,7 +86,12 @@ def other() -> Iterator[LocalCluster]:
 
 @pytest.fixture(scope="module")
 def cluster(other: LocalCluster) -> Iterator[LocalCluster]:
-    with HiddenCluster(other) as hidden:
+    advertised = {
+        "n1": (other.seeds, other._places["n1"].pubsub),
+        "n2": ("n2.invalid:7700", "n2.invalid:7702"),
+        "n3": ("127.0.0.1:1", "127.0.0.1:2"),
+    }
+    with HiddenCluster(lambda name, _: advertised[name]) as hidden:
         yield hidden
 
 

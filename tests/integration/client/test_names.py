@@ -12,6 +12,7 @@ import gimmal
 from gimmal.client.net import sockets
 from gimmal.errors import SEE_DISASTER_RECOVERY, NoRoute, OperationTimeout, Unavailable
 from gimmal.testing import LocalCluster
+from tests.integration.client.test_forwarded_ports import HiddenCluster
 from tests.integration.node.test_node_process import free_addresses, node
 from tests.integration.waiting import wait_until
 from tests.unit.client.net.name_service import Names
@@ -107,12 +108,13 @@ def test_the_error_has_the_reason_for_each_seed(tmp_path: Path, names: Names) ->
 
 
 @pytest.mark.slow
-def test_the_error_says_that_an_advertised_name_does_not_resolve(tmp_path: Path, names: Names) -> None:
-    ports = [address.rpartition(":")[2] for address in free_addresses(3)]
+def test_the_error_says_that_an_advertised_name_does_not_resolve(names: Names) -> None:
     names.ends["node.test"] = []
     with (
-        node(tmp_path, *flags("127.0.0.1", ports, tmp_path)),
-        gimmal.connect(f"127.0.0.1:{ports[0]}", timeout=LONG_S) as db,
+        HiddenCluster(
+            lambda _, place: [one.replace("127.0.0.1", "node.test") for one in (place.client, place.pubsub)]
+        ) as cluster,
+        gimmal.connect(cluster.addresses["n2" if cluster.leader_of("key") == "n1" else "n1"], timeout=LONG_S) as db,
     ):
         with pytest.raises(gimmal.GimmalError, match=r"cannot resolve 'node\.test'.* advertises a name") as caught:
             db.get("key", timeout=3)
