@@ -21,8 +21,9 @@ def docker(*words: str) -> str:
     return subprocess.run(["docker", *words], stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
 
 
-def test_the_examples_of_the_guide_pass(images: Images, tmp_path: Path) -> None:
+def test_the_examples_of_the_guide_pass(images: Images, tmp_path: Path, pytestconfig: pytest.Config) -> None:
     examples = [block.text for block in blocks_of(GUIDE.read_text(encoding="utf-8")) if needs_containers(block.text)]
+    examples = examples if pytestconfig.getoption("--full") else examples[:1]  # the cluster takes half a minute
     (tmp_path / "test_guide.py").write_text("\n".join(examples).replace('"gimmal"', repr(images.node)))
     done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert f"{len(examples)} passed" in done.stdout, done.stdout

@@ -21,6 +21,7 @@ import pytest
 import gimmal
 from gimmal.client.admin.requests import ask_status
 from gimmal.monitoring.dashboard import Dashboard
+from gimmal.node.queues.liveness import RECONNECT_S
 from gimmal.system.ports import NodeAddresses
 from gimmal.testing import LocalCluster
 from gimmal.wire.limits import CLIENT_SILENCE_S
@@ -160,7 +161,9 @@ def test_a_seed_that_is_down_at_first(tunnels: list[Tunnel]) -> None:
         db.set_many(VALUES)
 
 
-def test_idle_clients_follow_tunnels_that_exchange_their_nodes(cluster: LocalCluster, tunnels: list[Tunnel]) -> None:
+def test_idle_clients_follow_tunnels_that_exchange_their_nodes(
+    tunnels: list[Tunnel], pytestconfig: pytest.Config
+) -> None:
     heard = threading.Event()
     with ExitStack() as stack:
         consumer, subscriber, db = (
@@ -172,7 +175,7 @@ def test_idle_clients_follow_tunnels_that_exchange_their_nodes(cluster: LocalClu
         queue.produce("work")
         message = queue.consume(timeout=PATIENCE_S)
         assert message is not None
-        lost_at = time.monotonic() + CLIENT_SILENCE_S + 1
+        lost_at = time.monotonic() + (CLIENT_SILENCE_S if pytestconfig.getoption("--full") else RECONNECT_S) + 1
         first, second, third = tunnels
         first.target, second.target, third.target = second.target, third.target, first.target
         assert db.get_many(list(VALUES)) == VALUES
