@@ -59,9 +59,10 @@ def node(
     GIMMAL_CONFIG), default.
     """
     from gimmal.launcher.services import launch  # noqa: PLC0415
+    from gimmal.system.endpoints import own_address  # noqa: PLC0415
 
     # The context has the flags as they were typed. In `flags`, typer has turned an empty path into ".".
-    settings = load_config({name: context.params[name] for name in flags}, file=config)
+    settings = load_config({name: context.params[name] for name in flags}, file=config, own_address=own_address)
     name = launch(settings, testing_faults, notify_socket=os.environ.get("NOTIFY_SOCKET", ""))
     if as_json:
         print_json({"node": name, "stopped": True})

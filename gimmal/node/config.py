@@ -16,7 +16,6 @@ core of a node uses `NodeConfig` too, so only `load_config` and `read_settings` 
 
 import os
 import re
-import socket
 import tomllib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -476,22 +475,28 @@ class _Given(NamedTuple):
 
 
 def load_config(
-    flags: Mapping[str, Any], environment: Mapping[str, str] = os.environ, file: Path | None = None
+    flags: Mapping[str, Any],
+    environment: Mapping[str, str] = os.environ,
+    file: Path | None = None,
+    *,
+    own_address: Callable[[], str] | None = None,
 ) -> NodeConfig:
     """Return the settings from all sources. A flag that is None was not given. A path in the file is relative to it.
+
+    `own_address` returns the host that a single node on all interfaces advertises by default.
 
     Raises:
         ConfigError: a source cannot be read, or has an unknown setting or an invalid value.
     """
     settings = read_settings(flags, environment, file)
-    guessed = _addresses_of_single_node(settings)
+    guessed = _addresses_of_single_node(settings, own_address) if own_address is not None else {}
     config = NodeConfig(**settings, **guessed)
     if "name" in settings:
         return config
     return replace(config, name=config.name if guessed else _default_name(config), has_default_name=True)
 
 
-def _addresses_of_single_node(settings: Mapping[str, Any]) -> dict[str, Any]:
+def _addresses_of_single_node(settings: Mapping[str, Any], own_address: Callable[[], str]) -> dict[str, Any]:
     """Return the advertised addresses that a node on all interfaces lacks, unless it has to meet other nodes.
 
     A machine may have several, so this is a guess. Clients use their seed if it is wrong, but nodes could not.
@@ -502,19 +507,8 @@ def _addresses_of_single_node(settings: Mapping[str, Any]) -> dict[str, Any]:
     for kind in _PORT_OFFSETS:
         host, _, port = settings.get(kind, "").rpartition(":")
         if host in _WILDCARDS and f"advertise_{kind}" not in settings:
-            guessed[f"advertise_{kind}"] = f"{_own_address()}:{port}"
+            guessed[f"advertise_{kind}"] = f"{own_address()}:{port}"
     return guessed
-
-
-def _own_address() -> str:
-    """Return the address of the interface that has the default route; loopback if there is none."""
-    try:
-        with socket.socket(type=socket.SOCK_DGRAM) as probe:
-            probe.connect(("192.0.2.1", CLIENT_PORT))  # reserved for examples. UDP only looks up the route here
-            host, _ = probe.getsockname()
-            return str(host)
-    except OSError:
-        return "127.0.0.1"
 
 
 def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file: Path | None) -> dict[str, Any]:

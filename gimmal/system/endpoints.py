@@ -82,3 +82,14 @@ def _endpoints(address: str, flags: int) -> list[Endpoint]:
     host, _, port = address.rpartition(":")
     found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=flags)
     return list(dict.fromkeys(Endpoint(family, end) for family, _, _, _, end in found))
+
+
+def own_address() -> str:
+    """Return the address of the interface that has the default route; loopback if there is none."""
+    try:
+        with socket.socket(type=socket.SOCK_DGRAM) as probe:
+            probe.connect(("192.0.2.1", 9))  # reserved for examples. UDP only looks up the route here
+            host, _ = probe.getsockname()
+            return str(host)
+    except OSError:
+        return "127.0.0.1"

@@ -17,6 +17,7 @@ from gimmal.node.control.lifecycle import check_registration, registration_of
 from gimmal.node.core import NodeCore
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.replication.snapshot_transfer import COPY_RATE
+from gimmal.system.endpoints import own_address
 from gimmal.version import FEATURE_LEVEL
 
 UUID = bytes(range(16))
@@ -376,10 +377,13 @@ def test_a_wildcard_address_in_a_cluster_requires_an_advertised_address(setting:
 
 
 def test_a_single_node_on_all_interfaces_guesses_the_addresses_that_it_lacks() -> None:
-    config = load_config({"listen": "0.0.0.0:8000", "advertise_client": "db.example:9"}, {})
+    config = load_config({"listen": "0.0.0.0:8000", "advertise_client": "db.example:9"}, {}, own_address=own_address)
     host, _, port = config.advertised_peer.rpartition(":")
     assert host != "0.0.0.0"
     assert (config.name, config.advertise_client, port) == ("node1", "db.example:9", "8001")
+    for setting, value in (("join", "other"), ("expect", "3")):
+        with pytest.raises(ConfigError, match="is a wildcard address"):
+            load_config({"listen": "0.0.0.0", setting: value}, {}, own_address=own_address)
 
 
 def test_each_socket_needs_its_own_address() -> None:
