@@ -28,16 +28,34 @@ def fetch_cluster(seeds: str, timeout: float) -> "Cluster":
         return client.cluster()
 
 
-def nodes_behind(seeds: tuple[str, ...], timeout: float) -> Iterator[str]:
+def nodes_behind(seeds: tuple[str, ...], timeout: float, *, is_checked: bool = False) -> Iterator[str]:
     """Yield the other addresses in the cluster table, if a client gets one from the seeds.
 
     A request reaches one process behind a seed, which may hang or have no cluster. A client tries the others too.
+    With `is_checked`, only the addresses that pass `check_node_at` count.
     """
     try:
         cluster = fetch_cluster(",".join(seeds), min(timeout, _SEARCH_TIMEOUT_S))
     except GimmalError:
         return
-    yield from (node.address for node in cluster.nodes if node.state == "alive" and node.address not in seeds)
+    for node in cluster.nodes:
+        if node.state == "alive" and node.address not in seeds:
+            with suppress(GimmalError):
+                if is_checked:
+                    check_node_at(node.address, node.name, cluster, timeout)
+                yield node.address
+
+
+def check_node_at(address: str, name: str, cluster: "Cluster", timeout: float) -> None:
+    """Raise NoRoute unless a node replies at an address. Any other node would serve an admin request too."""
+    from gimmal.client.admin.requests import ask_status  # noqa: PLC0415
+
+    status = ask_status(address, timeout)
+    if (status.get("cluster"), status.get("name")) != (cluster.id, name):
+        raise NoRoute(
+            f"{address} does not lead to node {name} of this cluster. Check the seeds and their forwarded ports: "
+            "see gimmal status"
+        )
 
 
 def advertised_address(row: "NodeInfo", seeds: tuple[str, ...], cluster: "Cluster") -> str:
@@ -63,7 +81,7 @@ def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "Admin
     addresses = parse_seeds(seeds)
     _check_one_cluster(addresses, min(timeout, _SEED_TIMEOUT_S))
     problems, is_sent = [], False
-    for address in chain(addresses, nodes_behind(addresses, timeout)):
+    for address in chain(addresses, nodes_behind(addresses, timeout, is_checked=True)):
         try:
             reply = send_admin_command(address, command, timeout)
         except (NoRoute, OperationTimeout) as error:

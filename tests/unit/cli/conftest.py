@@ -9,4 +9,4 @@ from gimmal.cli.admin import meta_group, report
 def no_nodes_behind_the_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
     """These tests make their seeds up, so a real client would search them until its timeout."""
     for module in (meta_group, report):
-        monkeypatch.setattr(module, "nodes_behind", lambda seeds, timeout: ())
+        monkeypatch.setattr(module, "nodes_behind", lambda seeds, timeout, **_: ())

@@ -1,0 +1,43 @@
+"""Admin requests name no cluster or node, so commands check who is at an address before they rely on it."""
+
+import pytest
+
+from gimmal.cli.admin import meta_group, status
+from gimmal.client.admin import requests
+from gimmal.client.cluster_info import cluster_info
+from gimmal.errors import NoRoute
+from tests.harness.cluster.fake_network import World, three_nodes
+
+
+@pytest.fixture
+def no_nodes_behind_the_seeds() -> None:
+    """Keep the search that `conftest.py` turns off."""
+
+
+@pytest.fixture(autouse=True, params=[{"cluster": "another"}, {"name": "n1"}], ids=["cluster", "node"])
+def wrong_process_at_n2(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = cluster_info(World(table=three_nodes(4)).connect(["h1:1"]).core)
+    statuses = {node.address: {"name": node.name, "cluster": cluster.id} for node in cluster.nodes}
+    statuses["h2:1"] |= request.param
+    monkeypatch.setattr(requests, "ask_status", lambda address, *_: statuses[address])
+    for module in (meta_group, status):
+        monkeypatch.setattr(module, "fetch_cluster", lambda *_: cluster)
+
+
+def test_an_admin_command_does_not_go_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    tried = []
+
+    def send(address: str, *_: object) -> None:
+        tried.append(address)
+        raise NoRoute("no reply")
+
+    monkeypatch.setattr(requests, "send_admin_command", send)
+    with pytest.raises(NoRoute):
+        meta_group.send_command("h1:1", (), 1.0)
+    assert tried == ["h1:1", "h3:1"]
+
+
+def test_verify_does_not_take_its_replicas_for_those_of_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(requests, "ask_digests", lambda *_: {0: (1, b"same")})
+    with pytest.raises(NoRoute, match="h2:1 does not lead to node n2"):
+        status.verify(seeds="h1:1")
