@@ -397,9 +397,9 @@ class Broadcaster:
         self.now_s = now_s
         if is_leased and (self._newly_led or self._unconfirmed or self._last_sent):
             self._announce_leaders()
-        timers = 0
-        while self._due and self._due[0][0] <= now_s and timers < _TIMERS_PER_TURN:
-            timers += 1
+        timers_left = 0 if self.is_fan_out_behind else _TIMERS_PER_TURN  # else repetitions could starve publishers
+        while self._due and self._due[0][0] <= now_s and timers_left:
+            timers_left -= 1
             due_s, _, stream = heapq.heappop(self._due)
             if due_s == stream.due_s:
                 stream.due_s = math.inf
