@@ -71,7 +71,7 @@ def rendered(report: ClusterReport, width: int, *, wide: bool) -> RenderableType
         *(text for node in report.nodes for text in _memory(node, wide=wide)),
         *disks,
         *_transactions(report),
-        _summary(report, wide=wide),
+        *_summary(report, wide=wide).splitlines(),
         *notes(report),
     ]
     above = [Text(report.outage)] if report.outage else []

@@ -41,7 +41,7 @@ def choose_address(name: str, advertised: str, seeds: Iterable[str], node_at: Ma
 
 def advice_for_unreachable(names: Iterable[str]) -> str:
     """Return what to do about nodes that the cluster counts as alive, but that the client does not reach."""
-    return f"no address leads to {', '.join(names)} from here: behind forwarded ports, add a seed for each node"
+    return f"no address leads to {', '.join(names)} from here: if you forward ports, add a seed for each node"
 
 
 class AddressBook:

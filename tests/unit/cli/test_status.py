@@ -436,3 +436,10 @@ def test_a_link_is_named_only_if_both_ends_find_it_poor(nodes: Nodes, ends: int)
     nodes.statuses["n1:1"]["slow_links"] = "n2,n3"
     nodes.statuses["n3:1"]["broken_links"] = "n1" if ends == 2 else "n11"
     assert len(status_requests.fetch_report(("n1:1",), 1.0).poor_links) == ends - 1
+
+
+def test_the_next_step_of_an_upgrade_has_its_own_line(nodes: Nodes, capsys: pytest.CaptureFixture[str]) -> None:
+    upgraded = replace(CLUSTER, nodes=tuple(replace(one, max_feature_level=9) for one in CLUSTER.nodes))
+    nodes.clusters = dict.fromkeys(nodes.statuses, upgraded)
+    main(["status"])
+    assert capsys.readouterr().out.splitlines()[-1].startswith("feature level")

@@ -63,7 +63,7 @@ def test_the_error_names_the_nodes_without_a_seed_until_it_is_up() -> None:
     client = world.connect(TUNNELS)
     outcome = client.incr(world.keys[1])
     world.run(6.0)
-    assert "no address leads to n2, n3 from here: behind forwarded ports, add a seed for each" in str(outcome.error())
+    assert "no address leads to n2, n3 from here: if you forward ports, add a seed for each" in str(outcome.error())
     world.disconnected.difference_update(TUNNELS)
     assert world.count(client) == [1, 1, 1]
 
