@@ -41,13 +41,14 @@ def checkpoint_refusal(queues: Queues, command: Command) -> Refused | None:
 
 
 def _checkpoint(queues: Queues, seq: int, now_ms: int, command: Command) -> Refused | None:
-    code, key, name, _client, (number, _), payload = command
+    code, key, name, _client, delivery, payload = command
+    number, _ = delivery
     refused = checkpoint_refusal(queues, command)
     has_changed = refused is None and queues.shards[key].checkpoint(number, payload)
     if has_changed and code == RESETTING_CHECKPOINT:
         in_flight = queues.shards[key].groups[name].in_flight
-        delivery = in_flight[number] = in_flight[number].copy()  # a snapshot in progress shares it
-        delivery.retries = delivery.lost = 0
+        counts = in_flight[number] = in_flight[number].copy()  # a snapshot in progress shares it
+        counts.retries = counts.lost = 0
     return refused
 
 
@@ -57,17 +58,21 @@ def _checkpoint_growth(queues: Queues, command: Command) -> Added:
     return 0, 0 if message is None else len(payload) - len(message.payload)
 
 
-def _checkpoint_row(code: int, name: str, level: int) -> int:
-    shapes = SHARD, GROUP, CLIENT, Row(POSITIVE, POSITIVE), VALUE
-    PART.write(code, name, _checkpoint, *shapes, permission=CONSUME, growth=_checkpoint_growth)
-    since(level, code)
-    as_step(code, since=level)
-    return code
+_ARGUMENTS: Final = SHARD, GROUP, CLIENT, Row(POSITIVE, POSITIVE), VALUE
 
 
-CHECKPOINT: Final = _checkpoint_row(231, "save checkpoint", level=5)
-RESETTING_CHECKPOINT: Final = _checkpoint_row(249, "checkpoint", level=4)
+def _checkpoint_row(code: int, name: str) -> int:
+    return PART.write(code, name, _checkpoint, *_ARGUMENTS, permission=CONSUME, growth=_checkpoint_growth)
+
+
+CHECKPOINT: Final = _checkpoint_row(231, "save checkpoint")
+RESETTING_CHECKPOINT: Final = _checkpoint_row(249, "checkpoint")
 """The checkpoint below level 5. It also resets the counts of failures, so a job that always fails may never die."""
+
+since(5, CHECKPOINT)
+as_step(CHECKPOINT, since=5)
+since(4, RESETTING_CHECKPOINT)
+as_step(RESETTING_CHECKPOINT, since=4)
 
 ON_DELIVERY: Final = ACK, CHECKPOINT, RESETTING_CHECKPOINT
 """The steps that need a delivery. No lock keeps that valid, so they belong to the COMMIT."""
