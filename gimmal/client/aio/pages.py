@@ -22,7 +22,7 @@ class AsyncPages(Generic[T]):
     def __init__(self, fetch: Callable[[], Awaitable[Page[T]]]) -> None:
         self._fetch = fetch
         self._items: deque[T] = deque()
-        self._is_over = False
+        self._is_over = self._is_fetching = False
 
     def __aiter__(self) -> Self:
         return self
@@ -31,11 +31,16 @@ class AsyncPages(Generic[T]):
         while not self._items:
             if self._is_over:
                 raise StopAsyncIteration
+            if self._is_fetching:
+                raise RuntimeError("another task is already waiting for the next item of this iterator")
             try:
+                self._is_fetching = True
                 page = await self._fetch()
             except GimmalError:
                 self._is_over = True
                 raise
+            finally:
+                self._is_fetching = False
             self._is_over = page is None
             self._items.extend(page or ())
         return self._items.popleft()

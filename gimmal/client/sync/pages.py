@@ -23,7 +23,7 @@ class Pages(Generic[T]):
     def __init__(self, fetch: Callable[[], Page[T]]) -> None:
         self._fetch = fetch
         self._items: deque[T] = deque()
-        self._is_over = False
+        self._is_over = self._is_fetching = False
 
     def __iter__(self) -> Self:
         return self
@@ -32,11 +32,16 @@ class Pages(Generic[T]):
         while not self._items:
             if self._is_over:
                 raise StopIteration
+            if self._is_fetching:
+                raise RuntimeError("another thread is already waiting for the next item of this iterator")
             try:
+                self._is_fetching = True
                 page = self._fetch()
             except GimmalError:
                 self._is_over = True
                 raise
+            finally:
+                self._is_fetching = False
             self._is_over = page is None
             self._items.extend(page or ())
         return self._items.popleft()

@@ -18,7 +18,7 @@ from gimmal.store.queues.commands import notices_key, queue_of
 from gimmal.store.queues.shard import DEFAULT_GROUP, PER_GROUP_BYTES, Shard, size_of
 
 _CEILING_PERCENT: Final = 85  # see the table in `gimmal.node.data.memory`
-_ALLOWANCE_PERCENT: Final = 2  # of `max_memory`, for the notices of one shard, also above the ceiling
+_ALLOWANCE: Final = 0.02  # of `max_memory`, for the notices of one shard, also above the ceiling
 _SAMPLES: Final = 8
 
 
@@ -40,7 +40,7 @@ class NoticeLimiter:
         if notices is None or not notices.collects_deaths or DEFAULT_GROUP not in notices.groups:
             return request.max_messages
         waiting = notices.groups[DEFAULT_GROUP].unsettled_count
-        allowance_bytes = self._limit_bytes * _ALLOWANCE_PERCENT // 100 - waiting * _usual_bytes(notices)
+        allowance_bytes = int(self._limit_bytes * _ALLOWANCE) - waiting * _usual_bytes(notices)
         count = max(allowance_bytes, self._room_below(_CEILING_PERCENT)) // _usual_bytes(shards[key]) - in_flight
         if not waiting:
             return max(count, request.free_slots)

@@ -11,6 +11,8 @@ import pytest
 
 import gimmal
 import gimmal.testing
+from gimmal.client.aio.pages import AsyncPages
+from gimmal.client.sync.pages import Pages
 from gimmal.errors import GimmalError, QueueNotFound, WrongType
 from gimmal.testing import LocalCluster
 from tests.integration.client.test_numeric_arguments import calls_of
@@ -83,9 +85,9 @@ async def finished(result: Any) -> Any:
     """Return the result of a call of either client; of an iterator, the first item."""
     if inspect.isawaitable(result):
         return await result
-    if inspect.isasyncgen(result):
+    if isinstance(result, AsyncPages):
         return await anext(result, None)
-    return next(result, None) if inspect.isgenerator(result) else result
+    return next(result, None) if isinstance(result, Pages) else result
 
 
 @pytest.mark.parametrize("connect", [gimmal.connect, gimmal.connect_async])

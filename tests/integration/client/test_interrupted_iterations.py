@@ -40,3 +40,13 @@ def test_a_scan_loses_nothing_whenever_a_step_is_cancelled(gimmal_cluster: Local
                 assert sorted(first + [name async for name in scan]) == names
 
     asyncio.run(use())
+
+
+def test_two_tasks_cannot_fetch_the_same_page(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
+    async def use() -> None:
+        async with gimmal_cluster.connect_async(timeout=PATIENCE_S) as db:
+            changes = db.watch(gimmal_prefix)
+            outcomes = await asyncio.gather(anext(changes), anext(changes), return_exceptions=True)
+            assert isinstance(outcomes[1], RuntimeError)
+
+    asyncio.run(use())

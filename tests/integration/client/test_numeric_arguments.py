@@ -18,7 +18,9 @@ from typing import Any, get_type_hints
 import pytest
 
 import gimmal
+from gimmal.client.aio.pages import AsyncPages
 from gimmal.client.sync.lock import Lock
+from gimmal.client.sync.pages import Pages
 from gimmal.errors import InvalidArgument
 from gimmal.testing import LocalCluster
 
@@ -142,7 +144,7 @@ def wrong_values(method: Callable[..., Any], name: str) -> tuple[Any, ...]:
 
 def _start(method: Callable[..., Any], arguments: dict[str, Any]) -> None:
     result = method(**arguments)
-    if inspect.isgenerator(result):
+    if isinstance(result, Pages):
         next(result)
     print(method, arguments.keys(), "returned", result)  # shown if the test fails
 
@@ -163,7 +165,7 @@ def test_a_client_for_threads_refuses_them(gimmal_cluster: LocalCluster, gimmal_
 
 async def _started(method: Callable[..., Any], arguments: dict[str, Any]) -> None:
     result = method(**arguments)
-    result = await (anext(result) if inspect.isasyncgen(result) else result)
+    result = await (anext(result) if isinstance(result, AsyncPages) else result)
     print(method, arguments.keys(), "returned", result)  # shown if the test fails
 
 

@@ -228,7 +228,7 @@ READS: Final = (
     ),
     _of_read_snapshot(
         "an iterator repeats the last member of a page",
-        (Scan, "_take", _from_the_last_member),
+        (Scan, "take", _from_the_last_member),
         read_snapshots.test_an_iterator_returns_each_lasting_member_once,
     ),
 )

@@ -4,7 +4,10 @@ import re
 from pathlib import Path
 
 PACKAGE = Path(__file__).parents[4] / "gimmal"
-MODULES = "node/data/memory node/queues/failure_details cluster/meta/room gateway/handlers/lists cli/admin/redundancy"
+MODULES = (
+    "node/data/memory node/queues/failure_details node/queues/death_notices "
+    "cluster/meta/room gateway/handlers/lists cli/admin/redundancy"
+)
 
 
 def test_the_table_has_the_values_of_the_constants() -> None:
