@@ -446,7 +446,7 @@ def test_a_cluster_client_routes_to_leaders_and_continues_after_a_failure() -> N
         assert b"psubscribe" in subscriber.recv(100)
         cluster.kill(cluster.leader_of("k0"))
         assert {client.incr(key) for key in keys} == {2}
-        assert client.publish("k0", "after") == 1
+        assert client.publish("k0", "after", target_nodes=client.get_node_from_key("k0")) == 1
         assert subscriber.recv(100).endswith(b"after\r\n"), "a failover keeps the subscriber"
 
 

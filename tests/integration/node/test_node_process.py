@@ -69,6 +69,12 @@ def node(folder: Path, *flags: str, file_blocks_max: str = "unlimited") -> Itera
 # --- the data directory
 
 
+def test_a_node_without_a_data_directory_says_so_at_its_start(tmp_path: Path) -> None:
+    with node(tmp_path) as one:
+        one.wait_until_serving()
+        assert "has no data directory" in one.log().partition("started")[0]
+
+
 @pytest.mark.slow
 def test_a_node_that_cannot_keep_its_promises_any_more_ends(tmp_path: Path) -> None:
     with node(tmp_path, f"--data-dir={tmp_path / 'data'}", "--partitions=256", file_blocks_max="8") as one:
