@@ -18,7 +18,7 @@ from contextlib import ExitStack, contextmanager
 import gimmal
 from benchmarks.channels.holders import Holders, channel_of
 from benchmarks.processes import resident_bytes, wait_until
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from gimmal.wire import limits
 

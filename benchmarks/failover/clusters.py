@@ -16,7 +16,7 @@ from redis.retry import Retry
 
 from benchmarks.processes import LOOPBACK, spawn, wait_until
 from benchmarks.servers import RedisCluster, is_redis_healthy
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 
 ATTEMPT_S, HEALTHY_TIMEOUT_S = 0.5, 40.0

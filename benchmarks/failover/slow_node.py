@@ -25,7 +25,7 @@ from benchmarks.failover.steady_load import KEYS, RATE, median_ms, write_steadil
 from benchmarks.harness.report import verdict
 from benchmarks.processes import LOOPBACK, python_call, spawn
 from benchmarks.servers import NODES, JetStream, NotInstalledError, find_program
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 
 GIMMAL, JETSTREAM = "gimmal", "JetStream"

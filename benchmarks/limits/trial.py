@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeAlias
 
 import gimmal
 from benchmarks.limits.bystander import Write, bystander
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from gimmal.wire.limits import TIMEOUT_MAX_S
 

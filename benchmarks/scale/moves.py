@@ -14,7 +14,7 @@ from typing import Any
 from benchmarks.harness.metrics import percentile
 from benchmarks.harness.report import table_of, verdict
 from benchmarks.pages import GREY, RED, chart
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster
 

@@ -25,7 +25,7 @@ from gimmal.cli.app import (
 from gimmal.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from gimmal.client.admin.backup import Contents
+    from gimmal.admin.backup import Contents
 
 _TIMEOUT_S: Final = 30.0
 _STREAM: Final = "-"
@@ -68,9 +68,9 @@ def backup(
     neither a majority nor an intact journal. It exits with status 3 if it wrote FILE but cannot prove that FILE has
     every acknowledged write up to one moment. The output says why. Such a backup never replaces an earlier FILE.
     """
+    from gimmal.admin.backup import back_up  # noqa: PLC0415
+    from gimmal.admin.backup_files import STANDARD_OUTPUT, is_standard_output  # noqa: PLC0415
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
-    from gimmal.client.admin.backup import back_up  # noqa: PLC0415
-    from gimmal.client.admin.backup_files import STANDARD_OUTPUT, is_standard_output  # noqa: PLC0415
 
     if from_data_dir != bool(directories) or (from_data_dir and check):
         raise InvalidArgument("backup: expected FILE, FILE --check, or FILE --from-data-dir DIR...")
@@ -122,8 +122,8 @@ def _ending_in_order() -> Iterator[None]:
 
 
 def _check(file: str, *, as_json: bool) -> int:
+    from gimmal.admin.restore import check_backup  # noqa: PLC0415
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
-    from gimmal.client.admin.restore import check_backup  # noqa: PLC0415
 
     with shown_progress() as progress:
         contents = check_backup(_source_of(file), progress)
@@ -135,7 +135,7 @@ def _check(file: str, *, as_json: bool) -> int:
 
 
 def _source_of(file: str) -> Path:
-    from gimmal.client.admin.backup_files import STANDARD_INPUT  # noqa: PLC0415
+    from gimmal.admin.backup_files import STANDARD_INPUT  # noqa: PLC0415
 
     return STANDARD_INPUT if file == _STREAM else Path(file)
 
@@ -171,8 +171,8 @@ def restore(
     Nothing is changed if FILE is incomplete or damaged, if it does not fit into the nodes' memory or disks, or if the
     cluster is not empty. If the restore is interrupted or fails with RestoreIncomplete, start again with --replace.
     """
+    from gimmal.admin.restore import restore_backup  # noqa: PLC0415
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
-    from gimmal.client.admin.restore import restore_backup  # noqa: PLC0415
 
     with connected(seeds, timeout) as client, shown_progress() as progress:
         loaded = restore_backup(client, _source_of(file), timeout, replace=replace, progress=progress)

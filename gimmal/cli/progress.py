@@ -17,8 +17,8 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from gimmal.admin.progress import BYTES, Progress
 from gimmal.cli.app import counted, print_problem, shown_bytes
-from gimmal.client.admin.progress import BYTES, Progress
 from gimmal.security.escaping import escaped
 
 _BAR_WIDTH_MAX: Final = 30

@@ -1,10 +1,16 @@
 """The client library, through which applications use a cluster or a local store, from threads or from asyncio.
 
-`core` decides without I/O, `net` has the sockets, `sync` and `aio` the public classes and their loops.
+Each layer uses only those before it:
 
-An operation builds a `Call` with `commands`, or a `Flow` of several calls, and the client runs it. Operations are
-written once, in `aio`; `python tools/unasync.py` generates those in `sync`. `queues` and `pubsub` contain queues and
-subscriptions. The design is described in `docs/explanation/client.md`.
+1. `core` sends each operation to the leader of its partition, in batches, and retries it. It does no I/O.
+2. `net` has the sockets. Together with `core`, it is a complete client that knows no particular command.
+3. `commands` turns the arguments of a user into a `Call`. `keys`, `collections`, `queues` and `pubsub` do that for
+   their features, and combine several calls into a `Flow`. `local` starts the node of a local store.
+4. `transactions` collects such calls, and commits them together.
+5. `aio` and `sync` have the public classes. Operations are written once, in `aio`, and `python tools/unasync.py`
+   generates those in `sync`.
+
+The design is described in `docs/explanation/client.md`.
 """
 
 import logging

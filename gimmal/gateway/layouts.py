@@ -18,7 +18,7 @@ import time
 from collections import defaultdict
 from typing import Final
 
-from gimmal.client.admin.redis_layouts import Layout
+from gimmal.admin.redis_layouts import Layout
 from gimmal.client.aio.client import AsyncClient
 from gimmal.errors import CommandError
 from gimmal.gateway.databases import Database

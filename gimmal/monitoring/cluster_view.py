@@ -6,7 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.client.options import KeySource
 from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow, Table
 from gimmal.errors import GimmalError

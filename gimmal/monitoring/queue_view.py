@@ -14,7 +14,7 @@ from dataclasses import asdict
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.client.arguments import count_of, name_bytes
 from gimmal.client.deliveries import QueueSummary
 from gimmal.client.options import KeySource

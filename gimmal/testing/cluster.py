@@ -15,7 +15,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, Protocol, Self
 
-from gimmal.client.admin.requests import ReplicasReport, compare_replicas
+from gimmal.admin.requests import ReplicasReport, compare_replicas
 from gimmal.client.aio.client import AsyncClient, connect_async
 from gimmal.client.arguments import count_of, parse_queue_name
 from gimmal.client.commands import Key, encode_key

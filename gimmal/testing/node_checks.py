@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
-from gimmal.client.admin.balance import imbalance
-from gimmal.client.admin.requests import ask_status, send_admin_command
+from gimmal.admin.balance import imbalance
+from gimmal.admin.requests import ask_status, send_admin_command
 from gimmal.client.cluster_info import Cluster
 from gimmal.client.numbers import Duration, seconds
 from gimmal.client.options import KeySource

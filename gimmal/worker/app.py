@@ -15,7 +15,6 @@ import gimmal
 from gimmal.client.deliveries import id_suffix
 from gimmal.client.queues.consumer_core import choice_in
 from gimmal.client.queues.settle import Cancelled, Interrupted, settle_message
-from gimmal.client.transactions.batches import Handling
 from gimmal.store.queues.commands import RELEASE_LATER
 from gimmal.timing.recurrence import recurrence_of
 from gimmal.wire.queue_settings import DEFAULTS
@@ -26,6 +25,7 @@ from gimmal.worker.deaths import DeathNotices, check_on_dead
 from gimmal.worker.definition import Around, Definition, JobOptions, in_seconds
 from gimmal.worker.job import Job
 from gimmal.worker.lifespans import Lifespans
+from gimmal.worker.pool.batches import Handling
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -20,11 +20,11 @@ from typing import Any, Final
 import gimmal
 from gimmal.client.arguments import check_outcome
 from gimmal.client.queues.headers import split
-from gimmal.client.transactions.batches import NO_ROOM, UNREACHABLE, Handling, fits_batch
 from gimmal.client.transactions.buffer import TransactionBuffer
 from gimmal.worker import django
 from gimmal.worker.checkpoints import CHECKPOINTS, AnyTransaction, Checkpoints
 from gimmal.worker.definition import Definition
+from gimmal.worker.pool.batches import NO_ROOM, UNREACHABLE, Handling, fits_batch
 from gimmal.worker.unique import forget_unique
 
 Runner = Callable[[Coroutine[Any, Any, Any]], Any]

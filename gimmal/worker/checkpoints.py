@@ -14,10 +14,10 @@ from gimmal.client.queues.feed import receipt_in
 from gimmal.client.queues.headers import encode_headers, join, split
 from gimmal.client.queues.settle import Interrupted
 from gimmal.client.queues.shards import QueueShards
-from gimmal.client.transactions.batches import Handling
 from gimmal.store.queues.peek import CHECKPOINT_HEADER
 from gimmal.store.transactions.checkpoints import CHECKPOINT, RESETTING_CHECKPOINT
 from gimmal.worker.definition import Definition
+from gimmal.worker.pool.batches import Handling
 
 AnyTransaction = gimmal.Transaction | gimmal.AsyncTransaction
 

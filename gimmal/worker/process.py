@@ -30,17 +30,17 @@ from typing import Any, Final, TypeVar
 
 import gimmal
 from gimmal.client.arguments import DEFAULT_GROUP
-from gimmal.client.pool.threads import ConsumerPool
 from gimmal.client.queues.consumer_core import ConsumerOptions
 from gimmal.client.queues.feed import receipt_in
 from gimmal.client.queues.settle import is_revoked
-from gimmal.client.transactions.batches import Handling
 from gimmal.worker import django
 from gimmal.worker.app import App, select_jobs
 from gimmal.worker.attempt import Attempt
 from gimmal.worker.deaths import DeathNotices
 from gimmal.worker.definition import TIME_LIMIT_S, Definition
 from gimmal.worker.lifespans import Lifespans
+from gimmal.worker.pool.batches import Handling
+from gimmal.worker.pool.threads import ConsumerPool
 from gimmal.worker.running import RunningJobs
 from gimmal.worker.supervisor import EXIT_WITHIN_S, POLL_S, STARTED, STOPPING, Options, configure_logging, logger
 

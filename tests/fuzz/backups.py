@@ -9,10 +9,10 @@ from random import Random
 from tempfile import TemporaryDirectory
 from typing import Any, Final, TypeVar
 
+from gimmal.admin.backup import Backup, BackupWriter
+from gimmal.admin.backup_files import BackupError
+from gimmal.admin.restore import check_backup, load_states, prepare
 from gimmal.cli.backup import summary
-from gimmal.client.admin.backup import Backup, BackupWriter
-from gimmal.client.admin.backup_files import BackupError
-from gimmal.client.admin.restore import check_backup, load_states, prepare
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow

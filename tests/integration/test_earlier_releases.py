@@ -10,9 +10,9 @@ import pytest
 
 import gimmal
 from gimmal import Client, cli
-from gimmal.client.admin.backup import Backup, PartitionBackup, back_up
-from gimmal.client.admin.backup_files import BackupError
-from gimmal.client.admin.restore import restore_backup
+from gimmal.admin.backup import Backup, PartitionBackup, back_up
+from gimmal.admin.backup_files import BackupError
+from gimmal.admin.restore import restore_backup
 from gimmal.client.local.directory import StoreDirectory
 from gimmal.cluster.table import Table
 from gimmal.errors import ConfigError

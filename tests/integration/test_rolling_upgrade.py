@@ -23,10 +23,10 @@ import redis
 
 import gimmal
 from gimmal import Client, cli, version
-from gimmal.client.admin.backup import back_up
-from gimmal.client.admin.backup_files import BackupError
-from gimmal.client.admin.requests import ask_status
-from gimmal.client.admin.restore import restore_backup
+from gimmal.admin.backup import back_up
+from gimmal.admin.backup_files import BackupError
+from gimmal.admin.requests import ask_status
+from gimmal.admin.restore import restore_backup
 from gimmal.client.deliveries import without_suffix
 from gimmal.errors import FeatureNotEnabled, GimmalError
 from gimmal.store.transactions.checkpoints import CHECKPOINT

@@ -48,7 +48,7 @@ def nodes_behind(seeds: tuple[str, ...], timeout: float, *, is_checked: bool = F
 
 def check_node_at(address: str, name: str, cluster: "Cluster", timeout: float) -> None:
     """Raise NoRoute unless a node replies at an address. Any other node would serve an admin request too."""
-    from gimmal.client.admin.requests import ask_status  # noqa: PLC0415
+    from gimmal.admin.requests import ask_status  # noqa: PLC0415
 
     status = ask_status(address, timeout)
     if (status.get("cluster"), status.get("name")) != (cluster.id, name):
@@ -74,7 +74,7 @@ def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "Admin
         NoRoute: no node is reachable and a member, or the seeds belong to several clusters. The command has no effect.
         OperationTimeout: a node has the command, and the meta group has not decided in time.
     """
-    from gimmal.client.admin.requests import send_admin_command  # noqa: PLC0415
+    from gimmal.admin.requests import send_admin_command  # noqa: PLC0415
     from gimmal.client.options import parse_seeds  # noqa: PLC0415
     from gimmal.cluster.meta.commands import Outcome  # noqa: PLC0415
 
@@ -102,7 +102,7 @@ def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "Admin
 
 def _check_one_cluster(seeds: tuple[str, ...], timeout: float) -> None:
     """Raise NoRoute if the seeds that reply name several clusters: a command would go to that of the first."""
-    from gimmal.client.admin.requests import ask_status  # noqa: PLC0415
+    from gimmal.admin.requests import ask_status  # noqa: PLC0415
 
     cluster_by_seed = {}
     for seed in seeds if len(seeds) > 1 else ():

@@ -35,7 +35,7 @@ from gimmal.errors import InvalidArgument, NoRoute, OperationTimeout
 from gimmal.hashing import WEIGHT_MAX
 
 if TYPE_CHECKING:
-    from gimmal.client.admin.balance import NodePlan
+    from gimmal.admin.balance import NodePlan
     from gimmal.client.cluster_info import Cluster, NodeInfo
 
 
@@ -303,7 +303,7 @@ def rebalance(
 
 def _show_plan(report: ClusterReport, *, as_json: bool) -> int:
     """Print for each node what it has now, and what it will have when the cluster is balanced."""
-    from gimmal.client.admin.balance import planned  # noqa: PLC0415
+    from gimmal.admin.balance import planned  # noqa: PLC0415
 
     if report.cluster is None:
         raise NoRoute("the nodes have not formed a cluster yet: gimmal status shows what they wait for")

@@ -157,7 +157,7 @@ def _fetch_ends(report: ClusterReport, timeout: float) -> dict[int, _Ends]:
     Raises:
         NoRoute: a node that the cluster counts as alive does not reply, or has another table. It may have the best one.
     """
-    from gimmal.client.admin.requests import ask_log_ends  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.admin.requests import ask_log_ends  # noqa: PLC0415 - see gimmal.cli
 
     cluster = report.cluster
     assert cluster is not None, "only a cluster has partitions"

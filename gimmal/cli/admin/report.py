@@ -310,7 +310,7 @@ def _fetch_status(addresses: Sequence[str], timeout: float) -> dict[str, NodeSta
     """Return the status of each node that replies, by address."""
     from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - see gimmal.cli
 
-    from gimmal.client.admin.requests import ask_status  # noqa: PLC0415
+    from gimmal.admin.requests import ask_status  # noqa: PLC0415
     from gimmal.wire.codec import UnsupportedVersion  # noqa: PLC0415
 
     def fetch(address: str) -> NodeStatus:

@@ -40,7 +40,7 @@ from gimmal.node.config import read_settings
 from gimmal.security.escaping import escaped
 
 if TYPE_CHECKING:
-    from gimmal.client.admin.requests import ReplicasReport
+    from gimmal.admin.requests import ReplicasReport
 
 
 _STATUS_TIMEOUT_S = 2.0
@@ -181,7 +181,7 @@ def health(
 
     Exits with status 1 if the node does not reply or fails a check.
     """
-    from gimmal.client.admin.requests import ask_status  # noqa: PLC0415
+    from gimmal.admin.requests import ask_status  # noqa: PLC0415
     from gimmal.client.net.diagnosis import explain  # noqa: PLC0415
     from gimmal.client.options import (  # noqa: PLC0415
         find_key,
@@ -293,8 +293,8 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
     entry, so a partition with many writes may need several attempts. Exits with status 1 if replicas differ, or could
     not be compared.
     """
+    from gimmal.admin.requests import compare_replicas  # noqa: PLC0415
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
-    from gimmal.client.admin.requests import compare_replicas  # noqa: PLC0415
     from gimmal.client.cluster_info import addresses_of_alive  # noqa: PLC0415
 
     cluster = fetch_cluster(seeds, timeout)

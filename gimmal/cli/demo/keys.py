@@ -12,9 +12,9 @@ from functools import partial
 from itertools import pairwise
 from typing import Any, Final
 
+from gimmal.admin.requests import ask_status
 from gimmal.cli.demo.load import TIMEOUT_S, Load
 from gimmal.cli.demo.report import Report
-from gimmal.client.admin.requests import ask_status
 from gimmal.client.sync.client import Client
 from gimmal.testing import LocalCluster
 

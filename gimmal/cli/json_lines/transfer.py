@@ -15,10 +15,10 @@ from collections.abc import AsyncIterable, AsyncIterator
 from itertools import islice
 from typing import Any, BinaryIO, Final
 
+from gimmal.admin.progress import Progress
 from gimmal.cli.app import print_text, to_json
 from gimmal.cli.json_values import is_pair, value_of_object
 from gimmal.cli.progress import CommandProgress
-from gimmal.client.admin.progress import Progress
 from gimmal.client.aio.client import AsyncClient, connect_async
 from gimmal.client.collections import reads, writes
 from gimmal.client.commands import Commands, encode_key, new_ttl_to_ms

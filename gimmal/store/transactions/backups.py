@@ -7,7 +7,7 @@ transaction or nothing if
 - after its last state, no coordinator has made another decision.
 
 DECIDED shows both. PAUSE only makes them come true: a pause that ends too early costs the backup, not its consistency.
-`gimmal.client.admin.backup_consistency` sends these commands.
+`gimmal.admin.backup_consistency` sends these commands.
 """
 
 from typing import Final

@@ -16,8 +16,8 @@ import redis
 from redis.exceptions import LockNotOwnedError
 
 import gimmal
+from gimmal.admin.redis_layouts import Layout
 from gimmal.cli import main
-from gimmal.client.admin.redis_layouts import Layout
 from gimmal.gateway.databases import CURSORS_BYTES_MAX, PAGE_KEYS_MAX, Cursors, Database
 from gimmal.gateway.handlers import channels
 from gimmal.gateway.outcomes import error_reply

@@ -8,10 +8,10 @@ from unittest import mock
 import pytest
 
 import gimmal
+from gimmal.admin import restore
+from gimmal.admin.backup import back_up
+from gimmal.admin.redis_layouts import Layout
 from gimmal.cli import main
-from gimmal.client.admin import restore
-from gimmal.client.admin.backup import back_up
-from gimmal.client.admin.redis_layouts import Layout
 from gimmal.gateway import layouts
 from gimmal.gateway.databases import clear_all
 from gimmal.gateway.layouts import Layouts

@@ -14,7 +14,7 @@ import pytest
 import redis
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.gateway import dispatch, execution
 from gimmal.gateway.server import run_gateway
 from gimmal.gateway.settings import Settings

@@ -17,8 +17,8 @@ import pytest
 import redis
 
 import gimmal
-from gimmal.client.admin.balance import imbalance
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.balance import imbalance
+from gimmal.admin.requests import ask_status
 from gimmal.client.options import NO_KEY, find_key
 from gimmal.security.access import Access
 from gimmal.security.key_pairs import KeyPair, encode, shown

@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 from testcontainers.core.container import DockerContainer
 
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.errors import InvalidArgument, NoRoute
 from gimmal.testing import ContainerCluster, LocalCluster
 from gimmal.testing.containers.engine import LABEL

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.client.queues.settle import receipt_of, settle
 from gimmal.errors import OutOfMemory
 from gimmal.store.queues.commands import NACK

@@ -14,7 +14,7 @@ import pytest
 import zmq
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from gimmal.wire import topics
 from tests.integration.security.test_hostile import MB, memory_bytes

@@ -8,7 +8,7 @@ from statistics import quantiles
 import pytest
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from tests.integration.channels.listener import accounts_of, listening
 from tests.integration.security.test_hostile import MB, memory_bytes

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from gimmal.admin.requests import ask_status
 from gimmal.cli import app, main
-from gimmal.client.admin.requests import ask_status
 from gimmal.errors import NoRoute
 from gimmal.testing import LocalCluster
 from tests.integration.node.test_node_process import free_addresses

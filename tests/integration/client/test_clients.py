@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.errors import ClientClosed, ConfigError, GimmalError, NoRoute, OperationTimeout
 from gimmal.testing import LocalCluster
 from gimmal.wire.limits import UNREAD_REPLY_BYTES_MAX

@@ -19,7 +19,7 @@ from queue import SimpleQueue
 import pytest
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.monitoring.dashboard import Dashboard
 from gimmal.node.queues.liveness import RECONNECT_S
 from gimmal.system.ports import NodeAddresses

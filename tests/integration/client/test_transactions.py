@@ -28,7 +28,7 @@ from gimmal import (
     Transaction,
     WrongType,
 )
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import wait_until
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import PATIENCE_S, wait_until
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 import gimmal
-from gimmal.client.admin.requests import _ask, ask_status
+from gimmal.admin.requests import _ask, ask_status
 from gimmal.cluster.table import Table
 from gimmal.errors import OperationTimeout
 from gimmal.hashing import key_slot, partition_of

@@ -10,8 +10,8 @@ from typing import NamedTuple
 import pytest
 
 from gimmal import Client
+from gimmal.admin.requests import ask_status
 from gimmal.cli import main
-from gimmal.client.admin.requests import ask_status
 from gimmal.hashing import key_slot, partition_of
 from gimmal.testing import LocalCluster
 from tests.integration.cluster.test_replicas import has_all_in_sync

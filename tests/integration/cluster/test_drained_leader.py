@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from gimmal.client.admin.requests import ask_status, send_admin_command
+from gimmal.admin.requests import ask_status, send_admin_command
 from gimmal.cluster.meta.commands import Outcome, set_weight_command
 from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute
 from gimmal.testing import LocalCluster
 from tests.integration.node.test_node_process import node

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster
 from tests.integration.cluster.meta_guest import Guest

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import pytest
 
-from gimmal.client.admin.requests import ask_status, send_admin_command
+from gimmal.admin.requests import ask_status, send_admin_command
 from gimmal.client.sync.client import Client
 from gimmal.cluster.meta import commands
 from gimmal.errors import InvalidArgument

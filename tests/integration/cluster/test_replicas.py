@@ -6,8 +6,8 @@ from collections import Counter
 import pytest
 
 from gimmal import errors
+from gimmal.admin.requests import ask_status
 from gimmal.cli import main
-from gimmal.client.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import PATIENCE_S, wait_until
 

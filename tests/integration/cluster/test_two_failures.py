@@ -6,7 +6,7 @@ from itertools import combinations
 import pytest
 
 from gimmal import Client
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.hashing import key_slot, partition_of
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import PATIENCE_S, wait_until

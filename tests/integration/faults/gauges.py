@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import PATIENCE_S
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.client.cluster_info import Cluster
 from gimmal.cluster.slow_nodes import WAIT_S_MAX
 from gimmal.errors import GimmalError, NoRoute

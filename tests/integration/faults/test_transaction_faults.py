@@ -11,10 +11,10 @@ from random import Random
 
 import pytest
 
+from gimmal.admin.backup import back_up
+from gimmal.admin.requests import ask_status
+from gimmal.admin.restore import check_backup, restore_backup
 from gimmal.cli import main
-from gimmal.client.admin.backup import back_up
-from gimmal.client.admin.requests import ask_status
-from gimmal.client.admin.restore import check_backup, restore_backup
 from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster
 from tests.integration.faults.nemesis import GIVE_UP_AFTER_S

@@ -14,10 +14,10 @@ import pytest
 
 import gimmal
 from gimmal import Client
+from gimmal.admin.backup import back_up
+from gimmal.admin.requests import ask_status
+from gimmal.admin.restore import restore_backup
 from gimmal.cli import main
-from gimmal.client.admin.backup import back_up
-from gimmal.client.admin.requests import ask_status
-from gimmal.client.admin.restore import restore_backup
 from gimmal.testing import LocalCluster
 from tests.integration.keys.contents import contents_of
 from tests.integration.waiting import PATIENCE_S, wait_until

@@ -7,7 +7,7 @@ from typing import Literal
 import pytest
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.errors import OutOfMemory
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import PATIENCE_S, wait_until

@@ -14,7 +14,7 @@ import pytest
 import zmq
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.errors import GimmalError, NoRoute
 from gimmal.system.ports import free_ports
 from gimmal.wire.codec import VERSION, encode

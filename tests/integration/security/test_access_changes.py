@@ -11,7 +11,7 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 import gimmal
-from gimmal.client.admin.requests import ask_digests
+from gimmal.admin.requests import ask_digests
 from gimmal.client.options import find_key
 from gimmal.security.curve import connecting_options
 from gimmal.store.queues.peek import LIST_HEALTH

@@ -10,7 +10,7 @@ import pytest
 import zmq
 
 from gimmal import ChannelMessage, Gap, Subscription
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.client.options import find_key
 from gimmal.client.pubsub.link import Link, Way
 from gimmal.client.pubsub.receiver import Receiver

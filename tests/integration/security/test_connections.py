@@ -14,7 +14,7 @@ import pytest
 import zmq
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.node.config import NodeConfig
 from gimmal.testing import LocalCluster
 from gimmal.wire.codec import encode

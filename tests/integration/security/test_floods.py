@@ -12,7 +12,7 @@ import pytest
 import zmq
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.hashing import key_slot, partition_of
 from gimmal.store import keys as kv
 from gimmal.store.queues import Settings, commands as queue_commands

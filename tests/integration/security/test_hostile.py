@@ -17,7 +17,7 @@ import pytest
 import zmq
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.errors import RemoteProtocolError
 from gimmal.store import keys as kv
 from gimmal.testing import LocalCluster

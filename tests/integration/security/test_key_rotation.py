@@ -11,7 +11,7 @@ import pytest
 import zmq
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_files import parse_cluster_key
 from gimmal.security.key_pairs import ClientKey, ClusterKey

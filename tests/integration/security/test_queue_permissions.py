@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from gimmal import PermissionDenied
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.client.core.calls import Call
 from gimmal.store.queues import Settings
 from gimmal.store.queues.commands import DECLARE, DESCRIBE

@@ -12,7 +12,7 @@ import pytest
 import zmq
 
 import gimmal
-from gimmal.client.admin.requests import ask_digests, ask_status
+from gimmal.admin.requests import ask_digests, ask_status
 from gimmal.client.options import NO_KEY
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey, KeyPair, encode, shown

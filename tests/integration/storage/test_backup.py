@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.admin.backup import BackupWriter, back_up
-from gimmal.client.admin.backup_files import BackupError
-from gimmal.client.admin.restore import check_backup, restore_backup
+from gimmal.admin.backup import BackupWriter, back_up
+from gimmal.admin.backup_files import BackupError
+from gimmal.admin.restore import check_backup, restore_backup
 from gimmal.client.core.workers import as_worker
 from gimmal.client.sync.client import Client
 from gimmal.errors import OutOfMemory

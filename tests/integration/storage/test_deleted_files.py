@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 import gimmal
+from gimmal.admin.requests import ask_status
 from gimmal.cli.admin.status import doctor
-from gimmal.client.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import wait_until
 

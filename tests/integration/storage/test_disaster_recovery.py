@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import gimmal
-from gimmal.client.admin.backup import Backup
+from gimmal.admin.backup import Backup
 from gimmal.errors import DataLost, GimmalError
 from gimmal.testing import LocalCluster
 from tests import doc_pages

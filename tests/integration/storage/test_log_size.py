@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from tests.integration.cluster.test_replicas import has_all_in_sync
 from tests.integration.storage.resident_memory import resident_mib

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.errors import OutOfMemory
 from gimmal.testing import LocalCluster
 from tests.integration.cluster.test_replicas import has_all_in_sync

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import gimmal
-from gimmal.client.admin.requests import ask_status
+from gimmal.admin.requests import ask_status
 from gimmal.client.options import find_key
 from gimmal.errors import InvalidArgument, NoRoute
 from gimmal.security.key_files import cluster_key_text

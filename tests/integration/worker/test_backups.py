@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 import gimmal
+from gimmal.admin.backup import BackupWriter
+from gimmal.admin.backup_consistency import Pause
 from gimmal.cli import main
-from gimmal.client.admin.backup import BackupWriter
-from gimmal.client.admin.backup_consistency import Pause
 from gimmal.store import backups
 from gimmal.testing import LocalCluster
 from gimmal.version import FEATURE_LEVEL

@@ -16,9 +16,9 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import gimmal
-from gimmal.client.transactions.batches import Handling
 from gimmal.testing import LocalCluster
 from gimmal.worker.attempt import Attempt
+from gimmal.worker.pool.batches import Handling
 from gimmal.worker.unique import forget_unique
 from tests.integration.waiting import wait_until
 

@@ -10,13 +10,13 @@ import pytest
 
 import gimmal
 from gimmal.client.flows import Flow
-from gimmal.client.pool.threads import ConsumerPool
 from gimmal.client.queues.consumer_core import ConsumerOptions
-from gimmal.client.transactions.batches import Batches, Handling
 from gimmal.client.transactions.buffer import TransactionBuffer
 from gimmal.client.transactions.commit import commit
 from gimmal.testing import LocalCluster
 from gimmal.worker.attempt import Attempt
+from gimmal.worker.pool.batches import Batches, Handling
+from gimmal.worker.pool.threads import ConsumerPool
 from tests.integration.waiting import PATIENCE_S, wait_until
 
 

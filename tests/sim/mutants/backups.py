@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Any, Final
 
-from gimmal.client.admin.backup_consistency import Pause
+from gimmal.admin.backup_consistency import Pause
 from gimmal.node.data.handler import OperationHandler
 from gimmal.node.data.scans import StateReaders
 from tests.sim.cluster import plan as kinds

@@ -41,7 +41,6 @@ from tests.sim.cluster.plan import Plan
 from tests.sim.cluster.transactions.workload import ATOMIC, IN_PLACE, SERIALIZABLE, UNLOCKED
 from tests.sim.mutants.directed import of_test, with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
-from tests.unit.client.pool import test_batches, test_second_runs
 from tests.unit.node.transactions import (
     test_advisory_locks as reserving,
     test_commit_order as order,
@@ -54,6 +53,7 @@ from tests.unit.node.transactions import (
 from tests.unit.security import test_access as access
 from tests.unit.store import test_large_transactions as large, test_read_versions as read_versions, test_transactions
 from tests.unit.store.queues import test_checkpoints
+from tests.unit.worker.pool import test_batches, test_second_runs
 
 _SAFETY: Final = (ATOMIC, SERIALIZABLE)
 _SKEW_MS: Final = 3_000

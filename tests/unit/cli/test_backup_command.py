@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from gimmal.admin.backup import Backup, BackupWriter
+from gimmal.admin.restore import check_backup
 from gimmal.cli import main
-from gimmal.client.admin.backup import Backup, BackupWriter
-from gimmal.client.admin.restore import check_backup
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.storage import stopped_node
 from gimmal.node.storage.journal import JournalFile

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from gimmal.admin import requests
 from gimmal.cli import main
-from gimmal.client.admin import requests
 from gimmal.errors import SEE_DISASTER_RECOVERY
 from gimmal.monitoring.readiness import why_not_in_sync, why_not_ready
 from tests.harness.cluster.data_planes import DataPlanes

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from gimmal.admin import requests
 from gimmal.cli import main
 from gimmal.cli.admin import nodes, nodes as rebalance, status as doctor
 from gimmal.cli.admin.preflight import obstacles
 from gimmal.cli.admin.redundancy import notes
 from gimmal.cli.admin.report import ClusterReport, NodeReport
-from gimmal.client.admin import requests
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.commands import Outcome

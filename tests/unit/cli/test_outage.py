@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import pytest
 
+from gimmal.admin import requests
 from gimmal.cli.admin import report
-from gimmal.client.admin import requests
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.machine import ClientCore
 from gimmal.cluster.meta.commands import Outcome

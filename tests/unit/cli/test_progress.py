@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
+from gimmal.admin.progress import BYTES
 from gimmal.cli.progress import Stage, shown_progress
-from gimmal.client.admin.progress import BYTES
 from tests.terminal import use_terminal
 
 

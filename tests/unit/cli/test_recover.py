@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
+from gimmal.admin import requests
 from gimmal.cli.admin import recover
 from gimmal.cli.admin.report import ClusterReport, NodeReport
-from gimmal.client.admin import requests
 from gimmal.client.cluster_info import cluster_info
 from gimmal.client.core.machine import ClientCore
 from gimmal.cluster.meta import commands

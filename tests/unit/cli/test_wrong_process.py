@@ -2,8 +2,8 @@
 
 import pytest
 
+from gimmal.admin import requests
 from gimmal.cli.admin import meta_group, status
-from gimmal.client.admin import requests
 from gimmal.client.cluster_info import cluster_info
 from gimmal.errors import NoRoute
 from tests.harness.cluster.fake_network import World, three_nodes

@@ -39,7 +39,7 @@ def test_the_status_of_a_node_with_another_version_names_it(
     def ask(address: str, timeout: float) -> None:
         raise UnsupportedVersion(VERSION - 1)
 
-    monkeypatch.setattr("gimmal.client.admin.requests.ask_status", ask)
+    monkeypatch.setattr("gimmal.admin.requests.ask_status", ask)
     assert main(["status", "--seeds", NODE]) == 1
     assert f"{NODE}: unsupported protocol version {VERSION - 1}" in capsys.readouterr().out
 

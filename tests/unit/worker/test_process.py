@@ -10,7 +10,7 @@ from gimmal.client.queues import settle
 from gimmal.client.queues.consumer_core import ConsumerOptions
 from gimmal.client.queues.watchdog import Attempt, Watchdog
 from gimmal.worker.process import _Process
-from tests.unit.client.pool.test_batches import Scene
+from tests.unit.worker.pool.test_batches import Scene
 
 
 @pytest.mark.parametrize(("is_second_run", "failures"), [(False, 1), (True, 0)])

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from gimmal.client.admin.backup import BackupWriter
+from gimmal.admin.backup import BackupWriter
 from gimmal.client.commands import Commands
 from gimmal.client.values import Values
 from gimmal.store.engine import Engine, backup_chunks

@@ -14,9 +14,9 @@ from itertools import count
 from random import Random
 from typing import Any, Final
 
-from gimmal.client.admin.backup import BackupWriter, read_states
-from gimmal.client.admin.backup_consistency import Pause, observed
-from gimmal.client.admin.instant import InstantBackup, PauseId
+from gimmal.admin.backup import BackupWriter, read_states
+from gimmal.admin.backup_consistency import Pause, observed
+from gimmal.admin.instant import InstantBackup, PauseId
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow, intercepted

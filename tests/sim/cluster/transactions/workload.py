@@ -33,9 +33,7 @@ from gimmal.client.queues.feed import receipt_in
 from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.client.transactions import commit
 from gimmal.client.transactions.advisory_locks import AdvisoryLock
-from gimmal.client.transactions.batches import Batch, Batches, Handling
 from gimmal.client.transactions.read_versions import versioned
-from gimmal.client.transactions.second_runs import SecondRuns
 from gimmal.client.transactions.view import View
 from gimmal.client.values import Values
 from gimmal.errors import Conflict, DataLost, GimmalError, OperationTimeout, OutOfMemory, StaleLease
@@ -49,6 +47,8 @@ from gimmal.store.transactions.commands import ID_BYTES
 from gimmal.testing import ConsistencyViolation, TransactionLedger, TransactionResult
 from gimmal.wire.codec import integer_of
 from gimmal.wire.queue_settings import given_of
+from gimmal.worker.pool.batches import Batch, Batches, Handling
+from gimmal.worker.pool.second_runs import SecondRuns
 from tests.harness.commands import consume_command
 from tests.sim.cluster.checks.history import DONE, REFUSED, UNKNOWN
 from tests.sim.cluster.checks.liveness import members

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from gimmal.client.admin.balance import imbalance, planned
+from gimmal.admin.balance import imbalance, planned
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 from gimmal.cluster.meta import commands
 from tests.unit.cluster.meta.rebalanced_cluster import PARAMETERS, RebalancedCluster

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import gimmal
-from gimmal.client.admin.backup import Backup
-from gimmal.client.admin.backup_files import BackupError
-from gimmal.client.admin.restore import check_backup
+from gimmal.admin.backup import Backup
+from gimmal.admin.backup_files import BackupError
+from gimmal.admin.restore import check_backup
 from gimmal.store import keys as kv, snapshot
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.peer_messages import Append, SnapshotChunk

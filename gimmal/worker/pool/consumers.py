@@ -16,13 +16,13 @@ from gimmal.client.aio.consumer import AsyncConsumer
 from gimmal.client.aio.queue import AsyncQueue
 from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.flows import Flow
-from gimmal.client.pool.committer import Committer
-from gimmal.client.pool.turns import UNCOMMITTED, SharedFeed, Turns
 from gimmal.client.queues.consumer_core import ConsumerOptions, Handler
 from gimmal.client.queues.feed import ACK, UNSTARTED, receipt_in
 from gimmal.client.queues.settle import Settlement
 from gimmal.client.queues.watchdog import Attempt
-from gimmal.client.transactions.batches import Handling
+from gimmal.worker.pool.batches import Handling
+from gimmal.worker.pool.committer import Committer
+from gimmal.worker.pool.turns import UNCOMMITTED, SharedFeed, Turns
 
 _POLL_S: Final = 0.005
 

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 import gimmal
-from gimmal.client.transactions.batches import Handling
-from gimmal.client.transactions.second_runs import SecondRuns
 from gimmal.client.transactions.view import View
 from gimmal.store.transactions.commands import COMMIT
+from gimmal.worker.pool.batches import Handling
+from gimmal.worker.pool.second_runs import SecondRuns
 from tests.harness.cluster.awaited import run
-from tests.unit.client.pool.test_batches import Scene
+from tests.unit.worker.pool.test_batches import Scene
 
 Function = Callable[[Any, int], Awaitable[object]]
 

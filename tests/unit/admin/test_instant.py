@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.admin.backup import Backup, BackupWriter, read_states
-from gimmal.client.admin.backup_files import BackupError
-from gimmal.client.admin.instant import InstantBackup
+from gimmal.admin.backup import Backup, BackupWriter, read_states
+from gimmal.admin.backup_files import BackupError
+from gimmal.admin.instant import InstantBackup
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow, as_flow, intercepted

@@ -5,9 +5,9 @@ from io import BytesIO
 
 import pytest
 
-from gimmal.client.admin.backup import Backup, BackupWriter, read_states
-from gimmal.client.admin.backup_consistency import Pause, observed
-from gimmal.client.admin.backup_files import BackupError
+from gimmal.admin.backup import Backup, BackupWriter, read_states
+from gimmal.admin.backup_consistency import Pause, observed
+from gimmal.admin.backup_files import BackupError
 from gimmal.client.core.calls import GatherCall
 from gimmal.client.flows import Flow
 from gimmal.errors import Overloaded

@@ -9,10 +9,10 @@ from gimmal.client.aio.queue import AsyncQueue
 from gimmal.client.arguments import count_of
 from gimmal.client.core.workers import become_worker
 from gimmal.client.deliveries import Message
-from gimmal.client.pool.consumers import PooledConsumer, Shared, ThreadedConsumer
-from gimmal.client.pool.turns import TICK_S, SharedFeed, Turns
 from gimmal.client.queues.consumer_core import CONCURRENCY_MAX, ConsumerOptions, create_group
-from gimmal.client.transactions.batches import Handling
+from gimmal.worker.pool.batches import Handling
+from gimmal.worker.pool.consumers import PooledConsumer, Shared, ThreadedConsumer
+from gimmal.worker.pool.turns import TICK_S, SharedFeed, Turns
 
 
 class ConsumerPool:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Final
 
-from gimmal.client.admin.backup_files import BackupError
+from gimmal.admin.backup_files import BackupError
 from gimmal.client.core.calls import Call, GatherCall
 from gimmal.client.flows import Flow, intercepted
 from gimmal.errors import OperationTimeout, Unavailable

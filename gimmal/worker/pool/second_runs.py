@@ -16,10 +16,10 @@ from gimmal.client.commands import Commands
 from gimmal.client.deliveries import Message
 from gimmal.client.flows import Flow
 from gimmal.client.queues.settle import Snooze
-from gimmal.client.transactions.batches import Batch, Handling, fits_batch
 from gimmal.client.transactions.buffer import TransactionBuffer
 from gimmal.client.transactions.view import NestedView, View
 from gimmal.errors import GimmalError
+from gimmal.worker.pool.batches import Batch, Handling, fits_batch
 
 _START_WITHIN_S: Final = 0.6  # other writers wait for the keys meanwhile
 _END_WITHIN_S: Final = 1.0

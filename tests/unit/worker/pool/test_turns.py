@@ -10,8 +10,8 @@ from itertools import count
 import pytest
 
 from gimmal.client.deliveries import Message, Receipt
-from gimmal.client.pool.turns import PATIENCE_S, TICK_S, SharedFeed, Turns
 from gimmal.client.queues.feed import ACK, PREFETCH, UNSTARTED
+from gimmal.worker.pool.turns import PATIENCE_S, TICK_S, SharedFeed, Turns
 
 STEP_S = 0.01
 

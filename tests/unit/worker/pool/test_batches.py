@@ -8,9 +8,9 @@ import pytest
 
 import gimmal
 from gimmal.client.transactions.advisory_locks import random_id
-from gimmal.client.transactions.batches import Batches, Handling, fits_batch
 from gimmal.store.transactions.advisory_locks import RESERVE, RESERVE_STEPS
 from gimmal.store.transactions.commands import COMMIT
+from gimmal.worker.pool.batches import Batches, Handling, fits_batch
 from tests.harness.cluster.awaited import SimulatedClient, Task, finish, run
 from tests.harness.cluster.queue_world import QueueWorld
 from tests.harness.cluster.replicated_network import three_replicas

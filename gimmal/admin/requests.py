@@ -19,7 +19,7 @@ from typing import Final, TypeAlias
 
 import zmq
 
-from gimmal.client.admin.progress import SILENT, Progress
+from gimmal.admin.progress import SILENT, Progress
 from gimmal.client.net.sockets import NodeSockets, Socket
 from gimmal.client.options import KeySource, find_key
 from gimmal.errors import NoRoute, OperationTimeout, PermissionDenied, RemoteProtocolError

@@ -22,9 +22,9 @@ from typing import Final
 from gimmal.client.deliveries import Message, Receipt
 from gimmal.client.queues.feed import Feed, Wanted, receipt_in
 from gimmal.client.queues.settle import Settlement
-from gimmal.client.transactions.batches import Handling
-from gimmal.client.transactions.second_runs import SecondRuns
 from gimmal.client.transactions.view import View
+from gimmal.worker.pool.batches import Handling
+from gimmal.worker.pool.second_runs import SecondRuns
 
 TICK_S: Final = 0.1
 PATIENCE_S: Final = 5.0

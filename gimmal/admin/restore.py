@@ -21,14 +21,14 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from gimmal.admin.backup import Backup, Contents, PartitionBackup, contents_of, now_ms
+from gimmal.admin.backup_check import Counts
+from gimmal.admin.backup_files import BackupError, source
+from gimmal.admin.progress import BYTES, SILENT, Progress
+from gimmal.admin.redis_layouts import BackupLayouts
+from gimmal.admin.requests import ask_status
+from gimmal.admin.restored_times import with_moved_times
 from gimmal.client import prefixes
-from gimmal.client.admin.backup import Backup, Contents, PartitionBackup, contents_of, now_ms
-from gimmal.client.admin.backup_check import Counts
-from gimmal.client.admin.backup_files import BackupError, source
-from gimmal.client.admin.progress import BYTES, SILENT, Progress
-from gimmal.client.admin.redis_layouts import BackupLayouts
-from gimmal.client.admin.requests import ask_status
-from gimmal.client.admin.restored_times import with_moved_times
 from gimmal.client.arguments import name_text
 from gimmal.client.cluster_info import addresses_of_alive
 from gimmal.client.collections.writes import batches

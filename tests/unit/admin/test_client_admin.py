@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.client.admin import requests
+from gimmal.admin import requests
 from gimmal.errors import NoRoute, RemoteProtocolError
 from gimmal.wire.messages import Digests, Message
 

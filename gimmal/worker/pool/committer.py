@@ -24,13 +24,13 @@ from gimmal.client.arguments import error_text
 from gimmal.client.commands import Commands
 from gimmal.client.deliveries import Message
 from gimmal.client.flows import AsyncFlowRunner, Flow, QueueClient, with_role
-from gimmal.client.pool.turns import SharedFeed
 from gimmal.client.queues.consumer_core import ConsumerCore, RetryBackoff, logger
 from gimmal.client.queues.feed import UNSTARTED, receipt_in
 from gimmal.client.transactions.advisory_locks import random_id
-from gimmal.client.transactions.batches import DISCARDED, NO_ROOM, UNREACHABLE, Batch, Batches, Handling, fits_batch
-from gimmal.client.transactions.second_runs import SecondRuns
 from gimmal.errors import ClientClosed, Conflict, StaleLease
+from gimmal.worker.pool.batches import DISCARDED, NO_ROOM, UNREACHABLE, Batch, Batches, Handling, fits_batch
+from gimmal.worker.pool.second_runs import SecondRuns
+from gimmal.worker.pool.turns import SharedFeed
 
 _POLL_S: Final = 0.005
 _REPEAT_AFTER_S: Final = 1.0
