@@ -480,6 +480,8 @@ class ClientCore:
             if reason == Refusal.MOVED and self.table is not None and reply.table_version == self.table.version:
                 self.address_book.on_wrong_node()
             finished += self._pending_operations.on_refusals(address, reply, self._now)
+        if self._write_sessions.refused_behind:
+            self._pending_operations.retry_oldest_writes(self._now)
         if self._write_sessions.held:
             self._pending_operations.release_held()
         return finished

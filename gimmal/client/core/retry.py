@@ -77,6 +77,7 @@ class Attempts:
         "is_uncertain",
         "late_from",
         "overloads",
+        "paused_until",
         "pauses",
         "repeats_epoch",
         "resends",
@@ -90,6 +91,7 @@ class Attempts:
         self.is_uncertain = False
         self.late_from = -math.inf  # until then the last attempt waits for its reply, even if its call is late
         self.overloads = 0  # refusals for overload: only they justify the longest pauses
+        self.paused_until = math.inf  # the time of the next attempt; infinity unless the operation waits for that
         self.pauses = 0  # doublings of the pause after any refusal
         self.resends = 0  # doublings of the wait for a reply
         self.sent_to: NodeRow | None = None  # the node that has a message to publish, if the table has changed since
@@ -142,6 +144,11 @@ class Retries:
         """Return the number of attempts of an operation, the next one included."""
         record = self.record_by_number.get(number)
         return record.attempts if record is not None else 1
+
+    def paused_until(self, number: int) -> float:
+        """Return when a refused operation is sent again; infinity if it does not wait for that."""
+        record = self.record_by_number.get(number)
+        return record.paused_until if record is not None else math.inf
 
     def restart_backoff(self, number: int) -> None:
         """Return to short pauses, because the reason for the long ones may have ended."""

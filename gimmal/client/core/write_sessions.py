@@ -88,10 +88,12 @@ class WriteSession:
             at = bisect_left(numbers, number)
             if numbers[at] != number:  # an interrupt prevented `admit`; the partition checks whether it is too old
                 insort(numbers, number)
-            return self._with_abandoned(
-                next(low_watermark for low_watermark in numbers if low_watermark in self._pending)
-            )
+            return self._with_abandoned(self.oldest())
         return self.admit(number)
+
+    def oldest(self) -> int:
+        """Return the lowest admitted number that has no reply; 0 if there is none."""
+        return next((number for number in self.numbers if number in self._pending), 0)
 
     def abandon(self, number: int) -> None:
         """Note that an operation has ended without a reply, if it was ever admitted."""
@@ -154,6 +156,8 @@ class WriteSessions:
         self.by_partition: dict[int, WriteSession] = {}
         self.openings: dict[int, WriteSession] = {}
         self.held: dict[int, WriteSession] = {}
+        # The writes that were refused for overload while an older one of their session had no reply.
+        self.refused_behind: dict[WriteSession, set[int]] = {}
         self.retry_at = math.inf
         self._next_opening = _OPENINGS_FROM
         self._pending = pending
@@ -264,6 +268,10 @@ class WriteSessions:
         for session in self.by_partition.values():
             if session.stale:
                 session.stale = {number for number in session.stale if number in self._pending}
+        for session, refused in list(self.refused_behind.items()):
+            refused.difference_update([number for number in refused if number not in self._pending])
+            if not refused:
+                del self.refused_behind[session]
         in_vain: set[int] = set()
         for session in [*self.held.values(), *self.openings.values()]:
             if not session.has_waiting() and session.opening in queued:

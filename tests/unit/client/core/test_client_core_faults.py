@@ -20,6 +20,7 @@ from gimmal.errors import (
     OutOfMemory,
     Overloaded,
 )
+from gimmal.wire import limits
 from gimmal.wire.codec import encode
 from gimmal.wire.messages import (
     ErrorReply,
@@ -298,6 +299,27 @@ def test_retries_do_not_prolong_an_overload() -> None:
     outcomes = [client.incr("key", timeout=60.0) for _ in range(100)]
     world.run(45.0)
     assert sorted(outcome.result() for outcome in outcomes) == list(range(1, 101))
+
+
+@pytest.mark.slow
+@pytest.mark.source_only
+@pytest.mark.parametrize("delay_s", [0.001, 0.01])
+def test_writes_that_overflow_the_reply_cache_take_a_round_trip_each(
+    monkeypatch: pytest.MonkeyPatch, delay_s: float
+) -> None:
+    """The text of `NotAnInteger` stands for any long reply, such as that of a large `ack_many`."""
+    monkeypatch.setattr(limits, "SESSION_REPLY_BYTES_MAX", 200)
+    world = World(table=three_nodes(partitions=1))
+    client = world.writer()
+    client.call(Commands.set, "key", "text", None)
+    world.run(0.1)
+    world.fate = lambda address, message: delay_s
+    outcomes = [client.incr("key", timeout=60.0) for _ in range(100)]
+    world.run(0.1 + len(outcomes) * 4 * delay_s)  # from the client to the leader, to its followers, and back
+    assert client.core.counters["overloaded"]
+    assert all(outcome.is_done and type(outcome.error()) is NotAnInteger for outcome in outcomes)
+    world.run(10.0)
+    assert not client.core._write_sessions.refused_behind
 
 
 def test_a_write_is_known_as_not_applied_if_each_attempt_was_refused(world: World) -> None:
