@@ -3,9 +3,9 @@
 A client is one connection. `Replies` collects results and refusals during a turn, and returns one `Reply` for each
 client.
 
-`PeerMemory` counts the memory of clients besides keys and queues. Each purpose has a limit for one client and a limit
-for all. Once all clients together have reached theirs, each may still use an allowance. So one client cannot take what
-the others need.
+`PeerMemory` counts the memory that clients occupy besides stored data, for example with unread replies or watches. Each
+kind has a limit per client, and a total limit. When the total is reached, each client may still use a small allowance,
+so that a few clients cannot lock out the others.
 
 A ROUTER socket does not report whether a client reads. So each reply contains a flow-control token, a random number,
 which the client sends back with its next request: it has then read all replies up to that one. A client cannot guess a

@@ -5,11 +5,11 @@ carry it to the leader of the meta group, and its replies carry it back. A clock
 so all nodes take the latest time. Only the time of a fenced node does not count: it may have drifted for long.
 
 The *date* is the time plus the offset in the cluster table (`gimmal.timing.calendar`). The leader of the meta group
-keeps it with the majority of the wall clocks. It closes a small gap by slowly correcting the time, and a large one by
-proposing another offset, which changes no duration.
+keeps the date close to what the wall clocks of most nodes show. It closes a small gap by slowly correcting the time,
+and a large one by proposing another offset, which changes no duration.
 
-After a restart of all nodes, none knows the time. The leader then takes it from the wall clocks, less the offset, so
-that the time without a running node counts. It is never before the end of a log.
+After a restart of all nodes, none knows the time. The leader then computes it as the wall clocks minus the offset, so
+that the downtime counts, for example towards TTLs. It never chooses a time before the last entry of a restored log.
 
 A node serves no partition before it has the time, because its own clock may be wrong.
 

@@ -82,11 +82,13 @@ class NodeIo(Protocol):
 
 
 class NodeCore:
-    """One node. `journal` is the content of its data directory, empty without one.
+    """One node. `journal` is the content of its Raft journal file, or empty if it has none.
 
     - `uuid`: 16 random bytes that identify this start of the process.
-    - `boot_id`: identifies the time since the machine was started; empty if that is unknown.
-    - `log_bytes`: the size of the logs kept for followers that are behind, and again for followers that get snapshots.
+    - `boot_id`: changes with each boot of the machine, and so shows whether unsynced writes may be lost; empty if it is
+      unknown.
+    - `log_bytes`: how much committed log the node keeps for followers that are behind. Followers that are catching up
+      get the same amount again (`gimmal.replication.catch_up.retention`).
     - `meter`: counts and times operations. Only a node that serves metrics has one.
 
     `transport_status` returns the figures of its sockets and its disk for the node's status.
@@ -117,8 +119,8 @@ class NodeCore:
         self.meter = meter
         self._started_at_s = now.seconds
         self._now = now
-        self._lease_grants: object = None  # as of the last `on_lease` of the data plane
-        self._verdict = NO_VERDICT  # as of its last `on_slow_nodes`
+        self._lease_grants: object = None  # the grants when the data plane was last told of the lease
+        self._verdict = NO_VERDICT  # the slow nodes of which the data plane was last told
         self._cluster = b""
         self._missing_files = ""
         self._cluster_clock = ClusterClock(config.name, self.data.clock)
@@ -155,7 +157,7 @@ class NodeCore:
 
         Raises:
             SecondCluster: another cluster has this node or its address, or its journal is old. The process must end.
-            ConfigError: the cluster has a feature level that this node does not support. Likewise.
+            ConfigError: the cluster has a feature level that this node does not support. The process must end.
         """
         control = self.control
         if type(message) in TIMED and message.cluster == control.cluster:
@@ -164,24 +166,28 @@ class NodeCore:
         self._sync_planes(now)
 
     def on_other_protocol(self, version: int, now: Instant) -> None:
-        """Process that a node has sent a frame of another protocol version. Raises `SecondCluster`."""
+        """Handle a frame from a node with another protocol version.
+
+        This may raise `SecondCluster` during a bootstrap, because the sender's cluster may already include this node.
+        """
         self.control.has_work = True
         self.control.lifecycle.on_other_protocol(version, now.seconds)
 
     def on_unreachable(self, address: str, now: Instant) -> None:
-        """Process that a connection to a peer address broke, and that the address does not answer any more."""
+        """Handle a peer whose connection broke and whose address does not answer. It may have failed."""
         self.control.on_unreachable(address, now.seconds, is_refused=False)
         self._sync_planes(now)
 
     def on_refused(self, address: str, now: Instant) -> None:
-        """Process that a peer address refuses connections: the process has ended."""
+        """Handle a peer whose address refuses connections, which shows that its process has exited."""
         self.control.on_unreachable(address, now.seconds, is_refused=True)
         self._sync_planes(now)
 
     def leave(self, now: Instant) -> None:
-        """Begin a controlled shutdown: transfer all leaderships, then leave all in-sync sets. `has_left` ends it.
+        """Begin a controlled shutdown: transfer all leaderships, then leave all in-sync sets.
 
-        Without it, writes to the partitions of this node would wait until the other nodes have detected a failure.
+        It is complete when `has_left` is true. Without a controlled shutdown, writes to the partitions of this node
+        would wait until the other nodes have detected a failure.
         """
         self.had_to_leave = not self.data.has_left
         self.data.leave(now)
@@ -194,7 +200,11 @@ class NodeCore:
     # -- the turn -------------------------------------------------------------------------------------------------
 
     def end_turn(self, io: NodeIo, now: Instant) -> bool:
-        """Run what is due, then store, then send. Return False if the turn only read: the deadline is unchanged."""
+        """Run what is due, then store, then send.
+
+        Return False if the turn has only answered reads. `next_deadline` is then unchanged, so the caller can keep its
+        timer.
+        """
         if not self.tick(now):
             io.reply(self.drain(), now)
             return False
@@ -284,7 +294,7 @@ class NodeCore:
     def on_restored(self, replicas: dict[int, StoredReplica], now: Instant, *, is_damaged: bool = False) -> None:
         """Register the node with the replicas that its disk has, by partition. Call it once, also without any.
 
-        `is_damaged`: synced data of them is missing.
+        `is_damaged` says that the write-ahead log has lost data that had been synced.
         """
         self._cluster_clock.on_restored(max([replica.last_ms for replica in replicas.values()], default=0))
         self.data.disk = DiskStream(replicas)
@@ -297,7 +307,7 @@ class NodeCore:
             self.data.disk.rewrite.repair()
 
     def on_files_checked(self, problem: str) -> None:
-        """Record that files of the data directory are missing, with the advice; an empty text if none is."""
+        """Record the result of a check for missing files. `problem` is the text for operators, or empty."""
         self._missing_files = problem
         if self.data.disk is not None:
             self.data.disk.missing_files = problem

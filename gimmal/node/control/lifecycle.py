@@ -9,9 +9,10 @@ A node leaves a cluster that never replied, and looks for another one. It stays 
 of the first members, or has voted: the journal binds its later incarnations too. If another process registers under
 its name, the node loses its registration and requests a new one.
 
-A node that is alone in its cluster stops when another cluster invites it by its name: it has restarted empty while that
-cluster could not reach it, and has bootstrapped a second one. Likewise, the only voter stops when another node has
-a table that is newer than its journal. After a restart, it listens for both before it elects itself.
+Two rules protect against a split brain. A node that is alone in its cluster stops when another cluster invites it by
+name, because it must have restarted empty and bootstrapped a second cluster by mistake. A cluster's only voter stops
+when another node has a newer table than its journal, because that journal must be an old copy. After a restart, the
+only voter waits `INVITED_WITHIN_S` for such messages before it elects itself.
 """
 
 import math

@@ -6,8 +6,9 @@
     MetaMember     this node's member of the meta group
     TableSync      the newest table
 
-It contains only the rules for which messages count: messages of other clusters and messages for another incarnation
-are rejected, except Raft messages: a voter outlives the incarnations of its node.
+These components make the decisions, and the plane only filters their messages. It rejects those of other clusters, and
+those for another incarnation of this node. Raft messages may be for any incarnation, because a voter keeps its identity
+when its node restarts with its journal.
 
 `has_work` is True after any event for one of the components. In other turns no component is asked for anything.
 """

@@ -3,7 +3,8 @@
 Such a node is *shut out*, usually because another process has taken its name. The cluster sends everything for that
 name to the other process. So no leader compares the logs of the node with its own, and none can notice that it lacks
 acknowledged writes. The requests to register are the only sign of these replicas. A node is also shut out if the meta
-group has forgotten its last run, because a comparison of logs would not protect its last writes.
+group has forgotten its last incarnation, as after a voter's journal was replaced by an old copy. If it could register,
+a leader might truncate its last acknowledged writes as uncommitted.
 
 The leader of the meta group cannot tell from a request whether the replicas have such writes, so it reports each of
 these nodes. It stores nothing: the nodes repeat their requests, and the next leader learns of them in the same way.

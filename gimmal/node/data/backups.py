@@ -1,8 +1,8 @@
-"""The leader's part of a backup of one instant: pauses writes, freezes states, and keeps these until they are read.
+"""The leader's part of a point-in-time backup: pauses writes, takes snapshots, and keeps them until they are read.
 
-`gimmal.store.backups` has the commands. A backup is never wrong because of what happens here, and never harms the node.
-Instead the node *gives it up*: it resumes the writes, frees the states, and answers all further requests with None or
-a refusal. It does so when
+`gimmal.store.backups` has the commands. If a backup could become inconsistent or harm the node, the node *gives it up*:
+it resumes the writes, frees the snapshots (*frozen states*), and answers all further requests with None or a refusal.
+It does so when
 
 - the pause has lasted `PAUSE_S`, or the client's connection closes during it;
 - it stops leading a partition that is not read yet;

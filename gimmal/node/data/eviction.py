@@ -1,9 +1,10 @@
 """Evicts cache while a node exceeds its memory limits, the least recently used keys first. Reads count as use.
 
-Cache may take what the kept data leaves of a limit. Only the leader of a partition can evict its keys, and the leaders
-do so at the same time. So each node divides that room among the leaders of its replicas (`share_of`), and evicts down
-to its own share. A leader that needs less than its share keeps all that it has, and the others share the rest. The
-shares are the same before, during and after the evictions of the others, so they remove the excess exactly once.
+Cache may use the part of a memory limit that the data which cannot be evicted (*kept* data) leaves free. A node holds
+replicas of several leaders, and only the leader of a partition can evict its keys. If each leader evicted the whole
+excess, too much would go. So each node divides the room for cache among these leaders (`share_of`), and evicts from the
+partitions that it leads down to its own share. A leader that needs less than its share keeps all that it has, and the
+others share the rest. Evictions do not change the shares, so the leaders can evict concurrently.
 
 Nodes with the same replicas and limits compute the same shares, and need no message. In a larger cluster one node may
 be fuller than the others, for example with a long queue. If its excess stays, it tells the leaders their shares.

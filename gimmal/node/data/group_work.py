@@ -1,9 +1,11 @@
 """A work budget for each turn of the loop, so that writes to many consumer groups or members do not stall a node.
 
-Each group has entries of its own for a message. So a command of a few kilobytes that adds or drops 1,000 messages can
-change 256,000 entries. Work is counted in messages times groups. These count in the same unit: writes of many
-members, a REMOVE_RANGE, and transactions (`change_work`, `removal_work` and `dry_run_work` of `gimmal.store.members`),
-and removals from lists (`gimmal.store.lists.costly_work`). So do deliveries, and commands that settle many of them.
+Each consumer group keeps its own state for every message. So a command of a few kilobytes that adds 1,000 messages to a
+queue with 256 groups makes 256,000 changes. The unit of work is one such change.
+
+Other expensive commands are estimated in the same unit, and share the budget: writes of many members of a collection,
+REMOVE_RANGE and transactions (`change_work`, `removal_work` and `dry_run_work` of `gimmal.store.members`), removals
+from lists (`gimmal.store.lists.costly_work`), deliveries, and commands that settle many deliveries.
 
 Every replica does this work when the command has committed, and many commands may commit in one turn. So a command
 counts from its proposal until the end of the turn in which it commits.

@@ -1,10 +1,11 @@
 """Keeps a list of a partition's keys between the pages of a scan, so that removals do not make it repeat keys.
 
-A listing also lets a page begin at any position, to which a dict would have to walk. It copies only references, and
-scans with the same stamp share it (`gimmal.store.scan_cursors`).
+Such a *listing* also lets a page begin at any position, whereas a dict must be iterated up to it. It copies only
+references. Scans share a listing if no key was removed between their starts (`gimmal.store.scan_cursors`).
 
-Listings are a cache. A scan without one still ends, but may repeat keys. A count would be too high, so its client
-begins the partition again. To ensure that counts end too, they displace the listings of scans, and wait for each other.
+The memory for listings is limited, so the node may drop one. A SCAN still finishes without it, but may repeat keys. A
+COUNT would count these twice, so its client starts the partition again. To keep that from repeating forever, a COUNT
+may evict the listing of a SCAN, but waits rather than evict one that another COUNT is using.
 """
 
 from typing import Any, Final, TypeAlias

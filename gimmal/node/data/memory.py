@@ -1,24 +1,28 @@
 """Decides which writes fit into the memory limits of a node.
 
 Data is either *cache*, which `gimmal.node.data.eviction` removes to make room, or *kept*. So only kept data can fill a
-node, and there is one rule: **a write is accepted if it fits beside the kept data, below its ceiling.** The more a
-write helps to empty the node, the higher its ceiling is. These are all thresholds, as a part of each limit:
+node, and there is one rule: **a write is accepted if it and the kept data together stay below the ceiling for its kind
+of write.** The more a write helps to empty the node, the higher its ceiling is. For example, workers may exceed the
+limit, because a job often has to write before its message can be freed. All thresholds, in percent of each limit:
 
-     75 %  `status` and an alert warn *              the operator has time to act
-     85 %  fewer jobs with `on_dead` in flight *     each one that dies is copied, which cannot be refused
-     90 %  no new messages or list items             a backlog stops its producers while logins still work
-     90 %  no further replicas *                     the node needs the rest for new data
-     95 %  none for a repair or a drain either *     they must be able to move a backlog that takes 90 %
-     95 %  no items for long sorted sets or streams  they may be a backlog too, or a ranking that no backlog should stop
-     95 %  no texts of failures *                    the first failures of a full backlog still have theirs
-     97 %  the gateway gives RQ no jobs *            its results are larger than its jobs
-     99 %  likewise if it has stored no results *    a job needs some room even then
-    100 %  no other writes                           the limit itself
-    105 %  no messages from workers                  they produce follow-up jobs even when keys have taken the rest
-    110 %  no other writes from workers              they store results even when follow-up jobs have taken the rest
-    115 %  no restore, no copy of a full replica *   a node must take what an equal one held, with its pending writes
+     75 %  * `status` and an alert warn, so that the operator has time to act.
+     85 %  * Queues with `on_dead` deliver fewer jobs, because each job that dies is copied, which cannot be refused.
+     90 %    New messages and list items are refused, so that a backlog leaves room for keys, such as login sessions.
+     90 %  * Rebalancing adds no replicas to the node, because it needs the rest for new data.
+     95 %  * Repairs and drains add none either. Their ceiling is higher so that they can move a backlog of 90 %.
+     95 %    Long sorted sets and streams stop growing. They may be a backlog too, but may also be a ranking, which
+             should keep working when a queue is full.
+     95 %  * The error texts of failed messages are dropped. So a backlog of 90 % has room for its first errors.
+     97 %  * The gateway gives RQ workers no jobs, because RQ's results are larger than its jobs.
+     99 %  * The gateway does so even if RQ has stored no results, because a running job still needs some memory.
+    100 %    All other writes are refused, except those below.
+    105 %    Messages from workers are refused. Up to here, jobs can enqueue follow-up jobs on a full node.
+    110 %    Other writes from workers are refused. Up to here, jobs can still store their results.
+    115 %  * Restores and copies of a full replica stop. A node must be able to take all that another node with the
+             same limit has held, including its pending writes.
 
-Other modules apply those with a star. A write that adds nothing, such as a delete or an ACK, is always accepted.
+Other modules apply those with a star, except that this one limits restores. A write that adds nothing, such as a delete
+or an ACK, is always accepted.
 
 The limits apply to all replicas on the node, also to those of other leaders. Pending writes count too. If the
 decision depends on them, a write waits for their end. `docs/explanation/decisions.md#cache-and-eviction` has the

@@ -1,14 +1,15 @@
 """Snapshots for paged reads (READ_RANGE), so that all pages show a collection in the same state.
 
-A page names the version of the first one. As long as the key has that version, any leader can answer it from the
-collection. But a writer may be faster than the reader. So with the first page, the leader keeps the members of a range
-that has at most `limits.SNAPSHOT_MEMBERS_MAX`. That copies references only.
+The request for each later page names the version that the key had at the first page. As long as the key has that
+version, any leader can answer from the collection itself. But the read of a key that changes often would never finish.
+So with the first page, the leader keeps the members of a range that has at most `limits.SNAPSHOT_MEMBERS_MAX`. That
+copies references only.
 
 A read snapshot is no part of the partition's state. If it is missing, and the key has changed, the client begins again.
 
-Read snapshots do not count for `max_memory`, so that a full node serves them too. A new one needs the others to hold
-less than `KEPT_BYTES_MAX` of their own. All that they can hold beyond that is in the partitions at that moment: one
-copy of it.
+Read snapshots do not count for `max_memory`, so that a full node serves them too. Instead, the node refuses a new one
+while the existing ones hold `KEPT_BYTES_MAX` that they do not share with the stored collections. Later writes can raise
+their memory above that limit, but at most by one copy of the data that was stored at that moment.
 """
 
 from dataclasses import dataclass

@@ -2,10 +2,12 @@
 
 - A read is answered from committed state: at once under a lease, else when the followers have confirmed the leader.
 - It waits while a transaction has locked one of its keys, and until the EXPIRE of an expired key has committed.
-- The first versioned read of a partition waits until TRACK_CHANGES has committed.
+- A transaction's read also returns versions, for the detection of conflicts. The first such read of a partition waits
+  for the commit of TRACK_CHANGES, which makes the partition record deletions and TTL changes.
 - A read under leader epoch 0 accepts stale data. It needs no confirmation, and a follower may answer it.
 
-The commands that a component executes take the same way, as far as their `Runs` asks for it.
+Unlogged commands that a component executes, such as WATCH, also pass through here. The component declares with `Runs`
+which of these waits apply to each.
 """
 
 from typing import Any, Final

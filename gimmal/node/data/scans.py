@@ -4,7 +4,7 @@ A node that computes for seconds without a heartbeat would be fenced.
 
 - `Scanner` answers reads of many keys or messages, and finds the keys that a DELETE_PREFIX deletes. All of them
   together examine at most `limits.SCAN_TURN_MAX` keys and messages in one turn.
-- `StateReaders` sends one partition after the other to a backup that is not one instant, one chunk for each request.
+- `StateReaders` serves the backups that are not point-in-time: one partition after the other, one chunk per request.
 - `TableResponder` sends the table, and `DigestResponder` the digests of replicas.
 """
 

@@ -2,8 +2,9 @@
 
 Nothing is logged.
 
-A watch begins as a read: `Reads` passes it on when it could answer a GET. Its reply needs no further lease.
-Each committed state that follows that read was the current one at some time while the request waited.
+A watch begins as a linearizable read: `Reads` passes it on when it could answer a GET. The leader need not check its
+lease again for the reply, because every state that commits after that read was current at some time while the request
+waited.
 
 While a partition has watches, its `Keys` report every record that is stored or removed (`Keys.on_change`). So a command
 wakes the watchers of all keys that it changes, whether it names them or not. The replies are made at the end of the
@@ -12,8 +13,9 @@ turn, when no command is applied halfway.
 A watch is identified by its connection and a number that the client chooses. A request with the same number replaces
 it: that is a retry, or with a wait of 0 a cancellation.
 
-A WATCH_LIST stands in a line, and each new item of its list wakes only the first request there. Otherwise all idle
-workers would log a pop for each item. A woken client may never pop, so all others follow if the list stays for a while.
+Blocking pops wait with WATCH_LIST. These requests form a queue for each list, and each new item wakes only the first of
+them. Otherwise all idle workers would log a pop for each item. The woken client may fail before it pops, so the leader
+wakes all others if the list still has items after `WAKES_ALL_AFTER_S`.
 """
 
 import math

@@ -1,9 +1,10 @@
-"""Tells a node that `gimmal.open` has restarted which earlier clients have exited, so that it need not await them.
+"""Tells the restarted node of a local store (`gimmal.open`) which of its earlier clients have exited.
 
 `docs/explanation/decisions.md#timers-after-a-failover` has the reasons.
 
-A new leader gives the clients of its predecessor some time to come back. The node of a local store may end before that
-time has passed, again and again. But it knows which clients cannot come back: those from before the store closed.
+A new leader normally gives consumers some seconds to reconnect before it redelivers their messages. If only short
+scripts use a local store, its node may exit before that each time, and would never redeliver them. So it does not wait
+for clients from before the store was last closed, because they cannot return.
 """
 
 from collections.abc import Callable

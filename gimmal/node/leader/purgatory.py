@@ -3,17 +3,18 @@
     condition            operations                                         until
     a partition number   all that are for this partition                    its new leader knows what is committed
     (partition, lock)    those that need this lock of a transaction         `LockWaits` finds it free
-    (..., TO_TAKE)       PREPAREs and RESERVEs that need it, after those    the same, or it answers them as too late
+    (..., TO_TAKE)       PREPAREs and RESERVEs that want to take this lock  it is free, or their deadline passes
     FREE_MEMORY          writes that may fit after the pending writes       `MemoryLimiter` accepts or refuses them
     GROUP_WORK           writes for many groups or large collections        `GroupWork` has room for them
-    DECISION_WORK        such COMMITs with participants, before those       the same
+    DECISION_WORK        expensive COMMITs whose participants hold locks    `GroupWork` has room for them
     (CATCH_UP, ...)      a client's writes that outrun a follower           `Throttle` lets them continue
     BACKUP_PAUSE         all writes, while a backup freezes the partitions  `Backups` ends the pause
     NEXT_TURN            PUBLISH, once the limit of a turn is used up       a later turn has time for them
 
-Operations with the same condition leave in the order of their arrival. All count towards one memory limit of their
-client. The component that has delayed an operation decides when its condition is met, and the handler does so for a
-partition. Consume requests wait elsewhere (`WaitQueue`).
+Operations with the same condition leave in the order of their arrival. TO_TAKE is served after the other operations
+that wait for the same lock, and DECISION_WORK before GROUP_WORK. All count towards one memory limit of their client.
+The component that has delayed an operation decides when its condition is met, and the handler does so for a partition.
+Consume requests wait elsewhere (`WaitQueue`).
 """
 
 from collections import Counter, deque

@@ -1,11 +1,13 @@
 """The node's side of a read cache in shared memory, from which the clients of `gimmal.open` read without a request.
 
-One rule keeps their reads linearizable: a key is in the table only while this node would answer a GET of it at once,
-and with that record. `docs/explanation/local-reads.md` explains the protocol.
+One rule keeps their reads linearizable: a key is in shared memory only while this node would answer a GET of it at
+once, and with that record. `docs/explanation/local-reads.md` explains the protocol.
 
-- A commit drops its keys before any reply leaves. So does a PREPARE, because a GET waits for a locked key.
-- A key is added only when all commits were reported. Else a reader could see one write, and then miss an earlier one.
-- An entry ends a little before its key expires.
+- The node removes the keys of a committed write from shared memory before any reply leaves. It also removes those that
+  a PREPARE locks, because a GET waits for a locked key.
+- It adds a key only after it has removed those of all committed writes. Otherwise a reader could see one write, and
+  then miss an earlier one.
+- An entry expires a little before its key, because the readers' clock may be slower than the time of the cluster.
 - Nothing is shared once the cluster has a second node, whose clock may advance the time of the logs.
 """
 

@@ -4,7 +4,8 @@
 the clients take turns as the follower advances. A deletion waits only behind an earlier write of its client, so that
 their order stays. Reads never wait, nor do the commands of consumers, whose leases would expire meanwhile.
 
-A write must not fail because of this. So it continues in any case when half of its time has passed.
+A write must not fail because of this. So it waits for at most half of its remaining timeout, and never longer than
+`_WAIT_S_MAX`.
 """
 
 import math

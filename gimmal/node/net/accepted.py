@@ -1,8 +1,9 @@
 """Lets a node inspect and close single TCP connections that libzmq has accepted, through their file descriptors.
 
 libzmq reports only the descriptor of a connection. `shutdown` on it ends the connection. Then libzmq closes it, as if
-the peer had disconnected. libzmq may close a descriptor at any time, and use its number again. So each use compares the
-cookie of the socket, which no later connection has.
+the peer had disconnected. libzmq may close a descriptor at any time, and use its number again. So before it acts on a
+descriptor, the node checks that it is still the same connection, by the socket's *cookie*: a unique id on Linux
+(SO_COOKIE), and its addresses elsewhere.
 """
 
 import os

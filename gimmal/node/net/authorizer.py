@@ -1,7 +1,8 @@
 """Authorization: refuses the operations for which a client has no permission, before they reach the node's core.
 
-A key that was withdrawn ends its connections: libzmq asks the authenticator only about new ones. So does a permission
-that was withdrawn: operations are checked when they arrive, and a consume request may then wait for a minute.
+When a client's credentials are revoked, the node closes its connections, because libzmq authenticates only new ones. It
+also closes them when the client loses a permission, because operations are checked only on arrival, and a consume
+request that has passed may wait for another minute.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,8 @@
 """Limits the connections of a node: their number, in all and for each address, and the input that waits for the node.
 
-libzmq accepts every connection, and reads it as fast as it can. So the node ends a connection afterwards. A connection
-is *admitted* when its handshake is complete. With keys, that of a stranger never is.
+libzmq accepts every connection, and reads it as fast as it can. So the node cannot refuse a connection, and instead
+closes one that exceeds a limit. A connection is *admitted* when its handshake is complete. If the cluster uses
+credentials, a peer without valid ones is never admitted.
 """
 
 import logging

@@ -1,12 +1,12 @@
 """Numbers published messages and sends them to the subscribers of a node. No I/O.
 
-A new receiver (`gimmal.wire.topics`) gets a confirmation with the number of the next message and the leader's epoch:
-for a channel from the leader, for a pattern from every node. A node confirms only while it has a lease. A client
-without a confirmation subscribes again.
+A *receiver* is one subscription to a channel or pattern (`gimmal.wire.topics`). A new one gets a confirmation with the
+number of the next message and the leader's epoch: for a channel from the leader, for a pattern from every node. A node
+confirms only while it has a lease. A client without a confirmation subscribes again.
 
 `gimmal.node.pubsub.routes` reports which receivers there are, and takes the messages to their connections. A topic
-without receivers is dropped after 60 s, or at once if there are too many. A receiver that returns later finds a new
-series, and reports a gap of unknown size.
+without receivers is dropped after 60 s, or at once if there are too many. Its numbering then restarts in a new
+*series*, so a subscriber that returns later cannot count what it has missed, and reports a gap of unknown size.
 """
 
 import heapq

@@ -1,11 +1,12 @@
 """Keeps the death notices of `on_dead` from filling a node, by delivering fewer jobs while memory is short.
 
-A notice is a copy of a dead job. A leader cannot refuse it, because it refuses no failure. And a worker frees it only
-by enqueueing another job, which a full node does refuse. So a backlog that dies faster than its notices are handled
-would stop the store for good.
+When a job fails for the last time, its queue stores a copy as a *notice* for the `on_dead` handler. A leader cannot
+refuse that copy, because it must always accept the report of a failure. A worker frees a notice only by enqueueing
+another job, which a full node does refuse. So a backlog that dies faster than its notices are handled would stop the
+store for good.
 
-A queue with notices therefore has only as many jobs in flight as could all die. While no notice waits, each free slot
-of a worker gets a job in any case, so that a healthy queue still empties a full node.
+The leader therefore delivers only as many jobs of such a queue at a time as it has memory for their notices. While no
+notice waits, each free slot of a worker gets a job in any case, so that a healthy queue still empties a full node.
 """
 
 from collections.abc import Callable

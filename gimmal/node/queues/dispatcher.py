@@ -3,11 +3,12 @@
     CONSUME ──> waits (`WaitQueue`) ── a message is ready ──> GRANT ── committed ──> reply with the messages
                                                                   └── the consume has ended ──> CANCEL_GRANT
 
-A GRANT does not wait for the commit of the PRODUCE or ACK that makes its messages ready: one Append carries both.
-`PoisonMessages` replaces it by GRANT_TOGETHER while messages of lost consumers need not be alone.
+A GRANT does not wait for the commit of the PRODUCE or ACK that makes its messages ready: one Append carries both. A
+GRANT redelivers the messages of a lost consumer one at a time, in case one of them has crashed it. While none is
+suspected of that, `PoisonMessages` chooses GRANT_TOGETHER, which redelivers them in batches.
 
-It also reacts to time: consume requests time out, message leases expire (LEASE_EXPIRED), delayed messages become due,
-and consumers are lost (CONSUMER_LOST).
+The dispatcher also reacts to time: consume requests time out, message leases expire (LEASE_EXPIRED), delayed messages
+become due, and consumers are lost (CONSUMER_LOST).
 """
 
 import math

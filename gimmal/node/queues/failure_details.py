@@ -1,11 +1,12 @@
 """Leaves error texts and the names of consumers out of the log when a node is short of memory.
 
-A leader refuses neither a delivery nor a failure, so each message has counted their memory in advance
-(`PER_GROUP_BYTES`). Only texts and names come on top. They end before they fill the node, so that the workers can still
-write when the cause of the failures is gone. The decision is in the log, so all replicas store the same.
+A full leader must still deliver messages and accept nacks, so each message reserves the memory for that when it is
+produced (`PER_GROUP_BYTES`). Error texts and consumer names are not part of this reserve. The leader stops storing them
+before they fill the node, so that the workers can still write when the cause of the failures is gone. The decision is
+in the log, so all replicas store the same.
 
-The frames of a traceback are larger than most jobs, and would take their room. So they end much earlier: when the texts
-of all failures on the node have reached a small share of its limit.
+A traceback is larger than most jobs, and would take the memory that they need. So the leader drops tracebacks much
+earlier than error texts: when the texts of all failures on the node have reached a small share of its limit.
 """
 
 from collections.abc import Callable

@@ -2,8 +2,9 @@
 
 Clients send keepalives every second to the leader and to the other replicas. A client is alive while the connection of
 its keepalives is open, even if it is too busy to send any. It is lost if it does not reconnect within `RECONNECT_S`, or
-without a connection after `CLIENT_SILENCE_S` (5 s) without a keepalive. The messages of a lost client are redelivered
-and count the loss; those of a client that says that it ends are redelivered without that.
+without a connection after `CLIENT_SILENCE_S` (5 s) without a keepalive. The leader redelivers the messages of a lost
+client, and counts a lost consumer for each, to detect poison messages. It counts none if the client has announced its
+exit with `Disconnect`.
 
 A new leader knows from the replicated state which clients have messages in flight, and gives them another 5 s. If they
 remain silent, their messages are redelivered without a failure, as the failover may have been the cause. After a
@@ -13,8 +14,8 @@ A new leader does not wait that long for a client of which it knows more:
 
 - As a follower, it has seen the connection of the client end. The time to reconnect then counts from that end. A live
   client does not close that connection, also while it is idle.
-- The client has ended before a local store was closed (`ClosedStore`). It is lost at once, and that counts unless it
-  has ended in order.
+- The client has ended before a local store was closed (`ClosedStore`). Its messages are redelivered at once, and count
+  a lost consumer unless the client has closed cleanly.
 """
 
 import math

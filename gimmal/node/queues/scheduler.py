@@ -1,13 +1,15 @@
 """Produces the messages of cron and interval schedules when they are due, for the queues that a node leads.
 
 Each schedule has a timer for its planned time. When that is due, the leader computes the first time after now, and
-proposes a FIRE with it (`gimmal.store.queues.schedules`). So times that were missed give one message. The commit of the
-FIRE sets the next timer. A timer names the version of its schedule, and is dropped if that has changed.
+proposes a FIRE with it (`gimmal.store.queues.schedules`). So a schedule that has missed several times, for example
+during an outage, produces only one message for them. The commit of the FIRE sets the next timer. A timer names the
+version of its schedule, and is dropped if that has changed.
 
 The planned times are replicated, so a new leader evaluates no rule before it is due.
 
-They are dates, so they come early or late when the date of the cluster is corrected. After a correction, the leader
-looks for an earlier time that has not fired, and plans that one.
+Planned times are calendar dates, so a correction of the cluster's date affects them. If the date is set back, a planned
+time may be too far ahead. So after a correction, the leader plans the first time after the new date that has not fired
+yet, if that is earlier.
 """
 
 import math

@@ -1,7 +1,7 @@
 """File I/O in the data directory: durable writes, spare space for a full disk, and the write-ahead log's segments.
 
 After an error of the disk, the node has to stop: when fsync fails, the kernel may drop the data, and a second fsync
-succeeds nevertheless. `DurableFiles` enforces this for both.
+succeeds nevertheless. `DurableFiles` enforces this for the journal and for the write-ahead log.
 
 The segments (`gimmal.wire.segments`) are in the folder `log`. They are created, appended to and deleted; their frames
 never change. Appended data is on the disk after `sync`; only the last segment can have other data. The file `failed` in

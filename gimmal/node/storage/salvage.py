@@ -6,18 +6,20 @@ It works without a meta group, in three steps:
     choose_replicas  the directory for each partition, and the partitions that may lack acknowledged writes
     final_state      the state of a chosen replica
 
-**The choice** needs no journal. The best replica has the greatest end: the epoch of its last entry, then its number.
-The leader of that epoch had all earlier acknowledged writes. So the best replica has every acknowledged write that
-another one has, unless data loss was accepted in between. Its uncommitted entries count, because a follower learns of
-a commit after the client. Some of them may be writes without a reply, which may take effect as after any timeout.
+**Choosing a replica** needs no journal. The best replica has the greatest end: the epoch of its last entry, then its
+number. The leader of that epoch had all earlier acknowledged writes. So the best replica has every acknowledged write
+that another one has, unless data loss was accepted in between. Its uncommitted entries count, because a follower learns
+of a commit after the client. Some of them may be writes without a reply, which may take effect as after any timeout.
 
-**The doubts** need the cluster table, which is replayed from the newest intact journal. A partition is complete if that
-table has one of the given replicas in its ISR or ELR, and the directory has all that this replica has acknowledged.
-Without the journals of most voters, the others may have continued with later tables: see `Salvage.is_current`.
+**Finding the partitions that may lack writes** (`Doubt`) needs the cluster table, which is replayed from the newest
+intact journal. A partition is complete if that table has one of the given replicas in its ISR or ELR, and the directory
+has all that this replica has acknowledged. Without the journals of most voters, the others may have continued with
+later tables: see `Salvage.is_current`.
 
-**The moment.** Copies of running nodes may be of different moments. Each partition is then complete at another time,
-so transactions may be partial. It shows in a replica that should have all committed entries, and lacks some. That needs
-a node with both partitions: those without one cannot be compared, unless their nodes have stopped in order.
+**Detecting copies from different times.** If the directories were copied from running nodes, each partition may end at
+a different time, so a transaction may be only partly included. An earlier copy is recognized by an in-sync replica that
+lacks entries which another replica has committed. This can compare two partitions only if some node has both. Otherwise
+the result is reported as not comparable, unless their nodes were shut down cleanly.
 
 This module does no I/O. `gimmal.node.storage.stopped_node` reads the files.
 """

@@ -5,7 +5,7 @@ coordinator has the decision, and aborted otherwise. A coordinator drops a decis
 committed its FINISH.
 
 If the coordinator is missing or may lack writes, the decision may be lost. Then the transaction is aborted too, and
-named.
+reported as `Undecided` with its keys and queues, so that the operator can check them.
 """
 
 from collections.abc import Mapping, Sequence

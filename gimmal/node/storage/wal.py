@@ -6,7 +6,8 @@ first writes and syncs again what was not known to be synced. That is the end of
 After damage or an error of the disk, it writes a copy of all replicas instead. The new segments replace the earlier
 ones when a later header says that those are not needed any more. Until then, a start that is interrupted leaves the
 earlier ones valid, and the next start deletes its incomplete copy. Segments that the node could not read are never
-deleted: it sets them aside. So it does with the whole log before it replaces a replica that has become void.
+deleted: it sets them aside. It also sets the whole log aside before it replaces a replica after accepted data loss,
+because the log may have the only copy of the lost writes.
 
 A start also writes a copy if the log is far larger than its data or slow to replay, because the node of a local store
 may never run long enough for a rewrite. Without space for that copy, it continues the long log.

@@ -3,13 +3,14 @@
     COMMIT at the coordinator ── FINISH ──> participant ── FORGET ──> coordinator
     deadline at a participant ── RESOLVE ──> coordinator ── ABORT ──> participant
 
-FINISH, FORGET and ABORT each follow from a committed entry, never from the state of a leader: it may have been replaced
-without knowing it. So any of them may be lost, late or repeated. FINISH and RESOLVE are sent again every 0.2 s.
-A leader does not log one again before it has committed: the repeats would slow down a slow partition further.
+A leader sends FINISH, FORGET and ABORT only as the result of a committed entry, never from what only it knows, because
+it may have been replaced without noticing. So any of them may be lost, late or repeated. FINISH and RESOLVE are sent
+again every 0.2 s. A leader does not log one again before it has committed: the repeats would slow down a slow partition
+further.
 
 The reply to a COMMIT waits until all participants have finished, so that every later call finds all its steps. A leader
-that is replaced meanwhile leaves the reply to the next one, which gets a retry. The coordinator logs one FORGET for
-all.
+that is replaced meanwhile leaves the reply to the next one, which gets a retry. The coordinator logs one FORGET for all
+participants, which deletes its record of the decision.
 """
 
 import math

@@ -6,7 +6,7 @@ refused there.
 
 PREPAREs have a second queue for each lock. All other operations go first, because they do not take the lock. So a read,
 or a COMMIT that holds locks elsewhere, waits for one transaction and not for all. A PREPARE that still waits at its
-deadline gets a vote against it, and takes no lock.
+deadline is answered with a vote to abort, and takes no lock.
 
 A write also waits for the `AdvisoryLocks` of others. A RESERVE waits as a PREPARE does, and in the same queue.
 On a busy key one advisory lock follows another, so an operation that needs two such keys would never find both free.
