@@ -1,7 +1,8 @@
 """Bootstraps a cluster from nodes that have none, or finds an existing cluster to join.
 
-Nodes send Hello to their seeds, and to all nodes that they hear from. A node with `expect` that knows so many nodes
-without a cluster, itself included, becomes the coordinator of an attempt, as in a two-phase commit:
+Nodes send Hello to their seeds, and to all nodes that they hear from. The setting `expect` is the number of nodes that
+form a new cluster. A node that has this setting and knows that many nodes without a cluster, itself included, becomes
+the coordinator of an attempt, as in a two-phase commit:
 
     Lock -> Locked, from every node -> the coordinator creates the cluster table and sends it to all as Genesis
 
@@ -16,7 +17,8 @@ and should be their number. Reasons and limits: `docs/explanation/consensus.md`,
   bootstrap of this cluster, the reply is the Genesis, which it may have missed, as long as this member has it.
 - **Invitations**: members send ClusterInfo to the addresses of missing nodes, so that a node that has restarted empty
   finds its cluster. A node without seeds waits `INVITED_WITHIN_S` for one before it bootstraps. A node with seeds
-  accepts one only from a cluster that has one of them: it may have the address of a failed node of another cluster.
+  accepts an invitation only from a cluster that includes one of its seeds, because the node may have been given the
+  address of a failed node of an unrelated cluster.
 - Nodes of other clusters also get ClusterInfo. Each address gets at most one reply per `_INFO_EVERY_S`.
 """
 

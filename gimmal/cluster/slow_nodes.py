@@ -9,12 +9,14 @@ and gets `SlowNodes` in return. The leaders of the partitions act on that, and k
   of its peers. Only nodes that store writes are compared, because an idle disk is always fast.
 - **It flaps** if it drops out of the in-sync sets again and again, `RATIO` times as often as its peers. It then counts
   as slow too, because writes stall each time.
-- **Work is no fault.** A node that catches up, or is late because of its load, is judged by its disk alone.
-  Whichever node took over its partitions would be as busy.
-- **A slow leader is no fault of its followers.** A node is also judged by its disk alone unless a leader that waits
-  for it has a round trip with another node that is `RATIO` times shorter. That matters if most of its leaders are slow.
-- **It returns** when it has been well for a time, which doubles whenever it is slow again. A restart clears its record.
-  It is taken to be healthy while its peers are idle or were given up, because it cannot be compared then.
+- **A busy node does not count as slow.** If a node is catching up, or its load explains its latency, the detector looks
+  only at the latency of its disk. Moving its partitions would not help, because the next node would be as busy.
+- **A follower is not blamed for slow leaders.** A slow leader measures long round trips to all nodes. So the waits for
+  a follower count only if one of the waiting leaders has a round trip with another node that is `RATIO` times shorter.
+  Otherwise the detector again looks only at the follower's disk.
+- **A slow node returns** to the in-sync sets when it has been healthy for `FIRST_WAIT_S`. That time doubles whenever it
+  becomes slow again, up to `WAIT_S_MAX`, and a restart resets it. The node also counts as healthy while too few peers
+  are left for a comparison, because they are idle, or have failed and were given weight 0.
 
 Nothing here is stored, and safety depends on none of it. Reasons: `docs/explanation/decisions.md#slow-nodes`.
 """

@@ -1,13 +1,15 @@
 """The cluster table: the metadata of all nodes and partitions, which nodes and clients share, as in Kafka.
 
 A table is immutable and has a version. Nodes and clients only move to later versions. In a partition's row, `epoch`
-increases with each change of leader, and `version` with each change; decisions under a lower one are void.
+increases with each change of leader, and `version` with each change; a decision that was made under an older epoch or
+version has no effect.
 
 Updates contain only the rows that have changed: `changed_at` is the table version that wrote a row. So any node can
 send the changes since any version without keeping a history (`docs/explanation/decisions.md#table-updates`). Changes do
 not show that the row of a node was removed: a table older than the last removal (`removed_at`) is replaced as a whole.
 
-`from_wire` and `updated` check all data: an update must continue the present table, and no row may go back.
+`from_wire` and `updated` check all data: an update must continue the present table, and no row may return to an older
+version, epoch or incarnation.
 """
 
 from collections.abc import Iterable
@@ -44,7 +46,7 @@ ALIVE: Final = "alive"
 FENCED: Final = "fenced"
 
 SHARED_INCARNATION: Final = 1
-"""The incarnation of all nodes that have bootstrapped a cluster. Each later one belongs to one node only."""
+"""The incarnation number with which all nodes of a bootstrap start. Every higher number belongs to one node only."""
 
 REBALANCE_ALL: Final = "all"
 REBALANCE_REPAIRS: Final = "repairs"
@@ -126,7 +128,7 @@ class ReturnedReplica(NamedTuple):
 
     @property
     def end(self) -> tuple[int, int]:
-        """The position of its last entry. Of two replicas, the one with the greater end has all that the other has."""
+        """The position of its last entry. The replica with the greater end is more up to date, as in Raft."""
         return self.epoch, self.last
 
 
@@ -185,7 +187,8 @@ class Table:
     number of replicas that each partition should have; it has fewer if there are fewer nodes. `removed_at` is the last
     version that removed the row of a node. `calendar` converts the times in the logs to dates.
 
-    Versions, message numbers and tokens are above `first_number`.
+    `first_number` is where the cluster's numbering begins: all key versions, message numbers and fencing tokens are
+    above it (`gimmal.store.numbers`).
 
     `level` is the enabled feature level. It never decreases, and each node in the table supports it.
     """
@@ -306,7 +309,10 @@ def _read_settings(
     first_number: Any = 0,
     level: Any = OLDEST_LEVEL,
 ) -> tuple[int, str, Any, int, int]:
-    """Return the last fields of a table. One that `is_too_old` may lack some, and must not look damaged."""
+    """Check and return the cluster-wide settings at the end of an encoded table.
+
+    They have defaults because an old table may lack some. It should be reported as too old, and not as malformed.
+    """
     if not REPLICATION_FACTOR.accepts(replication_factor):
         raise ValueError(f"the replication factor is not 1 to {limits.ASSIGNED_MAX}")
     if rebalancing not in (REBALANCE_ALL, REBALANCE_REPAIRS, REBALANCE_NONE):

@@ -1,13 +1,14 @@
 """The suspicion timeout: how long a suspected node has to prove that it is alive ("LHA-Suspicion" in Lifeguard).
 
-With one accuser the member has much time, because the accuser itself may be slow. Each further member whose own probe
-fails shortens it, on a logarithmic scale.
+An *accuser* is a node whose own probe of the member has failed. With one accuser the member has much time, because the
+accuser itself may be slow. Each further member whose own probe fails shortens it, on a logarithmic scale.
 
 Before the end, the member is pinged several times with the accusation, one interval apart. After the last ping there is
 always an interval for the reply. So one lost refutation costs a few pings, and not a false death.
 
-Accusers decide first. Nodes that know of the suspicion only from rumors wait longer: if the member is dead, an accuser
-reports it before. So only few of n nodes can be wrong.
+Nodes that know of the suspicion only from gossip wait longer than the accusers, which will tell them if the member is
+dead. So only the few accusers, and not every node, can declare a live member dead because they have missed its
+refutation.
 """
 
 from math import inf, log

@@ -4,9 +4,10 @@ A node may start without its volume, or a second node may take its name. Its rep
 returned replicas, because the process with that name is empty. But the first data directory still has all acknowledged
 writes, until the partition commits without it or its loss is accepted. Until then the replica is *displaced*.
 
-Only the meta group knows displaced replicas. The table shows a partition that has no others as lost. One with too few
-returned replicas to compare has no leader, as if the nodes of the displaced ones were still down. `needs_comparison`
-has the exception, for a disk that was replaced after a clean stop.
+Displaced replicas are in the state of the meta group, but not in the cluster table. So the table shows a partition as
+lost if only displaced replicas have its writes. If other replicas have returned from a restart, but too few to be sure
+of having all writes, the partition stays without a leader, as if the nodes of the displaced ones were still down.
+`needs_comparison` makes an exception for a disk that was replaced after a clean stop.
 """
 
 from collections.abc import Collection, Sequence

@@ -2,16 +2,19 @@
 
 It runs on the leader of the meta group.
 
-- **Fence** a node without heartbeats for `fence_after_s`, or for `doubt_after_s` if two members suspect it or a later
-  process has its replicas; at once if its address refuses connections, or if it shuts down. Gossip alone never fences.
-- **Both directions**: a heartbeat counts for the time at which its sender began to miss replies. So a node that sends
-  and does not receive is fenced like one that hangs.
-- **Together**: one command fences all failed nodes. After an election it waits until the state of each node is known.
+- **Fence** a node that has sent no heartbeat for `fence_after_s`. The shorter `doubt_after_s` applies if two members
+  suspect the node, or if it has restarted and the new process has restored its replicas. Neither timeout applies if its
+  address refuses connections, or if it shuts down. Gossip alone never fences.
+- **One-way failures**: each heartbeat says for how long its sender has had no reply, and is backdated by that time. So
+  a node that sends and does not receive is fenced like one that hangs.
+- **Several failures**: one command fences all failed nodes, so that no leadership moves from one of them to another. A
+  newly elected leader therefore fences no node until each has either sent a heartbeat or can be fenced too.
 - **Unfence** a node that has sent heartbeats for `steady_for_s`, and that the other members find alive.
 - **Leases**: a node that leads partitions may serve reads under a lease (`gimmal.cluster.lease`). It is fenced only
   `LEASE_S + MARGIN_S` after its last accepted heartbeat, and as long after this leader's election, because an earlier
   leader may have granted a lease just before. A node that leads no partition is fenced without this delay.
-  So is the earlier process of a lone node, by `gimmal.node.control.meta_member`.
+  `gimmal.node.control.meta_member` also skips the delay when the only node of a cluster restarts, and fences its own
+  previous incarnation.
 
 A wrong decision costs availability, never data. Reasons: `docs/explanation/consensus.md`.
 """
@@ -69,7 +72,8 @@ class FencingInput(NamedTuple):
 class _Heartbeats:
     """The heartbeats of one incarnation of a node. Times are seconds.
 
-    - `last_at`: the time for which the last one counts; `steady_since`: that of the first one after the last gap.
+    - `last_at`: when the last heartbeat arrived, backdated by the time for which its sender had missed replies.
+      `steady_since` is the same for the first heartbeat after the last gap.
     - `is_answered`: whether the node got replies when it sent the last one.
     - `lease_granted_at`: the last one that may have been answered by a lease.
     - `connection_refused_at`: when its address last refused a connection; minus infinity if it has recovered since.
@@ -155,13 +159,14 @@ class Fencing:
             known.steady_since = counts_at
         known.last_at = max(known.last_at, counts_at)
         known.is_answered = is_answered
-        # Earlier heartbeats may have been in transit when the process ended.
+        # Only a much later heartbeat disproves a refused connection: others may have been sent before the exit.
         if now - known.connection_refused_at > _LEASE_WAIT_S:
             known.connection_refused_at = -inf
 
     def accept(self, name: str, incarnation: int, now: float) -> bool:
-        """Return whether the heartbeat just recorded may be answered by a lease, and let fencing wait for it."""
-        # Each lease would delay the fencing of a node that does not receive, because it might have arrived.
+        """Return whether the heartbeat just recorded may get a lease. If so, fencing will wait until that expires."""
+        # A node that misses replies gets no lease. This leader would have to assume that each lease has arrived, and
+        # could never fence the node.
         if not (self.may_get_lease(name, incarnation) and self._heartbeats_by_name[name].is_answered):
             return False
         self._heartbeats_by_name[name].lease_granted_at = now

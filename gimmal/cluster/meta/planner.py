@@ -9,8 +9,9 @@ either it returns, or one plan replaces it and considers everything else.
 A lost node stays named in a partition that no other node can take over: it gets its replica back if it returns. If an
 operator gives it up (weight 0), another plan removes it.
 
-A plan starts from the targets of the reassignments in progress. If a node has no room for the move into copysets, the
-fewest replicas move instead; so they do while rebalancing is limited to repairs. When that choice changes, a new plan
+A plan starts from the targets of the reassignments in progress. It normally gives each leader the same few followers
+(`gimmal.hashing.copysets`), which takes extra moves. The planner chooses the plan with the fewest moves instead if a
+node has no room for the extra ones, or while rebalancing is limited to repairs. When that choice changes, a new plan
 begins as soon as no replica is moving.
 """
 
