@@ -1,7 +1,7 @@
 """Chooses the leader of each partition among its replicas: balanced by weight, with the fewest changes.
 
-Each member leads its share of the partitions by weight, rounded down or up. If the replicas do not allow this, as few
-partitions as possible are led outside the shares. If the present leaders are balanced, they stay.
+Each member leads its share of the partitions by weight, rounded down or up. If the replicas do not allow this, the
+members deviate from their shares by as few partitions as possible. If the present leaders are balanced, they stay.
 
 This is a minimum-cost flow from partitions to members. Costs, highest first: a partition outside the shares, a change
 of leader, a leader that must receive the data first.
