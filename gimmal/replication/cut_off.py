@@ -1,8 +1,9 @@
 """Decides when a leader gives up a partition, because it is cut off from the followers.
 
-The meta group does not fence a node that gets its leases, and a leader cannot shrink the ISR below its minimal size.
-So only the leader can notice this fault. It cannot know which side is cut off: the next leader may be no better. Rules
-and reasons: `docs/explanation/replication.md`.
+A leader may reach the meta group, but too few followers to commit. The meta group does not fence it, because its
+heartbeats work, and the ISR cannot shrink below its minimal size. So the partition would stall unless the leader itself
+transfers the leadership. The fault may be on the followers' side, so the leader waits longer before each further
+transfer if nothing has committed in between. Rules and reasons: `docs/explanation/replication.md`.
 """
 
 from collections.abc import Iterable

@@ -1,16 +1,17 @@
 """Finds followers whose log has diverged: it has committed entries that the leader lacks.
 
-That is impossible while nodes keep their files. But if the journal of a voter goes back while another voter is away,
-the meta group may elect a replica that is not in sync, and may use epochs a second time. The log of a partition's only
-replica may also be truncated while a new one catches up. The follower may then have the only copy of acknowledged
-writes, so it keeps its log, and follows no leader.
+That is impossible while nodes keep their files. But if the journal of a voter is replaced by an older copy while
+another voter is away, the meta group may elect a replica that is not in sync, and may use epochs a second time. The log
+of a partition's only replica may also be truncated while a new one catches up. The follower may then have the only copy
+of acknowledged writes, so it keeps its log, and follows no leader.
 
 Logs are compared by the starts of their epochs (`EpochStart`). The state of a partition has those of applied entries,
 so the comparison also works after compaction, snapshots and restarts. The time of a start distinguishes two uses of
 one epoch.
 
-A follower learns of a commit after the client. So the comparison cannot notice a loss that consists only of the last
-entries of the follower, unless their epoch was used twice.
+The comparison has a blind spot, because a client gets its reply before the followers learn of the commit. If the leader
+lacks only entries that the follower does not yet know to be committed, they look like an ordinary uncommitted tail.
+That loss is noticed only if their epoch was used twice, or is later than the leader's.
 """
 
 from collections.abc import Sequence

@@ -3,8 +3,9 @@
 A stored replica is what a follower has after these messages: the state after the last entry that was known to be
 committed, and the entries after it. An Append continues the log of its partitions, or replaces the end of one that the
 replica had truncated. A snapshot has the state after one entry, in chunks; the entries after it follow the first chunk.
-The first messages may continue states that are not needed any more: a snapshot of the same partition follows, unless
-its replica was deleted. A snapshot that is incomplete when the messages of the next process begin does not count.
+After a rewrite has deleted old segments, the log may begin with entries whose preceding state is gone. They are not
+needed, because a snapshot of their partition follows, unless the replica was deleted. A snapshot that is incomplete
+when the messages of the next process begin does not count.
 
 Messages are missing if the log was damaged. Then a replica has the entries before the first missing one, or those after
 a later snapshot. A malformed message counts as missing. It is checked as a follower checks the messages of its leader.

@@ -3,9 +3,9 @@
 The logs keep up to `bytes_max` in total. Above that, the longest one loses the older half of its committed entries, so
 that one busy partition does not cost the others their logs. A follower that is further behind needs a snapshot.
 
-A log from which a follower is catching up keeps all that the follower needs. These logs may take another `bytes_max`,
-and half the size of their partitions: that is what slowed writers add during a snapshot. Above this limit too, the
-followers of the longest log have to begin again.
+A log from which a follower is catching up keeps all that the follower needs. Such logs may use another `bytes_max`,
+plus half the size of their partitions, because throttled writers can add that much while a snapshot is sent. If they
+exceed this limit too, the longest one is compacted anyway, and its followers start again with a new snapshot.
 """
 
 from collections.abc import Collection

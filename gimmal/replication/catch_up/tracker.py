@@ -7,9 +7,10 @@ catch up nevertheless:
 - **Writers get half of the follower's speed.** After a head start, the log may grow by one byte for every two that the
   follower has received. `gimmal.node.leader.throttle` delays the writes beyond that. Nobody waits for a follower that
   makes no progress, or that answers too slowly to stay in the ISR.
-- **Commits wait for the last round trip.** A follower joins the ISR when it has all commits. If it is further away than
-  the others, and the writes never pause, it would always lack the latest ones.
-- **A short fence changes nothing.** The follower gets its `Progress` back, as if the leader had skipped that table.
+- **Commits wait for the last round trip.** A follower joins the ISR when it has all commits. Under constant writes, a
+  follower with a longer round trip than the others would always lack the latest ones. So the leader pauses its commits
+  briefly once all that the follower lacks is on its way.
+- **A follower that is fenced briefly continues where it was.** The leader keeps its `Progress` for `AWAY_S_MAX`.
 - **A follower that keeps refusing entries is aligned again**, because the leader's view of its log must be wrong.
 """
 
