@@ -7,7 +7,8 @@ A client takes its first table from any seed, and then asks the other seeds for 
 - A node that has belonged to the client's cluster, and now names another one or none, has lost its data or its address.
   The client stays while it is connected to a node of its cluster, and for `_ENDED_AFTER_S` afterwards.
 - A cluster ends when all its nodes have lost their data. The client then follows its seeds to the new one.
-- A cluster on disks may be down for any time. It has ended only if too few of its voters are left outside the new one.
+- A cluster that stores its data on disks can return after any downtime. So the client gives it up only if no majority
+  of its voters can return. A voter that is now a node of the new cluster has lost its disk, and cannot.
 
 Reasons: `docs/explanation/client.md`. Times are monotonic seconds.
 """

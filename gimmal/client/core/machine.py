@@ -2,7 +2,8 @@
 
 Every operation is in exactly one place: in the client (in the queue of a `Link`, or held back by its `WriteSession`),
 refused and waiting for a retry, or in flight. Operations collect in the queues until the network client calls `drain`,
-once per turn, and leave as one `Request` per node. The writes of workers leave in a `WorkerRequest`.
+once per turn, and leave as one `Request` per node. The writes of job handlers (*workers*) leave in a `WorkerRequest`
+instead, because a full node keeps extra memory for them.
 
 `gimmal.client.core.pending` handles everything except first attempts and results. `gimmal.client.core.table_refresh`
 decides when to fetch a newer table. `docs/explanation/client.md` describes how operations end without a result. Times
@@ -52,9 +53,10 @@ if TYPE_CHECKING:
 
 _STUCK_AFTER_S: Final = 0.3
 _CONNECTS_WITHIN_S: Final = 1.0
-_FAILS_FAST_AFTER_S: Final = 0.002  # not at once: the owner of the sockets first looks whether one has connected
+# A call that fails fast still waits this long, so that the network layer can notice a socket that has just connected.
+_FAILS_FAST_AFTER_S: Final = 0.002
 FORGETS_OUTAGE_AFTER_S: Final = 10.0
-"""A client that is idle for this long cannot know whether its outage has ended, and whether another one has begun."""
+"""After this long without a call, the client stops failing fast, because the outage may have ended unnoticed."""
 
 
 @mypyc_attr(weakrefs=True)
@@ -70,7 +72,8 @@ class ClientCore:
         self.compensations = Compensations()
         self.address_book = AddressBook(seeds, network)
         self._routes = Routes(self.address_book, now)
-        self._routed_by: object = ({}, ())  # `forwarded` and `on_trial` of the address book, as the routes have them
+        # The address book's `forwarded` and `on_trial` when the routes were last built from them, to detect a change.
+        self._routed_by: object = ({}, ())
         self._rng = rng
         self._now = now
         self._next_number = 1
@@ -79,8 +82,9 @@ class ClientCore:
         self._enter_cluster()
         self._errors = ErrorBuilder(self._routes)
         self._refresh_waiters = RefreshWaiters()
-        self._refreshed_at = -math.inf  # when the last table request that has a reply was sent, until calls learn it
-        self._spares_until = -math.inf  # the last deadline of a call with a `spare_share`
+        # When the last answered table request was sent. `_end_refreshes` completes the calls that waited for it.
+        self._refreshed_at = -math.inf
+        self._spares_until = -math.inf  # until then, `drain` has to group operations with `_add_by_deadline`
         self._has_workers = False  # whether a worker has ever written through this client
         self._stuck_at = math.inf  # when to request a table because operations cannot be sent
         self._silent_since = math.inf  # the start of the first call after the last message or new connection
@@ -89,7 +93,7 @@ class ClientCore:
         self._outbox: list[tuple[str, Message]] = []
 
     def _enter_cluster(self) -> None:
-        """Create the state that depends on the cluster, but the table and the routes."""
+        """Create the state that is valid in one cluster only. `_adopt` sets the table and the routes."""
         self.cluster_check = ClusterCheck(self._seeds)
         self._table_refresh = TableRefresh(self._rng, self._now)
         self._pending_operations = PendingOperations(
@@ -111,7 +115,7 @@ class ClientCore:
 
     @property
     def why_not_ready(self) -> str:
-        """The latest reason of a node that does not serve this client; empty if there is none."""
+        """The latest reason why a node does not serve this client, for error texts; empty if there is none."""
         return self.cluster_check.conflict or next(reversed(self.problem_by_address.values()), "")
 
     def is_served(self) -> bool:
@@ -131,14 +135,18 @@ class ClientCore:
         if link is None or link.is_foreign:
             return False
         is_connecting = self._now - link.opened_at < _CONNECTS_WITHIN_S
-        return link.is_ready or (is_connecting and not self.address_book.forwarded)  # else a check has waited for it
+        # With forwarded ports, the address check has already given the socket time to connect.
+        return link.is_ready or (is_connecting and not self.address_book.forwarded)
 
     def unreachable_nodes(self) -> list[str]:
         """Return the names of the alive nodes to which no address leads, for error texts. Any thread may call this."""
         return self._routes.unreachable_nodes()
 
     def has_open_checks(self) -> bool:
-        """Return whether the next `tick` depends on sockets on which no call may be waiting."""
+        """Return whether a check of the seeds or of the nodes' addresses is pending.
+
+        The caller should then read all sockets before `tick`, because the replies may be on sockets that no call uses.
+        """
         return bool(self.cluster_check.unchecked) or self.address_book.due_at < math.inf
 
     # -- calls ------------------------------------------------------------------------------------------------
@@ -149,7 +157,8 @@ class ClientCore:
         if self.read_cache.is_used:
             self.read_cache.on_start(call)
         first = call.first = self._next_number
-        self._next_number = first + len(call.parts)  # first: after an interrupt, no number is used twice
+        # Reserve the numbers before using them, so that a KeyboardInterrupt cannot cause one to be used twice.
+        self._next_number = first + len(call.parts)
         self._set_deadline(call, timeout, now)
         number = first
         routes, call_by_number, deadline = self._routes.by_partition, self._call_by_number, call.deadline
@@ -196,7 +205,11 @@ class ClientCore:
             self._fetch_table(now)
 
     def _set_deadline(self, call: Call[Any], timeout: float, now: float) -> None:
-        """Set the times of a new call. If nodes have been silent for its timeout, it may fail fast."""
+        """Set the deadline of a new call, and the time at which it is resent.
+
+        If no node has replied for as long as the call's timeout, the call is checked early. A client without any
+        connection then *fails fast*, so that not every call waits for its whole timeout during an outage.
+        """
         call.timeout = timeout
         call.deadline = now + timeout
         call.resend_at = now + SLOW_AFTER_S + call.waits_s
@@ -213,7 +226,8 @@ class ClientCore:
     def forget(self, call: Call[Any]) -> None:
         """Drop the open operations of a call whose caller has stopped waiting; without effect if it was never started.
 
-        They are not sent any more. Messages that still arrive for the call are returned to their queue.
+        They are not sent any more. If a late reply to a consume still delivers messages, the client releases them to
+        their queue.
         """
         if call.outlasts_interrupts:
             return
@@ -270,7 +284,7 @@ class ClientCore:
         return list(first_by_link.values())
 
     def has_in_flight(self) -> bool:
-        """Return whether any operation is not just queued."""
+        """Return whether any open operation is outside the send queues: in flight, held back, or awaiting a retry."""
         return len(self._call_by_number) > sum(len(link.queue) for link in self._routes.links.values())
 
     def abort(self, why: str) -> Calls:
@@ -311,12 +325,17 @@ class ClientCore:
         )
 
     def _add_by_deadline(self, outbox: list[tuple[str, Message]], link: Link, queue: list[Operation]) -> None:
-        """Send the calls with a `spare_share` apart, because a request has one deadline for all its operations."""
+        """Add separate requests for each deadline, because a request has one deadline for all its operations.
+
+        A call with a `spare_share` tells the node an earlier deadline than its own, so that the node stops waiting
+        while the call still has that share of its timeout left.
+        """
         by_deadline: dict[float, list[Operation]] = {link.deadline: []}
         for operation in queue:
             call, deadline = self._call_by_number.get(operation[0]), link.deadline
             if call is not None and call.spare_share:
-                deadline = round(call.deadline - call.spare_share * call.timeout, 2)  # so a burst shares a request
+                # Rounded to 10 ms, so that calls which start together still share a request.
+                deadline = round(call.deadline - call.spare_share * call.timeout, 2)
             by_deadline.setdefault(deadline, []).append(operation)
         for deadline, operations in by_deadline.items():
             self._add_requests(outbox, link, operations, deadline)
@@ -340,7 +359,7 @@ class ClientCore:
             outbox.append((link.address, request))
 
     def _next_batch(self, operations: list[Operation], start: int) -> tuple[int, bool]:
-        """Return where the request that begins at `start` ends, and whether it is one of workers.
+        """Return where the request that begins at `start` ends, and whether it is a `WorkerRequest`.
 
         Operations keep their order. Those that need no memory, such as reads and acks, join either kind of request.
         """
@@ -371,7 +390,7 @@ class ClientCore:
         self._table_refresh.request_now(now)
 
     def on_node_found(self) -> None:
-        """Let calls wait again: a search has reached a node, and its socket needs time to connect."""
+        """Stop failing fast, because the network layer has found a node, and its socket needs time to connect."""
         self._silent_since = math.inf
 
     def on_ready(self, address: str) -> None:
@@ -461,8 +480,9 @@ class ClientCore:
             link.flow_token = reply.flow_token
         finished: Calls = []
         call_by_number = self._call_by_number
-        for number, result in zip(reply.numbers, reply.results):  # noqa: B905 - a keyword is not compiled
-            if number in call_by_number:  # no function call until it is stored: an interrupt could come in between
+        for number, result in zip(reply.numbers, reply.results):  # noqa: B905 - mypyc does not optimize `strict=`
+            # Call no function until the result is stored: a KeyboardInterrupt could be raised there, and lose it.
+            if number in call_by_number:
                 call = call_by_number[number]
                 del call_by_number[number]
                 call.results[number - call.first] = result
@@ -528,7 +548,7 @@ class ClientCore:
         return finished + self._on_table_reply(address, is_ours=is_ours and not self.cluster_check.conflict)
 
     def _check_cluster(self, address: str, message: Message, table: Table) -> None:
-        """If a node does not belong to this cluster any more, ask all nodes for the table of theirs."""
+        """Record which cluster a node belongs to. If it has just left ours, ask all connected nodes for their table."""
         if message.cluster == table.cluster:
             self._pending_operations.is_cut_off = False  # the cluster has not ended after all
         link = self._routes.links.get(address)
@@ -543,7 +563,7 @@ class ClientCore:
         self._outbox += [(address, FetchTable(*self._header(self._routes.links[address]))) for address in addresses]
 
     def _on_other_cluster(self, address: str, message: TableRows) -> Calls:
-        """Continue in the cluster of this table if this one has ended; return the calls that end with it."""
+        """Switch to the sender's cluster if the client's own no longer exists; return the calls that this ends."""
         assert self.table is not None, "without a table, the client takes any"
         if not self.cluster_check.has_ended(address, self.connected(), self._now):
             return []
@@ -580,7 +600,8 @@ class ClientCore:
             self._refreshed_at = asked_at
             if self.address_book.due_at <= self._now:
                 finished = self._update_addresses()
-            if self.address_book.is_checking:  # those who ask for the table go on to use its addresses
+            # The waiting calls will use the addresses of the table, so they also wait until these are checked.
+            if self.address_book.is_checking:
                 return finished
             return finished + self._end_refreshes()
         if self._refresh_waiters:
@@ -635,7 +656,7 @@ class ClientCore:
 
     def next_deadline(self) -> float:
         """Return when to call `tick` next; infinity if nothing is scheduled."""
-        # Each call runs this. Only a `min` of two numbers is compiled to a comparison.
+        # This runs for every call. mypyc turns `min` into a plain comparison only if it has two arguments.
         asks_at = min(self._table_refresh.at, self.cluster_check.ask_at)
         checks_at = min(self._check_at, self._stuck_at)
         own_at = min(asks_at, checks_at)
@@ -671,7 +692,8 @@ class ClientCore:
             failed, fails_at = self._pending_operations.fail_fast(self._silent_since, now, self.why_not_ready)
             finished, check_at = finished + failed, min(check_at, fails_at)
         if self._refresh_waiters.next_deadline() <= now:
-            finished += self._end_refreshes()  # a call that has its table does not fail for a check of addresses
+            # A call whose table has arrived succeeds at its deadline, even if the address check is still running.
+            finished += self._end_refreshes()
         finished += self._refresh_waiters.fail(lambda call: self._errors.no_cluster_info(call, self.why_not_ready), now)
         self._check_at = min(check_at, self._refresh_waiters.next_deadline())
         return finished

@@ -4,8 +4,8 @@ A read gets a `CacheEntry` when it starts, and fills it with its reply. A write 
 its keys when it starts, so the reply to an earlier read fills an entry outside the cache. While a write has no reply,
 reads of its keys get no entry: they could overtake it.
 
-The entries are in two generations. When the young one is full, the old one is dropped. So a hit changes nothing, and
-any thread may call `find` and `store`. Times are monotonic seconds.
+The entries are in two generations. When the young one is full, the old one is dropped. Unlike in an LRU list, a hit
+therefore does not modify the cache, and any thread may call `find` and `store`. Times are monotonic seconds.
 """
 
 import math

@@ -6,9 +6,10 @@ The pauses between attempts double, and have jitter. They grow to 8 s if the nod
 because each attempt adds to its work. After other refusals they grow only to 1 s, so that a call continues soon after
 an outage. The last attempt leaves time for its reply, because a write without one has an unknown outcome.
 
-A refusal proves that an attempt was not applied, but not which one. So a write is *uncertain* if it was sent again
-without a refusal, until there are as many refusals as attempts. It also is if its leader was replaced before the
-commit. Most operations succeed at the first attempt, and have no record here.
+The client tracks whether a write is *uncertain*, which means that it may have been applied. A refusal proves that one
+attempt was not applied, but does not say which. For example, a write that was sent twice and refused once is uncertain
+until the second refusal arrives. A write is also uncertain if its leader was replaced before the commit. Most
+operations succeed at the first attempt, and have no record here.
 
 `ACTION_BY_REFUSAL` maps the refusals of nodes to retries and errors. `ErrorBuilder` builds the errors of operations
 that have no result. An error names the operation, its partition and its leader, then the reason, then what to do.

@@ -1,7 +1,8 @@
 """Decides when a client fetches the cluster table, and from which node. `machine` sends and receives.
 
-A header *announces* a newer table: the client asks that node. Or a table is *requested* without a known source, after a
-refusal or if operations cannot be sent: the client asks any node, each time another one.
+There are two reasons to fetch it. If the header of a message *announces* a newer table version, the client asks the
+sender. After a refusal, or if operations cannot be sent, the client only suspects that its table is old. It then
+*requests* one from any node, and chooses a different node each time.
 
 - One request at a time, after a random delay of up to 50 ms, so that many clients do not ask at once.
 - The client asks another node after a timeout, which doubles each time. It adapts to the last reply time, so that a

@@ -7,10 +7,11 @@ The stored form is a msgpack list: the result, and a map of notes if it needs an
 | `tuples` | one byte for each list in the result, depth first: 1 if it was a tuple |
 | `typed` | the result has other types than plain ones, and pydantic builds them from the return annotation |
 | `fields` | the fields of the objects in the result, so that a reader notices if its classes have further ones |
-| `omitted` | as in `CallId` |
+| `omitted` | for a function below another decorator, the parameters that the call has left out (`CallId`) |
 
-Each result is read back before it is stored. So whatever the annotation or the serializer does, a hit never differs
-from the miss: a result that would is not stored. Neither is one that contradicts the return annotation.
+A cache hit must return the same as the call that computed the result. So the encoder decodes each result again, and
+refuses to store it if the annotation or the serializer has changed it. It also refuses a result that does not fit the
+function's return annotation.
 """
 
 import inspect

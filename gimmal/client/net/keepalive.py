@@ -5,8 +5,9 @@ client to which the connection belongs. While the connection is open, the client
 it open, also if no thread of the program can run. A thread with its own sockets sends the keepalives to all nodes with
 replicas of the partitions concerned, because each may be the next leader. Details: `docs/explanation/client.md`.
 
-A keepalive names the incarnation for which it is meant, and only another one replies. The thread then looks the name up
-again, because the right node would report this client as lost.
+After a change of IP addresses, keepalives may reach the wrong node, and the right one would consider this client lost.
+So a keepalive names the incarnation for which it is meant, and a node replies only if it is a different one. After such
+a reply, the thread resolves the host name again.
 
 An idle client keeps these connections, because a node cannot tell the end of one from a crash.
 

@@ -8,7 +8,8 @@ owner calls `search` again: the name may have another address now. But libzmq ma
 node, which has got the old address. So the owner also calls `check_name` when a message may be from the wrong node.
 Reasons: `docs/explanation/client.md`.
 
-A key file may name two keys of the cluster. Then every address is searched, to find the one that its node uses.
+While the cluster's credentials are rotated, a key file may have two public keys. The thread then probes every address,
+also a numeric one, to find out which of the two its node uses.
 """
 
 import atexit

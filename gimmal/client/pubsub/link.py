@@ -1,8 +1,9 @@
 """The connection on which a client subscribes at one node: the frames that it sends and receives. No I/O.
 
-A node greets each new connection with a `SubscribeReply`. The link then sends all its receivers, and from then on each
-change. So a node that cannot be reached costs no work for each subscription. A second greeting means that ZeroMQ has
-reconnected without notice, and the link is then replaced. Protocol: `docs/explanation/channels.md#links`.
+A node greets each new connection with a `SubscribeReply`. The link then sends all its subscriptions (*receivers*), and
+from then on each change. So a node that cannot be reached costs no work for each subscription. A second greeting means
+that ZeroMQ has reconnected without notice, and the link is then replaced. Protocol:
+`docs/explanation/channels.md#links`.
 """
 
 from enum import Enum, auto

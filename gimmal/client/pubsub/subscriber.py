@@ -4,8 +4,9 @@ Inputs are the cluster table, messages and the time; outputs are `SocketAction`s
 leaders of all its partitions have replied: from then on it misses no message without a `Gap`. An unconfirmed
 subscription asks again. A node that is silent for 5 s gets a new `Link`, which changes nothing at the other nodes.
 
-A node that the `AddressBook` reaches at a seed gets a relayed link there. So does a node whose client address works
-while its pub/sub address never has.
+If the pub/sub port of a node is unreachable, the client uses a *relayed* link, which goes through the node's port for
+clients. It does so if the `AddressBook` reaches the node only at a seed, as behind a forwarded port, or if the node's
+client address works while its pub/sub address has never worked.
 
 A `SequenceCheck` checks the messages of one topic. Protocol: `docs/explanation/channels.md`.
 """

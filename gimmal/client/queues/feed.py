@@ -3,17 +3,19 @@
     request ──> ahead ── a slot is free ──> ready ──> running ──> ended ──> sending ──> answered
                   └────── no slot within `HOLD_S` ─────────────────┘
 
-A consumer has one consume request and one batch of settlements in progress at a time. What ends meanwhile leaves with
-the next batch. A request asks for the free slots plus a *credit*: the messages that the handlers will start within
-`AHEAD_S`, at their measured rate. So fast handlers share each round of replication, and slow ones get no credit.
+A consumer has one consume request and one batch of settlements in progress at a time. A *settlement* is an ack, a nack
+or a release; those that arise meanwhile go into the next batch. A *slot* is the capacity to run one handler. A request
+asks for the free slots plus a *credit*: the messages that the handlers will start within `AHEAD_S`, at their measured
+rate. So fast handlers share each round of replication, and slow ones get no credit.
 
-With one slot and one shard, messages start in the order of the queue. Later ones must not overtake those that the feed
-returns. So it also returns what the open request brings, and requests nothing until all of them are back in the queue.
+With one slot and one shard, messages start in the order of the queue. When the feed releases prefetched messages that
+got no slot in time, later messages must not overtake them. So it also releases the messages of the request in progress,
+and requests no more until all of them are back in the queue.
 
-A *poison message* is a message that has lost so many consumers that it may end this process too; the leader marks it.
-While the feed holds one, it holds no message without a slot. It starts one only when all earlier settlements are
-answered. So only the messages in other slots can be lost with it. Why: `docs/explanation/decisions.md#prefetching`.
-Times are monotonic seconds.
+The leader marks a message as a *poison message* if so many consumers were lost while holding it that it may crash this
+process too. The feed limits the harm of such a crash: it prefetches nothing while it holds a poison message, and starts
+it only when all earlier settlements are answered. So a crash affects only the messages in the other slots. Why:
+`docs/explanation/decisions.md#prefetching`. Times are monotonic seconds.
 """
 
 import math

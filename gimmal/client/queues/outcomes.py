@@ -2,8 +2,8 @@
 
     job bill 0-17 is dead: attempt 2 of 2 raised KeyError
 
-Attempts are numbered as their limit counts them. So one that ends without a failure, as after a conflict, has the same
-number as the next.
+Only failed attempts count towards a message's limit of attempts, and the log numbers them in the same way. For example,
+if attempt 1 ends with a transaction conflict, which is not a failure, the next one is attempt 1 again.
 """
 
 import logging

@@ -4,7 +4,8 @@ Shard 0 has the settings of the queue, with the number of shards. It is declared
 the same settings. All handles of a client share this information, and declare each set of settings only once. So
 running processes of two versions do not keep replacing each other's settings.
 
-A queue without a producer may still get more shards. It is *provisional* until then, and consumers check it often.
+The number of shards becomes final when the first producer declares the queue. Until then the queue is *provisional*,
+and its consumers check often whether it has got more shards.
 
 If a shard does not exist any more, `forget` drops this information, and `ensure_declared` declares the queue again. If
 the queue was deleted, it is created as at its first use. If a partition has lost its data, the settings and consumer

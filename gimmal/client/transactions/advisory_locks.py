@@ -3,7 +3,8 @@
 `gimmal.store.transactions.advisory_locks` has the commands.
 
 A first attempt waits for nothing. If it meets a lock or loses a conflict, the next one reserves what it needs, and
-other writers then wait for it. A RESERVE is no write, so any number of them can wait without filling a write session.
+other writers then wait for it. The command for that, RESERVE, is not logged. So waiting ones do not count towards the
+limit of writes in flight that a write session has.
 """
 
 import math

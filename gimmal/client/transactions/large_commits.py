@@ -1,7 +1,7 @@
 """Limits how many large commits on several partitions one client sends at a time.
 
-They need not share a key, so no advisory lock orders them. Without a limit, a node would decode all their PREPAREs, and
-each resend of them, while the first ones hold their locks and run out of time.
+Advisory locks do not limit them, because those only order transactions that share a key. Without a limit, a node would
+decode all their PREPAREs, and each resend of them, while the first ones hold their locks and run out of time.
 
 Commits of about the same size share a semaphore. They queue at a lock, so that only the first one waits for a slot.
 """
