@@ -9,7 +9,7 @@ PlacedCommand: TypeAlias = tuple[int, Command]
 """`(partition, command)`: a command and where it goes."""
 
 LowWatermark: TypeAlias = int | tuple[int, ...]
-"""The lowest number of a write session without a reply, or a tuple of it and further numbers, see `Operation`."""
+"""Tells a partition which stored replies a client no longer needs. `Operation` describes its two forms."""
 
 Operation: TypeAlias = tuple[int, int, int, int, LowWatermark, Command]
 """`(number, partition, leader epoch, session, low_watermark, command)`: a command as a client sends it.
@@ -20,8 +20,9 @@ Operation: TypeAlias = tuple[int, int, int, int, LowWatermark, Command]
 - `low_watermark`: the lowest number of the session without a reply; 0 without a session. If the client has given up
   operations above it, a tuple of the low watermark and their numbers: from then on, the partition does not apply them.
 
-A PUBLISH has no session. In these two fields, it has the id of its publisher, and the epoch of the attempt that it
-repeats, or 0: `gimmal.node.pubsub.recent`.
+A PUBLISH is not logged and has no write session, so it uses two fields differently. `session` is the id of the
+publisher. `low_watermark` is 0, or for a retry the leader epoch of the earlier attempt. The leader needs both to detect
+duplicates (`gimmal.node.pubsub.recent`).
 """
 
 Origin: TypeAlias = tuple[int, int, LowWatermark]
@@ -34,7 +35,8 @@ Its sequence number, from 1 up, is its position in the log. `now_ms` is the lead
 in Unix milliseconds. `session`, `number` and `low_watermark` are those of the operation; 0 for the leader's own
 commands.
 
-The type has no fixed length, because compiled code would then build the tuple and its numbers anew for each call.
+The type is declared without a fixed length for speed: mypyc unpacks tuples of a fixed length, and would allocate the
+tuple and its integers again whenever an entry is passed on.
 """
 
 
@@ -53,7 +55,8 @@ class Instant(NamedTuple):
     """One reading of both clocks of a machine, taken once per turn of the event loop.
 
     `seconds` is monotonic, also while the machine is suspended, and drives all timers. `unix_ms` is the wall clock, or
-    the time of the cluster (`gimmal.node.cluster_clock`), which stamps log entries and need not be the date.
+    the common time of the cluster, with which leaders stamp log entries. That time can differ from the calendar date,
+    because it does not follow when the wall clocks are set (`gimmal.node.cluster_clock`).
     """
 
     seconds: float
@@ -64,7 +67,7 @@ _new_tuple: Final[Any] = tuple.__new__
 
 
 def instant(seconds: float, unix_ms: int) -> Instant:
-    """Return an `Instant`, without the call of an interpreted function that its constructor is."""
+    """Return an `Instant`. This is faster than `Instant(...)`, because the constructor runs as interpreted Python."""
     now: Instant = _new_tuple(Instant, (seconds, unix_ms))
     return now
 
