@@ -1,27 +1,24 @@
-"""The stage of leases: four whole nodes, a, b and c with a vote. Partition 0 is a's, 1 is b's, 2 is c's, 3 is d's.
+"""The stage of leases: the whole nodes a to d, which lead the partitions 0 to 3. a, b and c are the voters.
 
-    nodes                  begin: a leads the meta group, everybody has a lease, and leaderships are spread
-    clock b 1.02           from now on a clock runs at this rate, against true time
-    run 0.5                time passes; a message takes 1 ms
-    until 3.2              the same, until a moment
-    hang b | sleep b       a process stops, or its machine is suspended; what is sent to it waits
-    wake b                 it goes on, and reads first what nodes have sent
-    stall b nodes 0.5      it will hang for so long when it is about to read this socket (nodes, clients) next
-    lose a->b c->b         links lose everything from now on; `lose of-raft a->b`: what is of Raft alone;
-                           `lose but-leases a->b`: all but heartbeats and their answers
-    keep a->b              the same, but it is kept back until it is mended
-    mend                   all links are well, and what was kept back arrives, the newest first
-    mend a->c              the same for these links alone
-    gone a b               a believes that the process of b has ended
-    stand c                c stands for election in the meta group; the others do not believe in their leader any more
-    give b 1 c             b begins to hand over partition 1 to c
-    read b 1               a client asks b for something in partition 1, under the epoch that b goes by
-    write b 1              the same with something to be written
-    answers                show what clients were answered since the last time
-    show                   show who leads the meta group, and each node's leaderships and lease, in its own seconds
+    nodes                  start the cluster: a leads the meta group, and each node has a lease
+    clock b 1.02           from now on the clock of b runs at this rate
+    run 0.5 | until 3.2    let seconds pass | let them pass until that time; a message takes 1 ms
+    hang b | suspend b     the process hangs | its machine is suspended; its messages wait
+    resume b               it continues, and first reads the messages of other nodes
+    stall b nodes 0.5      b will hang for so long just before it next reads this socket (nodes or clients)
+    lose a->b c->b         these links lose all messages from now on; `lose of-raft a->b`: only those of Raft;
+                           `lose but-leases a->b`: all but Heartbeat and HeartbeatReply
+    delay a->b             the same, but the messages arrive when the link is repaired, the newest first
+    heal [a->c]            repair all links, or these
+    refused a b            a connection from a to b is refused, so a believes that the process of b has exited
+    campaign c             c starts an election in the meta group, whose voters believe that their leader has failed
+    transfer b 1 c         b starts to transfer the leadership of partition 1 to c
+    read b 1 | write b 1   a client reads | writes a key of partition 1 at b, with the epoch that b knows
+    replies                show the new replies to clients
+    show                   show the leader of the meta group, and each node's partitions and lease, by its own clock
 
-Times are true ones. Whenever somebody new leads a partition, whoever may still believe to lead it is read from besides,
-as in every schedule of `tests.sim.cluster.leases`; a read that should not have been answered ends the performance.
+Lines begin with the true time. Whenever a partition gets a new leader, the stage also reads from each node that may
+still believe that it leads, as `tests.sim.cluster.leases` does. The transcript fails if a node serves such a read.
 """
 
 from collections.abc import Callable, Iterator
@@ -48,16 +45,31 @@ class Stage:
     def __init__(self) -> None:
         self.world = World(Plan(1, (1.0,) * 4, (0.0,) * 4, 0.001, 0.0, 0.0, {}, 1.0))
         self.world.on_answers = self.on_answers
-        self.kept: list[tuple[Host, Host, PeerMessage]] = []
-        self.world.keep = lambda *letter: self.kept.append(letter)
+        self.delayed: list[tuple[Host, Host, PeerMessage]] = []
+        self.world.keep = lambda *packet: self.delayed.append(packet)
         self.count = 1_000_000  # beyond those of the witness
         self.asked: dict[int, str] = {}
-        self.answers_seen: list[str] = []
-        self.slept_at: dict[str, float] = {}
+        self.replies_seen: list[str] = []
+        self.suspended_at: dict[str, float] = {}
         self.commands: dict[str, Callable[..., Iterator[str]]] = {
             name: getattr(self, name)
-            for name in ("nodes", "clock", "run", "until", "hang", "sleep", "wake", "stall", "lose", "keep", "mend")
-        } | {name: getattr(self, name) for name in ("gone", "stand", "give", "read", "write", "answers", "show")}
+            for name in (
+                "nodes",
+                "clock",
+                "run",
+                "until",
+                "hang",
+                "suspend",
+                "resume",
+                "stall",
+                "lose",
+                "delay",
+                "heal",
+            )
+        } | {
+            name: getattr(self, name)
+            for name in ("refused", "campaign", "transfer", "read", "write", "replies", "show")
+        }
 
     def perform(self, command: str, arguments: list[str]) -> Iterator[str]:
         if command not in self.commands:
@@ -70,13 +82,13 @@ class Stage:
     # -- time
 
     def nodes(self) -> Iterator[str]:
-        self.stand_soon("a")
+        self.campaign_soon("a")
         for host in self.world.hosts:
             self.world.turn(host, host.on_timer)
         yield from self.until("3")
         yield from self.show()
 
-    def stand_soon(self, name: str) -> None:
+    def campaign_soon(self, name: str) -> None:
         control = self.host(name).core.control
         control.meta.campaign()
         control.has_work = True
@@ -96,12 +108,12 @@ class Stage:
         self.host(name).hangs = True
         yield from ()
 
-    def sleep(self, name: str) -> Iterator[str]:
-        self.slept_at[name] = self.world.time
+    def suspend(self, name: str) -> Iterator[str]:
+        self.suspended_at[name] = self.world.time
         return self.hang(name)
 
-    def wake(self, name: str) -> Iterator[str]:
-        since = self.slept_at.pop(name, self.world.time)
+    def resume(self, name: str) -> Iterator[str]:
+        since = self.suspended_at.pop(name, self.world.time)
         host = self.host(name)
         self.world.resume(host, self.world.time - since, (host.from_nodes, host.from_clients))
         yield from ()
@@ -116,7 +128,7 @@ class Stage:
     def lose(self, *words: str) -> Iterator[str]:
         return self.cut(words, is_lost=True)
 
-    def keep(self, *words: str) -> Iterator[str]:
+    def delay(self, *words: str) -> Iterator[str]:
         return self.cut(words, is_lost=False)
 
     def cut(self, words: tuple[str, ...], *, is_lost: bool) -> Iterator[str]:
@@ -125,30 +137,30 @@ class Stage:
             self.world.cuts[sender, to] = Cut(FOREVER, concerns, is_lost)
         yield from ()
 
-    def mend(self, *words: str) -> Iterator[str]:
+    def heal(self, *words: str) -> Iterator[str]:
         links = {(sender, to) for sender, _, to in (word.partition("->") for word in words)} or set(self.world.cuts)
         for link in links:
             del self.world.cuts[link]
-        arriving = [letter for letter in self.kept if (letter[0].name, letter[1].name) in links]
-        self.kept = [letter for letter in self.kept if letter not in arriving]
-        for letter in reversed(arriving):
-            self.world.arrive(*letter)
+        arriving = [packet for packet in self.delayed if (packet[0].name, packet[1].name) in links]
+        self.delayed = [packet for packet in self.delayed if packet not in arriving]
+        for packet in reversed(arriving):
+            self.world.arrive(*packet)
         yield from ()
 
-    def gone(self, name: str, victim: str) -> Iterator[str]:
+    def refused(self, name: str, victim: str) -> Iterator[str]:
         host = self.host(name)
         self.world.turn(host, host.on_refused, f"{victim}:7701")
         yield from ()
 
-    def stand(self, name: str) -> Iterator[str]:
+    def campaign(self, name: str) -> Iterator[str]:
         for host in self.world.hosts:
             raft = host.core.control.meta.group.raft
             raft.on_leader_gone(host.read().seconds)
-        self.stand_soon(name)
+        self.campaign_soon(name)
         self.world.turn(self.host(name), self.host(name).on_timer)
         yield from ()
 
-    def give(self, name: str, partition: str, target: str) -> Iterator[str]:
+    def transfer(self, name: str, partition: str, target: str) -> Iterator[str]:
         host = self.host(name)
         view = host.core.data.serving.replica_manager.replicas[int(partition)].view
         assert view is not None
@@ -170,29 +182,29 @@ class Stage:
         number = self.count = self.count + 1
         host.time = self.world.time
         epoch = host.core.data.serving.replica_manager.replicas[partition].epoch
-        self.asked[number] = f"{what} of partition {partition} under epoch {epoch}"
+        self.asked[number] = f"{what} of partition {partition} in epoch {epoch}"
         request = Request(CLUSTER, 0, 0, 0, 0, 5_000, ((number, partition, epoch, 0, 0, command),))
         host.from_clients.waiting.append((b"stage", request))
         self.world.look(host, host.from_clients)
         if number in self.asked:
-            yield "no answer yet"
-        yield from self.answers()
+            yield "no reply yet"
+        yield from self.replies()
 
     def on_answers(self, host: Host, peer: bytes, reply: Reply) -> None:
         if peer != b"stage":
             return
         lease = "under its lease" if host.core.data.serving.leadership.is_leased else "without a lease"
         for number in reply.numbers:
-            self.answers_seen.append(f"{self.when()}  {host.name} answers a {self.asked.pop(number)}, {lease}")
+            self.replies_seen.append(f"{self.when()}  {host.name} serves a {self.asked.pop(number)}, {lease}")
         for number, refusal, _ in reply.refusals:
             what = self.asked.pop(number)
-            self.answers_seen.append(f"{self.when()}  {host.name} refuses a {what}: {Refusal(refusal).name}")
+            self.replies_seen.append(f"{self.when()}  {host.name} refuses a {what}: {Refusal(refusal).name}")
 
-    def answers(self) -> Iterator[str]:
-        seen, self.answers_seen = self.answers_seen, []
+    def replies(self) -> Iterator[str]:
+        seen, self.replies_seen = self.replies_seen, []
         yield from seen
 
-    # -- what is
+    # -- output
 
     def when(self) -> str:
         return f"{self.world.time:6.3f}"

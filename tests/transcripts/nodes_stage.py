@@ -1,21 +1,21 @@
 """The stage of whole nodes: their cores, and a network in which a message takes 1 ms.
 
     start n1 [expect 3] [join n1 n2 ...] [as n2] [at n3]     start a process; `as` gives it a name, `at` an address
-    copies 3               of every partition, in clusters that are founded from now on
+    replicas 3             the replicas of each partition, in clusters that are bootstrapped from now on
     leaders                show how many partitions each node leads
     weight n1 0            an operator gives a node this weight
-    run 2                  time passes; what the nodes log is shown with the second at which they did
-    watch Ping Ack ...     show these messages while they arrive (nothing: no more)
-    kill n1                end a process: its address refuses connections
-    remove n1              end a container: connections to it break, and its address is silent
-    vanish n1              end it without a trace: its address is silent
-    pause n1 | resume n1   let it hang; what is sent to it waits
-    cut n1->n2 | cut n1    a link, or all links from and to a process, lose everything
+    run 2                  let seconds pass, and show the log lines of the nodes with their times
+    watch Ping Ack ...     show these messages when they arrive; without arguments, show none
+    kill n1                kill a process: its address refuses connections
+    remove n1              remove a container: its connections break, and its address does not reply
+    vanish n1              switch off a machine: its address does not reply
+    pause n1 | resume n1   let a process hang, while its messages wait | let it continue
+    cut n1->n2 | cut n1    lose all messages of a link from now on | all from and to a process
     lose Genesis n1->n2    a link loses this kind of message
-    mend                   no link loses anything any more
-    status                 show what every process says of itself
+    heal                   repair all links
+    status                 show the status that each process reports
 
-Processes are called by the word after `start`. Every process that was not told whom to join is told of nobody.
+Commands refer to a process by the word after `start`. A process without `join` has no seeds.
 """
 
 import heapq
@@ -61,7 +61,7 @@ class Stage:
         self.watched: tuple[str, ...] = ()
         self.events: list[tuple[float, int, Process, Any]] = []
         self.count = 0
-        self.copies = 1
+        self.replicas = 1
         self.clusters: list[str] = []
         self.commands: dict[str, Callable[..., Iterator[str]]] = {
             "start": self.start,
@@ -74,9 +74,9 @@ class Stage:
             "resume": self.resume,
             "cut": self.cut,
             "lose": self.lose,
-            "mend": self.mend,
+            "heal": self.heal,
             "status": self.status,
-            "copies": self.set_copies,
+            "replicas": self.set_replicas,
             "leaders": self.leaders,
             "weight": self.weight,
         }
@@ -107,7 +107,7 @@ class Stage:
             bootstrap=int(expect) > 0,
             expect=int(expect) or None,
             partitions=8,
-            replicas=self.copies,
+            replicas=self.replicas,
         )
         uuid = label.encode().rjust(12, b"-") + self.count.to_bytes(4, "big")
         core = NodeCore(config, b"", random.Random(self.rng.random()), self.instant(), uuid=uuid)
@@ -180,13 +180,13 @@ class Stage:
         self.losses.add((kind, sender, to))
         yield from ()
 
-    def mend(self) -> Iterator[str]:
+    def heal(self) -> Iterator[str]:
         self.cuts.clear()
         self.losses.clear()
         yield from ()
 
-    def set_copies(self, copies: str) -> Iterator[str]:
-        self.copies = int(copies)
+    def set_replicas(self, replicas: str) -> Iterator[str]:
+        self.replicas = int(replicas)
         yield from ()
 
     def leaders(self) -> Iterator[str]:
@@ -204,9 +204,9 @@ class Stage:
         for label, process in self.processes.items():
             control = process.core.control
             facts = control.status()
-            life = f"incarnation {facts['incarnation']}, " if facts["incarnation"] else ""
+            incarnation = f"incarnation {facts['incarnation']}, " if facts["incarnation"] else ""
             hangs = ", hangs" if process.is_paused else ""
-            yield f"{label}: {facts['state']}, {life}{facts['meta_role']}{hangs}; {self.table_of(process)}"
+            yield f"{label}: {facts['state']}, {incarnation}{facts['meta_role']}{hangs}; {self.table_of(process)}"
             if facts["why"]:
                 yield f"  {facts['why']}"
 
@@ -223,7 +223,7 @@ class Stage:
 
     def arrival(self, process: Process, message: PeerMessage) -> Iterator[str]:
         if type(message).__name__ in self.watched:
-            yield self.line(process.label, f"gets {self.shown(message)}")
+            yield self.line(process.label, f"receives {self.shown(message)}")
         process.core.receive_from_node(message, self.instant())
 
     def turn(self, process: Process) -> Iterator[str]:
@@ -272,4 +272,4 @@ class Stage:
             if name == "rumors":
                 value = "; ".join(f"{rumor[0]}@{rumor[1]}.{rumor[2]} {rumor[3].name.lower()}" for rumor in value) or "-"
             parts.append(f"{name} {value}")
-        return f"{type(message).__name__} of {message.sender}{': ' if parts else ''}{', '.join(parts)}"
+        return f"{type(message).__name__} from {message.sender}{': ' if parts else ''}{', '.join(parts)}"

@@ -1,24 +1,23 @@
-"""The stage of queues: one queue of one shard, three nodes that hold it, and consumers; n1 leads at first.
+"""The stage of queues: one queue of one shard, with replicas on three nodes, and its consumers. n1 leads at first.
 
-queue [max_attempts 2] ...       declare it, with settings of its own (times in ms)
+queue [max_attempts 2] ...      declare the queue with these settings (times in ms)
 produce a b [key k] [delay 2] [dedup d] [expires 9] [priority 5]     messages a and b, with the options of `produce`
-drop 1                          message 1 is cancelled
-consume ada [most 3] [wait 9]   ada asks for a message, and waits for up to 5 s unless said otherwise
-again ada                       ada's last question arrives once more
-cancel ada                      ada does not want an answer any more
-ack ada a | release ada a       ada is done with a | gives it back
-nack ada a [text] | reject ada a            a failed | and is not to be tried again
-extend ada a 60                 ada needs a for so many seconds from now on
-guess ben ada a                 ben names the delivery that ada has, and says that a is done
-connect ada | hang-up ada       the connection of ada's keepalives is open from now on | it ends
-run 3 [ada ben]                 time passes, in which some say that they are there
-cut | mend                      n1 reaches no other node for a while | it does again
-fail-over                       n2 leads
-hand-over n3                    who leads lets n3 lead
-stats | dead                    how many messages are where | the dead letters
-redrive 1 | purge 1             so many dead letters are let in again | are dropped
-purge-waiting                   all messages are dropped that are not in flight
-delete-queue | declare          the queue is deleted | is there again, as a new one
+drop 1                          cancel message 1
+consume ada [max 3] [wait 9]    ada requests messages: by default one, for which she waits up to 5 s
+resend ada | cancel ada         a duplicate of her last request arrives | she cancels that request
+ack ada a | release ada a       ada acknowledges a | requeues it
+nack ada a [text] | reject ada a            ada has failed to handle a | and it must not be retried
+extend ada a 60                 ada extends her lease to so many seconds from now
+forge-ack ben ada a             ben acknowledges a with the token of ada's delivery
+connect ada | disconnect ada    the connection on which ada sends KeepAlive opens | closes
+run 3 [ada ben]                 let seconds pass, in which these consumers send KeepAlive
+cut | heal                      cut n1 off from the other nodes | repair the network
+fail-over                       the leader fails, and n2 leads
+transfer n3                     the leader transfers its leadership to n3
+stats | dead-letters            show the number of messages in each state | the dead letters
+redrive 1 | purge 1             requeue so many dead letters | drop them
+purge-waiting                   drop all messages that are not in flight
+delete-queue | declare          delete the queue | declare a new one with the same name
 """
 
 from collections.abc import Callable, Iterator
@@ -38,7 +37,7 @@ class Stage:
 
     def __init__(self) -> None:
         self.on = ReplicatedQueue()
-        self.waiting: dict[int, str] = {}  # numbers of consumes without an answer yet: who asked
+        self.waiting: dict[int, str] = {}  # numbers of consumes without a reply yet: their consumer
         self.requests: dict[str, tuple[int, dict[str, int]]] = {}  # by consumer: the last one
         self.held: dict[tuple[str, str], tuple[int, int]] = {}  # (consumer, payload) -> delivery
         self.commands: dict[str, Callable[..., Iterator[str]]] = {
@@ -46,23 +45,23 @@ class Stage:
             "produce": self.produce,
             "drop": self.drop,
             "consume": self.consume,
-            "again": self.again,
+            "resend": self.resend,
             "cancel": self.cancel,
             "ack": self.ack,
             "nack": self.nack,
             "reject": self.reject,
             "release": self.release,
             "extend": self.extend,
-            "guess": self.guess,
+            "forge-ack": self.forge_ack,
             "connect": self.connect,
-            "hang-up": self.hang_up,
+            "disconnect": self.disconnect,
             "run": self.run,
             "cut": self.cut,
-            "mend": self.mend,
+            "heal": self.heal,
             "fail-over": self.fail_over,
-            "hand-over": self.hand_over,
+            "transfer": self.transfer,
             "stats": self.stats,
-            "dead": self.dead,
+            "dead-letters": self.dead_letters,
             "redrive": self.redrive,
             "purge": self.purge,
             "purge-waiting": self.purge_waiting,
@@ -74,7 +73,7 @@ class Stage:
         if command not in self.commands:
             raise ValueError(f"{command}: no such command")
         yield from self.commands[command](*arguments)
-        yield from self.news()
+        yield from self.replies()
 
     # -- the queue
 
@@ -88,30 +87,30 @@ class Stage:
         key, dedup = (options.get(name, "").encode() for name in ("key", "dedup"))
         messages = tuple((payload.encode(), key, dedup) for payload in words[:place])
         delay, expires = (int(options.get(name, 0)) * 1000 for name in ("delay", "expires"))
-        answer = self.on.call(queue_commands.PRODUCE, (delay, expires, int(options.get("priority", 0))), messages)
-        if isinstance(answer, Refusal):
-            yield f"refused: {answer.name}"
+        reply = self.on.call(queue_commands.PRODUCE, (delay, expires, int(options.get("priority", 0))), messages)
+        if isinstance(reply, Refusal):
+            yield f"refused: {reply.name}"
         else:
-            yield "taken as " + ", ".join(str(number - self.on.first) for number in answer)
+            yield "produced as " + ", ".join(str(number - self.on.first) for number in reply)
 
     def drop(self, number: str) -> Iterator[str]:
         is_cancelled = self.on.call(queue_commands.CANCEL_MESSAGE, int(number) + self.on.first)
-        yield "cancelled" if is_cancelled else "too late: it does not wait"
+        yield "cancelled" if is_cancelled else "not cancelled: the message is not waiting"
 
     def stats(self) -> Iterator[str]:
         counts = self.on.stats()
         counts.pop("oldest_ms")
         yield ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items() if count) or "nothing"
 
-    def dead(self) -> Iterator[str]:
+    def dead_letters(self) -> Iterator[str]:
         for _, payload, _, attempts, retries, failures in self.on.call(queue_commands.DEAD_LETTERS, GROUP, 0, 100):
             told = ", ".join(
                 f"{cause} by {consumer.decode()}: {text.decode()}" for consumer, cause, text, _ in failures
             )
-            yield f"{payload.decode()}: given {attempts} times, failed {retries} times; {told}"
+            yield f"{payload.decode()}: deliveries {attempts}, failures {retries}; {told}"
 
     def redrive(self, count: str) -> Iterator[str]:
-        yield f"{self.on.call(queue_commands.REDRIVE, GROUP, int(count))} let in again"
+        yield f"{self.on.call(queue_commands.REDRIVE, GROUP, int(count))} requeued"
 
     def purge(self, count: str) -> Iterator[str]:
         yield f"{self.on.call(queue_commands.PURGE_DEAD_LETTERS, GROUP, int(count))} dropped"
@@ -130,13 +129,13 @@ class Stage:
 
     def consume(self, name: str, *words: str) -> Iterator[str]:
         options = _options(words)
-        wanted = {"most": options.get("most", 1), "wait_ms": options.get("wait", 5) * 1000}
+        wanted = {"most": options.get("max", 1), "wait_ms": options.get("wait", 5) * 1000}
         number = self.on.consume(_client(name), consumer=name.encode(), **wanted)
         self.waiting[number] = name
         self.requests[name] = self.on.requests, wanted
         yield from ()
 
-    def again(self, name: str) -> Iterator[str]:
+    def resend(self, name: str) -> Iterator[str]:
         request, wanted = self.requests[name]
         number = self.on.consume(_client(name), consumer=name.encode(), request=request, **wanted)
         self.waiting[number] = name
@@ -162,17 +161,17 @@ class Stage:
     def extend(self, name: str, payload: str, seconds: str) -> Iterator[str]:
         yield from self._settle(queue_commands.EXTEND, name, payload, int(seconds) * 1000)
 
-    def guess(self, name: str, holder: str, payload: str) -> Iterator[str]:
+    def forge_ack(self, name: str, holder: str, payload: str) -> Iterator[str]:
         self.held[name, payload] = self.held[holder, payload]
         yield from self._settle(queue_commands.ACK, name, payload)
 
     def _settle(self, code: int, name: str, payload: str, *more: Any) -> Iterator[str]:
-        answer = self.on.call(code, GROUP, _client(name), (self.held[name, payload],), *more)
-        if isinstance(answer, Refusal):
-            yield f"refused: {answer.name}"
+        reply = self.on.call(code, GROUP, _client(name), (self.held[name, payload],), *more)
+        if isinstance(reply, Refusal):
+            yield f"refused: {reply.name}"
             return
-        outcome = answer[0]
-        yield "done" if outcome == queue_commands.Outcome.DONE else "stale: it is not this consumer's any more"
+        outcome = reply[0]
+        yield "done" if outcome == queue_commands.Outcome.DONE else "stale: this consumer does not hold the message"
 
     # -- the world
 
@@ -186,7 +185,7 @@ class Stage:
         plane.receive(name.encode(), KeepAlive(CLUSTER, 0, 0, 1, _client(name)), self.on.planes.instant())
         yield from ()
 
-    def hang_up(self, name: str) -> Iterator[str]:
+    def disconnect(self, name: str) -> Iterator[str]:
         self.on.planes[self.on.leader].on_connection_ended(name.encode(), self.on.planes.instant())
         yield from ()
 
@@ -194,7 +193,7 @@ class Stage:
         self.on.planes.cuts.add("n1")
         yield from ()
 
-    def mend(self) -> Iterator[str]:
+    def heal(self) -> Iterator[str]:
         self.on.planes.cuts.clear()
         self.on.planes.adopt()
         self.on.wait(0.5)
@@ -204,25 +203,25 @@ class Stage:
         self.on.fail_over()
         yield "n2 leads"
 
-    def hand_over(self, name: str) -> Iterator[str]:
+    def transfer(self, name: str) -> Iterator[str]:
         self.on.transfer_leadership(name)
         yield f"{name} leads"
 
-    def news(self) -> Iterator[str]:
-        """What consumers have got, or been told."""
+    def replies(self) -> Iterator[str]:
+        """Yield the new replies to the requests of consumers."""
         for number, name in list(self.waiting.items()):
-            answer = self.on.planes.replies.get(number, NOTHING)
-            if answer == NOTHING:
+            reply = self.on.planes.replies.get(number, NOTHING)
+            if reply == NOTHING:
                 continue
             del self.waiting[number]
-            if isinstance(answer, Refusal):
-                yield f"{name}: is sent away, {answer.name}"
-            elif not answer:
+            if isinstance(reply, Refusal):
+                yield f"{name}: refused with {reply.name}"
+            elif not reply:
                 yield f"{name}: gets nothing"
-            for given, token, attempts, retries, _, _, payload in answer if type(answer) is tuple else ():
+            for given, token, attempts, retries, _, _, payload in reply if type(reply) is tuple else ():
                 self.held[name, payload.decode()] = given, token
-                failed = f", failed {retries} times before" if retries else ""
-                yield f"{name}: gets {payload.decode()}, time {attempts}{failed}"
+                failed = f", failures {retries}" if retries else ""
+                yield f"{name}: gets {payload.decode()}, delivery {attempts}{failed}"
 
 
 def _client(name: str) -> bytes:

@@ -1,20 +1,20 @@
-"""The stage of Raft: voters, their disks, and a network that delivers when the script says so.
+"""The stage of Raft: voters, their disks, and a network that the script controls.
 
-    cluster n1 n2 n3 and n4     n1 to n3 start as founders, n4 knows nothing; n1 is the least patient, then n2 ...
-    time 0.8                    time passes; what is sent stays in flight
-    run 2                       time passes; what is sent arrives at once
-    deliver [n1->n2]            deliver what is in flight now, on all links or one
+    cluster n1 n2 n3 and n4     n1 to n3 are voters, and n4 is not a member; election timeouts rise from n1 on
+    time 0.8                    let seconds pass, in which messages stay in flight
+    run 2                       let seconds pass, in which messages arrive at once
+    deliver [n1->n2]            deliver the messages in flight, on all links or on one
     settle                      deliver until nothing is in flight
-    watch n1->n2                show what arrives, or is lost, on this link also in `run` and `settle`
-    lose [n1->n2]               lose what is in flight
-    cut n1->n2 | cut n1         a link, or everything of a node's, loses all messages from now on
-    mend                        no link loses anything any more
-    campaign n1                 n1 loses its patience now
-    propose n1 x                n1 is asked to append command x
-    configure n1 n1 n2 [learners n3]     n1 is asked to make these the voters, and those the learners
-    compact n1                  n1 replaces what it has applied by a snapshot
-    stall n1                    its disk takes nothing any more, so that it sends nothing
-    crash n1 | start n1         a stalled disk has lost what came after the stall
+    watch n1->n2                show the messages of this link during `run` and `settle` too
+    lose [n1->n2]               lose the messages in flight
+    cut n1->n2 | cut n1         lose all messages of a link from now on | all from and to a node
+    heal                        repair all links
+    campaign n1                 the election timeout of n1 expires now
+    propose n1 x                ask n1 to append the command x
+    configure n1 n1 n2 [learners n3]     ask n1 to make these the voters, and those the learners
+    compact n1                  n1 replaces the entries that it has applied by a snapshot
+    stall n1                    the disk of n1 completes no more writes, so n1 sends nothing
+    crash n1 | start n1         stop n1, which loses the writes since a stall | restart it
     state | log n1              show every node | one log
 
 The state machine is the list of the commands. A line "n2: follower ..." is printed when something in it has changed.
@@ -59,7 +59,7 @@ class Stage:
             "watch": self.watch,
             "lose": self.lose,
             "cut": self.cut,
-            "mend": self.mend,
+            "heal": self.heal,
             "campaign": self.campaign,
             "propose": self.propose,
             "configure": self.configure,
@@ -120,7 +120,7 @@ class Stage:
         self.cuts += [(source, target)] if target else [(source, ""), ("", source)]
         yield from ()
 
-    def mend(self) -> Iterator[str]:
+    def heal(self) -> Iterator[str]:
         self.cuts.clear()
         yield from ()
 
@@ -137,7 +137,7 @@ class Stage:
         place = members.index("learners") if "learners" in members else len(members)
         configuration = Configuration(members[:place], members[place + 1 :])
         index = self.group[name].propose_configuration(configuration, self.group.now)
-        yield f"{name}: may not" if index is None else f"{name}: appends {index}"
+        yield f"{name}: refuses the change" if index is None else f"{name}: appends {index}"
         yield from self.told(name, self.group.finish(name))
 
     def compact(self, name: str) -> Iterator[str]:
@@ -186,7 +186,7 @@ class Stage:
             yield name
 
     def delivered(self, packet: Packet) -> Iterator[str]:
-        """Deliver a message if its link does; yield what it says, and indented, what came of it."""
+        """Deliver a message unless its link is cut. Yield its description and, indented, its effects."""
         if not self.arrives(packet):
             yield f"{described(packet.message)} (lost)"
             return
@@ -200,7 +200,7 @@ class Stage:
         return is_up and not any(link in self.cuts for link in links)
 
     def told(self, name: str, events: list[Event]) -> Iterator[str]:
-        """What a turn of a node brought."""
+        """Yield the state of a node if it has changed, and the events of its turn."""
         before = self.shown[name]
         line = self.line_of(name)
         if line != before:
@@ -241,11 +241,11 @@ def meaning_of(event: Event) -> str:
         case Committed(index, entry):
             return f"commits {index}: {content_of(entry)}"
         case Installed(snapshot):
-            return f"takes the snapshot of {snapshot.index}"
+            return f"installs the snapshot of {snapshot.index}"
         case BecameLeader(term):
             return f"leads term {term}"
         case SteppedDown(term):
-            return f"leads term {term} no more"
+            return f"steps down as the leader of term {term}"
         case FollowerLostEntries(voter, acknowledged):
             return f"finds that {voter} has lost entry {acknowledged}"
         case SecondLeader(voter, term):
@@ -255,28 +255,28 @@ def meaning_of(event: Event) -> str:
 
 
 def described(message: RaftMessage) -> str:
-    return f"{message.voter} -> {message.target}: {saying_of(message)}"
+    return f"{message.voter} -> {message.target} {type(message).__name__}: {fields_of(message)}"
 
 
-def saying_of(message: RaftMessage) -> str:
+def fields_of(message: RaftMessage) -> str:
     match message:
         case VoteRequest(is_pre_vote=is_pre_vote, term=term, last_index=index, last_term=last_term):
-            question = "would you vote for me" if is_pre_vote else "vote for me"
-            return f"{question} in term {term}? my log ends with {index} (term {last_term})"
+            kind = "pre-vote" if is_pre_vote else "vote"
+            return f"term {term}, {kind}, last entry {index} (term {last_term})"
         case Vote(is_pre_vote=is_pre_vote, is_granted=True, term=term):
-            return f"yes, I would, in term {term}" if is_pre_vote else f"yes, in term {term}"
+            return f"term {term}, pre-vote granted" if is_pre_vote else f"term {term}, vote granted"
         case Vote(term=term):
-            return f"no, I am in term {term}"
+            return f"term {term}, refused"
         case AppendEntries(term=term, prev_index=prev_index, prev_term=prev_term, entries=entries, commit=commit):
             contents = [f"{index} {content_of(Entry(*entry))}" for index, entry in enumerate(entries, prev_index + 1)]
-            what = "; ".join(contents) or "nothing"
-            return f"term {term}, after {prev_index} (term {prev_term}): {what}; committed is {commit}"
+            what = "; ".join(contents) or "no entries"
+            return f"term {term}, after {prev_index} (term {prev_term}): {what}; commit {commit}"
         case AppendReply(term=term, is_accepted=True, index=index):
-            return f"term {term}, we agree up to {index}"
+            return f"term {term}, ok, the logs match up to {index}"
         case AppendReply(term=term, index=0):
-            return f"term {term}, no"
+            return f"term {term}, refused"
         case AppendReply(term=term, index=index, index_term=index_term):
-            return f"term {term}, no; we may agree up to {index} (term {index_term})"
+            return f"term {term}, refused, the logs may match up to {index} (term {index_term})"
         case InstallSnapshot(term=term, index=index, index_term=index_term):
             return f"term {term}, snapshot of {index} (term {index_term})"
     raise AssertionError(f"no message of Raft: {message}")

@@ -1,38 +1,41 @@
-"""The stage of copies: one partition on a few nodes, a network that delivers when the script says so, and a meta group.
+"""The stage of replication: one partition on a few nodes, a network that the script controls, and a meta group.
 
-    copies n1 n2 n3 [keep 0]    n1 leads, and all have heard of it; `keep` bytes of the logs are kept for who is behind
-    copies n1 n2 n3 spare n4    the same, with a node that has no copy
-    write n1 a b                n1 is asked to write keys a and b
-    long n1 a b                 the same with values of which no two travel together
-    read n1 a                   n1, under a lease, is asked for key a
-    confirm n1 a                n1 is asked for key a without a lease, and asks the other copies whether it leads still
-    deliver [n1->n2]            deliver what is in flight now, on all links or one; `first 1` of it only
+    replicas n1 n2 n3 [keep 0]  n1 leads; the logs keep so many bytes for a follower that is behind
+    replicas n1 n2 n3 spare n4  the same, with a node that has no replica
+    write n1 a b                a client writes the keys a and b at n1
+    write-large n1 a b          the same, with values so large that each needs a message of its own
+    read n1 a                   a client reads the key a at n1, which has a lease
+    verified-read n1 a          the same without a lease, so n1 asks its followers whether it still leads
+    deliver [n1->n2 [first 1]]  deliver the messages in flight: all, those of one link, or the first of these
     settle                      deliver until nothing is in flight
-    lose [n1->n2]               lose what is in flight
-    cut n1 | mend               a node loses all messages from now on | nobody does any more
-    run 0.3                     time passes; what is sent arrives at once
-    log [n1 ...]                show logs: each entry with its epoch, and how far they are committed
-    compare n1 n3               say whether their states are the same
-    forget n1 3                 n1 forgets the beginning of its log, up to that entry
+    lose [n1->n2]               lose the messages in flight
+    cut n1 | heal               lose all messages from and to a node from now on | repair the network
+    run 0.3                     let seconds pass, in which messages arrive at once
+    log [n1 ...]                show logs: each entry with its epoch, and the commit position
+    compare n1 n3               show whether two replicas have the same state
+    compact n1 3                n1 frees its log up to that entry
 
-What clients do in sessions. An attempt that is named again is the one that it was, under the id that s had then:
+Write sessions. Repeating an operation sends a duplicate, with the id that the session had the first time:
 
-    open n1 s                   n1 is asked to open session s
-    count n1 s 2 [watermark 2]  operation 2 of s, which adds 1 to a counter, reaches n1; s waits for nothing below 2
-    close n1 s                  n1 finds s idle for too long
+    open n1 s                   a client opens the session s at n1
+    incr n1 s 2 [watermark 2]   operation 2 of s, an INCR, reaches n1; the client has all replies below the watermark
+    close n1 s                  n1 closes s as idle
 
-The meta group, which nobody hears of before `tell`:
+The meta group. Its decisions change the partition's row in the cluster table, which nodes get only with `send-table`:
 
-    elect n2                    n2, which is in sync, leads
-    fence n3 | unfence n3       n3 is taken for dead | is taken back
-    restart n3                  n3 comes back with nothing: another life
-    reassign n2 n3 n4           n2, n3 and n4 are to have the copies
+    elect n2                    make the in-sync replica n2 the leader
+    fence n3 | unfence n3       declare n3 failed | let it return
+    restart n3                  n3 restarts without its data, as a new incarnation
+    reassign n2 n3 n4           move the replicas to these nodes
     transfer n1 n2              n1 stops serving, and asks for n2 as the leader
-    decide n1 [no]              decide about what n1 asks for: grant it, or not
-    decide-again                what was decided last arrives there once more
-    answer n1                   n1 hears that its request was decided
-    tell [n1 ...]               nodes hear of the row; all, unless some are named
-    row                         show it
+    decide n1 [no]              grant the pending request of n1, or refuse it
+    decide-again                a duplicate of the last request reaches the meta group
+    reply n1                    n1 gets the reply to its request
+    send-table [n1 ...]         these nodes get the cluster table; by default all
+    row                         show the row
+
+In the output, `n3@2` is incarnation 2 of n3, and `4 a (epoch 1)` is entry 4, which writes the key a. ISR means the
+in-sync replicas. `docs/explanation/replication.md#terms` has the other terms.
 """
 
 from collections.abc import Callable, Iterator
@@ -47,7 +50,7 @@ from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from tests.harness.replicas.replica_group import get, set_
 from tests.harness.replicas.replica_group_with_meta import ReplicaGroupWithMeta
 from tests.sim.replication import request_hooks
-from tests.transcripts.replication_saying import described, entry_text
+from tests.transcripts.replication_text import described, entry_text
 
 
 class Attempt(NamedTuple):
@@ -70,23 +73,23 @@ class Stage:
         self.attempts: dict[tuple[str, str], Attempt] = {}
         self.memories: dict[str, request_hooks.Memory] = {}
         self.commands: dict[str, Callable[..., Iterator[str]]] = {
-            "copies": self.copies,
+            "replicas": self.replicas,
             "write": self.write,
-            "long": self.long,
+            "write-large": self.write_large,
             "read": self.read,
-            "confirm": self.confirm,
+            "verified-read": self.verified_read,
             "open": self.open,
-            "count": self.count,
+            "incr": self.incr,
             "close": self.close,
             "deliver": self.deliver,
             "settle": self.settle,
             "lose": self.lose,
             "cut": self.cut,
-            "mend": self.mend,
+            "heal": self.heal,
             "run": self.run,
             "log": self.log,
             "compare": self.compare,
-            "forget": self.forget,
+            "compact": self.compact,
             "elect": self.elect,
             "fence": self.fence,
             "unfence": self.unfence,
@@ -95,8 +98,8 @@ class Stage:
             "transfer": self.transfer,
             "decide": self.decide,
             "decide-again": self.decide_again,
-            "answer": self.answer,
-            "tell": self.tell,
+            "reply": self.reply,
+            "send-table": self.send_table,
             "row": self.row,
         }
 
@@ -104,22 +107,22 @@ class Stage:
         if command not in self.commands:
             raise ValueError(f"{command}: no such command")
         yield from self.commands[command](*arguments)
-        yield from self.news()
+        yield from self.changes()
 
     # -- commands
 
-    def copies(self, *words: str) -> Iterator[str]:
+    def replicas(self, *words: str) -> Iterator[str]:
         place = words.index("keep") if "keep" in words else len(words)
         kept = int(words[place + 1]) if place < len(words) else LOG_BYTES
         names = words[: words.index("spare")] if "spare" in words else words[:place]
         self.on, self.shown = ReplicaGroupWithMeta(*names, spare=words[len(names) + 1 : place], log_bytes=kept), {}
-        yield from ()  # what they are is news
+        yield from ()  # `changes` shows the replicas
 
     def write(self, name: str, *keys: str) -> Iterator[str]:
         self.on.write(name, *keys)
         yield from ()
 
-    def long(self, name: str, *keys: str) -> Iterator[str]:
+    def write_large(self, name: str, *keys: str) -> Iterator[str]:
         for key in keys:
             self.on.propose(name, key, set_(key, bytes(BATCH_BYTES)))
         yield from ()
@@ -135,9 +138,9 @@ class Stage:
 
     def found(self, replica: Replica, key: str) -> str:
         record = replica.read(get(key), self.on.instant().unix_ms)
-        return f"{key} is {'not there' if record is None else 'there'}"
+        return f"{key} {'is missing' if record is None else 'exists'}"
 
-    def confirm(self, name: str, key: str) -> Iterator[str]:
+    def verified_read(self, name: str, key: str) -> Iterator[str]:
         replica = self.on.replica(name)
         if not replica.is_ready:
             yield f"{name}: does not know what is committed"
@@ -151,7 +154,7 @@ class Stage:
         self.propose(name, Attempt(0, 0, number, 0, session), (OPEN_SESSION, self.on.replica(name).log.last + 1))
         yield from ()
 
-    def count(self, name: str, session: str, number: str, *low_watermark: str) -> Iterator[str]:
+    def incr(self, name: str, session: str, number: str, *low_watermark: str) -> Iterator[str]:
         attempt = self.attempts.get((session, number))
         if attempt is None:
             lowest = int(low_watermark[1]) if low_watermark else 0
@@ -162,7 +165,7 @@ class Stage:
         if known is request_hooks.NOTHING:
             self.propose(name, attempt, kv.incr_command(b"counter", 1))
         elif known is not request_hooks.SILENCE:
-            yield from self.answered(name, attempt, known)
+            yield from self.replied(name, attempt, known)
 
     def close(self, name: str, session: str) -> Iterator[str]:
         number = self.sessions[session]
@@ -185,13 +188,13 @@ class Stage:
         for packet in packets[:count]:
             yield described(packet)
             self.on.deliver_packet(packet)
-            yield from ("  " + line for line in self.news())
+            yield from ("  " + line for line in self.changes())
 
     def settle(self) -> Iterator[str]:
         while packets := self.on.take():
             for packet in packets:
                 self.on.deliver_packet(packet)
-                yield from self.news()
+                yield from self.changes()
 
     def lose(self, link: str = "") -> Iterator[str]:
         yield from map(described, self.on.take(link))
@@ -200,7 +203,7 @@ class Stage:
         self.on.cuts.add(name)
         yield from ()
 
-    def mend(self) -> Iterator[str]:
+    def heal(self) -> Iterator[str]:
         self.on.cuts.clear()
         yield from ()
 
@@ -213,15 +216,15 @@ class Stage:
             replica = self.on.replica(name)
             log, commit = replica.log, replica.commit
             items = [f"{seq} {entry_text(entry)}" for seq, entry in enumerate(log.entries, log.base + 1)]
-            start = f"up to {log.base} (epoch {log.base_epoch})" if log.base else "nothing before"
-            yield f"{name}: {start}; {', '.join(items) or 'no entries'}; committed is {commit}"
+            start = f"compacted up to {log.base} (epoch {log.base_epoch})" if log.base else "nothing compacted"
+            yield f"{name}: {start}; {', '.join(items) or 'no entries'}; commit {commit}"
 
     def compare(self, name: str, other: str) -> Iterator[str]:
         one, another = self.on.replica(name), self.on.replica(other)
         relation = "the same state" if one.engine.digest() == another.engine.digest() else "different states"
-        yield f"{name} and {other} have {relation}, committed is {one.commit} and {another.commit}"
+        yield f"{name} and {other} have {relation}, commit {one.commit} and {another.commit}"
 
-    def forget(self, name: str, upto: str) -> Iterator[str]:
+    def compact(self, name: str, upto: str) -> Iterator[str]:
         self.on.replica(name).log.compact(int(upto))
         yield from ()
 
@@ -254,26 +257,26 @@ class Stage:
     def decide(self, name: str, *no: str) -> Iterator[str]:
         decision = self.on.decide(name, grants=not no)
         if decision is None:
-            yield f"{name}: asks for nothing"
+            yield f"{name}: has no request"
             return
         wanted = decision.request.changes[0][3]
         outcome = "granted" if decision.made else "refused"
         if decision.request.is_transfer:
             yield f"{name}: asks for {wanted} as the leader: {outcome}"
         else:
-            yield f"{name}: asks for {' '.join(f'{n}@{number}' for n, number in wanted)}: {outcome}"
+            yield f"{name}: asks for the ISR {' '.join(f'{n}@{number}' for n, number in wanted)}: {outcome}"
         yield from self.row()
 
     def decide_again(self) -> Iterator[str]:
         self.on.decide_again()
         yield from self.row()
 
-    def answer(self, name: str) -> Iterator[str]:
+    def reply(self, name: str) -> Iterator[str]:
         assert self.on.decisions, "nothing was decided"
         self.on.reply(name, self.on.decisions[-1])
         yield from ()
 
-    def tell(self, *names: str) -> Iterator[str]:
+    def send_table(self, *names: str) -> Iterator[str]:
         self.on.apply_table(*names)
         yield from ()
 
@@ -284,34 +287,34 @@ class Stage:
         fenced = f", fenced {' '.join(sorted(self.on.fenced))}" if self.on.fenced else ""
         also = f", eligible {eligible}" if eligible else ""
         if self.on.has_moved:
-            also += f", copies on {' '.join(row.replicas)}"
+            also += f", replicas on {' '.join(row.replicas)}"
         also += f", adding {' '.join(row.adding)}" if row.adding else ""
         also += f", removing {' '.join(row.removing)}" if row.removing else ""
         yield f"row {row.version}: epoch {row.epoch}, led by {row.leader or 'nobody'}, in sync {members}{also}{fenced}"
 
-    # -- what came of it
+    # -- output
 
-    def news(self) -> Iterator[str]:
-        """What is new with the nodes, and what clients got."""
+    def changes(self) -> Iterator[str]:
+        """Yield the state of each replica that has changed, and the replies to clients."""
         for name, replica_manager in self.on.replica_manager.items():
             replica = replica_manager.replicas.get(0)
-            line = self.line_of(replica) if replica is not None else "holds nothing"
+            line = self.line_of(replica) if replica is not None else "has no replica"
             if self.shown.get(name) != line:
                 self.shown[name] = line
                 yield f"{name}: {line}"
         answers, self.on.answered = self.on.answered, []
         for name, ticket, result in answers:
-            yield from self.answered(name, ticket, result)
+            yield from self.replied(name, ticket, result)
         for name, key in self.on.confirmed:
             yield f"client: {self.found(self.on.replica(name), key)}"
         for name, key in self.on.unconfirmed:
-            yield f"client: {name} cannot say whether {key} is there"
+            yield f"client: {name} refuses the read of {key}"
         for ticket in self.on.undecided:
             what = ticket.text if isinstance(ticket, Attempt) else ticket
-            yield f"client: nobody knows here what becomes of {what}"
+            yield f"client: the outcome of {what} is unknown"
         self.on.confirmed, self.on.unconfirmed, self.on.undecided = [], [], []
 
-    def answered(self, name: str, ticket: Any, result: Any) -> Iterator[str]:
+    def replied(self, name: str, ticket: Any, result: Any) -> Iterator[str]:
         if not isinstance(ticket, Attempt):
             yield f"client: {ticket} is {'written' if result is True else 'not written'}"
         elif not ticket.session:
@@ -329,8 +332,8 @@ class Stage:
             counted = " ".join(progress.member.name for progress in leader_state.required_acks) or "nobody"
             ready = "ready" if replica.is_ready else "not ready"
             short = "" if leader_state.can_commit else ", too few in sync"
-            return f"leads epoch {view.epoch}, {ready}{short}; counts on {counted}; committed is {replica.commit}"
+            return f"leads epoch {view.epoch}, {ready}{short}; needs acks of {counted}; commit {replica.commit}"
         leader = view.leader.name if view.leader is not None else "nobody"
         aligned = "" if replica.aligned_epoch == view.epoch else ", not aligned"
-        listed = "" if replica.me in view.assigned else ", not listed"
-        return f"follows {leader} in epoch {view.epoch}{listed}{aligned}; committed is {replica.commit}"
+        listed = "" if replica.me in view.assigned else ", not assigned"
+        return f"follows {leader} in epoch {view.epoch}{listed}{aligned}; commit {replica.commit}"

@@ -1,4 +1,4 @@
-"""Transcripts: scripts of what is done to a few machines, each command with what came of it.
+"""Transcripts: scenarios of the protocols, as scripts in which each command is followed by its output.
 
     stage raft
 
@@ -15,6 +15,7 @@ the code changes, and to write a new transcript, give the commands and let the o
 Then read the diff. A transcript is a test only of what somebody has read.
 """
 
+import re
 from collections.abc import Iterable
 from importlib import import_module
 from pathlib import Path
@@ -24,6 +25,25 @@ import pytest
 
 HERE = Path(__file__).parent
 INDENT = "  "
+
+STANDARD_TERMS = {
+    "copy|copies": "replica",
+    "owners?": "leader",
+    "life|lives": "incarnation",
+    # Nodes themselves log "dead by gossip", which is a state of SWIM, and report the state "founding".
+    "dies|died|gone|dead(?! letter| by gossip)": "failed",
+    "founders?|founded|to found|founding(?!,)": "bootstrap",
+    "questions?": "request",
+    "answer(s|ed)?": "reply",
+    "hand(s|ed)? ?over": "transfer leadership",
+    "gives? back": "requeue",
+    "taken back": "unfenced",
+    "trials?": "pre-vote",
+    "patience": "election timeout",
+    "programs?": "application",
+    "(?-i:I)|me|my|we|you|your": "the name of the message and its fields",
+}
+"""Patterns of words for which a reader would search the code in vain, each with what to write instead."""
 
 
 class Performer(Protocol):
@@ -73,6 +93,31 @@ def test_transcript(path: Path, request: pytest.FixtureRequest) -> None:
         path.write_text(found, encoding="utf-8")
     else:
         assert found.splitlines() == expected.splitlines(), f"{path.name} differs: --rewrite, then read the diff"
+
+
+def unusual_words(text: str) -> list[str]:
+    """Return advice for each word of a text, a command or a file name that has a standard term."""
+    words = re.sub(r"[-_#\s]+", " ", text)
+    return [
+        f"{found[0]}: write {term}"
+        for pattern, term in STANDARD_TERMS.items()
+        for found in re.finditer(rf"\b({pattern})\b", words, re.IGNORECASE)
+    ]
+
+
+@pytest.mark.rules
+def test_transcripts_use_standard_terms() -> None:
+    found = [
+        f"{path.name}: {advice}"
+        for path in sorted(HERE.glob("*.txt"))
+        for advice in unusual_words(f"{path.name} {path.read_text(encoding='utf-8')}")
+    ]
+    assert found == [], "see docs/contributing/style.md#names-and-texts"
+
+
+@pytest.mark.parametrize("text", ["last_life.txt", "hand-over n2", "# n1 hands\n# over", "  n2 -> n1: I have that"])
+def test_an_unusual_word_is_noticed_in_each_part_of_a_transcript(text: str) -> None:
+    assert len(unusual_words(text)) == 1
 
 
 def test_output_is_replaced_and_nothing_else() -> None:

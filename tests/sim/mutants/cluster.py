@@ -245,7 +245,7 @@ CLUSTER: Final = (
     Mutant(
         "PreVote off under a one-way partition",
         ((Raft, "_needs_pre_vote", always(False)),),
-        "raft_trial",
+        "raft_pre_vote",
         is_rare=True,
     ),
     Mutant(
@@ -275,7 +275,7 @@ CLUSTER: Final = (
     Mutant(
         "commit with fewer in-sync replicas than required",
         ((LeaderState, "_update_required_acks", _without_min_in_sync),),
-        "replication_commit_below_least",
+        "replication_below_min_isr",
         detected_by=_LOST_WRITES,
         workload=_lone_leaders,
         has_recovery=False,
@@ -298,14 +298,14 @@ CLUSTER: Final = (
     Mutant(
         "replicas stay eligible after they fall behind",
         ((rows, "settled", lambda original: lambda row: row),),
-        "replication_eligible_emptied",
+        "replication_elr_cleared",
         detected_by=_LOST_WRITES,
         workload=_replica_faults,
     ),
     Mutant(
         "restarted replica stays eligible",
         ((rows, "with_restarted", _unchanged),),
-        "replication_amnesia_eligible",
+        "replication_restart_in_elr",
         detected_by=(*_LOST_WRITES, "recovery"),
         workload=_replica_faults,
     ),

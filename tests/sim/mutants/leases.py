@@ -201,7 +201,7 @@ LEASES: Final = (
     Mutant(
         "fencing without waiting for the lease",
         ((Fencing, "_may_be_fenced", always(True)),),
-        "leases_no_wait",
+        "leases_fence_waits",
         detected_by=(CHECK,),
     ),
     Mutant(
@@ -219,19 +219,19 @@ LEASES: Final = (
     Mutant(
         "leader moved without waiting for the lease",
         ((MetaMember, "_suggest_transfers", _decides_itself),),
-        "leases_move",
+        "leases_suggested_transfer",
         detected_by=(CHECK,),
     ),
     Mutant(
         "node reads its clock before the socket",
         ((clocks, "drained", _read_before(is_of_clients=True)),),
-        "leases_node_drain",
+        "leases_stalled_node",
         detected_by=(CHECK,),
     ),
     Mutant(
         "voter reads its clock before the socket",
         ((clocks, "drained", _read_before(is_of_clients=False)),),
-        "leases_voter_drain",
+        "leases_stalled_meta_leader",
         detected_by=(CHECK,),
     ),
     Mutant(
@@ -243,7 +243,7 @@ LEASES: Final = (
     Mutant(
         "lease counted from the receipt of the grant",
         ((MetaClient, "receive", _from_receipt),),
-        "leases_receipt",
+        "leases_late_grant",
         detected_by=(CHECK,),
     ),
     Mutant(
@@ -286,13 +286,13 @@ LEASES: Final = (
     Mutant(
         "reads served during a leadership transfer",
         ((OperationHandler, "transfer_leadership", _keeps_reading), (OperationHandler, "serve", _serves_while_leaving)),
-        "leases_give",
+        "leases_transfer",
         detected_by=(CHECK,),
     ),
     Mutant(
         "leader resumes after a transfer timeout",
         ((OperationHandler, "tick", _resumes),),
-        "leases_give",
+        "leases_transfer",
         detected_by=(CHECK,),
     ),
 )

@@ -291,17 +291,17 @@ REPLICATION: Final = (
     Mutant(
         "commit below minISR",
         ((LeaderState, "_update_required_acks", _count_below_least),),
-        "replication_commit_below_least",
+        "replication_below_min_isr",
     ),
     Mutant(
         "restarted replica kept in the ELR",
         _reborn_in("eligible"),
-        "replication_amnesia_eligible",
+        "replication_restart_in_elr",
     ),
     Mutant(
         "restarted replica kept in the ISR",
         _reborn_in("in_sync"),
-        "replication_amnesia",
+        "replication_restart",
     ),
     Mutant(
         "read before the no-op has committed",
@@ -324,7 +324,7 @@ REPLICATION: Final = (
     Mutant(
         "ELR never emptied",
         ((rows, "settled", _never_emptied),),
-        "replication_eligible_emptied",
+        "replication_elr_cleared",
     ),
     Mutant(
         "no epoch fence on append",
@@ -334,35 +334,35 @@ REPLICATION: Final = (
     Mutant(
         "read without a lease not confirmed",
         ((LeaderVerifier, "verify", _confirmed_at_once),),
-        "replication_zombie_read",
+        "replication_stale_read",
     ),
     Mutant(
         "ISR joined before the epoch start offset",
         ((LeaderState, "may_join", _may_join_without_noop),),
-        "replication_join_before_leso",
+        "replication_join_before_noop",
     ),
     Mutant(
         "match index kept in a new epoch",
         ((Replica, "apply_partition_state", _matches_kept),),
-        "replication_match_over_epochs",
+        "replication_ack_of_old_epoch",
         detected_by=(RECOVERY,),
     ),
     Mutant(
         "read confirmed by half of the ISR",
         ((LeaderVerifier, "on_confirmed", _confirmed_by_one),),
-        "replication_confirm_by_half",
+        "replication_read_quorum",
         is_rare=True,
     ),
     Mutant(
         "no incarnation check on ISR expansion",
         ((MetaState, "is_alive", _alive_in_any_life),),
-        "replication_join_of_last_life",
+        "replication_join_of_old_incarnation",
         is_rare=True,
     ),
     Mutant(
         "no deduplication of ISR requests",
         ((meta_commands.COMMANDS[meta_commands.ALTER_ISR], "handler", _numbers_forgotten),),
-        "replication_request_again",
+        "replication_duplicate_isr_request",
         is_rare=True,
     ),
     Mutant(
@@ -377,7 +377,7 @@ SNAPSHOTS: Final = (
     Mutant(
         "append accepted by an unlisted replica",
         ((Replica, "follows", _follows_unlisted),),
-        "replication_not_listed",
+        "replication_fenced_follower",
         is_rare=True,
     ),
     Mutant(
@@ -406,7 +406,7 @@ MISSING_ONCE: Final = (
     Mutant(
         "no snapshot from a leader without followers",
         ((SnapshotSender, "_next_to_start", _copied_when_ready),),
-        "replication_snapshot_of_the_lonely",
+        "replication_snapshot_before_noop",
         detected_by=(RECOVERY,),
     ),
     Mutant(

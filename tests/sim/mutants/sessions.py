@@ -123,7 +123,7 @@ SESSIONS: Final = (
     Mutant(
         "deduplication only in the leader's memory",
         (_NO_DEDUP, (request_hooks, "known_reply", _memory_asked), (request_hooks, "on_result", _memory_kept)),
-        "replication_retry_elsewhere",
+        "replication_retry_after_failover",
     ),
     Mutant(
         "snapshot without session replies",
@@ -138,7 +138,7 @@ SESSIONS: Final = (
     Mutant(
         "client-chosen session id",
         ((Engine, "apply", _called_as_chosen), (Client, "attempt", _chooses), (Client, "on_reply", _numbers_go_on)),
-        "replication_session_again",
+        "replication_session_reopened",
         is_rare=True,
     ),
 )

@@ -33,7 +33,7 @@ class Nodes:
         return [text for line in lines for text in self.stage.perform(line.split()[0], line.split()[1:])]
 
     def start(self, count: int) -> None:
-        self.do("copies 3", *(f"start n{number} expect 3 join n1 n2 n3" for number in (1, 2, 3)), "run 5")
+        self.do("replicas 3", *(f"start n{number} expect 3 join n1 n2 n3" for number in (1, 2, 3)), "run 5")
         self.do(*(f"start n{number} join n1" for number in range(4, count + 1)), "run 10")
 
     def name_at(self, address: str) -> str:
@@ -97,7 +97,7 @@ def test_all_checks_name_a_lost_majority_first(nodes: Nodes, gimmal: Shell, faul
 @pytest.mark.slow
 def test_the_checks_succeed_when_the_majority_is_back(nodes: Nodes, gimmal: Shell) -> None:
     nodes.start(3)
-    nodes.do("cut n2", "cut n3", "run 10", "mend", "run 20")
+    nodes.do("cut n2", "cut n3", "run 10", "heal", "run 20")
     assert [gimmal(*words)[0] for words in CHECKS] == [0] * len(CHECKS)
 
 

@@ -50,7 +50,7 @@ class Cluster:
 
     def __init__(self, replicas: int = 3) -> None:
         self.stage = Stage()
-        self.do(f"copies {replicas}", *(f"start n{number} expect 5 join n1 n2 n3" for number in range(1, 6)), "run 4")
+        self.do(f"replicas {replicas}", *(f"start n{number} expect 5 join n1 n2 n3" for number in range(1, 6)), "run 4")
         self.cores = {name: process.core for name, process in self.stage.processes.items()}
         self.others = [name for name, core in self.cores.items() if not core.control.meta.is_leader]
         (self.meta_leader,) = self.cores.keys() - self.others
@@ -110,7 +110,7 @@ def test_with_four_replicas_a_node_that_reaches_one_other_gets_no_leadership_unt
     assert any(member.name == name for row in settled for member in row.in_sync), "the balancer could choose it"
     assert cluster.unwritten(5) == []
     assert cluster.rows == settled
-    cluster.do("mend", "run 5")
+    cluster.do("heal", "run 5")
     assert name in [row.leader for row in cluster.rows]
 
 
@@ -143,5 +143,5 @@ def test_transfers_become_rare_if_no_replica_reaches_another_one() -> None:
     cluster.cut(combinations(cluster.others, 2))
     assert number in cluster.unwritten(64)
     assert 2 <= cluster.rows[number].epoch - row.epoch <= 12  # 32 without the longer waits
-    cluster.do("mend")
+    cluster.do("heal")
     assert cluster.unwritten(3) == []

@@ -14,7 +14,7 @@ class Nodes:
 
     def __init__(self) -> None:
         self.stage = Stage()
-        self.do("copies 3", *(f"start {name} expect 3 join n1 n2 n3" for name in NAMES), "run 5")
+        self.do("replicas 3", *(f"start {name} expect 3 join n1 n2 n3" for name in NAMES), "run 5")
         (self.leader,) = (name for name in NAMES if self.stage.processes[name].core.control.meta.is_leader)
         self.voter, self.witness = (name for name in NAMES if name != self.leader)
 
@@ -40,7 +40,7 @@ def test_a_node_that_only_sends_is_fenced_until_it_receives_again(role: str) -> 
     assert nodes.fenced() == [name]
     assert not [line for line in nodes.do("run 6") if "unfenced" in line]
     assert nodes.fenced() == [name]
-    nodes.do("mend", "run 5")
+    nodes.do("heal", "run 5")
     assert nodes.fenced() == []
 
 
@@ -56,7 +56,7 @@ def test_replies_of_other_voters_do_not_count() -> None:
 def test_a_node_that_misses_replies_for_a_second_has_a_lease_again_soon() -> None:
     nodes = Nodes()
     nodes.block(nodes.voter)
-    nodes.do("run 1", "mend", "run 0.5")
+    nodes.do("run 1", "heal", "run 0.5")
     assert nodes.stage.processes[nodes.voter].core.control.lease_until() > nodes.stage.now
     assert not [line for line in nodes.do("run 3") if "fenced" in line]
 
