@@ -7,7 +7,7 @@
     commands.txt    each command at a node with that data directory: its msgpack, that of its reply, the next digest
     formats.txt     `tests/formats.txt` of the release
 
-The code of 0.3.0 has written its folder without examples of the commands 14, 40, 50, 53, 141 and 143. They are retired:
+The code of 0.3.0 has written its folder without examples of the commands in `gimmal.wire.commands.RETIRED_CODES`:
 no cluster that began with that release has them in its log.
 
 `too_old` has files of clusters that began before 0.3.0. All of them are refused:

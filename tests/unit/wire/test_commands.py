@@ -175,6 +175,8 @@ def test_only_the_leader_chooses_the_id_of_a_session() -> None:
 def test_a_row_cannot_reuse_a_code_or_hide_a_key_from_the_permissions() -> None:
     with pytest.raises(AssertionError, match="code of another command"):
         kv.PART.on_leader(kv.GET, "again", permission="read")
+    with pytest.raises(AssertionError, match="code of a removed command"):
+        kv.PART.on_leader(14, "append", permission="read")
     for hidden in (Row(commands.KEY), Maybe(commands.KEY), Many(Row(commands.KEY), high=1)):
         with pytest.raises(AssertionError, match="neither an argument nor"):
             kv.PART.on_leader(commands.CODES - 1, "hidden", hidden, permission="read")

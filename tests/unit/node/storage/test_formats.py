@@ -18,6 +18,7 @@ from gimmal.node.storage.journal import check_formats
 from gimmal.store import keys as kv
 from gimmal.version import OLDEST_LEVEL
 from gimmal.wire import codec
+from gimmal.wire.commands import COMMANDS, RETIRED_CODES
 from gimmal.wire.segments import HEADER_BYTES
 from tests import data, formats
 from tests.examples import KEYS
@@ -28,6 +29,13 @@ def test_no_shape_has_changed_without_a_new_version() -> None:
     assert formats.changed_without_a_version(formats.released(), formats.recorded()) == []
     assert formats.changed_commands(formats.released(), formats.recorded()) == []
     assert formats.added_without_a_level(formats.released(), formats.recorded()) == []
+
+
+def test_each_command_of_a_release_still_exists_or_its_code_is_retired() -> None:
+    texts = [(release / formats.PATH.name).read_text() for release in data.releases()]
+    codes = {int(code) for text in texts for code in re.findall(r"^command (\d+)", text, re.MULTILINE)}
+    assert kv.GET in codes
+    assert codes - COMMANDS.keys() <= RETIRED_CODES
 
 
 def test_an_added_line_needs_the_next_feature_level_and_no_new_version() -> None:
