@@ -130,7 +130,7 @@ def find_and_retry(browser: Chrome, store: str, before_the_click: Callable[[], o
 
 def test_the_job_of_the_readme_fails_three_times_and_is_retried(browser: Chrome, tmp_path: Path) -> None:
     readme, store = (ROOT / "README.md").read_text(encoding="utf-8"), f"gimmal://{tmp_path}/store"
-    shop = blocks_of(readme)[0].text
+    shop = next(block.text for block in blocks_of(readme) if block.file == "shop.py")
     assert "Bob's job fails three times" in readme
     with gimmal.connect(store, timeout=PATIENCE_S) as db, dashboard(store) as url:
         bills = db.queue("shop.bill")
