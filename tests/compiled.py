@@ -5,7 +5,7 @@ test that tries this with `monkeypatch` is skipped, and `tests.changes` raises a
 `monkeypatch`, or that would leave a client open by a skip, have the mark `source_only`. Compiled code reads a constant
 without `Final` at run time, so tests can patch it.
 
-A test with processes, or with `wheel_only`, fails without the mark: nothing else makes CI run it on the source.
+A test that CI runs only on the wheel fails without the mark: nothing else makes CI run it on the source.
 """
 
 import re
@@ -20,6 +20,7 @@ from typing import Any, Final
 import pytest
 
 from gimmal.wire import codec
+from tests.tiers import stages_of
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 _REASON: Final = "it replaces a part of a compiled module"
@@ -60,7 +61,8 @@ def skip_replacements(item: pytest.Item, patches: pytest.MonkeyPatch) -> None:
     def replace_or_skip(patch: pytest.MonkeyPatch, target: Any, *arguments: Any, **options: Any) -> None:
         if is_compiled(target) and not is_patchable(target, *arguments):
             patch.undo()  # an object that patches in its constructor is not torn down
-            if item.get_closest_marker("processes") or item.get_closest_marker("wheel_only"):
+            marks = {mark.name for mark in item.iter_markers()}
+            if "processes" in marks or all(stage.is_compiled for stage in stages_of(marks)):
                 pytest.fail(f"mark this test as source_only: {_REASON}")
             pytest.skip(_REASON)
         replace(patch, target, *arguments, **options)

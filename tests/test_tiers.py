@@ -28,6 +28,8 @@ def test_ci_runs_each_stage_once() -> None:
         ("also_compiled", {False, True}),
         ("wheel_only", {True}),
         ("wheel_only source_only", {False}),
+        ("slow simulated", {True}),
+        ("slow simulated source_only", {False}),
         ("processes", {True}),
         ("processes alone", {True}),
         ("processes quick", {False, True}),

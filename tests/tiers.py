@@ -46,7 +46,7 @@ ALONE: Final = Stage("alone", is_compiled=True)
 SOURCE_ONLY: Final = Stage("source-only")
 WHEEL: Final = Stage("wheel", 2, is_compiled=True)
 BUILDS: Final = Stage("builds", 2, "loadfile")  # each file builds once, in a fixture
-SIMULATIONS: Final = Stage("simulations", 2, in_background=True)
+SIMULATIONS: Final = Stage("simulations", 2, in_background=True, is_compiled=True)
 
 SECOND_TIER: Final = (SLOW, PROCESSES, ALONE, SOURCE_ONLY, WHEEL, BUILDS, SIMULATIONS)
 STAGES: Final = {stage.name: stage for stage in (RULES, QUICK, *SECOND_TIER)}
@@ -87,7 +87,7 @@ def stages_of(marks: Set[str]) -> set[Stage]:
     if "wheel_only" in marks:
         return {SOURCE_ONLY if "source_only" in marks else WHEEL}
     if "slow" in marks:
-        return {SIMULATIONS if "simulated" in marks else SLOW}
+        return {SIMULATIONS if "simulated" in marks and "source_only" not in marks else SLOW}
     return {QUICK, WHEEL} if "also_compiled" in marks else {QUICK}
 
 

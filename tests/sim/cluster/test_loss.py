@@ -206,6 +206,7 @@ def test_a_former_only_voter_stops_as_soon_as_its_running_cluster_reaches_it(
     assert any(text.startswith("node n1 stops, because its journal has gone back") for text in world.errors)
 
 
+@pytest.mark.source_only
 @pytest.mark.slow
 @pytest.mark.parametrize("wants_writes_back", [False, True])
 def test_new_replicas_keep_and_report_what_the_log_of_a_single_one_has_lost(
@@ -283,6 +284,7 @@ def test_a_fourth_process_ends_a_schedule_only_if_two_separate_pairs_form_cluste
     assert world.checks.has_split_bootstrap() == is_split
 
 
+@pytest.mark.source_only
 @pytest.mark.slow
 @pytest.mark.parametrize("loses_other_disk", [False, True])
 def test_an_older_log_leads_only_after_its_loss_was_accepted(
@@ -450,6 +452,7 @@ def test_the_operator_helps_empty_seeds_only_if_they_do_not_find_their_cluster(n
     assert all(seed.identity.incarnation for seed in seeds)
 
 
+@pytest.mark.source_only
 @pytest.mark.slow
 def test_the_operator_compares_no_logs_of_a_node_that_has_not_opened_them(monkeypatch: pytest.MonkeyPatch) -> None:
     machines = tuple(replace(machine, is_durable=True, stores_replicas=True) for machine in _calm(1).machines)

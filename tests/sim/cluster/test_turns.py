@@ -87,11 +87,13 @@ def run_and_check_turns(plan: Plan, monkeypatch: pytest.MonkeyPatch) -> int:
     return reads
 
 
+@pytest.mark.source_only
 @pytest.mark.slow
 def test_a_read_leaves_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run_and_check_turns(short_plan(1), monkeypatch) > 0
 
 
+@pytest.mark.source_only
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_plane_without_work_has_nothing_to_send(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -109,6 +111,7 @@ def test_a_plane_that_hides_its_work_is_found(monkeypatch: pytest.MonkeyPatch) -
         run_and_check_turns(short_plan(1), monkeypatch)
 
 
+@pytest.mark.source_only
 @pytest.mark.slow
 def test_a_read_that_asks_all_components_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """If each request counts as work, a read costs as much as before."""

@@ -301,6 +301,7 @@ MUTANTS: dict[str, Mutation] = {
 SEEDS_PER_MUTANT = 200
 
 
+@pytest.mark.source_only
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_rule_that_is_taken_away_is_missed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:

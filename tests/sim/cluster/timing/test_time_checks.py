@@ -37,6 +37,7 @@ def test_a_stopped_clock_does_not_excuse_keys_that_were_written_at_other_times()
         simulation.run_faults()
 
 
+@pytest.mark.source_only
 @pytest.mark.parametrize("is_set_forward", [True, False], ids=["wall clocks", "node"])
 def test_a_jump_at_a_restart_is_judged_by_the_wall_clocks_of_that_moment(
     monkeypatch: pytest.MonkeyPatch, is_set_forward: bool

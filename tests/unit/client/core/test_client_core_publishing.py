@@ -136,6 +136,7 @@ def reconnect(trio: Trio, client: FakeClient) -> None:
     trio.run(6.0)
 
 
+@pytest.mark.source_only
 @pytest.mark.parametrize("lost", [Request, Reply])
 def test_a_publish_continues_on_a_new_connection(trio: Trio, published: list[object], lost: type[Message]) -> None:
     client, first = interrupted(trio, lost)
@@ -145,6 +146,7 @@ def test_a_publish_continues_on_a_new_connection(trio: Trio, published: list[obj
     assert (first.result(), second.result(), len(published)) == (1, 2, 2)
 
 
+@pytest.mark.source_only
 @pytest.mark.parametrize("is_known", [False, True])
 def test_another_leader_does_not_publish_it_again(trio: Trio, published: list[object], is_known: bool) -> None:
     client, outcome = interrupted(trio, Reply)

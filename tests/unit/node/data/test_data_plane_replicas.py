@@ -151,6 +151,7 @@ def test_reads_of_expired_keys_do_not_fill_the_log_of_an_isolated_leader(planes:
     assert planes.replica("n1", b"k").log.last == last
 
 
+@pytest.mark.source_only
 @pytest.mark.slow
 def test_reads_of_expired_keys_do_not_fill_the_log_while_a_replica_hangs(
     planes: DataPlanes, monkeypatch: pytest.MonkeyPatch

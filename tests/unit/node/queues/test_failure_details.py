@@ -91,6 +91,7 @@ def test_the_other_commands_with_a_text_drop_it_too(code: int, retry: object) ->
     assert queue.call(GET_MESSAGE, b"default", number) == ("waiting", 1, DROPPED_TEXT)
 
 
+@pytest.mark.source_only
 def test_a_failing_replay_pauses_on_a_full_node_and_one_that_succeeds_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "REPLAYED_MAX", 4)
     queue = ReplicatedQueue("n1", max_memory_bytes=LIMIT_BYTES, max_attempts=1, retention_ms=3_600_000, log_only=1)

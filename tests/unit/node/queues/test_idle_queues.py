@@ -36,6 +36,7 @@ def test_an_idle_queue_is_deleted_with_its_messages(queue: ReplicatedQueue) -> N
     assert not is_there(queue), "reading its statistics is no use"
 
 
+@pytest.mark.source_only
 @pytest.mark.slow
 @pytest.mark.parametrize("event", ["none", "failover"])
 def test_dedup_ids_are_freed_in_an_idle_queue_and_that_is_no_use(

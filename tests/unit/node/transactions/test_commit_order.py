@@ -196,6 +196,7 @@ def test_an_undecided_transaction_delays_no_messages_without_its_keys(world: Que
     assert (payloads(queue.now(queue.consume(most=3))), undecided.is_done) == (["plain", "other key"], False)
 
 
+@pytest.mark.source_only
 def test_the_keys_that_order_messages_count_for_the_size_of_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a node would refuse the request as malformed."""
     steps = [(0, produce_command(b"{q/0}", ((b"message", b"", b""),))), (1, check_command(bytes(1_000), version=0))]

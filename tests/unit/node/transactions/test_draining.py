@@ -231,6 +231,7 @@ def commit_on(node: StoredNode, *steps: Command) -> None:
         results = replies
 
 
+@pytest.mark.source_only
 def test_a_new_worker_empties_its_queue_although_the_disk_is_full() -> None:
     node, shard, group, client = StoredNode(), b"{orders/0}", b"default", bytes(16)
     keys = [b"order:%d" % number for number in range(8)]

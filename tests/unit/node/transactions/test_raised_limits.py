@@ -26,6 +26,7 @@ def cluster() -> tuple[QueueWorld, list[Message]]:
     return world, messages
 
 
+@pytest.mark.source_only
 def test_a_range_of_large_members_is_removed_in_small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MEMBER_BYTES_MAX", 10)
     world, messages = cluster()

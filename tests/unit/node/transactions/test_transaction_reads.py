@@ -67,6 +67,7 @@ def test_a_new_time_to_live_is_a_conflict_only_for_those_who_have_read_it(db: Si
         attempt(db, use)
 
 
+@pytest.mark.source_only
 @pytest.mark.slow
 @pytest.mark.parametrize("reads", [("ttl",), ("get", "check"), ("check", "get")], ids="-".join)
 def test_a_key_that_is_read_is_one_step_with_its_strictest_check(

@@ -27,7 +27,7 @@ from tests.snapshots import engine_of
 from tests.unit.store.queues import queue_model
 from tests.unit.store.queues.queue_model import HELD
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.source_only]
 
 SHARDS = st.sampled_from([b"{q/0}", b"{q/0}", b"{q/0}", b"{r/0}"])
 GROUPS = st.sampled_from([b"default", b"default", b"default", b"g", b"h"])

@@ -26,6 +26,7 @@ def _small_blocks() -> object:
         yield
 
 
+@pytest.mark.source_only
 @given(STEPS)
 def test_counts_equal_a_recount(steps: list[tuple[str, int, int]]) -> None:
     table, times = TimeIndex(), dict[int, int]()
