@@ -20,7 +20,6 @@ from gimmal.client.core.workers import as_worker
 from gimmal.client.flows import Flow
 from gimmal.client.transactions.advisory_locks import AdvisoryLock, random_id
 from gimmal.client.transactions.commit import (
-    PlacedStep,
     TooManyBytes,
     commit,
     commit_with_results,
@@ -42,7 +41,7 @@ from gimmal.store.lists import PUSH, TRIM
 from gimmal.store.members import KIND, PUT_MEMBERS, REMOVE_MEMBERS
 from gimmal.store.transactions.bulk import TRIM_AT_ONCE
 from gimmal.store.transactions.steps import REPORT
-from gimmal.types import Command
+from gimmal.types import Command, PlacedCommand
 from gimmal.wire import limits
 from gimmal.wire.commands import keys_of, size_of, step_bytes
 
@@ -83,7 +82,7 @@ Request: TypeAlias = Callable[["CommandContext"], Awaitable[Outcome]]
 class CommandContext:
     """The reads and writes of one attempt. `watched` has the checks of WATCH, by key."""
 
-    def __init__(self, connection: Connection, *, is_plain: bool, watched: Mapping[bytes, PlacedStep]) -> None:
+    def __init__(self, connection: Connection, *, is_plain: bool, watched: Mapping[bytes, PlacedCommand]) -> None:
         self.connection = connection
         self.commands = connection.db._commands
         self.values = connection.db._values
@@ -250,7 +249,7 @@ class CommandContext:
     # -- the end ----------------------------------------------------------------------------------------------
 
     @property
-    def key_steps(self) -> list[PlacedStep]:
+    def key_steps(self) -> list[PlacedCommand]:
         """The checks and writes of a transaction; none for a direct context."""
         return [] if self._view is None else self._view.buffer.key_steps
 
@@ -358,7 +357,7 @@ def _added_kind(command: Command) -> int | None:
     return LIST if code == PUSH else None
 
 
-def _commit_unless_refused(steps: list[PlacedStep], advisory_lock: AdvisoryLock) -> Flow[None]:
+def _commit_unless_refused(steps: list[PlacedCommand], advisory_lock: AdvisoryLock) -> Flow[None]:
     try:
         yield from commit(steps, random_id, advisory_lock)
     except _OF_ONE_COMMAND as error:

@@ -15,7 +15,6 @@ from gimmal.client.aio.transaction import until_committed
 from gimmal.client.flows import Flow
 from gimmal.client.keys.watch import KeyWatch
 from gimmal.client.transactions.advisory_locks import AdvisoryLock, random_id
-from gimmal.client.transactions.commit import PlacedStep
 from gimmal.client.transactions.read_versions import validation
 from gimmal.gateway.arguments import WRONG_TYPE
 from gimmal.gateway.connection import Connection
@@ -25,6 +24,7 @@ from gimmal.gateway.layouts import LEASE_S
 from gimmal.gateway.lua import ScriptAborted
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_reply
 from gimmal.gateway.resp import REPLY_BYTES_MAX, NoArray, Reply, ReplyError, Unsupported, encode, too_large
+from gimmal.types import PlacedCommand
 
 _T = TypeVar("_T")
 
@@ -49,7 +49,7 @@ async def execute_plain(connection: Connection, request: Request) -> Reply:
 
 
 async def execute_block(
-    connection: Connection, requests: Sequence[Request], watched: Mapping[bytes, PlacedStep]
+    connection: Connection, requests: Sequence[Request], watched: Mapping[bytes, PlacedCommand]
 ) -> list[Reply]:
     """Return the replies to the commands of one transaction; `NoArray` if a watched key has changed.
 
@@ -72,7 +72,7 @@ class _NoAdvisoryLock(AdvisoryLock):
 
 
 async def _until_committed(
-    connection: Connection, requests: Sequence[Request], *, is_plain: bool, watched: Mapping[bytes, PlacedStep]
+    connection: Connection, requests: Sequence[Request], *, is_plain: bool, watched: Mapping[bytes, PlacedCommand]
 ) -> tuple[CommandContext, list[Any]]:
     attempts = count()
 

@@ -97,7 +97,7 @@ class Row(Shape):
         return True
 
     def size_bytes(self, value: Any) -> int:
-        return sum([shape.size_bytes(item) for shape, item in zip(self.shapes, value, strict=False)])
+        return sum([shape.size_bytes(item) for shape, item in zip(self.shapes, value, strict=True)])
 
 
 class Extended(Row):
@@ -111,6 +111,9 @@ class Extended(Row):
         if type(value) is not tuple or not self.required <= len(value) <= len(self.shapes):
             return False
         return all(shape.accepts(item) for shape, item in zip(self.shapes, value, strict=False))
+
+    def size_bytes(self, value: Any) -> int:
+        return sum([shape.size_bytes(item) for shape, item in zip(self.shapes, value, strict=False)])
 
 
 class Many(Shape):

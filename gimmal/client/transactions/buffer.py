@@ -13,7 +13,7 @@ from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage, shard_
 from gimmal.client.queues.settle import calls_for, revoked, settle_command
 from gimmal.client.queues.shards import ATTEMPTS_MAX, QueueInfo, QueueShards
 from gimmal.client.transactions.advisory_locks import AdvisoryLock
-from gimmal.client.transactions.commit import PlacedStep, check_size, commit, not_applied
+from gimmal.client.transactions.commit import check_size, commit, not_applied
 from gimmal.client.transactions.read_versions import validate
 from gimmal.errors import (
     ClientClosed,
@@ -30,7 +30,7 @@ from gimmal.store.keys import CHECK
 from gimmal.store.queues.commands import ACK
 from gimmal.store.queues.peek import FIND_MESSAGES, GET_MESSAGE
 from gimmal.store.transactions.commands import ID_BYTES
-from gimmal.types import Command
+from gimmal.types import Command, PlacedCommand
 from gimmal.wire.commands import COMMANDS, step_bytes
 
 _NOT_FROM_READS: Final = Conflict, Unavailable, OperationTimeout, ClientClosed, DataLost, StaleLease
@@ -67,13 +67,13 @@ class TransactionBuffer:
     """The steps of one transaction. A method that raises an error adds nothing."""
 
     def __init__(self) -> None:
-        self.read_versions: dict[tuple[bytes, int], PlacedStep] = {}  # checks of the first reads, by key and version
+        self.read_versions: dict[tuple[bytes, int], PlacedCommand] = {}  # checks of the first reads, by key and version
         self.small_keys: set[bytes] = set()  # those whose values were fetched, and are cheap to fetch again
-        self._checks: dict[tuple[bytes, int], PlacedStep] = {}  # by key and version
-        self.writes: list[PlacedStep] = []
+        self._checks: dict[tuple[bytes, int], PlacedCommand] = {}  # by key and version
+        self.writes: list[PlacedCommand] = []
         self._messages: list[_Message] = []
         self._acks: dict[Receipt, QueueShards] = {}
-        self._checkpoint: PlacedStep | None = None  # in place of its one ack
+        self._checkpoint: PlacedCommand | None = None  # in place of its one ack
         self.size_bytes = 0
         self._extra_bytes = 0  # what slow writes count beyond their size: for the limit, but not for batches
         self.may_be_applied = False  # a commit of these steps has got no reply
@@ -96,7 +96,7 @@ class TransactionBuffer:
         return list(self._acks)
 
     @property
-    def key_steps(self) -> list[PlacedStep]:
+    def key_steps(self) -> list[PlacedCommand]:
         """The checks, and then the writes to keys."""
         return [*self._checks.values(), *self.writes]
 
@@ -116,7 +116,7 @@ class TransactionBuffer:
             self._charge(step)
             self._checks[key, version] = check
 
-    def depend_on(self, checks: Iterable[PlacedStep]) -> None:
+    def depend_on(self, checks: Iterable[PlacedCommand]) -> None:
         """Add the `checks` of a versioned read. The earliest one covers all other checks of its key and version."""
         for check in checks:
             _, key, version, _ = step = check[1]
@@ -247,7 +247,7 @@ class TransactionBuffer:
             raise not_applied(error) from None
         return infos
 
-    def placed_acks(self) -> list[PlacedStep]:
+    def placed_acks(self) -> list[PlacedCommand]:
         """Return as few ACK steps as possible, because a node's work for a step is more than that for a delivery."""
         if self._checkpoint is not None:
             return [self._checkpoint]
@@ -256,10 +256,10 @@ class TransactionBuffer:
 
     def _placed_messages(
         self, infos: dict[QueueShards, QueueInfo], new_id: Callable[[], bytes]
-    ) -> tuple[list[PlacedStep], _Lookups]:
+    ) -> tuple[list[PlacedCommand], _Lookups]:
         """Return the PRODUCE steps. Messages that may go to any shard share one, so that few partitions take part."""
         shard_by_keys: dict[tuple[bytes, ...], int] = {}
-        steps: list[PlacedStep] = []
+        steps: list[PlacedCommand] = []
         lookups: _Lookups = {}
         for shards, options, message, find_result in self._messages:
             payload, group_key, dedup_id = message
@@ -277,7 +277,7 @@ class TransactionBuffer:
 
 def _find_ids(lookups: _Lookups) -> Flow[None]:
     """Give each message its id, or the reason why it has none. This must not fail a transaction that has committed."""
-    parts: list[PlacedStep] = [
+    parts: list[PlacedCommand] = [
         (partition, (FIND_MESSAGES, key, tuple(lookup.dedup_id for lookup in of_shard)))
         for (partition, key), of_shard in lookups.items()
     ]

@@ -48,6 +48,9 @@ class Dissemination:
     def __bool__(self) -> bool:
         return bool(self._queued)
 
+    def __len__(self) -> int:
+        return sum(map(len, self._queued.values()))
+
     def add(self, rumor: Rumor) -> None:
         """Queue a rumor in place of older ones about the same member.
 

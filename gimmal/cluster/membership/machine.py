@@ -130,6 +130,11 @@ class Membership:
         """All members by name, this node included. A live, read-only view."""
         return MappingProxyType(self._members.all)
 
+    @property
+    def health(self) -> int:
+        """The local health score of this node; 0 is healthy."""
+        return self._health.score
+
     def peer_of(self, name: str) -> str | None:
         """Return the address of a member for other nodes, or None if it is unknown."""
         member = self._members.all.get(name)

@@ -38,7 +38,7 @@ class MetaState:
 
     def __init__(self) -> None:
         self._table: Table | None = None  # built on demand; `mark_changed` drops it
-        self.version = 0  # of the table: the index of the last entry that changed it; 0 before BOOTSTRAP
+        self._version = 0
         self.cluster = b""
         self.replication_factor = 1
         self.rebalancing = REBALANCE_ALL
@@ -57,13 +57,18 @@ class MetaState:
         self.led: Counter[str] = Counter()  # name -> partitions that it leads; `write` keeps it in step
 
     @property
+    def version(self) -> int:
+        """The version of the table: the index of the last entry that changed it; 0 before BOOTSTRAP."""
+        return self._version
+
+    @property
     def table(self) -> Table | None:
         """The table, or None before BOOTSTRAP."""
-        if self._table is None and self.version:
+        if self._table is None and self._version:
             nodes = tuple(self.nodes[name] for name in sorted(self.nodes))
             self._table = Table(
                 self.cluster,
-                self.version,
+                self._version,
                 self.voters,
                 nodes,
                 tuple(self.partitions),
@@ -80,7 +85,7 @@ class MetaState:
         """Record the voters of a configuration that was committed at `index`."""
         if voters != self.voters:
             self.voters = voters
-            if self.version:
+            if self._version:
                 self.mark_changed(index)
 
     # -- snapshots ------------------------------------------------------------------------------------------------
@@ -137,7 +142,7 @@ class MetaState:
             table = Table.from_wire(table_tree)
             state.rebalancing, state.removed_at, state.calendar = table.rebalancing, table.removed_at, table.calendar
             state.first_number, state.level = table.first_number, table.level
-            state.version, state.cluster = table.version, table.cluster
+            state._version, state.cluster = table.version, table.cluster
             state.nodes = {row.name: row for row in table.nodes}
             state.partitions = list(table.partitions)
             state.led = Counter(row.leader for row in table.partitions if row.leader is not None)
@@ -236,5 +241,5 @@ class MetaState:
         self.partitions[partition] = row._replace(version=version, changed_at=index)
 
     def mark_changed(self, index: int) -> None:
-        self.version = index
+        self._version = index
         self._table = None

@@ -254,9 +254,13 @@ class MetaMember:
         is_enabled = self.level >= commands.COMMANDS[commands.REGISTER_AFTER_STOP].level
         return commands.REGISTER_AFTER_STOP if self._follows_clean_stop and is_enabled else commands.REGISTER
 
+    def on_bound(self, cluster: bytes) -> None:
+        """Make the membership in a cluster permanent: save it in the journal, also without a vote."""
+        self.cluster = cluster
+
     def on_registered(self, cluster: bytes, incarnation: int) -> None:
         """Save the membership in a cluster, and that it has registered this process."""
-        self.cluster = cluster
+        self.on_bound(cluster)
         self._follows_clean_stop = False  # a further registration has no earlier start to report
         self.starts = self.starts.after_registration(incarnation) if self.starts is not None else None
 
@@ -267,7 +271,7 @@ class MetaMember:
         events = self._follow(self.group.receive(message, now), now)
         self._grant()
         if not self.cluster and self.group.raft.unsaved() is not None:
-            self.cluster = message.cluster  # a voter belongs to the cluster in which it has voted
+            self.on_bound(message.cluster)  # a voter belongs to the cluster in which it has voted
         return events
 
     def on_heartbeat(self, message: Heartbeat, address: str, leader: str, now: float) -> None:

@@ -42,6 +42,9 @@ class Expiry(Component):
         self._live_count = 0  # the keys as of the last rebuild, corrected for the partitions that have changed since
         self._work = BackgroundWork()
 
+    def __len__(self) -> int:
+        return len(self._heap) + len(self._replaced)
+
     def on_led(self, partition: int) -> None:
         """Add the expiry times of a partition that this node leads from now on."""
         if self._led[partition].expires_at_ms:

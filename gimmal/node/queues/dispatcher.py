@@ -45,7 +45,7 @@ from gimmal.store.queues.commands import (
     MESSAGES_EXPIRED,
     NACK,
     NO_QUEUE,
-    PART,
+    PART as QUEUES_PART,
     PRODUCE,
     REVOKE,
     Outcome,
@@ -106,7 +106,7 @@ class QueueDispatcher(Component):
         super().__init__(leadership)
         self.executes = {CONSUME: Runs.AT_ONCE, CANCEL: Runs.AT_ONCE}
         self.prepares = MAKING_READY
-        self.follows = codes_of(PART)
+        self.follows = codes_of(QUEUES_PART)
         self.receives = [ConsumersLastSeen]
         led = self._led = leadership.queues
         self._replies = leadership.replies

@@ -54,6 +54,9 @@ class MessageLeases:
         self._terms: dict[int, int] = {}  # by partition: how often it was led here. Timers of earlier terms are void.
         self._work = BackgroundWork()
 
+    def __len__(self) -> int:
+        return len(self._ends)
+
     def start(self, group_ref: GroupRef, numbers: Iterable[int], now_s: float) -> None:
         """Start the leases of messages that were granted or extended."""
         group = find_group(self._led, group_ref)

@@ -180,7 +180,7 @@ def test_a_node_that_was_paused_suspects_no_other() -> None:
     cluster.now += 30
     events = machine.tick(cluster.now)
     assert events == []
-    assert machine._health.score == 1
+    assert machine.health == 1
     assert cluster.states("n1")["n3"] is State.SUSPECT
 
 
@@ -189,9 +189,9 @@ def test_a_delay_that_a_tick_has_noticed_is_counted_once() -> None:
     machine = cluster.machines["n1"]
     machine.tick(cluster.now + 3)
     machine.on_lag(2.9, cluster.now + 3.01)
-    assert (machine._health.score, machine.counters["lags"]) == (1, 1)
+    assert (machine.health, machine.counters["lags"]) == (1, 1)
     machine.on_lag(0.3, cluster.now + 3.5)
-    assert (machine._health.score, machine.counters["lags"]) == (2, 2)
+    assert (machine.health, machine.counters["lags"]) == (2, 2)
 
 
 def test_an_isolated_node_lowers_its_health_and_slows_down() -> None:
@@ -199,8 +199,8 @@ def test_an_isolated_node_lowers_its_health_and_slows_down() -> None:
     cluster.run(2)
     cluster.isolate("n1")
     cluster.run(2)
-    assert cluster.machines["n1"]._health.score > 2
-    assert all(cluster.machines[name]._health.score == 0 for name in ("n2", "n3"))
+    assert cluster.machines["n1"].health > 2
+    assert all(cluster.machines[name].health == 0 for name in ("n2", "n3"))
 
 
 def test_a_node_reports_when_its_health_changes() -> None:

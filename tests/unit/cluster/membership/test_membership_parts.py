@@ -204,9 +204,9 @@ def test_suspicions_of_several_accusers_are_kept_until_they_are_refuted() -> Non
     accusations = [rumor("n1", State.SUSPECT, accuser=accuser) for accuser in ("n2", "n3", "n2")]
     for accusation in accusations:
         dissemination.add(accusation)
-    assert len(dissemination._queued["n1"]) == 2
+    assert len(dissemination) == 2
     dissemination.add(rumor("n1", State.SUSPECT, refutation=1, accuser="n4"))
-    assert len(dissemination._queued["n1"]) == 1
+    assert len(dissemination) == 1
     dissemination.add(rumor("n1", State.DEAD, refutation=1, accuser="n2"))
     assert [sent.state for sent in dissemination.take("n5", 9, may_repeat=True)] == [State.DEAD]
 

@@ -185,4 +185,4 @@ def test_nacks_of_all_helpers_do_not_lower_the_health() -> None:
     cluster.paused.add("n5")
     cluster.run(1.9)
     assert any(machine.counters["failed probes"] for machine in cluster.machines.values())
-    assert [machine._health.score for machine in cluster.machines.values()] == [0] * 5
+    assert [machine.health for machine in cluster.machines.values()] == [0] * 5

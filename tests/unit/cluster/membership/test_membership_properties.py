@@ -74,7 +74,7 @@ def test_dissemination_is_bounded(told_of: list[Rumor], max_sends: int, budget: 
         assert len(riding) <= 1 or sum(len(pack_tree(one)) for one in riding) <= budget
         for one in riding:
             sent[one] = sent.get(one, 0) + 1
-        assert sum(map(len, news._queued.values())) <= len(NAMES) * 3
+        assert len(news) <= len(NAMES) * 3
     for _ in range(max_sends * len(NAMES) * 3):
         news.take("n7", max_sends, may_repeat=True)
     assert not news

@@ -45,10 +45,6 @@ class Leader:
         return expired
 
 
-def times_held(expiry: Expiry) -> int:
-    return len(expiry._heap) + len(expiry._replaced)
-
-
 def test_keys_of_all_partitions_expire_in_the_order_of_their_times() -> None:
     leader = Leader()
     for key, ttl, partition in ((b"c", 30, 0), (b"a", 10, 1), (b"d", 40, 1), (b"b", 20, 0)):
@@ -68,7 +64,7 @@ def test_keys_without_a_time_do_not_expire() -> None:
     leader.write(0, *set_many_command((b"a", ONE)))
     assert leader.expiry.next_ms() == inf
     assert leader.expire(10**15) == []
-    assert times_held(leader.expiry) == 0
+    assert len(leader.expiry) == 0
 
 
 def test_every_command_that_sets_a_time_is_recorded() -> None:
@@ -140,7 +136,7 @@ def test_outdated_times_count_towards_the_limit_of_a_turn() -> None:
         leader.write(0, *kv.delete_command(b"%d" % number))
     leader.set(b"k", 20)
     assert leader.expire(2_000, count_max=5) == []
-    assert times_held(leader.expiry) == 6
+    assert len(leader.expiry) == 6
 
 
 @pytest.mark.slow
@@ -152,7 +148,7 @@ def test_a_key_that_is_rewritten_often_takes_bounded_memory() -> None:
     for _ in range(10_000):
         leader.now_ms += 1
         leader.set(b"k", 10**6)
-        longest = max(longest, times_held(leader.expiry))
+        longest = max(longest, len(leader.expiry))
     assert longest < 1_500
     assert leader.expire(leader.now_ms + 10**6) == [b"k"]
 
@@ -188,7 +184,7 @@ def test_a_partition_that_is_led_again_and_again_takes_bounded_memory() -> None:
         leader.expiry.on_not_led(0)
         leader.expiry.on_led(0)
         leader.expiry.tick()
-    assert times_held(leader.expiry) < 3_000
+    assert len(leader.expiry) < 3_000
 
 
 def test_a_partition_with_another_leader_is_skipped() -> None:
@@ -199,7 +195,7 @@ def test_a_partition_with_another_leader_is_skipped() -> None:
     expiry.on_committed(0, command, True)
     del expiry.leadership.keys[0]
     assert list(expiry.due(10_000, 10)) == []
-    assert times_held(expiry) == 0
+    assert len(expiry) == 0
 
 
 def test_an_expiry_names_the_version_of_the_key() -> None:

@@ -134,7 +134,7 @@ def test_settled_and_delivered_messages_leave_the_timers_at_once(monkeypatch: py
         queue.produce(b"x")
         queue.call(queue_commands.EXTEND, b"default", *queue.held(number), limits.LEASE_MS_MAX)
         queue.call(queue_commands.ACK, b"default", *queue.held(number))
-    assert len(desk._leases._ends) <= 16
+    assert len(desk._leases) <= 16
     assert len(desk._waiting._ends) <= 16
 
 
