@@ -18,13 +18,16 @@ PAYLOAD_BYTES = 10_000
 BILL_EVERY_S = 2.0
 DECLINES_PER_S_MAX = 10
 """`on_dead` copies the arguments of each dead job, and a full node has no room for a copy of the whole backlog."""
+ARTICLE_PREFIX = "shop.{catalogue}:article:"
+ARTICLES = frozenset(f"{ARTICLE_PREFIX}{number}" for number in range(5_000))
+"""These keys never change. They are in one partition, and more than a scan gets in one page."""
 PERMISSIONS = {
     "read": ["session:*", "shop.*", "lock:stock", "applied:*"],
     "write": ["session:*", "shop.*", "lock:stock", "applied:*"],
     "produce": ["shop.*"],
     "consume": ["shop.*"],
-    "publish": ["news"],
-    "subscribe": ["news"],
+    "publish": ["news", "user:*"],
+    "subscribe": ["news", "user:*"],
 }
 
 # The world around the shop. Each of these lasts while its file is in the working directory.
@@ -42,6 +45,18 @@ moments_with_decline: set[int] = set()
 def payload_of(name: str) -> bytes:
     """Return bytes that any reader can verify, and that RQ cannot compress."""
     return hashlib.shake_128(name.encode()).digest(PAYLOAD_BYTES)
+
+
+def listen_to_news(db: gimmal.Client, notes: Journal) -> None:
+    """Subscribe to the shop's channel until the client is closed, and note each message and each gap."""
+
+    def hear(message: tuple[str, bytes]) -> None:
+        name, body = message
+        assert body == payload_of(name)
+        notes.add("heard", name)
+
+    db.subscribe("news", hear, on_gap=lambda _: notes.add("heard", "", "gap"))
+    notes.add("subscribed", "news")
 
 
 @dataclass

@@ -1,5 +1,6 @@
 """The promises of the week. Each check compares the journal with the store or the events, and yields violations."""
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
@@ -8,7 +9,7 @@ from typing import NamedTuple
 from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, UNKNOWN, Entry, select
 from tests.integration.faults.week.plan import WORKERS_AWAY, Event
 
-STEADY_CALLS = ("browse", "login", "order", "inquire", "mail", "restock", "announce")
+STEADY_CALLS = ("browse", "login", "order", "inquire", "mail", "restock", "announce", "notify", "audit")
 CALLS = (*STEADY_CALLS, "crawl")
 FAILED_PART_MAX = 0.05
 MISSED_PART_MAX = 0.75
@@ -60,6 +61,15 @@ def violations_of_backup(before: list[Entry], restored: Contents) -> list[str]:
         *sessions_stay(before, restored),
         *_listed("waiting jobs of RQ are missing", unsent_mails(before) - restored.mails),
     ]
+
+
+def violations_of_order(restored: set[int]) -> list[str]:
+    """Check that a backup is one instant, by the writes 0, 1, 2, ... of which each began after the one before it.
+
+    The first one had returned before the backup began. With any other, it must also have all earlier ones.
+    """
+    missing = set(range(max(restored, default=0) + 1)) - restored
+    return list(_listed("writes from before the instant of the backup are missing", map(str, missing)))
 
 
 def unsent_mails(journal: list[Entry]) -> set[str]:
@@ -146,7 +156,18 @@ def the_lock_has_one_holder(journal: list[Entry]) -> Iterator[str]:
 
 
 def news_arrive_or_leave_a_gap(journal: list[Entry]) -> Iterator[str]:
-    published, heard = select(journal, "announce", OK), select(journal, "heard")
+    """One subscriber stays for the whole week. The others are web processes, which each deployment replaces."""
+    announced, heard = select(journal, "announce", OK), select(journal, "heard")
+    end_by_process = {one.process: one.at_s for one in select(journal, "leaving")}
+    for start in select(journal, "subscribed"):
+        # A publish is noted when it returns, so one that is noted just after the start may have been sent before it.
+        earlier = {one.name for one in select(journal, "announcing") if one.at_s < start.at_s}
+        end_s = end_by_process.get(start.process, math.inf)
+        due = [one for one in announced if one.name not in earlier and one.at_s < end_s]
+        yield from _violations_of_subscriber(due, [one for one in heard if one.process == start.process])
+
+
+def _violations_of_subscriber(published: list[Entry], heard: list[Entry]) -> Iterator[str]:
     missed: list[str] = []
     disordered: list[str] = []
     for publisher in {one.process for one in published}:

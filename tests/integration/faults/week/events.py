@@ -4,22 +4,26 @@ Each event waits for the proof that it has happened, and fails without it. The o
 alert has fired.
 """
 
+import itertools
 import tempfile
+import threading
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from gimmal.monitoring.readiness import why_not_ready
 from tests.integration.faults.gauges import status_of
 from tests.integration.faults.week import plan
 from tests.integration.faults.week.application import BANK_DECLINES, BANK_IS_DOWN, CRAWLER, SALE
-from tests.integration.faults.week.checks import violations_of_backup
+from tests.integration.faults.week.checks import violations_of_backup, violations_of_order
 from tests.integration.faults.week.journal import FULL, OK, select
 from tests.integration.faults.week.plan import Event, Kind
 from tests.integration.faults.week.production import NEWSLETTERS, Production, Site, wait_for
 
 BANK_OUTAGE_S = 45.0
+NUMBERED_WRITE_EVERY_S = 0.01
 SLOW_SYNC_S = 0.1
 SUPERVISOR_DELAY_S = 10.0
 USUAL_BACKLOG_MAX = 100
@@ -113,9 +117,11 @@ def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
     """Workers at the other site finish the restored jobs, so each earlier order takes effect once there too."""
     directory = Path(tempfile.mkdtemp(prefix="elsewhere-", dir=production.directory))
     file = directory / "backup.gimmal"
+    prefix = f"{directory.name}:"
     with production.retrying:  # so each death is either in the journal, or a dead letter in the backup
         before = production.journal.read()
-        production.run("backup", str(file))
+        with _numbered_writes(production, prefix):
+            production.run("backup", str(file))
     with ExitStack() as stack:
         elsewhere = Site(stack, directory, nodes=1)
         elsewhere.run("restore", str(file))
@@ -127,8 +133,34 @@ def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
         elsewhere.run_jobs_of_rq(NEWSLETTERS)
         assert select(elsewhere.journal.read(), "mailed"), "RQ has lost a job"
         violations = violations_of_backup(before, elsewhere.contents(before))
+        numbers = {int(key.removeprefix(prefix)) for key in elsewhere.db.scan(prefix)}
+        violations += violations_of_order(numbers)
+        production.journal.add("restored in order", prefix, len(numbers))
     assert not violations, "; ".join(violations)
     file.unlink()
+
+
+@contextmanager
+def _numbered_writes(production: Production, prefix: str) -> Iterator[None]:
+    """Write numbered keys during a block, one at a time and across the partitions. Number 0 precedes the block."""
+    stopping = threading.Event()
+
+    def write(number: int) -> None:
+        wait_for(lambda: production.db.set(f"{prefix}{number}", ""), f"write {number} is confirmed")
+
+    def keep_writing() -> None:
+        numbers = itertools.count(1)
+        while not stopping.wait(NUMBERED_WRITE_EVERY_S):
+            write(next(numbers))
+
+    write(0)
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(keep_writing)
+        try:
+            yield
+        finally:
+            stopping.set()
+        writing.result()
 
 
 def _wait_for_replicas(production: Production, node: str) -> None:

@@ -22,7 +22,7 @@ from tests.contrib.gateway.gateway_process import gateway
 from tests.doc_pages import ROOT
 from tests.integration.faults.gauges import MIB, resident_mib, status_of
 from tests.integration.faults.week import application
-from tests.integration.faults.week.application import PERMISSIONS, WEEK_IS_OVER, payload_of
+from tests.integration.faults.week.application import ARTICLES, PERMISSIONS, WEEK_IS_OVER, listen_to_news, payload_of
 from tests.integration.faults.week.checks import Contents
 from tests.integration.faults.week.journal import Entry, Journal, select
 from tests.integration.monitoring.prometheus import prometheus, query, write_targets
@@ -192,7 +192,8 @@ class Production(Site):
         self._prometheus_url = stack.enter_context(prometheus(self.cluster, self._monitoring, {"gimmal": "15s"}))
         with redis.Redis.from_url(self._redis_url) as client:
             rq.Queue(NEWSLETTERS, client).enqueue(application.send_mail, "newsletter", payload_of("newsletter"))
-        self._subscribe()
+        self.db.set_many(dict.fromkeys(ARTICLES, ""))
+        listen_to_news(self._services.enter_context(gimmal.connect(self.shop_url)), self.journal)  # for the whole week
         self._changing_workers = threading.Lock()
         self._has_workers = False
         self._has_webs = True
@@ -268,17 +269,6 @@ class Production(Site):
                 (self.directory / application.stop_request(process.pid)).touch()
             else:  # no job will come
                 process.terminate()
-
-    def _subscribe(self) -> None:
-        """Listen to the shop's channel with one subscription for the whole week."""
-
-        def hear(message: tuple[str, bytes]) -> None:
-            name, body = message
-            assert body == payload_of(name)
-            self.journal.add("heard", name)
-
-        db = self._services.enter_context(gimmal.connect(self.shop_url))
-        db.subscribe("news", hear, on_gap=lambda _: self.journal.add("heard", "", "gap"))
 
     # -- the world around it ----------------------------------------------------------------------------------------
 

@@ -4,7 +4,13 @@ from itertools import combinations
 
 import pytest
 
-from tests.integration.faults.week.checks import STEADY_CALLS, Contents, violations_of_backup, violations_of_week
+from tests.integration.faults.week.checks import (
+    STEADY_CALLS,
+    Contents,
+    violations_of_backup,
+    violations_of_order,
+    violations_of_week,
+)
 from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, UNKNOWN, Entry
 from tests.integration.faults.week.plan import (
     CRASH,
@@ -33,6 +39,7 @@ CONTENTS = Contents(
     members=len(MEMBERS),
 )
 JOURNAL = [
+    Entry("subscribed", "news"),
     *(Entry(kind, name, OK, int(name)) for name in NAMES for kind in (*STEADY_CALLS, "schedule", "heard", "mailed")),
     *(Entry("billed", name, OK, second, process=second // 10) for second, name in enumerate(MEMBERS)),
     Entry("killed", "worker", 1, 30),
@@ -125,6 +132,26 @@ def test_bad_contents_are_a_violation_also_in_a_backup(contents: Contents, expec
     (violation,) = violations_of_week(JOURNAL, EVENTS, contents)
     assert expected in violation
     assert violations_of_backup(JOURNAL, contents) == [violation]
+
+
+@pytest.mark.parametrize(
+    ("heard", "is_good"),
+    [("11 12 13", True), ("10 11 12 13 14", True), ("12 13", False), ("11 12", False), ("11 12 12 13", False)],
+)
+def test_a_subscriber_that_comes_and_goes_needs_the_news_of_its_time(heard: str, is_good: bool) -> None:
+    added = [
+        *(Entry("announcing", name, OK, int(name) - 0.5) for name in NAMES),
+        Entry("subscribed", "news", OK, 9.75, process=7),
+        *(Entry("heard", name, OK, int(name), process=7) for name in heard.split()),
+        Entry("leaving", "news", OK, 13.75, process=7),
+    ]
+    assert (violations_of_week(JOURNAL + added, EVENTS, CONTENTS) == []) == is_good
+
+
+def test_a_backup_with_a_write_needs_all_earlier_ones() -> None:
+    assert not violations_of_order({0, 1, 2})
+    assert violations_of_order({0, 2})
+    assert violations_of_order(set())
 
 
 def test_a_week_without_a_death_is_a_violation() -> None:

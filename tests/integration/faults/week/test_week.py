@@ -120,6 +120,8 @@ class Week:
         for kind in (*CALLS, "rendered", "schedule", "heard", "bank"):
             counts = Counter(one.detail for one in select(journal, kind))
             lines.append(f"{kind}: {', '.join(f'{count:,} {detail}' for detail, count in counts.most_common())}")
+        lines.append(f"subscribers of the news: {len(select(journal, 'subscribed'))}")
+        lines.append(f"numbered writes in each backup: {[one.detail for one in select(journal, 'restored in order')]}")
         lines.append(f"alerts: {', '.join(sorted({one.name for one in select(journal, 'alert')}))}")
         lines.append(f"largest node: {max(one.detail for one in select(journal, 'resident MiB')):.0f} MiB")
         return "\n".join(lines)

@@ -1,4 +1,8 @@
-"""A web process of the shop. It makes paced calls until its input is closed, and notes how each has ended."""
+"""A web process of the shop. It makes paced calls until its input is closed, and notes how each has ended.
+
+Like a server of WebSockets, it subscribes to the news, and to a channel for each of its users. So each deployment
+replaces hundreds of subscriptions.
+"""
 
 import itertools
 import logging
@@ -15,15 +19,30 @@ import rq
 
 import gimmal
 from tests.integration.faults.week import application
-from tests.integration.faults.week.application import CRAWLER, SALE, VERSION, Order, app, journal, payload_of
-from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, UNKNOWN
+from tests.integration.faults.week.application import (
+    ARTICLE_PREFIX,
+    ARTICLES,
+    CRAWLER,
+    SALE,
+    VERSION,
+    Order,
+    app,
+    journal,
+    listen_to_news,
+    payload_of,
+)
+from tests.integration.faults.week.checks import PAUSE_MAX_S
+from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, UNKNOWN, select
 
 RUSH_THREADS = 3
+USERS = 200
 
 db = app.db
 mails = rq.Queue(connection=redis.Redis.from_url(os.environ["RQ_REDIS_URL"]))
 numbers = itertools.count()
 stopping = threading.Event()
+sessions: set[str] = set()
+subscription_by_channel: dict[str, gimmal.Subscription] = {}
 
 
 @app.cached(ttl=3_600, name="page")
@@ -43,6 +62,7 @@ def crawl(name: str) -> None:
 
 def login(name: str) -> None:
     db.set(f"session:{name}", payload_of(name), ttl=86_400)
+    sessions.add(f"session:{name}")
 
 
 def order(name: str) -> None:
@@ -70,7 +90,49 @@ def restock(name: str) -> None:
 
 
 def announce(name: str) -> None:
+    journal.add("announcing", name)
     db.publish("news", [name, payload_of(name)])
+
+
+def notify(name: str) -> None:
+    """Send a message to a user of this process, and wait for it. After a gap it may be lost, so send it again."""
+    channel, subscription = random.choice(list(subscription_by_channel.items()))
+    db.publish(channel, name)
+    while (item := subscription.get(timeout=PAUSE_MAX_S)) is not None:
+        if isinstance(item, gimmal.Gap):
+            db.publish(channel, name)
+        elif item.payload == name:
+            return
+    raise AssertionError("a user has got neither the message nor a gap")
+
+
+def audit(name: str) -> None:
+    """Scan all partitions for sessions, and one for articles while other keys of that partition are deleted."""
+    confirmed = sessions.copy()
+    assert confirmed <= set(db.scan("session:")), "a scan has missed sessions"
+    drafts = dict.fromkeys((f"shop.{{catalogue}}:draft:{name}:{number}" for number in range(20)), "")
+    db.set_many(drafts, ttl=60)
+    articles = db.scan(ARTICLE_PREFIX)
+    first = next(articles)
+    db.delete_many(drafts)  # between two pages
+    assert {first, *articles} == ARTICLES, "a scan has missed articles"
+    assert db.count(ARTICLE_PREFIX) == len(ARTICLES), "the count of the articles is wrong"
+
+
+def subscribe(channel: str) -> None:
+    if channel == "news":
+        listen_to_news(db, journal)
+    else:
+        subscription_by_channel[channel] = db.subscribe(channel)
+
+
+def wait_for_the_last_news() -> None:
+    """A channel keeps its order. So once a later message has come, each earlier one has come or has left a gap."""
+    journal.add("leaving", "news")
+    name = f"farewell-{os.getpid()}"
+    while not any((one.name, one.process) == (name, os.getpid()) for one in select(journal.read(), "heard")):
+        outcome_of(announce, name)
+        time.sleep(0.5)
 
 
 def outcome_of(call: Callable[[str], None], name: str) -> str:
@@ -101,8 +163,12 @@ def repeat(call: Callable[[str], None], every_s: float, during: Path | None = No
 def main() -> None:
     logging.basicConfig(format="%(asctime)s [%(process)d] %(message)s")
     steady = [(browse, 1), (order, 2), (inquire, 4), (announce, 1), (restock, 2.5), (login, 8), (mail, 8)]
+    steady += [(notify, 2), (audit, 8)]
     rushes = [(order, 0.2, SALE), (crawl, 0.2, CRAWLER)] * RUSH_THREADS
     threads = [threading.Thread(target=repeat, args=load) for load in (*steady, *rushes)]
+    for channel in ("news", *(f"user:{os.getpid()}-{number}" for number in range(USERS))):
+        while (outcome := outcome_of(subscribe, channel)) != OK:
+            assert outcome in (UNAVAILABLE, UNKNOWN), outcome  # a failover may outlast a timeout
     for thread in threads:
         thread.start()
     journal.add("web started", f"version {VERSION}", os.getpid())
@@ -110,6 +176,7 @@ def main() -> None:
     stopping.set()
     for thread in threads:
         thread.join()
+    wait_for_the_last_news()
 
 
 if __name__ == "__main__":
