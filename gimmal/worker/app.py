@@ -11,10 +11,14 @@ from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any, ClassVar, Concatenate, Final, Literal, Never, ParamSpec, TypeVar, Unpack, overload
 
-import gimmal
-from gimmal.client.deliveries import id_suffix
+from gimmal.client.aio.client import AsyncClient, shared_async
+from gimmal.client.deliveries import Message, id_suffix
+from gimmal.client.keys.cached import CacheOptions
 from gimmal.client.queues.consumer_core import choice_in
-from gimmal.client.queues.settle import Cancelled, Interrupted, settle_message
+from gimmal.client.queues.settle import Cancelled, Interrupted, Snooze, settle_message
+from gimmal.client.shared_cache import CacheDecorator, cached
+from gimmal.client.sync.client import Client, shared
+from gimmal.errors import InvalidArgument, StaleLease
 from gimmal.store.queues.commands import RELEASE_LATER
 from gimmal.timing.recurrence import recurrence_of
 from gimmal.wire.queue_settings import DEFAULTS
@@ -29,7 +33,7 @@ from gimmal.worker.pool.batches import Handling
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Hook = TypeVar("Hook", bound=Callable[[gimmal.Message], Any])
+Hook = TypeVar("Hook", bound=Callable[[Message], Any])
 Lifespan = TypeVar("Lifespan", bound=Callable[[], Any])
 
 _NAME: Final = re.compile(r"[\w-]+")  # no dot, so that the prefix of one app never covers another
@@ -68,7 +72,7 @@ class App(Advising):
 
     def __init__(self, name: str, url: str | None = None, *, headers: Callable[[], Mapping[str, str]] = dict) -> None:
         if not _NAME.fullmatch(name) or name == "localhost":
-            raise gimmal.InvalidArgument(
+            raise InvalidArgument(
                 f"an app needs a name of letters, digits, _ and -. If {name!r} is the address of the store, "
                 f"write App('shop', url={name!r})"
             )
@@ -81,16 +85,16 @@ class App(Advising):
         return self._url_in_test or self.url
 
     @property
-    def db(self) -> gimmal.Client:
+    def db(self) -> Client:
         """The client of this process, from `gimmal.shared`. Reading this connects. Jobs must leave it open."""
-        return gimmal.shared(self._current_url())
+        return shared(self._current_url())
 
-    async def db_async(self) -> gimmal.AsyncClient:
+    async def db_async(self) -> AsyncClient:
         """Return the client of the running event loop, from `gimmal.shared_async`."""
-        return await gimmal.shared_async(self._current_url())
+        return await shared_async(self._current_url())
 
     @property
-    def message(self) -> gimmal.Message[dict[str, Any]]:
+    def message(self) -> Message[dict[str, Any]]:
         """The `Message` of the running job, with its `id`, `attempts` and `headers`. Raises LookupError elsewhere."""
         if (message := MESSAGE.get(None)) is None:
             raise LookupError("app.message exists only in a job that a worker or app.drain() runs")
@@ -206,15 +210,15 @@ class App(Advising):
         job: Job[..., Any] = Job(Definition(self, self._hooks, function, options, schedule))
         check_on_dead(job._definition)
         if self._jobs.setdefault(job.name, job) is not job:
-            raise gimmal.InvalidArgument(f"cannot register a second job {job.name!r}: choose another name with name=")
+            raise InvalidArgument(f"cannot register a second job {job.name!r}: choose another name with name=")
         return job
 
-    def cached(self, *positional: Never, **options: "Unpack[gimmal.CacheOptions]") -> "gimmal.CacheDecorator":
+    def cached(self, *positional: Never, **options: Unpack[CacheOptions]) -> CacheDecorator:
         """Return a decorator that caches the results of a plain or `async` function, as `gimmal.cached` does.
 
         It connects only when the function is called. While the store is down, the function runs without its cache.
         """
-        return gimmal.cached(*positional, url=self._current_url, prefix=f"{self.name}.", **options)
+        return cached(*positional, url=self._current_url, prefix=f"{self.name}.", **options)
 
     def around(self, hook: Hook) -> Hook:
         """Run each attempt of each job within `with hook(message):`. The first hook is the outermost.
@@ -260,7 +264,7 @@ class App(Advising):
         return await asyncio.to_thread(self._drain, lambda job: asyncio.run_coroutine_threadsafe(job, loop).result())
 
     def _drain(self, run: Runner) -> int:
-        snoozed: set[gimmal.Message] = set()
+        snoozed: set[Message] = set()
         for definition in [job._definition for job in self._jobs.values() if job._definition.on_dead]:
             for shard in range(definition.settings.get("shards") or 1):
                 DeathNotices(definition, shard).drain()  # once is enough, because a death ends this call
@@ -282,10 +286,10 @@ def select_jobs(app: App, only: list[str], excluded: list[str]) -> list[Definiti
     jobs = [job._definition for job in app._jobs.values()]
     for pattern in only + excluded:
         if not any(matches(job, pattern) for job in jobs):
-            raise gimmal.InvalidArgument(f"no job or route matches {pattern!r}: the jobs are {', '.join(app._jobs)}")
+            raise InvalidArgument(f"no job or route matches {pattern!r}: the jobs are {', '.join(app._jobs)}")
     if selected := [job for job in jobs if matches(job, *only) and not matches(job, *excluded)]:
         return selected
-    raise gimmal.InvalidArgument("--except leaves no job to run")
+    raise InvalidArgument("--except leaves no job to run")
 
 
 def _returning_context_manager(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -294,7 +298,7 @@ def _returning_context_manager(function: Callable[..., Any]) -> Callable[..., An
     return contextmanager(function) if inspect.isgeneratorfunction(function) else function
 
 
-def _run_waiting(job: Definition, run: Runner, snoozed: set[gimmal.Message]) -> int:
+def _run_waiting(job: Definition, run: Runner, snoozed: set[Message]) -> int:
     """Run the waiting jobs of one kind, and count them. Skip the `snoozed` ones, which might never let `drain` end."""
     queue, rate, count = job.queue(), job.settings.get("rate"), 0
     with ExitStack() as skipped:
@@ -314,11 +318,11 @@ def _run_waiting(job: Definition, run: Runner, snoozed: set[gimmal.Message]) -> 
             except (Cancelled, Interrupted):
                 continue
             except BaseException as error:
-                if isinstance(choice := choice_in(error), gimmal.Snooze):
+                if isinstance(choice := choice_in(error), Snooze):
                     snoozed.add(message)
                     queue._client.run(settle_message(queue._shards, RELEASE_LATER, message, choice._delay_ms), None)
                     continue
-                with suppress(gimmal.StaleLease):  # the job has settled its message itself
+                with suppress(StaleLease):  # the job has settled its message itself
                     queue.nack(message, requeue=False, reason=f"{type(error).__name__}: {error}")
                 raise
     return count

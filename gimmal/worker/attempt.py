@@ -17,10 +17,14 @@ from contextvars import ContextVar, copy_context
 from dataclasses import replace
 from typing import Any, Final
 
-import gimmal
+from gimmal.client.aio.transaction import AsyncTransaction
 from gimmal.client.arguments import check_outcome
+from gimmal.client.deliveries import Message
 from gimmal.client.queues.headers import split
+from gimmal.client.queues.settle import Reject
+from gimmal.client.sync.transaction import Transaction
 from gimmal.client.transactions.buffer import TransactionBuffer
+from gimmal.errors import Conflict, StaleLease
 from gimmal.worker import django
 from gimmal.worker.checkpoints import CHECKPOINTS, AnyTransaction, Checkpoints
 from gimmal.worker.definition import Definition
@@ -30,8 +34,8 @@ from gimmal.worker.unique import forget_unique
 Runner = Callable[[Coroutine[Any, Any, Any]], Any]
 """Runs a coroutine in the event loop of the jobs, and returns its result."""
 
-MESSAGE: Final = ContextVar[gimmal.Message]("gimmal_message")
-_LEFT_TO_CONSUMER: Final = *NO_ROOM, *UNREACHABLE, gimmal.StaleLease
+MESSAGE: Final = ContextVar[Message]("gimmal_message")
+_LEFT_TO_CONSUMER: Final = *NO_ROOM, *UNREACHABLE, StaleLease
 """Errors of a commit that are no failure of the job. The consumer repeats the commit, which frees the job's thread."""
 _NO_HOOKS: Final = nullcontext()
 _SUPPRESSED: Final = "a hook of `app.around` has suppressed the error of the job: let it raise the error again"
@@ -102,7 +106,7 @@ class Attempt:
                 raise
 
     async def make_async(self) -> None:
-        async def run_and_complete(tx: gimmal.AsyncTransaction) -> None:
+        async def run_and_complete(tx: AsyncTransaction) -> None:
             self._complete(tx, await self._run_async(tx))
 
         job = self._job
@@ -129,7 +133,7 @@ class Attempt:
 
     # -- one run ----------------------------------------------------------------------------------------------
 
-    def _run(self, *tx: gimmal.Transaction) -> object:
+    def _run(self, *tx: Transaction) -> object:
         def call() -> object:
             with self._enter_hooks(message):
                 value = self._job.function(*tx, **message.payload)
@@ -142,7 +146,7 @@ class Attempt:
         finally:
             self._raise_ending()
 
-    async def _run_async(self, *tx: gimmal.AsyncTransaction) -> object:
+    async def _run_async(self, *tx: AsyncTransaction) -> object:
         async def call() -> object:
             with self._enter_hooks(message):
                 return _checked(await self._job.function(*tx, **message.payload))
@@ -159,10 +163,10 @@ class Attempt:
         if self._checkpoints is not None and self._checkpoints.ending is not None:
             raise self._checkpoints.ending
 
-    def _begin_run(self, *tx: AnyTransaction) -> gimmal.Message:
+    def _begin_run(self, *tx: AnyTransaction) -> Message:
         """Return the message for a run. A later run decodes it anew, because an earlier one may have changed it."""
         handling, earlier = self._handling, self._checkpoints
-        if earlier is not None and not isinstance(earlier.ending, gimmal.Conflict):
+        if earlier is not None and not isinstance(earlier.ending, Conflict):
             self._raise_ending()  # its checkpoint may have committed, so only the store knows where to start
         self._checkpoints = Checkpoints(self._job, handling, *tx)
         if earlier is None and handling.view is None:
@@ -172,7 +176,7 @@ class Attempt:
         headers, payload = split(handling.message._stored)
         return replace(handling.message, headers=headers, payload=self._job.queue()._values.decode(payload))
 
-    def _enter_hooks(self, message: gimmal.Message) -> AbstractContextManager[object]:
+    def _enter_hooks(self, message: Message) -> AbstractContextManager[object]:
         """Enter the hooks, and return what leaves them."""
         MESSAGE.set(message)
         CHECKPOINTS.set(self._checkpoints)
@@ -193,7 +197,7 @@ class Attempt:
             try:
                 tx.set(job.result_key(handling.message.id), value, ttl=job.result_ttl_s, type=job.result_type)
             except Exception as error:  # nothing was sent, so each retry would end in the same way
-                raise gimmal.Reject(f"the result cannot be stored: {error}") from error
+                raise Reject(f"the result cannot be stored: {error}") from error
         tx.ack(handling.message)
         self._completion = tx._view.buffer
         if self._completion.has_checks and time.monotonic() > handling.reads_until:

@@ -9,17 +9,19 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Final
 
-import gimmal
+from gimmal.client.aio.transaction import AsyncTransaction
 from gimmal.client.queues.feed import receipt_in
 from gimmal.client.queues.headers import encode_headers, join, split
 from gimmal.client.queues.settle import Interrupted
 from gimmal.client.queues.shards import QueueShards
+from gimmal.client.sync.transaction import Transaction
+from gimmal.errors import Conflict, GimmalError, InvalidArgument, StaleLease
 from gimmal.store.queues.peek import CHECKPOINT_HEADER
 from gimmal.store.transactions.checkpoints import CHECKPOINT, RESETTING_CHECKPOINT
 from gimmal.worker.definition import Definition
 from gimmal.worker.pool.batches import Handling
 
-AnyTransaction = gimmal.Transaction | gimmal.AsyncTransaction
+AnyTransaction = Transaction | AsyncTransaction
 
 
 class _EndOfRun(BaseException):
@@ -36,13 +38,13 @@ class Checkpoints:
         self.ending: BaseException | None = None
 
     def save(self, arguments: Mapping[str, object]) -> None:
-        if isinstance(self._tx, gimmal.AsyncTransaction):
+        if isinstance(self._tx, AsyncTransaction):
             raise TypeError("the transaction of this job is async: use `await app.checkpoint_async(...)`")
         with nullcontext(self._tx) if self._tx else self._job.app.db.transaction() as tx, self._saving(tx, arguments):
             tx._commit_so_far()
 
     async def save_async(self, arguments: Mapping[str, object]) -> None:
-        if isinstance(self._tx, gimmal.Transaction):
+        if isinstance(self._tx, Transaction):
             raise TypeError("the transaction of this job is not async: use `app.checkpoint(...)`")
         async with nullcontext(self._tx) if self._tx else (await self._job.app.db_async()).transaction() as tx:
             with self._saving(tx, arguments):
@@ -52,7 +54,7 @@ class Checkpoints:
     def _saving(self, tx: AnyTransaction, arguments: Mapping[str, object]) -> Iterator[None]:
         """Add a checkpoint to a transaction, which the block commits."""
         if self._handling.view is not None:
-            self.ending = gimmal.Conflict("a run within a batch cannot commit a checkpoint")
+            self.ending = Conflict("a run within a batch cannot commit a checkpoint")
         if self.ending is not None:
             raise _EndOfRun(self.ending)
         handling, message, buffer = self._handling, self._handling.message, tx._view.buffer
@@ -60,7 +62,7 @@ class Checkpoints:
         stored = self._with_arguments(arguments)
         advances = stored != message._stored
         if buffer.has_effects and not advances:
-            raise gimmal.InvalidArgument("this checkpoint changes no argument, so a retry would repeat its steps")
+            raise InvalidArgument("this checkpoint changes no argument, so a retry would repeat its steps")
         shards = tx._shards_of(message.queue)
         code = self._command_code(shards)
         buffer.checkpoint(shards, receipt_in(message), stored, code=code)
@@ -69,8 +71,8 @@ class Checkpoints:
             handling.suspend_time_limit()  # a slow store is not the job's failure
         try:
             yield
-        except gimmal.GimmalError as error:
-            self.ending = Interrupted(error) if isinstance(error, gimmal.StaleLease) else error
+        except GimmalError as error:
+            self.ending = Interrupted(error) if isinstance(error, StaleLease) else error
             raise _EndOfRun(error) from None
         finally:
             if advances:

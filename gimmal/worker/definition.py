@@ -12,23 +12,29 @@ from functools import cached_property
 from types import NoneType
 from typing import Any, Final, Protocol, TypeVar
 
-import gimmal
-from gimmal.client.arguments import check_declaration, count_of, parse_queue_name, settings_of
-from gimmal.client.deliveries import parse_id
+from gimmal.client.aio.client import AsyncClient
+from gimmal.client.aio.queue import AsyncQueue
+from gimmal.client.aio.transaction import AsyncTransaction
+from gimmal.client.arguments import QueueSettings, check_declaration, count_of, parse_queue_name, settings_of
+from gimmal.client.deliveries import Message, parse_id
 from gimmal.client.numbers import milliseconds
 from gimmal.client.queues.consumer_core import CONCURRENCY_MAX
+from gimmal.client.sync.client import Client
+from gimmal.client.sync.queue import Queue
+from gimmal.client.sync.transaction import Transaction
+from gimmal.errors import InvalidArgument
 from gimmal.system.signatures import evaluate, signature_of
 from gimmal.wire.limits import RETRIES_MAX, TTL_MS_MAX
 from gimmal.worker.advice import advice_for
 
 T = TypeVar("T")
-Q = TypeVar("Q", bound="gimmal.Queue[Any] | gimmal.AsyncQueue[Any]")
-Around = Callable[[gimmal.Message], AbstractContextManager[object]]
+Q = TypeVar("Q", bound=Queue[Any] | AsyncQueue[Any])
+Around = Callable[[Message], AbstractContextManager[object]]
 
 TIME_LIMIT_S: Final = 600.0
 
 
-class JobOptions(gimmal.QueueSettings, total=False):
+class JobOptions(QueueSettings, total=False):
     """The options of `App.job` and `App.periodic`: those below, and all `QueueSettings`, such as `max_attempts`.
 
     Attributes:
@@ -61,9 +67,9 @@ class _App(Protocol):
     headers: Callable[[], Mapping[str, str]]
 
     @property
-    def db(self) -> gimmal.Client: ...
+    def db(self) -> Client: ...
 
-    async def db_async(self) -> gimmal.AsyncClient: ...
+    async def db_async(self) -> AsyncClient: ...
 
 
 def in_seconds(duration: T | timedelta) -> T | float:
@@ -100,11 +106,11 @@ class Definition:
         try:
             self._check_options()
             self.signature = self._checked(signature_of(function))
-        except (TypeError, gimmal.InvalidArgument) as error:
+        except (TypeError, InvalidArgument) as error:
             raise type(error)(f"cannot register the job {self.name!r}: {error}") from None
 
     def _check_options(self) -> None:
-        if unknown := self.settings.keys() - gimmal.QueueSettings.__optional_keys__:
+        if unknown := self.settings.keys() - QueueSettings.__optional_keys__:
             known = ", ".join(sorted(JobOptions.__optional_keys__ - {"max_retries"}))
             raise TypeError(f"there is no option {min(unknown)!r}{advice_for(unknown, f'. Use transaction, {known}')}")
         if "max_retries" in self.settings:
@@ -162,13 +168,13 @@ class Definition:
     def with_defaults(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         return {name: arguments.get(name, one.default) for name, one in self.signature.parameters.items()}
 
-    def queue(self) -> gimmal.Queue[dict[str, Any]]:
+    def queue(self) -> Queue[dict[str, Any]]:
         return self.open_queue(self.app.db.queue, self.payload_type)
 
-    async def queue_async(self) -> gimmal.AsyncQueue[dict[str, Any]]:
+    async def queue_async(self) -> AsyncQueue[dict[str, Any]]:
         return self.open_queue((await self.app.db_async()).queue, self.payload_type)
 
-    def queue_in(self, tx: gimmal.Transaction | gimmal.AsyncTransaction) -> Any:
+    def queue_in(self, tx: Transaction | AsyncTransaction) -> Any:
         return self.open_queue(tx.queue, self.payload_type)
 
     def open_queue(self, queue_of_client: Callable[..., Q], payload_type: Any) -> Q:
@@ -180,9 +186,9 @@ class Definition:
     def result_key(self, job_id: str) -> str:
         """The hash tag is that of the job's shard, so that the result and the ack commit in a single partition."""
         if self.result_ttl_s is None:
-            raise gimmal.InvalidArgument(f"the job {self.name!r} stores no results: give its decorator a result_ttl")
+            raise InvalidArgument(f"the job {self.name!r} stores no results: give its decorator a result_ttl")
         try:
             shard, number = parse_id(self.queue_name.encode(), job_id)
-        except gimmal.InvalidArgument:
+        except InvalidArgument:
             shard = number = 0  # no job has this number, so a malformed or foreign id finds nothing
         return f"{self.app.name}.result:{{{self.queue_name}/{shard}}}:{number}"

@@ -14,9 +14,14 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any, Final, Generic, ParamSpec, Self, TypedDict, TypeVar, Unpack, cast, overload
 
-import gimmal
+from gimmal.client.aio.queue import AsyncQueue
+from gimmal.client.aio.transaction import AsyncTransaction
 from gimmal.client.arguments import delay_to_ms
+from gimmal.client.deliveries import MessageInfo, ProducedMessage
+from gimmal.client.sync.queue import Queue
+from gimmal.client.sync.transaction import Transaction
 from gimmal.client.typed import value_type
+from gimmal.errors import GimmalError, InvalidArgument, QueueNotFound
 from gimmal.store.queues.peek import CHECKPOINT_HEADER
 from gimmal.worker.advice import Advising, advice_for
 from gimmal.worker.checkpoints import await_without_checkpoints, without_checkpoints
@@ -43,7 +48,7 @@ class EnqueueOptions(TypedDict, total=False):
     timeout: float | timedelta | None
 
 
-class JobFailed(gimmal.GimmalError):
+class JobFailed(GimmalError):
     """`Job.result` has found no result, and none will come. `status` is the job's `MessageInfo`.
 
     Example:
@@ -60,7 +65,7 @@ class JobFailed(gimmal.GimmalError):
         ```
     """
 
-    def __init__(self, message: str, status: gimmal.MessageInfo) -> None:
+    def __init__(self, message: str, status: MessageInfo) -> None:
         super().__init__(message)
         self.status = status
 
@@ -113,11 +118,11 @@ class Job(Advising, Generic[P, Result_co]):
         return cast("Result_co", await_without_checkpoints(result) if inspect.iscoroutine(result) else result)
 
     @property
-    def queue(self) -> gimmal.Queue[dict[str, Any]]:
+    def queue(self) -> Queue[dict[str, Any]]:
         """The job's queue, for all other calls, such as `retry`, `peek` and `pause`. Reading this connects."""
         return self._definition.queue()
 
-    async def queue_async(self) -> gimmal.AsyncQueue[dict[str, Any]]:
+    async def queue_async(self) -> AsyncQueue[dict[str, Any]]:
         """Return the job's queue for asyncio."""
         return await self._definition.queue_async()
 
@@ -135,7 +140,7 @@ class Job(Advising, Generic[P, Result_co]):
             known = ", ".join(EnqueueOptions.__annotations__)
             raise TypeError(f"using has no option {min(unknown)!r}{advice_for(unknown, f'. Its options are {known}')}")
         if self._definition.is_unique and (refused := options.keys() & {"expires", "dedup_id", "group_key"}):
-            raise gimmal.InvalidArgument(f"the job {self.name!r} is unique, so it cannot have {min(refused)}")
+            raise InvalidArgument(f"the job {self.name!r} is unique, so it cannot have {min(refused)}")
         job = copy.copy(self)
         job._enqueue_options = {**self._enqueue_options, **options}
         return job
@@ -177,9 +182,7 @@ class Job(Advising, Generic[P, Result_co]):
         """Do the same as `enqueue_many` in asyncio."""
         return await (await self.queue_async()).produce_many(self._payloads(calls), **self._options())
 
-    def enqueue_in(
-        self, tx: gimmal.Transaction | gimmal.AsyncTransaction, /, *args: P.args, **kwargs: P.kwargs
-    ) -> gimmal.ProducedMessage:
+    def enqueue_in(self, tx: Transaction | AsyncTransaction, /, *args: P.args, **kwargs: P.kwargs) -> ProducedMessage:
         """Enqueue the job if a transaction commits. The result has the job's `id` after the commit.
 
         Raises:
@@ -189,7 +192,7 @@ class Job(Advising, Generic[P, Result_co]):
         if not hasattr(tx, "produce"):
             raise TypeError("enqueue_in takes a transaction first. For a delay, write job.using(delay=60).enqueue(...)")
         if self._definition.is_unique or "timeout" in self._enqueue_options:
-            raise gimmal.InvalidArgument(f"a transaction cannot enqueue {self.name!r} with unique=True or a timeout")
+            raise InvalidArgument(f"a transaction cannot enqueue {self.name!r} with unique=True or a timeout")
         return tx.produce(self._definition.queue_in(tx), **self._request(args, kwargs))
 
     def _request(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
@@ -198,7 +201,7 @@ class Job(Advising, Generic[P, Result_co]):
 
     def _payloads(self, calls: Iterable[object]) -> list[dict[str, Any]]:
         if self._definition.is_unique or "dedup_id" in self._enqueue_options:
-            raise gimmal.InvalidArgument("enqueue_many supports neither unique=True nor dedup_id: enqueue in a loop")
+            raise InvalidArgument("enqueue_many supports neither unique=True nor dedup_id: enqueue in a loop")
         payloads = []
         for call in calls:
             if not isinstance(call, Mapping):
@@ -223,22 +226,22 @@ class Job(Advising, Generic[P, Result_co]):
 
     # -- status and result ------------------------------------------------------------------------------------
 
-    def status(self, job_id: str) -> gimmal.MessageInfo:
+    def status(self, job_id: str) -> MessageInfo:
         """Return the state of a job, with its attempts and its last error, as `Queue.get` does.
 
         An id often comes from a URL, so one that is malformed or of another kind is no error: its state is "unknown".
         """
         queue = self.queue
-        with suppress(gimmal.InvalidArgument):
+        with suppress(InvalidArgument):
             return queue.get(job_id)
-        return gimmal.MessageInfo(job_id, "unknown", None, None)
+        return MessageInfo(job_id, "unknown", None, None)
 
-    async def status_async(self, job_id: str) -> gimmal.MessageInfo:
+    async def status_async(self, job_id: str) -> MessageInfo:
         """Do the same as `status` in asyncio."""
         queue = await self.queue_async()
-        with suppress(gimmal.InvalidArgument):
+        with suppress(InvalidArgument):
             return await queue.get(job_id)
-        return gimmal.MessageInfo(job_id, "unknown", None, None)
+        return MessageInfo(job_id, "unknown", None, None)
 
     def progress(self, job_id: str) -> dict[str, Any]:
         """Return the arguments that a job has stored with `App.checkpoint`, with their annotated types.
@@ -267,14 +270,14 @@ class Job(Advising, Generic[P, Result_co]):
             FeatureNotEnabled: the cluster is below feature level 4.
         """
         queue = self.queue
-        with suppress(gimmal.InvalidArgument, gimmal.QueueNotFound):
+        with suppress(InvalidArgument, QueueNotFound):
             return queue.cancel(job_id, running=True)
         return False
 
     async def cancel_async(self, job_id: str) -> bool:
         """Do the same as `cancel` in asyncio."""
         queue = await self.queue_async()
-        with suppress(gimmal.InvalidArgument, gimmal.QueueNotFound):
+        with suppress(InvalidArgument, QueueNotFound):
             return await queue.cancel(job_id, running=True)
         return False
 
@@ -316,7 +319,7 @@ class Job(Advising, Generic[P, Result_co]):
             if changes := await db.watch_any({key: 0}, type=result_type, timeout=self._wait_s(status, give_up_at)):
                 return changes[key].value
 
-    def _wait_s(self, status: gimmal.MessageInfo, give_up_at: float) -> float:
+    def _wait_s(self, status: MessageInfo, give_up_at: float) -> float:
         """Return how long to wait for a missing result before the next look at the status."""
         text = f"job {self.name} {status.id} is {status.state}"
         if status.state == "completed":

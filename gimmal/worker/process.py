@@ -28,11 +28,14 @@ from functools import partial
 from importlib import import_module
 from typing import Any, Final, TypeVar
 
-import gimmal
+from gimmal.client.aio.client import AsyncClient
 from gimmal.client.arguments import DEFAULT_GROUP
+from gimmal.client.deliveries import Message
 from gimmal.client.queues.consumer_core import ConsumerOptions
 from gimmal.client.queues.feed import receipt_in
 from gimmal.client.queues.settle import is_revoked
+from gimmal.client.sync.client import Client
+from gimmal.errors import AuthenticationFailed, GimmalError, OperationTimeout, OutOfDisk, OutOfMemory, Unavailable
 from gimmal.worker import django
 from gimmal.worker.app import App, select_jobs
 from gimmal.worker.attempt import Attempt
@@ -110,14 +113,14 @@ class _Process:
         self._longest_s = max(job.time_limit_s or math.inf for job in self._jobs)
         self._pool = ConsumerPool(options.concurrency, logging.DEBUG if options.is_quiet else logging.INFO)
         self._loop, self._pool_loop = _EventLoop(), _EventLoop()
-        self._async_dbs: dict[_EventLoop, gimmal.AsyncClient] = {}
+        self._async_dbs: dict[_EventLoop, AsyncClient] = {}
         self._attempts: dict[int, Definition] = {}  # within their time limits, by the `id` of their message
         self._notices: dict[tuple[str, int], DeathNotices] = {}  # by job and shard
         self._finished_counter = itertools.count(1)
         self._reports: set[bytes] = set()
         self._is_stopping = False
         self._exit_at = math.inf
-        self._isolated: gimmal.Message | None = None
+        self._isolated: Message | None = None
         self._isolated_at = 0.0
 
     def run(self) -> None:
@@ -168,9 +171,9 @@ class _Process:
         while not self._is_stopping:
             try:
                 return await step()
-            except gimmal.AuthenticationFailed:  # a kind of Unavailable, but waiting would hide the mistake
+            except AuthenticationFailed:  # a kind of Unavailable, but waiting would hide the mistake
                 raise
-            except (gimmal.Unavailable, gimmal.OperationTimeout) as error:
+            except (Unavailable, OperationTimeout) as error:
                 logger.warning("waiting for the store: %s", error)
                 await asyncio.sleep(_RETRY_EVERY_S)
         return None
@@ -194,11 +197,11 @@ class _Process:
         logger.info("process ready: %s", ", ".join(job.name for job in self._jobs))
         while True:
             for notices in self._notices.values():
-                with suppress(gimmal.GimmalError):
+                with suppress(GimmalError):
                     await notices.declare()
             await asyncio.sleep(_DECLARE_EVERY_S)
             await asyncio.gather(*map(self._renew_settings, self._jobs))
-            with suppress(gimmal.GimmalError):  # the consumers log an outage
+            with suppress(GimmalError):  # the consumers log an outage
                 await self._retry(self._declare_schedules)
 
     async def _start_job(self, job: Definition) -> None:
@@ -207,12 +210,12 @@ class _Process:
         while True:
             try:
                 return await asyncio.wrap_future(loop.submit(self._retry(partial(self._start_consumer, job, loop))))
-            except (gimmal.OutOfMemory, gimmal.OutOfDisk) as error:
+            except (OutOfMemory, OutOfDisk) as error:
                 logger.warning("job %s not started, retrying: %s", job.name, error)
                 await asyncio.sleep(_RETRY_EVERY_S)
 
     async def _renew_settings(self, job: Definition) -> None:
-        with suppress(gimmal.GimmalError):  # the consumers log an outage
+        with suppress(GimmalError):  # the consumers log an outage
             if not self._is_stopping:
                 queue = await job.queue_async()
                 await queue._client.run(queue._shards.renew_settings(), None)
@@ -222,7 +225,7 @@ class _Process:
             try:
                 if job.schedule and await (await job.queue_async()).schedule(job.name, {}, **job.schedule):
                     logger.info("schedule set: %s", job.name)
-            except (gimmal.OutOfMemory, gimmal.OutOfDisk) as error:  # a full store needs its workers to make room
+            except (OutOfMemory, OutOfDisk) as error:  # a full store needs its workers to make room
                 logger.warning("schedule of %s not set, retrying later: %s", job.name, error)
 
     async def _start_consumer(self, job: Definition, loop: _EventLoop) -> None:
@@ -289,13 +292,13 @@ class _Process:
             self._pool.stop()  # now, because this thread would take its next job before the main thread reacts
             self._is_stopping = True
 
-    def _give_up(self, job: Definition, message: gimmal.Message) -> None:
+    def _give_up(self, job: Definition, message: Message) -> None:
         """Stop waiting for an attempt that its time limit could not stop."""
         self._retire(f"job {job.name} {message.id} hangs")
         if job.is_async:  # its consumer cannot fail the attempt while the event loop is blocked
             self._loop.patience_s = _BLOCKED_WARNING_S
             if is_revoked(receipt_in(message)):  # a second run is not, because it must count no failure
-                with suppress(gimmal.GimmalError):
+                with suppress(GimmalError):
                     job.queue().nack(message, reason=f"the handler exceeded its time limit of {job.time_limit_s:g} s")
         self._attempts.pop(id(message), None)
 
@@ -342,7 +345,7 @@ class _Process:
                 return
             self._pause()
 
-    def _close(self, db: gimmal.Client, lifespans: Lifespans) -> None:
+    def _close(self, db: Client, lifespans: Lifespans) -> None:
         """End the lifespans, and close the clients, which returns the unfinished jobs to their queues."""
         _exit_after(EXIT_WITHIN_S)
         # A job that still runs would fail without its connection pool, and that must not count as one of its attempts.
@@ -419,7 +422,7 @@ def _main() -> None:
     _enable_loggers()
     try:
         _Process(app, options, supervisor, RunningJobs(int(file_descriptor))).run()
-    except gimmal.GimmalError as error:
+    except GimmalError as error:
         sys.exit(f"{type(error).__name__}: {error}")
 
 

@@ -15,8 +15,10 @@ import pickle
 from contextlib import suppress
 from typing import Any, Final
 
-import gimmal
-from gimmal.client.deliveries import id_suffix, without_suffix
+from gimmal.client.deliveries import Message, MessageInfo, id_suffix, without_suffix
+from gimmal.client.sync.client import Client
+from gimmal.client.sync.queue import Queue
+from gimmal.errors import GimmalError, OutOfMemory, QueueFull
 
 _REMEMBERED_S: Final = 86_400.0
 _CLAIMED_S: Final = 60.0  # for a key whose job is not produced yet, and may never be
@@ -39,7 +41,7 @@ def digest_of(value: Any) -> str:
     return hashlib.blake2b(pickle.dumps((type(value).__name__, content), protocol=5), digest_size=16).hexdigest()
 
 
-def produce_unique(db: gimmal.Client, queue: gimmal.Queue, digest: str, delay_s: float, request: dict[str, Any]) -> str:
+def produce_unique(db: Client, queue: Queue, digest: str, delay_s: float, request: dict[str, Any]) -> str:
     """Return the id of a job that starts after this call has begun. `request` has the arguments of `Queue.produce`."""
     key, own, timeout = f"{queue.name}:unique:{digest}", None, request.get("timeout")
     request = {"group_key": digest, **request}  # so the next job does not run beside the one that has started
@@ -49,7 +51,7 @@ def produce_unique(db: gimmal.Client, queue: gimmal.Queue, digest: str, delay_s:
             request["headers"] = {**(request["headers"] or {}), _HEADER: f"{digest} {dedup_id.hex()}"}
             try:
                 job_id = without_suffix(queue.produce(**request, dedup_id=dedup_id))  # producers of 0.4.0 read it too
-            except (gimmal.OutOfMemory, gimmal.QueueFull):
+            except (OutOfMemory, QueueFull):
                 db.delete(key, if_version=version, timeout=timeout)
                 raise
             db.set(
@@ -62,17 +64,17 @@ def produce_unique(db: gimmal.Client, queue: gimmal.Queue, digest: str, delay_s:
         db.set(key, [own, ""], if_version=version, ttl=_CLAIMED_S, timeout=timeout)
 
 
-def forget_unique(db: gimmal.Client, message: gimmal.Message) -> None:
+def forget_unique(db: Client, message: Message) -> None:
     """Delete the key of a job that starts, unless it already remembers the next one. After an error, it expires."""
     digest, _, own = message.headers.get(_HEADER, "").partition(" ")
     key = f"{message.queue}:unique:{digest}"
-    with suppress(gimmal.GimmalError):
+    with suppress(GimmalError):
         while found := db.get_versioned(key):  # again if the producer has just added the job's id
             (dedup_id, _), version = found
             if dedup_id.hex() != own or db.delete(key, if_version=version):
                 return
 
 
-def _has_not_started(status: gimmal.MessageInfo) -> bool:
+def _has_not_started(status: MessageInfo) -> bool:
     """A job that waits for a retry has started. If only its lease has expired, it may even be completed without one."""
     return status.state in ("waiting", "delayed") and not status.attempts
