@@ -114,7 +114,7 @@ define(CacheShare, 150, FROM_NODES, partitions=NUMBERS, entries_max=NATURAL, byt
 class KeptData(PeerMessage):
     """From a nearly full follower to its leaders: its kept data as a part of each limit; 0 where it has room.
 
-    `inherited_percent` is always 100. Nobody reads it, but nodes of 0.4.0 refuse the message without it.
+    `inherited_percent` is always 100. Nobody reads it, but only a new version of the protocol can remove a field.
     """
 
     memory_percent: int

@@ -117,8 +117,7 @@ class Definition:
             retries = self.settings["max_retries"]
             attempts = retries + 1 if isinstance(retries, int) else RETRIES_MAX  # in Celery, None means no limit
             raise TypeError(
-                f"instead of max_retries={retries}, write max_attempts={attempts}, which includes the first attempt. "
-                "In code for gimmal 0.4.0, keep the number"
+                f"instead of max_retries={retries}, write max_attempts={attempts}, which includes the first attempt"
             )
         if self.concurrency is not None:
             count_of("concurrency", self.concurrency, CONCURRENCY_MAX)

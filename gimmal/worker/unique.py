@@ -50,7 +50,7 @@ def produce_unique(db: Client, queue: Queue, digest: str, delay_s: float, reques
         if dedup_id and not job_id:
             request["headers"] = {**(request["headers"] or {}), _HEADER: f"{digest} {dedup_id.hex()}"}
             try:
-                job_id = without_suffix(queue.produce(**request, dedup_id=dedup_id))  # producers of 0.4.0 read it too
+                job_id = without_suffix(queue.produce(**request, dedup_id=dedup_id))
             except (OutOfMemory, QueueFull):
                 db.delete(key, if_version=version, timeout=timeout)
                 raise

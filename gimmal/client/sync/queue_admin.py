@@ -77,7 +77,7 @@ class QueueAdmin(Generic[Value]):
         Waiting messages come first, by priority and age. Within a shard, those that wait for an earlier message with
         their `group_key` come after the others. Next are the delayed and retrying ones by due time, and last the
         running ones. To see only one kind, pass `status`: "waiting", "delayed", "retrying" or "running". "retrying"
-        lists the latest failures first. Below feature level 4, `limit` counts delayed and retrying messages together.
+        lists the latest failures first.
 
         Consumers keep working meanwhile, so a message may be gone when the call returns. As for `dead_letters`, the
         client needs the `consume` permission.

@@ -8,7 +8,7 @@ attempts that could not report their end.
 The id of a task is `queue:job id:token`. Inside an SQL transaction, the job is sent only after the commit, so the id
 has no job id. A second key, the *link*, then leads from the token to the job.
 
-Workers and web processes of 0.4.0 use the same records, so their fields have to stay.
+Records outlast an upgrade, and processes of the previous release read them too, so their fields have to stay.
 """
 
 import json

@@ -10,6 +10,7 @@ heartbeat.
 import math
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from gimmal import version
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.autopilot import Autopilot, AutopilotParameters, FencingInput, Suspicions
 from gimmal.cluster.meta.commands import STARTS, STARTS_MAX, Outcome, Result
@@ -336,6 +337,8 @@ class MetaMember:
                 result = self._on_own_fencing(Incarnation(message.sender, message.source), now)
             elif command[0] == commands.TRANSFER_LEADERSHIP and self.group.table is not None:
                 command = self.autopilot.rebalancer.without_unsafe_transfers(command, self.group.table, now)
+            elif command[0] in commands.REGISTERING and (refusal := _refusal_of_old_release(command)) is not None:
+                result = result or refusal
             elif command[0] in commands.REGISTERING and (predecessor := self._lone_predecessor(command)) is not None:
                 result = self.group.request(None, (commands.FENCE, predecessor.name, predecessor.incarnation), now)
             elif command[0] in commands.REGISTERING:
@@ -528,6 +531,21 @@ class MetaMember:
 def node_name(voter: str) -> str:
     """Return the name of the node in a voter id."""
     return voter.rpartition("/")[0]
+
+
+def _refusal_of_old_release(command: Command) -> Result | None:
+    """Refuse the registration of a node that is older than the previous release, whichever level is enabled.
+
+    The state machine cannot check this, because it has to give the entries of earlier releases their original effect.
+    """
+    member = commands.read_registration(command[1])
+    if member.max_level >= version.FEATURE_LEVEL - 1:
+        return None
+    text = (
+        f"the cluster has nodes of gimmal {version.PROGRAM_VERSION}, which work only with the release before it, and "
+        f"{member.name} runs an older one. Upgrade {member.name}"
+    )
+    return Result(Outcome.REFUSED, 0, text)
 
 
 def _is_allowed(message: MetaRequest) -> bool:

@@ -119,7 +119,7 @@ PEEK: Final = PART.scan(
     _peek,
     SHARD,
     GROUP,
-    Maybe(Int(PENDING, RETRYING)),  # clients ask for SCHEDULED and RETRYING only from feature level 4 on
+    Maybe(Int(PENDING, RETRYING)),
     Int(0, limits.CONSUME_MAX),
     Int(1, limits.CONSUME_MAX),
     permission=permissions.CONSUME,

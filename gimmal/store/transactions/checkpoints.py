@@ -17,7 +17,7 @@ from gimmal.wire.permissions import CONSUME
 from gimmal.wire.schema import POSITIVE, Row
 
 CANCELLED: Final = Refused(Refusal.STALE_DELIVERY, "the message was cancelled")
-"""It has no code of its own, because a worker of 0.4.0 would repeat its commit for ever after an unknown one."""
+"""It has no code of its own, because workers of 0.5.0 expect this one, and write sessions have stored it."""
 
 _STALE: Final = Refused(Refusal.STALE_DELIVERY, "the message was settled, redelivered or deleted, or is a dead letter")
 _SHARED: Final = Refused(Refusal.INVALID, "it changes the message, so the queue needs one group and no retention")

@@ -281,7 +281,7 @@ def test_unique_jobs_leave_no_keys(app: gimmal.App) -> None:
         index.enqueue(3)
     (key,) = app.db.scan(app.name)
     assert app.job_of(job_id) is index
-    assert app.db.get(key)[1] == job_id.rpartition("-")[0], "a producer of 0.4.0 has to understand it"
+    assert app.db.get(key)[1] == job_id.rpartition("-")[0], "a producer of 0.5.0 adds the suffix itself"
     app.job(lambda: 1 / 0, name="failing", unique=True).enqueue()
     with pytest.raises(ZeroDivisionError):
         app.drain()

@@ -163,6 +163,19 @@ def test_the_earlier_release_refuses_the_journal_of_each_node_after_the_step() -
 
 
 @pytest.mark.slow
+def test_a_node_from_before_the_previous_release_cannot_join_although_it_supports_the_level() -> None:
+    network = upgraded_cluster("abc")
+    for name, level in (("older", 2), ("previous", 3)):
+        with release(level):
+            network.start(name, name, "abc")
+    with release(4):
+        network.run(5)
+    assert network.nodes["previous"].core.control.incarnation
+    assert not network.nodes["older"].core.control.incarnation
+    assert "Upgrade older" in network.nodes["older"].status()["why"]
+
+
+@pytest.mark.slow
 def test_a_voter_that_went_back_while_the_level_was_enabled_stops() -> None:
     network = upgraded_cluster("abc")
     network.stop("c")

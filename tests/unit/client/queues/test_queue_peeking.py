@@ -7,9 +7,8 @@ import pytest
 from gimmal.client.deliveries import MessageStatus
 from gimmal.client.queues import peek
 from gimmal.errors import GroupNotFound, InvalidArgument, QueueNotFound
-from gimmal.store.queues.peek import DELAYED, GET_PROGRESS, PEEK
+from gimmal.store.queues.peek import PEEK
 from gimmal.wire import limits
-from gimmal.wire.commands import COMMANDS
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueWorld, payloads
 from tests.harness.counts import Counts
 
@@ -53,14 +52,6 @@ def delay_two(queue: Handle, retry_s: int) -> None:
 def test_delayed_and_retrying_messages_do_not_hide_each_other(queue: Handle, retry_s: int) -> None:
     delay_two(queue, retry_s)
     assert [payloads(peeked(queue, status, 1)) for status in ("retrying", "delayed")] == [["failed"], ["put off"]]
-
-
-@pytest.mark.source_only
-def test_below_level_4_the_client_tells_them_apart(queue: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(COMMANDS[GET_PROGRESS], "level", 99)
-    delay_two(queue, 30)
-    assert [payloads(peeked(queue, status)) for status in ("retrying", "delayed")] == [["failed"], ["put off"]]
-    assert {state for _, (*_, (*_, state, _, _)) in queue.client.sent_operations(PEEK)} == {DELAYED}
 
 
 def test_large_payloads_take_several_replies(queue: Handle) -> None:
