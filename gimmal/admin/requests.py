@@ -64,6 +64,21 @@ def ask_status(address: str, timeout: float, key: KeySource = None) -> NodeStatu
     raise RemoteProtocolError(f"status request to {address}: unexpected reply {message}")
 
 
+def ask_status_of(name: str, cluster_id: str, address: str, timeout: float, key: KeySource = None) -> NodeStatus:
+    """Return the status of a certain node. Behind forwarded ports, its address may lead to another one.
+
+    Raises:
+        NoRoute: another node has replied, or none.
+    """
+    status = ask_status(address, timeout, key)
+    if (status.get("cluster"), status.get("name")) != (cluster_id, name):
+        raise NoRoute(
+            f"{address} does not lead to node {name} of this cluster. Check the seeds and their forwarded ports: "
+            "see gimmal status"
+        )
+    return status
+
+
 def ask_digests(
     address: str, timeout: float, key: KeySource = None, on_page: Callable[[int], None] = lambda _: None
 ) -> _Digests:

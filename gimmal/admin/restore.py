@@ -26,7 +26,7 @@ from gimmal.admin.backup_check import Counts
 from gimmal.admin.backup_files import BackupError, source
 from gimmal.admin.progress import BYTES, SILENT, Progress
 from gimmal.admin.redis_layouts import BackupLayouts
-from gimmal.admin.requests import ask_status
+from gimmal.admin.requests import ask_status_of
 from gimmal.admin.restored_times import with_moved_times
 from gimmal.client import prefixes
 from gimmal.client.arguments import name_text
@@ -329,8 +329,12 @@ def check_evictions(before: Statuses, after: Statuses) -> None:
 
 def _statuses(client: Client, names: Container[str], timeout: float) -> Statuses:
     """Return the status of those nodes that are alive."""
-    nodes = [node for node in client.cluster(timeout=timeout).nodes if node.name in names]
-    return {name: ask_status(address, timeout, client._key) for name, address in addresses_of_alive(nodes).items()}
+    cluster = client.cluster(timeout=timeout)
+    nodes = [node for node in cluster.nodes if node.name in names]
+    return {
+        name: ask_status_of(name, cluster.id, address, timeout, client._key)
+        for name, address in addresses_of_alive(nodes).items()
+    }
 
 
 def _wait_until_freed(client: Client, needs: Mapping[str, Footprint], timeout: float) -> None:

@@ -32,8 +32,10 @@ def nodes_behind(seeds: tuple[str, ...], timeout: float, *, is_checked: bool = F
     """Yield the other addresses in the cluster table, if a client gets one from the seeds.
 
     A request reaches one process behind a seed, which may hang or have no cluster. A client tries the others too.
-    With `is_checked`, only the addresses that pass `check_node_at` count.
+    With `is_checked`, only the addresses that lead to their node count, because any other would serve a command too.
     """
+    from gimmal.admin.requests import ask_status_of  # noqa: PLC0415 - see gimmal.cli
+
     try:
         cluster = fetch_cluster(",".join(seeds), min(timeout, _SEARCH_TIMEOUT_S))
     except GimmalError:
@@ -42,20 +44,8 @@ def nodes_behind(seeds: tuple[str, ...], timeout: float, *, is_checked: bool = F
         if node.state == "alive" and node.address not in seeds:
             with suppress(GimmalError):
                 if is_checked:
-                    check_node_at(node.address, node.name, cluster, timeout)
+                    ask_status_of(node.name, cluster.id, node.address, timeout)
                 yield node.address
-
-
-def check_node_at(address: str, name: str, cluster: "Cluster", timeout: float) -> None:
-    """Raise NoRoute unless a node replies at an address. Any other node would serve an admin request too."""
-    from gimmal.admin.requests import ask_status  # noqa: PLC0415
-
-    status = ask_status(address, timeout)
-    if (status.get("cluster"), status.get("name")) != (cluster.id, name):
-        raise NoRoute(
-            f"{address} does not lead to node {name} of this cluster. Check the seeds and their forwarded ports: "
-            "see gimmal status"
-        )
 
 
 def advertised_address(row: "NodeInfo", seeds: tuple[str, ...], cluster: "Cluster") -> str:

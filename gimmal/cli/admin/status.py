@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from gimmal.cli.admin.meta_group import check_node_at, fetch_cluster
+from gimmal.cli.admin.meta_group import fetch_cluster
 from gimmal.cli.admin.redundancy import Loss, absent_nodes, losses, notes, too_few_partitions, unwritable
 from gimmal.cli.admin.report import ClusterReport, fetch_report
 from gimmal.cli.app import (
@@ -293,14 +293,14 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
     entry, so a partition with many writes may need several attempts. Exits with status 1 if replicas differ, or could
     not be compared.
     """
-    from gimmal.admin.requests import compare_replicas  # noqa: PLC0415
+    from gimmal.admin.requests import ask_status_of, compare_replicas  # noqa: PLC0415
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.cluster_info import addresses_of_alive  # noqa: PLC0415
 
     cluster = fetch_cluster(seeds, timeout)
     address_by_name = addresses_of_alive(cluster.nodes)
     for name, address in address_by_name.items():
-        check_node_at(address, name, cluster, timeout)
+        ask_status_of(name, cluster.id, address, timeout)
     replicas = sum(node.partitions_held for node in cluster.nodes if node.name in address_by_name)
     with shown_progress() as progress:
         report = compare_replicas(address_by_name, timeout, progress=progress, replicas=replicas)

@@ -1,8 +1,10 @@
 """Admin requests name no cluster or node, so commands check who is at an address before they rely on it."""
 
+from unittest.mock import Mock
+
 import pytest
 
-from gimmal.admin import requests
+from gimmal.admin import requests, restore
 from gimmal.cli.admin import meta_group, status
 from gimmal.client.cluster_info import cluster_info
 from gimmal.errors import NoRoute
@@ -41,3 +43,9 @@ def test_verify_does_not_take_its_replicas_for_those_of_the_node(monkeypatch: py
     monkeypatch.setattr(requests, "ask_digests", lambda *_: {0: (1, b"same")})
     with pytest.raises(NoRoute, match="h2:1 does not lead to node n2"):
         status.verify(seeds="h1:1")
+
+
+def test_a_restore_does_not_take_its_room_for_that_of_the_node() -> None:
+    client = Mock(cluster=lambda timeout: meta_group.fetch_cluster("h1:1", timeout))
+    with pytest.raises(NoRoute, match="h2:1 does not lead to node n2"):
+        restore._statuses(client, {"n1", "n2"}, 1.0)
