@@ -11,8 +11,8 @@ import socket
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,7 +27,6 @@ from gimmal.admin.backup import back_up
 from gimmal.admin.backup_files import BackupError
 from gimmal.admin.requests import ask_status
 from gimmal.admin.restore import restore_backup
-from gimmal.client.deliveries import without_suffix
 from gimmal.errors import FeatureNotEnabled, GimmalError
 from gimmal.store.transactions.checkpoints import CHECKPOINT
 from gimmal.system import interpreter
@@ -42,7 +41,6 @@ from tests.integration.waiting import PATIENCE_S, wait_until
 from tests.integration.worker.workers import Worker
 
 _PARTITIONS = 16
-_ROUNDS_PER_STEP = 10
 _UPGRADE_FROM = "f8f37231"
 """The tag or the commit of the release before this one, 0.5.0."""
 
@@ -98,9 +96,15 @@ class Load:
         assert lines[:1] in ([], [self._code.version])
         return lines[1:]
 
-    def wait_for_progress(self) -> None:
-        count = len(self.rounds()) + _ROUNDS_PER_STEP
-        wait_until(lambda: len(self.rounds()) >= count, f"the client of {self._code.version} has {count} rounds", 60)
+    def wait_for_rounds(self, start: int, count: int, versions: Collection[str]) -> None:
+        """Wait for `count` rounds after the first `start`, and until they have received messages of all `versions`."""
+
+        def has_progressed() -> bool:
+            rounds = self.rounds()[start:]
+            return len(rounds) >= count and {heard for one in rounds for heard in one["heard"]} == set(versions)
+
+        what = f"the client of {self._code.version} has {start + count} rounds, and has heard both releases"
+        wait_until(has_progressed, what, 4 * PATIENCE_S, every_s=0.2)
 
     def pause_or_resume(self) -> None:
         assert self._process.stdin is not None
@@ -219,9 +223,9 @@ def check_queue(db: Client, rounds: list[dict[str, Any]]) -> None:
         queue.ack_many(messages)
         consumed += [(message.payload, message.id, message.token) for message in messages]
     for one in rounds:
-        ledger.produced(one["element"], without_suffix(one["produced"]))
+        ledger.produced(one["element"], one["produced"])
     for element, message_id, token in consumed:
-        ledger.delivered(element, without_suffix(message_id), token, "client")
+        ledger.delivered(element, message_id, token, "client")
         ledger.acknowledged(element, token)
     ledger.check().raise_if_wrong()
     assert queue.stats()["completed"] == len(consumed) == len(rounds)
@@ -247,9 +251,10 @@ def count_jobs(effects: list[Effect]) -> str:
 
 
 class Upgrade:
-    """Three nodes that start with `old` code, and clients and workers of both codes. `stack` ends all of them."""
+    """Three nodes that start with `old` code, and clients, subscribers and workers of both. `stack` ends them."""
 
-    def __init__(self, stack: ExitStack, old: Code, new: Code, directory: Path) -> None:
+    def __init__(self, stack: ExitStack, old: Code, new: Code, directory: Path, *, full: bool) -> None:
+        self._rounds_per_step = 20 if full else 2  # the first may have begun before the step
         with old.for_new_nodes():
             self.cluster = stack.enter_context(
                 LocalCluster(3, partitions=_PARTITIONS, data_dir=True, network_faults=False)
@@ -274,8 +279,8 @@ class Upgrade:
     def run_load(self) -> None:
         assert status_of(self.cluster, "version") == self._versions
         start, wanted = self.db.llen(EFFECTS), set(product(KINDS, self._releases, self._releases))
-        for load in self._loads:
-            load.wait_for_progress()
+        for load, done in [(load, len(load.rounds())) for load in self._loads]:
+            load.wait_for_rounds(done, self._rounds_per_step, self._releases)
         wait_until(
             lambda: {(one.kind, one.producer, one.worker) for one in effects_in(self.db, start)} == wanted,
             "each worker has run both kinds of jobs for each client",
@@ -345,19 +350,22 @@ def restored_from(backup: Path) -> Iterator[LocalCluster]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_rolling_upgrade_loses_and_repeats_nothing(old: Code, tmp_path: Path, report: Callable[[str], None]) -> None:
+def test_a_rolling_upgrade_loses_and_repeats_nothing(
+    old: Code, tmp_path: Path, full: bool, report: Callable[[str], None]
+) -> None:
     with ExitStack() as stack:
-        upgrade = Upgrade(stack, old, PRESENT, tmp_path)
-        old_gateway = stack.enter_context(gateway_of(old, upgrade.cluster.seeds, database=0))
+        upgrade = Upgrade(stack, old, PRESENT, tmp_path, full=full)
         with upgrade.paused():
+            old_gateway = stack.enter_context(gateway_of(old, upgrade.cluster.seeds, database=0))
             write_resting_data(upgrade.cluster, old)
             old.run("-m", "gimmal", "backup", tmp_path / "old backup", "--seeds", upgrade.cluster.seeds)
         for name, code in (("n1", PRESENT), ("n2", PRESENT), ("n2", old), ("n2", PRESENT), ("n3", PRESENT)):
             upgrade.install(name, code)
             old_gateway.rpush("restarted", name)
             if name == "n1":
-                check_backups(upgrade.cluster, old, tmp_path / "backup")
-                check_single_messages(upgrade.cluster)
+                with nullcontext() if full else upgrade.paused():  # under load, these take several times as long
+                    check_backups(upgrade.cluster, old, tmp_path / "backup")
+                    check_single_messages(upgrade.cluster)
         with upgrade.paused():
             check_replicas(upgrade.cluster)
         before = effects_in(upgrade.db)
@@ -420,10 +428,10 @@ _ADVICE = f"gimmal features --enable {next_release.LEVEL}"
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_new_write_works_only_after_the_upgrade_and_the_step_of_the_operator(
-    later: Code, tmp_path: Path, capsys: pytest.CaptureFixture[str], report: Callable[[str], None]
+    later: Code, tmp_path: Path, full: bool, capsys: pytest.CaptureFixture[str], report: Callable[[str], None]
 ) -> None:
     with ExitStack() as stack:
-        upgrade = Upgrade(stack, PRESENT, later, tmp_path)
+        upgrade = Upgrade(stack, PRESENT, later, tmp_path, full=full)
         cluster, db = upgrade.cluster, upgrade.db
         enable = "features", "--enable", str(next_release.LEVEL), "--seeds", cluster.seeds
 

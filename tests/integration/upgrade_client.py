@@ -19,6 +19,7 @@ from tests.integration import upgrade_jobs
 _PAUSE_S = 0.1
 _TIMEOUT_S = 30.0
 _ACCOUNTS = 8
+_CHANNEL = "news"
 
 
 def _round(db: gimmal.Client, element: str, number: int) -> dict[str, Any]:
@@ -56,29 +57,48 @@ def _round(db: gimmal.Client, element: str, number: int) -> dict[str, Any]:
     return {"counter": counter, "field": field, "amounts": amounts, "produced": produced, "consumed": consumed}
 
 
-def _echo(db: gimmal.Client, subscription: gimmal.Subscription, channel: str, last: int) -> int:
-    """Publish the numbers after `last` until one arrives, and return it. A change of leader may lose messages."""
-    number = last
-    while True:
-        number += 1
-        db.publish(channel, number)
-        while (item := subscription.get(timeout=1.0)) is not None:
-            if isinstance(item, gimmal.ChannelMessage):
-                assert item.payload > last, "the message has arrived twice, or out of order"
-                last = item.payload
-                if last == number:
-                    return number
+class _Listener:
+    """A subscriber of the channel on which all clients publish their version and the numbers 1, 2, 3 and so on."""
+
+    def __init__(self, db: gimmal.Client, subscription: gimmal.Subscription) -> None:
+        self._db, self._subscription = db, subscription
+        self._numbers = itertools.count(1)
+        self._last_by_version: dict[str, int] = {}
+        self._heard_since_gap: set[str] = set()
+
+    def echo(self) -> list[str]:
+        """Publish until a message comes back, because a change of leader may lose some. Return whom it has heard."""
+        heard = set()
+        while True:
+            own = [gimmal.__version__, next(self._numbers)]
+            self._db.publish(_CHANNEL, own)
+            while (item := self._subscription.get(timeout=1.0)) is not None:
+                if isinstance(item, gimmal.Gap):
+                    self._heard_since_gap.clear()
+                    continue
+                version, number = item.payload
+                self._check(version, number)
+                heard.add(version)
+                if item.payload == own:
+                    return sorted(heard)
+
+    def _check(self, version: str, number: int) -> None:
+        last = self._last_by_version.get(version, 0)
+        assert number > last, "the message has arrived twice, or out of order"
+        assert number == last + 1 or version not in self._heard_since_gap, "messages are missing without a Gap"
+        self._last_by_version[version] = number
+        self._heard_since_gap.add(version)
 
 
 def main(seeds: str, name: str) -> None:
     print(json.dumps(gimmal.__version__), flush=True)
     upgrade_jobs.app.url = f"gimmal://{seeds}?timeout={_TIMEOUT_S}"
-    with upgrade_jobs.app.db as db, db.subscribe(name) as subscription:
-        published = 0
+    with upgrade_jobs.app.db as db, db.subscribe(_CHANNEL) as subscription:
+        listener = _Listener(db, subscription)
         for number in itertools.count():
-            published = _echo(db, subscription, name, published)
+            heard = listener.echo()
             element = f"{name}-{number}"
-            print(json.dumps({"element": element, **_round(db, element, number)}), flush=True)
+            print(json.dumps({"element": element, "heard": heard, **_round(db, element, number)}), flush=True)
             if select.select([sys.stdin], [], [], _PAUSE_S)[0] and not (os.read(0, 1) and os.read(0, 1)):
                 return
 
