@@ -2,6 +2,7 @@
 
 `--upgrade-from` names the earlier commit. Its package gets the commit as its version, so nodes and clients show what
 they run. The later release is a copy of this code with a new write: `tests.integration.next_release`.
+With `--full`, each step lasts longer, and all three workloads of `gimmal bench` run during the upgrade to this code.
 """
 
 import json
@@ -41,6 +42,7 @@ from tests.integration.waiting import PATIENCE_S, wait_until
 from tests.integration.worker.workers import Worker
 
 _PARTITIONS = 16
+_BENCH_CALLS_PER_S = 20
 _UPGRADE_FROM = "f8f37231"
 """The tag or the commit of the release before this one, 0.5.0."""
 
@@ -140,6 +142,28 @@ def gateway_of(code: Code, seeds: str, database: int) -> Iterator[redis.Redis]:
                 yield client
         finally:
             process.kill()
+
+
+@contextmanager
+def under_bench(workload: str, seeds: str, directory: Path, report: Callable[[str], None]) -> Iterator[None]:
+    """Run `gimmal bench` during a block, and check its verdict. Its rate leaves CPU time for the other clients."""
+    output = directory / f"bench {workload}"
+    options = "--duration=0", f"--concurrency={_PARTITIONS}", f"--rate={_BENCH_CALLS_PER_S}", f"--timeout={PATIENCE_S}"
+    with (
+        output.open("wb") as file,
+        PRESENT.start("-m", "gimmal", "bench", workload, *options, "--json", "--seeds", seeds, stdout=file) as process,
+    ):
+        try:
+            wait_until(lambda: '"second"' in output.read_text(), f"gimmal bench {workload} runs", 2 * PATIENCE_S)
+            yield
+            assert process.poll() is None, f"gimmal bench has exited early: see {output}"
+            process.terminate()
+            assert process.wait(4 * PATIENCE_S) == 0, f"gimmal bench cannot confirm the data: see {output}"
+        finally:
+            process.kill()
+    *_, summary, verdict = map(json.loads, output.read_text().splitlines())
+    assert verdict["confirmed"], "without a write, the verdict proves nothing"
+    report(f"gimmal bench {workload}: {verdict['confirmed']} confirmed, {summary['errors']} errors, no violation")
 
 
 def _is_listening(port: int) -> bool:
@@ -349,7 +373,7 @@ def restored_from(backup: Path) -> Iterator[LocalCluster]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1_200)
 def test_a_rolling_upgrade_loses_and_repeats_nothing(
     old: Code, tmp_path: Path, full: bool, report: Callable[[str], None]
 ) -> None:
@@ -359,6 +383,9 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing(
             old_gateway = stack.enter_context(gateway_of(old, upgrade.cluster.seeds, database=0))
             write_resting_data(upgrade.cluster, old)
             old.run("-m", "gimmal", "backup", tmp_path / "old backup", "--seeds", upgrade.cluster.seeds)
+        benches = stack.enter_context(ExitStack())
+        for workload in ("keys", "queue", "pubsub") if full else ():
+            benches.enter_context(under_bench(workload, upgrade.cluster.seeds, tmp_path, report))
         for name, code in (("n1", PRESENT), ("n2", PRESENT), ("n2", old), ("n2", PRESENT), ("n3", PRESENT)):
             upgrade.install(name, code)
             old_gateway.rpush("restarted", name)
@@ -366,11 +393,13 @@ def test_a_rolling_upgrade_loses_and_repeats_nothing(
                 with nullcontext() if full else upgrade.paused():  # under load, these take several times as long
                     check_backups(upgrade.cluster, old, tmp_path / "backup")
                     check_single_messages(upgrade.cluster)
-        with upgrade.paused():
-            check_replicas(upgrade.cluster)
+        if not full:  # replicas can only be compared at rest, and the benches do not pause
+            with upgrade.paused():
+                check_replicas(upgrade.cluster)
         before = effects_in(upgrade.db)
         assert cli.main(["features", "--enable", str(version.FEATURE_LEVEL), "--seeds", upgrade.cluster.seeds]) == 0
         upgrade.run_load()
+        benches.close()
         assert old_gateway.lrange("restarted", 0, -1) == [b"n1", b"n2", b"n2", b"n2", b"n3"]
         wait_until(lambda: any(map(upgrade.db.is_cache, upgrade.db.scan("cached:"))), "results are marked as cache")
         summary = upgrade.finish()
