@@ -21,6 +21,8 @@ DECLINES_PER_S_MAX = 10
 ARTICLE_PREFIX = "shop.{catalogue}:article:"
 ARTICLES = frozenset(f"{ARTICLE_PREFIX}{number}" for number in range(5_000))
 """These keys never change. They are in one partition, and more than a scan gets in one page."""
+DRAFTS = [f"shop.{{catalogue}}:draft:{number}" for number in range(1_000)]
+"""These are written before the articles, so deleting one changes the position of each article in the partition."""
 PERMISSIONS = {
     "read": ["session:*", "shop.*", "lock:stock", "applied:*"],
     "write": ["session:*", "shop.*", "lock:stock", "applied:*"],

@@ -164,7 +164,12 @@ def news_arrive_or_leave_a_gap(journal: list[Entry]) -> Iterator[str]:
         earlier = {one.name for one in select(journal, "announcing") if one.at_s < start.at_s}
         end_s = end_by_process.get(start.process, math.inf)
         due = [one for one in announced if one.name not in earlier and one.at_s < end_s]
-        yield from _violations_of_subscriber(due, [one for one in heard if one.process == start.process])
+        own = [one for one in heard if one.process == start.process]
+        yield from _violations_of_subscriber(due, own)
+        # A gap excuses any number of messages, so it would also excuse a subscriber that hears nothing after it.
+        times = [one.at_s for one in (*due[:1], *select(own, "heard", OK), *due[-1:])]
+        if any(to_s - from_s > PAUSE_MAX_S for from_s, to_s in pairwise(sorted(times))):
+            yield f"subscriber {start.process} has heard nothing for more than {PAUSE_MAX_S:.0f} s"
 
 
 def _violations_of_subscriber(published: list[Entry], heard: list[Entry]) -> Iterator[str]:
@@ -202,7 +207,7 @@ def calls_fail_only_for_a_reason(journal: list[Entry], events: list[Event]) -> I
 def nothing_stands_still(journal: list[Entry], events: list[Event]) -> Iterator[str]:
     """Without this check, a shop that does nothing would pass most of the others."""
     first_s, last_s = min(event.start_s for event in events), max(event.end_s for event in events)
-    for kind in (*STEADY_CALLS, "schedule", "billed", "heard"):
+    for kind in (*STEADY_CALLS, "schedule", "billed"):
         backlogs = _backlogs_that_stop(kind, events)
         for from_s, to_s in pairwise(sorted([first_s, *(one.at_s for one in select(journal, kind, OK)), last_s])):
             excused_s = sum(max(0.0, min(to_s, each.end_s) - max(from_s, each.start_s)) for each in backlogs)

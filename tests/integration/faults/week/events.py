@@ -122,6 +122,7 @@ def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
         before = production.journal.read()
         with _numbered_writes(production, prefix):
             production.run("backup", str(file))
+    wait_for(lambda: production.db.delete_prefix(prefix) >= 0, "the numbered keys are deleted")
     with ExitStack() as stack:
         elsewhere = Site(stack, directory, nodes=1)
         elsewhere.run("restore", str(file))

@@ -22,7 +22,14 @@ from tests.contrib.gateway.gateway_process import gateway
 from tests.doc_pages import ROOT
 from tests.integration.faults.gauges import MIB, resident_mib, status_of
 from tests.integration.faults.week import application
-from tests.integration.faults.week.application import ARTICLES, PERMISSIONS, WEEK_IS_OVER, listen_to_news, payload_of
+from tests.integration.faults.week.application import (
+    ARTICLES,
+    DRAFTS,
+    PERMISSIONS,
+    WEEK_IS_OVER,
+    listen_to_news,
+    payload_of,
+)
 from tests.integration.faults.week.checks import Contents
 from tests.integration.faults.week.journal import Entry, Journal, select
 from tests.integration.monitoring.prometheus import prometheus, query, write_targets
@@ -192,7 +199,7 @@ class Production(Site):
         self._prometheus_url = stack.enter_context(prometheus(self.cluster, self._monitoring, {"gimmal": "15s"}))
         with redis.Redis.from_url(self._redis_url) as client:
             rq.Queue(NEWSLETTERS, client).enqueue(application.send_mail, "newsletter", payload_of("newsletter"))
-        self.db.set_many(dict.fromkeys(ARTICLES, ""))
+        self.db.set_many(dict.fromkeys([*DRAFTS, *ARTICLES], ""))
         listen_to_news(self._services.enter_context(gimmal.connect(self.shop_url)), self.journal)  # for the whole week
         self._changing_workers = threading.Lock()
         self._has_workers = False

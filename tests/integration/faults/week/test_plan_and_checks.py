@@ -148,6 +148,12 @@ def test_a_subscriber_that_comes_and_goes_needs_the_news_of_its_time(heard: str,
     assert (violations_of_week(JOURNAL + added, EVENTS, CONTENTS) == []) == is_good
 
 
+def test_a_subscriber_must_not_stay_silent_after_a_gap() -> None:
+    added = [Entry("subscribed", "news", process=7), Entry("heard", "", "gap", 1, process=7)]
+    (violation,) = violations_of_week(JOURNAL + added, EVENTS, CONTENTS)
+    assert "subscriber 7 has heard nothing" in violation
+
+
 def test_a_backup_with_a_write_needs_all_earlier_ones() -> None:
     assert not violations_of_order({0, 1, 2})
     assert violations_of_order({0, 2})

@@ -23,6 +23,7 @@ from tests.integration.faults.week.application import (
     ARTICLE_PREFIX,
     ARTICLES,
     CRAWLER,
+    DRAFTS,
     SALE,
     VERSION,
     Order,
@@ -106,15 +107,13 @@ def notify(name: str) -> None:
     raise AssertionError("a user has got neither the message nor a gap")
 
 
-def audit(name: str) -> None:
+def audit(_name: str) -> None:
     """Scan all partitions for sessions, and one for articles while other keys of that partition are deleted."""
     confirmed = sessions.copy()
     assert confirmed <= set(db.scan("session:")), "a scan has missed sessions"
-    drafts = dict.fromkeys((f"shop.{{catalogue}}:draft:{name}:{number}" for number in range(20)), "")
-    db.set_many(drafts, ttl=60)
     articles = db.scan(ARTICLE_PREFIX)
     first = next(articles)
-    db.delete_many(drafts)  # between two pages
+    db.delete_many(random.sample(DRAFTS, 3))  # between two pages
     assert {first, *articles} == ARTICLES, "a scan has missed articles"
     assert db.count(ARTICLE_PREFIX) == len(ARTICLES), "the count of the articles is wrong"
 
