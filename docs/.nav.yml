@@ -40,6 +40,7 @@ nav:
       - reference/errors.md
       - reference/testing.md
       - reference/cli.md
+      - reference/bench.md
       - reference/settings.md
       - reference/limits.md
       - reference/known-limits.md

@@ -38,6 +38,9 @@ CORE = (
     "gimmal.node.transactions",
     "gimmal.client.core",
     "gimmal.client.commands",
+    "gimmal.bench.checkers",
+    "gimmal.bench.samples",
+    "gimmal.bench.verdict",
 )
 """Modules, or packages with all that is in them."""
 

@@ -187,11 +187,16 @@ def run(arguments: Sequence[str] | None = None) -> int:
     try:
         return _run(arguments)
     except OSError as error:
-        if sys.__stdout__ is not None and sys.stdout is sys.__stdout__:  # Python writes the rest when it exits
-            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.__stdout__.fileno())
-        if not isinstance(error, BrokenPipeError):  # as after `| head`
-            print_problem(f"{type(error).__name__}: {error}")
+        on_os_error(error)
         return FAILED
+
+
+def on_os_error(error: OSError) -> None:
+    """Report an error that ends the command, and give up standard output, which may be its cause."""
+    if sys.__stdout__ is not None and sys.stdout is sys.__stdout__:  # Python writes the rest when it exits
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.__stdout__.fileno())
+    if not isinstance(error, BrokenPipeError):  # as after `| head`
+        print_problem(f"{type(error).__name__}: {error}")
 
 
 def _narrowed_to(name: str) -> typer.Typer:
@@ -224,17 +229,17 @@ def _run(arguments: Sequence[str] | None) -> int:
     try:
         status = narrowed(words, prog_name="gimmal", standalone_mode=False)
     except GimmalError as error:
-        _print_error(type(error).__name__, str(error), as_json=as_json)
+        print_error(type(error).__name__, str(error), as_json=as_json)
         return MISUSED if isinstance(error, ConfigError | InvalidArgument) else FAILED
     except _UsageError as error:
-        _print_error("UsageError", error.format_message(), as_json=as_json)
+        print_error("UsageError", error.format_message(), as_json=as_json)
         return MISUSED
     except (typer.Abort, KeyboardInterrupt):
         return _INTERRUPTED
     return status if isinstance(status, int) else DONE
 
 
-def _print_error(name: str, message: str, *, as_json: bool) -> None:
+def print_error(name: str, message: str, *, as_json: bool) -> None:
     if as_json:
         print_json({"error": name, "message": message})
     else:

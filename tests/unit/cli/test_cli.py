@@ -23,7 +23,7 @@ from gimmal.cli.keys import value_of
 from gimmal.errors import NoRoute
 from gimmal.node.config import SETTINGS, NodeConfig, load_config
 
-COMMANDS = ["node", "demo", "status", "health", "recover", "unsafe-elect", "verify", "get"]
+COMMANDS = ["node", "demo", "status", "health", "recover", "unsafe-elect", "verify", "bench", "get"]
 COMMANDS += ["set", "del", "incr", "ttl", "watch", "count", "publish"]
 COMMANDS += ["subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor", "preflight"]
 COMMANDS += ["features", "backup", "restore", "export", "import", "redis", "dev", "keys", "worker", "dashboard"]

@@ -1,0 +1,104 @@
+"""The load generator of `gimmal bench` and of `benchmarks/scale`: starts the processes, and merges their replies."""
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from multiprocessing.connection import Connection, Pipe
+from typing import TypeVar
+
+from gimmal.bench.plan import Plan
+from gimmal.bench.process import Order
+from gimmal.bench.samples import Sample
+from gimmal.bench.verdict import Verdict
+from gimmal.errors import GimmalError
+from gimmal.system.signals import stop_signals
+
+_Reply = TypeVar("_Reply", Sample, Verdict)
+
+
+class Load:
+    """Controls the processes of a plan. It can be started and stopped many times. Get it from `prepared`.
+
+    If a process dies, the others go on, and the verdict says that the check is incomplete.
+    """
+
+    def __init__(self, connections: dict[int, Connection]) -> None:
+        self.pids = list(connections)
+        self._connections = connections
+        self._collect(Sample())
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all processes have replied so far."""
+        return len(self._connections) == len(self.pids)
+
+    def start(self) -> None:
+        self._ask("start", Sample())
+
+    def sample(self) -> Sample:
+        """Return the calls that have ended since the start or the previous sample."""
+        return self._ask("sample", Sample())
+
+    def stop(self) -> Sample:
+        """Wait for the calls in progress, and return the last sample."""
+        return self._ask("stop", Sample())
+
+    def finish(self) -> Verdict:
+        """Check and remove the data of a load that has stopped. The caller has to `conclude` the verdict."""
+        verdict = self._ask("finish", Verdict())
+        if not self.is_complete:
+            verdict.merge(Verdict(doubt="a process of the bench has exited unexpectedly", has_leftovers=True))
+        return verdict
+
+    def _ask(self, order: Order, total: _Reply) -> _Reply:
+        for connection in self._connections.values():
+            with suppress(ConnectionError):  # `_collect` notices it
+                connection.send(order)
+        return self._collect(total)
+
+    def _collect(self, total: _Reply) -> _Reply:
+        for pid, connection in list(self._connections.items()):
+            try:
+                reply = connection.recv()
+            except (EOFError, OSError):
+                del self._connections[pid]
+                continue
+            if isinstance(reply, GimmalError):
+                raise reply
+            total.merge(reply)
+        return total
+
+
+@contextmanager
+def prepared(plan: Plan) -> Iterator[Load]:
+    """Yield a load that is ready to start. However the block ends, the processes remove their data and exit.
+
+    Raises:
+        GimmalError: a process could not connect or prepare its callers, for example for lack of a permission.
+    """
+    with ExitStack() as processes, ExitStack() as sockets:  # all sockets close before the first process is awaited
+        connections = {}
+        for index in range(plan.processes):
+            ours, theirs = Pipe()
+            sockets.enter_context(ours).send((plan, index))
+            with theirs:
+                connections[processes.enter_context(_spawn(theirs.fileno())).pid] = ours
+        yield Load(connections)
+
+
+def _spawn(descriptor: int) -> "subprocess.Popen[bytes]":
+    """Start a process with the stop signals blocked, because Ctrl-C reaches it too, and it still has work to do."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals())
+    try:
+        return subprocess.Popen(  # noqa: S603 - our own module
+            [sys.executable, "-P", "-m", "gimmal.bench.process", str(descriptor)],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            pass_fds=[descriptor],
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},  # the same gimmal, wherever we have found it
+        )
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)

@@ -1,0 +1,89 @@
+"""What `gimmal bench` measures, in a form that can be merged and does not grow with the number of calls. No I/O."""
+
+import math
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Final
+
+_BUCKET_RATIO: Final = 1.01
+_BUCKETS_PER_LOG: Final = 1 / math.log(_BUCKET_RATIO)
+_SHORTEST_S: Final = 1e-6
+
+
+class Histogram:
+    """Counts durations in buckets that are 1 % wide, so 2,200 of them reach from a microsecond to an hour."""
+
+    def __init__(self) -> None:
+        self._counts = Counter[int]()
+
+    def add(self, seconds: float) -> None:
+        self._counts[math.ceil(math.log(max(seconds, _SHORTEST_S)) * _BUCKETS_PER_LOG)] += 1
+
+    def merge(self, other: "Histogram") -> None:
+        self._counts.update(other._counts)
+
+    def percentile_ms(self, percent: float) -> float | None:
+        """Return the duration that so many percent do not exceed, rounded up to its bucket. None if there are none."""
+        left = self._counts.total() * percent / 100
+        for bucket, count in sorted(self._counts.items()):
+            left -= count
+            if left <= 0:
+                return round(1000 * _BUCKET_RATIO**bucket, 3)
+        return None
+
+
+@dataclass
+class Sample:
+    """The calls that have ended in some period.
+
+    Attributes:
+        served: the successful calls, by partition.
+        errors: the failed calls, by the name of their error.
+        latencies: of all calls. Without the failed ones, a stall that ends in timeouts would be hidden.
+        outage_s: the longest time from the start of a call until its partition served that call or a later one.
+        skipped: calls of a fixed rate that were still overdue when the load stopped.
+        busy: the share of the period in which the busiest process did not wait for anything.
+    """
+
+    served: Counter[int] = field(default_factory=Counter)
+    errors: Counter[str] = field(default_factory=Counter)
+    latencies: Histogram = field(default_factory=Histogram)
+    outage_s: float = 0.0
+    skipped: int = 0
+    busy: float = 0.0
+
+    def merge(self, other: "Sample") -> None:
+        """Add the calls of another process or period."""
+        self.served.update(other.served)
+        self.errors.update(other.errors)
+        self.latencies.merge(other.latencies)
+        self.outage_s = max(self.outage_s, other.outage_s)
+        self.skipped += other.skipped
+        self.busy = max(self.busy, other.busy)
+
+
+class Meter:
+    """Records the calls of one process in samples."""
+
+    def __init__(self) -> None:
+        self.sample = Sample()
+        self._failing_since: dict[int, float] = {}
+
+    def record(self, partition: int, planned_at: float, started_at: float, now: float, error: str = "") -> None:
+        """Record a call that has ended, with the name of its error if it has failed."""
+        sample = self.sample
+        sample.latencies.add(now - planned_at)
+        if error:
+            sample.errors[error] += 1
+            waiting_since = self._failing_since.setdefault(partition, started_at)
+        else:
+            sample.served[partition] += 1
+            waiting_since = min(started_at, self._failing_since.pop(partition, started_at))
+        if now - waiting_since > sample.outage_s:
+            sample.outage_s = now - waiting_since
+
+    def take(self, busy: float) -> Sample:
+        """Return the current sample, and begin the next."""
+        sample, self.sample = self.sample, Sample()
+        sample.busy = busy
+        return sample

@@ -1,0 +1,94 @@
+"""The options of `gimmal bench`, and the way from single calls to its report."""
+
+import math
+from collections import Counter
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from gimmal.bench.plan import Plan
+from gimmal.bench.report import TextReport
+from gimmal.bench.samples import Histogram, Meter, Sample
+from gimmal.bench.timeline import Timeline
+from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
+from gimmal.errors import InvalidArgument
+
+A, B = (NodeInfo(name, {}, "alive", 1, "", "", 1, 1, 1) for name in "ab")
+
+
+def cluster(leaders: str, *nodes: NodeInfo) -> Cluster:
+    return Cluster("id", 1, (), nodes, tuple(PartitionInfo(name, (name,), (name,)) for name in leaders))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"workload": "queue", "reads": 0.5},
+        {"reads": 90},
+        {"rate": 0},
+        {"rate": math.nan},
+        {"size": 0},
+        {"size": 2**21},
+        {"processes": 3, "concurrency": 2},
+    ],
+)
+def test_an_option_that_cannot_be_honoured_is_refused(options: dict[str, Any]) -> None:
+    with pytest.raises(InvalidArgument):
+        Plan("", **options)
+
+
+def test_percentiles_are_those_of_all_calls_together() -> None:
+    fast, slow = Histogram(), Histogram()
+    assert fast.percentile_ms(50) is None
+    for ms in range(1, 1_001):
+        (fast if ms < 900 else slow).add(ms / 1000)
+    fast.merge(slow)
+    assert [fast.percentile_ms(percent) for percent in (50, 99, 100)] == pytest.approx([500, 990, 1000], rel=0.01)
+
+
+def test_an_outage_lasts_until_its_own_partition_serves_again() -> None:
+    meter = Meter()
+    meter.record(0, 0, 0, 5, "NoRoute")
+    meter.record(1, 5, 5, 6)
+    assert meter.take(0).outage_s == 5
+    meter.record(0, 6, 6, 7)
+    meter.record(0, 8, 8, 9)
+    assert meter.take(0).outage_s == 7
+
+
+@pytest.mark.parametrize(
+    ("nodes", "event", "serving"),
+    [
+        ([], "b has left", 1),
+        ([replace(B, state="fenced")], "b has failed or stopped", 1),
+        ([replace(B, state="unreachable")], "b cannot be reached from here", 2),
+        ([replace(B, incarnation=2)], "b has restarted", 2),
+        ([replace(B, weight=0)], "b is being drained", 2),
+        ([replace(B, weight=0, partitions_held=0)], "b is drained", 1),
+    ],
+)
+def test_a_change_of_a_node_is_reported_once(nodes: list[NodeInfo], event: str, serving: int) -> None:
+    timeline = Timeline(cluster("aa", A, B))
+    first, second = (timeline.add(Sample(), at_s, cluster("aa", A, *nodes)) for at_s in (1, 2))
+    assert (first.events, second.events, second.phase.nodes) == ([event], [], serving)
+
+
+def test_the_report_compares_the_steady_seconds_of_each_size() -> None:
+    one, two, lines = cluster("aa", A), cluster("ab", A, B), list[str]()
+    timeline, report = Timeline(one), TextReport(Plan(""), lines.append)
+    for at_s, (state, calls) in enumerate([(one, 25), (None, 0), *[(two, 5)] * 4, (two, 250_000)], 1):
+        sample = Sample(Counter({0: 3 * calls, 1: calls}), busy=float(calls > 100))
+        report.second(timeline.add(sample, at_s, state))
+    timeline.end(Sample(Counter({0: 64}), skipped=7))
+    report.summary(timeline)
+    text = " ".join(" ".join(lines).split())
+    assert max(map(len, lines)) < 80
+    assert [line.removeprefix("   -- ") for line in lines if line.startswith("   -- ")] == [
+        *("no node replies", "the cluster replies again", "b has joined"),
+        *("replicas are moving", "replicas have stopped moving"),
+    ]
+    assert "2, changing 4 20 - - - 0 2 1 1,000,000 " in text
+    assert "a 75%, b 25%" in text
+    assert "bottleneck for 1 of 7 s" in text
+    assert "never made: 7." in text
