@@ -23,6 +23,7 @@ from benchmarks.summary.rows import COLUMNS, COMPILED, IN_README, PEER, ROWS, SO
 ROOT = DOCS.parent
 ROWS_BY_PAGE = {ROOT / "README.md": IN_README, DOCS / "explanation" / "performance.md": tuple(WORKLOADS)}
 HEADINGS = "workload", *COLUMNS
+NOISE = 1.2  # a ratio can move by nearly this factor between two runs, so a smaller one names no winner
 DEBIAN_PACKAGES = {"redis-server": "redis-server", "nats-server": "nats-server", "postgres": "postgresql"}
 
 
@@ -51,8 +52,10 @@ def cells(name: str, results: Results) -> list[str]:
     line = [workload.title, f"{workload.peer_title}: {template.format(theirs)}"]
     for ours in (metric.of(results[SOURCE]), metric.of(results[COMPILED])):
         factor = max(ours / theirs, theirs / ours)
-        text = f"{template.format(ours)}, {factor:.{2 if factor < 1.1 else 1}f}\N{MULTIPLICATION SIGN}"
-        if (ours > theirs) != metric.more_is_better:
+        text = f"{template.format(ours)}, {factor:.1f}\N{MULTIPLICATION SIGN}"
+        if factor < NOISE:
+            line.append(f"{template.format(ours)}, about equal")
+        elif (ours > theirs) != metric.more_is_better:
             line.append(f"**{text} slower**")
         else:
             line.append(f"{text} faster" if workload.claims_lead else template.format(ours))

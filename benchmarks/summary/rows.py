@@ -48,11 +48,11 @@ WORKLOADS = {
     "processes-mix": Workload("90 % reads from 24 processes", "redis", "Redis Cluster with `WAIT`"),
     "set-many-wait": Workload("writes in batches of 100", "redis-replicated", "Redis with `WAIT`"),
     "transaction-3": Workload("a transaction on three partitions", "redis-replicated", "Redis with `WAIT`"),
-    "channel-200": Workload("publishing from 200 asyncio tasks", "glide", "Redis, valkey-glide"),
+    "channel-200": Workload("pub/sub from 200 asyncio tasks", "glide", "Redis, valkey-glide"),
 }
 """The lines of the page on performance, by the name of the row."""
 
-IN_README = "worker", "pay-distinct", "pay-read", "enqueue", "get-200", "get", "set", "transaction-3"
+IN_README = "worker", "pay-distinct", "pay-read", "enqueue", "get-200", "get", "set", "transaction-3", "channel-200"
 
 ROWS = {
     row.name: row

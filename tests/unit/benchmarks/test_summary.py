@@ -18,6 +18,12 @@ def test_a_loss_is_bold_for_rates_and_for_times(name: str) -> None:
     assert compiled.endswith(", 3.0\N{MULTIPLICATION SIGN} faster" if WORKLOADS[name].claims_lead else "300/s")
 
 
+def test_a_difference_within_the_noise_names_no_winner() -> None:
+    operations = {PEER: 100, SOURCE: 85, COMPILED: 119}
+    line = cells("get-200", {column: [Round(each, 1.0, 0.0, [])] for column, each in operations.items()})
+    assert line[2:] == ["85/s, about equal", "119/s, about equal"]
+
+
 def test_each_row_has_its_peer() -> None:
     for name, workload in WORKLOADS.items():
         assert workload.peer in [system.name for system in ROWS[name].systems]
