@@ -78,8 +78,8 @@ class QueueChecker:
 
     @property
     def backlog(self) -> int:
-        """The highest number of messages that the queue may have."""
-        return self._copies.total() + len(self._unacked)
+        """How many messages the queue may have, without the attempts to send `next_number`."""
+        return self._copies.total() - self._copies[self.next_number] + len(self._unacked)
 
     def confirmed(self) -> None:
         self._findings[Finding.CONFIRMED] += 1

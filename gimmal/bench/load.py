@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing.connection import Connection, Pipe
@@ -12,7 +13,7 @@ from typing import TypeVar
 from gimmal.bench.plan import Plan
 from gimmal.bench.process import Order
 from gimmal.bench.samples import Sample
-from gimmal.bench.verdict import Verdict
+from gimmal.bench.verdict import Finding, Verdict
 from gimmal.errors import GimmalError
 from gimmal.system.signals import stop_signals
 
@@ -28,6 +29,7 @@ class Load:
     def __init__(self, connections: dict[int, Connection]) -> None:
         self.pids = list(connections)
         self._connections = connections
+        self._findings = Counter[Finding]()  # from the samples, so that they outlive their process
         self._collect(Sample())
 
     @property
@@ -48,7 +50,7 @@ class Load:
 
     def finish(self) -> Verdict:
         """Check and remove the data of a load that has stopped. The caller has to `conclude` the verdict."""
-        verdict = self._ask("finish", Verdict())
+        verdict = self._ask("finish", Verdict(self._findings.copy()))
         if not self.is_complete:
             verdict.merge(Verdict(doubt="a process of the bench has exited unexpectedly", has_leftovers=True))
         return verdict
@@ -69,6 +71,7 @@ class Load:
             if isinstance(reply, GimmalError):
                 raise reply
             total.merge(reply)
+            self._findings.update(reply.findings)
         return total
 
 

@@ -15,6 +15,7 @@ NUMBER_BYTES: Final = 8
 _MESSAGE_BYTES: Final = 100
 _SIZE_MAX: Final = 4 * 2**20
 _DATA_BYTES_MAX: Final = 128 * 2**20
+_PROCESSES_MAX: Final = 128
 _CONCURRENCY_MAX: Final = 10_000
 _DEPTH_MIN, _DEPTH_MAX = 2, 16
 
@@ -38,8 +39,10 @@ class Plan:
     prefix: str = field(default_factory=lambda: f"gimmal-bench:{secrets.token_hex(6)}:")
 
     def __post_init__(self) -> None:
-        if not 1 <= self.processes <= self.concurrency <= _CONCURRENCY_MAX:
-            raise InvalidArgument(f"--concurrency must be between the number of processes and {_CONCURRENCY_MAX:,}")
+        if not 1 <= self.processes <= _PROCESSES_MAX:
+            raise InvalidArgument(f"--processes must be 1 to {_PROCESSES_MAX}")
+        if not self.processes <= self.concurrency <= _CONCURRENCY_MAX:
+            raise InvalidArgument(f"--concurrency must be at least --processes, and at most {_CONCURRENCY_MAX:,}")
         if self.reads is not None and self.workload != "keys":
             raise InvalidArgument(f"--reads applies only to the workload keys, not to {self.workload}")
         if not 0 <= self.read_share <= 1:

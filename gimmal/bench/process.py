@@ -8,33 +8,36 @@ import logging
 import math
 import selectors
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from time import monotonic
 from typing import Final, Literal, TypeAlias
 
 from gimmal.bench.plan import Plan
-from gimmal.bench.samples import Meter
+from gimmal.bench.samples import Meter, Sample
 from gimmal.bench.verdict import Verdict
 from gimmal.bench.workloads import CALLERS, Caller, Context
 from gimmal.client.aio.client import AsyncClient, connect_async
-from gimmal.errors import GimmalError, PermissionDenied
+from gimmal.errors import GimmalError, OperationTimeout, OutOfDisk, OutOfMemory, PermissionDenied, QueueFull
 
 Order: TypeAlias = Literal["start", "sample", "stop", "finish"]
 
-CHECK_S: Final = 30.0
+_CHECK_S: Final = 30.0
 """How long the last check waits for a cluster that is recovering."""
-REMOVE_S: Final = 10.0
+_REMOVE_S: Final = 10.0
 _PAUSE_AFTER_ERROR_S: Final = 0.05
 _SLEEP_MAX_S: Final = 0.5  # at a low rate, a caller still notices the end soon
+_FULL: Final = (OutOfMemory, OutOfDisk, QueueFull)  # receiving makes room
+_NOT_ARRIVED: Final = "messages have not arrived"
 
 
 class Callers:
     """The callers of the process with this index, with their measurements and findings."""
 
     def __init__(self, db: AsyncClient, plan: Plan, partitions: int, index: int) -> None:
-        self.meter, self.verdict = Meter(), Verdict()
+        self.verdict = Verdict()
+        self._meter = Meter(self.verdict.findings)
         self._plan = plan
         context = Context(db, plan, partitions, self.verdict.findings)
         numbers = range(index, plan.concurrency, plan.processes)
@@ -43,10 +46,7 @@ class Callers:
         self._stopped_at = math.inf
 
     async def open(self) -> None:
-        # All have to end before an error is raised, or some would still write while their data is being removed.
-        for error in await asyncio.gather(*(one.open() for one in self._callers.values()), return_exceptions=True):
-            if error is not None:
-                raise error
+        await _await_all(caller.open() for caller in self._callers.values())
 
     def start(self) -> None:
         now, rate, self._stopped_at = monotonic(), self._plan.rate, math.inf
@@ -59,10 +59,17 @@ class Callers:
             for number, caller in self._callers.items()
         ]
 
+    def sample(self, busy: float) -> Sample:
+        """Return the calls since the last sample, or raise the error of a caller that has crashed."""
+        for task in self._tasks:
+            if task.done():
+                task.result()
+        return self._meter.take(busy)
+
     async def stop(self) -> None:
         """Let the calls in progress end. Cancelling them would leave their outcome unknown."""
         self._stopped_at, tasks, self._tasks = monotonic(), self._tasks, []
-        await asyncio.gather(*tasks)
+        await _await_all(tasks)
 
     async def _call_at_once(self, caller: Caller) -> None:
         while (now := monotonic()) < self._stopped_at:
@@ -78,49 +85,71 @@ class Callers:
             if not await self._call(caller, planned_at, now):
                 await asyncio.sleep(0)  # a call can fail without giving way to other tasks
             planned_at += period_s
-        self.meter.sample.skipped += max(0, int((self._stopped_at - planned_at) / period_s))
+        self._meter.record_overdue(self._stopped_at - planned_at, period_s)
 
     async def _call(self, caller: Caller, planned_at: float, started_at: float) -> bool:
         """Make and record one call, and return whether it has succeeded."""
-        failure = ""
+        failure = None
         try:
+            if caller.is_behind:
+                await caller.catch_up()
+            if caller.is_behind:  # sending more would look like service
+                raise OperationTimeout(_NOT_ARRIVED, maybe_applied=False)
             await caller.call()
         except GimmalError as error:
-            failure = type(error).__name__
-        self.meter.record(caller.partition, planned_at, started_at, monotonic(), failure)
-        if caller.is_behind:
+            failure = type(error)
+        self._meter.record(caller.partition, planned_at, started_at, monotonic(), failure.__name__ if failure else "")
+        if failure in _FULL or (failure is None and caller.is_behind):
             await self._catch_up(caller)
-        return not failure
+        return failure is None
 
     async def _catch_up(self, caller: Caller) -> None:
         started_at = monotonic()
         try:
             await caller.catch_up()
         except GimmalError as error:
-            self.meter.record(caller.partition, started_at, started_at, monotonic(), type(error).__name__)
-        self.meter.sample.outage_s = max(self.meter.sample.outage_s, monotonic() - started_at)
+            self._meter.record(caller.partition, started_at, started_at, monotonic(), type(error).__name__)
+        self._meter.sample.outage_s = max(self._meter.sample.outage_s, monotonic() - started_at)
 
-    async def check(self, patience_s: float = CHECK_S) -> None:
-        problems = await asyncio.gather(*(_insist(caller.check, patience_s) for caller in self._callers.values()))
-        if problem := next(filter(None, problems), ""):
-            self.verdict.doubt = f"some data could not be read within {patience_s:g} s: {problem}"
+    async def finish(self, has_patience: Callable[[], bool]) -> None:
+        """Check and remove the data. No caller waits for another, because the process may be killed soon."""
 
-    async def remove(self, patience_s: float = REMOVE_S) -> None:
-        problems = await asyncio.gather(*(_insist(caller.remove, patience_s) for caller in self._callers.values()))
-        self.verdict.has_leftovers = any(problems)
+        async def finish_one(caller: Caller) -> None:
+            if problem := await _insist(caller.check, has_patience):
+                self.verdict.doubt = f"some data could not be read at the end: {problem}"
+            await self._remove(caller)
+
+        await _await_all(map(finish_one, self._callers.values()))
+
+    async def abort(self) -> None:
+        """Remove the data without a check."""
+        with suppress(Exception):  # an earlier error is being raised
+            await self.stop()
+        await _await_all(map(self._remove, self._callers.values()))
+
+    async def _remove(self, caller: Caller) -> None:
+        give_up_at = monotonic() + _REMOVE_S
+        if await _insist(caller.remove, lambda: monotonic() < give_up_at):
+            self.verdict.has_leftovers = True
 
 
-async def _insist(step: Callable[[], Awaitable[bool | None]], patience_s: float) -> str:
+async def _await_all(steps: Iterable[Awaitable[None]]) -> None:
+    """Raise an error only when all steps have ended, or some would still write while their data is being removed."""
+    for error in await asyncio.gather(*steps, return_exceptions=True):
+        if error is not None:
+            raise error
+
+
+async def _insist(step: Callable[[], Awaitable[bool | None]], has_patience: Callable[[], bool]) -> str:
     """Repeat a step while it fails or returns False. Return why it has not succeeded in time, or an empty text."""
-    give_up_at = monotonic() + patience_s
     while True:
         try:
-            problem = "messages have not arrived" if await step() is False else ""
+            problem = _NOT_ARRIVED if await step() is False else ""
         except PermissionDenied as error:
             return str(error)
         except GimmalError as error:
             problem = f"{type(error).__name__}: {error}"
-        if not problem or monotonic() >= give_up_at:
+        if not problem or not has_patience():
             return problem
         await asyncio.sleep(_PAUSE_AFTER_ERROR_S)
 
@@ -153,17 +182,18 @@ async def _serve(parent: Connection, selector: _TimedSelector) -> Verdict:
         callers = Callers(db, plan, len((await db.cluster()).partitions), index)
         try:
             await callers.open()
-            parent.send(callers.meter.take(0.0))
+            parent.send(callers.sample(0.0))
             while (order := await asyncio.to_thread(parent.recv)) != "finish":
                 if order == "start":
                     callers.start()
                 elif order == "stop":
                     await callers.stop()
-                parent.send(callers.meter.take(selector.take_busy_share()))
-            await callers.check()
-        finally:
-            await callers.stop()
-            await callers.remove()
+                parent.send(callers.sample(selector.take_busy_share()))
+            give_up_at = monotonic() + _CHECK_S
+            await callers.finish(lambda: monotonic() < give_up_at and not parent.poll())  # readable if it has exited
+        except BaseException:
+            await callers.abort()
+            raise
     return callers.verdict
 
 

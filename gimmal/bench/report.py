@@ -11,8 +11,8 @@ from gimmal.bench.verdict import Finding, Verdict
 from gimmal.client.cluster_info import Cluster
 
 _WIDTH: Final = 79
-_BAR_WIDTH: Final = 30
-_SECOND_ROW: Final = "{:>5} {:>5} {:>9}  {:<30} {:>8} {:>8} {:>7}"
+_BAR_WIDTH: Final = 28  # the rows leave room for the ^C that a terminal prints
+_SECOND_ROW: Final = "{:>5} {:>5} {:>9}  {:<28} {:>8} {:>8} {:>7}"
 _PHASE_ROW: Final = "{:<12} {:>8} {:>10} {:>9} {:>9} {:>9} {:>9}"
 
 _CHECKED: Final[Mapping[Workload, tuple[str, tuple[Finding, ...]]]] = {
@@ -79,7 +79,7 @@ class TextReport:
         for finding, number in _counts(verdict, self._plan).items():
             self._print(f"{number:>12,} {finding.value}")
         if verdict.has_leftovers:
-            self._say(f"Could not remove all data with the prefix {self._plan.prefix}")
+            self._say(about_leftovers(self._plan))
         if verdict.doubt:
             self._say(f"NOT FULLY CHECKED: {verdict.doubt.rstrip('.')}.")
         if verdict.result == "violated":
@@ -129,6 +129,11 @@ class JsonReport:
         self._print({"type": "verdict", "result": verdict.result, **counts, **problems})
 
 
+def about_leftovers(plan: Plan) -> str:
+    """Return what to tell the user if the data of a run may not have been removed."""
+    return f"Data with the prefix {plan.prefix} may be left. To remove it: docs/reference/bench.md#beside-real-data"
+
+
 def _calls_of(plan: Plan) -> str:
     size = f"{plan.value_bytes:,} bytes"
     if plan.workload == "queue":
@@ -143,10 +148,10 @@ def _calls_of(plan: Plan) -> str:
 
 
 def _remarks(timeline: Timeline) -> Iterator[str]:
-    steady = {f" of {phase.nodes}": period for phase, period in timeline.phases.items() if not phase.is_changing}
+    steady = {f" among {phase.nodes}": period for phase, period in timeline.phases.items() if not phase.is_changing}
     for which, period in (steady or {"": timeline.total}).items():
-        if shares := [f"{name} {calls / period.calls:.0%}" for name, calls in sorted(period.calls_by_node.items())]:
-            yield f"Calls to each node{which}: {', '.join(shares)}"
+        if shares := [f"{name}={calls / period.calls:.0%}" for name, calls in sorted(period.calls_by_node.items())]:
+            yield f"Share of calls{which}: {' '.join(shares)}"
     yield f"Longest time without service: {math.ceil(100 * timeline.calls.outage_s) / 100:.2f} s"
     if timeline.calls.errors:
         yield "Errors: " + ", ".join(f"{number:,} {name}" for name, number in timeline.calls.errors.most_common())

@@ -44,7 +44,7 @@ def run(plan: Plan, duration_s: float, report: Report, is_interrupted: Callable[
             verdict = load.finish()
             if verdict.findings[Finding.VANISHED]:  # a node may have joined or restarted with another policy
                 policies |= _policies(latest() or cluster, plan)
-    verdict.conclude(may_evict="lru" in policies or not policies)
+    verdict.conclude(timeline.calls.served.total(), policies)
     report.verdict(verdict)
     return verdict
 

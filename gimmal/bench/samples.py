@@ -5,9 +5,12 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Final
 
+from gimmal.bench.verdict import Finding
+
 _BUCKET_RATIO: Final = 1.01
 _BUCKETS_PER_LOG: Final = 1 / math.log(_BUCKET_RATIO)
 _SHORTEST_S: Final = 1e-6
+_OVERDUE_STEPS: Final = 100
 
 
 class Histogram:
@@ -16,8 +19,8 @@ class Histogram:
     def __init__(self) -> None:
         self._counts = Counter[int]()
 
-    def add(self, seconds: float) -> None:
-        self._counts[math.ceil(math.log(max(seconds, _SHORTEST_S)) * _BUCKETS_PER_LOG)] += 1
+    def add(self, seconds: float, times: int = 1) -> None:
+        self._counts[math.ceil(math.log(max(seconds, _SHORTEST_S)) * _BUCKETS_PER_LOG)] += times
 
     def merge(self, other: "Histogram") -> None:
         self._counts.update(other._counts)
@@ -43,6 +46,7 @@ class Sample:
         outage_s: the longest time from the start of a call until its partition served that call or a later one.
         skipped: calls of a fixed rate that were still overdue when the load stopped.
         busy: the share of the period in which the busiest process did not wait for anything.
+        findings: what the checkers have counted in the period.
     """
 
     served: Counter[int] = field(default_factory=Counter)
@@ -51,6 +55,7 @@ class Sample:
     outage_s: float = 0.0
     skipped: int = 0
     busy: float = 0.0
+    findings: Counter[Finding] = field(default_factory=Counter)
 
     def merge(self, other: "Sample") -> None:
         """Add the calls of another process or period."""
@@ -60,13 +65,15 @@ class Sample:
         self.outage_s = max(self.outage_s, other.outage_s)
         self.skipped += other.skipped
         self.busy = max(self.busy, other.busy)
+        self.findings.update(other.findings)
 
 
 class Meter:
-    """Records the calls of one process in samples."""
+    """Records the calls of one process in samples. Each sample also takes the `findings` so far out of that counter."""
 
-    def __init__(self) -> None:
+    def __init__(self, findings: Counter[Finding]) -> None:
         self.sample = Sample()
+        self._findings = findings
         self._failing_since: dict[int, float] = {}
 
     def record(self, partition: int, planned_at: float, started_at: float, now: float, error: str = "") -> None:
@@ -82,8 +89,17 @@ class Meter:
         if now - waiting_since > sample.outage_s:
             sample.outage_s = now - waiting_since
 
+    def record_overdue(self, late_s: float, period_s: float) -> None:
+        """Record the wait of the calls that a late caller will never make, or a stall at the end would be hidden."""
+        calls = max(0, int(late_s / period_s))
+        self.sample.skipped += calls
+        step = 1 + calls // _OVERDUE_STEPS  # an impossible rate leaves billions
+        for first in range(0, calls, step):
+            self.sample.latencies.add(late_s - first * period_s, min(step, calls - first))
+
     def take(self, busy: float) -> Sample:
         """Return the current sample, and begin the next."""
         sample, self.sample = self.sample, Sample()
-        sample.busy = busy
+        sample.busy, sample.findings = busy, self._findings.copy()
+        self._findings.clear()
         return sample

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from gimmal.bench.samples import Histogram, Sample
+from gimmal.bench.verdict import VIOLATIONS, Finding
 from gimmal.client.cluster_info import Cluster, NodeInfo
 
 _SATURATED: Final = 0.9
@@ -70,6 +71,9 @@ class Timeline:
         events = list(self._follow(cluster, at_s))
         is_changing = self._is_silent or self._moved_at_s is not None or before.partitions != self._cluster.partitions
         self._phase = Phase(_serving(self._cluster), is_changing or bool(events))
+        for finding in (*VIOLATIONS, Finding.VANISHED):
+            if sample.findings[finding] > 0:
+                events.append(f"FOUND: {sample.findings[finding]:,} {finding}")
         period = Period(seconds, sample.served.total(), sample.errors.total(), sample.latencies)
         for number, (old, new) in enumerate(zip(before.partitions, self._cluster.partitions, strict=False)):
             if (leader := new.leader or old.leader) and sample.served[number]:

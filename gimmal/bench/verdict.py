@@ -1,6 +1,7 @@
 """What the checkers of `gimmal bench` can find, and the verdict that follows from it. No I/O."""
 
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, Literal
@@ -14,6 +15,7 @@ class Finding(StrEnum):
     LOST = "lost"
     DOUBLED = "doubled"
     STALE = "read stale"
+    DAMAGED = "damaged"
     VANISHED = "evicted or lost with their key"
     REDELIVERED = "redelivered"
     OUT_OF_ORDER = "out of order or doubled"
@@ -21,7 +23,14 @@ class Finding(StrEnum):
     IN_GAPS = "reported in a Gap"
 
 
-VIOLATIONS: Final = (Finding.LOST, Finding.DOUBLED, Finding.STALE, Finding.OUT_OF_ORDER, Finding.MISSING)
+VIOLATIONS: Final = (
+    Finding.LOST,
+    Finding.DOUBLED,
+    Finding.STALE,
+    Finding.DAMAGED,
+    Finding.OUT_OF_ORDER,
+    Finding.MISSING,
+)
 
 
 @dataclass
@@ -34,17 +43,25 @@ class Verdict:
 
     def merge(self, other: "Verdict") -> None:
         self.findings.update(other.findings)
-        self.doubt = self.doubt or other.doubt
+        self._add_doubt(other.doubt)
         self.has_leftovers |= other.has_leftovers
 
-    def conclude(self, *, may_evict: bool) -> None:
-        """Decide what no single caller can know. `may_evict` says whether the cluster is allowed to drop any key."""
-        if not may_evict and self.findings[Finding.VANISHED]:
-            self.findings[Finding.LOST] += self.findings.pop(Finding.VANISHED)
+    def conclude(self, calls: int, policies: Collection[str]) -> None:
+        """Decide what no single caller knows, from the number of successful calls and the `policy` of the nodes."""
         if self.findings[Finding.VANISHED]:
-            self.doubt = self.doubt or 'keys have disappeared, which policy = "lru" allows. A loss would look the same'
+            if "lru" in policies:
+                self._add_doubt('keys have disappeared, which policy = "lru" allows. A loss would look the same')
+            elif not policies:
+                self._add_doubt("keys have disappeared, and no node has said whether it may evict them")
+            else:
+                self.findings[Finding.LOST] += self.findings.pop(Finding.VANISHED)
+        if not calls:
+            self._add_doubt("no call of the load has succeeded")
         if not self.findings[Finding.CONFIRMED]:
-            self.doubt = self.doubt or "the cluster has not confirmed a single write"
+            self._add_doubt("the cluster has not confirmed a single write")
+
+    def _add_doubt(self, doubt: str) -> None:
+        self.doubt = self.doubt or doubt
 
     @property
     def result(self) -> Literal["ok", "violated", "unchecked"]:

@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from itertools import count, cycle
 from typing import Final, NamedTuple, TypeVar
 
@@ -18,7 +19,6 @@ from gimmal.errors import (
     CLUSTER_ERRORS,
     CommandError,
     Conflict,
-    DataLost,
     GimmalError,
     OperationTimeout,
     QueueNotFound,
@@ -46,25 +46,45 @@ class Context(NamedTuple):
 
     def name_for(self, caller: int) -> str:
         """Return a name whose hash tag is in the caller's partition. So few random names would be spread unevenly."""
-        tags = (f"{{{number}}}" for number in count())
-        tag = next(tag for tag in tags if self.partition_of(tag) == caller % self.partitions)
-        return f"{self.plan.prefix}{caller}:{tag}"
+        return f"{self.plan.prefix}{caller}:{_tags(self.partitions)[caller % self.partitions]}"
+
+    def first_backlog(self, partition: int) -> int:
+        """Return how many messages to send in advance, so that the callers soon receive, but not all at once."""
+        batch = self.plan.depth // 2
+        return batch + partition % batch
 
     def value_of(self, number: int) -> bytes:
         return number.to_bytes(NUMBER_BYTES).ljust(self.plan.value_bytes, b".")
 
+    def number_in(self, value: int | bytes) -> int:
+        """Return the number of a counter or a value, and check the rest of the value."""
+        if isinstance(value, int):
+            return value
+        number = int.from_bytes(value[:NUMBER_BYTES])
+        if value != self.value_of(number):
+            self.findings[Finding.DAMAGED] += 1
+        return number
 
-def _number_in(value: int | bytes) -> int:
-    return value if isinstance(value, int) else int.from_bytes(value[:NUMBER_BYTES])
+
+@cache
+def _tags(partitions: int) -> Mapping[int, str]:
+    """Return a hash tag for each partition."""
+    tags: dict[int, str] = {}
+    candidates = map(str, count())
+    while len(tags) < partitions:
+        tag = next(candidates)
+        tags.setdefault(partition_of(key_slot(tag.encode()), partitions), f"{{{tag}}}")
+    return tags
 
 
 async def _write(call: Awaitable[T], on_unknown: Callable[[], None]) -> T:
     """Await a write, and call `on_unknown` if it fails with an error that leaves its outcome open."""
     try:
         return await call
+    except (Unavailable, CommandError):
+        raise  # certainly not applied
     except GimmalError as error:
-        is_refused = isinstance(error, Unavailable | CommandError) and not isinstance(error, DataLost)
-        if error.maybe_applied if isinstance(error, OperationTimeout) else not is_refused:
+        if not isinstance(error, OperationTimeout) or error.maybe_applied:
             on_unknown()
         raise
 
@@ -140,7 +160,7 @@ class KeyCaller(Caller):
 
     async def _read(self, key: _Key) -> tuple[int, int]:
         value, version = await self._db.get_versioned(key.name) or (0, 0)
-        key.checker.read(number := _number_in(value))
+        key.checker.read(number := self._context.number_in(value))
         key.last_read = number, version
         return key.last_read
 
@@ -158,7 +178,7 @@ class KeyCaller(Caller):
     async def check(self) -> bool:
         for _ in self._keys:
             key = next(self._turns)  # after an error, the next attempt begins with the other keys
-            key.checker.holds(_number_in(await self._db.get(key.name, 0)))
+            key.checker.holds(self._context.number_in(await self._db.get(key.name, 0)))
         return True
 
     async def remove(self) -> None:
@@ -179,10 +199,11 @@ class QueueCaller(Caller):
     async def open(self) -> None:
         # Only deleting a queue shows whether the client may do that. If it may not, this one expires.
         probe = self._context.db.queue(f"{self._queue.name}:probe", idle_ttl=_PROBE_TTL_S)
+        await probe.consume(timeout=0)
+        await probe.delete()
         with suppress(*CLUSTER_ERRORS):
-            await probe.consume(timeout=0)
-            await probe.delete()
-            await self.call()
+            for _ in range(self._context.first_backlog(self.partition)):
+                await self.call()
 
     async def call(self) -> None:
         await _write(self._queue.produce(self._context.value_of(self._checker.next_number)), self._checker.unknown)
@@ -196,16 +217,17 @@ class QueueCaller(Caller):
         await self._consume(self._depth // 2)
 
     async def check(self) -> bool:
-        return not self._checker.backlog or await self._consume(self._depth + 1)
+        return await self._consume(self._depth + 1)
 
     async def _consume(self, limit: int) -> bool:
         """Consume and acknowledge up to `limit` messages. Return True if the queue has turned out to be empty."""
         messages = await self._queue.consume_many(limit, timeout=0)
-        for message in messages:
-            self._checker.delivered(_number_in(message.payload), message.id, message.attempts)
+        delivered = [(self._context.number_in(message.payload), message) for message in messages]
+        for number, message in delivered:
+            self._checker.delivered(number, message.id, message.attempts)
         if messages:
             await self._queue.ack_many(messages)
-            self._checker.acknowledged((_number_in(message.payload), message.id) for message in messages)
+            self._checker.acknowledged((number, message.id) for number, message in delivered)
         if len(messages) == limit:
             return False
         counts = await self._queue.stats()
@@ -227,12 +249,14 @@ class ChannelCaller(Caller):
         self._context, self._depth = context, context.plan.depth
         self._checker = ChannelChecker(context.findings)
         self._channel = context.name_for(number)
+        self._sent_before_gap = 0  # these may never arrive, so the next call does not wait for them
         self._subscription: AsyncSubscription
 
     async def open(self) -> None:
         self._subscription = await self._context.db.subscribe(self._channel)
         with suppress(*CLUSTER_ERRORS):
-            await self.call()
+            for _ in range(self._context.first_backlog(self.partition)):
+                await self.call()
 
     async def call(self) -> None:
         value = self._context.value_of(self._checker.next_number)
@@ -241,7 +265,7 @@ class ChannelCaller(Caller):
 
     @property
     def is_behind(self) -> bool:
-        return self._checker.backlog >= self._depth
+        return min(self._checker.backlog, self._checker.next_number - self._sent_before_gap) >= self._depth
 
     async def catch_up(self) -> None:
         await self._receive(leave=self._depth // 2)
@@ -258,8 +282,9 @@ class ChannelCaller(Caller):
                 return False
             if isinstance(event, Gap):
                 self._checker.gap(event.missed)
+                self._sent_before_gap = self._checker.next_number
             else:
-                self._checker.received(_number_in(event.payload))
+                self._checker.received(self._context.number_in(event.payload))
         return True
 
     async def remove(self) -> None:

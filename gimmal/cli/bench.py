@@ -2,6 +2,8 @@
 
 import math
 import signal
+import time
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Annotated, Final, Literal
@@ -19,6 +21,7 @@ from gimmal.cli.app import (
     on_os_error,
     print_error,
     print_json,
+    print_problem,
     print_text,
 )
 from gimmal.cli.keys import TIMEOUT_S
@@ -27,6 +30,7 @@ from gimmal.system.signals import stop_signals
 
 UNCHECKED: Final = 3
 """Other commands exit with 1 after an error. Here that would claim a violation."""
+_SAME_SIGNAL_S: Final = 0.5  # `timeout` and shells send one to the process, and another to its group
 
 
 @app.command()
@@ -60,7 +64,7 @@ def bench(
     the data does not match what the cluster has confirmed, and with 3 if it could not be checked.
     """
     from gimmal.bench.plan import Plan  # noqa: PLC0415 - see gimmal.cli
-    from gimmal.bench.report import JsonReport, TextReport  # noqa: PLC0415
+    from gimmal.bench.report import JsonReport, TextReport, about_leftovers  # noqa: PLC0415
     from gimmal.bench.run import run  # noqa: PLC0415
 
     url = context.meta.get("store_url", seeds)
@@ -77,18 +81,24 @@ def bench(
     except OSError as error:
         on_os_error(error)
         return UNCHECKED
+    except Exception:  # noqa: BLE001 - Python would exit with 1
+        traceback.print_exc()
+        return UNCHECKED
+    except KeyboardInterrupt:
+        print_problem(about_leftovers(plan))
+        raise
     return {"ok": DONE, "violated": FAILED, "unchecked": UNCHECKED}[verdict.result]
 
 
 @contextmanager
 def _catching_one_signal() -> Iterator[Callable[[], bool]]:
-    """Yield a function that says whether a stop signal has arrived. After that, Ctrl-C interrupts as usual."""
-    caught: list[int] = []
+    """Yield a function that says whether a stop signal has arrived. A later one raises KeyboardInterrupt."""
+    caught: list[float] = []
 
-    def catch(number: int, _frame: object) -> None:
-        if caught and number == signal.SIGINT:
+    def catch(_number: int, _frame: object) -> None:
+        caught.append(time.monotonic())
+        if caught[-1] - caught[0] > _SAME_SIGNAL_S:
             raise KeyboardInterrupt
-        caught.append(number)
 
     handlers = {number: signal.signal(number, catch) for number in stop_signals()}
     try:

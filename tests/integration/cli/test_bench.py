@@ -14,6 +14,7 @@ import pytest
 
 from gimmal.bench.load import prepared
 from gimmal.bench.plan import Plan
+from gimmal.bench.verdict import Finding
 from gimmal.testing import LocalCluster
 from tests.integration.shell import Shell
 from tests.integration.waiting import wait_until
@@ -27,7 +28,7 @@ class Bench(subprocess.Popen[str]):
     """The command, in a process group of its own as in a shell. It runs until `interrupt`."""
 
     def __init__(self, cluster: LocalCluster, *words: str) -> None:
-        options = f"--seeds={cluster.seeds}", "--duration=0", "--concurrency=4", "--timeout=20", "--json"
+        options = f"--seeds={cluster.seeds}", "--duration=100", "--concurrency=4", "--timeout=20", "--json"
         command = [sys.executable, "-P", "-m", "gimmal", "bench", *options, *words]
         super().__init__(command, stdout=subprocess.PIPE, text=True, process_group=0)
         self.lines = map(json.loads, self.stdout or ())
@@ -79,6 +80,7 @@ def test_the_kill_of_the_only_replica_is_a_violation(start: Start) -> None:
         cluster.kill("n1")
         cluster.start("n1")
         cluster.wait_healthy()
+        benches[0].wait_for(lambda second: "FOUND" in str(second["events"]))
         for status, result in map(Bench.interrupt, benches):
             assert (status, result["doubled"]) == (1, 0)
             assert result["lost"] > 0
@@ -88,7 +90,7 @@ def test_a_full_store_that_refuses_is_no_violation(start: Start) -> None:
     with LocalCluster(1, partitions=4, max_memory="4mb") as cluster:
         for workload in ("keys", "queue"):
             bench = start(cluster, workload, "--size=200000")
-            bench.wait_for(lambda second: second["errors"])
+            bench.wait_for(lambda second: second["errors"] and second["calls"])
             status, result = bench.interrupt()
             assert (status, list(result["errors_by_name"])) == (0, ["OutOfMemory"])
 
@@ -134,3 +136,4 @@ def test_a_process_cleans_up_after_its_parent_and_its_own_death_is_noticed(start
             os.kill(load.pids[0], signal.SIGKILL)
             verdict = load.finish()
         assert (verdict.result, verdict.has_leftovers, db.count()) == ("unchecked", True, 16)
+        assert verdict.findings[Finding.CONFIRMED] == 32  # also those of the dead process

@@ -11,6 +11,7 @@ from gimmal.bench.plan import Plan
 from gimmal.bench.report import TextReport
 from gimmal.bench.samples import Histogram, Meter, Sample
 from gimmal.bench.timeline import Timeline
+from gimmal.bench.verdict import Verdict
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 from gimmal.errors import InvalidArgument
 
@@ -47,8 +48,16 @@ def test_percentiles_are_those_of_all_calls_together() -> None:
     assert [fast.percentile_ms(percent) for percent in (50, 99, 100)] == pytest.approx([500, 990, 1000], rel=0.01)
 
 
+@pytest.mark.parametrize("rate", [256, 2**40])
+def test_a_stall_that_lasts_until_the_end_shows_in_the_latencies(rate: int) -> None:
+    meter = Meter(Counter())
+    meter.record_overdue(2.0, 1 / rate)
+    assert meter.sample.skipped == 2 * rate
+    assert meter.sample.latencies.percentile_ms(50) == pytest.approx(1_000, rel=0.03)
+
+
 def test_an_outage_lasts_until_its_own_partition_serves_again() -> None:
-    meter = Meter()
+    meter = Meter(Counter())
     meter.record(0, 0, 0, 5, "NoRoute")
     meter.record(1, 5, 5, 6)
     assert meter.take(0).outage_s == 5
@@ -77,11 +86,13 @@ def test_a_change_of_a_node_is_reported_once(nodes: list[NodeInfo], event: str, 
 def test_the_report_compares_the_steady_seconds_of_each_size() -> None:
     one, two, lines = cluster("aa", A), cluster("ab", A, B), list[str]()
     timeline, report = Timeline(one), TextReport(Plan(""), lines.append)
+    report.begin(one)
     for at_s, (state, calls) in enumerate([(one, 25), (None, 0), *[(two, 5)] * 4, (two, 250_000)], 1):
         sample = Sample(Counter({0: 3 * calls, 1: calls}), busy=float(calls > 100))
         report.second(timeline.add(sample, at_s, state))
     timeline.end(Sample(Counter({0: 64}), skipped=7))
     report.summary(timeline)
+    report.verdict(Verdict(doubt="a long reason " * 9, has_leftovers=True))
     text = " ".join(" ".join(lines).split())
     assert max(map(len, lines)) < 80
     assert [line.removeprefix("   -- ") for line in lines if line.startswith("   -- ")] == [
@@ -89,6 +100,6 @@ def test_the_report_compares_the_steady_seconds_of_each_size() -> None:
         *("replicas are moving", "replicas have stopped moving"),
     ]
     assert "2, changing 4 20 - - - 0 2 1 1,000,000 " in text
-    assert "a 75%, b 25%" in text
+    assert "a=75% b=25%" in text
     assert "bottleneck for 1 of 7 s" in text
     assert "never made: 7." in text

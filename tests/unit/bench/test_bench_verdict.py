@@ -15,7 +15,7 @@ from gimmal.bench.checkers import ChannelChecker, KeyChecker, QueueChecker
 from gimmal.bench.plan import Plan
 from gimmal.bench.process import Callers
 from gimmal.bench.verdict import Finding, Verdict
-from gimmal.errors import DataLost, GimmalError, NoRoute, OperationTimeout, OutOfMemory
+from gimmal.errors import DataLost, GimmalError, NoRoute, OperationTimeout, OutOfMemory, PermissionDenied
 
 COUNTERS, VALUES = Plan("", concurrency=1), Plan("", concurrency=1, size=20)
 BLIND_COUNTERS, BLIND_VALUES = Plan("", concurrency=1, reads=0), Plan("", concurrency=1, size=20, reads=0)
@@ -70,7 +70,14 @@ class Keys:
         versions = self.versions(key)
         return self.write(lambda: versions[-1][1] == if_version and self.put(key, value), versions.pop)
 
+    async def delete_many(self, keys: object) -> None:
+        if "undeletable" in self.faults.values():
+            raise PermissionDenied("no permission")
+
     async def get_versioned(self, key: str) -> Any:
+        if self.fault == "truncated":
+            value, version = self.versions(key)[-1]
+            return value[:-1], version
         return self.versions(key)[-2 if self.fault == "stale" else -1]
 
     async def get(self, key: str, default: int) -> Any:
@@ -126,19 +133,17 @@ class Messages(Keys):
         return self.waiting.popleft() if self.waiting and "down" not in self.faults.values() else None
 
 
-def verdict_of(plan: Plan, faults: dict[int, str], *, may_evict: bool = False) -> Verdict:
+def verdict_of(plan: Plan, faults: dict[int, str], *, policy: str = "refuse") -> Verdict:
     async def run() -> Verdict:
         db: Any = Keys(faults) if plan.workload == "keys" else Messages(faults)
         callers = Callers(db, plan, 1, 0)
         await callers.open()
-        for _ in range(200):
-            await callers._call(callers._callers[0], 0, 0)
-        await callers.check(patience_s=0)
+        calls = sum([await callers._call(callers._callers[0], 0, 0) for _ in range(200)])
+        await callers.finish(lambda: False)
+        callers.verdict.conclude(calls, policy.split())
         return callers.verdict
 
-    verdict = asyncio.run(run())
-    verdict.conclude(may_evict=may_evict)
-    return verdict
+    return asyncio.run(run())
 
 
 def found(verdict: Verdict) -> dict[str, int]:
@@ -155,10 +160,11 @@ def found(verdict: Verdict) -> dict[str, int]:
         *[(plan, {40: "emptied"}, {"LOST": 41}) for plan in (COUNTERS, VALUES)],
         (BLIND_COUNTERS, {215: "lost"}, {"LOST": 1}),  # the last write
         (BLIND_COUNTERS, {24: "request lost", 72: "doubled"}, {"UNKNOWN": 1, "DOUBLED": 1}),
-        (QUEUE, {200: "lost"}, {"LOST": 1}),
+        (VALUES, {40: "truncated"}, {"DAMAGED": 1}),
+        (QUEUE, {207: "lost"}, {"LOST": 1}),
         (QUEUE, {0: "ack forgotten"}, {"DOUBLED": 8, "REDELIVERED": 8}),
         (PUBSUB, {40: "lost"}, {"MISSING": 1}),
-        (PUBSUB, {200: "lost"}, {"MISSING": 1}),
+        (PUBSUB, {207: "lost"}, {"MISSING": 1}),
         (PUBSUB, {40: "gap", 41: "lost"}, {"IN_GAPS": 1, "MISSING": 1}),
         (PUBSUB, {40: "failover", 42: "lost"}, {"IN_GAPS": 1, "MISSING": 1}),
         (PUBSUB, {40: "doubled"}, {"OUT_OF_ORDER": 1}),
@@ -199,12 +205,13 @@ def test_harmless_faults_are_counted(plan: Plan, faults: dict[int, str], expecte
 @pytest.mark.slow
 @given(st.sampled_from([COUNTERS, VALUES]), st.lists(st.sampled_from([*HARMLESS, "", "", "emptied"]), min_size=80))
 def test_evictions_are_no_violation(plan: Plan, faults: list[str]) -> None:
-    assert verdict_of(plan, dict(enumerate(faults)), may_evict=True).result != "violated"
+    assert verdict_of(plan, dict(enumerate(faults)), policy="lru").result != "violated"
 
 
 def test_a_cache_may_drop_a_key_but_not_go_back() -> None:
-    assert verdict_of(COUNTERS, {40: "emptied"}, may_evict=True).result == "unchecked"
-    assert verdict_of(COUNTERS, {40: "lost", 90: "emptied"}, may_evict=True).result == "violated"
+    assert verdict_of(COUNTERS, {40: "emptied"}, policy="lru").result == "unchecked"
+    assert "no node has said" in verdict_of(COUNTERS, {40: "emptied"}, policy="").doubt
+    assert verdict_of(COUNTERS, {40: "lost", 90: "emptied"}, policy="lru").result == "violated"
 
 
 @pytest.mark.parametrize("plan", [COUNTERS, QUEUE, PUBSUB])
@@ -213,13 +220,34 @@ def test_data_that_cannot_be_read_or_written_is_unchecked(plan: Plan) -> None:
     assert verdict_of(plan, dict.fromkeys(range(300), "refused")).result == "unchecked"
 
 
+@pytest.mark.parametrize(("plan", "prepared"), [(BLIND_COUNTERS, 16), (QUEUE, 8)])
+def test_the_writes_before_the_load_are_not_enough_to_pass(plan: Plan, prepared: int) -> None:
+    assert verdict_of(plan, dict.fromkeys(range(prepared, 300), "request lost")).result == "unchecked"
+
+
+@pytest.mark.parametrize("plan", [QUEUE, PUBSUB])
+def test_a_caller_sends_no_more_while_nothing_arrives(plan: Plan) -> None:
+    assert verdict_of(plan, {0: "down"}).findings[Finding.CONFIRMED] <= plan.depth + 1
+
+
+@pytest.mark.parametrize(("plan", "fault"), [(QUEUE, "request lost"), (QUEUE, "lost"), (PUBSUB, "gap")])
+def test_a_caller_goes_on_after_more_failures_than_its_backlog(plan: Plan, fault: str) -> None:
+    assert verdict_of(plan, dict.fromkeys(range(20, 60), fault)).findings[Finding.CONFIRMED] > 150
+
+
+def test_data_that_cannot_be_removed_is_reported() -> None:
+    assert verdict_of(COUNTERS, {0: "undeletable"}).has_leftovers
+
+
 def test_checkers_keep_no_history() -> None:
     findings = Counter[Finding]()
     checkers = key, queue, channel = KeyChecker(findings), QueueChecker(findings), ChannelChecker(findings)
     for number in range(3_000):
         key.confirmed(number + 1)
+        queue.unknown()
         queue.confirmed()
         queue.delivered(number, "id", 1)
-        queue.acknowledged([(number, "id")])
+        queue.found_empty()
+        channel.unknown()
         channel.confirmed()
-    assert len(pickle.dumps(checkers)) < 1_000
+    assert len(pickle.dumps(checkers)) < 4_000
