@@ -1,25 +1,27 @@
 """A cluster under load grows by two nodes, drains two, and loses one for good.
 
-Each writer increments its own counter at a fixed rate, so the longest call is also the longest time in which a key
-could not be written. At the end, each counter must match its acknowledged increments.
+The load of `gimmal bench` increments counters at a fixed rate, and checks them. Latencies count from the planned start
+of each call, so they include the calls that had to wait behind a slow one.
 """
 
-import asyncio
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
-from typing import Any
 
-from benchmarks.harness.metrics import percentile
 from benchmarks.harness.report import table_of, verdict
 from benchmarks.pages import GREY, RED, chart
+from benchmarks.scale.validity import busy_share, check_data, doubts_about_machine
+from gimmal import Client
 from gimmal.admin.requests import ask_status
-from gimmal.errors import GimmalError
+from gimmal.bench.load import Load, prepared
+from gimmal.bench.plan import Plan
+from gimmal.bench.samples import Sample
 from gimmal.testing import LocalCluster
 
-VALUES, WRITERS = 500_000, 64
-PERIOD_S, POLL_S, STEADY_S, TIMEOUT_S = 0.1, 0.5, 10.0, 300.0
+VALUES, WRITERS, RATE = 500_000, 64, 640
+POLL_S, STEADY_S, TIMEOUT_S = 0.5, 10.0, 300.0
 P99_RISE_MAX_MS, LONGEST_MAX_MS = 20, 250  # the targets while nodes join or are drained
 
 
@@ -48,66 +50,56 @@ def phases(cluster: LocalCluster) -> Iterator[str]:
 class Run:
     """Records calls and replicas during the phases. Times are seconds since its start."""
 
-    def __init__(self, cluster: LocalCluster) -> None:
+    def __init__(self, cluster: LocalCluster, client: Client, load: Load) -> None:
         self.rows: list[dict[str, str]] = []
         self.phases: dict[str, float] = {}
-        self.calls: list[tuple[float, float]] = []  # start and duration
+        self.longest_ms: dict[float, float | None] = {}
         self.replicas: dict[float, dict[str, int]] = {}
-        self.errors = self.wrong_counters = self._moved = 0
-        self._cluster, self._started, self._is_over = cluster, time.monotonic(), False
+        self.calls = Sample()
+        self._cluster, self._client, self._load, self._started = cluster, client, load, time.monotonic()
 
-    async def run(self) -> None:
-        """Write while another thread changes the cluster."""
-        async with self._cluster.connect_async() as client, asyncio.TaskGroup() as group:
-            group.create_task(self._watch(client))
-            for number in range(WRITERS):
-                group.create_task(self._write(client, f"counter:{number}"))
-            await asyncio.to_thread(self._change)
-            self._is_over = True
+    def run(self) -> None:
+        """Take samples while another thread changes the cluster."""
+        changes = phases(self._cluster)
+
+        def change() -> str | None:
+            name = next(changes, None)
+            self._cluster.wait_balanced(TIMEOUT_S)
+            return name
+
+        self._load.start()
+        with ThreadPoolExecutor(1) as pool:
+            while self._record_phase(partial(pool.submit, change)):
+                pass
+        self.calls.merge(self._load.stop())
+        check_data(self._load, self.calls.served.total())
 
     def _now(self) -> float:
         return time.monotonic() - self._started
 
-    async def _write(self, client: Any, key: str) -> None:
-        acknowledged = unknown = 0
-        while not self._is_over:
-            started = self._now()
-            try:
-                await client.incr(key)
-                acknowledged += 1
-            except GimmalError as error:
-                self.errors += 1
-                unknown += getattr(error, "maybe_applied", False)
-            self.calls.append((started, self._now() - started))
-            await asyncio.sleep(started + PERIOD_S - self._now())
-        self.wrong_counters += not acknowledged <= await client.get(key) <= acknowledged + unknown
-
-    async def _watch(self, client: Any) -> None:
-        before: list[set[str]] = []
-        while not self._is_over:
-            table = await client.cluster()
+    def _record_phase(self, begin: Callable[[], Future[str | None]]) -> bool:
+        """Begin the next change, and add its row when it is complete. Return False if there was none left."""
+        table, started, calls, moved, is_over = self._client.cluster(), self._now(), Sample(), 0, False
+        held, change = {node.name: node.partitions_held for node in table.nodes}, begin()
+        while not is_over:
+            is_over = change.done()  # one more sample has the last calls and the last table
+            time.sleep(POLL_S)
+            calls.merge(sample := self._load.sample())
+            self.longest_ms[self._now()] = sample.latencies.percentile_ms(100)
+            before, table = table, self._client.cluster()
             self.replicas[self._now()] = {node.name: node.partitions_held for node in table.nodes}
-            rows = [set(row.replicas) for row in table.partitions]
-            self._moved += sum(len(new - old) for new, old in zip(rows, before or rows, strict=True))
-            before = rows
-            await asyncio.sleep(POLL_S)
-
-    def _change(self) -> None:
-        with self._cluster.connect() as client:
-            before, started = client.cluster(), self._now()
-            for name in phases(self._cluster):
-                self._cluster.wait_balanced(TIMEOUT_S)
-                ended = self._now()
-                time.sleep(4 * POLL_S)  # until the last calls have ended, and `_watch` has seen the last table
-                after, held = client.cluster(), {node.name: node.partitions_held for node in before.nodes}
-                least = sum(max(0, node.partitions_held - held.get(node.name, 0)) for node in after.nodes)
-                times_ms = [1000 * took for at, took in self.calls if started <= at < ended]
-                row = {"phase": name, "seconds": f"{ended - started:.0f}"}
-                row["replicas moved / minimum"] = f"{self._moved} / {least}"
-                row |= {f"p{percent}, ms": f"{percentile(times_ms, percent):.0f}" for percent in (50, 99, 99.9)}
-                self.rows.append(row | {"longest call, ms": f"{max(times_ms):.0f}"})
-                self.phases[name] = started
-                before, started, self._moved = after, self._now(), 0
+            pairs = zip(before.partitions, table.partitions, strict=True)
+            moved += sum(len(set(new.replicas) - set(old.replicas)) for old, new in pairs)
+        self.calls.merge(calls)
+        if (name := change.result()) is None:
+            return False
+        least = sum(max(0, node.partitions_held - held.get(node.name, 0)) for node in table.nodes)
+        row = {"phase": name, "seconds": f"{self._now() - started:.0f}"}
+        row["replicas moved / minimum"] = f"{moved} / {least}"
+        row |= {f"p{percent}, ms": f"{calls.latencies.percentile_ms(percent):.0f}" for percent in (50, 99, 99.9)}
+        self.rows.append(row | {"longest call, ms": f"{calls.latencies.percentile_ms(100):.0f}"})
+        self.phases[name] = started
+        return True
 
 
 def judge(rows: Sequence[Mapping[str, str]]) -> str:
@@ -124,17 +116,17 @@ def judge(rows: Sequence[Mapping[str, str]]) -> str:
 
 
 def moves(image: Path) -> str:
-    """Return the table of a run, and draw the longest call of each second and the replicas of each node."""
-    with LocalCluster(3, partitions=1_024, network_faults=False) as cluster:
-        with cluster.connect(timeout=60.0) as client:
-            for first in range(0, VALUES, 1_000):
-                client.set_many({f"value:{number}": b"v" * 100 for number in range(first, first + 1_000)})
-        run = Run(cluster)
-        asyncio.run(run.run())
-    longest_ms = {int(at): 1000 * took for at, took in sorted(run.calls, key=lambda call: (int(call[0]), call[1]))}
+    """Return the table of a run, and draw the longest call of each sample and the replicas of each node."""
+    doubts = doubts_about_machine(busy_share())
+    with LocalCluster(3, partitions=1_024, network_faults=False) as cluster, cluster.connect(timeout=60.0) as client:
+        for first in range(0, VALUES, 1_000):
+            client.set_many({f"value:{number}": b"v" * 100 for number in range(first, first + 1_000)})
+        with prepared(Plan(cluster.seeds, concurrency=WRITERS, reads=0, rate=RATE)) as load:
+            run = Run(cluster, client, load)
+            run.run()
     names = sorted({name for counts in run.replicas.values() for name in counts})
     with chart(image, rows=2) as (upper, lower):
-        upper.step([*longest_ms], [*longest_ms.values()], where="post", color=RED)
+        upper.step([*run.longest_ms], [*run.longest_ms.values()], color=RED)
         upper.set(ylabel="longest call, ms")
         held = [[counts.get(name, 0) for counts in run.replicas.values()] for name in names]
         lower.stackplot([*run.replicas], held, labels=names)
@@ -143,5 +135,5 @@ def moves(image: Path) -> str:
         for name, started in run.phases.items():
             upper.axvline(started, color=GREY, linewidth=1)
             upper.annotate(name, (started, 1), xycoords=("data", "axes fraction"), rotation=20, fontsize=8)
-    outcome = f"{run.errors} errors, {run.wrong_counters} of {WRITERS} counters are wrong"
-    return f"{table_of(run.rows)}\n\n{len(run.calls):,} increments: {outcome}.\n\n{judge(run.rows)}"
+    outcome = f"{run.calls.served.total():,} increments: {run.calls.errors.total()} errors, and none lost or doubled."
+    return "\n\n".join([*doubts, table_of(run.rows), outcome, judge(run.rows)])

@@ -6,6 +6,7 @@ import pytest
 
 from benchmarks.harness.metrics import Round
 from benchmarks.pages import without_targets
+from benchmarks.scale.__main__ import write_page
 from benchmarks.scale.cgroups import Controller, NoLimitsError, Share, find_controller
 from benchmarks.scale.messages import Writers, followers_per_leader, messages_per_write, start_cluster
 from benchmarks.scale.moves import judge
@@ -84,6 +85,21 @@ def test_a_run_without_limits_says_why_and_predicts_from_cpu_time() -> None:
     assert text.startswith("**Predicted, not measured:** this run could not limit the nodes (no right).")
     assert "would serve 2.00 times" in text
     assert "target" not in text.lower()
+
+
+def test_only_a_valid_run_changes_the_page_and_its_chart(tmp_path: Path) -> None:
+    page, image = tmp_path / "explanation" / "scaling.md", tmp_path / "images" / "scaling-throughput.svg"
+    page.parent.mkdir()
+    image.parent.mkdir()
+    page.write_text("<!-- throughput: begin -->old<!-- throughput: end -->")
+    (tmp_path / image.name).touch()
+    by_size = {3: rounds(1_000), 9: rounds(2_500)}
+    for text in (report(by_size, busy=0.5), report(by_size, "no right"), report(by_size | {6: rounds(9, changes=1)})):
+        with pytest.raises(SystemExit):
+            write_page({"throughput": text}, tmp_path, tmp_path)
+    assert ("old" in page.read_text(), image.exists()) == (True, False)
+    write_page({"throughput": report(by_size)}, tmp_path, tmp_path)
+    assert ("2.50 times" in page.read_text(), image.exists()) == (True, True)
 
 
 def test_the_targets_of_moves_leave_out_the_lost_node() -> None:
