@@ -23,9 +23,11 @@ x-node: &node
   restart: unless-stopped
   stop_grace_period: 10s
   mem_limit: ${NODE_MEMORY_LIMIT:-2g}
+  cpus: ${NODE_CPU_LIMIT:-0}
   # Compose does not restart an unhealthy container, so this check also fails without a majority.
   healthcheck:
     test: [CMD, timeout, -s, KILL, "8", gimmal, health]
+    interval: ${NODE_HEALTH_INTERVAL:-10s}
   depends_on:
     auth:
       condition: service_completed_successfully

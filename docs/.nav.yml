@@ -4,6 +4,7 @@ nav:
   - Tutorials:
       - tutorial/first-worker.md
       - tutorial/first-cluster.md
+      - tutorial/experiment.md
       - Examples: tutorial/examples.md
       - tutorial/*.md
   - How-to guides:

@@ -1,4 +1,4 @@
-"""How a report says that its run does not count. Such a report is printed, and never written to a page."""
+"""How a report says that its run does not count. Such a report never replaces those on the page on scaling."""
 
 import os
 from collections.abc import Iterator
