@@ -31,7 +31,8 @@ async def plain_loop(db: gimmal.AsyncClient, plan: Plan, number: int, until: flo
         queue = db.queue(name)
         while time.monotonic() < until:
             await queue.produce(value)
-            if not (calls := calls + 1) % batch:
+            calls += 1
+            if not (calls + number) % batch:  # in turns, or a short round would end before its last batches
                 await queue.ack_many(await queue.consume_many(batch))
     else:
         async with await db.subscribe(name, lambda _: None):

@@ -16,6 +16,7 @@ class Writes(Load):
     """Increments counters from `tasks` callers in each process, and checks them after the last round."""
 
     processes: int = 1
+    _calls = 0
 
     async def open(self, session: Session) -> None:
         """Start the processes, which create their keys."""
@@ -23,7 +24,7 @@ class Writes(Load):
         plan = Plan(session.servers.url, "keys", self.processes, callers, reads=0, timeout_s=TIMEOUT_S)
         self._load = session.stack.enter_context(prepared(plan))
         session.stack.push(lambda error, *_: None if error else check_data(self._load, self._calls))
-        self.client_pids, self._calls = self._load.pids, 0
+        self.client_pids = self._load.pids
 
     async def run(self, seconds: float) -> int:
         """Return the number of confirmed writes."""

@@ -55,7 +55,7 @@ def _policies(cluster: Cluster, plan: Plan) -> set[str]:
     for node in cluster.nodes:
         if node.state == "alive":
             with suppress(GimmalError, KeyError):  # a node that is starting has none yet
-                policies.add(ask_status(node.address, plan.timeout_s)["policy"])
+                policies.add(str(ask_status(node.address, plan.timeout_s)["policy"]))
     return policies
 
 

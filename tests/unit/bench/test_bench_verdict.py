@@ -129,7 +129,7 @@ class Messages(Keys):
         if self.fault == "overtakes":
             self.waiting.insert(-1, self.waiting.pop())
 
-    async def get(self, *_: object) -> Any:  # type: ignore[override]
+    async def get(self, *_: object) -> Any:
         return self.waiting.popleft() if self.waiting and "down" not in self.faults.values() else None
 
 
