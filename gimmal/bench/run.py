@@ -3,7 +3,7 @@
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final
 
@@ -29,7 +29,7 @@ def run(plan: Plan, duration_s: float, report: Report, is_interrupted: Callable[
     """
     with connect(plan.url, timeout=plan.timeout_s) as db, prepared(plan) as load:
         cluster = db.cluster()
-        policies, timeline = _policies(cluster, plan), Timeline(cluster)
+        policies, timeline = _ask_policies(cluster, plan, {}), Timeline(cluster)
         report.begin(cluster)
         with _watching(db, cluster) as latest:
             load.start()
@@ -43,19 +43,19 @@ def run(plan: Plan, duration_s: float, report: Report, is_interrupted: Callable[
             report.summary(timeline)
             verdict = load.finish()
             if verdict.findings[Finding.VANISHED]:  # a node may have joined or restarted with another policy
-                policies |= _policies(latest() or cluster, plan)
-    verdict.conclude(timeline.calls.served.total(), policies)
+                policies = _ask_policies(latest() or cluster, plan, policies)
+    verdict.conclude(timeline.calls.served.total(), policies.values())
     report.verdict(verdict)
     return verdict
 
 
-def _policies(cluster: Cluster, plan: Plan) -> set[str]:
-    """Return the setting `policy` of the nodes that reply."""
-    policies = set()
+def _ask_policies(cluster: Cluster, plan: Plan, earlier: Mapping[str, str | None]) -> dict[str, str | None]:
+    """Return the setting `policy` of each node by its name: "lru" if it ever had that, None if it has never replied."""
+    policies = dict(earlier)
     for node in cluster.nodes:
-        if node.state == "alive":
+        if node.state == "alive" and policies.setdefault(node.name, None) != "lru":
             with suppress(GimmalError, KeyError):  # a node that is starting has none yet
-                policies.add(str(ask_status(node.address, plan.timeout_s)["policy"]))
+                policies[node.name] = str(ask_status(node.address, plan.timeout_s)["policy"])
     return policies
 
 

@@ -46,13 +46,13 @@ class Verdict:
         self._add_doubt(other.doubt)
         self.has_leftovers |= other.has_leftovers
 
-    def conclude(self, calls: int, policies: Collection[str]) -> None:
+    def conclude(self, calls: int, policies: Collection[str | None]) -> None:
         """Decide what no single caller knows, from the number of successful calls and the `policy` of the nodes."""
         if self.findings[Finding.VANISHED]:
             if "lru" in policies:
                 self._add_doubt('keys have disappeared, which policy = "lru" allows. A loss would look the same')
-            elif not policies:
-                self._add_doubt("keys have disappeared, and no node has said whether it may evict them")
+            elif not policies or None in policies:
+                self._add_doubt("keys have disappeared, and a node has not said whether it may evict them")
             else:
                 self.findings[Finding.LOST] += self.findings.pop(Finding.VANISHED)
         if not calls:

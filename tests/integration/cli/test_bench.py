@@ -126,6 +126,17 @@ def test_a_missing_permission_is_named_before_the_load(capsys: pytest.CaptureFix
             assert f"'{missing}'" in error["message"]
 
 
+def test_sigterm_and_a_closed_pipe_leave_no_data(start: Start) -> None:
+    with LocalCluster(1, partitions=4) as cluster, cluster.connect() as db:
+        terminated, unread = start(cluster, "--rate=10"), start(cluster, "--rate=10")
+        terminated.wait_for()
+        terminated.terminate()
+        unread.wait_for()
+        assert unread.stdout is not None
+        unread.stdout.close()
+        assert (terminated.wait(), unread.wait(), db.count()) == (0, 3, 0)
+
+
 def test_a_process_cleans_up_after_its_parent_and_its_own_death_is_noticed(start: Start) -> None:
     with LocalCluster(1, partitions=4) as cluster, cluster.connect() as db:
         bench = start(cluster, "--rate=10")

@@ -140,7 +140,7 @@ def verdict_of(plan: Plan, faults: dict[int, str], *, policy: str = "refuse") ->
         await callers.open()
         calls = sum([await callers._call(callers._callers[0], 0, 0) for _ in range(200)])
         await callers.finish(lambda: False)
-        callers.verdict.conclude(calls, policy.split())
+        callers.verdict.conclude(calls, [None if one == "silent" else one for one in policy.split()])
         return callers.verdict
 
     return asyncio.run(run())
@@ -210,7 +210,7 @@ def test_evictions_are_no_violation(plan: Plan, faults: list[str]) -> None:
 
 def test_a_cache_may_drop_a_key_but_not_go_back() -> None:
     assert verdict_of(COUNTERS, {40: "emptied"}, policy="lru").result == "unchecked"
-    assert "no node has said" in verdict_of(COUNTERS, {40: "emptied"}, policy="").doubt
+    assert "has not said" in verdict_of(COUNTERS, {40: "emptied"}, policy="refuse silent").doubt
     assert verdict_of(COUNTERS, {40: "lost", 90: "emptied"}, policy="lru").result == "violated"
 
 
