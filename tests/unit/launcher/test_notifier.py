@@ -25,7 +25,7 @@ def start(nodes: Nodes, name: str) -> float:
 @pytest.mark.slow
 def test_a_loop_starts_and_restarts_a_cluster() -> None:
     nodes = Nodes()
-    nodes.do("copies 3")
+    nodes.do("replicas 3")
     for name in NAMES:
         start(nodes, name)
     for name in NAMES:
