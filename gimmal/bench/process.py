@@ -26,6 +26,8 @@ Order: TypeAlias = Literal["start", "sample", "stop", "finish"]
 _CHECK_S: Final = 30.0
 """How long the last check waits for a cluster that is recovering."""
 _REMOVE_S: Final = 10.0
+_REMOVING_MAX: Final = 64
+"""Callers that remove their data at a time. Each deletes all its keys at once, so thousands would overload nodes."""
 _PAUSE_AFTER_ERROR_S: Final = 0.05
 _SLEEP_MAX_S: Final = 0.5  # at a low rate, a caller still notices the end soon
 _FULL: Final = (OutOfMemory, OutOfDisk, QueueFull)  # receiving makes room
@@ -44,6 +46,7 @@ class Callers:
         self._callers = {number: CALLERS[plan.workload](context, number) for number in numbers}
         self._tasks: list[asyncio.Task[None]] = []
         self._stopped_at = math.inf
+        self._removing = asyncio.Semaphore(max(1, _REMOVING_MAX // plan.processes))
 
     async def open(self) -> None:
         await _await_all(caller.open() for caller in self._callers.values())
@@ -112,7 +115,7 @@ class Callers:
         self._meter.sample.outage_s = max(self._meter.sample.outage_s, monotonic() - started_at)
 
     async def finish(self, has_patience: Callable[[], bool]) -> None:
-        """Check and remove the data. No caller waits for another, because the process may be killed soon."""
+        """Check and remove the data. No caller waits for another's check, because the process may be killed soon."""
 
         async def finish_one(caller: Caller) -> None:
             if problem := await _insist(caller.check, has_patience):
@@ -128,6 +131,13 @@ class Callers:
         await _await_all(map(self._remove, self._callers.values()))
 
     async def _remove(self, caller: Caller) -> None:
+        async with self._removing:
+            if not self.verdict.has_leftovers:
+                await self._remove_now(caller)
+                return
+        await self._remove_now(caller)  # in an outage, taking turns would add up the timeouts of all callers
+
+    async def _remove_now(self, caller: Caller) -> None:
         give_up_at = monotonic() + _REMOVE_S
         if await _insist(caller.remove, lambda: monotonic() < give_up_at):
             self.verdict.has_leftovers = True

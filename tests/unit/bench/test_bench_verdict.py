@@ -251,3 +251,23 @@ def test_checkers_keep_no_history() -> None:
         channel.unknown()
         channel.confirmed()
     assert len(pickle.dumps(checkers)) < 4_000
+
+
+@pytest.mark.parametrize("is_failing", [False, True])
+def test_callers_remove_their_data_in_turns_until_one_fails(is_failing: bool) -> None:
+    class SlowKeys(Keys):
+        begun = ended = peak = 0
+
+        async def delete_many(self, keys: object) -> None:
+            self.begun += 1
+            self.peak = max(self.peak, self.begun - self.ended)
+            for _ in range(20):
+                await asyncio.sleep(0)
+            self.ended += 1
+            await super().delete_many(keys)
+
+    db: Any = SlowKeys({0: "undeletable"} if is_failing else {})
+    plan = Plan("", concurrency=300)
+    asyncio.run(Callers(db, plan, 1, 0).abort())
+    assert db.ended == plan.concurrency
+    assert (db.peak > plan.concurrency / 2) == is_failing
