@@ -38,6 +38,7 @@ def violations_of_week(journal: list[Entry], events: list[Event], contents: Cont
         *the_long_job_takes_each_step(journal, contents),
         *each_death_has_one_apology(journal, contents),
         *jobs_have_met_faults(journal),
+        *a_backup_has_met_writes(journal),
         *sessions_stay(journal, contents),
         *_listed("accepted jobs of RQ have not run", unsent_mails(journal)),
         *late_jobs_run(journal),
@@ -129,6 +130,12 @@ def jobs_have_met_faults(journal: list[Entry]) -> Iterator[str]:
         yield "the long job has never continued after a kill"
     if not left - killed:
         yield "the long job has never continued after a SIGTERM"
+
+
+def a_backup_has_met_writes(journal: list[Entry]) -> Iterator[str]:
+    """Otherwise `violations_of_order` would prove nothing. Write 0 does not count, because it precedes the backup."""
+    if not any(one.detail > 1 for one in select(journal, "restored in order")):
+        yield "no backup has a write that was made while it ran"
 
 
 def late_jobs_run(journal: list[Entry]) -> Iterator[str]:

@@ -45,6 +45,8 @@ JOURNAL = [
     Entry("killed", "worker", 1, 30),
     Entry("id of charge", "7", "0-1"),
     Entry("dead", "7 0-1", OK, 30),
+    Entry("restored in order", "first", 1, 20),
+    Entry("restored in order", "second", 40, 60),
     *[Entry("inquire", "during the backlog", LATE, 15)] * 10,
     Entry("offered", "during the backlog"),
     Entry("order", "refused", FULL, 15),
@@ -167,7 +169,13 @@ def test_a_week_without_a_death_is_a_violation() -> None:
 
 @pytest.mark.parametrize(
     ("kind", "expected"),
-    [("alert", "has not fired"), ("schedule", "stood still"), ("billed", "stood still"), ("killed", "after a kill")],
+    [
+        ("alert", "has not fired"),
+        ("schedule", "stood still"),
+        ("billed", "stood still"),
+        ("killed", "after a kill"),
+        ("restored in order", "no backup has a write"),
+    ],
 )
 def test_silence_is_a_violation(kind: str, expected: str) -> None:
     (violation,) = violations_of_week([one for one in JOURNAL if one.kind != kind or one.at_s < 30], EVENTS, CONTENTS)
