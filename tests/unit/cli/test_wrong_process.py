@@ -1,5 +1,6 @@
 """Admin requests name no cluster or node, so commands check who is at an address before they rely on it."""
 
+import asyncio
 from unittest.mock import Mock
 
 import pytest
@@ -8,6 +9,7 @@ from gimmal.admin import requests, restore
 from gimmal.cli.admin import meta_group, status
 from gimmal.client.cluster_info import cluster_info
 from gimmal.errors import NoRoute
+from gimmal.gateway.connection import Shared
 from tests.harness.cluster.fake_network import World, three_nodes
 
 
@@ -20,7 +22,7 @@ def no_nodes_behind_the_seeds() -> None:
 def wrong_process_at_n2(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = cluster_info(World(table=three_nodes(4)).connect(["h1:1"]).core)
     statuses = {node.address: {"name": node.name, "cluster": cluster.id} for node in cluster.nodes}
-    statuses["h2:1"] |= request.param
+    statuses["h2:1"] |= request.param | {"memory_bytes": 1}  # so it would count as the fullest node
     monkeypatch.setattr(requests, "ask_status", lambda address, *_: statuses[address])
     for module in (meta_group, status):
         monkeypatch.setattr(module, "fetch_cluster", lambda *_: cluster)
@@ -49,3 +51,9 @@ def test_a_restore_does_not_take_its_room_for_that_of_the_node() -> None:
     client = Mock(cluster=lambda timeout: meta_group.fetch_cluster("h1:1", timeout))
     with pytest.raises(NoRoute, match="h2:1 does not lead to node n2"):
         restore._statuses(client, {"n1", "n2"}, 1.0)
+
+
+def test_the_gateway_does_not_report_its_memory() -> None:
+    core = World(table=three_nodes(4)).connect(["h1:1"]).core
+    shared = Shared(Mock(_current_core=lambda: core), Mock(), Mock())
+    assert asyncio.run(shared.node_status()).keys() == {"name", "cluster"}
