@@ -133,7 +133,7 @@ def jobs_have_met_faults(journal: list[Entry]) -> Iterator[str]:
 
 
 def a_backup_has_met_writes(journal: list[Entry]) -> Iterator[str]:
-    """Otherwise `violations_of_order` would prove nothing. Write 0 does not count, because it precedes the backup."""
+    """Check that `violations_of_order` had writes to compare. Write 0 precedes the backup, so it does not count."""
     if not any(one.detail > 1 for one in select(journal, "restored in order")):
         yield "no backup has a write that was made while it ran"
 
