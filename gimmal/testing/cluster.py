@@ -150,6 +150,7 @@ class ControlledCluster(ABC):
         """Wait until all replicas are in sync, and replicas and leaders are spread evenly over the nodes.
 
         A failed node keeps its replicas for a minute in case it returns. To avoid that wait, `forget` it first.
+        All running nodes have to take part, so `resume` and `heal` before you call this.
 
         Raises:
             NoRoute: the cluster is not balanced in time. The message says what is missing.

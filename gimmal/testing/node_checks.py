@@ -14,7 +14,7 @@ from gimmal.client.options import KeySource
 from gimmal.client.sync.client import Client, connect
 from gimmal.cluster.meta.commands import Outcome, set_weight_command
 from gimmal.cluster.meta.voters import voters_wanted
-from gimmal.cluster.table import ALIVE, Addresses
+from gimmal.cluster.table import FENCED, Addresses
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute, OperationTimeout
 from gimmal.system.ports import NodeAddresses
 from gimmal.types import NodeStatus
@@ -147,14 +147,23 @@ class NodeChecks:
     def check_balanced(self, client: Client, name: str) -> None:
         """Check that no replica or leadership will move. `name` is a node whose log may explain it."""
         cluster = _cluster(client, name)
-        running = [node.name for node in cluster.nodes if node.state == ALIVE and node.name in self._processes]
-        room = {one: int(self.check_serving(one)["replicas_max"]) for one in running}
+        for node in cluster.nodes:
+            if node.state != FENCED and node.name in self._places and node.name not in self._processes:
+                raise NotYet(node.name, "was not declared failed")
+        room = {one: int(self._check_confirms(one, cluster)["replicas_max"]) for one in list(self._processes)}
         for one, count in room.items():
             if not count:  # the balance would change again when it recovers
                 raise NotYet(one, "did not get room for replicas", "its disk is full or slow, or its links are broken")
         problem = imbalance(cluster, room)
         if problem:
             raise NotYet(name, "did not report a balanced cluster", problem)
+
+    def _check_confirms(self, name: str, cluster: Cluster) -> NodeStatus:
+        """Return the status of a running node, if it serves and confirms the table that `cluster` comes from."""
+        status = self.check_serving(name)
+        if reason := why_unconfirmed(cluster, status):
+            raise NotYet(name, "did not confirm the cluster table", reason)
+        return status
 
     def _undrained_count(self, name: str) -> int:
         """Ask a node how many nodes may vote. A command, or an earlier cluster in the directory, may drain some."""
@@ -185,6 +194,17 @@ class NodeChecks:
         is_removed = is_failed and all(node.name != name for node in cluster.nodes)
         if reply.outcome != Outcome.DONE and not is_removed:
             raise InvalidArgument(f"cannot remove the replicas of node {name}: {reply.text}")
+
+
+def why_unconfirmed(cluster: Cluster, status: NodeStatus) -> str:
+    """Return why the status of a node does not confirm that a cluster table is up to date; empty if it does.
+
+    A client may get its table from a node that was cut off or paused. That table is from before the fault, so it still
+    shows all replicas in sync.
+    """
+    if status["table_version"] != cluster.table_version:
+        return f"it has version {status['table_version']} of the table, and the client has {cluster.table_version}"
+    return "" if status["has_lease"] else "it has no lease"
 
 
 def check_left(client: Client, name: str, *, is_removed: bool) -> None:

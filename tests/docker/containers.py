@@ -77,7 +77,7 @@ class HarshCluster(ContainerCluster):
         self._checks.wait(self._check_in_sync, timeout, pause_s=0.1)
 
     def _check_in_sync(self) -> None:
-        incarnations = {name: int(self._checks.check_serving(name)["incarnation"]) for name in self.names}
+        statuses = {name: self._checks.check_serving(name) for name in self.names}
         with self.connect(timeout=WAIT_S) as client:
-            if reason := unhealthy_reason(client.cluster(), incarnations):
+            if reason := unhealthy_reason(client.cluster(), statuses):
                 raise NotYet(self.names[0], "did not see all replicas in sync", reason)

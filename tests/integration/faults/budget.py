@@ -8,20 +8,25 @@ from collections.abc import Mapping
 
 from gimmal.client.cluster_info import VOTER, Cluster
 from gimmal.cluster.meta.voters import voters_wanted
+from gimmal.testing.node_checks import why_unconfirmed
+from gimmal.types import NodeStatus
 
 COPIES = 3
 
 
-def unhealthy_reason(seen: Cluster, incarnations: Mapping[str, int]) -> str:
+def unhealthy_reason(seen: Cluster, statuses: Mapping[str, NodeStatus]) -> str:
     """Return why the cluster is not healthy yet, or "" if all replicas are in sync.
 
-    `incarnations` are those that the running nodes report: the table may still have the previous ones.
+    `statuses` are those of the running nodes, by name. They show whether the table is older than the last fault.
     """
     for node in seen.nodes:
         if node.state != "alive":
             return f"{node.name} is {node.state}"
-        if incarnations.get(node.name) != node.incarnation:
-            return f"{node.name} runs as incarnation {incarnations.get(node.name)}, the table has {node.incarnation}"
+        status = statuses.get(node.name, {})
+        if status.get("incarnation") != node.incarnation:
+            return f"{node.name} runs as incarnation {status.get('incarnation')}, the table has {node.incarnation}"
+        if reason := why_unconfirmed(seen, status):
+            return f"{node.name}: {reason}"
     short = [number for number, row in enumerate(seen.partitions) if len(row.in_sync) < COPIES or row.leader is None]
     if short:
         row = seen.partitions[short[0]]

@@ -114,7 +114,7 @@ class Nemesis:
         if any(fact.get("slow") for fact in facts.values()):
             self._slow_node_at = time.monotonic()
         self.placements.append(Placement(time.monotonic(), [row.replicas for row in seen.partitions]))
-        return seen, unhealthy_reason(seen, {name: int(fact["incarnation"]) for name, fact in facts.items()})
+        return seen, unhealthy_reason(seen, facts)
 
     def check_processes(self) -> None:
         """Raise ClusterFailure if a node has ended by itself."""

@@ -10,6 +10,7 @@ import pytest
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 from gimmal.errors import NotEnoughReplicas, OperationTimeout
 from gimmal.testing import ConsistencyViolation
+from gimmal.types import NodeStatus
 from tests.integration.faults import scripts, test_key_faults
 from tests.integration.faults.budget import unhealthy_reason
 from tests.integration.faults.curves import Curve
@@ -20,7 +21,8 @@ from tests.integration.faults.record import Record
 from tests.integration.faults.stalls import FaultInterval, Placement, unexplained_s
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
-INCARNATIONS = dict.fromkeys(NAMES, 1)
+WELL: NodeStatus = {"incarnation": 1, "table_version": 1, "has_lease": 1}
+STATUSES = dict.fromkeys(NAMES, WELL)
 NOT_DONE = NotEnoughReplicas("refused")
 UNKNOWN = OperationTimeout("timeout", maybe_applied=True)
 
@@ -49,14 +51,20 @@ def test_a_late_recovery_is_noted_once_and_awaited(monkeypatch: pytest.MonkeyPat
 
 def test_a_cluster_is_healthy_when_all_replicas_are_in_sync() -> None:
     seen = cluster_of_five(("n1", "n2", "n3"))
-    assert unhealthy_reason(seen, INCARNATIONS) == ""
-    assert "n2 runs as incarnation 9" in unhealthy_reason(seen, INCARNATIONS | {"n2": 9})
-    assert "n5 runs as incarnation None" in unhealthy_reason(seen, dict.fromkeys(NAMES[:4], 1))
-    assert "1 partitions" in unhealthy_reason(cluster_of_five(("n1", "n2", "n3"), ("n1", "n2")), INCARNATIONS)
+    assert unhealthy_reason(seen, STATUSES) == ""
+    assert "n2 runs as incarnation 9" in unhealthy_reason(seen, STATUSES | {"n2": {**WELL, "incarnation": 9}})
+    assert "n5 runs as incarnation None" in unhealthy_reason(seen, dict.fromkeys(NAMES[:4], WELL))
+    assert "1 partitions" in unhealthy_reason(cluster_of_five(("n1", "n2", "n3"), ("n1", "n2")), STATUSES)
     fenced = replace(seen, nodes=(replace(seen.nodes[0], state="fenced"), *seen.nodes[1:]))
-    assert unhealthy_reason(fenced, INCARNATIONS) == "n1 is fenced"
+    assert unhealthy_reason(fenced, STATUSES) == "n1 is fenced"
     without = replace(seen, nodes=(node("n1"), *seen.nodes[1:]))
-    assert unhealthy_reason(without, INCARNATIONS) == "the meta group has 4 voters"
+    assert unhealthy_reason(without, STATUSES) == "the meta group has 4 voters"
+
+
+def test_the_old_table_of_a_node_that_was_cut_off_does_not_show_health() -> None:
+    seen = cluster_of_five(("n1", "n2", "n3"))
+    assert "version 2" in unhealthy_reason(seen, STATUSES | {"n2": {**WELL, "table_version": 2}})
+    assert "no lease" in unhealthy_reason(seen, STATUSES | {"n1": {**WELL, "has_lease": 0}})
 
 
 # --- client scripts
