@@ -157,6 +157,7 @@ class ControlledCluster(ABC):
         """
         with self.connect() as client:
             self._checks.wait(lambda: self._checks.check_balanced(client, self.names[0]), timeout, _POLL_INTERVAL_S)
+        self._leaders_until = 0.0
 
     def drain(self, name: str, timeout: Duration = MOVE_TIMEOUT_S) -> None:
         """Move a running node's replicas and its vote to the other nodes, and wait for that. You can then `stop` it.
@@ -188,6 +189,7 @@ class ControlledCluster(ABC):
             drain = partial(self._checks.drain_node, client, address, name, is_failed=is_failed)
             self._checks.wait(drain, timeout, _POLL_INTERVAL_S)
             self._checks.wait(lambda: check_left(client, name, is_removed=is_failed), timeout, _POLL_INTERVAL_S)
+        self._leaders_until = 0.0
 
     # -- clients and partitions -----------------------------------------------------------------------------
 
@@ -247,7 +249,8 @@ class ControlledCluster(ABC):
     def _find_leader(self, key: bytes, what: str) -> str:
         self._check_open()
         if time.monotonic() >= self._leaders_until:
-            with self.connect() as client:
+            # A node that is cut off would still name itself as the leader.
+            with connect(self._checks.seeds_with_newest_table() or self.seeds, key_file=self._key) as client:
                 self._leaders = tuple(row.leader for row in client.cluster().partitions)
             self._leaders_until = time.monotonic() + _LEADERS_LAST_S
         leader = self._leaders[partition_of(key_slot(key), len(self._leaders))]

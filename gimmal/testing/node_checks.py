@@ -20,6 +20,7 @@ from gimmal.system.ports import NodeAddresses
 from gimmal.types import NodeStatus
 
 _ASK_TIMEOUT_S: Final = 2.0
+_SURVEY_TIMEOUT_S: Final = 0.25  # short, because each paused node uses all of it
 _ADMIN_TIMEOUT_S: Final = 5.0
 _ASK_AGAIN_S: Final = 0.02
 
@@ -97,6 +98,16 @@ class NodeChecks:
         ours = {name: Addresses(place.client, place.pubsub) for name, place in self._places.items()}
         with connect(next(iter(ours.values())).client, timeout=timeout, key_file=self._key) as client:
             return {node.name: next(iter(node.addresses.values())) for node in client.cluster().nodes} == ours
+
+    def seeds_with_newest_table(self) -> str:
+        """Return the client addresses of the nodes with a lease and the newest cluster table; empty if none replies."""
+        versions: dict[str, int] = {}
+        for address in [self._places[name].client for name in list(self._processes)]:
+            with contextlib.suppress(GimmalError):
+                status = ask_status(address, _SURVEY_TIMEOUT_S, self._key)
+                if status.get("has_lease"):
+                    versions[address] = int(status["table_version"])
+        return ",".join(address for address, version in versions.items() if version == max(versions.values()))
 
     def check_serving(self, name: str) -> NodeStatus:
         """Return the status of a node if it serves."""

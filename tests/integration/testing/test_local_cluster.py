@@ -267,6 +267,25 @@ def test_a_node_of_another_cluster_is_not_taken_for_ours(
 
 
 @pytest.mark.slow
+def test_a_node_that_is_cut_off_is_not_asked_for_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gimmal.testing.cluster._LEADERS_LAST_S", 0.0)
+    with LocalCluster(partitions=4) as cluster, cluster.connect(timeout=30.0) as db:
+        former = cluster.leader_of("key")
+        cluster.isolate(former)
+        db.incr("key")
+        assert former not in {cluster.leader_of("key") for _ in range(100)}  # a client chooses its node at random
+
+
+@pytest.mark.slow
+def test_the_leaders_are_asked_for_again_after_a_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gimmal.testing.cluster._LEADERS_LAST_S", 3600.0)
+    with LocalCluster(nodes=4, partitions=4) as cluster:
+        former = cluster.leader_of("key")
+        cluster.drain(former)
+        assert cluster.leader_of("key") != former
+
+
+@pytest.mark.slow
 def test_without_network_faults_nodes_serve_and_faults_are_refused() -> None:
     with LocalCluster(nodes=2, network_faults=False) as cluster, cluster.connect() as db:
         assert db.set("key", "value")
