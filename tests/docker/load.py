@@ -95,6 +95,7 @@ def under_load(cluster: HarshCluster, report: Callable[[str], None]) -> Iterator
             report(f"{kind}: the longest time without a write to a partition was {gap_s:.2f} s")
     if not violations:
         report(f"checked: {queue_load.done:,} messages are completed, and none is lost or was delivered after its ack")
+    cluster.wait_in_sync()  # on a busy machine, a replica can fall behind again until the load has stopped
     violations += check_data(cluster, record, report)
     assert not violations, "\n\n".join(violations)
 
