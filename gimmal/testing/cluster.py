@@ -230,13 +230,16 @@ class ControlledCluster(ABC):
     def leader_of(self, key: Key) -> str:
         """Return the name of the node that leads a key's partition.
 
+        One cluster table answers all calls for a second, so that a search through many keys is fast. To see a
+        failover, repeat the call until it names another node.
+
         Raises:
             NoRoute: no node replied, or the partition has no leader now.
         """
         return self._find_leader(encode_key(key), f"key {key!r}")
 
     def leader_of_queue(self, name: Key, shard: int = 0) -> str:
-        """Return the name of the node that leads the partition of a queue shard.
+        """Return the name of the node that leads the partition of a queue shard, as `leader_of` does for a key.
 
         Raises:
             NoRoute: no node replied, or the partition has no leader now.

@@ -269,6 +269,7 @@ def test_a_node_of_another_cluster_is_not_taken_for_ours(
 @pytest.mark.slow
 def test_a_node_that_is_cut_off_is_not_asked_for_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gimmal.testing.cluster._LEADERS_LAST_S", 0.0)
+    monkeypatch.setattr("gimmal.testing.node_checks._SURVEY_TIMEOUT_S", 30.0)  # any node can stall, but none is paused
     with LocalCluster(partitions=4) as cluster, cluster.connect(timeout=30.0) as db:
         former = cluster.leader_of("key")
         cluster.isolate(former)
