@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from gimmal.cluster.meta.voters import lacks_votes
 from gimmal.cluster.table import FENCED
 from gimmal.hashing import Assignment, Member, plan
 from gimmal.hashing.leaders import balance_leaders
@@ -93,6 +94,10 @@ def imbalance(cluster: "Cluster", replicas_max: Mapping[str, int] | None = None)
     voting = [node.name for node in cluster.nodes if node.role and not node.weight]
     if voting:
         return f"drained nodes have a vote: {', '.join(voting)}"
+    votes = Counter(node.zone for node in cluster.nodes if node.role)
+    for node in cluster.nodes:
+        if node.weight and node.state != FENCED and not node.role and lacks_votes(node.zone, votes):
+            return f"the zone of {node.name} will get another vote"
     nodes = planned(cluster, replicas_max)
     moving = sum(node.copied for node in nodes)
     if moving:

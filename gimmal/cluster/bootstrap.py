@@ -178,7 +178,7 @@ def bootstrap_configuration(members: Sequence[Registration]) -> Configuration:
     a cluster that no other node knows, while the other node bootstraps a second cluster.
     """
     voters, others = [members[0]], sorted(members[1:])
-    wanted = 2 if len(members) == 2 else voters_wanted(len(members))
+    wanted = 2 if len(members) == 2 else voters_wanted(len(members), (node.zone for node in members))
     while len(voters) < wanted:
         zones = Counter(voter.zone for voter in voters)
         chosen = min(others, key=lambda node: (zones[node.zone], node.name))

@@ -147,7 +147,8 @@ class NodeChecks:
         # Two of three voters may run. But with fewer than five running nodes, a group may go down to three voters.
         wanted = min(voters_wanted(len(self._places)), voters_wanted(max(len(running), 3)), len(running))
         if roles["leader"] == 1 and 1 + roles["voter"] < wanted:
-            wanted = min(wanted, voters_wanted(self._undrained_count(running[0])))
+            zones = self._undrained_zones(running[0])
+            wanted = min(wanted, voters_wanted(len(zones), zones))
         if running and (roles["leader"] != 1 or roles["leader"] + roles["voter"] < wanted):
             reason = ", ".join(f"{name} is {status['meta_role']}" for name, status in status_by_name.items())
             raise NotYet(running[0], f"did not get a meta group of {wanted} voters", reason)
@@ -176,11 +177,11 @@ class NodeChecks:
             raise NotYet(name, "did not confirm the cluster table", reason)
         return status
 
-    def _undrained_count(self, name: str) -> int:
-        """Ask a node how many nodes may vote. A command, or an earlier cluster in the directory, may drain some."""
+    def _undrained_zones(self, name: str) -> list[str]:
+        """Ask a node for the zone of each node that may vote. A command, or an earlier cluster, may drain some."""
         try:
             with connect(self._places[name].client, timeout=_ASK_TIMEOUT_S, key_file=self._key) as client:
-                return sum(node.weight > 0 for node in client.cluster().nodes if node.name in self._places)
+                return [node.zone for node in client.cluster().nodes if node.weight and node.name in self._places]
         except (NoRoute, OperationTimeout) as error:
             raise NotYet(name, "did not send the cluster table", str(error)) from None
 

@@ -3,6 +3,7 @@
 The real planner decides. The model has no messages: a running voter replies at once, and has all entries.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from itertools import combinations
@@ -43,6 +44,7 @@ class _Node(NamedTuple):
     name: str
     health: str = _WELL
     is_drained: bool = False
+    zone: str = ""
 
     @property
     def voter(self) -> str:
@@ -51,9 +53,13 @@ class _Node(NamedTuple):
     def row(self) -> NodeRow:
         status = FENCED if self.health in _FENCED_FOR_S else ALIVE
         row = NodeRow(
-            self.name, 1, b"", self.voter, zone="", weight=1, status=status, peer="", networks=(), changed_at=1
+            self.name, 1, b"", self.voter, zone=self.zone, weight=1, status=status, peer="", networks=(), changed_at=1
         )
         return row._replace(assigned_weight=0) if self.is_drained else row
+
+
+def _node(number: int, zones: str) -> _Node:
+    return _Node(_NAMES[number], zone=zones[number : number + 1])
 
 
 def _tolerance(configuration: Configuration, running: set[str]) -> int:
@@ -66,6 +72,7 @@ class _Group:
     nodes: tuple[_Node, ...]
     configuration: Configuration
     events_left: int = 2
+    zones: str = ""  # of all nodes that may join, in the order of their names
 
     def key(self) -> Self:
         return self
@@ -86,7 +93,7 @@ class _Group:
 
     def _new_events(self) -> Iterator[tuple[str, Self]]:
         if len(self.nodes) < len(_NAMES):
-            yield "a node joins", replace(self, nodes=(*self.nodes, _Node(_NAMES[len(self.nodes)])))
+            yield "a node joins", replace(self, nodes=(*self.nodes, _node(len(self.nodes), self.zones)))
         for node in self.nodes:
             if node.health == _WELL:
                 yield f"{node.name} fails", self._with(node._replace(health=_SILENT))
@@ -119,23 +126,46 @@ class _Group:
             step = step.completed() if step.is_joint else planner.next_configuration(raft, table, _NOW)
         return steps
 
+    def _changes(self, steps: list[Configuration]) -> Iterator[list[Configuration]]:
+        """Divide the steps wherever the group lacks nothing but a better spread. A new change begins there."""
+        usable = {node.voter for node in self.nodes if node.health in (_WELL, _EMPTY) and not node.is_drained}
+        begin = 0
+        for number, step in enumerate(steps):
+            is_complete = len(step.members) == len(steps[-1].voters) and usable.issuperset(step.voters)
+            if number == len(steps) - 1 or (self.zones and is_complete and not step.learners):
+                yield steps[begin : number + 1]
+                begin = number
+
     def _check(self, steps: list[Configuration], running: set[str]) -> None:
         first, last, shown = steps[0], steps[-1], str([step.electorates for step in steps])
         require(len(steps) < _STEPS_MAX, "a change ends", shown)
         require({*last.voters} - {*first.voters} <= running, "only running nodes are promoted", shown)
         at_ends = min(_tolerance(first, running), _tolerance(last, running))
         require(all(_tolerance(step, running) >= at_ends for step in steps), "no step tolerates fewer failures", shown)
-        if not first.is_joint and len(steps) > 2:
+        for change in self._changes(steps) if not first.is_joint else ():
             for left in map(running.difference, combinations(sorted(running), 2)):
-                survives = [_tolerance(step, left) >= 0 for step in steps]
+                survives = [_tolerance(step, left) >= 0 for step in change]
                 if survives[0] and survives[-1]:
                     require(all(survives), "each step survives what both ends survive", f"{shown} with {sorted(left)}")
         if len(running) == len(self.nodes):
-            is_settled = not last.learners and len(last.voters) == voters_wanted(self._undrained_count())
+            zones = [node.zone for node in self.nodes if not node.is_drained]
+            is_settled = not last.learners and len(last.voters) == voters_wanted(len(zones), zones)
             require(is_settled, "a healthy cluster has the wanted voters", shown)
+            votes = Counter(node.zone for node in self.nodes if node.voter in last.voters)
+            is_spread = len(set(zones)) < 3 or 2 * max(votes.values()) < len(last.voters)
+            require(is_spread, "none of three zones keeps a majority", shown)
+        if len(last.voters) == len(first.voters) and not first.is_joint:
+            require(_tolerance(last, running) >= _tolerance(first, running), "an exchange weakens nothing", shown)
 
 
 @pytest.mark.parametrize("size", slow_after(1, range(1, len(_NAMES) + 1)))
 def test_no_change_of_voters_weakens_the_group(size: int) -> None:
     voters = tuple(_NAMES[: voters_wanted(size)])
     assert explore(_Group(tuple(map(_Node, _NAMES[:size])), Configuration(voters, ()))) > 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("zones", "size"), [("xxyzyz", 4), ("xxxyzy", 5), ("xxxxyz", 5), ("xxxyyz", 6)])
+def test_no_zone_keeps_a_majority_of_the_voters(zones: str, size: int) -> None:
+    nodes = tuple(_node(number, zones) for number in range(size))
+    assert explore(_Group(nodes, Configuration(tuple(_NAMES[: voters_wanted(size)]), ()), zones=zones)) > 1

@@ -4,6 +4,7 @@ Safety alone would hold for a cluster that does nothing. So each schedule ends w
 conditions must be met within a limit of virtual time.
 """
 
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from gimmal.cluster.table import ALIVE, Table
@@ -13,9 +14,14 @@ if TYPE_CHECKING:
     from tests.sim.cluster.world import World
 
 
-def voters_wanted(nodes: int) -> int:
-    """Return the number of voters: 1 below three nodes, 3 from three, and 5 from five."""
-    return 1 if nodes < 3 else 3 if nodes < 5 else 5
+def voters_wanted(nodes: int, zones: list[str]) -> int:
+    """Return the number of voters: 1 below three nodes, 3 from three, and 5 from five.
+
+    It stays at 3 if one of three or more zones would have three of five voters.
+    """
+    sizes = Counter(zones).values()
+    is_lopsided = len(sizes) >= 3 and sum(min(size, 2) for size in sizes) < 5
+    return 1 if nodes < 3 else 3 if nodes < 5 or is_lopsided else 5
 
 
 def members(world: "World") -> list[Host]:
@@ -66,7 +72,9 @@ def _has_wanted_voters(table: Table) -> bool:
     alive = {row.voter for row in table.nodes if row.effective_weight and row.status == ALIVE}
     if len(alive) == 4 and len(table.voters) == 5:
         return alive < set(table.voters) <= candidates
-    return len(table.voters) == voters_wanted(len(alive)) and alive.issuperset(table.voters)
+    # A failed node counts for its zone until it has been fenced for long.
+    zones = [[row.zone for row in table.nodes if row.voter in counted] for counted in (alive, candidates)]
+    return len(table.voters) in [voters_wanted(len(alive), one) for one in zones] and alive.issuperset(table.voters)
 
 
 def _unmet_conditions_of(host: Host, table: Table) -> list[str]:
