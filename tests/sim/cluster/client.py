@@ -2,7 +2,7 @@
 
 A connection joins a client and one process of a node. Like TCP, it delivers messages in order and once, or it breaks
 and delivers nothing more. It breaks when a message meets a cut link, when the node crashes, and at random if the
-network drops messages. Both ends detect that later. Clogged and slow links delay messages. The client reconnects until
+network drops messages. Both ends detect that later. Clogged, slow and narrow links delay messages. The client reconnects until
 it succeeds; the node sees a new connection as another peer.
 """
 
@@ -250,7 +250,8 @@ class Clients:
             machine.core.on_blocked(address, message)
             return
         host = connection.host
-        arrival = None if connection.is_broken else self.arrival(machine, host.address)
+        left_at = self._network.link(machine, host.address).transmit(message, self._world.now)
+        arrival = None if connection.is_broken else self.arrival(machine, host.address, left_at)
         if arrival is None:
             self._break(connection, self._rng.choice(_DETECTED_WITHIN_S))
             return
@@ -265,7 +266,8 @@ class Clients:
             connection = self._connection_by_peer.get(peer)
             if connection is None:
                 continue
-            arrival = self.arrival(host, connection.machine.address, at)
+            address = connection.machine.address
+            arrival = self.arrival(host, address, self._network.link(host, address).transmit(message, at))
             if arrival is None:
                 self._break(connection, self._rng.choice(_DETECTED_WITHIN_S))
                 continue

@@ -3,6 +3,8 @@
 A link can delay, drop, duplicate and reorder messages. A clogged link holds them back and then delivers them together.
 A cut link drops new messages; those already in flight arrive. Cuts are counted, so that partitions can overlap.
 
+A link may have a bandwidth. A message then takes the time of its bytes, after those that were sent before it.
+
 Messages are passed as objects, because their fields are immutable and only the sender writes the header. Some schedules
 pass each message through the codec. A message to a machine without a process is answered with `Refused` or
 `Unreachable`, like a TCP connection; across a cut there is no answer.
@@ -12,10 +14,12 @@ import copy
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from gimmal.wire.codec import decode, encode
+from gimmal.wire.messages import Message
 from gimmal.wire.peer_messages import FROM_NODES, PeerMessage, SnapshotChunk
 
 if TYPE_CHECKING:
@@ -48,7 +52,7 @@ class NetworkConditions:
     """Conditions of all links for a whole schedule. Probabilities are per message, times in seconds.
 
     `refusal` is the probability that a machine without a process refuses connections. With 0, peers get no signal of
-    its failure.
+    its failure. `bytes_per_s` is the bandwidth of each link, also of those from and to clients.
     """
 
     delay_least_s: float = 0.0002
@@ -58,12 +62,16 @@ class NetworkConditions:
     is_reordering: bool = False
     refusal: float = 1.0
     uses_codec: bool = False
+    bytes_per_s: float = inf
 
 
 class Link:
-    """One direction between two machines."""
+    """One direction between two machines. Only a link with a bandwidth counts its `carried_bytes`."""
 
     __slots__ = (
+        "busy_until",
+        "bytes_per_s",
+        "carried_bytes",
         "clogged_until",
         "cuts",
         "duplication",
@@ -80,12 +88,24 @@ class Link:
         self.clogged_until = 0.0
         self.last_arrival = 0.0
         self.slow_until = 0.0
+        self.busy_until = 0.0
+        self.carried_bytes = 0
         self.set_conditions(conditions)
 
     def set_conditions(self, conditions: NetworkConditions) -> None:
         self.loss = conditions.loss
         self.duplication = conditions.duplication
         self.is_reordering = conditions.is_reordering
+        self.bytes_per_s = conditions.bytes_per_s
+
+    def transmit(self, message: Message, at: float) -> float:
+        """Return when the last byte of a message has left the sender."""
+        if self.bytes_per_s == inf:
+            return at
+        size_bytes = len(encode(message))
+        self.carried_bytes += size_bytes
+        self.busy_until = max(self.busy_until, at) + size_bytes / self.bytes_per_s
+        return self.busy_until
 
 
 class Network:
@@ -141,6 +161,7 @@ class Network:
         if chance < link.loss:
             self._counts["messages_lost"] += 1
             return
+        at = link.transmit(message, at)
         delay_s = self._delays_s[self._bits(_DELAYS_BITS)]
         arrival = at + delay_s
         if at < link.slow_until:  # messages keep their order, so a later arrival would block the link after its healing
