@@ -2,8 +2,8 @@
 
 A connection joins a client and one process of a node. Like TCP, it delivers messages in order and once, or it breaks
 and delivers nothing more. It breaks when a message meets a cut link, when the node crashes, and at random if the
-network drops messages. Both ends detect that later. Clogged, slow and narrow links delay messages. The client reconnects until
-it succeeds; the node sees a new connection as another peer.
+network drops messages. Both ends detect that later. Clogged, slow and narrow links delay messages. The client
+reconnects until it succeeds; the node sees a new connection as another peer.
 """
 
 from collections.abc import Callable, Generator
