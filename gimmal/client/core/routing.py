@@ -3,7 +3,7 @@
 Operations go to the partition's leader. Reads with `consistency="any"` take turns among its replicas (`any_link`).
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from typing import Final
 
 from gimmal.client.core.address_book import AddressBook
@@ -101,23 +101,6 @@ class Routes:
             links = tuple(self._link_by_name[name] for name in names if name in self._link_by_name)
             self._links_by_partition[partition] = links
         return links
-
-    def addresses_of_replicas(self, partitions: Iterable[int]) -> list[str]:
-        """Return the addresses of all nodes that have replicas of partitions or get one, failed nodes included.
-
-        A failed node may be back and lead before this client has the newer table. Likewise, it may not know yet
-        which node is behind a forwarded port now, so with forwarded nodes all seeds count. Any thread may call this.
-        """
-        table, book = self._table, self._address_book
-        if table is None:
-            return []
-        names = {name for partition in partitions for name in table.partitions[partition].assigned}
-        addresses = [book.address_of(row) for row in table.nodes if row.name in names]
-        if book.forwarded:
-            addresses.extend(book.seeds)
-            # A seed may be a load balancer, which has only been faster than the advertised address.
-            addresses += [at for at, link in self.links.items() if at in book.on_trial and not link.is_foreign]
-        return [address for address in dict.fromkeys(addresses) if address]
 
     def unreachable_nodes(self) -> list[str]:
         """Return the names of the alive nodes without a connection of their own, if the client has any connection."""

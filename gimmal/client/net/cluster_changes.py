@@ -9,9 +9,9 @@ from gimmal.security.escaping import escaped
 logger = logging.getLogger("gimmal.client")
 
 
-def log_changes(before: Table | None, table: Table | None) -> None:
+def log_changes(before: Table | None, table: Table) -> None:
     """Log one line if nodes or leaders differ between two tables of a cluster."""
-    if before is None or table is None or before.cluster != table.cluster or not logger.isEnabledFor(logging.INFO):
+    if before is None or before.cluster != table.cluster or not logger.isEnabledFor(logging.INFO):
         return
     changes = [f"node {node.name} {event}" for node in table.nodes if (event := _event(before.node(node.name), node))]
     rows = zip(before.partitions, table.partitions, strict=True)

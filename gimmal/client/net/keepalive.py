@@ -2,14 +2,12 @@
 
 A client sends a keepalive once a second, from the time at which it holds messages or waits for some. It names the
 client to which the connection belongs. While the connection is open, the client is alive. ZeroMQ's own heartbeats keep
-it open, also if no thread of the program can run. A thread with its own sockets sends the keepalives to all nodes with
-replicas of the partitions concerned, because each may be the next leader. Details: `docs/explanation/client.md`.
+it open, also if no thread of the program can run. A thread with its own sockets sends the keepalives, and
+`gimmal.client.core.keepalives` decides to which nodes. Details: `docs/explanation/client.md#keepalives`.
 
 After a change of IP addresses, keepalives may reach the wrong node, and the right one would consider this client lost.
-So a keepalive names the incarnation for which it is meant, and a node replies only if it is a different one. After such
-a reply, the thread resolves the host name again.
-
-An idle client keeps these connections, because a node cannot tell the end of one from a crash.
+So a keepalive names the incarnation for which it is meant, and a different one replies. After such a reply, the thread
+resolves the host name again.
 
 When the client or the program ends, the thread sends a `Disconnect` instead. Then nodes redeliver the messages of the
 client at once, without counting a failure.
@@ -17,38 +15,41 @@ client at once, without counting a failure.
 
 import atexit
 import contextlib
+import math
 import os
 import sys
 import threading
 import time
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from random import SystemRandom
 from typing import TYPE_CHECKING, Final
 
 import zmq
 
-from gimmal.client.core.address_book import AddressBook
+from gimmal.client.core.keepalives import EVERY_S, Keepalives
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.net.sockets import NodeSockets
 from gimmal.client.per_process import PerProcess
-from gimmal.cluster.table import SHARED_INCARNATION, Table
+from gimmal.cluster.table import SHARED_INCARNATION
 from gimmal.errors import NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.messages import TO_CLIENTS, Disconnect, KeepAlive
+from gimmal.wire.messages import TO_CLIENTS, KeepAlive, Message
 
 if TYPE_CHECKING:
     from gimmal.client.core.machine import ClientCore
 
-EVERY_S: Final = 1.0
-_FRAMES_KEPT: Final = 2
+READ_EVERY_S: Final = 0.2
+"""The thread does not wait on its sockets, because ZeroMQ would block all greenlets under gevent."""
+FRAMES_KEPT: Final = 2
 _REPLACE_AFTER_S: Final = 5.0
 _OPTIONS: Final = {
-    zmq.SNDHWM: _FRAMES_KEPT,
+    zmq.SNDHWM: FRAMES_KEPT,
     zmq.RCVHWM: 0,  # replies are bounded by the keepalives; a full queue would stop the heartbeats
-    zmq.MAXMSGSIZE: limits.PLAIN_FRAME_BYTES_MAX + limits.ENCRYPTION_BYTES,
+    zmq.MAXMSGSIZE: limits.MESSAGE_BYTES_MAX + limits.ENCRYPTION_BYTES,
     zmq.HEARTBEAT_IVL: 500,  # each costs the node CPU time; with fewer, a shorter pause would close the connection
     zmq.HEARTBEAT_TIMEOUT: 3_000,
     zmq.HEARTBEAT_TTL: 3_000,  # after this time without a heartbeat, the node closes the connection
@@ -121,46 +122,35 @@ def _run(
     has_two_keys = key is not None and len(key.cluster) > 1
     every_s = EVERY_S / 5 if has_two_keys else EVERY_S
     sockets = NodeSockets(zmq.DEALER, {**_OPTIONS, zmq.IMMEDIATE: int(has_two_keys)}, lambda: None, key)
-    keepalive_by_address: dict[str, KeepAlive] = {}
-    disconnect = b""
+    keepalives, client = Keepalives(SystemRandom(), every_s), b""
     failures: Counter[str] = Counter()
     try:
         while True:
             deliveries, core = find_deliveries(), find_core()
-            has_ended = stopped.is_set() or deliveries is None or core is None
-            if deliveries is not None and core is not None and core.table is not None:
-                partitions = deliveries.partitions()
-                kept = [address for address in sockets.by_address if address in core.links]
-                _connect(sockets, kept + (core.addresses_of_replicas(partitions) if partitions else []))
-                keepalive_by_address = _keepalives(sockets.by_address, core.table, core.address_book, deliveries.client)
-                disconnect = encode(Disconnect(core.table.cluster, 0, 0, core.table.version, deliveries.client))
-            for address in list(sockets.by_address):
-                keepalive = keepalive_by_address[address]
-                _check_node(sockets, address, keepalive)
-                is_sent = _send(sockets, address, disconnect if has_ended else encode(keepalive))
+            if deliveries is None or core is None:
+                break
+            _receive(sockets, keepalives)
+            client, is_stopped = deliveries.client, stopped.is_set()
+            now = math.inf if is_stopped else time.monotonic()  # a last round adds the nodes of the latest deliveries
+            outbox = keepalives.tick(core, client, deliveries.partitions, now)
+            del deliveries, core
+            _connect(sockets, keepalives.addresses)
+            if is_stopped:
+                break
+            for address, message in outbox:
+                is_sent = _send(sockets, address, message)
                 failures[address] = 0 if is_sent else failures[address] + 1
+                if not is_sent:
+                    keepalives.on_unreachable(address)
                 if key is not None and failures[address] * every_s >= _REPLACE_AFTER_S:
                     failures[address] = 0
                     sockets.close(address)  # the node may have refused the key, then ZeroMQ does not connect again
-            del deliveries, core
-            if has_ended:
-                sockets.linger(_LINGER_MS)
-                return
-            stopped.wait(every_s)
+            stopped.wait(min(READ_EVERY_S, keepalives.round_at - time.monotonic()))
+        for address, message in keepalives.disconnects(client):
+            _send(sockets, address, message)
+        sockets.linger(_LINGER_MS)
     finally:
         sockets.close_all()
-
-
-def _keepalives(addresses: Iterable[str], table: Table, book: AddressBook, client: bytes) -> dict[str, KeepAlive]:
-    """Return the keepalive for each address."""
-    incarnations = {
-        book.address_of(row): row.incarnation
-        for row in sorted(table.nodes, key=lambda row: row.incarnation)  # the latest node at an address counts
-    }
-    return {
-        address: KeepAlive(table.cluster, 0, incarnations.get(address, 0), table.version, client)
-        for address in addresses
-    }
 
 
 def _connect(sockets: NodeSockets, addresses: list[str]) -> None:
@@ -169,27 +159,30 @@ def _connect(sockets: NodeSockets, addresses: list[str]) -> None:
         sockets.close(address)
     for address in addresses:
         if address not in sockets.by_address:
-            with contextlib.suppress(NoRoute):  # no descriptor is left: retried each second
+            with contextlib.suppress(NoRoute):  # no descriptor is left: retried in the next turn
                 sockets.open(address)
     sockets.connect_found()
 
 
-def _check_node(sockets: NodeSockets, address: str, keepalive: KeepAlive) -> None:
-    """Check a name if its node has replied, or could not tell that the keepalives are meant for another one."""
-    reply = None
-    with contextlib.suppress(zmq.Again, RemoteProtocolError):
-        while True:
-            reply = decode(sockets.by_address[address].recv(zmq.NOBLOCK), TO_CLIENTS)
-    if reply is not None:
-        sockets.check_name(address, reply.cluster, reply.source, time.monotonic())
-    elif keepalive.destination == SHARED_INCARNATION:
-        sockets.check_name(address, keepalive.cluster, keepalive.destination, time.monotonic())
+def _receive(sockets: NodeSockets, keepalives: Keepalives) -> None:
+    """Pass on all replies, and check the name of each node that is not the expected one."""
+    for address, socket in sockets.by_address.items():
+        with contextlib.suppress(zmq.Again, RemoteProtocolError):
+            while True:
+                reply = decode(socket.recv(zmq.NOBLOCK), TO_CLIENTS)
+                if not keepalives.is_from_expected_node(address, reply):
+                    sockets.check_name(address, reply.cluster, reply.source, time.monotonic())
+                keepalives.receive(address, reply)
 
 
-def _send(sockets: NodeSockets, address: str, frame: bytes) -> bool:
-    """Send a frame; return False if there is no connection."""
+def _send(sockets: NodeSockets, address: str, message: Message) -> bool:
+    """Send a message; return False if there is no connection."""
+    if address not in sockets.by_address:
+        return False
+    if isinstance(message, KeepAlive) and message.destination == SHARED_INCARNATION:  # a wrong node would not reply
+        sockets.check_name(address, message.cluster, message.destination, time.monotonic())
     try:
-        sockets.by_address[address].send(frame, zmq.NOBLOCK)
+        sockets.by_address[address].send(encode(message), zmq.NOBLOCK)
     except zmq.Again:  # not connected
         if address in sockets.found_by_address:
             sockets.search(address)

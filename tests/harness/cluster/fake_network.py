@@ -30,6 +30,8 @@ T = TypeVar("T")
 
 CLUSTER = bytes(range(16))
 PARTITIONS = 64
+UNANSWERED_PEER = b"unanswered"
+"""A connection whose replies are dropped."""
 STEPS_MAX = 200_000
 DROP = None
 PEER_DELAY_S = 0.0005
@@ -255,6 +257,8 @@ class World:
         outgoing = end_turn(core, self.instant())
         core.take_request()  # there is no meta group
         for identity, reply in outgoing.for_clients:
+            if identity == UNANSWERED_PEER:
+                continue
             if isinstance(reply, Reply):
                 self.answered.update((identity, number) for number in reply.numbers)
             client = next(client for client in self.clients if client.identity == identity)

@@ -9,7 +9,7 @@ reconnects until it succeeds; the node sees a new connection as another peer.
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
@@ -23,6 +23,7 @@ from tests.sim.cluster.network import Link
 if TYPE_CHECKING:
     from collections import Counter
 
+    from tests.sim.cluster.keepalives import KeepaliveThread
     from tests.sim.cluster.network import Network
     from tests.sim.cluster.world import World
 
@@ -111,6 +112,14 @@ class Clients:
         self._flush(machine)
         return machine
 
+    def add_beside(self, machine: ClientMachine, core: "KeepaliveThread") -> ClientMachine:
+        """Start the keepalive thread of a client. It has its own connections, over the links of that machine."""
+        # It has the methods of a core that the connections call.
+        thread = ClientMachine(machine.name, cast("ClientCore", core), machine.on_done, machine.links)
+        self._running.append(thread)
+        self._flush(thread)
+        return thread
+
     def close(self, machine: ClientMachine) -> None:
         """Close a private client. Its last messages may still arrive."""
         self._counts["clients_ended_sessions"] += machine.core.end_sessions()
@@ -145,10 +154,6 @@ class Clients:
             return None
         assert isinstance(step, Call)
         return step
-
-    def send(self, machine: ClientMachine, address: str, message: Message) -> None:
-        """Send a message that is not part of a call."""
-        self._send(machine, address, message)
 
     # -- a client's turn --------------------------------------------------------------------------------------
 

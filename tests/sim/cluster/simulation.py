@@ -31,6 +31,7 @@ from tests.sim.cluster.node_subject import PARTITIONS
 from tests.sim.cluster.operator import Operator
 from tests.sim.cluster.plan import Plan, draw_plan
 from tests.sim.cluster.queue_workload import QueueWorkload
+from tests.sim.cluster.quiet_holders import FOLLOW, QuietHolders
 from tests.sim.cluster.recovery.damage import Damage
 from tests.sim.cluster.recovery.disasters import Disasters
 from tests.sim.cluster.recovery.lone_restarts import plan_lone_restarts
@@ -85,6 +86,7 @@ class Simulation:
         self.operator = Operator(self.world, plan, self.budget)
         self.workload = Workload(self.world, plan, self.clients)
         self.queues = QueueWorkload(self.world, plan, self.clients)
+        self.quiet_holders = QuietHolders(self.world, plan, self.clients)
         self.channels = ChannelWorkload(self.world, plan, self.clients)
         self.transactions = TransactionWorkload(self.world, plan, self.clients)
         self.lists = ListWorkload(self.world, plan, self.clients)
@@ -267,6 +269,7 @@ class Simulation:
         self.times.begin()
         self.workload.begin()
         self.queues.begin()
+        self.quiet_holders.begin()
         self.channels.begin()
         self.transactions.begin()
         self.lists.begin()
@@ -348,6 +351,7 @@ class Simulation:
         """Make the checks that need a cluster without any fault."""
         world, plan = self.world, self.plan
         self._check_placement()
+        self._eventually(FOLLOW, _ENDS_IN_S, self.quiet_holders.unheard)
         if kinds.OUTAGE in plan.kinds and plan.batches:
             check_outage(world, self.faults, self.workload, Random(f"outage {plan.seed} at the end"))
         elif kinds.SLOW_NODE in plan.kinds and plan.batches:

@@ -6,7 +6,6 @@ from random import Random
 
 import pytest
 
-from gimmal.cluster.table import ALIVE
 from gimmal.errors import NotEnoughReplicas, OperationTimeout, Overloaded, Unavailable
 from gimmal.store import keys as kv
 from gimmal.store.sessions import OPEN_SESSION
@@ -528,29 +527,3 @@ def test_a_refusal_concerns_one_attempt_only(trio: Trio, refusal: Refusal, alone
     error = outcome.error()
     assert type(error).__name__ == uncertain
     assert getattr(error, "maybe_applied", True)
-
-
-def test_a_client_with_deliveries_sends_keepalives_to_fenced_replicas(trio: Trio) -> None:
-    """They may lead again before the client has the new table, and would otherwise expire its leases."""
-    client = trio.connect()
-    trio.become(trio.without("n2"))
-    client.incr("key")
-    trio.run(1.0)
-    assert client.core.table is not None
-    assert [row.name for row in client.core.table.nodes if row.status != ALIVE] == ["n2"]
-    assert len(client.core.addresses_of_replicas([trio.partition("key")])) == 3
-
-
-def test_a_client_sends_keepalives_to_nodes_that_are_getting_a_replica(trio: Trio) -> None:
-    client = trio.connect()
-    version = trio.table.version + 1
-    rows = tuple(
-        row._replace(replicas=("n1", "n2"), adding=("n3",), version=row.version + 1, changed_at=version)
-        for row in trio.table.partitions
-    )
-    trio.become(replace(trio.table, version=version, partitions=rows))
-    client.incr("key")
-    trio.run(1.0)
-    assert client.core.table is not None
-    assert client.core.table.version == version
-    assert len(client.core.addresses_of_replicas([trio.partition("key")])) == 3

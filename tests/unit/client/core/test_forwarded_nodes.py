@@ -1,8 +1,11 @@
 """A client reaches a node at a seed if, and only as long as, its advertised address does not lead to it."""
 
+from random import Random
+
 import pytest
 
 from gimmal.client.cluster_info import cluster_info
+from gimmal.client.core.keepalives import Keepalives
 from gimmal.cluster.table import Table
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import FetchStatus, Request, Status
@@ -94,7 +97,8 @@ def test_a_load_balancer_that_reconnects_first_is_not_taken_for_a_tunnel() -> No
 
 def test_keepalives_go_to_every_address_that_may_lead_to_a_forwarded_node() -> None:
     client = Tunnels().connect(TUNNELS)
-    assert set(client.core.addresses_of_replicas([0])) == {*TUNNELS, *ADVERTISED}
+    outbox = Keepalives(Random(1)).tick(client.core, bytes(16), lambda: [0], 0.0)
+    assert {address for address, _ in outbox} == {*TUNNELS, *ADVERTISED}
 
 
 def test_seeds_that_nodes_advertise_are_not_asked_for_their_names() -> None:

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,9 +15,10 @@ import pytest
 import zmq
 
 from gimmal.client.core.address_book import AddressBook
+from gimmal.client.core.keepalives import EVERY_S
 from gimmal.client.deliveries import Deliveries, Receipt
-from gimmal.client.net.keepalive import EVERY_S, Keepalive, _watch_end_of_process
-from gimmal.cluster.table import SHARED_INCARNATION
+from gimmal.client.net.keepalive import Keepalive, _watch_end_of_process
+from gimmal.cluster.table import SHARED_INCARNATION, Table
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import FROM_CLIENTS, ErrorCode, ErrorReply, KeepAlive
 from tests.harness.cluster.tables import DEFAULT_NETWORK, StaticNode, static_table
@@ -28,21 +30,23 @@ CLUSTER = b"k" * 16
 
 
 class FakeSession:
-    """A session that has the addresses of replicas."""
+    """A core whose table has a replica of each partition at each of some addresses."""
 
-    def __init__(self, addresses: list[str]) -> None:
-        self.table: Any = SimpleNamespace(cluster=CLUSTER, version=9, nodes=())
+    def __init__(self, addresses: list[str], incarnation: int = 7) -> None:
         self.address_book = AddressBook((), DEFAULT_NETWORK)
-        self.addresses = addresses
-        self.requested: list[frozenset[int]] = []
+        self.table: Table | None = None
+        if addresses:
+            self.have_replicas_at(addresses, incarnation)
 
-    @property
-    def links(self) -> dict[str, None]:
-        return dict.fromkeys(self.addresses)
-
-    def addresses_of_replicas(self, partitions: frozenset[int]) -> list[str]:
-        self.requested.append(partitions)
-        return self.addresses
+    def have_replicas_at(self, addresses: list[str], incarnation: int = 7) -> None:
+        nodes = [StaticNode(f"n{number}", address, "", "") for number, address in enumerate(addresses)]
+        table, names = static_table(CLUSTER, nodes, partitions=64), tuple(node.name for node in nodes)
+        self.table = replace(
+            table,
+            version=9,
+            nodes=tuple(row._replace(incarnation=incarnation) for row in table.nodes),
+            partitions=tuple(row._replace(replicas=names) for row in table.partitions),
+        )
 
 
 @pytest.fixture
@@ -79,9 +83,8 @@ def test_a_client_with_deliveries_keeps_sending_keepalives(router: tuple[Any, st
     assert threads() == [], "keepalives begin with the first consume"
     at.add([Receipt(b"q", b"default", 0, 5, 7, bytes(16))], at.partition_of(b"{q/0}"), 30.0)
     (thread,) = threads()
-    assert received(socket, 3.0) == KeepAlive(CLUSTER, 0, 0, 9, CLIENT)
-    assert received(socket, 3.0) == KeepAlive(CLUSTER, 0, 0, 9, CLIENT)
-    assert session.requested[0] == at.partitions()
+    assert received(socket, 3.0) == KeepAlive(CLUSTER, 0, 7, 9, CLIENT)
+    assert received(socket, 3.0) == KeepAlive(CLUSTER, 0, 7, 9, CLIENT)
     keepalive.stop()
     assert ends(thread)
 
@@ -102,7 +105,7 @@ def test_an_idle_client_keeps_its_connection_while_the_node_is_in_the_cluster(ro
             if not number:
                 at.consume_ended([3])
         assert len(peers) == 1
-        session.addresses = []
+        session.have_replicas_at(["127.0.0.1:1"])
         assert any(received(socket, 1.5 * EVERY_S) is None for _ in range(20))
     finally:
         keepalive.stop()
@@ -118,7 +121,7 @@ def test_a_missing_node_does_not_stop_keepalives_to_the_others(router: tuple[Any
     at.consume_started([3])
     (thread,) = threads()
     assert received(socket, 3.0) is not None
-    session.addresses = []
+    session.have_replicas_at(["127.0.0.1:1"])
     received(socket, 1.2 * EVERY_S)
     assert received(socket, 1.5 * EVERY_S) is None
     keepalive.stop()
@@ -197,9 +200,7 @@ def test_keepalives_leave_the_wrong_node(incarnation: int, monkeypatch: pytest.M
     with ExitStack() as stack:
         (wrong_port, wrong), (right_port, right) = listening(stack), listening(stack)
         names.ends["node"] = [("127.0.0.1", wrong_port)]
-        keepalive, session = Keepalive(), FakeSession(["node:1"])
-        table = static_table(CLUSTER, [StaticNode("node", "node:1", "node:1", "node:1")], partitions=4)
-        session.table.nodes = [row._replace(incarnation=incarnation) for row in table.nodes]
+        keepalive, session = Keepalive(), FakeSession(["node:1"], incarnation)
         deliveries = Deliveries(64, CLIENT, keepalive.start)
         keepalive.watch(deliveries, session)  # type: ignore[arg-type]
         stack.callback(keepalive.join, WAIT_S)

@@ -13,7 +13,7 @@ from gimmal.store.keys import record_bytes
 from gimmal.store.transactions.read_versions import VERSIONED
 from gimmal.types import Command, Instant
 from gimmal.wire import commands, limits
-from gimmal.wire.codec import decode, frames, pack_value
+from gimmal.wire.codec import decode, encode, frames, pack_value
 from gimmal.wire.messages import (
     ErrorCode,
     ErrorReply,
@@ -102,7 +102,7 @@ def test_a_request_to_another_incarnation_is_moved(core: DataPlane) -> None:
     assert status_of(core)["moved"] == 2
 
 
-def test_only_a_keepalive_for_another_incarnation_gets_a_reply() -> None:
+def test_a_keepalive_for_another_incarnation_gets_an_error() -> None:
     core = new_core(table=TWO_NODES)
     for destination in (0, core.incarnation):
         core.receive(b"peer", KeepAlive(CLUSTER, 0, destination, 1, bytes(16)), START)
@@ -111,6 +111,15 @@ def test_only_a_keepalive_for_another_incarnation_gets_a_reply() -> None:
     assert isinstance(reply, ErrorReply)
     assert reply.text.startswith("this is n1, not n2")
     assert not core.counters["protocol_errors"]
+
+
+def test_a_keepalive_with_an_older_table_gets_a_reply_that_is_no_larger() -> None:
+    """So a flood of keepalives is not amplified."""
+    core = new_core(table=TWO_NODES)
+    keepalive = KeepAlive(CLUSTER, 0, 0, 0, bytes(16))
+    reply = reply_to(core, keepalive)
+    assert reply == TableRows(CLUSTER, core.incarnation, 0, 1, None)
+    assert len(encode(reply)) <= len(encode(keepalive))
 
 
 def test_a_request_with_another_epoch_is_moved(core: DataPlane) -> None:
