@@ -1,10 +1,13 @@
 """Mutants of queues: necessary rules disabled, and detected by the ledger of the simulator."""
 
+import math
 from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Any, Final
 
+from gimmal.client.core.keepalives import Keepalives
+from gimmal.client.core.machine import ClientCore
 from gimmal.client.queues import consumer_core
 from gimmal.node.queues.liveness import ConsumerLiveness
 from gimmal.store.engine import Engine
@@ -16,9 +19,11 @@ from gimmal.types import Entry
 from tests.changes import Change
 from tests.harness.cluster.replicated_queue import ReplicatedQueue
 from tests.sim.cluster import plan as kinds, queue_workload
-from tests.sim.cluster.plan import Plan
+from tests.sim.cluster.plan import Machine, Plan, short_plan
+from tests.sim.cluster.quiet_holders import FOLLOW
 from tests.sim.mutants.directed import of_test, with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
+from tests.unit.client.core import test_keepalives
 from tests.unit.client.queues import test_consumer as consumer, test_queue_flows
 from tests.unit.node.queues import test_lost_before_failover as failover, test_queue_dispatcher as dispatcher
 
@@ -90,6 +95,13 @@ def _consumer_faults(plan: Plan) -> Plan:
     )
 
 
+def _late_joins(plan: Plan) -> Plan:
+    """Let three nodes join three others, when the quiet clients have their messages. Nothing fails."""
+    first = short_plan(plan.seed)
+    late = [Machine(f"n{number}", 9.0, expect=0, is_durable=True, zone="") for number in (4, 5, 6)]
+    return replace(first, machines=(*first.machines, *late), faults_after_s=math.inf, has_queues=True)
+
+
 QUEUES: Final = (
     Mutant(
         "ack with a stale token accepted",
@@ -117,6 +129,24 @@ QUEUES: Final = (
         "consumer lost that only a follower has missed",
         ((ConsumerLiveness, "_end_of", _any_end),),
         test=partial(failover.test_a_client_that_has_lost_only_a_follower_gets_the_full_time, "the leader writes on"),
+    ),
+    Mutant(
+        "keepalives stay with the old table",
+        ((Keepalives, "receive", always(None)),),
+        test=test_keepalives.test_keepalives_follow_a_move_within_one_round,
+        detected_by=(FOLLOW,),
+        workload=_late_joins,
+    ),
+    of_test(
+        "keepalives ask only the replicas for the table",
+        (Keepalives, "_informants", always([])),
+        test_keepalives.test_other_nodes_are_asked_if_the_replicas_have_stopped_without_an_announcement,
+        is_address_reused=False,
+    ),
+    of_test(
+        "calls ignore the table of the keepalives",
+        (ClientCore, "offer_table", always(None)),
+        test_keepalives.test_the_core_takes_the_fetched_table_when_it_runs_again,
     ),
     of_test(
         "a conflict is a failure of the message",
