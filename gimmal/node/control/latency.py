@@ -103,5 +103,6 @@ class KnownSlowNodes:
 def _described(record: Record) -> str:
     return (
         f"node {record.name} is slow: {record.reason}. Where enough other replicas are in sync, writes do not wait for "
-        f"it until it has been well for {record.wait_ms // 1000} s. Check its disk, CPU and network"
+        f"it until it has been well for {record.wait_ms // 1000} s. Check its disk, CPU and network. If it is far "
+        "away on purpose, start it with a tolerated_latency_s above its round trip"
     )
