@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from typing import Final
 
+from gimmal.cluster.failure_domains import domains_at_risk
 from gimmal.monitoring.readiness import is_serving, why_not_ready
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
@@ -72,6 +73,10 @@ _FROM_STATUS: Final = {
     "catch_ups_restarted": ("catch_ups_restarted_total", "Times that a follower had to begin its catch-up again."),
     "without_leader": ("partitions_without_leader", "Partitions of the cluster that have no leader."),
     "lost": ("partitions_lost", "Partitions of the cluster that have lost all complete replicas."),
+    "zones_at_risk": (
+        "zones_at_risk",
+        "Zones, or hosts without a zone, whose loss would stop writes although the cluster could survive it.",
+    ),
     "uncommitted_bytes": ("uncommitted_bytes", "Writes that wait for followers or the disk."),
 }
 """The name and description of a metric, by its key in the status."""
@@ -127,6 +132,7 @@ def _status(core: NodeCore, config: NodeConfig) -> Iterator[str]:
         "connections_max": config.connections_max,
         "without_leader": sum(row.leader is None for row in partitions),
         "lost": sum(row.is_lost for row in partitions),
+        "zones_at_risk": len(domains_at_risk(core.data.table)) if core.data.table is not None else 0,
     }
     labels = _labels(name=core.name, cluster_id=status["cluster"], zone=config.zone, meta_role=status["meta_role"])
     yield _family("node_info", "Always 1; the labels describe the node.", [(labels, 1)])

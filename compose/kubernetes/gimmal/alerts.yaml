@@ -133,6 +133,15 @@ groups:
           summary: "{{ $value }} voters of {{ $labels.job }} do not have the log of the meta group."
           description: "Run gimmal doctor before you stop a node."
 
+      # The delay covers the moves after a zone has returned, and the wait of a zone that has flapped.
+      - alert: GimmalZonesAtRisk
+        expr: max by (job) (gimmal_zones_at_risk) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The loss of one zone or host would stop writes in {{ $labels.job }}. {{ $value }} of them must not fail."
+          description: "Run gimmal doctor: it names them. Give all nodes of a host the same zone, and start the zones that are down."
+
       # A full cache is normal, so only the data that cannot be evicted counts. New messages are refused from 90 % on.
       - alert: GimmalMemoryNearlyFull
         expr: gimmal_memory_kept_percent >= 75

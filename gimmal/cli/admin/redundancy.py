@@ -1,12 +1,13 @@
-"""The diagnosis of `gimmal status` and `doctor`: a cluster's problems, advice, and the cost of losing each node."""
+"""The diagnosis of `gimmal status` and `doctor`: problems, advice, and the cost of losing a node or a zone."""
 
 from collections import Counter
-from collections.abc import Container
+from collections.abc import Container, Set
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.cli.app import counted, shown_bytes
+from gimmal.cluster.failure_domains import Location, could_survive, failure_domains
 from gimmal.cluster.table import FENCED, REBALANCE_ALL, REBALANCE_NONE
 from gimmal.types import NodeStatus
 
@@ -49,10 +50,71 @@ class Loss:
         return not (self.writes_refused or self.data_lost or self.majority_lost)
 
 
+@dataclass(frozen=True, slots=True)
+class ZoneLoss:
+    """The cost of losing all `nodes` of a zone at once, or of a host whose nodes have no zone. `kind` says which.
+
+    `is_survivable` says whether the cluster has enough zones or hosts, and replicas, to survive the loss of any one.
+    """
+
+    kind: str
+    name: str
+    nodes: tuple[str, ...]
+    writes_refused: int
+    data_lost: int
+    majority_lost: bool
+    is_survivable: bool
+
+    @property
+    def is_harmless(self) -> bool:
+        """Whether the cluster continues without these nodes and loses nothing."""
+        return not (self.writes_refused or self.data_lost or self.majority_lost)
+
+    @property
+    def is_needless_risk(self) -> bool:
+        """Whether this loss would harm the cluster, although it could survive it."""
+        return self.is_survivable and not self.is_harmless
+
+
+class _Harm(NamedTuple):
+    writes_refused: int
+    data_lost: int
+    majority_lost: bool
+
+
 def losses(report: ClusterReport) -> list[Loss]:
     """Return the cost of losing each node. The `absent_nodes` count as lost already."""
     assert report.cluster is not None, "only a cluster has partitions"
-    return [_loss_of(node, node.row, report) for node in report.nodes if node.row is not None and _has_replied(node)]
+    return [_loss_of(node.row, report) for node in report.nodes if node.row is not None and _has_replied(node)]
+
+
+def zone_losses(report: ClusterReport) -> list[ZoneLoss]:
+    """Return the cost of losing each zone, and each host with several nodes that have no zone."""
+    cluster = report.cluster
+    assert cluster is not None, "only a cluster has partitions"
+    domains = failure_domains(Location(node.name, node.zone, node.addresses.values()) for node in cluster.nodes)
+    usable = {node.name for node in cluster.nodes if node.weight}
+    is_survivable = could_survive(domains, usable, cluster.replication_factor)
+    return [
+        ZoneLoss(kind, name, tuple(sorted(nodes)), *_harm_without(nodes, report), is_survivable)
+        for kind, name, nodes in domains
+        if kind != "node"
+    ]
+
+
+def zone_advice(found: list[ZoneLoss], cluster: "Cluster") -> list[str]:
+    """Return which zones and hosts must not fail, and what would change that."""
+    harmful = [loss for loss in found if not loss.is_harmless]
+    if not harmful:
+        return []
+    names = ", ".join(f"{loss.kind} {loss.name}" for loss in harmful)
+    if not any(loss.is_survivable for loss in harmful):
+        remedy = "to survive such a loss, a cluster needs three zones and three replicas"
+    elif all(node.zone for node in cluster.nodes):
+        remedy = "the cluster spreads replicas and votes by itself once all zones are up and steady"
+    else:
+        remedy = "start each node with a zone, the same for all nodes of a host"
+    return [f"{names} must not fail: {remedy}"]
 
 
 def _has_replied(node: NodeReport) -> bool:
@@ -75,26 +137,34 @@ def voters_without_log(report: ClusterReport) -> list[str]:
     ]
 
 
-def _loss_of(node: NodeReport, row: "NodeInfo", report: ClusterReport) -> Loss:
+def _harm_without(names: Set[str], report: ClusterReport) -> _Harm:
+    """Return what it costs if these nodes fail together, beside those that do not reply."""
     cluster = report.cluster
     assert cluster is not None, "only a cluster has partitions"
-    name, refused, lost = row.name, 0, 0
-    alive = {other.name for other in report.nodes if _has_replied(other)}
+    refused = lost = 0
+    left = {node.name for node in report.nodes if _has_replied(node) and node.name not in names}
     for partition in cluster.partitions:
-        if name in partition.in_sync:
-            refused += len(alive.intersection(partition.in_sync) - {name}) < len(partition.replicas) // 2 + 1
-            lost += not {*partition.in_sync, *partition.eligible} - {name}
-    voters = {other.name for other in report.nodes if other.row is not None and other.row.role}
-    voters_left = len((alive & voters) - {name, *voters_without_log(report)})
+        if not names.isdisjoint(partition.in_sync):
+            refused += len(left.intersection(partition.in_sync)) < len(partition.replicas) // 2 + 1
+            lost += {*partition.in_sync, *partition.eligible} <= names
+    voters = {node.name for node in report.nodes if node.row is not None and node.row.role}
+    voters_left = len((left & voters).difference(voters_without_log(report)))
+    return _Harm(refused, lost, majority_lost=voters_left < len(cluster.voters) // 2 + 1)
+
+
+def _loss_of(row: "NodeInfo", report: ClusterReport) -> Loss:
+    cluster = report.cluster
+    assert cluster is not None, "only a cluster has partitions"
+    harm = _harm_without({row.name}, report)
     copy_bytes = row.partitions_held * replica_bytes(report)
     kept_bytes = row.partitions_held * replica_bytes(report, with_cache=False)
-    others = [other for other in report.nodes if other.name in alive - {name}]
+    others = [other for other in report.nodes if _has_replied(other) and other.name != row.name]
     receivers = [other for other in others if other.row is not None and other.row.weight]
     return Loss(
-        node=name,
-        writes_refused=refused,
-        data_lost=lost,
-        majority_lost=voters_left < len(cluster.voters) // 2 + 1,
+        node=row.name,
+        writes_refused=harm.writes_refused,
+        data_lost=harm.data_lost,
+        majority_lost=harm.majority_lost,
         copy_bytes=copy_bytes,
         copy_s=_copy_s(copy_bytes, _sharing(len(receivers), cluster)),
         obstacle=_obstacle(receivers, kept_bytes, cluster.replication_factor) if copy_bytes or row.weight else "",

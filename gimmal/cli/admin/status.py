@@ -15,7 +15,17 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from gimmal.cli.admin.meta_group import fetch_cluster
-from gimmal.cli.admin.redundancy import Loss, absent_nodes, losses, notes, too_few_partitions, unwritable
+from gimmal.cli.admin.redundancy import (
+    Loss,
+    ZoneLoss,
+    absent_nodes,
+    losses,
+    notes,
+    too_few_partitions,
+    unwritable,
+    zone_advice,
+    zone_losses,
+)
 from gimmal.cli.admin.report import ClusterReport, fetch_report
 from gimmal.cli.app import (
     DEFAULT_ADDRESS,
@@ -212,19 +222,22 @@ def health(
 
 
 _HEADINGS: Final = ("node lost now", "writes refused", "data lost", "replicas replaced (estimate)")
+_ZONE_HEADINGS: Final = ("zone or host lost now", "nodes", "writes refused", "data lost", "meta group")
 
 
 @app.command()
 def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _STATUS_TIMEOUT_S, as_json: Json = False) -> int:
-    """Show what would happen if a node failed now, for each node.
+    """Show what would happen if a node or a zone failed now, for each of them.
 
     Run it before maintenance. It reports whether writes would stop or data would be lost, and how long the other nodes
     would take to replace the replicas. That time assumes 20 MiB/s per node, and starts when the cluster gives up on the
     lost node. If each node may fail, it also says whether there are too few partitions to balance the leaders.
+    Nodes that share an address and have no zone count as one host, whose loss is shown like that of a zone.
 
     Exits with status 1 if it is not safe to stop a node: the cluster has no majority, a partition has no leader, or
     losing a node would stop writes or lose data. The status is also 1 while the nodes' clocks disagree, a node is
-    slow, shut out or lacks files, or a link between two nodes is slow or broken.
+    slow, shut out or lacks files, or a link between two nodes is slow or broken. And it is 1 if the loss of a zone or
+    host would stop writes, although the cluster has enough of them to survive it, which takes at least three.
     """
     report = fetch_report(seeds, timeout)
     if report.cluster is None:
@@ -232,18 +245,23 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _STATUS_TIMEOUT_S
             report.outage or "the nodes have not formed a cluster yet: gimmal status shows what they wait for"
         )
     found = losses(report)
-    is_safe = not _needs_recovery(report) and bool(found) and all(loss.is_harmless for loss in found)
+    zones = zone_losses(report)
+    nodes_may_fail = not _needs_recovery(report) and bool(found) and all(loss.is_harmless for loss in found)
+    is_safe = nodes_may_fail and not any(loss.is_needless_risk for loss in zones)
     clocks = report.clock_faults
-    uneven = too_few_partitions(report.cluster) if is_safe else []  # it must not distract from a danger
+    # Advice about the layout must not distract from a greater danger.
+    layout = zone_advice(zones, report.cluster) + too_few_partitions(report.cluster) if nodes_may_fail else []
     if as_json:
         nodes = [asdict(loss) for loss in found]
-        fields = {"safe": is_safe, "outage": report.outage, "nodes": nodes, "clocks": clocks}
-        print_json({**fields, "shut_out": report.shut_out, "notes": uneven + notes(report)})
+        fields = {"safe": is_safe, "outage": report.outage, "nodes": nodes, "zones": list(map(asdict, zones))}
+        print_json({**fields, "clocks": clocks, "shut_out": report.shut_out, "notes": layout + notes(report)})
     else:
         if report.outage:
             print_text(report.outage)
         print_table([_HEADINGS, *(_row(loss) for loss in found)])
-        for text in uneven + _advice(found, report):
+        if zones:
+            print_table([("",) * len(_ZONE_HEADINGS), _ZONE_HEADINGS, *map(_zone_row, zones)])
+        for text in layout + _advice(found, zones, report):
             print_text(text)
         for text in clocks:
             print_text(f"{text}. Check the time synchronisation (NTP) and the connections of the nodes")
@@ -261,11 +279,16 @@ def _row(loss: Loss) -> tuple[str, ...]:
     return loss.node, _partitions(loss.writes_refused), _partitions(loss.data_lost), replaced
 
 
+def _zone_row(loss: ZoneLoss) -> tuple[str, ...]:
+    harm = _partitions(loss.writes_refused), _partitions(loss.data_lost)
+    return f"{loss.kind} {loss.name}", str(len(loss.nodes)), *harm, "no majority" if loss.majority_lost else "continues"
+
+
 def _partitions(count: int) -> str:
     return counted(count, "partition") if count else "no"
 
 
-def _advice(found: list[Loss], report: ClusterReport) -> list[str]:
+def _advice(found: list[Loss], zones: list[ZoneLoss], report: ClusterReport) -> list[str]:
     texts = [
         f"{node.name} {'is not registered' if node.status else 'does not reply'}, and counts as lost"
         for node in absent_nodes(report)
@@ -277,8 +300,12 @@ def _advice(found: list[Loss], report: ClusterReport) -> list[str]:
         if loss.majority_lost:
             texts.append(f"{loss.node} must not be stopped: the meta group would have no majority")
     needed = [loss.node for loss in found if not loss.is_harmless]
-    texts.append(f"do not stop {', '.join(needed)}" if needed else "each node may fail, one at a time")
-    return texts
+    if needed:
+        return [*texts, f"do not stop {', '.join(needed)}"]
+    if risks := [f"{loss.kind} {loss.name}" for loss in zones if loss.is_needless_risk]:
+        return [*texts, f"each node may fail, one at a time, but do not stop all of {', or of '.join(risks)}"]
+    kinds = sorted({loss.kind for loss in zones}) if all(loss.is_harmless for loss in zones) else []
+    return [*texts, f"each {' or '.join(['node', *kinds])} may fail, one at a time"]
 
 
 _VERIFY_TIMEOUT_S: Final = 5.0

@@ -40,6 +40,7 @@ def test_each_metric_and_label_value_of_the_rules_exists() -> None:
         ({"gimmal_memory_kept_percent{%s}": 80}, {"GimmalNotScraped", "GimmalMemoryNearlyFull"}),
         ({"gimmal_slow{%s}": 1, "gimmal_node_latency_seconds{%s}": 0}, {"GimmalNotScraped", "GimmalSlowNode"}),
         ({"gimmal_files_missing{%s}": 1}, {"GimmalNotScraped", "GimmalFilesMissing"}),
+        ({"gimmal_zones_at_risk{%s}": 1}, {"GimmalNotScraped", "GimmalZonesAtRisk"}),
         ({"up{%s}": 0}, {"GimmalClusterDown", "GimmalNodeDown"}),
         ({"up{%s}": 1, 'gimmal_node_info{%s,cluster_id=""}': 1, "gimmal_has_lease{%s}": 0}, {"GimmalClusterDown"}),
         ({"up{%s}": 1, 'gimmal_node_info{%s,cluster_id="a"}': 1, "gimmal_has_lease{%s}": 1}, set()),

@@ -1,0 +1,106 @@
+"""What `gimmal doctor` and the metric `zones_at_risk` say about the loss of a whole zone or host."""
+
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import pytest
+
+from gimmal.cli.admin import status
+from gimmal.cluster.failure_domains import domains_at_risk
+from gimmal.cluster.table import Addresses
+from tests.harness.cluster.meta_states import Meta
+from tests.unit.cli.test_operations import cluster_of, node, partition, reported, run
+
+SPREAD = ("adg", "beh", "cfi", "aei")
+CROWDED = ("abg", "deh", "cfi", "aei")
+THREE = "xxxyyyzzz"
+
+
+class Layout(NamedTuple):
+    """Nine nodes, a to i. `zones` and `hosts` have a letter for each; without `hosts`, each has its own."""
+
+    zones: str = ""
+    hosts: str = "abcdefghi"
+    replicas: Sequence[str] = SPREAD
+    voters: str = "abdeg"
+
+    def places(self) -> list[tuple[str, str, Addresses]]:
+        return [
+            (name, self.zones[number : number + 1], Addresses(f"{host}:{number}0", f"{host}:{number}2"))
+            for number, (name, host) in enumerate(zip("abcdefghi", self.hosts, strict=True))
+        ]
+
+
+Doctor = Callable[..., tuple[int, list[str]]]
+
+
+@pytest.fixture
+def doctor(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Doctor:
+    def diagnose(layout: Layout, *flags: str) -> tuple[int, list[str]]:
+        nodes = [
+            node(name, zone=zone, addresses={"default": addresses}, role="voter" if name in layout.voters else "")
+            for name, zone, addresses in layout.places()
+        ]
+        report = reported(cluster_of(*nodes, partitions=[partition(*names) for names in layout.replicas] * 9))
+        monkeypatch.setattr(status, "fetch_report", lambda addresses, timeout: report)
+        exit_status, lines, _ = run(capsys, "doctor", *flags)
+        return exit_status, [" ".join(line.split()) for line in lines]
+
+    return diagnose
+
+
+def at_risk(layout: Layout) -> list[str]:
+    table = Meta("abcdefghi", layout.replicas).table
+    rows = tuple(
+        row._replace(zone=zone, networks=(("default", addresses),))
+        for row, (_, zone, addresses) in zip(table.nodes, layout.places(), strict=True)
+    )
+    voters = tuple(row.voter for row in rows if row.name in layout.voters)
+    return [f"{domain.kind} {domain.name}" for domain in domains_at_risk(replace(table, nodes=rows, voters=voters))]
+
+
+@pytest.mark.parametrize(
+    ("layout", "risks", "row"),
+    [
+        (Layout(zones=THREE), [], "zone x 3 no no continues"),
+        (Layout(zones=THREE, hosts="h" * 9), [], "zone x 3 no no continues"),
+        (Layout(zones=THREE, voters="abcde"), ["zone x"], "zone x 3 no no no majority"),
+        (Layout(zones=THREE, replicas=CROWDED), ["zone x", "zone y"], "zone y 3 9 partitions no continues"),
+        (Layout(hosts=THREE), [], "host z 3 no no continues"),
+        (Layout(hosts=THREE, replicas=("abc",)), ["host x"], "host x 3 9 partitions 9 partitions continues"),
+        (Layout(hosts="xxcdefghi", replicas=CROWDED), ["host x"], "host x 2 9 partitions no continues"),
+        # No placement could make these safe.
+        (Layout(hosts="h" * 9), [], "host h 9 36 partitions 36 partitions no majority"),
+        (Layout(zones="xxxxxxyyy"), [], "zone x 6 36 partitions no no majority"),
+    ],
+)
+def test_only_a_loss_that_could_be_survived_is_a_fault(
+    doctor: Doctor, layout: Layout, risks: list[str], row: str
+) -> None:
+    exit_status, lines = doctor(layout)
+    assert row in lines
+    assert exit_status == bool(risks)
+    assert all(risk in lines[-1] for risk in risks)
+    assert json.loads("".join(doctor(layout, "--json")[1]))["safe"] == (not risks)
+    assert at_risk(layout) == risks
+
+
+@pytest.mark.parametrize(
+    ("layout", "text"),
+    [
+        (Layout(zones=THREE), "each node or zone may fail, one at a time"),
+        (Layout(zones=THREE, voters="abcde"), "zone x must not fail: the cluster spreads replicas and votes by itself"),
+        (Layout(hosts=THREE, voters="abcde"), "host x must not fail: start each node with a zone"),
+        (Layout(hosts="h" * 9), "host h must not fail: to survive such a loss, a cluster needs three zones"),
+    ],
+)
+def test_the_advice_fits_the_layout(doctor: Doctor, layout: Layout, text: str) -> None:
+    assert text in " ".join(doctor(layout)[1])
+
+
+def test_nodes_with_hosts_of_their_own_need_no_second_table(doctor: Doctor) -> None:
+    exit_status, lines = doctor(Layout())
+    assert (exit_status, lines[-1]) == (0, "each node may fail, one at a time")
+    assert "zone or host" not in " ".join(lines)
