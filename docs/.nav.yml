@@ -20,6 +20,7 @@ nav:
           - how-to/*.md
       - Operate:
           - how-to/deployment.md
+          - how-to/large-hosts.md
           - Containers: how-to/containers.md
           - Kubernetes: how-to/kubernetes.md
           - how-to/security.md

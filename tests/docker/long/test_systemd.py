@@ -1,14 +1,15 @@
-"""The unit under a real systemd. Three containers are the machines of `docs/how-to/deployment.md`."""
+"""The units under a real systemd. Three containers are the machines of `docs/how-to/deployment.md`."""
 
 import re
 import subprocess
 import uuid
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 
 import pytest
 
+from tests import doc_pages
 from tests.docker.images import BUILD_S, ROOT, NoImagesError, build_image, find_base_image
 from tests.integration.cluster.test_three_machines import blocks
 from tests.integration.waiting import wait_until
@@ -21,6 +22,13 @@ FOR_SYSTEMD = ("--cap-add=SYS_ADMIN", "--cgroupns=private", "--security-opt=appa
 BOOT = "umount -R /sys/fs/cgroup && mount -t cgroup2 none /sys/fs/cgroup && container=docker exec /lib/systemd/systemd"
 SETTINGS = "/etc/gimmal/gimmal.toml"
 IN_SYNC = f"gimmal health --in-sync --timeout 30 --config {SETTINGS}"
+WRITES_UNTIL_REPLACED = """
+import socket, gimmal
+with gimmal.connect("m5,m6,m7", key_file="/opt/ops.key", timeout=60) as db:
+    db.set_many({f"key:{number}": 1 for number in range(1000)})
+    while any(name.startswith(socket.gethostname()) for name in db.cluster().voters):
+        db.incr("count")
+"""
 WRITER = """
 import select, sys, gimmal
 with gimmal.connect("m5,m6,m7", key_file="/opt/ops.key") as db:
@@ -49,14 +57,14 @@ class Machine(NamedTuple):
         wait_until(lambda: self.run(f"({command}) >/dev/null || echo failed") == "", command, patience_s=180)
 
 
-@pytest.fixture(scope="module")
-def installed() -> Iterator[list[Machine]]:
-    """The machines, set up one after the other. They share /opt, which has the package and the credentials."""
+@contextmanager
+def machines_with(settings: str, installation: str) -> Iterator[list[Machine]]:
+    """Set up the machines one after the other. They share /opt, which has the package and the credentials."""
     try:
         build_image(find_base_image(), IMAGE, "tests/docker/systemd/Dockerfile", "tests/docker/systemd")
     except NoImagesError as reason:
         pytest.skip(str(reason))
-    (credentials, _, _, installation, *_), (settings,) = blocks("bash"), blocks("toml")
+    credentials, *_ = blocks("bash")
     package, service = re.split("(?=sudo useradd)", installation)
     name, machines = f"gimmal-tests-{uuid.uuid4().hex[:8]}", list[Machine]()
     options = (*FOR_SYSTEMD, f"--network={name}", f"--volume={name}:/opt", f"--volume={ROOT}:/source:ro")
@@ -64,7 +72,8 @@ def installed() -> Iterator[list[Machine]]:
         for kind in ("network", "volume"):
             stack.callback(docker, kind, "rm", docker(kind, "create", name))
         for host in ("m5", "m6", "m7"):
-            machine = Machine(docker("run", "--detach", f"--network-alias={host}", *options, IMAGE, "sh", "-c", BOOT))
+            names = f"--network-alias={host}", f"--hostname={host}"
+            machine = Machine(docker("run", "--detach", *names, *options, IMAGE, "sh", "-c", BOOT))
             stack.callback(docker, "rm", "--force", machine.container)
             machine.wait_for("systemctl is-active multi-user.target")
             if not machines:
@@ -76,11 +85,31 @@ def installed() -> Iterator[list[Machine]]:
         yield machines
 
 
+@pytest.fixture(scope="module")
+def installed() -> Iterator[list[Machine]]:
+    (_, _, _, installation, *_), (settings,) = blocks("bash"), blocks("toml")
+    with machines_with(settings, installation) as found:
+        yield found
+
+
 @pytest.fixture
 def machines(installed: list[Machine]) -> list[Machine]:
     for machine in installed:
         machine.wait_for(IN_SYNC)
     return installed
+
+
+def test_any_host_with_four_nodes_may_fail_after_another_has_rebooted() -> None:
+    page = (ROOT / "docs" / "how-to" / "large-hosts.md").read_text(encoding="utf-8")
+    (installation, doctor), (settings,), (output,) = (blocks(tag, page) for tag in ("bash", "toml", "text"))
+    doctor = doctor.replace("10.0.0.", "m").strip()
+    with machines_with(settings, installation) as hosts:
+        for host in hosts:
+            host.wait_for(doctor)
+            assert doc_pages.complaint_about_output(doc_pages.Command(0, doctor, output), 0, host.run(doctor)) is None
+            host.run("systemctl kill --signal KILL 'gimmal@*'; systemctl stop 'gimmal@*'")
+            docker("exec", host.container, "/opt/gimmal/bin/python", "-c", WRITES_UNTIL_REPLACED)
+            host.run("systemctl start gimmal@7700 gimmal@7710 gimmal@7720 gimmal@7730")
 
 
 def test_a_loop_of_restarts_fails_no_write(machines: list[Machine]) -> None:

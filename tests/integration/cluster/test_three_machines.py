@@ -16,6 +16,7 @@ from tests.doc_reader import Reader
 
 PAGE = (doc_pages.ROOT / "docs" / "how-to" / "deployment.md").read_text(encoding="utf-8")
 UNIT = doc_pages.ROOT / "compose" / "systemd" / "gimmal.service"
+TEMPLATE = UNIT.with_name("gimmal@.service")
 NAMESPACES = ("unshare", "--user", "--map-root-user", "--net", "--mount")
 
 NETWORK = """
@@ -28,8 +29,8 @@ done
 """
 
 
-def blocks(tag: str) -> list[str]:
-    return [block.text for block in doc_pages.blocks_of(PAGE) if block.tag == tag]
+def blocks(tag: str, page: str = PAGE) -> list[str]:
+    return [block.text for block in doc_pages.blocks_of(page) if block.tag == tag]
 
 
 def test_a_node_needs_six_flags_or_seven_on_all_interfaces() -> None:
@@ -61,9 +62,15 @@ def test_the_commands_of_the_page_form_a_cluster(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs: apt-get install systemd")
-def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
-    unit = tmp_path / UNIT.name  # the program has to exist
-    unit.write_text(UNIT.read_text(encoding="utf-8").replace("/opt/gimmal/bin", str(Path(sys.executable).parent)))
+@pytest.mark.parametrize("source", [UNIT, TEMPLATE], ids=["unit", "template"])
+def test_systemd_accepts_the_unit(source: Path, tmp_path: Path) -> None:
+    unit = tmp_path / source.name.replace("@", "@7710")  # the program has to exist
+    unit.write_text(source.read_text(encoding="utf-8").replace("/opt/gimmal/bin", str(Path(sys.executable).parent)))
     done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert UNIT.name not in done.stderr, "an unknown or invalid setting is only a warning"
+    assert unit.name not in done.stderr, "an unknown or invalid setting is only a warning"
+
+
+def test_the_template_has_all_protections_and_limits_of_the_unit() -> None:
+    unit, template = (set(re.findall(r"^\w+=.*", one.read_text("utf-8"), re.MULTILINE)) for one in (UNIT, TEMPLATE))
+    assert {line.partition("=")[0] for line in unit - template} == {"Description", "ExecStart", "StateDirectory"}
