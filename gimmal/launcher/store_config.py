@@ -11,11 +11,11 @@ from typing import Final
 from gimmal.client.local.directory import StoreDirectory
 from gimmal.errors import ConfigError
 from gimmal.node.config import NodeConfig, load_config
-from gimmal.node.storage.journal import JOURNAL
 from gimmal.security.key_files import cluster_key_text, write_new
 from gimmal.security.key_pairs import ClusterKey, KeyPair
 from gimmal.system.calls import sync_path
 from gimmal.system.ports import PORTS, can_listen, free_run
+from gimmal.wire.journal_records import JOURNAL
 
 _PORT_COUNT: Final = 3
 _OWN_PORT: Final = re.compile(r'(?<=^listen = "127\.0\.0\.1:)[0-9]{5}(?=")', re.MULTILINE)

@@ -17,6 +17,7 @@ import gimmal
 from gimmal.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from gimmal.wire import topics
+from tests.integration.channels.raw_links import open_link
 from tests.integration.security.test_hostile import MB, memory_bytes
 from tests.integration.waiting import wait_until
 
@@ -127,13 +128,18 @@ def test_topics_that_are_none(cluster: LocalCluster, address: str) -> None:
         topics.receiver_of(token, topics.HEARTBEAT),
         *(rng.randbytes(rng.randrange(1, 300)) for _ in range(200)),
     ]
-    with normal_use(cluster), enemy(address, zmq.SUB) as raw:
+    with normal_use(cluster), enemy(address, zmq.XSUB) as raw:
+        link = open_link(raw)
         for topic in wrong:
-            raw.subscribe(topic)
-        wait_until(lambda: fact(cluster, "protocol_errors") >= len(wrong), "each is counted as an error")
+            raw.send(link + topics.SUBSCRIBED + topic)
+        without_link = [*wrong, TOPIC, topics.receiver_of(token, TOPIC)]
+        for topic in without_link:
+            raw.send(topics.SUBSCRIBED + topic)
+        error_count = len(wrong) + len(without_link)
+        wait_until(lambda: fact(cluster, "protocol_errors") >= error_count, "each is counted as an error")
         assert fact(cluster, "subscriptions") == 2
-        for topic in wrong:
-            raw.unsubscribe(topic)
+        for topic in without_link:
+            raw.send(topics.UNSUBSCRIBED + topic)
 
 
 @pytest.mark.slow
@@ -164,19 +170,27 @@ def test_messages_to_a_node_that_only_sends(cluster: LocalCluster, address: str)
 def test_the_end_of_what_never_began(cluster: LocalCluster, address: str) -> None:
     """No socket of ZeroMQ's says that, but whoever speaks its protocol by himself can."""
     receiver = topics.receiver_of(secrets.token_bytes(topics.TOKEN_BYTES), topics.topic_of(topics.CHANNEL, b"other"))
+    link = topics.new_link(Random(7))
     host, _, port = address.rpartition(":")
     with normal_use(cluster), socket.create_connection((host, int(port)), timeout=LONG_S) as connection:
         connection.sendall(GREETING)
         answers = connection.makefile("rb")
         assert answers.read(len(GREETING))[:1] == GREETING[:1]
-        connection.sendall(command(b"READY", b"\x0bSocket-Type" + struct.pack(">I", 3) + b"SUB"))
+        connection.sendall(command(b"READY", b"\x0bSocket-Type" + struct.pack(">I", 4) + b"XSUB"))
         _, length = answers.read(2)
         assert answers.read(length)[1:6] == b"READY", "before that it takes nothing else"
-        for topic in (receiver, TOPIC, topics.HEARTBEAT, b""):
+        for topic in (link, receiver, TOPIC, topics.HEARTBEAT, b""):
             connection.sendall(command(b"CANCEL", topic))
-        for name, subscriptions in ((b"SUBSCRIBE", 3), (b"CANCEL", 2), (b"SUBSCRIBE", 3)):
-            connection.sendall(command(name, receiver))
+        add, remove = (frame(link + change + receiver) for change in (topics.SUBSCRIBED, topics.UNSUBSCRIBED))
+        begin, end = command(b"SUBSCRIBE", link), command(b"CANCEL", link)
+        for words, subscriptions in ((begin + remove + add, 3), (end, 2), (begin + add, 3), (remove, 2)):
+            connection.sendall(words)
             wait_until(lambda: fact(cluster, "subscriptions") == subscriptions, "the last word was heard")  # noqa: B023
+
+
+def frame(body: bytes) -> bytes:
+    """Return a message of ZeroMQ's protocol."""
+    return b"\0" + bytes([len(body)]) + body
 
 
 def command(name: bytes, body: bytes) -> bytes:
@@ -220,9 +234,10 @@ def test_a_flood_of_subscriptions_ends_with_who_made_it(cluster: LocalCluster, a
     with normal_use(cluster):
         sizes = []
         for _ in range(8 if full else 2):
-            with enemy(address, zmq.SUB) as raw:
+            with enemy(address, zmq.XSUB) as raw:
+                link = open_link(raw)
                 for topic in flood:
-                    raw.subscribe(topic)
+                    raw.send(link + topics.SUBSCRIBED + topic)
                 wait_until(lambda: fact(cluster, "subscriptions") == 2 + len(flood), "all have arrived")
                 sizes.append(memory_bytes(cluster))
             wait_until(lambda: fact(cluster, "subscriptions") == 2, "they are gone with their socket")

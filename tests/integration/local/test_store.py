@@ -388,7 +388,7 @@ def test_a_store_keeps_its_number_of_partitions_without_a_setting(
     directory.mkdir(parents=True)
     prepare(store)
     settings = store.config_file.read_text()
-    store.config_file.write_text(f"{settings}partitions = 256\n")  # the default of 0.3.0
+    store.config_file.write_text(f"{settings}partitions = 256\n")  # not the default
     with gimmal.open(directory, timeout=LONG_S) as db:
         db.set_many(values)
     store.config_file.write_text(settings)

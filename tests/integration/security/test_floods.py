@@ -21,6 +21,7 @@ from gimmal.testing import LocalCluster
 from gimmal.wire import limits, topics
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Reply, Request
+from tests.integration.channels.raw_links import open_link
 from tests.integration.security.test_connections import GREETING, ready
 from tests.integration.security.test_hostile import LONG_MS, LONG_S, MB, Enemy, memory_bytes, normal_use
 from tests.integration.waiting import wait_until
@@ -128,14 +129,14 @@ def test_many_subscribers_that_do_not_read(cluster: LocalCluster) -> None:
     with zmq.Context() as context, cluster.connect(timeout=LONG_S) as db:
         sleepers = []
         for name in names:
-            sleeper = context.socket(zmq.SUB)
+            sleeper = context.socket(zmq.XSUB)
             sleeper.setsockopt(zmq.RCVHWM, 1)
             sleeper.setsockopt(zmq.RCVBUF, 4_096)
             sleeper.setsockopt(zmq.LINGER, 0)
             topic = topics.topic_of(topics.CHANNEL, name.encode())
-            sleeper.setsockopt(zmq.SUBSCRIBE, topic)
-            sleeper.setsockopt(zmq.SUBSCRIBE, topics.receiver_of(os.urandom(topics.TOKEN_BYTES), topic))
             sleeper.connect(f"tcp://{host}:{port}")
+            link = open_link(sleeper)
+            sleeper.send(link + topics.SUBSCRIBED + topics.receiver_of(os.urandom(topics.TOKEN_BYTES), topic))
             sleepers.append(sleeper)
         wait_until(lambda: all(db.publish(name, b"") == 1 for name in names), "all have subscribed")
         for _ in range(16):

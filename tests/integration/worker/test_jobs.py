@@ -281,7 +281,7 @@ def test_unique_jobs_leave_no_keys(app: gimmal.App) -> None:
         index.enqueue(3)
     (key,) = app.db.scan(app.name)
     assert app.job_of(job_id) is index
-    assert app.db.get(key)[1] == job_id.rpartition("-")[0], "a producer of 0.5.0 adds the suffix itself"
+    assert app.db.get(key)[1] == job_id.rpartition("-")[0], "each producer adds the suffix itself"
     app.job(lambda: 1 / 0, name="failing", unique=True).enqueue()
     with pytest.raises(ZeroDivisionError):
         app.drain()
@@ -364,10 +364,10 @@ def test_an_id_belongs_to_one_kind_of_job(app: gimmal.App) -> None:
     shard, number, _ = job_id.split("-")
     with pytest.raises(gimmal.JobFailed, match="unknown"):
         own.result(f"{shard}-{number}-{other_id.rpartition('-')[2]}")
-    old_id, old_key = f"{shard}-{number}", f"{app.name}.result:{{{app.name}.own/{shard}}}:{number}"  # as in 0.4.0
-    assert own.result(job_id) == own.result(old_id) == app.db.get(old_key) == "ada"
+    short_id, key = f"{shard}-{number}", f"{app.name}.result:{{{app.name}.own/{shard}}}:{number}"
+    assert own.result(job_id) == own.result(short_id) == app.db.get(key) == "ada"
     with pytest.raises(LookupError, match="no job"):
-        app.job_of(old_id)
+        app.job_of(short_id)
 
 
 def test_a_job_without_a_result_says_why(app: gimmal.App) -> None:

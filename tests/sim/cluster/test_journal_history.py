@@ -10,6 +10,7 @@ import pytest
 
 from gimmal.cluster.raft import HardState, JournalCorrupt, Save, journal, read_journal
 from gimmal.node.storage import journal as journal_recovery
+from gimmal.wire.journal_records import payload_at
 from tests.changes import Change, changed
 from tests.sim.cluster.disk import Disk
 from tests.sim.cluster.journal_history import Lost, Storage, run_processes
@@ -71,7 +72,7 @@ def by_any_record(is_synced: Any) -> Callable[[bytes, int], bool]:
     """Take any valid record after an invalid one for a proof of damage."""
 
     def has_later_record(data: bytes, damaged_at: int) -> bool:
-        return any(journal._payload_at(data, start) is not None for start in range(damaged_at + 1, len(data)))
+        return any(payload_at(data, start) is not None for start in range(damaged_at + 1, len(data)))
 
     return lambda data, damaged_at: is_synced(data, damaged_at) or has_later_record(data, damaged_at)
 

@@ -203,8 +203,8 @@ def test_open_says_that_a_node_runs_in_another_network(unreachable: Path) -> Non
     [
         (f"7 {gimmal.__version__}", []),
         ("7 9.9.9", ["9.9.9"]),
-        (None, ["0.1"]),
-        (f"6 {gimmal.__version__}", ["0.1"]),  # left by the node before
+        (None, []),
+        ("6 9.9.9", []),  # left by the node before
         ("", []),  # the disk was full
     ],
 )

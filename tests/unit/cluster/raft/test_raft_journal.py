@@ -20,6 +20,7 @@ from gimmal.cluster.raft import (
     save_of,
 )
 from gimmal.errors import ConfigError
+from gimmal.wire.journal_records import IDENTITY, encode_record
 
 ME = Identity(b"0123456789abcdef", "n1/00ff")
 ABC = Configuration(("a", "b"), ("c",))
@@ -108,7 +109,7 @@ def test_a_file_that_lacks_a_part_of_its_first_write_is_damaged() -> None:
 
 def test_the_content_of_an_entry_is_no_sign_of_a_sync() -> None:
     start = rewritten(ME, Stored(1)).data
-    entry = Entry(1, COMMAND, (records._record((records.SYNCED, 7)),))
+    entry = Entry(1, COMMAND, (encode_record((records.SYNCED, 7)),))
     assert read_journal(append(start, entry, first_index=1)[:-1]).length < len(start) + 20
 
 
@@ -125,7 +126,7 @@ def test_a_journal_of_an_unknown_format_is_refused(number: int) -> None:
 
 
 def record_of(*fields: object) -> bytes:
-    return records._record(fields)
+    return encode_record(fields)
 
 
 @pytest.mark.parametrize(
@@ -133,9 +134,9 @@ def record_of(*fields: object) -> bytes:
     [
         record_of(9, 1, 2),
         record_of("x"),
-        records._record(7),
-        record_of(records.IDENTITY, b"short", "n1/00"),
-        record_of(records.IDENTITY, b"another cluster!", "n1/00ff"),
+        encode_record(7),
+        record_of(IDENTITY, b"short", "n1/00"),
+        record_of(IDENTITY, b"another cluster!", "n1/00ff"),
         record_of(records.FORMAT, 2, 0),  # not at the start
         record_of(records.SYNCED, 7),  # an append to a shorter file
         record_of(records.HARD_STATE, 0, None),  # its term goes back
