@@ -112,6 +112,21 @@ class Routes:
             if not link.is_ready or link.is_foreign or self._node_name_by_address.get(link.address) != name
         ]
 
+    def describe_lost_cluster(self) -> str:
+        """Return the advice for a client that reaches no node of its cluster at any address; else an empty text.
+
+        The client cannot tell nodes that were replaced from nodes that are down. Any thread may call this.
+        """
+        links = self.links.values()
+        if self._table is None or any(link.is_ready and not link.is_foreign for link in links):
+            return ""
+        others = ", ".join(link.address for link in links if link.is_ready)
+        return (
+            f"this client finds its cluster neither at its seeds ({', '.join(self._address_book.seeds)}) nor at the "
+            f"nodes that it last knew{f', and another cluster replies at {others}' if others else ''}. If all these "
+            "nodes were replaced, connect again with the present nodes as seeds"
+        )
+
     def describe_missing_majority(self) -> str:
         """Return how many voters are reachable, if some node is and most voters are not; else an empty text."""
         table = self._table

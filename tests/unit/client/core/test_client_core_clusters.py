@@ -160,6 +160,7 @@ def test_only_the_seeds_of_a_client_lead_to_a_new_cluster() -> None:
     lost = client.incr(world.keys_of("h2:1", 1)[0])
     world.run(6.0)
     assert isinstance(lost.error(), NoRoute)
+    assert "seeds (h1:1) nor at the nodes that it last knew, and another cluster replies at h2:1" in str(lost.error())
     assert client.core.table is not None
     assert client.core.table.cluster == CLUSTER
     world.disconnected.clear()

@@ -43,6 +43,22 @@ def test_calls_after_the_first_timeout_fail_at_once_and_are_never_sent(world: Wo
     assert count.result() == 1
 
 
+def test_errors_say_that_the_seeds_may_have_been_replaced(world: World, client: FakeClient) -> None:
+    outcomes = client.get("key"), client.incr("key", timeout=30.0), client.look()
+    for outcome in outcomes:
+        seconds_until_error(world, outcome)
+        assert "neither at its seeds (h1:1" in str(outcome.error())
+        assert "If all these nodes were replaced" in str(outcome.error())
+
+
+def test_errors_do_not_blame_the_seeds_while_a_node_is_reachable(world: World) -> None:
+    client = world.writer()
+    world.disconnected = {world.leader_address("key")}
+    outcome = client.get("key")
+    seconds_until_error(world, outcome)
+    assert "replaced" not in str(outcome.error())
+
+
 def test_a_longer_timeout_counts_from_the_start_of_the_outage(world: World, client: FakeClient) -> None:
     assert seconds_until_error(world, client.incr("key", timeout=30.0)) == pytest.approx(25.0, abs=0.01)
 
