@@ -74,7 +74,8 @@ def connect(url: str) -> AbstractAsyncContextManager[Subscribe]:
 def hold(url: str, clients: list[int], channels: int) -> None:
     """Subscribe, print a line, and close the clients at SIGTERM. SIGUSR1 breaks all connections."""
 
-    async def subscribe_all(client: int, subscribe: Subscribe) -> list[Unsubscribe]:
+    async def subscribe_all(stack: AsyncExitStack, client: int) -> list[Unsubscribe]:
+        subscribe = await stack.enter_async_context(connect(url))
         names = [channel_of(client * channels + user) for user in range(channels)]
         held: list[Unsubscribe] = []
         while len(held) < channels:
@@ -86,9 +87,7 @@ def hold(url: str, clients: list[int], channels: int) -> None:
         loop.add_signal_handler(signal.SIGTERM, stopped.set)
         loop.add_signal_handler(signal.SIGUSR1, _break_connections)
         async with AsyncExitStack() as stack:
-            # One by one, as processes start: with keys, the handshakes of all would take seconds of this one machine.
-            connected = [await stack.enter_async_context(connect(url)) for _ in clients]
-            held = await asyncio.gather(*map(subscribe_all, clients, connected))
+            held = await asyncio.gather(*(subscribe_all(stack, client) for client in clients))
             print(len(held), flush=True)
             await stopped.wait()
 

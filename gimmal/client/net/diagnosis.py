@@ -1,11 +1,14 @@
-"""Diagnoses why a client gets no reply from a node, to give a useful error and to detect rejected credentials."""
+"""Diagnoses why a client gets no reply from a node, to give a useful error and to detect rejected credentials.
+
+An examination opens several connections. So it takes place only after a handshake has failed, or when `connect` is
+about to fail.
+"""
 
 import math
 import re
 import socket
 import time
-from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -13,11 +16,12 @@ from typing import Final
 import zmq
 
 from gimmal.client.core.machine import FORGETS_OUTAGE_AFTER_S, ClientCore
+from gimmal.client.net.handshakes import Handshakes
 from gimmal.client.net.resolver import SIGNATURE, SILENT, find_endpoint, start_thread
 from gimmal.client.net.sockets import NodeSockets
 from gimmal.errors import AuthenticationFailed, NoRoute
 from gimmal.security.key_pairs import ClientKey, encode, shown
-from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up
+from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up, numeric
 
 _TIMEOUT_S: Final = 0.3
 _RECEIVED_MAX: Final = 4_096
@@ -46,31 +50,43 @@ class WrongKey(str):
 
 
 class Diagnosis:
-    """Examines addresses in the background: it takes up to 1 s, and longer for names."""
+    """Examines addresses in the background: each takes up to 1 s, and longer for names."""
 
-    def __init__(self, addresses: Iterable[str], key: ClientKey | None = None) -> None:
-        self._addresses = tuple(addresses)
+    def __init__(self, key: ClientKey | None = None) -> None:
+        self._key = key
+        self._running: set[str] = set()
         self._reason_by_address: dict[str, str] = {}
-        for address in self._addresses:
-            start_thread(partial(self._examine, address, key), "gimmal-diagnosis")
 
-    def _examine(self, address: str, key: ClientKey | None) -> None:
-        self._reason_by_address[address] = explain(address, key)
+    def examine(self, address: str) -> None:
+        """Begin to find out why there is no connection to an address, unless that is in progress."""
+        self._start(address, partial(explain, address, self._key))
 
-    @property
-    def is_done(self) -> bool:
-        """Whether there is a reason for each address."""
-        return len(self._reason_by_address) == len(self._addresses)
+    def identify(self, address: str) -> None:
+        """Begin to find out what has accepted a connection without a reply. That costs a node no handshake."""
+        endpoint = numeric(address)  # a name is connected only after the greeting of a node
+        self._start(address, lambda: _server_at(endpoint) if endpoint is not None else _NO_REPLY)
 
-    @property
-    def is_refused(self) -> bool:
-        """Whether this client needs another key: a node refuses its key, and no other node may accept it."""
-        reasons = list(self._reason_by_address.values())
-        return self.is_done and _NO_REPLY not in reasons and any(isinstance(reason, WrongKey) for reason in reasons)
+    def _start(self, address: str, find_reason: Callable[[], str]) -> None:
+        def run() -> None:
+            self._reason_by_address[address] = find_reason()
+            self._running.discard(address)
+
+        if address not in self._running:
+            self._running.add(address)
+            if not start_thread(run, "gimmal-diagnosis"):
+                self._running.discard(address)
+
+    def may_accept(self, address: str) -> bool:
+        """Return whether an address is being examined, or has a node that was not found to refuse the key."""
+        return address in self._running or self.reason(address) == _NO_REPLY
 
     def reason(self, address: str) -> str:
         """Return why there is no reply from an address, as far as it is known."""
         return self._reason_by_address.get(address, "no reply")
+
+    def forget(self, address: str) -> str | None:
+        """Remove and return the reason for an address."""
+        return self._reason_by_address.pop(address, None)
 
 
 def summary(reasons: Mapping[str, str]) -> str:
@@ -126,7 +142,7 @@ def _handshakes(endpoint: Endpoint, key: ClientKey) -> set[int]:
         for number in range(_ATTEMPTS_IF_CLOSED):
             if number >= max(_ATTEMPTS, len(key.cluster)) and events != {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL}:
                 break
-            events.add(sockets.try_handshake(endpoint, number, int(_TIMEOUT_S * 1000)))
+            events.add(sockets.try_handshake(endpoint, number, _TIMEOUT_S))
     finally:
         sockets.close_all()
     return events
@@ -163,7 +179,10 @@ def _server_at(endpoint: Endpoint) -> str:
     """Return which server accepts connections and waits for a request."""
     received = b""
     with suppress(OSError):
-        received = _exchange(endpoint, b"GET / HTTP/1.0\r\n\r\n")
+        try:
+            received = _exchange(endpoint, b"GET / HTTP/1.0\r\n\r\n")
+        except TimeoutError:  # a TLS server would have closed the connection
+            return SILENT
     if received.startswith(SIGNATURE):  # a busy node, whose greeting was late
         return _NO_REPLY
     for server, pattern in _SERVERS:
@@ -175,23 +194,20 @@ def _server_at(endpoint: Endpoint) -> str:
 
 
 def _exchange(endpoint: Endpoint, request: bytes, until: re.Pattern[bytes] = _ANYTHING, after_s: float = 0.0) -> bytes:
-    """Send a request; return what arrives within the timeout, until it matches `until`."""
-    received = b""
+    """Send a request; return what arrives in time, until it matches `until`. Raises OSError if nothing does."""
     give_up_at = time.monotonic() + _TIMEOUT_S
     with socket.socket(endpoint.family) as one:
         one.settimeout(_TIMEOUT_S)
         one.connect(endpoint.address)
         time.sleep(after_s)
         one.sendall(request)
+        received = one.recv(_RECEIVED_MAX)
         with suppress(OSError):
-            while len(received) < _RECEIVED_MAX and (left_s := give_up_at - time.monotonic()) > 0:
-                one.settimeout(left_s)
-                part = one.recv(_RECEIVED_MAX)
-                if not part:
+            while received and not until.search(received) and len(received) < _RECEIVED_MAX:
+                one.settimeout(max(0.0, give_up_at - time.monotonic()))
+                if not (part := one.recv(_RECEIVED_MAX)):
                     break
                 received += part
-                if until.search(received):
-                    break
     return received
 
 
@@ -215,9 +231,8 @@ def _speaks_tls(endpoint: Endpoint) -> bool:
         return False
 
 
-_EXAMINE_AFTER_S: Final = 0.4
-_CHECK_EVERY_S: Final = 0.1
-_DIAGNOSIS_S: Final = 1.5
+_CHECK_EVERY_S: Final = 0.2
+_DIAGNOSIS_S: Final = 1.0
 _SEED_CONNECTS_WITHIN_S: Final = 0.1
 _SEED_REPLIES_WITHIN_S: Final = 1.0
 _CHECK_SEEDS_EVERY_S: Final = 0.005
@@ -226,23 +241,24 @@ _CHECK_SEEDS_EVERY_S: Final = 0.005
 class FirstTable:
     """Decides how long a client waits for its first cluster table, and which error it raises.
 
-    ZeroMQ does not report that a node has refused a key. So if no node is connected after 0.4 s, the client examines
-    the addresses, and raises `AuthenticationFailed` if it needs another key. `timeout` is in seconds.
+    It raises `AuthenticationFailed` as soon as a seed has refused the key, and no other one may still accept it. In the
+    last second of the `timeout`, it finds out what listens at the other seeds, to give a reason for each.
 
     A table with fewer nodes than there are seeds may be that of a second cluster. The client then waits briefly for the
     other seeds.
     """
 
-    def __init__(self, core: ClientCore, seeds: tuple[str, ...], timeout: float, key: ClientKey | None) -> None:
+    def __init__(
+        self, core: ClientCore, seeds: tuple[str, ...], timeout: float, handshakes: Handshakes, diagnosis: Diagnosis
+    ) -> None:
         self._core = core
         self._seeds = seeds
         self._timeout = timeout
-        self._key = key
+        self._handshakes = handshakes
+        self._diagnosis = diagnosis
         self._began_at = time.monotonic()
         self._table_at = math.inf
-        self._diagnosis: Diagnosis | None = None
-        self._examines_at = self._began_at + min(_EXAMINE_AFTER_S, timeout / 3)
-        self._examines_again_at = self._began_at + max(timeout / 3, timeout - _DIAGNOSIS_S)
+        self._examines_at = self._began_at + max(timeout / 3, timeout - _DIAGNOSIS_S)
 
     def is_done(self) -> bool:
         """Return whether the client has a table that it can use. Raises NoRoute if its seeds name two clusters."""
@@ -267,18 +283,23 @@ class FirstTable:
         now = time.monotonic()
         if self._core.table is not None:
             return now + _CHECK_SEEDS_EVERY_S
-        if self._diagnosis is not None and self._diagnosis.is_refused:
+        others = [seed for seed in self._seeds if not isinstance(self._diagnosis.reason(seed), WrongKey)]
+        if len(others) < len(self._seeds) and not any(map(self._may_accept, others)):
             reasons = _reasons(self._core, self._seeds, self._diagnosis)
             raise AuthenticationFailed(f"cannot connect to {', '.join(self._seeds)}: {reasons}")
-        if now >= self._began_at + self._timeout and self._diagnosis is not None:
-            raise no_table(self._core, self._seeds, self._timeout, self._diagnosis)
         if now >= self._examines_at:
-            self._examines_at, self._examines_again_at = self._examines_again_at, math.inf
-            if self._examines_at == math.inf or not any(link.is_ready for link in self._core.links.values()):
-                self._diagnosis = Diagnosis(self._seeds, self._key)
-        is_waiting = self._diagnosis is not None and not self._diagnosis.is_done
-        check_at = now + _CHECK_EVERY_S if is_waiting else self._examines_at
-        return min(check_at, self._began_at + self._timeout)
+            self._examines_at = math.inf
+            for seed in others:
+                (self._diagnosis.identify if self._is_reached(seed) else self._diagnosis.examine)(seed)
+        elif now >= self._began_at + self._timeout:
+            raise no_table(self._core, self._seeds, self._timeout, self._diagnosis)
+        return min(now + _CHECK_EVERY_S, self._examines_at, self._began_at + self._timeout)
+
+    def _may_accept(self, seed: str) -> bool:
+        return self._is_reached(seed) or self._diagnosis.may_accept(seed)
+
+    def _is_reached(self, seed: str) -> bool:
+        return self._core.links[seed].is_ready or self._handshakes.is_under_way(seed)
 
 
 def no_table(core: ClientCore, seeds: tuple[str, ...], timeout: float, diagnosis: Diagnosis) -> NoRoute:
@@ -329,57 +350,3 @@ class FailedConnects:
     def error(self) -> NoRoute:
         """Return the error for a caller that does not wait for the end of the attempt."""
         return NoRoute(f"not connected, nothing was sent; the client keeps trying (last error: {self._why})")
-
-
-_REPLACE_AFTER_S: Final = 2.0
-_PAUSE_MAX_S: Final = 5.0
-"""Longer than the ZeroMQ handshake may take: otherwise a client would never connect to a very busy node."""
-
-_CHECK_LINKS_EVERY_S: Final = 0.25
-
-
-class RefusedLinks:
-    """Finds the nodes whose sockets have to be replaced, because they may have refused the key of this client.
-
-    After a refusal, ZeroMQ does not connect again. With a new socket, the client continues when its key has been added
-    to the access file. Meanwhile its errors have the reason.
-
-    It keeps the links that are not ready, with the time since when. Times are monotonic seconds.
-
-    The pauses grow, unless the node has refused the key.
-    """
-
-    def __init__(self, key: ClientKey) -> None:
-        self._key = key
-        self._checks_at = 0.0
-        self._unready_since: dict[str, float] = {}
-        self._replaced_count: Counter[str] = Counter()
-        self._diagnoses: dict[str, Diagnosis] = {}
-
-    def check(self, core: ClientCore, now: float) -> list[str]:
-        """Return the addresses whose sockets have to be replaced now."""
-        if now < self._checks_at:
-            return []
-        self._checks_at = now + _CHECK_LINKS_EVERY_S
-        unready = [address for address, link in core.links.items() if not link.is_ready]
-        self._unready_since = {address: self._unready_since.get(address, now) for address in unready}
-        for address in self._diagnoses.keys() - set(unready):
-            core.problem_by_address.pop(address, None)
-            del self._replaced_count[address]
-        self._diagnoses = {address: one for address, one in self._diagnoses.items() if address in unready}
-        for address, diagnosis in self._diagnoses.items():
-            reason = diagnosis.reason(address)
-            if isinstance(reason, WrongKey):
-                core.problem_by_address[address] = f"{address}: {reason}"
-        due = [address for address, since in self._unready_since.items() if now - since >= self._pause_s(address)]
-        for address in due:
-            self._unready_since[address] = now
-            self._replaced_count[address] += 1
-            self._diagnoses[address] = Diagnosis([address], self._key)
-        return due
-
-    def _pause_s(self, address: str) -> float:
-        diagnosis = self._diagnoses.get(address)
-        if diagnosis is not None and isinstance(diagnosis.reason(address), WrongKey):
-            return _REPLACE_AFTER_S
-        return min(_REPLACE_AFTER_S * 2.0 ** min(self._replaced_count[address], 2), _PAUSE_MAX_S)

@@ -24,7 +24,7 @@ SILENT: Final = "it accepts connections, but sends nothing"
 """The reason for an endpoint with a node that hangs, or with another server that waits for a request."""
 
 _ENDPOINTS_MAX: Final = 16
-_TIMEOUT_S: Final = 2.0
+GREETS_WITHIN_S: Final = 2.0
 _PREFERRED_WITHIN_S: Final = 0.3
 
 
@@ -35,7 +35,7 @@ class SearchResult(NamedTuple):
     reasons: dict[Endpoint | None, str]
 
 
-def find_endpoint(address: str, preferred: Endpoint | None = None, timeout: float = _TIMEOUT_S) -> SearchResult:
+def find_endpoint(address: str, preferred: Endpoint | None = None, timeout: float = GREETS_WITHIN_S) -> SearchResult:
     """Return an endpoint of a `host:port` at which a ZeroMQ socket listens; `preferred` if it is one.
 
     `timeout` applies to the connections, not to the name lookup.
@@ -45,7 +45,7 @@ def find_endpoint(address: str, preferred: Endpoint | None = None, timeout: floa
     except NO_ADDRESS as error:
         host = address.rpartition(":")[0]
         return SearchResult(None, {None: f"cannot resolve {host!r}: {getattr(error, 'strerror', None) or error}"})
-    if preferred in endpoints:
+    if preferred in endpoints and len(endpoints) > 1:
         result = _try_endpoints([preferred], min(timeout, _PREFERRED_WITHIN_S))
         if result.endpoint is not None:
             return result

@@ -16,11 +16,11 @@ import atexit
 import math
 import os
 import resource
-import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
 from random import SystemRandom
@@ -29,12 +29,15 @@ from weakref import ReferenceType, WeakSet, ref
 
 import zmq
 
-from gimmal.client.net.resolver import find_endpoint, has_moved, start_thread
+from gimmal.client.net.handshakes import Event
+from gimmal.client.net.monitor import NOTHING, OUTCOMES, Monitor
+from gimmal.client.net.resolver import GREETS_WITHIN_S, SILENT, find_endpoint, has_moved, start_thread
 from gimmal.client.per_process import PerProcess
 from gimmal.errors import NoRoute
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey
 from gimmal.system.endpoints import Endpoint, lookup_pause_s, numeric
+from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
 
 Socket: TypeAlias = "zmq.Socket[bytes]"
 
@@ -42,16 +45,10 @@ _OPTIONS: Final = {
     zmq.LINGER: 0,
     zmq.IPV6: 1,
     zmq.CONNECT_TIMEOUT: 2_000,
-    zmq.HANDSHAKE_IVL: 3_000,
+    zmq.HANDSHAKE_IVL: HANDSHAKE_TIMEOUT_S * 1_000,
     zmq.RECONNECT_IVL: 200,
     zmq.TCP_KEEPALIVE: 1,
 }
-_HANDSHAKE_EVENTS: Final = (
-    zmq.EVENT_HANDSHAKE_SUCCEEDED
-    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
-    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
-    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
-)
 _SOCKETS_MAX: Final = 16_384
 _CONTEXT_DESCRIPTORS: Final = 8
 _CHECK_EVERY_S: Final = 0.005
@@ -172,6 +169,9 @@ class NodeSockets:
         self._searched: set[str] = set()
         self._found: SimpleQueue[tuple[str, Found]] = SimpleQueue()
         self._name_checks: dict[str, _NameCheck] = {}
+        self.watched_events = NOTHING
+        self._monitors: dict[str, Monitor] = {}
+        self._search_events: dict[str, deque[Event]] = {}  # of the last handshakes with which a search tried keys
 
     def open(self, address: str) -> Socket:
         """Return a socket that connects to `host:port` and stays connected until it is closed.
@@ -181,11 +181,13 @@ class NodeSockets:
         """
         endpoint = None if self.searches_keys else numeric(address)
         socket = self._create(address)
+        self._start_monitor(address, socket)
         if endpoint is not None:
             socket.connect(endpoint.url)
         self.by_address[address] = socket
         if endpoint is None:
             self.found_by_address[address] = None
+            self._search_events[address] = deque(maxlen=2)
             self.search(address)
         return socket
 
@@ -206,24 +208,27 @@ class NodeSockets:
                 socket.setsockopt(option, content)
 
     @contextmanager
-    def connect_once(self, endpoint: Endpoint, key_number: int) -> Iterator[Socket]:
-        """Provide a socket to an endpoint for one `with` block. Raises NoRoute if no descriptor is left."""
+    def connect_once(self, endpoint: Endpoint, key_number: int) -> Iterator[tuple[Socket, Monitor]]:
+        """Provide a socket to an endpoint, and a monitor of its `OUTCOMES`. Raises NoRoute if no descriptor is left."""
         with self._create(str(endpoint)) as socket:
-            self._expect(socket, key_number)
-            socket.connect(endpoint.url)
-            yield socket
+            try:
+                monitor = Monitor(socket, OUTCOMES)
+            except zmq.ZMQError as error:
+                raise NoRoute(f"cannot connect to {endpoint}: {error.strerror}") from None
+            with closing(monitor):
+                self._expect(socket, key_number)
+                socket.connect(endpoint.url)
+                yield socket, monitor
 
-    def try_handshake(self, endpoint: Endpoint, key_number: int, timeout_ms: int) -> int:
-        """Connect once; return the ZeroMQ event with which the handshake ends, or 0 if there is none in time."""
-        with self._create(str(endpoint)) as socket, socket.get_monitor_socket(_HANDSHAKE_EVENTS) as monitor:
-            self._expect(socket, key_number)
-            socket.connect(endpoint.url)
-            event = monitor.recv_multipart()[0] if monitor.poll(timeout_ms) else b""
-            socket.disable_monitor()
-            return int.from_bytes(event[:2], sys.byteorder)
+    def try_handshake(self, endpoint: Endpoint, key_number: int, timeout: float) -> int:
+        """Connect once; return the ZeroMQ event with which the attempt ends, or 0 if there is none in time."""
+        with self.connect_once(endpoint, key_number) as (_, monitor):
+            return monitor.wait(timeout)
 
     def close(self, address: str) -> None:
         """Close a socket, if there is one for this address."""
+        self.stop_monitor(address)
+        self._search_events.pop(address, None)
         self.name_errors.pop(address, None)
         self._name_checks.pop(address, None)
         self.found_by_address.pop(address, None)
@@ -237,6 +242,7 @@ class NodeSockets:
         Raises:
             NoRoute: no descriptor is left. Then the address has no socket.
         """
+        self.stop_monitor(address)
         self.found_by_address.pop(address, None)
         socket = self.by_address.pop(address, None)
         try:
@@ -257,6 +263,32 @@ class NodeSockets:
             self.close(address)
         _shared_context.get().release(self)
         self.is_closed = True
+
+    # -- monitors -------------------------------------------------------------------------------------------------
+
+    def watch(self, events: int) -> None:
+        """Let all sockets, also later ones, report these events of `gimmal.client.net.monitor` and no others."""
+        if events != self.watched_events:
+            self.watched_events = events
+            for address, socket in self.by_address.items():
+                self._start_monitor(address, socket)
+
+    def _start_monitor(self, address: str, socket: Socket) -> None:
+        self.stop_monitor(address)
+        if self.watched_events != NOTHING:
+            with suppress(zmq.ZMQError):  # no descriptor is left: the socket works without a monitor
+                self._monitors[address] = Monitor(socket, self.watched_events)
+
+    def stop_monitor(self, address: str) -> None:
+        """Stop watching the present socket of an address."""
+        if (monitor := self._monitors.pop(address, None)) is not None:
+            monitor.close()
+
+    def take_events(self, address: str) -> list[Event]:
+        """Return what has happened to the handshakes with an address since the last call, also to those of a search."""
+        of_search, monitor = self._search_events.get(address, deque()), self._monitors.get(address)
+        events = [of_search.popleft() for _ in range(len(of_search))]
+        return events + monitor.take_events() if monitor is not None else events
 
     # -- searches -------------------------------------------------------------------------------------------------
 
@@ -311,6 +343,10 @@ class NodeSockets:
                 self.found_by_address[address] = found
         return replaced
 
+    def on_search_event(self, address: str, event: Event) -> None:
+        """Note in the thread of a search what has happened to its handshakes."""
+        self._search_events.get(address, deque()).append(event)
+
     def cancel_search(self, address: str) -> None:
         """Note in the thread of a search that it ends without a result."""
         self._searched.discard(address)
@@ -339,13 +375,24 @@ def _search(
     *,
     is_connected: bool,
 ) -> None:
+    def report(event: Event) -> None:
+        if (owner := find_sockets()) is not None:
+            owner.on_search_event(address, event)
+
     if is_connected and preferred is not None and not has_moved(address, preferred.endpoint):
         if (sockets := find_sockets()) is not None:
             sockets.cancel_search(address)
         return
+    timeout = GREETS_WITHIN_S
     while True:
-        endpoint, reasons = find_endpoint(address, preferred.endpoint if preferred is not None else None)
-        found = _find_key(endpoint, kind, key) if endpoint is not None else None
+        endpoint, reasons = find_endpoint(address, preferred.endpoint if preferred is not None else None, timeout)
+        # A busy node greets late, and a new connection waits behind all others again.
+        timeout = min(2 * timeout, HANDSHAKE_TIMEOUT_S) if SILENT in reasons.values() else GREETS_WITHIN_S
+        found = Found(endpoint) if endpoint is not None else None
+        if endpoint is not None and key is not None and len(key.cluster) > 1:
+            report(Event.BEGAN)
+            if (found := _find_key(endpoint, kind, key)) is None:
+                report(Event.FAILED)
         sockets = find_sockets()
         if sockets is None or sockets.end_search(address, found, reasons.get(None, "")):
             return
@@ -353,18 +400,13 @@ def _search(
         time.sleep(SystemRandom().uniform(*_SEARCH_PAUSE_S))  # many clients shall not come at once
 
 
-def _find_key(endpoint: Endpoint, kind: int, key: ClientKey | None) -> Found | None:
+def _find_key(endpoint: Endpoint, kind: int, key: ClientKey) -> Found | None:
     """Return which key of the cluster an endpoint uses; None if that is unknown. The newest one is tried first."""
-    if key is None or len(key.cluster) == 1:
-        return Found(endpoint)
     sockets = NodeSockets(kind, {}, lambda: None, key)
     try:
         for number in reversed(range(len(key.cluster))):
             with suppress(NoRoute, zmq.ZMQError):  # no descriptor is left
-                if (
-                    sockets.try_handshake(endpoint, number, _OPTIONS[zmq.HANDSHAKE_IVL])
-                    == zmq.EVENT_HANDSHAKE_SUCCEEDED
-                ):
+                if sockets.try_handshake(endpoint, number, HANDSHAKE_TIMEOUT_S) == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                     return Found(endpoint, number)
     finally:
         sockets.close_all()

@@ -166,7 +166,7 @@ class Authenticator(ReceivingSocket):
     """Answers the requests of libzmq. `admits` gets the public key (text) and the ZAP domain of a connection.
 
     libzmq asks this socket about each new connection (ZAP, https://rfc.zeromq.org/spec/27). It is in the node's own
-    event loop, and is bound before the other sockets. While the loop is busy, new connections wait for up to 3 s. The
+    event loop, and is bound before the other sockets. While the loop is busy, new connections wait for up to 10 s. The
     public key of a connection becomes the user id of its messages.
     """
 

@@ -135,7 +135,7 @@ _OPTIONS: Final[Options] = {
     # Without a domain, libzmq reads a connection that has no greeting as ZMTP 1.0, in which HTTP headers are valid
     # frames. Any web page could then send commands to a node on loopback. Sockets with keys set a domain of their own.
     zmq.ZAP_DOMAIN: b"gimmal",
-    zmq.HANDSHAKE_IVL: 3_000,
+    zmq.HANDSHAKE_IVL: limits.HANDSHAKE_TIMEOUT_S * 1_000,
     zmq.BACKLOG: 1_024,
     zmq.TCP_KEEPALIVE: 1,
     zmq.TCP_KEEPALIVE_IDLE: 30,

@@ -14,7 +14,7 @@ import pytest
 import zmq
 
 import gimmal
-from gimmal.client.net import resolver
+from gimmal.client.net import resolver, seeds
 from gimmal.client.net.diagnosis import WrongKey, explain
 from gimmal.security.key_pairs import ClientKey
 from gimmal.testing import LocalCluster
@@ -32,13 +32,19 @@ def port_of(address: str) -> int:
 
 
 @contextmanager
-def load_balancer(*ports: int) -> Iterator[str]:
-    """Provide an address whose connections lead to these ports, in this order. The last one gets all further ones."""
+def load_balancer(*ports: int, opened: list[int] | None = None) -> Iterator[str]:
+    """Provide an address whose connections lead to these ports, in this order. The last one gets all further ones.
+
+    `opened` gets the port of each connection.
+    """
     upcoming = itertools.chain(ports, itertools.repeat(ports[-1]))
 
     class Forwarder(socketserver.BaseRequestHandler):
         def handle(self) -> None:
-            with suppress(OSError), socket.create_connection(("127.0.0.1", next(upcoming))) as backend:
+            port = next(upcoming)
+            if opened is not None:
+                opened.append(port)
+            with suppress(OSError), socket.create_connection(("127.0.0.1", port)) as backend:
                 other = {self.request: backend, backend: self.request}
                 while data := (source := select.select(list(other), [], [])[0][0]).recv(65_536):
                     other[source].sendall(data)
@@ -67,6 +73,11 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, int]]:
             "blocked": listening(stack, zmq.ROUTER)[0],  # only the thread of ZeroMQ runs
             "exited": refusing(stack),
         }
+
+
+@pytest.fixture(autouse=True)
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(seeds, "HANGS_AFTER_S", 0.3)
 
 
 def test_a_client_tries_the_processes_behind_a_load_balancer(ports: dict[str, int]) -> None:

@@ -49,6 +49,6 @@ def test_the_error_of_a_client_names_the_version_of_the_nodes() -> None:
     problem = encode(ErrorReply(b"", 0, 0, 0, int(ErrorCode.MALFORMED), "unsupported protocol version"))
     transport._received_by_address = {NODE: deque([bytes([VERSION - 1]) + problem[1:]])}
     assert transport._take(NODE) == []
-    text = str(no_table(transport.core, (NODE,), 5, Diagnosis([])))
+    text = str(no_table(transport.core, (NODE,), 5, Diagnosis()))
     assert f"{NODE}: unsupported protocol version {VERSION - 1}: this process supports version {VERSION}" in text
     transport.close()

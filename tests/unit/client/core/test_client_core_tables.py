@@ -163,7 +163,7 @@ def test_a_client_waits_for_a_cluster_and_reports_the_reason() -> None:
             not_ready(session, address, now)
     assert 20 <= questions <= 45
     assert session.counters["problems"] == 0
-    error = no_table(session, ("h1:1",), 5.0, Diagnosis([]))
+    error = no_table(session, ("h1:1",), 5.0, Diagnosis())
     assert isinstance(error, NoRoute)
     assert str(error) == f"no cluster table from h1:1 within 5 s: {WAITING}"
     table = three_nodes()

@@ -1,5 +1,6 @@
 """The search for the address of a node: names with several addresses, and other servers at an address."""
 
+import http.server
 import socket
 import ssl
 import threading
@@ -9,9 +10,11 @@ from contextlib import ExitStack, suppress
 import pytest
 import zmq
 
+import gimmal
 from gimmal.client.net.diagnosis import Diagnosis, explain, summary
-from gimmal.client.net.resolver import find_endpoint
+from gimmal.client.net.resolver import SILENT, SearchResult, find_endpoint
 from gimmal.client.net.sockets import Found, NodeSockets
+from gimmal.errors import NoRoute
 from gimmal.system.endpoints import look_up
 from tests.unit.client.net.name_service import Names
 
@@ -82,6 +85,20 @@ def test_all_addresses_of_a_name_are_tried(names: Names, stack: ExitStack) -> No
     assert "Connection refused" in reasons.values()
 
 
+def test_a_search_waits_longer_for_a_node_that_greets_late(stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
+    endpoint, found = look_up("127.0.0.1:1")[0], threading.Event()
+
+    def greet_after_5_s(address: str, preferred: object, timeout: float) -> SearchResult:
+        return SearchResult(endpoint, {}) if timeout > 5 else SearchResult(None, {endpoint: SILENT})
+
+    monkeypatch.setattr("gimmal.client.net.sockets.find_endpoint", greet_after_5_s)
+    monkeypatch.setattr("gimmal.client.net.sockets._SEARCH_PAUSE_S", (0, 0))
+    sockets = NodeSockets(zmq.DEALER, {}, found.set)
+    stack.callback(sockets.close_all)
+    sockets.open("node:1")
+    assert found.wait(WAIT_S)
+
+
 def test_a_working_address_is_kept(names: Names, stack: ExitStack) -> None:
     ports = [listening(stack)[0] for _ in range(3)]
     names.ends["node"] = [("127.0.0.1", port) for port in ports]
@@ -128,6 +145,19 @@ def test_a_node_that_greets_late_is_not_reported_as_another_server(stack: ExitSt
     assert explain(f"127.0.0.1:{port}") == "it accepts connections, but did not reply"
 
 
+@pytest.mark.slow
+def test_connect_names_a_server_that_seems_to_be_in_a_handshake(stack: ExitStack) -> None:
+    class Silent(http.server.BaseHTTPRequestHandler):
+        def log_message(self, *_: object) -> None:
+            pass
+
+    server = stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Silent))
+    threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+    stack.callback(server.shutdown)
+    with pytest.raises(NoRoute, match="an HTTP server listens there"):
+        gimmal.connect(f"127.0.0.1:{server.server_port}", timeout=1.5)
+
+
 def test_the_reason_names_a_tls_server(stack: ExitStack) -> None:
     server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)  # without a certificate it refuses every client
@@ -164,7 +194,7 @@ def test_the_reason_names_the_address_of_a_name(names: Names, stack: ExitStack) 
 def test_equal_reasons_are_reported_once() -> None:
     assert summary({"a:1": "refused", "b:1": "refused"}) == "refused"
     assert summary({"a:1": "refused", "b:1": "no reply"}) == "a:1: refused; b:1: no reply"
-    assert Diagnosis([]).reason("a:1") == "no reply"
+    assert Diagnosis().reason("a:1") == "no reply"
 
 
 def test_a_node_that_has_only_restarted_costs_few_lookups(monkeypatch: pytest.MonkeyPatch) -> None:

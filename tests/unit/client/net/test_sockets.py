@@ -12,6 +12,7 @@ import pytest
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
+from gimmal.client.net.monitor import HANDSHAKES, NOTHING
 from gimmal.client.net.sockets import NodeSockets
 
 ATTEMPTS = 6
@@ -71,6 +72,41 @@ def test_a_child_process_has_its_own_context(stack: ExitStack) -> None:
         sockets.close_all()
         os._exit(0 if is_other else 1)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+
+
+def test_a_monitor_frees_its_descriptors(stack: ExitStack) -> None:
+    address, before = silent_address(stack), len(os.listdir("/proc/self/fd"))
+    sockets = NodeSockets(zmq.DEALER, {}, lambda: None)
+    sockets.watch(HANDSHAKES)
+    sockets.open(address)
+    sockets.replace(address)
+    sockets.watch(NOTHING)
+    assert not sockets._monitors
+    sockets.watch(HANDSHAKES)
+    sockets.close_all()
+    assert len(os.listdir("/proc/self/fd")) == before
+
+
+@pytest.mark.slow
+def test_a_dropped_monitor_does_not_block_the_other_clients() -> None:
+    """ZeroMQ would wait for a reader of the next event, in the thread that serves all sockets."""
+    program = """
+import gc, zmq
+from gimmal.client.net.sockets import NodeSockets
+with zmq.Context() as context, context.socket(zmq.ROUTER) as node:
+    address = f"127.0.0.1:{node.bind_to_random_port('tcp://127.0.0.1')}"
+    dropped, other = (NodeSockets(zmq.DEALER, {}, print) for _ in range(2))
+    dropped.watch(zmq.EVENT_ALL)
+    kept = dropped.open("127.0.0.1:1")  # it reports each attempt
+    dropped.cycle = dropped
+    del dropped
+    gc.collect()
+    node.poll(1_000)  # time for some attempts
+    other.open(address).send(b"")
+    node.recv_multipart()
+    kept.close(), other.close_all()
+"""
+    subprocess.run([sys.executable, "-c", program], capture_output=True, check=True, timeout=30)
 
 
 def test_a_replaced_socket_has_another_descriptor(stack: ExitStack) -> None:

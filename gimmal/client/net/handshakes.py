@@ -1,0 +1,98 @@
+"""Decides what a client does about a socket that has no connection: wait, examine the address, or replace it. No I/O.
+
+With credentials, a handshake costs a node much more than a request. When many clients connect at once, each further
+connection delays all of them. So a client waits for a handshake that is under way, and acts only after one has failed.
+
+Reasons: `docs/explanation/client.md#handshakes`. Times are monotonic seconds.
+"""
+
+import math
+from collections.abc import Collection
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
+
+RETRY_AFTER_S: Final = 2.0
+"""The pause after a refusal, and the least one between two examinations of an address."""
+_SEARCH_PAUSE_MIN_S: Final = 1.0
+
+
+class Event(Enum):
+    """What has happened to a handshake. Its success shows in the socket, which becomes writable."""
+
+    BEGAN = auto()
+    FAILED = auto()  # the connection has closed; ZeroMQ usually tries again
+    REFUSED = auto()  # for its key or its mechanism; ZeroMQ never connects this socket again
+
+
+@dataclass(slots=True)
+class _Outage:
+    """The time for which one address has had no connection."""
+
+    began_at: float
+    replaces_at: float
+    is_under_way: bool = False  # a handshake is known to be
+    is_refused: bool = False  # the present socket was
+    has_failed: bool = False  # a handshake has, since the last examination began
+    examines_from: float = -math.inf
+    searches_from: float = -math.inf
+
+
+class Handshakes:
+    """The addresses to which one client has no connection.
+
+    Events may be missing: ZeroMQ gives up on some servers without a refusal, and a monitor may report only refusals.
+    So a socket also counts as failed if it has been silent for longer than a handshake may take.
+    """
+
+    def __init__(self) -> None:
+        self._outages: dict[str, _Outage] = {}
+
+    def update(self, unconnected: Collection[str], now: float) -> list[str]:
+        """Set the addresses without a connection. Return the previous ones that are not among them."""
+        before = self._outages
+        self._outages = {address: before.get(address) or _Outage(now, _overdue_at(now)) for address in unconnected}
+        return [address for address in before if address not in self._outages]
+
+    def on_event(self, address: str, event: Event, now: float) -> None:
+        """Record an event of an address without a connection."""
+        outage = self._outages[address]
+        outage.is_under_way = event is Event.BEGAN
+        outage.has_failed |= event is not Event.BEGAN
+        if not outage.is_refused:
+            outage.is_refused = event is Event.REFUSED
+            outage.replaces_at = now + RETRY_AFTER_S if outage.is_refused else _overdue_at(now)
+
+    def is_under_way(self, address: str) -> bool:
+        """Return whether a handshake is known to have begun, and not to have ended."""
+        return address in self._outages and self._outages[address].is_under_way
+
+    def take_to_replace(self, now: float) -> list[str]:
+        """Return the addresses that need a new socket now, so that the client continues once its key is accepted."""
+        due = {address: outage for address, outage in self._outages.items() if now >= outage.replaces_at}
+        for outage in due.values():
+            outage.has_failed |= not outage.is_refused
+            outage.is_refused = outage.is_under_way = False
+            outage.replaces_at = _overdue_at(now)
+        return list(due)
+
+    def take_to_examine(self, now: float) -> list[str]:
+        """Return the addresses at which to find out now why a handshake has failed."""
+        due = {address: one for address, one in self._outages.items() if one.has_failed and now >= one.examines_from}
+        for outage in due.values():
+            outage.has_failed, outage.examines_from = False, now + RETRY_AFTER_S
+        return list(due)
+
+    def take_to_search(self, now: float) -> list[str]:
+        """Return the addresses to look up again now. Such a search costs a connection, so the pauses double."""
+        due = {at: one for at, one in self._outages.items() if now >= one.searches_from and not one.is_under_way}
+        for outage in due.values():
+            outage.searches_from = now + min(max(_SEARCH_PAUSE_MIN_S, now - outage.began_at), HANDSHAKE_TIMEOUT_S)
+        return list(due)
+
+
+def _overdue_at(now: float) -> float:
+    """Return by when a socket that still tries has ended a handshake that begins now, and has begun the next one."""
+    return now + HANDSHAKE_TIMEOUT_S + RETRY_AFTER_S

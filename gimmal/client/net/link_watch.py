@@ -1,0 +1,56 @@
+"""Watches the links of a client that have no connection, and carries out what `Handshakes` decides about them.
+
+Until the client has its first table, its caller waits, and the monitors report all handshakes. Afterwards, a client
+with credentials keeps monitors for refusals, and one without has none: see `gimmal.client.net.monitor`.
+"""
+
+from collections.abc import Container
+from typing import Final
+
+from gimmal.client.core.machine import ClientCore
+from gimmal.client.net.diagnosis import Diagnosis, WrongKey
+from gimmal.client.net.handshakes import Handshakes
+from gimmal.client.net.monitor import HANDSHAKES, NOTHING, REFUSALS
+from gimmal.client.net.sockets import NodeSockets
+from gimmal.security.key_pairs import ClientKey
+
+
+class LinkWatch:
+    """The watch of one client. Create it before the first socket is opened. Times are monotonic seconds."""
+
+    def __init__(self, core: ClientCore, sockets: NodeSockets, key: ClientKey | None) -> None:
+        self.handshakes: Final = Handshakes()
+        self.diagnosis: Final = Diagnosis(key)
+        self._core = core
+        self._sockets = sockets
+        self._lasting_events = REFUSALS if key is not None else NOTHING
+        sockets.watch(HANDSHAKES)
+
+    @property
+    def is_connecting(self) -> bool:
+        """Whether the monitors still report all handshakes. Then each turn of the client needs a `check`."""
+        return self._sockets.watched_events == HANDSHAKES
+
+    def check(self, blocked: Container[str], now: float) -> list[str]:
+        """Return the addresses whose sockets have to be replaced now. `blocked` links only wait for flow control."""
+        core, sockets, handshakes = self._core, self._sockets, self.handshakes
+        unconnected = [address for address, link in core.links.items() if not link.is_ready and address not in blocked]
+        for address in handshakes.update(unconnected, now):
+            if isinstance(self.diagnosis.forget(address), WrongKey):
+                core.problem_by_address.pop(address, None)
+        for address in unconnected:
+            for event in sockets.take_events(address):
+                handshakes.on_event(address, event, now)
+            if core.table is not None and isinstance(reason := self.diagnosis.reason(address), WrongKey):
+                core.problem_by_address[address] = f"{address}: {reason}"
+        for address in handshakes.take_to_search(now):
+            if address in sockets.found_by_address:
+                sockets.search(address)
+        if core.table is not None:
+            sockets.watch(self._lasting_events)
+        if sockets.watched_events == NOTHING:
+            return []
+        to_replace = handshakes.take_to_replace(now)
+        for address in handshakes.take_to_examine(now):
+            self.diagnosis.examine(address)
+        return to_replace
