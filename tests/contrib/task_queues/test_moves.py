@@ -5,7 +5,6 @@ It is here and not in `tests/integration`, so that one cluster serves the client
 
 import asyncio
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, closing
@@ -151,8 +150,9 @@ def test_quiet_consumers_keep_their_messages_while_all_nodes_are_replaced() -> N
             ]
             wait_until(lambda: len(starts) == len(consumers), "each consumer has its message")
             replace_all_nodes(cluster)
-            time.sleep(CLIENT_SILENCE_S + 2)  # the new leaders would give up a client that they have not heard
             with cluster.connect() as db:
+                # By then, the new leaders have given up each client that they have not heard.
+                assert db.queue("consume").consume(timeout=CLIENT_SILENCE_S + 2) is None
                 held = {name: [(one.status, one.attempts) for one in db.queue(name).peek()] for name in starts}
         finally:
             may_end.set()
