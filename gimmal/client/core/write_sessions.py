@@ -38,7 +38,7 @@ class WriteSession:
 
     `numbers` starts at the low watermark and may contain finished numbers: they are dropped from its front by the next
     `admit`, so a reply costs nothing here. `opening` is the number of the operation that opens the session (0: none).
-    It is sent again at `retry_at`; infinity if no write waits for it. `refusal` is the reason of its last refusal.
+    It is late, or retried, at `retry_at`; infinity if no write waits for it. `refusal` is its last refusal.
     `abandoned` has the numbers that have ended without a reply and may still arrive at the partition.
     """
 
@@ -48,6 +48,7 @@ class WriteSession:
         "attempts",
         "id",
         "is_open",
+        "is_opening_sent",
         "numbers",
         "opening",
         "partition",
@@ -67,6 +68,7 @@ class WriteSession:
         self.stale: set[int] = set()
         self.abandoned: list[int] = []
         self.opening = 0
+        self.is_opening_sent = False  # whether its last attempt is queued or in flight, and so not refused
         self.retry_at = math.inf
         self.attempts = 0
         self.refusal: tuple[type[GimmalError], str] | None = None
@@ -149,7 +151,7 @@ class WriteSessions:
     """The write sessions of one client. Times are monotonic seconds.
 
     `openings` maps the number of an opening operation to its session; `retry_at` is the earliest time at which one of
-    them is sent again. `held` has the sessions that may have queued writes, by partition.
+    them is due. `held` has the sessions that may have queued writes, by partition.
     """
 
     def __init__(self, pending: Container[int], rng: "Random") -> None:
@@ -189,7 +191,7 @@ class WriteSessions:
     # -- sessions -----------------------------------------------------------------------------------------------
 
     def request_opening(self, session: WriteSession, now: float) -> int:
-        """Return the number of the operation that opens a session, and schedule its next attempt.
+        """Return the number of the operation that opens a session, and wait for its reply.
 
         Two attempts may open two sessions. The first reply counts; the other session expires unused.
         """
@@ -197,12 +199,17 @@ class WriteSessions:
             session.opening = self._next_opening
             self._next_opening += 1
             self.openings[session.opening] = session
-        self._schedule(session, now + backoff_s(session.attempts, _LATE_AFTER_S, _LATE_AFTER_MAX_S))
+        session.is_opening_sent = True
+        self.await_opening(session, now)
         return session.opening
+
+    def await_opening(self, session: WriteSession, now: float) -> None:
+        """Schedule the time at which the reply to an opening is late."""
+        self._schedule(session, now + backoff_s(session.attempts, _LATE_AFTER_S, _LATE_AFTER_MAX_S))
 
     def on_opening_refused(self, session: WriteSession, kind: type[GimmalError], text: str, now: float) -> None:
         """Schedule the next attempt after a refusal."""
-        session.refusal = kind, text
+        session.refusal, session.is_opening_sent = (kind, text), False
         self._schedule(session, now + backoff_s(session.attempts, _PAUSE_FIRST_S, _PAUSE_MAX_S, self._rng))
 
     def _schedule(self, session: WriteSession, at: float) -> None:
@@ -211,7 +218,7 @@ class WriteSessions:
         self.retry_at = min(self.retry_at, at)
 
     def take_due(self, now: float) -> list[WriteSession]:
-        """Return the sessions whose opening is to be sent again; openings that no write waits for are paused."""
+        """Return the sessions whose opening is late or to be retried; openings that no write waits for are paused."""
         due: list[WriteSession] = []
         retry_at = math.inf
         for session in self.openings.values():

@@ -56,6 +56,7 @@ class Purgatory:
         self.waiting: Final[dict[Condition, deque[DelayedOperation]]] = {}
         self._memory = memory  # counts exactly the operations in `waiting`
         self._copies: Counter[tuple[Condition, bytes, int]] = Counter()  # so does this, by peer and number
+        self._counts: Counter[tuple[bytes, int]] = Counter()  # and this, whatever they wait for
         self._check_at_s = 0.0
 
     @property
@@ -69,6 +70,7 @@ class Purgatory:
             return False
         self._memory.add(caller.peer, _size_of(operation))
         self._copies[condition, caller.peer, operation[0]] += 1
+        self._counts[caller.peer, operation[0]] += 1
         self.waiting.setdefault(condition, deque()).append(DelayedOperation(caller, operation, now_s))
         return True
 
@@ -76,6 +78,10 @@ class Purgatory:
         """As `add`, but drop a resend of an operation that waits already: the first copy gets the reply."""
         is_resend = (condition, caller.peer, operation[0]) in self._copies
         return is_resend or self.add(condition, caller, operation, now_s)
+
+    def has(self, peer: bytes, number: int) -> bool:
+        """Return whether a client's operation with this number waits."""
+        return (peer, number) in self._counts
 
     def first(self, condition: Condition) -> DelayedOperation:
         """Return the oldest operation that waits for a condition. There must be one."""
@@ -139,6 +145,10 @@ class Purgatory:
         self._copies[copy] -= 1
         if not self._copies[copy]:
             del self._copies[copy]
+        key = delayed.caller.peer, delayed.operation[0]
+        self._counts[key] -= 1
+        if not self._counts[key]:
+            del self._counts[key]
 
 
 def is_to_take(condition: Condition) -> bool:

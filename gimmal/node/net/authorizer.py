@@ -26,6 +26,7 @@ from gimmal.wire.messages import (
     ErrorReply,
     FetchStatus,
     FetchTable,
+    Inquiry,
     KeepAlive,
     Mark,
     Message,
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from gimmal.node.core import NodeCore
 
 _TEXT_MAX: Final = 300
-_FOR_ALL: Final = frozenset([FetchTable, FetchStatus, KeepAlive, Disconnect, Mark])
+_FOR_ALL: Final = frozenset([FetchTable, FetchStatus, KeepAlive, Disconnect, Mark, Inquiry])
 """Messages that need no permission."""
 
 

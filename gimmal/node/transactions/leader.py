@@ -46,21 +46,21 @@ class TransactionLeader(Component):
         self.follows = codes_of(PART)
         self.receives = [TransactionCommands]
         self.lock_waits = LockWaits(leadership)
-        self._coordinator = Coordinator(leadership)
+        self.coordinator = Coordinator(leadership)
         self._watch_expiry = watch_expiry
 
     def on_led(self, partition: int) -> None:
-        self._coordinator.on_led(partition)
+        self.coordinator.on_led(partition)
 
     def on_not_led(self, partition: int) -> None:
-        self._coordinator.on_not_led(partition)
+        self.coordinator.on_not_led(partition)
         self.lock_waits.on_not_led(partition)
 
     def on_connection_ended(self, peer: bytes) -> None:
         self.lock_waits.advisory_locks.on_connection_ended(peer)
 
     def receive(self, message: Any) -> None:
-        self._coordinator.receive(message)
+        self.coordinator.receive(message)
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         self.lock_waits.reserve(replica, caller, operation)
@@ -80,7 +80,7 @@ class TransactionLeader(Component):
             replies.refuse(peer, write.number, Refusal.INVALID, "the transaction names an unknown partition")
             return False
         if command[0] == COMMIT:
-            write.ticket = _CommitTicket(write, self._coordinator)
+            write.ticket = _CommitTicket(write, self.coordinator)
         return True
 
     def on_proposed(self, write: Write) -> None:
@@ -97,7 +97,7 @@ class TransactionLeader(Component):
             return
         if command[0] in (PREPARE, COMMIT) and self.lock_waits.advisory_locks.tokens:
             self.lock_waits.end_advisory_lock(partition, command[1][:TOKEN_BYTES])
-        steps = self._coordinator.on_committed(partition, command, result, self.leadership.now.seconds)
+        steps = self.coordinator.on_committed(partition, command, result, self.leadership.now.seconds)
         if command[0] != COMMIT:
             self.lock_waits.on_released(partition, locks_of(steps))
             self.restart_expiry(partition, steps)
@@ -116,11 +116,11 @@ class TransactionLeader(Component):
 
     def next_deadline(self) -> float:
         locks_at_s = min(self.lock_waits.check_at_s, self.lock_waits.advisory_locks.check_at_s)
-        return min(self._coordinator.check_at_s, locks_at_s)
+        return min(self.coordinator.check_at_s, locks_at_s)
 
     def tick(self) -> None:
-        if self._coordinator.check_at_s <= self.leadership.now.seconds:
-            self._coordinator.tick(self.leadership.now)
+        if self.coordinator.check_at_s <= self.leadership.now.seconds:
+            self.coordinator.tick(self.leadership.now)
         if self.lock_waits.check_at_s <= self.leadership.now.seconds:
             self.lock_waits.tick()
         if self.lock_waits.advisory_locks.check_at_s <= self.leadership.now.seconds:
@@ -128,12 +128,12 @@ class TransactionLeader(Component):
 
     def end_turn(self) -> None:
         table = self.leadership.table
-        if self._coordinator.outbox and table is not None:
-            for leader, message in self._coordinator.drain(table):
+        if self.coordinator.outbox and table is not None:
+            for leader, message in self.coordinator.drain(table):
                 self.leadership.replica_manager.send(leader, message)
 
     def status(self) -> dict[str, int]:
-        return self._coordinator.status(self.leadership.now.unix_ms)
+        return self.coordinator.status(self.leadership.now.unix_ms)
 
 
 def _result_of(step: Command) -> tuple[int, ...]:

@@ -10,6 +10,7 @@ import random
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from math import inf
 from typing import Any, TypeVar
 
@@ -21,8 +22,8 @@ from gimmal.cluster.table import Table
 from gimmal.errors import GimmalError, RemoteProtocolError
 from gimmal.node.data.plane import DataPlane
 from gimmal.types import Incarnation, Instant, Operation
-from gimmal.wire.codec import decode, frames
-from gimmal.wire.messages import TO_CLIENTS, Message, Refusal, Reply, Request
+from gimmal.wire.codec import decode, encode, frames
+from gimmal.wire.messages import TO_CLIENTS, Inquiry, Message, Missing, Refusal, Reply, Request
 from tests.harness.cluster.plane_turns import end_turn, new_plane, peer_message
 from tests.harness.cluster.tables import StaticNode, static_table
 
@@ -85,6 +86,7 @@ class FakeClient:
         self.requests: list[tuple[str, Message]] = []
         self.outcomes: dict[Call[Any], Outcome] = {}
         self.bad_messages = 0
+        self.is_impatient = False  # it repeats each late operation, also one that is in progress, as in gimmal 0.6.0
         self._links: object = None
 
     def call(self, build: Callable[..., Call[T]], *arguments: Any, timeout: float = 5.0) -> Outcome:
@@ -117,6 +119,9 @@ class FakeClient:
             for part, frame in frames(message):
                 if address in self.world.disconnected:
                     self.core.on_blocked(address, part)
+                elif self.is_impatient and isinstance(part, Inquiry):
+                    missing = Missing(part.cluster, 0, 0, 0, part.serial, tuple(dict(part.operations)))
+                    self.world.post(0.0, partial(self.world.deliver_to_client, address, self, encode(missing)))
                 else:
                     self.requests.append((address, part))
                     self.world.send(address, self, frame, is_to_node=True)
@@ -230,7 +235,7 @@ class World:
     def send(self, address: str, client: FakeClient, frame: bytes, *, is_to_node: bool) -> None:
         delay = self.fate(address, decode(frame))
         if delay is not DROP:
-            deliver = self._deliver_to_node if is_to_node else self._deliver_to_client
+            deliver = self._deliver_to_node if is_to_node else self.deliver_to_client
             self.post(delay, lambda: deliver(address, client, frame))
 
     def post(self, delay: float, action: Callable[[], None]) -> None:
@@ -238,7 +243,7 @@ class World:
         self._sequence += 1
         heapq.heappush(self._in_flight, (self.now + delay, self._sequence, action))
 
-    def _deliver_to_client(self, address: str, client: FakeClient, frame: bytes) -> None:
+    def deliver_to_client(self, address: str, client: FakeClient, frame: bytes) -> None:
         client.receive(address, frame)
         client.flush()
 

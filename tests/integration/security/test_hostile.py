@@ -28,6 +28,7 @@ from gimmal.wire.messages import (
     ErrorReply,
     FetchStatus,
     FetchTable,
+    Inquiry,
     Mark,
     Message,
     Reply,
@@ -239,7 +240,7 @@ def is_wrong(frames: tuple[bytes, ...], cluster_id: bytes) -> bool:
         message = unknown.request
     except RemoteProtocolError:
         return True
-    if isinstance(message, FetchTable | Mark):
+    if isinstance(message, FetchTable | Inquiry | Mark):
         return False  # also a client of a cluster that was replaced gets a reply
     return message.cluster not in (b"", cluster_id)
 

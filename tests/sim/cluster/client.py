@@ -4,6 +4,9 @@ A connection joins a client and one process of a node. Like TCP, it delivers mes
 and delivers nothing more. It breaks when a message meets a cut link, when the node crashes, and at random if the
 network drops messages. Both ends detect that later. Clogged, slow and narrow links delay messages. The client
 reconnects until it succeeds; the node sees a new connection as another peer.
+
+A client repeats only what is lost. But nodes must also bear copies of operations in progress, which clients of 0.6.0
+send. So in a network that duplicates messages, a client hears at once that all its late operations are missing.
 """
 
 from collections.abc import Callable, Generator
@@ -16,7 +19,7 @@ from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Flow
 from gimmal.errors import GimmalError, RemoteProtocolError
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.messages import FROM_CLIENTS, TO_CLIENTS, Message
+from gimmal.wire.messages import FROM_CLIENTS, TO_CLIENTS, Inquiry, Message, Missing
 from tests.sim.cluster.host import NEVER, Host
 from tests.sim.cluster.network import Link
 
@@ -254,6 +257,9 @@ class Clients:
             self._counts["sends_blocked"] += 1
             machine.core.on_blocked(address, message)
             return
+        if isinstance(message, Inquiry) and self._network.conditions.duplication:
+            missing = Missing(message.cluster, 0, 0, 0, message.serial, tuple(dict(message.operations)))
+            self._world.plan_in(0.0, lambda: self._deliver(connection, missing))
         host = connection.host
         left_at = self._network.link(machine, host.address).transmit(message, self._world.now)
         arrival = None if connection.is_broken else self.arrival(machine, host.address, left_at)

@@ -12,7 +12,7 @@ from gimmal.client.net.transport import Transport
 from gimmal.store import keys as kv
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
-from gimmal.wire.messages import Mark, Reply, Request, TableRows
+from gimmal.wire.messages import Inquiry, Mark, Reply, Request, TableRows
 from tests.harness.cluster.data_planes import CLUSTER, TABLE
 
 NODE = "h:1"
@@ -112,6 +112,17 @@ def test_a_waiting_frame_is_not_sent_much_later(node: Node, reason: str) -> None
     node.is_connected = True
     node.read(3)
     assert node.numbers == [1, 2, 3, 4, 5]
+
+
+def test_an_inquiry_does_not_overtake_a_waiting_frame(node: Node) -> None:
+    node.start(6)
+    for node.now in (0.5, 1.5):
+        node.transport.core.tick(node.now)
+    node.transport.flush()
+    assert not any(type(decode(frame)) is Inquiry for frame in node.unread if len(frame) < 1_000)
+    node.read(1)
+    node.transport.flush()
+    assert [type(message) for message in map(decode, node.unread) if type(message) is not Mark] == [Request, Inquiry]
 
 
 def test_a_mark_that_was_not_sent_opens_no_window(node: Node) -> None:

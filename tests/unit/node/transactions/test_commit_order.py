@@ -86,6 +86,7 @@ def test_a_produce_after_a_commit_follows_its_message(world: QueueWorld, client:
     low, high, other = led_apart(world, 3)
     name, queue = queue_in(client, low)
     successor = world.table.partitions[other].leader or ""
+    client.is_impatient = True
     lose_finishes(world, low, 1.5 if event == "retry" else 0.7)
     running = Steps(client).produce(name, "first").incr(*keys_in(world, high)).commit()
     if event == "early transfer":  # the COMMIT is in the log, and commits when its leader has stopped serving
@@ -149,6 +150,7 @@ def test_a_refusal_that_is_handled_twice_aborts_no_commit(world: QueueWorld, cli
     """After an interrupt, a client handles the same frame again. That is no answer to both copies."""
     low, high = led_apart(world, 2)
     keys = keys_in(world, low, high)
+    client.is_impatient = True
     lose_finishes(world, low, 1.5)
     running = Steps(client).incr(*keys).commit(timeout=1.3)
     world.run(0.1)

@@ -119,6 +119,7 @@ def test_a_waiter_holds_no_lock_that_could_end(world: QueueWorld, client: QueueC
 def test_a_resent_advisory_lock_waits_once(world: QueueWorld, client: QueueClient) -> None:
     hot, high = keys_in(world, 0, 7)
     lock_for(client, hot, 2.0)
+    client.is_impatient = True
     Steps(client).incr(hot, high).commit()
     world.run(1.2)
     assert (len(client.sent_operations(RESERVE)) > 1, waiting_count(world)) == (True, 1)
