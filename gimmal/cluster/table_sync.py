@@ -3,7 +3,8 @@
 Each message between nodes has the table version of its sender. A node that sees a later version than its own fetches
 the rows that have changed since, from that sender, after a random delay of up to `_JITTER_S`. An urgent fetch has no
 delay: a leader waits for this node. If no reply comes within `_TIMEOUT_S`, the node uses the next sender of a later
-version. Voters get new tables from their own state machine.
+version. The table may only be large and the link slow, so that timeout doubles until a reply arrives, and the late
+reply to an earlier fetch counts too. Voters get new tables from their own state machine.
 
 The version of the table never decreases. Unrequested rows are dropped. A node that requests the same rows again gets at
 most one reply per `_REPLY_EVERY_S`.
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from gimmal.cluster.table import NodeRow, Table
 from gimmal.errors import RemoteProtocolError
+from gimmal.timing.backoff import backoff_s
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import BLANK, FetchRows, Rows, ToPeer
 
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
 
 _JITTER_S: Final = 0.05
 _TIMEOUT_S: Final = 0.4
+_TIMEOUT_MAX_S: Final = 3.2
 _REPLY_EVERY_S: Final = 0.1
 
 
@@ -34,8 +37,9 @@ class TableSync:
         self._latest_version = 0  # the latest one that another node has, and the address of that node
         self._latest_source = ""
         self._fetch_at = inf
-        self._fetched_at = -inf  # when the request in progress was sent, and to which address
-        self._fetched_from = ""
+        self._awaited_until = -inf  # the timeout of the request in progress
+        self._asked: set[str] = set()  # the addresses of all requests since the last reply
+        self._attempts = 0  # since the last reply or newer table
         self._is_outdated = False  # an urgent fetch came after the request in progress, whose reply may be older
         self._replies: dict[str, tuple[float, int]] = {}  # by address: the time of the last one, and its `version`
         self._has_to_fetch_all = False
@@ -54,7 +58,7 @@ class TableSync:
         """Schedule a fetch if the node at address `source` has a later version; without a delay if it is urgent."""
         if version <= self.version or not source:
             return
-        is_in_progress = now - self._fetched_at < _TIMEOUT_S
+        is_in_progress = now < self._awaited_until
         is_fetching = self._fetch_at < inf or is_in_progress
         if version > self._latest_version or not is_fetching:
             self._latest_version, self._latest_source = version, source
@@ -69,7 +73,7 @@ class TableSync:
         """Use a table if it is newer than the present one; return whether it is."""
         if table.version <= self.version:
             return False
-        self.table = table
+        self.table, self._attempts = table, 0
         return True
 
     def on_rows(self, message: Rows, source: str, cluster: bytes) -> bool:
@@ -78,9 +82,9 @@ class TableSync:
         Raises:
             RemoteProtocolError: the rows are malformed, of another cluster, or do not fit the present table.
         """
-        if not self._fetched_from or source not in ("", self._fetched_from):
+        if not self._asked or (source and source not in self._asked):
             return False
-        self._fetched_from, self._fetched_at = "", -inf
+        self._asked, self._attempts, self._awaited_until = set(), 0, -inf
         if message.table is None:
             return False
         try:
@@ -118,7 +122,9 @@ class TableSync:
             return
         self._fetch_at, self._is_outdated = inf, False
         if self._latest_version > self.version:
-            self._fetched_from, self._fetched_at = self._latest_source, now
+            self._asked.add(self._latest_source)
+            self._awaited_until = now + backoff_s(self._attempts, _TIMEOUT_S, _TIMEOUT_MAX_S)
+            self._attempts += 1
             request = FetchRows(*BLANK, 0 if self._has_to_fetch_all else self.version)
             self._outbox.append((self._latest_source, request))
 

@@ -79,6 +79,18 @@ def test_another_node_is_asked_when_no_reply_arrives() -> None:
     assert fetched(tracking, 11.1) == [("c:1", 1)]
 
 
+def test_a_table_that_takes_seconds_to_arrive_is_fetched_few_times_and_its_first_reply_counts() -> None:
+    tracking, asked = tracking_with(), list[str]()
+    for step in range(40):
+        tracking.on_heard(NEW.version, f"n{step}:1", 10.0 + step / 10, is_urgent=True)
+        asked += [address for address, _ in fetched(tracking, 10.0 + step / 10)]
+    assert 1 < len(asked) <= 4
+    assert tracking.on_rows(Rows(*BLANK, NEW.to_wire(OLD.version)), asked[0], CLUSTER)
+    for now in (20.0, 20.5):
+        tracking.on_heard(NEWEST.version, "b:1", now, is_urgent=True)
+        assert fetched(tracking, now), "the next request has the first timeout again"
+
+
 def test_an_older_version_is_not_fetched() -> None:
     tracking = tracking_with()
     for version in (0, 1):
