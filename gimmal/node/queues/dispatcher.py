@@ -582,7 +582,7 @@ class QueueDispatcher(Component):
                 self._idle_queues.on_used(partition, key, shard, self.leadership.now)
         for partition, command in self._idle_queues.due(self.leadership.now):
             if self._may_log_timer(partition):
-                self.leadership.propose(partition, command)
+                self.leadership.propose_once(partition, command)
         self._end_leases()
         self._expire_consumers()
         for group_ref in self._take_due_groups():

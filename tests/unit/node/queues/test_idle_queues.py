@@ -7,6 +7,7 @@ import pytest
 from gimmal.store import footprint
 from gimmal.store.engine import Engine
 from gimmal.store.queues import Settings, commands as queue_commands, loading
+from gimmal.store.queues.replay import TRIM_DEDUP_IDS
 from gimmal.store.queues.shard import message_bytes
 from gimmal.store.snapshot import SnapshotReader, chunks
 from gimmal.wire import limits
@@ -53,6 +54,22 @@ def test_dedup_ids_are_freed_in_an_idle_queue_and_that_is_no_use(
     assert b"id" not in ids
     queue.wait(5.0)
     assert not is_there(queue)
+
+
+@pytest.mark.source_only
+@pytest.mark.slow
+def test_timers_do_not_log_a_command_again_while_it_waits_for_its_commit(
+    queue: ReplicatedQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "DEDUP_MS", 9_000)
+    queue.call(queue_commands.PRODUCE, (0, 0, 0), ((b"one", b"", b"id"),))
+    queue.wait(8.0)
+    leader = queue.planes.replica("n1", SHARD)
+    queue.planes.cuts.add("n3")
+    queue.planes["n1"].on_lease(queue.planes.now + 60.0)
+    queue.wait(6.0)
+    uncommitted = [entry[5][0] for entry in leader.log.entries[leader.commit - leader.log.base :]]
+    assert uncommitted == [TRIM_DEDUP_IDS, queue_commands.DELETE_IDLE]
 
 
 @pytest.mark.slow
