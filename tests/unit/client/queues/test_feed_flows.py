@@ -8,7 +8,10 @@ from gimmal.client.deliveries import Message
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
 from gimmal.client.queues.feed import ACK, HOLD_S, receipt_in
 from gimmal.client.queues.settle import Settlement, nack_settlement, settle_one
+from gimmal.errors import OperationTimeout
 from gimmal.store.queues import commands as queue_commands
+from gimmal.wire.messages import Reply
+from tests.harness.cluster.fake_network import only_towards
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueWorld, RunningFlow, cut_off
 from tests.harness.cluster.transactions import Steps
 from tests.harness.counts import Counts
@@ -153,6 +156,29 @@ def test_a_shard_that_stays_unreachable_holds_up_the_other_shards_only_once() ->
     while world.now < until:
         driver.step()
     assert len(driver.seen) == 1 + 100 * sum(shard < 4 for shard in others)
+
+
+def test_a_retried_ack_succeeds_at_a_shard_that_is_only_slow() -> None:
+    queue = queue_with(1, shards=2)
+    core, world = Driver(queue).core, queue.client.world
+    request = core.start_request(world.now)
+    assert request is not None
+    core.end_request(queue.now(queue.begin(request)), world.now)
+    message = core.feed.take(world.now)
+    assert message is not None
+    core.feed.end(message, ACK, world.now)
+    assert core.start_request(world.now) is not None
+    assert core.start_settling(world.now) is not None
+    core.end_settling(OperationTimeout("no reply", maybe_applied=True), world.now)
+    world.fate = only_towards(Reply, 1.5)
+    for _ in range(3):
+        world.run(1.0)
+        batch = core.start_settling(world.now)
+        assert batch is not None
+        running = queue.begin(batch)
+        world.run(2.0)
+        core.end_settling(running.result(), world.now)
+    assert core.feed.is_flushed
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])

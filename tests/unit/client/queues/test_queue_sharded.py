@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from gimmal.errors import NoRoute, OperationTimeout
-from gimmal.wire.messages import Message
+from gimmal.wire.messages import Message, Reply
 from tests.harness.cluster.fake_network import DROP
 from tests.harness.cluster.queue_world import (
     Handle,
@@ -61,6 +61,31 @@ def test_the_only_shard_with_messages_is_found_in_a_few_requests(world: QueueWor
         assert Counter(client.names())["consume"] <= 2
         queue.now(queue.ack(message))
     assert queue.counts() == Counts(completed=5)
+
+
+@pytest.mark.slow
+def test_shards_that_are_only_slow_soon_stop_sending_messages_in_vain(world: QueueWorld, client: QueueClient) -> None:
+    queue, sent = client.queue("q", shards=4), list[object]()
+    queue.declare()
+    queue.now(queue.produce_many(range(40)))
+
+    def fate(address: str, message: Message) -> float:
+        deliveries = [one for one in message.results if type(one) is tuple and one] if type(message) is Reply else []
+        sent.extend(deliveries)
+        return 0.8 if deliveries else 0.001
+
+    def consume(count: int) -> None:
+        for _ in range(count):
+            running = queue.consume(timeout=10.0)
+            while not running.is_done:
+                world.run(0.1)
+            assert len(running.result()) == 1
+
+    world.fate = fate
+    consume(5)
+    sent.clear()
+    consume(12)
+    assert len(sent) == 12
 
 
 @pytest.mark.slow
