@@ -42,6 +42,7 @@ class Publisher(Component):
         self._recent = RecentPublishes()
         self._purgatory = leadership.purgatory
         self._assigned_at: dict[int, dict[Incarnation, float]] = {}  # by partition, also if this node only follows
+        self._reported_epochs: dict[int, int] = {}  # by partition: the last one for which a successor got a report
 
     # -- new replicas ---------------------------------------------------------------------------------------------
 
@@ -69,7 +70,25 @@ class Publisher(Component):
 
     def on_transfer(self, transfer: LeadershipTransfer) -> PeerMessage | None:
         last_sent = self._broadcaster.last_sent(transfer.partition, transfer.version)
-        return last_sent if last_sent.streams else None
+        if not last_sent.streams:
+            return None
+        self._reported_epochs[transfer.partition] = transfer.epoch
+        return last_sent
+
+    @property
+    def awaits_successor(self) -> bool:
+        """Whether a successor has got the last numbers of this node, and has not sent it its first entry yet.
+
+        Until then, this node must not ask to be fenced. That changes the partition's row again, and a successor that
+        sees both changes at once cannot tell the transfer from a failover. It would report a gap to all subscribers.
+        """
+        for partition, epoch in self._reported_epochs.items():
+            replica = self.leadership.replica_manager.replicas.get(partition)
+            if replica is None or replica.view is None or replica.view.leader is None:
+                continue
+            if replica.epoch == epoch + 1 and replica.log.last_epoch <= epoch:
+                return True
+        return False
 
     def receive(self, message: Any) -> None:
         """Store the last numbers that the leader of a partition reports to the next one. Ignore outdated ones."""

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster.world import World
 
 _RETRY_AFTER_S: Final = 1.0
-_DEFAULT_WEIGHT: Final = -1
+DEFAULT_WEIGHT: Final = -1
 _LOST_SOON_S: Final = 10.0
 
 
@@ -39,6 +39,7 @@ class Operator:
         self._budget = budget
         self._rng = Random(f"operator {plan.seed}")
         self._weights: dict[str, int] = {}  # the last weight that was requested for each node
+        self._replication_factor = COPIES  # likewise
         self.recovered_without_loss: set[int] = set()  # `gimmal recover` has said that no loss is to be expected
         self.lost_at = -inf  # when a machine was lost for good
         self._is_loss_postponed = False
@@ -76,12 +77,13 @@ class Operator:
         if not self._budget.may_leave(name):
             return
         self._world.counts["drains"] += 1
-        self._set_weight(name, 0)
+        self.set_weight(name, 0)
         if self._rng.random() < 0.7:
             delay_s = self._rng.choice((1.5, 4.0, 10.0))
-            self._world.plan_in(delay_s, lambda: self._set_weight(name, _DEFAULT_WEIGHT))
+            self._world.plan_in(delay_s, lambda: self.set_weight(name, DEFAULT_WEIGHT))
 
-    def _set_weight(self, name: str, weight: int) -> None:
+    def set_weight(self, name: str, weight: int) -> None:
+        """Request a weight until the table has it, or until another one is requested."""
         self._weights[name] = weight
         is_done = lambda table: _weight_of(table, name) in (weight, None) or self._weights[name] != weight  # noqa: E731
         self._order(commands.set_weight_command(name, weight), is_done)
@@ -114,7 +116,7 @@ class Operator:
         if table is not None and table.node(name) is None:
             self._world.plan_in(_RETRY_AFTER_S, lambda: self._give_up(name))
         else:
-            self._set_weight(name, 0)
+            self.set_weight(name, 0)
 
     def _elect_replicas(self) -> None:
         """Elect a replica where the complete ones cannot return. Repeat this, because other machines may crash.
@@ -214,9 +216,11 @@ class Operator:
         self.set_replication_factor(self._rng.choice((2, 4)))
 
     def set_replication_factor(self, number: int) -> None:
-        """Request a number of replicas until the table has it."""
+        """Request a number of replicas until the table has it, or until another one is requested."""
         self._world.counts["replication_factors"] += 1
-        self._order((commands.SET_REPLICATION_FACTOR, number), lambda table: table.replication_factor == number)
+        self._replication_factor = number
+        is_done = lambda table: table.replication_factor == number or self._replication_factor != number  # noqa: E731
+        self._order((commands.SET_REPLICATION_FACTOR, number), is_done)
 
     # -- commands ---------------------------------------------------------------------------------------------
 

@@ -23,13 +23,14 @@ from tests.sim.cluster.workload import partition_of
 pytestmark = pytest.mark.slow
 
 _CHANNEL = "news"
+_TOPIC = topics.topic_of(topics.CHANNEL, _CHANNEL.encode())
 _STEP_S = 0.05
 
 
 class Cluster:
     """Nodes without faults, a publisher, and a subscriber whose client makes no other calls."""
 
-    def __init__(self, nodes: int, replicas: int) -> None:
+    def __init__(self, nodes: int, replicas: int, topic: bytes = _TOPIC) -> None:
         names = [f"n{number}" for number in range(1, nodes + 1)]
         machines = tuple(Machine(name, 0.0, expect=nodes, is_durable=True, zone="") for name in names)
         plan = Plan(1, (), machines, tuple(map(address_of, names)), NetworkConditions(), clients=2, batches=1)
@@ -46,7 +47,7 @@ class Cluster:
         subscribers = Subscribers(world, simulation.clients, plan.seed)
         world.on_publications = subscribers.on_publications
         reader = subscribers.add(client, lambda _: None)
-        subscription = subscribers.listen(reader, topics.topic_of(topics.CHANNEL, _CHANNEL.encode()), self._inbox)
+        subscription = subscribers.listen(reader, topic, self._inbox)
         world.run(world.now + 2.6)  # the subscriber has just checked for a new table, so it learns late
         assert subscription.is_confirmed
 
@@ -56,8 +57,15 @@ class Cluster:
         assert table is not None
         return table.partitions[partition_of(_CHANNEL)]
 
+    def replicas_whose_followers_do_not_vote(self) -> tuple[str, list[str]]:
+        table = self._world.checks.tables.newest(HOME)
+        assert table is not None
+        voters = {node.name for node in table.nodes if node.voter in table.voters}
+        found = ((row.leader, sorted({*row.replicas} - {row.leader})) for row in table.partitions if row.leader)
+        return next((leader, followers) for leader, followers in found if voters.isdisjoint(followers))
+
     def drain(self, name: str) -> None:
-        self._simulation.operator._set_weight(name, 0)
+        self._simulation.operator.set_weight(name, 0)
 
     def drain_leader_until_it_has_to_transfer(self) -> str:
         leader = self.row.leader
@@ -68,6 +76,9 @@ class Cluster:
 
     def wait(self, seconds: float) -> None:
         self._world.run(self._world.now + seconds)
+
+    def pause(self, name: str, seconds: float) -> None:
+        self._world.pause(self._host(name), seconds)
 
     def kill(self, name: str) -> None:
         self._world.kill(self._host(name))
@@ -97,6 +108,9 @@ class Cluster:
             self._published += 1
             self._world.run(self._world.now + _STEP_S)
 
+    def gaps(self) -> list[Gap]:
+        return [event for event in iter(self._inbox.take, None) if isinstance(event, Gap)]
+
     def check_that_all_messages_arrive(self) -> None:
         count = self._published + 10
         self.publish_until(lambda: self._published == count)
@@ -114,6 +128,16 @@ def test_a_drain_of_all_replicas_causes_no_gap(nodes: int, replicas: int) -> Non
         cluster.drain(name)
     cluster.publish_until(lambda: {*cluster.row.assigned}.isdisjoint(drained))
     cluster.check_that_all_messages_arrive()
+
+
+def test_a_shutdown_causes_no_gap_if_the_successor_gets_the_table_late() -> None:
+    cluster = Cluster(12, 3, topics.topic_of(topics.PATTERN, b"*"))
+    leader, followers = cluster.replicas_whose_followers_do_not_vote()  # a voter sees each version of the table
+    for name in followers:
+        cluster.pause(name, 0.2)
+    cluster.shut_down(leader)
+    cluster.wait(1.0)
+    assert cluster.gaps() == []
 
 
 def test_a_drained_leader_that_shuts_down_keeps_the_last_running_replica() -> None:
