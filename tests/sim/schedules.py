@@ -80,13 +80,15 @@ class Schedules(Generic[T]):
     """The schedules of one world.
 
     `python -m package` is its command line. `play` runs the schedule of a seed, with some functions of the product
-    replaced, and raises `Violation` if a check fails. `noun` is the word for schedules in the output.
+    replaced, and raises `Violation` if a check fails. `noun` is the word for schedules in the output. Each of the
+    `kinds` says whether a seed has a schedule of that kind.
     """
 
     package: str
     play: Callable[[int, T | None, tuple[Change, ...]], Counter[str]]
     new_trace: Callable[[Show | None], T]
     noun: str = "schedules"
+    kinds: Mapping[str, Callable[[int], bool]] = field(default_factory=dict)
 
     def run_one(self, seed: int, changes: tuple[Change, ...] = ()) -> Outcome:
         """Run one schedule. An exception in the product is a violation, too."""
@@ -184,6 +186,8 @@ class Schedules(Generic[T]):
         parser.add_argument("--keep-going", action="store_true", help="do not stop at a blocking violation")
         parser.add_argument("--seed", type=int, help="replay this schedule, and print the end of its trace")
         parser.add_argument("--trace", action="store_true", help="with --seed: print the whole trace")
+        if self.kinds:
+            parser.add_argument("--only", choices=self.kinds, help="skip the seeds of all other kinds of schedules")
         if mutants:
             parser.add_argument("--without", choices=mutants, metavar="RULE", help=f"disable: {', '.join(mutants)}")
         arguments = parser.parse_args()
@@ -204,8 +208,13 @@ class Schedules(Generic[T]):
         started_s = shown_s = time.monotonic()
         ends_s = float("inf") if arguments.minutes is None else started_s + 60.0 * arguments.minutes
         count = arguments.seeds if arguments.minutes is None else sys.maxsize
-        for outcome in self.run_many(itertools.islice(itertools.count(arguments.first), count)):
+        seeds: Iterator[int] = itertools.count(arguments.first)
+        if self.kinds and arguments.only:
+            seeds = filter(self.kinds[arguments.only], seeds)
+        last = arguments.first - 1
+        for outcome in self.run_many(itertools.islice(seeds, count)):
             totals.add(outcome)
+            last = outcome.seed
             if outcome.check:
                 failures.append(outcome)
                 verdict = "blocking" if outcome.is_blocking else "not blocking"
@@ -224,7 +233,7 @@ class Schedules(Generic[T]):
         if blocking:
             print(self.report(blocking[0]))
         print(
-            f"seeds {arguments.first} to {arguments.first + totals.seeds - 1}: {len(failures)} violated, "
+            f"seeds {arguments.first} to {last}: {len(failures)} violated, "
             f"{len(blocking)} blocking, {len(failures) - len(blocking)} not blocking"
         )
         return 1 if blocking else 0

@@ -5,6 +5,8 @@ publish call per channel is pending at a time, so the order of its messages is k
 small buffers, and sometimes a client stops reading. `tests/sim/cluster/checks/channel_checks.py` checks each event of a
 subscription. Some channels become silent during faults: the loss of their last message must be reported without a
 further one. After healing, messages must reach all subscribers, and the reported number of receivers must be exact.
+
+In a calm schedule, all subscribers keep up, and none may miss a message. So the checks do not learn of its gaps.
 """
 
 from dataclasses import dataclass
@@ -74,6 +76,7 @@ class ChannelWorkload:
     """The channel operations of one schedule."""
 
     def __init__(self, world: "World", plan: "Plan", clients: "Clients") -> None:
+        self.accepts_gaps = not plan.is_calm
         self._world = world
         self._plan = plan
         self._clients = clients
@@ -86,9 +89,13 @@ class ChannelWorkload:
         self._silent_after = {
             name: self._rng.choice((plan.heal_at, self._rng.uniform(8.0, 20.0))) for name in self._channels
         }
+        if plan.is_calm:
+            self._silent_after = dict.fromkeys(self._channels, plan.heal_at)
         self._receivers: dict[bytes, int] = {}  # reported number of receivers of the last message, by channel
         self._may_lose: dict[bytes, None] = {}
         self._subscribers = Subscribers(world, clients, plan.seed)
+        if plan.is_calm:
+            self._subscribers.buffer_max = _BUFFER_SIZES[1]
         self._readers: dict[str, Reader] = {}
         self._live: dict[Subscription, None] = {}
         # The highest epoch in which a leader of each partition has published; now, and when a topic was subscribed to:
@@ -177,12 +184,21 @@ class ChannelWorkload:
         if machine.core.table is not None:
             chance = rng.random()
             if len(self._live) < _LIVE_MAX and chance < 0.6:
-                self._subscribe(machine, rng.choice(list(TOPICS)), rng.choice(_BUFFER_SIZES))
+                topic, buffer_size = rng.choice(list(TOPICS)), rng.choice(_BUFFER_SIZES)
+                self._subscribe(machine, topic, _BUFFER_SIZES[1] if self._plan.is_calm else buffer_size)
             elif self._live and chance < 0.8:
-                self._end(rng.choice(list(self._live)))
-            elif machine.name in self._readers:
+                if (subscription := rng.choice(list(self._live))).reader.machine in self._clients.machines:
+                    self._end(subscription)
+            elif machine.name in self._readers and not self._plan.is_calm:
                 self._readers[machine.name].reads_after = self._world.now + rng.uniform(0.5, 4.0)
         self._world.plan_in(rng.uniform(0.5, 1.5) * _SUBSCRIPTION_CHANGE_EVERY_S, self._change_subscriptions)
+
+    def subscribe_for_good(self, machine: "ClientMachine") -> None:
+        """Subscribe a private client to a topic, as soon as it has a table."""
+        if machine.core.table is None:
+            self._world.plan_in(_SUBSCRIPTION_CHANGE_EVERY_S, lambda: self.subscribe_for_good(machine))
+        else:
+            self._subscribe(machine, self._rng.choice(list(TOPICS)), _BUFFER_SIZES[1])
 
     def _subscribe(self, machine: "ClientMachine", topic: bytes, buffer_size: int) -> None:
         reader = self._readers.get(machine.name)
@@ -210,6 +226,8 @@ class ChannelWorkload:
     def _end_if_unconfirmed(self, subscription: Subscription) -> None:
         if not subscription.is_confirmed and subscription in self._live:
             self._counts["subscriptions_unconfirmed"] += 1
+            text = f"{subscription.checks.subscriber} is not confirmed within {_CONFIRMED_IN_S:g} s"
+            self._clients.on_error(subscription.reader.machine.name, OperationTimeout(text, maybe_applied=False), None)
             self._end(subscription)
 
     def _end(self, subscription: Subscription) -> None:
@@ -229,7 +247,8 @@ class ChannelWorkload:
         while (event := subscription.inbox.take()) is not None:
             if type(event) is Gap:
                 self._counts["channel_gaps_unknown" if event.missed is None else "channel_gaps_exact"] += 1
-                subscription.checks.on_gap(event.missed)
+                if self.accepts_gaps:
+                    subscription.checks.on_gap(event.missed)
             else:
                 self._counts["channel_received"] += 1
                 subscription.checks.on_message(event[0].encode(), self._values.decode(event[1]))

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster.network import Network
     from tests.sim.cluster.world import World
 
+DEFAULT_TIMEOUT_S: Final = 5.0
 _DETECTED_WITHIN_S: Final = (0.02, 0.5, 2.0)
 _RECONNECT_AFTER_S: Final = (0.1, 0.4)
 _BREAKS_PER_LOSS: Final = 0.2
@@ -85,10 +86,15 @@ def resume(flow: Generator[object, Any, None], done: Call[Any] | None) -> object
 
 
 class Clients:
-    """All client machines and their connections."""
+    """All client machines and their connections.
+
+    No call gets less time than `timeout_min_s`. `on_error` receives the error of each call and flow that fails.
+    """
 
     def __init__(self, world: "World", seed: int) -> None:
         self.machines: list[ClientMachine] = []
+        self.timeout_min_s = 0.0
+        self.on_error: Callable[[str, GimmalError, Call[Any] | None], None] = lambda client, error, call: None
         self._running: list[ClientMachine] = []  # also the private ones
         self._world = world
         self._network: Network = world.network
@@ -140,22 +146,32 @@ class Clients:
     def start(self, machine: ClientMachine, calls: list[Call[Any]], timeout_s: float) -> None:
         """Start calls of a client in one turn."""
         for call in calls:
-            machine.core.start(call, timeout_s, self._world.now)
+            least_s = min(call.max_timeout_s, self.timeout_min_s + call.waits_s) if self.timeout_min_s else 0.0
+            machine.core.start(call, max(timeout_s, least_s), self._world.now)
         self._flush(machine)
 
     def next_call(self, machine: ClientMachine, flow: Flow[None], done: Call[Any] | None) -> Call[Any] | None:
         """Resume a flow, and start its background steps. Return the call for which it waits; None at its end."""
         try:
-            step = resume(flow, done)
-            while isinstance(step, BackgroundStep):
-                if step.ended is not None:
-                    machine.core.forget(step.ended)
-                step.call.waiter = lambda call, now: None
-                self.start(machine, [step.call], BACKGROUND_TIMEOUT_S)
-                step = flow.send(None)
-        except (StopIteration, GimmalError):
+            step = self.after_background_steps(machine, flow, resume(flow, done))
+        except StopIteration:
+            return None
+        except GimmalError as error:
+            self.on_error(machine.name, error, None)
             return None
         assert isinstance(step, Call)
+        return step
+
+    def after_background_steps(
+        self, machine: ClientMachine, flow: Generator[object, Any, None], step: object
+    ) -> object:
+        """Start the background steps of a flow, from `step` on. Return its first other step."""
+        while isinstance(step, BackgroundStep):
+            if step.ended is not None:
+                machine.core.forget(step.ended)
+            step.call.waiter = lambda call, now: None
+            self.start(machine, [step.call], BACKGROUND_TIMEOUT_S)
+            step = flow.send(None)
         return step
 
     # -- a client's turn --------------------------------------------------------------------------------------
@@ -183,6 +199,9 @@ class Clients:
 
     def _done(self, machine: ClientMachine, calls: list[Call[Any]]) -> None:
         for call in calls:
+            if call.errors and call.max_timeout_s == NEVER:  # else its flow has chosen not to wait, and continues
+                for error in call.errors.values():
+                    self.on_error(machine.name, error, call)
             machine.on_done(call, self._world.now)
 
     def _follow_links(self, machine: ClientMachine) -> None:

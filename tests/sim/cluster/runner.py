@@ -5,6 +5,7 @@ from typing import Final
 
 from tests.changes import Change, changed
 from tests.sim.cluster.node_subject import start_node
+from tests.sim.cluster.plan import is_calm, is_ordinary
 from tests.sim.cluster.simulation import run
 from tests.sim.schedules import Schedules
 from tests.sim.trace import Trace
@@ -20,4 +21,4 @@ def run_schedule(seed: int, trace: Trace | None = None, changes: tuple[Change, .
         return run(seed, start_node, trace)
 
 
-SCHEDULES: Final = Schedules("tests.sim", run_schedule, Trace)
+SCHEDULES: Final = Schedules("tests.sim", run_schedule, Trace, kinds={"calm": is_calm, "ordinary": is_ordinary})

@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.budget import Budget
+from tests.sim.cluster.calm.changes import PlannedChanges
+from tests.sim.cluster.calm.checks import CalmChecks, check_zone_loss
+from tests.sim.cluster.calm.quiet_clients import QuietClients
 from tests.sim.cluster.channel_workload import ChannelWorkload
 from tests.sim.cluster.checks import severity
 from tests.sim.cluster.checks.history import DONE
@@ -17,7 +20,7 @@ from tests.sim.cluster.checks.liveness import (
     unmet_conditions,
     without_room,
 )
-from tests.sim.cluster.client import Clients
+from tests.sim.cluster.client import DEFAULT_TIMEOUT_S, Clients
 from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.faults import Faults
 from tests.sim.cluster.host import HOME, Host, Settings
@@ -67,6 +70,7 @@ _REPORTED_IN_S: Final = 15.0
 _DELIVERED_IN_S: Final = 8.0
 _UNCHANGED_FOR_S: Final = 5.0
 _AGREED_IN_S: Final = 10.0
+_CHANGES_END_IN_S: Final = 40.0
 _NEW_NODE: Final = "n0"
 
 
@@ -97,6 +101,9 @@ class Simulation:
         self.rewrites = Rewrites(self.world, plan)
         self.late_writes = LateWrites(self.world, plan)
         self.shutdowns = Shutdowns(self.world, plan, self.budget, self.faults)
+        self.changes = PlannedChanges(self.world, plan, self.operator, self.shutdowns)
+        self.calm_checks = CalmChecks(self.world)
+        self.quiet_clients = QuietClients(self.world, plan, self.clients)
         self.backups = Backups(
             self.world,
             plan,
@@ -169,6 +176,7 @@ class Simulation:
         self.channels.on_crash(host)
         self.late_writes.on_crash(host)
         self.full_disks.on_crash(host)
+        self.calm_checks.on_exit()
 
     def run(self, *, ends_at_first: bool = False) -> Counter[str]:
         """Run the whole schedule. With `ends_at_first`, any violation ends it.
@@ -201,6 +209,9 @@ class Simulation:
         if self.disasters.kind:
             self.disasters.end(self.transactions.check_state, self.damage.destroyed)
             return
+        if plan.is_calm:
+            self._end_calm()
+            return
         self.faults.heal()
         if self.intruders.has_impostor or self.damage.has_old_journal:  # the cluster need not recover from these
             world.counts["schedules_safety_only"] += 1
@@ -211,6 +222,27 @@ class Simulation:
         world.run(max(plan.ends_at, world.now))
         with self.operator.postponing_loss():
             self._check_end()
+
+    def _begin_calm(self) -> None:
+        """Begin the planned changes, and the checks that they harm nobody."""
+        self.clients.timeout_min_s, self.clients.on_error = DEFAULT_TIMEOUT_S, self.calm_checks.on_error
+        self.world.checks.on_table = self.calm_checks.on_table
+        self.changes.begin()
+        self.quiet_clients.begin()
+        if self.plan.has_channels:
+            self.channels.subscribe_for_good(self.quiet_clients.connect("subscriber"))
+
+    def _end_calm(self) -> None:
+        """Let the changes end, and check the data. Only then comes the one fault: the loss of a zone."""
+        world, plan = self.world, self.plan
+        self._eventually(severity.CHANGES_END, _CHANGES_END_IN_S, self.changes.unfinished)
+        self.changes.restore_replicas()
+        self._eventually("calls end", _ENDS_IN_S, self.quiet_clients.unfinished)
+        self._await_health(RECOVERY, plan.settles_in_s)
+        self._check_end()
+        self.clients.on_error, world.checks.on_table = lambda *_: None, lambda table: None
+        self.channels.accepts_gaps = True
+        check_zone_loss(world, self.workload, Random(f"zone loss {plan.seed}"))
 
     @contextmanager
     def _step(self) -> Iterator[None]:
@@ -282,6 +314,8 @@ class Simulation:
         self.late_writes.begin()
         self.shutdowns.begin()
         self.backups.begin()
+        if self.plan.is_calm:
+            self._begin_calm()
         self._audit()
         with constants_of(self.plan):
             self.world.run(self.plan.heal_at)
@@ -514,6 +548,7 @@ class Simulation:
         counts = world.counts
         counts["schedules"] += 1
         counts["schedules_ordinary"] += self.plan.is_ordinary
+        counts["schedules_calm"] += self.plan.is_calm
         counts["messages"] = world.network.sent
         counts["turns"] = world.turns
         counts["virtual_seconds"] = int(world.now)

@@ -81,6 +81,7 @@ class Subscribers:
     """The subscriptions of all clients. `on_publication` receives all messages that nodes publish."""
 
     def __init__(self, world: "World", clients: "Clients", seed: int) -> None:
+        self.buffer_max = BUFFER_MAX
         self._world = world
         self._clients = clients
         self._counts = world.counts
@@ -176,14 +177,14 @@ class Subscribers:
             pipe.is_ready = True
             self._send_events(pipe, [b"\1" + topic for topic in sorted(socket.wanted)])
 
-    def _break(self, pipe: Pipe) -> None:
-        """Break a connection. Both ends detect that later."""
+    def _break(self, pipe: Pipe, *, is_closed: bool = False) -> None:
+        """Break a connection. Both ends detect that later; the client at once if an exiting node has closed it."""
         if pipe.is_broken:
             return
         pipe.is_broken = True
         self._counts["subscriber_connections_broken"] += 1
         rng = self._rng
-        within_s = rng.choice(_CLIENT_DETECTS_WITHIN_S)
+        within_s = _CLIENT_DETECTS_WITHIN_S[0] if is_closed else rng.choice(_CLIENT_DETECTS_WITHIN_S)
         if within_s < NEVER:
             self._world.plan_in(rng.uniform(0.0, within_s), lambda: self._on_connection_lost(pipe))
         self._world.plan_in(rng.uniform(0.0, rng.choice(_NODE_DETECTS_WITHIN_S)), lambda: self._on_events(pipe, None))
@@ -209,7 +210,7 @@ class Subscribers:
         """Break all connections to a process that has crashed."""
         self._routes.pop(host, None)
         for pipe in self._pipes.pop(host, ()):
-            self._break(pipe)
+            self._break(pipe, is_closed=host.is_exiting and not self._clients.is_cut(pipe.reader.machine, host))
 
     # -- subscriptions at a node ----------------------------------------------------------------------------------
 
@@ -285,7 +286,7 @@ class Subscribers:
                         self._send(pipe, topic, message, at)
 
     def _send(self, pipe: Pipe, topic: bytes, message: Message, at: float) -> None:
-        if pipe.is_full or pipe.buffered >= BUFFER_MAX:
+        if pipe.is_full or pipe.buffered >= self.buffer_max:
             pipe.is_full = True
             self._counts["publications_dropped"] += 1
             return
@@ -302,7 +303,7 @@ class Subscribers:
 
     def _deliver(self, pipe: Pipe, topic: bytes, message: Message) -> None:
         pipe.buffered -= 1
-        pipe.is_full = pipe.is_full and 2 * pipe.buffered > BUFFER_MAX
+        pipe.is_full = pipe.is_full and 2 * pipe.buffered > self.buffer_max
         reader, world = pipe.reader, self._world
         socket = reader.sockets.get(pipe.address)
         if pipe.is_broken or socket is None or socket.pipe is not pipe:

@@ -7,7 +7,7 @@ import pytest
 from gimmal.node.core import NodeCore
 from gimmal.node.data.memory import MemoryLimits
 from tests.sim.cluster import world
-from tests.sim.cluster.events import RARE_FAULTS, cover_common_events, cover_rare_fault
+from tests.sim.cluster.events import RARE_FAULTS, cover_calm_events, cover_common_events, cover_rare_fault
 from tests.sim.cluster.node_subject import start_node
 from tests.sim.cluster.plan import draw_plan, short_plan
 from tests.sim.cluster.runner import SCHEDULES
@@ -39,6 +39,12 @@ def test_a_few_schedules_hold_and_produce_all_common_events() -> None:
 @pytest.mark.parametrize("kind", RARE_FAULTS)
 def test_a_rare_fault_produces_its_events(kind: str) -> None:
     cover_rare_fault(kind)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_calm_schedules_hold_and_produce_their_events() -> None:
+    cover_calm_events()
 
 
 @pytest.mark.slow

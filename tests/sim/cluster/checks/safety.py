@@ -19,7 +19,7 @@ from tests.sim.cluster.host import HOME
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from gimmal.wire.peer_messages import PeerMessage
     from tests.sim.cluster.host import Host
@@ -73,6 +73,7 @@ class Checks:
         self.tables = TableChecks(counts)
         self.replicas = ReplicaChecks(counts)
         self.tables.on_newest = self._on_newest
+        self.on_table: Callable[[Table], None] = lambda table: None  # receives each newest table of the cluster
         self._registering: dict[int, None] = {}  # request numbers; they start at random and increase
         self.isr_requests: dict[tuple[Any, ...], None] = {}  # the ALTER_ISR commands that nodes have sent
         self._bootstraps: dict[bytes, None] = {}
@@ -150,6 +151,7 @@ class Checks:
         self.leases.on_newest(later)
         if later.cluster == self.tables.cluster_by_group.get(HOME):
             self.replicas.on_table(earlier, later)
+            self.on_table(later)
 
     def on_leaving(self, host: "Host", message: "PeerMessage") -> None:
         """Check an outgoing message of an observed type."""

@@ -24,11 +24,12 @@ CATCH_UP: Final = "replicas catch up"
 QUEUES_DRAIN: Final = "queues are drained"
 DELIVERS: Final = "messages reach all subscribers"
 JOINS: Final = "a new node can join"
+CHANGES_END: Final = "drains and restarts end"
 PLACED: Final = "rebalancing ends"
 
 _OF_SERVICE: Final = (
     *(RECOVERY, STAYS_HEALTHY, CATCH_UP, CONNECTS, AVAILABLE, WRITABLE, UNLOCKED),
-    *(QUEUES_AVAILABLE, QUEUES_DRAIN, DRAINS, DELIVERS, MAKES_ROOM, SUCCEEDS),
+    *(QUEUES_AVAILABLE, QUEUES_DRAIN, DRAINS, DELIVERS, MAKES_ROOM, SUCCEEDS, CHANGES_END),
 )
 """If one of these fails, the data is right, but the cluster may not serve it."""
 
@@ -43,4 +44,4 @@ def is_liveness(check: str) -> bool:
 
 def blocks(check: str, plan: Plan) -> bool:
     """Return whether a violation of a check in the schedule of a plan blocks a release."""
-    return not is_liveness(check) or (plan.is_ordinary and check in _OF_SERVICE)
+    return not is_liveness(check) or ((plan.is_ordinary or plan.is_calm) and check in _OF_SERVICE)

@@ -55,9 +55,13 @@ class Shutdowns:
     def terminate(self, host: Host) -> None:
         """Send SIGTERM to the process of a machine, if it may exit."""
         if not self._faults.is_over and not host.is_exiting and self._budget.may_crash(host):
-            host.is_exiting = True
-            self._world.note(f"{host.name} gets SIGTERM")
-            self._world.call_in_turn(host, partial(self._leave, host))
+            self.stop(host)
+
+    def stop(self, host: Host) -> None:
+        """Send SIGTERM. In a calm schedule, the operator decides instead of the budget, and starts the node again."""
+        host.is_exiting = True
+        self._world.note(f"{host.name} gets SIGTERM")
+        self._world.call_in_turn(host, partial(self._leave, host))
 
     def _leave(self, host: Host, core: NodeCore, now: Instant) -> None:
         core.leave(now)
@@ -71,11 +75,14 @@ class Shutdowns:
             exits_at = min(exits_at, world.now + (_REDIRECTS_FOR_S if core.had_to_leave else 0.0))
         # The budget may wait for a recovery that needs this node to return. A real process would have exited long ago.
         is_overdue = world.now > self._plan.heal_at + EXITS_AFTER_HEALING_S
-        if world.now < max(exits_at, host.stopped_until) or not (is_overdue or self._budget.may_crash(host)):
+        is_early = world.now < max(exits_at, host.stopped_until)
+        if is_early or not (self._plan.is_calm or is_overdue or self._budget.may_crash(host)):
             world.plan_in(_POLL_EVERY_S, partial(self._poll, host, core, exits_at))
             return
         world.counts["shutdowns" if core.has_left else "shutdowns_timed_out"] += 1
         world.exit(host)
+        if self._plan.is_calm:
+            return
         if self._faults.is_over:
             self._faults.restart(host)
         else:
