@@ -16,6 +16,7 @@ from tests.sim.mutants.enumerations import ENUMERATIONS
 from tests.sim.mutants.leases import LEASES
 from tests.sim.mutants.memory import MEMORY
 from tests.sim.mutants.mutant import Mutant
+from tests.sim.mutants.planned_changes import PLANNED_CHANGES
 from tests.sim.mutants.queues import QUEUES
 from tests.sim.mutants.reads import READS
 from tests.sim.mutants.reassignments import REASSIGNMENTS
@@ -77,6 +78,7 @@ GROUPS: Final = (
     Group("Past defects", MISSING_ONCE, run_replication),
     Group("Cluster", CLUSTER, run_cluster),
     Group("Recovery", RECOVERY_RULES, run_cluster),
+    Group("Planned changes", PLANNED_CHANGES, run_cluster),
     Group("Time", TIMES, run_cluster),
     Group("Queues", QUEUES, run_cluster),
     Group("Channels", CHANNELS, run_cluster),
