@@ -54,15 +54,15 @@ def payload_at(data: bytes, start: int) -> bytes | None:
     return payload if crc32(payload) == crc else None
 
 
-def check_oldest_level(journal: bytes) -> None:
+def check_oldest_level(journal: bytes, way_out: str = "") -> None:
     """Raise ConfigError if the node of a journal has not seen its cluster enable `version.OLDEST_LEVEL`.
 
-    Damage is left to the reader of the whole journal.
+    `way_out` is as for `version.too_old`. Damage is left to the reader of the whole journal.
     """
     with suppress(RemoteProtocolError):
         for _, payload in records_in(journal):
             match unpack_tree(payload):
                 case (kind, cluster, _, _, int(level)) if kind == IDENTITY:
                     if cluster != NO_CLUSTER and level < version.OLDEST_LEVEL:
-                        raise ConfigError(f"cannot use the data directory: it has {version.too_old(level)}")
+                        raise ConfigError(f"cannot use the data directory: it has {version.too_old(level, way_out)}")
                     return
