@@ -124,14 +124,15 @@ def test_writes_and_transactions_do_not_wait_for_a_slow_reader(scene: Scene, mon
     assert scene.values_in(backup) == [0] * PARTITIONS
 
 
-def test_a_transaction_that_has_committed_is_finished_first(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_transaction_that_has_committed_is_finished_first() -> None:
+    scene = Scene()
     deliver, until = scene.world._send_to_node, scene.world.now + 1.0
 
     def drop_finish(address: str, member: Any, frame: bytes) -> None:
         if scene.world.now > until or not isinstance(decode(frame), TransactionCommands):
             deliver(address, member, frame)
 
-    monkeypatch.setattr(scene.world, "_send_to_node", drop_finish)
+    scene.world._send_to_node = drop_finish  # type: ignore[method-assign]
     Steps(scene.user).incr(*scene.keys).commit()
     scene.world.run(0.1)
     assert scene.values_in(scene.back_up()) == [1] * PARTITIONS
