@@ -13,6 +13,7 @@ from gimmal.cli.admin import report as status_requests
 from gimmal.cli.admin.report import _with_time_bounds
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 from gimmal.cluster.table import Addresses
+from gimmal.version import OLDEST_LEVEL
 
 Facts = dict[str, int | str]
 
@@ -174,7 +175,7 @@ def test_the_json_output_has_the_same_content(nodes: Nodes, capsys: pytest.Captu
         "partitions_held": 4,
         "partitions_in_sync": 4,
         "weight": 1,
-        "max_feature_level": 2,
+        "max_feature_level": OLDEST_LEVEL,
         "table_version": 7,
         "entries": 1_234,
         "memory_bytes": 2048,
