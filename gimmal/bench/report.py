@@ -2,18 +2,22 @@
 
 import math
 import textwrap
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, Protocol
 
 from gimmal.bench.plan import Plan, Workload
-from gimmal.bench.timeline import Period, Second, Timeline
+from gimmal.bench.timeline import Period, Phase, Second, Timeline
 from gimmal.bench.verdict import Finding, Verdict
 from gimmal.client.cluster_info import Cluster
 
 _WIDTH: Final = 79
 _BAR_WIDTH: Final = 28  # the rows leave room for the ^C that a terminal prints
 _SECOND_ROW: Final = "{:>5} {:>5} {:>9}  {:<28} {:>8} {:>8} {:>7}"
-_PHASE_ROW: Final = "{:<12} {:>8} {:>10} {:>9} {:>9} {:>9} {:>9}"
+_PHASE_ROW: Final = "{:<13} {:>7} {:>10} {:>9} {:>9} {:>9} {:>9}"
+
+# A latency above the longest call is worth a remark only if the histogram and asyncio's timers do not explain it.
+_QUEUED_FACTOR: Final = 1.1
+_TIMER_DELAY_S: Final = 0.01
 
 _CHECKED: Final[Mapping[Workload, tuple[str, tuple[Finding, ...]]]] = {
     "keys": ("Writes", (Finding.LOST, Finding.DOUBLED, Finding.STALE)),
@@ -61,14 +65,15 @@ class TextReport:
         self._print(_SECOND_ROW.format(number, phase.nodes, *cells))
 
     def summary(self, timeline: Timeline) -> None:
-        rows = {f"{nodes}{', changing' * is_changing}": one for (nodes, is_changing), one in timeline.phases.items()}
+        titles = _titles(timeline.phases)
+        rows = {titles[phase.names] + ", changing" * phase.is_changing: one for phase, one in timeline.phases.items()}
         self._print("")
         self._print(_PHASE_ROW.format("nodes", "seconds", "calls/s", "p50 ms", "p99 ms", "max ms", "errors"))
         for title, period in (rows | {"whole run": timeline.total} if len(rows) > 1 else rows).items():
             cells = f"{period.seconds:,.0f}", f"{period.rate:,.0f}", *_latencies(period, 50, 99, 100)
             self._print(_PHASE_ROW.format(title, *cells, f"{period.errors:,}"))
         self._print("")
-        for remark in _remarks(timeline):
+        for remark in _remarks(timeline, titles):
             self._say(remark)
         self._print("")
         self._say("Checking and removing the data ...")
@@ -108,14 +113,14 @@ class JsonReport:
 
     def second(self, second: Second) -> None:
         number, phase, period, events = second
-        self._print({"type": "second", "second": number, **phase._asdict(), **_fields(period), "events": events})
+        self._print({"type": "second", "second": number, **_phase_fields(phase), **_fields(period), "events": events})
 
     def summary(self, timeline: Timeline) -> None:
         self._print(
             {
                 "type": "summary",
                 **_fields(timeline.total),
-                "phases": [phase._asdict() | _fields(period) for phase, period in timeline.phases.items()],
+                "phases": [_phase_fields(phase) | _fields(period) for phase, period in timeline.phases.items()],
                 "errors_by_name": dict(timeline.calls.errors),
                 "longest_outage_s": round(timeline.calls.outage_s, 3),
                 "saturated_s": round(timeline.saturated_s, 3),
@@ -147,12 +152,26 @@ def _calls_of(plan: Plan) -> str:
     return f"{reads:g} % get, {100 - reads:g} % {write}, on {plan.concurrency * plan.depth:,} keys"
 
 
-def _remarks(timeline: Timeline) -> Iterator[str]:
-    steady = {f" among {phase.nodes}": period for phase, period in timeline.phases.items() if not phase.is_changing}
+def _titles(phases: Iterable[Phase]) -> dict[tuple[str, ...], str]:
+    """Return a title for each set of nodes: their number, and for further sets of the same size also 5/2, 5/3 ..."""
+    titles: dict[tuple[str, ...], str] = {}
+    for phase in phases:
+        earlier = sum(len(names) == phase.nodes for names in titles)
+        titles.setdefault(phase.names, f"{phase.nodes}/{earlier + 1}" if earlier else str(phase.nodes))
+    return titles
+
+
+def _remarks(timeline: Timeline, titles: Mapping[tuple[str, ...], str]) -> Iterator[str]:
+    steady = {f" among {titles[one.names]}": period for one, period in timeline.phases.items() if not one.is_changing}
     for which, period in (steady or {"": timeline.total}).items():
         if shares := [f"{name}={calls / period.calls:.0%}" for name, calls in sorted(period.calls_by_node.items())]:
             yield f"Share of calls{which}: {' '.join(shares)}"
-    yield f"Longest time without service: {math.ceil(100 * timeline.calls.outage_s) / 100:.2f} s"
+    longest_s, latency_s = timeline.total.longest_call_s, (timeline.total.latencies.percentile_ms(100) or 0) / 1000
+    yield f"Longest call: {_rounded_up(longest_s)} s"
+    if latency_s > _QUEUED_FACTOR * longest_s + _TIMER_DELAY_S:
+        yield f"Calls that queued behind slow ones ended up to {_rounded_up(latency_s)} s after their planned start."
+    if timeline.has_seen_failure:
+        yield f"Longest time without service: {_rounded_up(timeline.calls.outage_s)} s"
     if timeline.calls.errors:
         yield "Errors: " + ", ".join(f"{number:,} {name}" for name, number in timeline.calls.errors.most_common())
     if timeline.calls.skipped:
@@ -162,6 +181,10 @@ def _remarks(timeline: Timeline) -> Iterator[str]:
             f"The bench itself was the bottleneck for {timeline.saturated_s:.0f} of {timeline.total.seconds:.0f} s. "
             "Raise --processes if this machine has idle cores, or else run it on more machines."
         )
+
+
+def _rounded_up(seconds: float) -> str:
+    return f"{math.ceil(100 * seconds) / 100:.2f}"
 
 
 def _counts(verdict: Verdict, plan: Plan) -> dict[Finding, int]:
@@ -174,6 +197,10 @@ def _latencies(period: Period, *percents: float) -> list[str]:
     return ["-" if ms is None else f"{ms:,.{int(ms < 100)}f}" for ms in map(period.latencies.percentile_ms, percents)]
 
 
+def _phase_fields(phase: Phase) -> dict[str, object]:
+    return {"nodes": phase.nodes, "names": list(phase.names), "is_changing": phase.is_changing}
+
+
 def _fields(period: Period) -> dict[str, object]:
     return {
         "seconds": round(period.seconds, 3),
@@ -182,6 +209,7 @@ def _fields(period: Period) -> dict[str, object]:
         "p50_ms": period.latencies.percentile_ms(50),
         "p99_ms": period.latencies.percentile_ms(99),
         "max_ms": period.latencies.percentile_ms(100),
+        "longest_call_ms": round(1000 * period.longest_call_s, 3),
         "errors": period.errors,
         "calls_by_node": dict(period.calls_by_node),
     }

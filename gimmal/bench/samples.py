@@ -42,7 +42,9 @@ class Sample:
     Attributes:
         served: the successful calls, by partition.
         errors: the failed calls, by the name of their error.
-        latencies: of all calls. Without the failed ones, a stall that ends in timeouts would be hidden.
+        latencies: of all calls, from their planned start. Without the failed ones, a stall that ends in timeouts would
+            be hidden.
+        longest_call_s: the longest time from the real start of a call to its end.
         outage_s: the longest time from the start of a call until its partition served that call or a later one.
         skipped: calls of a fixed rate that were still overdue when the load stopped.
         busy: the share of the period in which the busiest process did not wait for anything.
@@ -52,6 +54,7 @@ class Sample:
     served: Counter[int] = field(default_factory=Counter)
     errors: Counter[str] = field(default_factory=Counter)
     latencies: Histogram = field(default_factory=Histogram)
+    longest_call_s: float = 0.0
     outage_s: float = 0.0
     skipped: int = 0
     busy: float = 0.0
@@ -62,6 +65,7 @@ class Sample:
         self.served.update(other.served)
         self.errors.update(other.errors)
         self.latencies.merge(other.latencies)
+        self.longest_call_s = max(self.longest_call_s, other.longest_call_s)
         self.outage_s = max(self.outage_s, other.outage_s)
         self.skipped += other.skipped
         self.busy = max(self.busy, other.busy)
@@ -80,6 +84,7 @@ class Meter:
         """Record a call that has ended, with the name of its error if it has failed."""
         sample = self.sample
         sample.latencies.add(now - planned_at)
+        sample.longest_call_s = max(sample.longest_call_s, now - started_at)
         if error:
             sample.errors[error] += 1
             waiting_since = self._failing_since.setdefault(partition, started_at)

@@ -15,10 +15,15 @@ _QUIET_S: Final = 3.0
 
 
 class Phase(NamedTuple):
-    """How many working nodes had replicas, and whether the cluster was changing, which would distort a comparison."""
+    """Which working nodes had replicas, and whether the cluster was changing, which would distort a comparison."""
 
-    nodes: int
+    names: tuple[str, ...]
     is_changing: bool
+
+    @property
+    def nodes(self) -> int:
+        """How many nodes these are."""
+        return len(self.names)
 
 
 @dataclass
@@ -29,6 +34,7 @@ class Period:
     calls: int = 0
     errors: int = 0
     latencies: Histogram = field(default_factory=Histogram)
+    longest_call_s: float = 0.0
     calls_by_node: Counter[str] = field(default_factory=Counter)
 
     @property
@@ -41,6 +47,7 @@ class Period:
         self.calls += other.calls
         self.errors += other.errors
         self.latencies.merge(other.latencies)
+        self.longest_call_s = max(self.longest_call_s, other.longest_call_s)
         self.calls_by_node.update(other.calls_by_node)
 
 
@@ -54,13 +61,17 @@ class Second(NamedTuple):
 
 
 class Timeline:
-    """Takes a sample each second. It keeps one sum for each phase, and no single seconds."""
+    """Takes a sample each second. It keeps one sum for each phase, and no single seconds.
+
+    `has_seen_failure` says whether a call has failed, or a node has failed, restarted or been out of reach.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self.phases = defaultdict[Phase, Period](Period)
         self.total = Period()
         self.calls = Sample()
         self.saturated_s = 0.0
+        self.has_seen_failure = False
         self._cluster, self._is_silent = cluster, False
         self._phase = Phase(_serving(cluster), is_changing=False)
         self._moved_at_s: float | None = None
@@ -74,7 +85,7 @@ class Timeline:
         for finding in (*VIOLATIONS, Finding.VANISHED):
             if sample.findings[finding] > 0:
                 events.append(f"FOUND: {sample.findings[finding]:,} {finding}")
-        period = Period(seconds, sample.served.total(), sample.errors.total(), sample.latencies)
+        period = Period(seconds, sample.served.total(), sample.errors.total(), sample.latencies, sample.longest_call_s)
         for number, (old, new) in enumerate(zip(before.partitions, self._cluster.partitions, strict=False)):
             if (leader := new.leader or old.leader) and sample.served[number]:
                 period.calls_by_node[leader] += sample.served[number]
@@ -85,9 +96,10 @@ class Timeline:
 
     def end(self, sample: Sample) -> None:
         """Add the calls that were in progress at the end. They count for the latencies and errors, not for the rate."""
-        self._count(sample, Period(errors=sample.errors.total(), latencies=sample.latencies))
+        self._count(sample, Period(0.0, 0, sample.errors.total(), sample.latencies, sample.longest_call_s))
 
     def _count(self, sample: Sample, period: Period) -> None:
+        self.has_seen_failure |= bool(period.errors)
         self.calls.merge(sample)
         self.total.merge(period)
         self.phases[self._phase].merge(period)
@@ -98,6 +110,7 @@ class Timeline:
             self._is_silent = cluster is None
             yield "no node replies" if self._is_silent else "the cluster replies again"
         if cluster is None:
+            self.has_seen_failure = True
             return
         before, self._cluster = self._cluster, cluster
         if cluster.id != before.id:
@@ -106,6 +119,7 @@ class Timeline:
         for name in old_nodes | new_nodes:
             if change := _change_of(old_nodes.get(name), new_nodes.get(name)):
                 yield f"{name} {change}"
+                self.has_seen_failure |= _has_failed(old_nodes.get(name), new_nodes.get(name))
         pairs = zip(before.partitions, cluster.partitions, strict=False)
         if any(new.adding or set(new.replicas) != set(old.replicas) for old, new in pairs):
             if self._moved_at_s is None:
@@ -116,8 +130,15 @@ class Timeline:
             yield "replicas have stopped moving"
 
 
-def _serving(cluster: Cluster) -> int:
-    return sum(node.state != "fenced" and node.partitions_held > 0 for node in cluster.nodes)
+def _serving(cluster: Cluster) -> tuple[str, ...]:
+    return tuple(sorted(node.name for node in cluster.nodes if node.state != "fenced" and node.partitions_held))
+
+
+def _has_failed(old: NodeInfo | None, new: NodeInfo | None) -> bool:
+    """Return whether a node that had replicas has stopped serving them. One that was drained may stop."""
+    if old is None or new is None or not old.partitions_held:
+        return False
+    return new.state != "alive" or new.incarnation != old.incarnation
 
 
 def _change_of(old: NodeInfo | None, new: NodeInfo | None) -> str:

@@ -103,3 +103,48 @@ def test_the_report_compares_the_steady_seconds_of_each_size() -> None:
     assert "a=75% b=25%" in text
     assert "bottleneck for 1 of 7 s" in text
     assert "never made: 7." in text
+
+
+def summary_of(timeline: Timeline) -> str:
+    lines: list[str] = []
+    TextReport(Plan(""), lines.append).summary(timeline)
+    return " ".join(" ".join(lines).split())
+
+
+def test_two_sets_of_nodes_are_not_added_up() -> None:
+    first, second = cluster("ab", A, B), cluster("ac", A, replace(B, name="c"))
+    timeline = Timeline(first)
+    for at_s, state in enumerate([first] * 3 + [second] * 9, 1):
+        timeline.add(Sample(Counter({0: 10, 1: 10})), at_s, state)
+    assert "among 2: a=50% b=50% Share of calls among 2/2: a=50% c=50%" in summary_of(timeline)
+
+
+def test_the_longest_call_is_shown_apart_from_the_wait_of_those_behind_it() -> None:
+    meter, timeline = Meter(Counter()), Timeline(cluster("a", A))
+    for number in range(10):  # each is due after 0.1 s, and takes 0.5 s
+        meter.record(0, number / 10, number / 2, (number + 1) / 2)
+    timeline.end(meter.take(0))
+    assert "Longest call: 0.50 s Calls that queued behind slow ones ended up to 4.1" in summary_of(timeline)
+
+
+@pytest.mark.parametrize(
+    ("later", "error", "is_outage"),
+    [
+        (B, "", False),
+        (replace(B, weight=0), "", False),
+        (B, "OperationTimeout", True),
+        (replace(B, state="fenced"), "", True),
+        (replace(B, incarnation=2), "", True),
+        (None, "", True),
+    ],
+)
+def test_a_slow_call_is_time_without_service_only_after_a_failure(
+    later: NodeInfo | None, error: str, *, is_outage: bool
+) -> None:
+    meter, timeline = Meter(Counter()), Timeline(cluster("ab", A, B))
+    meter.record(0, 0.0, 0.0, 0.5, error)
+    timeline.add(meter.take(0), 1, later and cluster("ab", A, later))
+    text = summary_of(timeline)
+    assert "Longest call: 0.50 s" in text
+    assert "queued" not in text
+    assert ("without service: 0.50 s" in text) == is_outage
