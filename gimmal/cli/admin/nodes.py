@@ -7,6 +7,8 @@ metadata, and show the progress.
 
 import math
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -33,6 +35,8 @@ from gimmal.cli.app import (
 from gimmal.cluster.table import FENCED, REBALANCE_ALL, REBALANCE_NONE, REBALANCE_REPAIRS
 from gimmal.errors import InvalidArgument, NoRoute, OperationTimeout
 from gimmal.hashing import WEIGHT_MAX
+from gimmal.types import Command
+from gimmal.version import OLDEST_LEVEL, not_enabled
 
 if TYPE_CHECKING:
     from gimmal.admin.balance import NodePlan
@@ -55,7 +59,7 @@ Wait = Annotated[
 
 @app.command()
 def drain(
-    node: Node,
+    nodes: Annotated[list[str], typer.Argument(metavar="NODE...", help="Names of the nodes.")],
     *,
     fewer_replicas: Annotated[
         bool, typer.Option("--fewer-replicas", help="Drain even if too few nodes remain for the replication factor.")
@@ -65,29 +69,57 @@ def drain(
     timeout: Timeout = TIMEOUT_S,
     as_json: Json = False,
 ) -> int:
-    """Move all replicas off a node, so that it can be removed from the cluster.
+    """Move all replicas off one or several nodes, so that they can be removed from the cluster.
 
-    The node keeps serving clients meanwhile, and hands on its vote if it has one. The drain continues even if you
-    interrupt this command. To undo it, run `gimmal weight NODE default`.
+    Name all nodes that you want to remove in one command, so that no replica moves to a node that is drained next. The
+    nodes keep serving clients meanwhile, and hand on their votes. The drain continues even if you interrupt this
+    command. To undo it, run `gimmal weight NODE default` for each node.
 
-    Exits with status 1 if the drain is refused, or is not complete within --wait.
+    Exits with status 1 if the drain is refused, or is not complete within --wait. A refusal drains none of the nodes.
     """
-    from gimmal.cluster.meta.commands import Outcome, set_weight_command  # noqa: PLC0415
+    from gimmal.cluster.meta.commands import Outcome, drain_command  # noqa: PLC0415
 
+    names = list(dict.fromkeys(nodes))
+    subject: dict[str, object] = {"node": names[0]} if len(names) == 1 else {"nodes": names}
     report = fetch_report(seeds, timeout)
-    problem = why_not_drained(node, report)
-    if problem and not fewer_replicas:
-        text = f"cannot drain {node}: {problem}. Add a node, or raise max_memory"
-        return print_result(text, is_done=False, as_json=as_json, node=node, drained=False)
-    reply = send_command(seeds, set_weight_command(node, 0, accepts_fewer_replicas=fewer_replicas), timeout)
+    command = drain_command(names, accepts_fewer_replicas=fewer_replicas)
+    if refusal := _why_refused(names, command, report, accepts_fewer_replicas=fewer_replicas):
+        return print_result(refusal, is_done=False, as_json=as_json, **subject, drained=False)
+    reply = send_command(seeds, command, timeout)
     if reply.outcome != Outcome.DONE:
-        return print_result(reply.text, is_done=False, as_json=as_json, node=node, drained=False)
-    _warn_of_lone_voter(node, report.cluster)
-    row, problem = _wait_for_move(node, seeds, timeout, wait, is_quiet=as_json)
-    is_drained = is_empty(row)
-    text = f"{node} is drained: stop it" if is_drained else f"{node} has {_described(row)} left; the drain continues"
-    is_done = is_drained or (wait == 0 and not problem)
-    return print_result(problem or text, is_done=is_done, as_json=as_json, node=node, drained=is_drained)
+        return print_result(reply.text, is_done=False, as_json=as_json, **subject, drained=False)
+    with _note_on_interrupt("drain", names):
+        _warn_of_lone_voter(names, report.cluster)
+        rows, problem = _wait_for_move(names, seeds, timeout, wait, is_quiet=as_json)
+    if rows:
+        text = f"{_left_on(rows)}; the drain continues"
+    else:
+        text = f"{names[0]} is drained: stop it" if len(names) == 1 else f"{', '.join(names)} are drained: stop them"
+    is_done = not rows or (wait == 0 and not problem)
+    return print_result(problem or text, is_done=is_done, as_json=as_json, **subject, drained=not rows)
+
+
+def _why_refused(names: list[str], command: Command, report: ClusterReport, *, accepts_fewer_replicas: bool) -> str:
+    """Return why a drain must not be sent to the meta group, or an empty text."""
+    from gimmal.cluster.meta.commands import COMMANDS  # noqa: PLC0415 - see gimmal.cli
+
+    level = COMMANDS[command[0]].level
+    if report.cluster is not None and level > max(report.cluster.feature_level, OLDEST_LEVEL):
+        # A node of the earlier release would only reply that the command is malformed.
+        return not_enabled("a drain of several nodes", level, report.cluster.feature_level)
+    problem = "" if accepts_fewer_replicas else why_not_drained(names, report)
+    return problem and f"cannot drain {', '.join(names)}: {problem}. Add a node, or raise max_memory"
+
+
+@contextmanager
+def _note_on_interrupt(action: str, names: list[str]) -> Iterator[None]:
+    """Tell an operator who presses Ctrl-C that this has stopped only the wait."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        undo = f"{names[0]} default" if len(names) == 1 else f"NODE default for each of {', '.join(names)}"
+        print_problem(f"the {action} continues. To undo it, run gimmal weight {undo}")
+        raise
 
 
 @app.command()
@@ -118,11 +150,12 @@ def forget(
     reply = send_command(seeds, set_weight_command(node, 0, accepts_fewer_replicas=True), timeout)
     if reply.outcome != Outcome.DONE:
         return print_result(reply.text, is_done=False, as_json=as_json, node=node, removed=False)
-    _warn_of_lone_voter(node, cluster)
-    row, problem = _wait_for_move(node, seeds, timeout, wait, is_quiet=as_json, until_removed=True)
-    text = f"{node} was removed" if row is None else f"{node} has {_described(row)} left; the removal continues"
-    is_done = row is None or (wait == 0 and not problem)
-    return print_result(problem or text, is_done=is_done, as_json=as_json, node=node, removed=row is None)
+    with _note_on_interrupt("removal", [node]):
+        _warn_of_lone_voter([node], cluster)
+        rows, problem = _wait_for_move([node], seeds, timeout, wait, is_quiet=as_json, until_removed=True)
+    text = f"{_left_on(rows)}; the removal continues" if rows else f"{node} was removed"
+    is_done = not rows or (wait == 0 and not problem)
+    return print_result(problem or text, is_done=is_done, as_json=as_json, node=node, removed=not rows)
 
 
 @app.command()
@@ -152,34 +185,35 @@ def weight(
 
 
 def _wait_for_move(
-    name: str, seeds: str, timeout: float, wait: float | None, *, is_quiet: bool, until_removed: bool = False
-) -> "tuple[NodeInfo | None, str]":
-    """Show the progress until a node is empty or was removed, or the time is over. Print what the moves wait for.
+    names: list[str], seeds: str, timeout: float, wait: float | None, *, is_quiet: bool, until_removed: bool = False
+) -> "tuple[list[NodeInfo], str]":
+    """Show the progress until nodes are empty or were removed, or the time is over. Print what the moves wait for.
 
-    Return its row, and why it will not become empty, if another operator or its return has ended the move.
+    Return the rows of those that are not done, and why one never will be, if another operator or its return has ended
+    the move.
     """
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
 
     give_up_at = time.monotonic() + (math.inf if wait is None else wait)
+    subject = names[0] if len(names) == 1 else counted(len(names), "node")
     reported, reports_at, has_begun, held_max = "", 0.0, False, 0
     with connected(seeds, timeout) as client, shown_progress() as progress:
-        progress.begin(f"{'forget' if until_removed else 'drain'} {name}", "replica")
+        progress.begin(f"{'forget' if until_removed else 'drain'} {subject}", "replica")
         cluster = client.cluster()
         while True:
-            row, now = _row_of(name, cluster), time.monotonic()
-            held = row.partitions_held if row is not None else 0
+            named, now = [row for row in cluster.nodes if row.name in names], time.monotonic()
+            rows = [row for row in named if until_removed or not is_empty(row)]
+            held = sum(row.partitions_held for row in rows)
             held_max = max(held_max, held)
             progress.update(held_max - held, 1 - held / held_max if held_max else None)
-            if row is None or (is_empty(row) and not until_removed):
-                return row, ""
-            problem = _ended(row, until_removed=until_removed) if has_begun or not row.weight else ""
-            if problem or now >= give_up_at:
-                return row, problem
-            has_begun = has_begun or not row.weight  # the first table may be older than the command
+            has_begun = has_begun or not any(row.weight for row in named)  # the first table may precede the command
+            problems = [text for row in rows if has_begun and (text := _ended(row, until_removed=until_removed))]
+            if not rows or problems or now >= give_up_at:
+                return rows, "; ".join(problems)
             if not is_quiet and now >= reports_at:
                 obstacle = _obstacle(cluster, seeds, timeout)
                 if obstacle and obstacle != reported:
-                    progress.print_problem(f"{name}: {obstacle}")
+                    progress.print_problem(f"{subject}: {obstacle}")
                 reported, reports_at = obstacle, now + _REPORTS_EVERY_S
             time.sleep(min(_POLL_INTERVAL_S, give_up_at - now))
             try:
@@ -202,10 +236,13 @@ def _row_of(name: str, cluster: "Cluster") -> "NodeInfo | None":
     return next((node for node in cluster.nodes if node.name == name), None)
 
 
-def _described(row: "NodeInfo | None") -> str:
-    """Return what a node still has."""
-    replicas = counted(row.partitions_held, "replica") if row is not None and row.partitions_held else ""
-    return " and ".join(filter(None, [replicas, "a vote" if row is not None and row.role else ""])) or "no replica"
+def _left_on(rows: "list[NodeInfo]") -> str:
+    """Return what these nodes still have."""
+    texts = []
+    for row in rows:
+        parts = [counted(row.partitions_held, "replica") if row.partitions_held else "", "a vote" if row.role else ""]
+        texts.append(f"{row.name} has {' and '.join(filter(None, parts)) or 'no replica'} left")
+    return ", ".join(texts)
 
 
 def _obstacle(cluster: "Cluster", seeds: str, timeout: float) -> str:
@@ -221,11 +258,11 @@ def _obstacle(cluster: "Cluster", seeds: str, timeout: float) -> str:
     return f"waiting: {reason}" if reason else ""
 
 
-def _warn_of_lone_voter(name: str, cluster: "Cluster | None") -> None:
-    """Print what it means if the cluster without this node has a single voter, but several nodes."""
+def _warn_of_lone_voter(names: list[str], cluster: "Cluster | None") -> None:
+    """Print what it means if the cluster without these nodes has a single voter, but several nodes."""
     from gimmal.cluster.meta.voters import voters_wanted  # noqa: PLC0415 - see gimmal.cli
 
-    others = [node for node in cluster.nodes if node.name != name] if cluster is not None else []
+    others = [node for node in cluster.nodes if node.name not in names] if cluster is not None else []
     left = sum(node.weight > 0 and node.state != FENCED for node in others)
     if left > 1 and voters_wanted(left) == 1:
         text = f"{left} nodes are left, and only one of them votes: if it fails, the cluster refuses all operations"

@@ -190,10 +190,10 @@ def _lack_of_room(nodes: list[NodeReport], copy_bytes: int) -> str:
     return f"the other nodes have room for {shown_bytes(room)} of {shown_bytes(copy_bytes)}"
 
 
-def why_not_drained(name: str, report: ClusterReport) -> str:
-    """Return why the other nodes have no room for the replicas of a node, or an empty text."""
-    others = [node for node in report.nodes if node.name != name and node.row is not None and node.row.weight]
-    held = sum(_kept_bytes(node) for node in report.nodes if node.name == name)
+def why_not_drained(names: Container[str], report: ClusterReport) -> str:
+    """Return why the other nodes have no room for the replicas of these nodes, or an empty text."""
+    others = [node for node in report.nodes if node.name not in names and node.row is not None and node.row.weight]
+    held = sum(_kept_bytes(node) for node in report.nodes if node.name in names)
     return _lack_of_room([node for node in others if node.row is not None and _is_alive(node.row)], held)
 
 

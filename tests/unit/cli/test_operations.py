@@ -213,6 +213,33 @@ def test_a_drain_to_two_nodes_warns_of_the_only_vote(meta: Meta, capsys: pytest.
     assert (status, errors) == (0, f"{warning} until it returns, or for good if it has no data_dir\n")
 
 
+def test_several_nodes_are_drained_by_one_command(
+    meta: Meta, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    status, _, error = run(capsys, "drain", "n4", "n5")
+    assert (status, meta.sent, "gimmal features --enable 6" in error) == (1, [], True)
+    monkeypatch.setattr(nodes, "fetch_report", lambda addresses, timeout: reported(replace(THREE, feature_level=6)))
+    one_left = replace(DRAINING, nodes=(*DRAINING.nodes, node("n5", weight=0, role="")))
+    meta.clusters = [one_left]
+    text = "n4 has 1 replica and a vote left; the drain continues"
+    assert run(capsys, "drain", "n5", "n4", "--wait", "3") == (1, [], f"{text}\n")
+    meta.clusters, meta.sent = [one_left, DRAINED], []
+    assert run(capsys, "drain", "n4", "n5", "n4") == (0, ["n4, n5 are drained: stop them"], "")
+    assert meta.sent == [(commands.DRAIN_NODES, ("n4", "n5"), False)]
+
+
+def test_an_interrupted_drain_says_that_it_continues(
+    meta: Meta, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(seconds: float) -> None:
+        raise KeyboardInterrupt
+
+    meta.clusters = [DRAINING]
+    monkeypatch.setattr(time, "sleep", interrupt)
+    status, _, error = run(capsys, "drain", "n4")
+    assert (status, error.strip()) == (130, "the drain continues. To undo it, run gimmal weight n4 default")
+
+
 def test_a_live_node_is_not_forgotten(meta: Meta, capsys: pytest.CaptureFixture[str]) -> None:
     status, _, error = run(capsys, "forget", "n3")
     assert (status, meta.sent) == (1, [])

@@ -238,5 +238,5 @@ def test_malformed_commands_are_refused(command: Any) -> None:
 
 def test_the_size_of_admin_commands_is_limited() -> None:
     settings = {commands.SET_WEIGHT, commands.SET_REPLICATION_FACTOR, commands.SET_REBALANCING, commands.ENABLE_LEVEL}
-    assert {commands.RECOVER, commands.UNSAFE_ELECT, *settings} == commands.FROM_OPERATORS
+    assert {commands.RECOVER, commands.UNSAFE_ELECT, commands.DRAIN_NODES, *settings} == commands.FROM_OPERATORS
     assert commands.FROM_NODES.isdisjoint([commands.FENCE, commands.REASSIGN, commands.REMOVE_NODE])
