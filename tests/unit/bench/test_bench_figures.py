@@ -143,7 +143,7 @@ def test_a_slow_call_is_time_without_service_only_after_a_failure(
 ) -> None:
     meter, timeline = Meter(Counter()), Timeline(cluster("ab", A, B))
     meter.record(0, 0.0, 0.0, 0.5, error)
-    timeline.add(meter.take(0), 1, later and cluster("ab", A, later))
+    timeline.add(meter.take(0), 1, None if later is None else cluster("ab", A, later))
     text = summary_of(timeline)
     assert "Longest call: 0.50 s" in text
     assert "queued" not in text
