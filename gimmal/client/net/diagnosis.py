@@ -143,6 +143,8 @@ def _handshakes(endpoint: Endpoint, key: ClientKey) -> set[int]:
             if number >= max(_ATTEMPTS, len(key.cluster)) and events != {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL}:
                 break
             events.add(sockets.try_handshake(endpoint, number, _TIMEOUT_S))
+            if zmq.EVENT_HANDSHAKE_SUCCEEDED in events:
+                break
     finally:
         sockets.close_all()
     return events

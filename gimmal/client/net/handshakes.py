@@ -20,10 +20,11 @@ _SEARCH_PAUSE_MIN_S: Final = 1.0
 
 
 class Event(Enum):
-    """What has happened to a handshake. Its success shows in the socket, which becomes writable."""
+    """What has happened to a handshake."""
 
     BEGAN = auto()
-    FAILED = auto()  # the connection has closed; ZeroMQ usually tries again
+    SUCCEEDED = auto()
+    FAILED = auto()  # the connection has closed, also after a success; ZeroMQ usually tries again
     REFUSED = auto()  # for its key or its mechanism; ZeroMQ never connects this socket again
 
 
@@ -33,11 +34,15 @@ class _Outage:
 
     began_at: float
     replaces_at: float
-    is_under_way: bool = False  # a handshake is known to be
+    last_event: Event | None = None
     is_refused: bool = False  # the present socket was
     has_failed: bool = False  # a handshake has, since the last examination began
     examines_from: float = -math.inf
     searches_from: float = -math.inf
+
+    @property
+    def is_under_way(self) -> bool:
+        return self.last_event in (Event.BEGAN, Event.SUCCEEDED)
 
 
 class Handshakes:
@@ -59,14 +64,14 @@ class Handshakes:
     def on_event(self, address: str, event: Event, now: float) -> None:
         """Record an event of an address without a connection."""
         outage = self._outages[address]
-        outage.is_under_way = event is Event.BEGAN
-        outage.has_failed |= event is not Event.BEGAN
+        outage.has_failed |= event in (Event.FAILED, Event.REFUSED) and outage.last_event is not Event.SUCCEEDED
+        outage.last_event = event
         if not outage.is_refused:
             outage.is_refused = event is Event.REFUSED
             outage.replaces_at = now + RETRY_AFTER_S if outage.is_refused else _overdue_at(now)
 
     def is_under_way(self, address: str) -> bool:
-        """Return whether a handshake is known to have begun, and not to have ended."""
+        """Return whether a handshake is known to have begun, and its connection not to have closed."""
         return address in self._outages and self._outages[address].is_under_way
 
     def take_to_replace(self, now: float) -> list[str]:
@@ -74,7 +79,7 @@ class Handshakes:
         due = {address: outage for address, outage in self._outages.items() if now >= outage.replaces_at}
         for outage in due.values():
             outage.has_failed |= not outage.is_refused
-            outage.is_refused = outage.is_under_way = False
+            outage.is_refused, outage.last_event = False, None
             outage.replaces_at = _overdue_at(now)
         return list(due)
 
@@ -87,7 +92,11 @@ class Handshakes:
 
     def take_to_search(self, now: float) -> list[str]:
         """Return the addresses to look up again now. Such a search costs a connection, so the pauses double."""
-        due = {at: one for at, one in self._outages.items() if now >= one.searches_from and not one.is_under_way}
+        due = {
+            address: outage
+            for address, outage in self._outages.items()
+            if now >= (max(outage.searches_from, outage.replaces_at) if outage.is_under_way else outage.searches_from)
+        }
         for outage in due.values():
             outage.searches_from = now + min(max(_SEARCH_PAUSE_MIN_S, now - outage.began_at), HANDSHAKE_TIMEOUT_S)
         return list(due)

@@ -40,6 +40,14 @@ def test_a_failure_is_examined_at_once_and_only_once(end: Event) -> None:
     assert [now for now in times(60) if handshakes.take_to_examine(now)] == [0.0]
 
 
+def test_a_connection_that_closes_after_its_handshake_is_not_examined() -> None:
+    assert not after(Event.BEGAN, Event.SUCCEEDED, Event.FAILED).take_to_examine(0.0)
+
+
+def test_a_name_is_searched_again_if_the_end_of_a_handshake_is_never_reported() -> None:
+    assert after(Event.BEGAN).take_to_search(2 * HANDSHAKE_TIMEOUT_S) == [NODE]
+
+
 def test_failures_in_quick_succession_are_examined_with_pauses_and_need_no_new_socket() -> None:
     handshakes, examined_at = after(), []
     for now in times(60):
