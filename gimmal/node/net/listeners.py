@@ -1,16 +1,21 @@
-"""Opens the sockets on which a node listens."""
+"""Opens the sockets on which a node listens.
+
+With credentials, the connections of clients get an I/O thread of their own. libzmq computes handshakes in the thread
+that carries the messages. If hundreds of clients connected at once, acknowledgements of other nodes would wait behind
+them, and healthy replicas would leave the ISR.
+"""
 
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 import zmq
 
 from gimmal.errors import ConfigError
 from gimmal.node.config import NodeConfig, is_loopback
 from gimmal.node.net.authenticator import AccessControl, Authenticator
-from gimmal.node.net.sockets import BoundSocket, ClientSocket, KeyedClientSocket, SubscriberSocket
+from gimmal.node.net.sockets import BoundSocket, ClientSocket, KeyedClientSocket, Options, SubscriberSocket
 from gimmal.security.curve import CLIENTS, NODES, SUBSCRIBERS, listening_options
 from gimmal.system.endpoints import NO_ADDRESS, bindable, look_up, numeric
 from gimmal.wire import limits
@@ -19,6 +24,10 @@ logger = logging.getLogger("gimmal.node")
 
 _Socket = TypeVar("_Socket", bound=BoundSocket)
 _Context: TypeAlias = zmq.Context[zmq.Socket[bytes]]
+
+# The I/O threads, as the bits of `zmq.AFFINITY`.
+_THREAD_FOR_NODES: Final = 0b01
+_THREAD_FOR_CLIENTS: Final = 0b10
 
 
 class Listeners(NamedTuple):
@@ -47,7 +56,7 @@ def _resolved(address: str) -> str:
 
 
 def open_listeners(context: _Context, config: NodeConfig, access: AccessControl | None) -> Listeners:
-    """Listen on the addresses of a node.
+    """Listen on the addresses of a node. The context must not have had a socket yet, because that starts its threads.
 
     Raises:
         ConfigError: the node cannot listen on one of them. The context has ended.
@@ -72,12 +81,16 @@ def open_listeners(context: _Context, config: NodeConfig, access: AccessControl 
             listen("peer", ClientSocket),
             listen("pubsub", partial(SubscriberSocket, waiting_max=waiting_max)),
         )
+    context.set(zmq.IO_THREADS, 2)
+    context.setsockopt(zmq.AFFINITY, _THREAD_FOR_NODES)  # the default of all sockets, also of the links to other nodes
+    for_clients: Options = {zmq.AFFINITY: _THREAD_FOR_CLIENTS}
     # Bound first: nothing may connect before it can reply.
     authenticator = Authenticator(context, access.admits)
     options = partial(listening_options, access.key)
+    subscriber_options = {**options(SUBSCRIBERS), **for_clients}
     return Listeners(
-        listen("client", partial(KeyedClientSocket, keys=options(CLIENTS))),
+        listen("client", partial(KeyedClientSocket, keys={**options(CLIENTS), **for_clients})),
         listen("peer", partial(ClientSocket, keys=options(NODES))),
-        listen("pubsub", partial(SubscriberSocket, waiting_max=waiting_max, keys=options(SUBSCRIBERS))),
+        listen("pubsub", partial(SubscriberSocket, waiting_max=waiting_max, keys=subscriber_options)),
         authenticator,
     )
