@@ -307,7 +307,8 @@ class FirstTable:
 def no_table(core: ClientCore, seeds: tuple[str, ...], timeout: float, diagnosis: Diagnosis) -> NoRoute:
     """Return the error of a client that found no cluster, with the reason for each seed."""
     reasons = _reasons(core, seeds, diagnosis)
-    if not core.problem_by_address and not core.connected():
+    may_be_busy = any(diagnosis.may_accept(seed) or diagnosis.reason(seed) == SILENT for seed in seeds)
+    if not core.problem_by_address and not may_be_busy:
         reasons += ". Check that the nodes run. If they were replaced, use the present nodes as seeds"
     return NoRoute(f"no cluster table from {', '.join(seeds)} within {timeout:g} s: {reasons}")
 
