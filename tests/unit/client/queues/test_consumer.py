@@ -272,10 +272,7 @@ class Wrapper(Exception):
 
 
 @pytest.mark.parametrize("kind", [Mute, Wrapper])
-def test_an_error_without_a_text_or_traceback_does_not_stop_a_consumer(
-    run: Any, kind: type[Exception], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("gimmal.client.queues.shards.QueueShards.is_enabled", lambda *_: True)  # so frames are read
+def test_an_error_without_a_text_or_traceback_does_not_stop_a_consumer(run: Any, kind: type[Exception]) -> None:
     seen: list[Any] = []
 
     def handle(payload: Any) -> None:
