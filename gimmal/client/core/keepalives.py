@@ -28,13 +28,15 @@ if TYPE_CHECKING:
     from random import Random
 
 EVERY_S: Final = 1.0
+_REPLIES_WITHIN_S: Final = 0.2
 
 
 class Keepalives:
-    """The keepalives of one client. It sends them in *rounds*, of which the next is due at `round_at`.
+    """The keepalives of one client, which it sends in *rounds*.
 
     - `table`: the newest that the core has had, or a node has sent.
     - `addresses`: those that need a connection.
+    - `due_at`: when to pass on the replies so far, and to call `tick`. The caller need not wait for its sockets.
 
     It may run in another thread than the core, of which it uses only what any thread may use. It keeps no reference
     to the core, so that a client can be garbage-collected.
@@ -43,7 +45,8 @@ class Keepalives:
     def __init__(self, rng: "Random", every_s: float = EVERY_S) -> None:
         self.table: Table | None = None
         self.addresses: list[str] = []
-        self.round_at = -math.inf
+        self.due_at = -math.inf
+        self._round_at = -math.inf
         self._rng = rng
         self._every_s = every_s
         self._incarnation_by_address: dict[str, int] = {}  # of the nodes that get keepalives; 0 if it is unknown
@@ -73,7 +76,7 @@ class Keepalives:
             self._announced[address] = message.table_version
 
     def on_unreachable(self, address: str) -> None:
-        """Note that the keepalive of this round has not reached a node, because its connection has failed."""
+        """Note that the keepalives do not reach a node in this round. A node that is merely slow does not count."""
         self._unreachable.add(address)
 
     def tick(
@@ -85,9 +88,9 @@ class Keepalives:
         """
         table = self.table = _newest(core.table, self.table)
         if table is None:
-            self.round_at = now + self._every_s
+            self.due_at = now + self._every_s
             return []
-        is_round, earlier = now >= self.round_at, self._incarnation_by_address
+        is_round, earlier = now >= self._round_at, self._incarnation_by_address
         if self._is_table_new:
             core.offer_table(table)
         asked: list[str] = []
@@ -98,7 +101,7 @@ class Keepalives:
             asked = self._informants(core, table, partitions) if is_round else []
             self.addresses = [*self._incarnation_by_address, *asked]
         if is_round:
-            self.round_at, self._has_asked, self._unreachable = now + self._every_s, False, set()
+            self._round_at, self._has_asked, self._unreachable = now + self._every_s, False, set()
         outbox: list[tuple[str, Message]] = [
             (address, KeepAlive(table.cluster, 0, incarnation, table.version, client))
             for address, incarnation in self._incarnation_by_address.items()
@@ -106,6 +109,8 @@ class Keepalives:
         ]
         for address in (*asked, *self._take_announcer(table)):
             outbox.append((address, FetchTable(table.cluster, 0, 0, table.version)))
+        expects_replies = bool(outbox) or self._has_asked
+        self.due_at = min(self._round_at, now + _REPLIES_WITHIN_S) if expects_replies else self._round_at
         return outbox
 
     def disconnects(self, client: bytes) -> list[tuple[str, Message]]:

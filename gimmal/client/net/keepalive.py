@@ -21,7 +21,6 @@ import sys
 import threading
 import time
 import weakref
-from collections import Counter
 from collections.abc import Callable
 from random import SystemRandom
 from typing import TYPE_CHECKING, Final
@@ -30,6 +29,8 @@ import zmq
 
 from gimmal.client.core.keepalives import EVERY_S, Keepalives
 from gimmal.client.deliveries import Deliveries
+from gimmal.client.net.handshakes import Handshakes
+from gimmal.client.net.monitor import HANDSHAKES
 from gimmal.client.net.sockets import NodeSockets
 from gimmal.client.per_process import PerProcess
 from gimmal.cluster.table import SHARED_INCARNATION
@@ -42,10 +43,7 @@ from gimmal.wire.messages import TO_CLIENTS, KeepAlive, Message
 if TYPE_CHECKING:
     from gimmal.client.core.machine import ClientCore
 
-READ_EVERY_S: Final = 0.2
-"""The thread does not wait on its sockets, because ZeroMQ would block all greenlets under gevent."""
 FRAMES_KEPT: Final = 2
-_REPLACE_AFTER_S: Final = 5.0
 _OPTIONS: Final = {
     zmq.SNDHWM: FRAMES_KEPT,
     zmq.RCVHWM: 0,  # replies are bounded by the keepalives; a full queue would stop the heartbeats
@@ -120,74 +118,98 @@ def _run(
 ) -> None:
     # When a node changes its key, the next connection must exist before the node reports this client as lost.
     has_two_keys = key is not None and len(key.cluster) > 1
-    every_s = EVERY_S / 5 if has_two_keys else EVERY_S
-    sockets = NodeSockets(zmq.DEALER, {**_OPTIONS, zmq.IMMEDIATE: int(has_two_keys)}, lambda: None, key)
-    keepalives, client = Keepalives(SystemRandom(), every_s), b""
-    failures: Counter[str] = Counter()
+    keepalives, client = Keepalives(SystemRandom(), EVERY_S / 5 if has_two_keys else EVERY_S), b""
+    connections = _Connections(keepalives, key, keeps_frames=not has_two_keys)
     try:
         while True:
             deliveries, core = find_deliveries(), find_core()
             if deliveries is None or core is None:
                 break
-            _receive(sockets, keepalives)
+            connections.receive()
             client, is_stopped = deliveries.client, stopped.is_set()
             now = math.inf if is_stopped else time.monotonic()  # a last round adds the nodes of the latest deliveries
             outbox = keepalives.tick(core, client, deliveries.partitions, now)
             del deliveries, core
-            _connect(sockets, keepalives.addresses)
+            connections.update_sockets()
             if is_stopped:
                 break
-            for address, message in outbox:
-                is_sent = _send(sockets, address, message)
-                failures[address] = 0 if is_sent else failures[address] + 1
-                if not is_sent:
-                    keepalives.on_unreachable(address)
-                if key is not None and failures[address] * every_s >= _REPLACE_AFTER_S:
-                    failures[address] = 0
-                    sockets.close(address)  # the node may have refused the key, then ZeroMQ does not connect again
-            stopped.wait(min(READ_EVERY_S, keepalives.round_at - time.monotonic()))
-        for address, message in keepalives.disconnects(client):
-            _send(sockets, address, message)
-        sockets.linger(_LINGER_MS)
+            connections.send(outbox)
+            connections.repair(now)
+            # Not on the sockets: under gevent, ZeroMQ would block all greenlets.
+            stopped.wait(keepalives.due_at - time.monotonic())
+        connections.send(keepalives.disconnects(client))
+        connections.sockets.linger(_LINGER_MS)
     finally:
-        sockets.close_all()
+        connections.sockets.close_all()
 
 
-def _connect(sockets: NodeSockets, addresses: list[str]) -> None:
-    """Open and close sockets so that there is one for each of these addresses."""
-    for address in [address for address in sockets.by_address if address not in addresses]:
-        sockets.close(address)
-    for address in addresses:
-        if address not in sockets.by_address:
-            with contextlib.suppress(NoRoute):  # no descriptor is left: retried in the next turn
-                sockets.open(address)
-    sockets.connect_found()
+class _Connections:
+    """The sockets of the thread.
 
+    With `keeps_frames`, a socket takes `FRAMES_KEPT` messages before it is connected. ZeroMQ then sends them even if no
+    thread of the program can run. So an address counts as unconnected only when its socket refuses a message.
+    """
 
-def _receive(sockets: NodeSockets, keepalives: Keepalives) -> None:
-    """Pass on all replies, and check the name of each node that is not the expected one."""
-    for address, socket in sockets.by_address.items():
-        with contextlib.suppress(zmq.Again, RemoteProtocolError):
-            while True:
-                reply = decode(socket.recv(zmq.NOBLOCK), TO_CLIENTS)
-                if not keepalives.is_from_expected_node(address, reply):
-                    sockets.check_name(address, reply.cluster, reply.source, time.monotonic())
-                keepalives.receive(address, reply)
+    def __init__(self, keepalives: Keepalives, key: ClientKey | None, *, keeps_frames: bool) -> None:
+        self.sockets = NodeSockets(zmq.DEALER, {**_OPTIONS, zmq.IMMEDIATE: int(not keeps_frames)}, lambda: None, key)
+        self._keepalives = keepalives
+        self._has_key = key is not None
+        self._handshakes = Handshakes()
+        self._unconnected: set[str] = set()
+        if self._has_key:  # otherwise a handshake costs little, and no node refuses it
+            self.sockets.watch(HANDSHAKES)
 
+    def update_sockets(self) -> None:
+        """Open and close sockets so that there is one for each address of the keepalives."""
+        sockets, addresses = self.sockets, self._keepalives.addresses
+        self._unconnected.intersection_update(addresses)
+        for address in [address for address in sockets.by_address if address not in addresses]:
+            sockets.close(address)
+        for address in addresses:
+            if address not in sockets.by_address:
+                with contextlib.suppress(NoRoute):  # no descriptor is left: retried in the next turn
+                    sockets.open(address)
+        sockets.connect_found()
 
-def _send(sockets: NodeSockets, address: str, message: Message) -> bool:
-    """Send a message; return False if there is no connection."""
-    if address not in sockets.by_address:
-        return False
-    if isinstance(message, KeepAlive) and message.destination == SHARED_INCARNATION:  # a wrong node would not reply
-        sockets.check_name(address, message.cluster, message.destination, time.monotonic())
-    try:
-        sockets.by_address[address].send(encode(message), zmq.NOBLOCK)
-    except zmq.Again:  # not connected
-        if address in sockets.found_by_address:
-            sockets.search(address)
-        return False
-    return True
+    def receive(self) -> None:
+        """Pass on all replies, and check the name of each node that is not the expected one."""
+        for address, socket in self.sockets.by_address.items():
+            with contextlib.suppress(zmq.Again, RemoteProtocolError):
+                while True:
+                    reply = decode(socket.recv(zmq.NOBLOCK), TO_CLIENTS)
+                    if not self._keepalives.is_from_expected_node(address, reply):
+                        self.sockets.check_name(address, reply.cluster, reply.source, time.monotonic())
+                    self._keepalives.receive(address, reply)
+
+    def send(self, outbox: list[tuple[str, Message]]) -> None:
+        """Send messages, and drop those that their socket does not take."""
+        for address, message in outbox:
+            if (socket := self.sockets.by_address.get(address)) is None:
+                continue
+            if isinstance(message, KeepAlive) and message.destination == SHARED_INCARNATION:
+                # A wrong node would not reply, because it has the same incarnation.
+                self.sockets.check_name(address, message.cluster, message.destination, time.monotonic())
+            try:
+                socket.send(encode(message), zmq.NOBLOCK)
+            except zmq.Again:
+                self._unconnected.add(address)
+            else:
+                self._unconnected.discard(address)
+
+    def repair(self, now: float) -> None:
+        """Try other ways to the unconnected addresses, except those whose handshake is under way."""
+        sockets, handshakes = self.sockets, self._handshakes
+        handshakes.update(self._unconnected, now)
+        for address in self._unconnected:
+            for event in sockets.take_events(address):
+                handshakes.on_event(address, event, now)
+            if not handshakes.is_under_way(address):
+                self._keepalives.on_unreachable(address)
+        for address in handshakes.take_to_search(now):
+            if address in sockets.found_by_address:
+                sockets.search(address)
+        for address in handshakes.take_to_replace(now) if self._has_key else ():
+            sockets.close(address)  # the next turn opens it again
 
 
 _watched_processes: Final[set[int]] = set()

@@ -1,7 +1,7 @@
 """Reads what ZeroMQ reports about the handshakes of a client's socket.
 
 A monitor takes two descriptors. Its events pile up while nobody reads them, and a client for threads reads nothing
-between its calls. So a lasting monitor may watch only `REFUSALS`, of which a socket has one at most.
+between its calls. So its lasting monitors may watch only `REFUSALS`, of which a socket has one at most.
 """
 
 import os

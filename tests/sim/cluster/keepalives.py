@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from gimmal.client.core.calls import Calls
 from gimmal.client.core.keepalives import Keepalives
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.net.keepalive import FRAMES_KEPT, READ_EVERY_S
+from gimmal.client.net.keepalive import FRAMES_KEPT
 from gimmal.wire.messages import Message
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ class KeepaliveThread:
         self._keepalives = Keepalives(Random(deliveries.client))
         self._connected: set[str] = set()
         self._received: list[tuple[str, Message]] = []
-        self._tick_at = world.now
+        self._started_at = world.now
         self._is_stopped = False
         self._thread = clients.add_beside(machine, self)
 
@@ -44,7 +44,7 @@ class KeepaliveThread:
         self._is_stopped, self.links = True, {}
 
     def next_deadline(self) -> float:
-        return math.inf if self._is_stopped else self._tick_at
+        return math.inf if self._is_stopped else max(self._started_at, self._keepalives.due_at)
 
     def tick(self, now: float) -> Calls:
         keepalives, deliveries = self._keepalives, self.deliveries
@@ -60,7 +60,6 @@ class KeepaliveThread:
                 self.links[address].append(message)
             else:
                 keepalives.on_unreachable(address)
-        self._tick_at = keepalives.round_at
         return []
 
     def drain(self) -> list[tuple[str, Message]]:
@@ -73,7 +72,6 @@ class KeepaliveThread:
 
     def receive(self, address: str, message: Message, now: float) -> Calls:
         self._received.append((address, message))
-        self._tick_at = min(self._tick_at, now + READ_EVERY_S)
         return []
 
     def on_ready(self, address: str) -> None:

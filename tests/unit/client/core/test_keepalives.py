@@ -86,6 +86,21 @@ def test_keepalives_follow_a_move_within_one_round() -> None:
     assert {type(message) for message in scene.traffic} == {KeepAlive}
 
 
+def test_replies_are_read_soon_after_a_round_and_until_a_requested_table_has_come() -> None:
+    def ticks_in_a_round() -> int:
+        count, ends_at = 0, scene.keepalives.due_at + 0.99 * EVERY_S
+        while scene.keepalives.due_at < ends_at:
+            scene.now, count = scene.keepalives.due_at, count + 1
+            scene.tick()
+        return count
+
+    scene = Scene()
+    scene.round()
+    assert ticks_in_a_round() == 2
+    scene.keepalives.receive("n1:1", TableRows(CLUSTER, 0, 0, 99, None))
+    assert ticks_in_a_round() > 2
+
+
 def test_keepalives_go_to_failed_replicas_and_to_future_ones() -> None:
     """Either may lead before the client has the next table."""
     table = with_row(with_node(FIRST, "n2", status=FENCED), replicas=("n1", "n2"), adding=("n3",))

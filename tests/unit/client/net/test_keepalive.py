@@ -2,11 +2,12 @@
 
 import errno
 import gc
+import socket as tcp
 import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -19,7 +20,9 @@ from gimmal.client.core.keepalives import EVERY_S
 from gimmal.client.deliveries import Deliveries, Receipt
 from gimmal.client.net.keepalive import Keepalive, _watch_end_of_process
 from gimmal.cluster.table import SHARED_INCARNATION, Table
+from gimmal.security.key_pairs import ClientKey, KeyPair
 from gimmal.wire.codec import decode, encode
+from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
 from gimmal.wire.messages import FROM_CLIENTS, ErrorCode, ErrorReply, KeepAlive
 from tests.harness.cluster.tables import DEFAULT_NETWORK, StaticNode, static_table
 from tests.unit.client.net.name_service import Names
@@ -214,6 +217,63 @@ def test_keepalives_leave_the_wrong_node(incarnation: int, monkeypatch: pytest.M
             assert time.monotonic() < give_up_at
             if incarnation != SHARED_INCARNATION:  # else the wrong node has the same one
                 wrong.send_multipart([peer, encode(ErrorReply(CLUSTER, 99, 0, 1, int(ErrorCode.UNEXPECTED), ""))])
+
+
+def consume_with_a_key(stack: ExitStack, session: FakeSession) -> Deliveries:
+    keepalive = Keepalive(ClientKey("app", KeyPair.create(), (KeyPair.create().public,)))
+    deliveries = Deliveries(64, CLIENT, keepalive.start)
+    keepalive.watch(deliveries, session)  # type: ignore[arg-type]
+    stack.callback(keepalive.join, WAIT_S)
+    stack.callback(keepalive.stop)
+    return deliveries
+
+
+def accept_all(stack: ExitStack, server: tcp.socket) -> int:
+    server.setblocking(False)
+    count = 0
+    with suppress(BlockingIOError):
+        while True:
+            stack.enter_context(server.accept()[0])
+            count += 1
+    return count
+
+
+@pytest.mark.slow
+def test_a_slow_handshake_causes_no_further_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gimmal.client.net.keepalive.EVERY_S", 0.1)
+    rounds = threading.Semaphore(0)
+
+    def partitions() -> list[int]:
+        rounds.release()
+        return [3]
+
+    with ExitStack() as stack:
+        slow, other = (stack.enter_context(tcp.create_server(("127.0.0.1", 0))) for _ in range(2))
+        session = FakeSession([f"127.0.0.1:{slow.getsockname()[1]}"])
+        session.address_book.seeds = (f"127.0.0.1:{other.getsockname()[1]}",)
+        deliveries, began_at = consume_with_a_key(stack, session), time.monotonic()
+        monkeypatch.setattr(deliveries, "partitions", partitions)
+        deliveries.consume_started([3])
+        for _ in range(60):
+            assert rounds.acquire(timeout=WAIT_S)
+        counts = accept_all(stack, slow), accept_all(stack, other)
+        assert counts == (1, 0) or time.monotonic() > began_at + HANDSHAKE_TIMEOUT_S
+
+
+@pytest.mark.slow
+def test_a_refused_socket_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ZeroMQ does not connect it again, but the node may accept the key later."""
+    monkeypatch.setattr("gimmal.client.net.keepalive.EVERY_S", 0.02)
+    monkeypatch.setattr("gimmal.client.net.handshakes.RETRY_AFTER_S", 0.02)
+    greeting_without_keys = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(52, b"\0")
+    with ExitStack() as stack:
+        server = stack.enter_context(tcp.create_server(("127.0.0.1", 0)))
+        server.settimeout(WAIT_S)
+        session = FakeSession([f"127.0.0.1:{server.getsockname()[1]}"])
+        deliveries = consume_with_a_key(stack, session)
+        deliveries.consume_started([3])
+        for _ in range(3):
+            stack.enter_context(server.accept()[0]).sendall(greeting_without_keys)
 
 
 def test_a_client_starts_while_another_thread_imports_multiprocessing(monkeypatch: pytest.MonkeyPatch) -> None:
