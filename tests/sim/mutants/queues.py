@@ -131,8 +131,8 @@ QUEUES: Final = (
         test=partial(failover.test_a_client_that_has_lost_only_a_follower_gets_the_full_time, "the leader writes on"),
     ),
     Mutant(
-        "keepalives stay with the old table",
-        ((Keepalives, "receive", always(None)),),
+        "keepalives do not fetch an announced table",
+        ((Keepalives, "_take_announcer", always([])),),
         test=test_keepalives.test_keepalives_follow_a_move_within_one_round,
         detected_by=(FOLLOW,),
         workload=_late_joins,
