@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final
 
 from gimmal.client.core.machine import ClientCore
 from gimmal.cluster.table import ALIVE, Table
+from gimmal.errors import RemoteProtocolError
 from gimmal.wire.messages import Disconnect, FetchTable, KeepAlive, Message, TableRows
 
 if TYPE_CHECKING:
@@ -51,6 +52,7 @@ class Keepalives:
         self._every_s = every_s
         self._incarnation_by_address: dict[str, int] = {}  # of the nodes that get keepalives; 0 if it is unknown
         self._is_table_new = False  # whether `table` has arrived since the last tick
+        self._needs_whole_table = False
         self._announced: dict[str, int] = {}  # by address; each announcement causes one request at most
         self._has_asked = False  # for an announced table, in this round
         self._unreachable: set[str] = set()  # found in this round
@@ -61,16 +63,15 @@ class Keepalives:
         return is_ours and self._incarnation_by_address.get(address, 0) in (0, message.source)
 
     def receive(self, address: str, message: Message) -> None:
-        """Handle a message from a node. Call `tick` afterwards.
-
-        Raises:
-            RemoteProtocolError: it has a malformed table.
-        """
+        """Handle a message from a node. Call `tick` afterwards."""
         table = self.table
         if table is None or message.cluster != table.cluster:
             self.on_unreachable(address)  # whoever has replied there knows nothing of our tables
         elif isinstance(message, TableRows) and message.table is not None:
-            self.table = table.updated(message.table)
+            try:
+                self.table, self._needs_whole_table = table.updated(message.table), False
+            except RemoteProtocolError:  # changes may not fit after the meta group has lost decisions
+                self._needs_whole_table = True
             self._is_table_new = self._is_table_new or self.table is not table
         else:
             self._announced[address] = message.table_version
@@ -108,7 +109,7 @@ class Keepalives:
             if is_round or address not in earlier
         ]
         for address in (*asked, *self._take_announcer(table)):
-            outbox.append((address, FetchTable(table.cluster, 0, 0, table.version)))
+            outbox.append((address, FetchTable(table.cluster, 0, 0, 0 if self._needs_whole_table else table.version)))
         expects_replies = bool(outbox) or self._has_asked
         self.due_at = min(self._round_at, now + _REPLIES_WITHIN_S) if expects_replies else self._round_at
         return outbox

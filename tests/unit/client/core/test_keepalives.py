@@ -163,6 +163,14 @@ def test_a_table_is_requested_once_in_a_round_and_only_after_an_announcement() -
     assert announce("n1:1") == 1, "the reply may have been lost"
 
 
+def test_the_whole_table_is_fetched_if_the_changes_do_not_fit() -> None:
+    scene = Scene()
+    with_n4 = static_table(CLUSTER, static_nodes("n1", "n2", "n3", "n4"), partitions=4)  # its row counts as unchanged
+    scene.become(with_leaders(moved(with_n4, "n1"), dict.fromkeys(range(4), "n4")))
+    assert scene.round() == {"n1:1"}
+    assert scene.round() == {"n1:1", "n4:1"}
+
+
 def test_a_new_replica_is_reached_in_the_network_of_the_client() -> None:
     table = FIRST
     for row in FIRST.nodes:
