@@ -210,3 +210,31 @@ def test_a_lasting_backlog_of_requests_gets_one_turn_in_each_round_of_the_loop(m
 
     asyncio.run(run())
     assert reads_by_round[-10:] == [1] * 10
+
+
+@pytest.mark.source_only
+def test_a_lasting_backlog_from_nodes_gets_one_turn_in_each_round_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Requests and timers have one turn in a round too, and must not fall behind."""
+    (place,) = free_places(1)
+    core = NodeCore(config_of("a"), b"", random.Random(1), read_clocks(), uuid=bytes(16))
+    server = Server(core, NodeConfig(client=place.client, peer=place.peer, pubsub=place.pubsub), None)
+    reads_by_round = [0]
+
+    def receive() -> tuple[list[tuple[bytes, bytes]], bool]:
+        reads_by_round[-1] += 1
+        return [], True
+
+    monkeypatch.setattr(server._nodes, "receive", receive)
+
+    async def run() -> None:
+        running = asyncio.ensure_future(serve(server))
+        await asyncio.sleep(0)
+        for _ in range(20):
+            server._on_nodes()  # as after a signal of the socket
+            reads_by_round.append(0)
+            await asyncio.sleep(0)
+        server.stop()
+        await running
+
+    asyncio.run(run())
+    assert reads_by_round[-10:] == [1] * 10
