@@ -1,6 +1,7 @@
-"""A node's outgoing connections to other nodes, with one link for each peer address.
+"""A node's outgoing connections to other nodes, with one or two links for each peer address.
 
 - A link is one ZeroMQ connection, used in one direction. The other node replies on its own link to this node.
+- Entries and snapshots (`BULK`) have the second link, which opens with the first of them. Each link fails by itself.
 - Frames may be lost: the protocols above repeat them. A link queues frames only until its connection is established.
 - When a connection fails, its frames are dropped, also new ones for up to 0.2 s. Then the next frame opens a new link.
 - When a connection breaks, the node tests the address once, and reports a refusal or no
@@ -39,6 +40,8 @@ from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up, lookup_pause_
 from gimmal.timing.backoff import backoff_s
 from gimmal.wire import limits
 from gimmal.wire.codec import UnsupportedVersion, is_error_of_other_version
+from gimmal.wire.messages import KINDS
+from gimmal.wire.peer_messages import BULK
 
 _ANSWERED_WITHIN_S: Final = 0.25
 """Longer than most round trips. The kernel answers, also for a process that hangs."""
@@ -120,11 +123,15 @@ async def _settled(one: socket.socket, timeout: float) -> None:
 
 logger = logging.getLogger("gimmal.node")
 
-LINKS_MAX: Final = 256
+PEERS_MAX: Final = 256
+LINKS_MAX: Final = 2 * PEERS_MAX
 WAITING_FRAMES_MAX: Final = 256
 WAITING_BYTES_MAX: Final = 32 * 1024 * 1024
 """The limit of frames that wait for a connection. Afterwards `WAITING_FRAMES_MAX` applies: libzmq reports no bytes."""
 
+_BULK_KINDS: Final = frozenset(bytes([number]) for number, kind in KINDS.items() if kind.message_class in BULK)
+_SOCKETS_PER_LINK: Final = 3  # its own, and both ends of its monitor
+_OTHER_SOCKETS: Final = 64
 _OUTAGE_MIN_S: Final = 0.05
 _OUTAGE_MAX_S: Final = 0.2
 _REFUSAL_EVERY_S: Final = 0.25
@@ -155,6 +162,13 @@ _WATCHED_EVENTS: Final = sum(_KEY_REFUSED) + int(
 )
 """The possible results of a connection attempt. libzmq reports a failure as a retry, and a protocol error as a
 disconnection."""
+
+
+def new_context() -> zmq.Context[zmq.Socket[bytes]]:
+    """Return a context for a node. With the default limit of libzmq, it would have too few sockets for all links."""
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    context.set(zmq.MAX_SOCKETS, _SOCKETS_PER_LINK * LINKS_MAX + _OTHER_SOCKETS)
+    return context
 
 
 class Link:
@@ -233,7 +247,7 @@ class Link:
 
 @dataclass(slots=True)
 class Peer:
-    """The state of one address. Times are those of the loop.
+    """The state of the link to one address. `bulk` is that of the second link. Times are those of the loop.
 
     `waiting` holds frames while the name is resolved. `waiting_bytes` counts them and those in the link, until it
     `is_connected`. After `failures` failed connections in a row, no link opens before `opens_at_s`. `refusals` counts
@@ -242,7 +256,9 @@ class Peer:
 
     address: str
     link: Link | None = None
+    bulk: "Peer | None" = None
     was_used: bool = True
+    is_forgotten: bool = False
     attempts: int = 0
     is_resolving: bool = False
     waiting: list[bytes] = field(default_factory=list)
@@ -290,6 +306,10 @@ class PeerLinks:
         if peer is None:
             peer = self._new_peer(address)
         peer.was_used = True
+        if frame[1:2] in _BULK_KINDS:
+            if peer.bulk is None:
+                peer.bulk = Peer(address)
+            peer = peer.bulk
         if peer.waiting_bytes + len(frame) > WAITING_BYTES_MAX:
             self.dropped += 1
             return
@@ -306,8 +326,8 @@ class PeerLinks:
     def close(self) -> None:
         """Close all links, and drop frames that are not sent yet."""
         self._is_closed = True
-        for peer in self._peer_by_address.values():
-            self._close_link(peer)
+        for peer in list(self._peer_by_address.values()):
+            self._forget(peer)
         for task in self._tasks:
             task.cancel()
         if self._sweeper is not None:
@@ -323,7 +343,7 @@ class PeerLinks:
         return ""
 
     def count_connected(self, addresses: set[str]) -> int:
-        """Return the number of links to these addresses whose handshake has succeeded."""
+        """Return the number of these addresses whose first link has completed its handshake."""
         return sum(peer.is_connected for peer in self._peer_by_address.values() if peer.address in addresses)
 
     # -- links ------------------------------------------------------------------------------------------------
@@ -331,7 +351,7 @@ class PeerLinks:
     def _new_peer(self, address: str) -> Peer:
         if self._sweeper is None:
             self._sweeper = asyncio.get_running_loop().call_later(_SWEEP_EVERY_S, self._sweep)
-        if len(self._peer_by_address) >= LINKS_MAX:
+        if len(self._peer_by_address) >= PEERS_MAX:
             peers = list(self._peer_by_address.values())
             self._forget(next((peer for peer in peers if not peer.was_used), peers[0]))
         peer = self._peer_by_address[address] = Peer(address)
@@ -362,7 +382,7 @@ class PeerLinks:
         endpoints = await resolve(peer.address)
         peer.is_resolving = False
         waiting, peer.waiting, peer.waiting_bytes = peer.waiting, [], 0
-        if self._peer_by_address.get(peer.address) is not peer:
+        if peer.is_forgotten:
             return
         if endpoints:  # try the addresses of a name one after the other
             self._open(peer, endpoints[peer.attempts % len(endpoints)])
@@ -403,7 +423,9 @@ class PeerLinks:
         peer.failures += 1
 
     def _forget(self, peer: Peer) -> None:
-        self._close_link(peer)
+        for one in (peer,) if peer.bulk is None else (peer, peer.bulk):
+            self._close_link(one)
+            one.is_forgotten = True
         del self._peer_by_address[peer.address]
 
     def _sweep(self) -> None:

@@ -17,6 +17,8 @@ from gimmal.node.net import peers
 from gimmal.node.net.peers import PeerLinks
 from gimmal.node.net.sockets import ClientSocket
 from gimmal.system.endpoints import Endpoint, numeric
+from gimmal.wire.codec import encode
+from gimmal.wire.peer_messages import BLANK, Append, Heartbeat
 from tests.integration.waiting import PATIENCE_S
 
 Context = zmq.Context[zmq.Socket[bytes]]
@@ -117,6 +119,25 @@ def test_frames_arrive_in_order_from_the_first_on(context: Context) -> None:
             await until(lambda: receiver.received() == frames)
         assert links.dropped == 0
         assert refused == []
+
+    run_with_links(context, scenario)
+
+
+def test_a_heartbeat_does_not_wait_behind_entries(context: Context) -> None:
+    address = free_address()
+    entries, heartbeat = encode(Append(*BLANK, 1, (), ())), encode(Heartbeat(*BLANK, 1))
+    arrived: list[tuple[bytes, bytes | None]] = []
+
+    def has_all(receiver: Receiver) -> bool:
+        arrived.extend(receiver.socket.receive()[0])
+        return len(arrived) == 4
+
+    async def scenario(links: PeerLinks, _refused: list[str]) -> None:
+        with Receiver(context, address) as receiver:
+            for frame in (entries, heartbeat, entries, heartbeat):
+                links.send(address, frame)
+            await until(lambda: has_all(receiver))
+        assert len({connection for connection, _ in arrived}) == len(set(arrived)) == 2
 
     run_with_links(context, scenario)
 
@@ -452,7 +473,7 @@ def test_who_answers_is_no_node_and_is_named_once(context: Context, caplog: pyte
 def test_there_are_never_more_links_than_the_limit_and_unused_ones_go_first(
     context: Context, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(peers, "LINKS_MAX", 3)
+    monkeypatch.setattr(peers, "PEERS_MAX", 3)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         addresses = [f"127.0.0.{number}:{port}" for number in range(1, 6)]

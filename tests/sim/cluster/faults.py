@@ -91,7 +91,10 @@ class Faults:
     # -- links ------------------------------------------------------------------------------------------------
 
     def clog(self) -> None:
-        """Hold back all messages on one link, or on all links to one host, and then deliver them together."""
+        """Hold back the messages on one link, or on all links to one host, and then deliver them together.
+
+        Sometimes only one of the two connections between nodes is held back, so that the other one overtakes it.
+        """
         hosts = self._home()
         target = self._rng.choice(hosts)
         others: list[Machine] = [host for host in hosts if host is not target]
@@ -99,9 +102,15 @@ class Faults:
             others += self._clients
         sources = others if self._rng.random() < 0.5 else [self._rng.choice(others)]
         until = min(self._world.now + self._lasts_s(), self._plan.heal_at)
+        part = self._rng.choice(("links", "links", "main connections", "bulk connections"))
         for source in sources:
-            self._world.network.link(source, target.address).clogged_until = until
-        self._record("clogs", f"links to {target.name} from {_names(sources)} are clogged until {until:.3f}")
+            link = self._world.network.link(source, target.address)
+            if part == "links":
+                link.clogged_until = until
+            else:
+                (link.main if part == "main connections" else link.bulk).stalled_until = until
+        event = "clogs" if part == "links" else "stalled_connections"
+        self._record(event, f"{part} to {target.name} from {_names(sources)} are clogged until {until:.3f}")
 
     def partition(self) -> None:
         """Partition the hosts into two sides."""

@@ -5,6 +5,9 @@ A cut link drops new messages; those already in flight arrive. Cuts are counted,
 
 A link may have a bandwidth. A message then takes the time of its bytes, after those that were sent before it.
 
+Between nodes, a link has two connections, as in `gimmal.node.net.peers`. Each keeps its order, and either may overtake
+the other. Each gets the whole bandwidth, because only one carries more than a few bytes.
+
 Messages are passed as objects, because their fields are immutable and only the sender writes the header. Some schedules
 pass each message through the codec. A message to a machine without a process is answered with `Refused` or
 `Unreachable`, like a TCP connection; across a cut there is no answer.
@@ -20,7 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Message
-from gimmal.wire.peer_messages import FROM_NODES, PeerMessage, SnapshotChunk
+from gimmal.wire.peer_messages import BULK, FROM_NODES, PeerMessage, SnapshotChunk
 
 if TYPE_CHECKING:
     from tests.sim.cluster.client import ClientMachine
@@ -65,19 +68,28 @@ class NetworkConditions:
     bytes_per_s: float = inf
 
 
+@dataclass(slots=True)
+class Lane:
+    """One connection of a link. Until `stalled_until` it delivers nothing, as when TCP repeats a packet."""
+
+    busy_until: float = 0.0
+    last_arrival: float = 0.0
+    stalled_until: float = 0.0
+
+
 class Link:
     """One direction between two machines. Only a link with a bandwidth counts its `carried_bytes`."""
 
     __slots__ = (
-        "busy_until",
+        "bulk",
         "bytes_per_s",
         "carried_bytes",
         "clogged_until",
         "cuts",
         "duplication",
         "is_reordering",
-        "last_arrival",
         "loss",
+        "main",
         "slow_until",
         "target",
     )
@@ -86,9 +98,8 @@ class Link:
         self.target = target
         self.cuts = 0
         self.clogged_until = 0.0
-        self.last_arrival = 0.0
         self.slow_until = 0.0
-        self.busy_until = 0.0
+        self.main, self.bulk = Lane(), Lane()
         self.carried_bytes = 0
         self.set_conditions(conditions)
 
@@ -98,14 +109,18 @@ class Link:
         self.is_reordering = conditions.is_reordering
         self.bytes_per_s = conditions.bytes_per_s
 
+    def lane_of(self, message: Message) -> Lane:
+        return self.bulk if type(message) in BULK else self.main
+
     def transmit(self, message: Message, at: float) -> float:
         """Return when the last byte of a message has left the sender."""
         if self.bytes_per_s == inf:
             return at
         size_bytes = len(encode(message))
         self.carried_bytes += size_bytes
-        self.busy_until = max(self.busy_until, at) + size_bytes / self.bytes_per_s
-        return self.busy_until
+        lane = self.lane_of(message)
+        lane.busy_until = max(lane.busy_until, at) + size_bytes / self.bytes_per_s
+        return lane.busy_until
 
 
 class Network:
@@ -161,20 +176,20 @@ class Network:
         if chance < link.loss:
             self._counts["messages_lost"] += 1
             return
-        at = link.transmit(message, at)
+        at, lane = link.transmit(message, at), link.lane_of(message)
         delay_s = self._delays_s[self._bits(_DELAYS_BITS)]
         arrival = at + delay_s
         if at < link.slow_until:  # messages keep their order, so a later arrival would block the link after its healing
             arrival = min(at + delay_s * _SLOWNESS, link.slow_until + delay_s)
-        if arrival < link.clogged_until:
-            arrival = link.clogged_until
+        if arrival < link.clogged_until or arrival < lane.stalled_until:
+            arrival = max(link.clogged_until, lane.stalled_until)
         elif link.is_reordering and chance > 0.9:
             arrival += self._random() * 0.1
             self._counts["messages_reordered"] += 1
-        elif arrival < link.last_arrival:
-            arrival = link.last_arrival
+        elif arrival < lane.last_arrival:
+            arrival = lane.last_arrival
         else:
-            link.last_arrival = arrival
+            lane.last_arrival = arrival
         if type(message) is SnapshotChunk:
             message = copy.copy(message)  # the sender may send it again, with another header
             self._counts["later_snapshot_chunks"] += message.index > 0
@@ -214,6 +229,6 @@ class Network:
         for host in self._hosts.values():
             for link in host.links.values():
                 link.cuts = 0
-                link.clogged_until = 0.0
+                link.clogged_until = link.main.stalled_until = link.bulk.stalled_until = 0.0
                 link.slow_until = 0.0
                 link.set_conditions(conditions)

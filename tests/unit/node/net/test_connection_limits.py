@@ -126,7 +126,8 @@ def test_connections_are_counted_for_a_network(first: str, second: str, *, is_sa
 
 
 @pytest.mark.parametrize(
-    ("descriptors", "expected"), [(65_536, (63_680, 512)), (20_000, (18_144, 512)), (1_024, (512, 128)), (64, (32, 8))]
+    ("descriptors", "expected"),
+    [(65_536, (61_888, 1_024)), (20_000, (16_352, 1_024)), (1_024, (512, 128)), (64, (32, 8))],
 )
 def test_clients_leave_descriptors_for_links_to_nodes(descriptors: int, expected: tuple[int, int]) -> None:
     assert shares(descriptors) == expected
