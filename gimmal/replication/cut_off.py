@@ -13,7 +13,9 @@ from gimmal.replication.replica import Replica
 from gimmal.types import Incarnation
 
 SILENT_AFTER_S: Final = 2.0
-"""A follower is silent if it owes an acknowledgement for this long. By then a node that has failed is mostly fenced."""
+"""A follower is silent if it owes an acknowledgement, and shows no progress for this long.
+
+By then a node that has failed is mostly fenced."""
 
 
 class _Transfer(NamedTuple):

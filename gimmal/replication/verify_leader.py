@@ -19,6 +19,8 @@ from gimmal.types import Incarnation
 from gimmal.wire.peer_messages import BLANK, LeaderVerified, VerifyLeader
 
 TIMEOUT_S: Final = 0.5
+NO_ROUND: Final = 0
+"""The number of a VerifyLeader that only asks for a sign of life: `gimmal.replication.append_pipeline`."""
 
 
 @dataclass(slots=True)

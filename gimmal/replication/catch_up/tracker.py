@@ -164,7 +164,7 @@ class CatchUpTracker:
                 progress.rewind()
                 catch_up.leader_state.replace(progress)
                 if catch_up.snapshot is not None:
-                    catch_up.snapshot.resume(now_s)
+                    catch_up.snapshot.restart_timeouts(now_s)
 
     def check(self, now_s: float) -> None:
         """Handle the timeouts. Call it several times a second while a follower is `active`."""

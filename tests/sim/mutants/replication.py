@@ -10,7 +10,9 @@ rules are hardly ever needed in schedules:
 """
 
 from dataclasses import replace
+from functools import partial
 from itertools import count
+from math import inf
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -26,10 +28,12 @@ from gimmal.replication.leader_state import LeaderState
 from gimmal.replication.log import Log
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import ReplicaManager
-from gimmal.replication.snapshot_transfer import IncomingSnapshot, SnapshotSender
+from gimmal.replication.snapshot_transfer import IncomingSnapshot, OutgoingSnapshot, SnapshotSender
 from gimmal.replication.verify_leader import LeaderVerifier
 from gimmal.types import Incarnation
 from tests.changes import Change
+from tests.sim.cluster import network
+from tests.sim.cluster.timing import test_narrow_links as narrow_links
 from tests.sim.mutants.mutant import Mutant, always
 from tests.sim.violation import RECOVERY
 from tests.unit.replication import (
@@ -193,6 +197,29 @@ def _ended_when_sent(original: Any) -> Any:
     end = SnapshotSender._cancel_useless
     return messages
 
+
+def _lost_after_timeout(original: Any) -> Any:
+    def tick(pipeline: AppendPipeline, now: float) -> Any:
+        if pipeline._times_out_at_s <= now and pipeline._probe is None:
+            for message in pipeline._in_flight.values():
+                pipeline._resend(message.items)
+                message.items = []
+        return original(pipeline, now)
+
+    return tick
+
+
+def _chunks_lost_after_timeout(original: Any) -> Any:
+    return lambda snapshot, passed_at_s, now: original(snapshot, inf, now)
+
+
+def _without_time_for_bytes(_: Any) -> Any:
+    return lambda pipeline, now: now - pipeline.unacked_since_s
+
+
+_LARGE_WRITES: Final = partial(narrow_links.test_large_values_travel_once_and_do_not_change_the_table, 100, 8)
+_LARGE_SNAPSHOTS: Final = partial(narrow_links.test_a_node_that_catches_up_gets_its_data_once, 100, is_in_logs=False)
+_TOO_SLOW: Final = narrow_links.test_a_value_travels_once_and_its_leader_stays_on_a_link_that_is_too_slow_for_the_isr
 
 # -- the meta group -------------------------------------------------------------------------------------------------
 
@@ -435,4 +462,18 @@ MISSING_ONCE: Final = (
         ((verify_leader, "reply_to", _only_for_replicas), (replica_manager, "reply_to", _only_for_replicas)),
         test=test_verify_leader.test_a_node_whose_replica_has_moved_away_confirms_no_leader,
     ),
+    Mutant("entries resent after a timeout", ((AppendPipeline, "tick", _lost_after_timeout),), test=_LARGE_WRITES),
+    Mutant(
+        "chunks resent after a timeout",
+        ((OutgoingSnapshot, "resend", _chunks_lost_after_timeout),),
+        test=_LARGE_SNAPSHOTS,
+    ),
+    Mutant("no time for large Appends", ((AppendPipeline, "delay_s", _without_time_for_bytes),), test=_LARGE_WRITES),
+    Mutant(
+        "leadership transferred during a large copy",
+        ((ReplicaManager, "is_copying_large_value", always(False)),),
+        test=partial(narrow_links.test_a_suggested_transfer_waits_while_a_large_value_is_copied, is_in_logs=False),
+    ),
+    Mutant("signs of life ignored", ((AppendPipeline, "on_sign_of_life", always(None)),), test=_TOO_SLOW),
+    Mutant("heartbeats behind entries", ((network, "BULK", lambda _: frozenset()),), test=_TOO_SLOW),
 )

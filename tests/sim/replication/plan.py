@@ -57,11 +57,13 @@ class Plan:
     confirm_rate: float = 1.0
     rewrite_bytes: int = 1 << 28
     free_from_bytes: int = 1 << 28
+    large_bytes: int = 1 << 28
 
 
 def draw_plan(seed: int) -> Plan:
     """Return the plan of a seed."""
     plan = replace(_draw_replication(seed), free_from_bytes=Random(f"free {seed}").choice((0, 4_096, 1 << 28)))
+    plan = replace(plan, large_bytes=Random(f"large {seed}").choice((100, *3 * [1 << 28])))
     rng = Random(f"disk of {seed}")  # the other schedules stay the same
     if rng.random() < 0.6:
         return plan

@@ -7,14 +7,17 @@ import pytest
 
 from gimmal.replication.append_pipeline import (
     BATCH_BYTES,
+    BYTES_PER_S_MIN,
     CREDIT_BYTES,
     LAGGING_CREDIT_BYTES,
-    RESEND_AFTER_S,
+    LARGE_BYTES,
+    PROBE_AFTER_S,
     RETRY_AFTER_S,
     SLOW_AFTER_MAX_S,
     SLOW_AFTER_S,
     AppendPipeline,
 )
+from gimmal.replication.cut_off import SILENT_AFTER_S
 from gimmal.replication.leader_state import PartitionState, Progress
 from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
@@ -53,6 +56,15 @@ class Line:
     def send(self, now: float = 0.0) -> list[Append]:
         return self.stream.messages(now, {})
 
+    def wait(self, until: float, *, is_alive: bool = False) -> list[Append]:
+        """Return what is sent while no acknowledgement arrives. A follower that `is_alive` gives signs of life."""
+        sent = []
+        while (now := self.stream.next_deadline()) <= until:
+            if self.stream.tick(now) and is_alive:
+                self.stream.on_sign_of_life(now)
+            sent += self.send(now)
+        return sent
+
     def ack(self, append: Append, now: float = 0.0, refused: tuple[int, ...] = ()) -> list[tuple[int, int]]:
         """Acknowledge an append and return (partition, match index)."""
         found = self.stream.on_ack(AppendAck(*BLANK, append.number, refused), now)
@@ -74,43 +86,19 @@ def spans(appends: list[Append]) -> list[tuple[int, int]]:
     return [(section[2], len(section[5])) for append in appends for section in append.sections]
 
 
-def test_a_follower_that_needs_seconds_for_a_large_transaction_gets_it_once() -> None:
+def test_a_follower_may_need_seconds_for_a_large_transaction() -> None:
     line = begun()
     line.replicas[0].propose(None, (0, 0, 0), commit_command(bytes(16), (kv.delete_command(b"k"),) * 25_000), 0)
     line.write(times=0)
     (append,) = line.send()
-    line.stream.tick(3.0)
-    assert not line.send(3.0)
+    probe, *_ = sent = line.wait(3.0)
+    assert spans(sent) == []
+    assert line.stream.extra_s > 3.0
     assert line.ack(append, 3.0) == [(0, 2)]
+    line.ack(probe, 3.0)
     line.write()
     line.send(10.0)
-    assert line.stream.next_deadline() < 12.0, "later Appends have the usual time"
-
-
-def test_a_follower_that_replies_in_bursts_gets_only_its_first_entries_twice() -> None:
-    line, copies = begun(), []
-    for second in range(20):
-        line.write()
-        appends = line.send(second)
-        line.stream.tick(second + 0.5)
-        appends += line.send(second + 0.5)
-        line.write()
-        for append in appends:
-            line.ack(append, second + 0.51)
-        line.ack(line.send(second + 0.51)[0], second + 0.52)
-        copies.append(len(appends))
-    assert copies == [2] + [1] * 19
-
-
-def test_a_lost_append_is_repeated_soon_again_after_a_follower_was_busy() -> None:
-    line = begun()
-    for sent_at_s, acknowledged_at_s in (0.0, 1.0), *((second, second + 0.2) for second in range(1, 20)):
-        line.write()
-        line.ack(line.send(sent_at_s)[0], acknowledged_at_s)
-    line.write()
-    line.send(20.0)
-    line.stream.tick(20.5)
-    assert line.send(20.5)
+    assert line.stream.extra_s == 0, "later Appends have the usual time"
 
 
 # -- sending
@@ -238,21 +226,50 @@ def test_an_append_is_lost_if_a_later_one_is_acknowledged_first() -> None:
     assert line.ack(again) == [(0, 2)]
 
 
-def test_after_a_timeout_entries_are_sent_again_one_append_at_a_time() -> None:
+def test_entries_that_may_be_on_their_way_are_not_sent_again() -> None:
     line = begun()
     line.write(BATCH_BYTES, times=8)
     sent = line.send(1.0)
-    assert len(sent) == 8
-    assert line.stream.next_deadline() == 1.0 + RESEND_AFTER_S
-    line.stream.tick(1.0 + RESEND_AFTER_S)
-    now = 1.0 + RESEND_AFTER_S
-    again = line.send(now)
-    assert spans(again) == [(1, 1)], "one append at a time to a node that does not reply"
-    assert line.ack(again[0], now) == [(0, 2)]
-    assert len(line.send(now)) == 7
+    probes = line.wait(60.0)
+    assert probes
+    assert spans(probes) == []
+    assert [line.ack(append, 60.0) for append in sent] == [[(0, seq)] for seq in range(2, 10)]
+    assert [line.ack(probe, 60.0) for probe in probes] == [[]] * len(probes)
+    assert line.stream.is_idle
 
 
-@pytest.mark.parametrize("reply_delay_s", [0.29, 0.31, 0.5, 1.1])
+def test_entries_are_sent_again_when_a_probe_has_overtaken_them() -> None:
+    line = begun()
+    line.write(BATCH_BYTES, times=8)
+    lost = line.send(1.0)
+    first_probe, *_ = line.wait(5.0)
+    assert line.ack(first_probe, 5.0) == []
+    assert spans(line.send(5.0)) == spans(lost)
+
+
+def test_a_node_that_does_not_reply_gets_only_one_probe_again_and_again() -> None:
+    line = begun(2)
+    line.write()
+    line.send(1.0)
+    (probe,) = line.wait(1.0 + PROBE_AFTER_S)
+    line.write(partition=1)
+    assert line.send(1.0 + PROBE_AFTER_S) == []
+    later = line.wait(60.0)
+    assert later
+    assert all(append == probe for append in later)
+
+
+def test_a_large_entry_waits_until_the_follower_is_aligned() -> None:
+    line = Line()
+    line.write(2 * LARGE_BYTES)
+    sent = line.send() + line.wait(0.2)
+    assert sum(count for _, count in spans(sent)) == 1, "only the no-op"
+    for append in sent:
+        line.ack(append, 0.2)
+    assert spans(line.wait(0.3)) == [(1, 1)]
+
+
+@pytest.mark.parametrize("reply_delay_s", [0.29, 0.31, 0.5, 1.1, 5.0])
 def test_a_node_that_always_replies_late_makes_progress(reply_delay_s: float) -> None:
     line = begun()
     line.write(BATCH_BYTES, times=8)
@@ -333,15 +350,80 @@ def test_a_follower_is_unacknowledged_since_its_oldest_append_in_flight() -> Non
     assert line.stream.unacked_since_s == inf
 
 
-def test_a_retransmission_does_not_reset_the_unacknowledged_time() -> None:
+def test_a_follower_that_gets_only_the_probes_is_slow_and_silent() -> None:
     line = begun()
+    line.write(8 * LARGE_BYTES)
+    line.send(1.0)
+    for second in range(2, 6):
+        line.ack(line.wait(second, is_alive=True)[0], second)
+        assert spans(line.send(second)) == [(1, 1)]
+    assert line.stream.delay_s(5.0) > SLOW_AFTER_MAX_S
+    assert line.stream.is_silent(5.0)
+
+
+def test_a_follower_gets_the_time_that_its_bytes_take_on_the_slowest_link() -> None:
+    line = begun()
+    line.write(2 * BYTES_PER_S_MIN)
+    line.send(1.0)
+    assert line.stream.delay_s(3.0) == pytest.approx(0, abs=0.01)
+    assert line.stream.delay_s(4.0) == pytest.approx(1, abs=0.01)
+
+
+def test_a_small_append_gets_the_time_of_the_chunks_before_it() -> None:
+    line = begun()
+    line.stream.snapshot_bytes = BYTES_PER_S_MIN
     line.write()
     line.send(1.0)
-    for _ in range(5):
-        now = line.stream.next_deadline()
-        line.stream.tick(now)
-        assert len(line.send(now)) == 1
-    assert line.stream.unacked_since_s == 1.0
+    assert line.stream.delay_s(2.0) == pytest.approx(0, abs=0.01)
+
+
+@pytest.mark.parametrize(("bytes_per_s", "keeps_up"), [(BYTES_PER_S_MIN, True), (BYTES_PER_S_MIN / 4, False)])
+def test_a_backlog_delays_only_a_follower_on_a_slower_link(bytes_per_s: float, *, keeps_up: bool) -> None:
+    line, now = begun(), 1.0
+    line.write(BATCH_BYTES, times=30)
+    delays_s = []
+    for append in line.send(now):
+        now += BATCH_BYTES / bytes_per_s
+        delays_s.append(line.stream.delay_s(now))
+        assert not line.stream.is_silent(now)
+        line.ack(append, now)
+    assert (max(delays_s) < SLOW_AFTER_S) is keeps_up
+
+
+def test_a_follower_that_hangs_gets_no_time_for_the_bytes_that_it_has_acknowledged() -> None:
+    line = begun()
+    line.write(BATCH_BYTES, times=30)
+    for append in line.send(1.0)[:-1]:
+        line.ack(append, 1.01)
+    assert line.stream.delay_s(1.1 + SLOW_AFTER_S) > SLOW_AFTER_S
+
+
+@pytest.mark.parametrize(
+    ("value_bytes", "is_alive", "after_s", "is_silent"),
+    [
+        (8 * 2**20, True, 10.0, False),
+        (8 * 2**20, False, SILENT_AFTER_S, True),
+        (8 * 2**20, True, 60.0, True),
+        (100, True, SILENT_AFTER_S, True),
+    ],
+)
+def test_signs_of_life_count_only_while_a_large_append_may_be_on_its_way(
+    value_bytes: int, after_s: float, *, is_alive: bool, is_silent: bool
+) -> None:
+    line = begun()
+    line.write(value_bytes)
+    line.send(1.0)
+    line.wait(1.0 + after_s, is_alive=is_alive)
+    assert line.stream.is_silent(1.0 + after_s) is is_silent
+
+
+def test_an_outage_does_not_raise_the_time_that_a_follower_gets() -> None:
+    line = begun()
+    acknowledge_repeatedly(line, 0.001, 70)
+    line.write(BATCH_BYTES, times=20)
+    for append in line.send(300.0) + line.wait(305.0):
+        line.ack(append, 305.0)
+    assert line.stream.slow_after_s() == SLOW_AFTER_S
 
 
 def acknowledge_repeatedly(line: Line, after_s: float, times: int) -> None:

@@ -29,7 +29,7 @@ class Sender:
     def __init__(self, group: ReplicaGroup, copy_rate: float = inf) -> None:
         self.group = group
         self.now_s = 0.0
-        self.snapshots = SnapshotSender(copy_rate)
+        self.snapshots = SnapshotSender(copy_rate, group["a"]._pipeline_to)
 
     def add(self, partition: int, name: str) -> None:
         replica = self.group.replica("a", partition)

@@ -5,10 +5,11 @@ from math import inf
 
 import pytest
 
-from gimmal.replication.append_pipeline import RESEND_AFTER_S
+from gimmal.replication.append_pipeline import LARGE_BYTES, PROBE_AFTER_S
 from gimmal.replication.leader_state import Progress
 from gimmal.replication.snapshot_transfer import (
     CHUNK_ITEMS,
+    RESTART_AFTER_S,
     IncomingSnapshot,
     OutgoingSnapshot,
     checksum,
@@ -17,7 +18,7 @@ from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.types import Incarnation
-from gimmal.wire.codec import pack_value
+from gimmal.wire.codec import encode, pack_value
 from gimmal.wire.peer_messages import BLANK, SnapshotAck, SnapshotChunk
 
 N2 = Incarnation("n2", 7)
@@ -68,34 +69,51 @@ def test_a_chunk_of_small_items_is_limited_by_their_number() -> None:
 
 
 @pytest.mark.parametrize("now", [0.0, 0.1, 6.539999999999998, 1e9 / 7])
-def test_unacknowledged_chunks_are_sent_again_after_a_timeout(now: float) -> None:
+def test_unacknowledged_chunks_are_sent_again_when_a_probe_has_overtaken_them(now: float) -> None:
     sending = outgoing(engine_of(4))
     assert sending.next_deadline() == inf, "there is no timeout yet"
     assert len(sent(sending, now)) == 4
     sending.on_ack(ack(2), now)
     again = sending.next_deadline()
-    assert again == now + RESEND_AFTER_S
-    assert sending.resend(now) == []
-    assert [chunk.index for chunk in sending.resend(again)] == [2, 3], "at the deadline, with any rounding"
+    assert not sending.wants_probe(now)
+    assert sending.wants_probe(again), "at the deadline, with any rounding"
     assert sending.next_deadline() > again
+    assert [chunk.index for chunk in sending.resend(again, again)] == [2, 3]
+    assert sending.resend(again, again + 60) == [], "the copies have followed the probe"
+
+
+def test_chunks_that_may_be_on_their_way_are_neither_sent_again_nor_given_up() -> None:
+    sending = outgoing(engine_of(2))
+    sending.next_chunk(1.0)
+    assert sending.resend(1.0, 10 * RESTART_AFTER_S) == []
+    assert not sending.has_failed
 
 
 def test_a_busy_follower_gets_few_copies_of_a_chunk() -> None:
     sending = outgoing(engine_of(2))
     sending.next_chunk(0.0)
-    assert sum(len(sending.resend(tenths / 10)) for tenths in range(20)) == 3
+    assert sum(len(sending.resend(tenths / 10, tenths / 10)) for tenths in range(20)) == 3
     sending.on_ack(ack(1), 2.0)
     sending.next_chunk(2.0)
-    assert sending.resend(2.5), "a chunk that is lost later does not wait for so long"
+    assert sending.resend(2.5, 2.5), "a chunk that is lost later does not wait for so long"
 
 
 def test_a_follower_that_is_back_gets_a_lost_chunk_as_soon_as_a_new_follower() -> None:
     returned, new = outgoing(engine_of(2)), outgoing(engine_of(2))
     returned.next_chunk(0.0)
-    assert returned.resend(1.0)
-    returned.resume(5.0)
+    assert returned.resend(1.0, 1.0)
+    returned.restart_timeouts(5.0)
     new.next_chunk(5.0)
     assert returned.next_deadline() == new.next_deadline()
+
+
+def test_the_last_chunk_is_small_because_it_is_repeated_while_the_follower_stores_the_snapshot() -> None:
+    engine = engine_of(1, 2 * LARGE_BYTES)
+    chunks = sent(outgoing(engine))
+    assert len(encode(chunks[-1])) < 100
+    incoming = IncomingSnapshot(chunks[0])
+    assert [incoming.take(chunk) for chunk in chunks] == [False, False, True]
+    assert incoming.engine(Footprint()).digest() == engine.digest()
 
 
 def test_the_timeout_begins_when_a_chunk_is_sent() -> None:
@@ -103,7 +121,7 @@ def test_the_timeout_begins_when_a_chunk_is_sent() -> None:
     sending.next_chunk(1.0)
     sending.on_ack(ack(1), 1.0)
     sending.next_chunk(5.0)
-    assert sending.next_deadline() == 5.0 + RESEND_AFTER_S
+    assert sending.next_deadline() == 5.0 + PROBE_AFTER_S
 
 
 def test_without_unacknowledged_chunks_there_is_no_timeout() -> None:
@@ -111,7 +129,7 @@ def test_without_unacknowledged_chunks_there_is_no_timeout() -> None:
     sent(sending)
     sending.on_ack(ack(4), 0.1)
     assert sending.next_deadline() == inf
-    assert sending.resend(100.0) == []
+    assert sending.resend(100.0, 100.0) == []
 
 
 def test_later_writes_are_not_in_a_snapshot() -> None:

@@ -35,4 +35,4 @@ def test_an_unacknowledged_chunk_is_sent_again_at_the_deadline_with_any_rounding
     for number in range(100):
         outgoing = OutgoingSnapshot((0, 1, 4, 1, 1_000), Engine(Footprint()), Progress(Incarnation("b", 1), 0))
         outgoing.next_chunk(number / 7)
-        assert len(outgoing.resend(outgoing.next_deadline())) == 1
+        assert len(outgoing.resend(outgoing.next_deadline(), outgoing.next_deadline())) == 1

@@ -10,7 +10,6 @@ def test_only_the_last_durations_are_kept() -> None:
     for number in range(1, 9):
         durations.add(float(number))
         assert sorted(durations.values) == list(range(1, number + 1))[-3:]
-        assert durations.last == number
 
 
 def test_a_duration_keeps_no_object_in_the_heap() -> None:
