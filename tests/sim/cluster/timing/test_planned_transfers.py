@@ -83,11 +83,17 @@ class Cluster:
     def kill(self, name: str) -> None:
         self._world.kill(self._host(name))
 
-    def shut_down(self, name: str) -> None:
-        """Send SIGTERM, and check that the node has left before its process would exit."""
-        host = self._host(name)
-        self._world.call_in_turn(host, lambda core, now: core.leave(now))
-        self._run_until(lambda: host.core is not None and host.core.has_left, _LEAVES_WITHIN_S)
+    def shut_down(self, *names: str) -> None:
+        """Send SIGTERM, and check that the nodes have left before their processes would exit."""
+        hosts = [self._host(name) for name in names]
+        for host in hosts:
+            self._world.call_in_turn(host, lambda core, now: core.leave(now))
+        self._run_until(lambda: all(host.core is not None and host.core.has_left for host in hosts), _LEAVES_WITHIN_S)
+
+    def epochs(self) -> list[int]:
+        table = self._world.checks.tables.newest(HOME)
+        assert table is not None
+        return [row.epoch for row in table.partitions]
 
     def _host(self, name: str) -> Host:
         return next(host for host in self._world.hosts if host.name == name)
@@ -138,6 +144,13 @@ def test_a_shutdown_causes_no_gap_if_the_successor_gets_the_table_late() -> None
     cluster.shut_down(leader)
     cluster.wait(1.0)
     assert cluster.gaps() == []
+
+
+def test_two_nodes_that_shut_down_do_not_pass_a_partition_back_and_forth() -> None:
+    cluster = Cluster(5, 5, topics.topic_of(topics.PATTERN, b"*"))
+    before = cluster.epochs()
+    cluster.shut_down("n1", "n2")
+    assert max(later - earlier for earlier, later in zip(before, cluster.epochs(), strict=True)) <= 3
 
 
 def test_a_drained_leader_that_shuts_down_keeps_the_last_running_replica() -> None:
