@@ -166,10 +166,11 @@ class PlannedChanges:
         return not (self._weight_of(host) or has_replica or host.voter in table.voters)
 
     def _update_seeds(self) -> None:
-        """Correct `--join` on all machines, for their next start."""
+        """Correct `--join` on all machines, for their next start. Without a disk, they also lose their `--expect`."""
         seeds = tuple(host.address for host in members(self._world))
         for host in self._world.hosts:
-            host.settings = replace(host.settings, seeds=seeds)
+            expect = host.settings.expect if host.settings.is_durable else 0
+            host.settings = replace(host.settings, seeds=seeds, expect=expect)
 
     # -- restarts ---------------------------------------------------------------------------------------------
 
@@ -192,6 +193,7 @@ class PlannedChanges:
     def _restart(self, hosts: list[Host]) -> Procedure:
         self._world.counts["zones_restarted" if len(hosts) > 1 else "nodes_restarted"] += 1
         self._restarting = hosts
+        self._update_seeds()
         yield from self._stop(hosts)
         yield self._rng.choice(_DOWN_FOR_S) * self._rng.uniform(0.8, 1.2)
         for host in hosts:
