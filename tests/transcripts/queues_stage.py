@@ -182,7 +182,7 @@ class Stage:
     def connect(self, name: str) -> Iterator[str]:
         plane = self.on.planes[self.on.leader]
         plane.watch_connections(lambda peer: True, lambda peer: None)
-        plane.receive(name.encode(), KeepAlive(CLUSTER, 0, 0, 1, _client(name)), self.on.planes.instant())
+        plane.receive(name.encode(), KeepAlive(CLUSTER, 0, 0, 0, _client(name)), self.on.planes.instant())
         yield from ()
 
     def disconnect(self, name: str) -> Iterator[str]:

@@ -93,7 +93,7 @@ class ReplicatedQueue:
         ends_at = planes.now + seconds
         while planes.now < ends_at:
             for plane, client in product(planes.planes.values(), present):
-                plane.receive(b"peer", KeepAlive(CLUSTER, 0, 0, 1, client), planes.instant())
+                plane.receive(b"peer", KeepAlive(CLUSTER, 0, 0, 0, client), planes.instant())
             planes.run(min(0.25, ends_at - planes.now))
 
     def fail_over(self) -> None:

@@ -24,7 +24,7 @@ def left_behind(core: NodeCore) -> list[object]:
     data, control = core.data, core.control
     if not data.has_work:
         serving, replica_manager = data.serving, data.serving.replica_manager
-        found += [data._outbox, data._log_lines, data._table_responder.waiting, data.broadcaster.drain(data.header)]
+        found += [data._log_lines, data._table_responder.waiting, data.broadcaster.drain(data.header)]
         drift_s = DRIFT_S if data._next_deadline() <= data._now.seconds else 0.0
         if data._now.seconds + drift_s < data.next_deadline():  # else the plane has asked for the next turn at once
             found.append(serving.is_open and replica_manager.alter_queue.is_due)
@@ -73,7 +73,9 @@ def run_and_check_turns(plan: Plan, monkeypatch: pytest.MonkeyPatch) -> int:
 
     def drain_and_check(core: NodeCore) -> object:
         assert not left_behind(core)
-        return drain(core)
+        replies = drain(core)
+        assert not core.data._outbox  # the reply to a keepalive waits there, and needs no work
+        return replies
 
     def next_deadline_and_check(core: NodeCore) -> float:
         assert not too_late(core)

@@ -42,6 +42,6 @@ def test_a_node_that_was_alone_fences_a_silent_newcomer_in_time(alone_s: float) 
 def test_a_keepalive_takes_only_the_short_turn_of_a_read() -> None:
     node = lone()
     node.turn()
-    of_old_table = KeepAlive(node.core.control.cluster, 0, 0, 0, bytes(16))
-    node.core.receive(b"peer", of_old_table, node.instant)
+    keepalive = KeepAlive(node.core.control.cluster, 0, 0, 1, bytes(16))
+    node.core.receive(b"peer", keepalive, node.instant)
     assert not node.core.end_turn(MemoryIo(node.journal), node.instant)

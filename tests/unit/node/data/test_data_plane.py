@@ -1,5 +1,6 @@
 """The data plane of a single node: requests and replies."""
 
+from dataclasses import replace
 from math import inf
 
 import pytest
@@ -115,10 +116,12 @@ def test_a_keepalive_for_another_incarnation_gets_an_error() -> None:
 
 def test_a_keepalive_with_an_older_table_gets_a_reply_that_is_no_larger() -> None:
     """So a flood of keepalives is not amplified."""
-    core = new_core(table=TWO_NODES)
-    keepalive = KeepAlive(CLUSTER, 0, 0, 0, bytes(16))
-    reply = reply_to(core, keepalive)
-    assert reply == TableRows(CLUSTER, core.incarnation, 0, 1, None)
+    core = new_core(table=replace(TWO_NODES, version=2))
+    for version in (0, 2, 3):  # 0: the client follows no table
+        core.receive(b"peer", KeepAlive(CLUSTER, 0, 0, version, bytes(16)), START)
+    core.receive(b"peer", keepalive := KeepAlive(CLUSTER, 0, 0, 1, bytes(16)), START)
+    ((_, reply),) = core.drain()
+    assert reply == TableRows(CLUSTER, core.incarnation, 0, 2, None)
     assert len(encode(reply)) <= len(encode(keepalive))
 
 

@@ -25,7 +25,7 @@ def holding() -> ReplicatedQueue:
 
 def connect(queue: ReplicatedQueue, *names: str) -> None:
     for name in names:
-        queue.planes[name].receive(b"anna", KeepAlive(CLUSTER, 0, 0, 1, ANNA), queue.planes.instant())
+        queue.planes[name].receive(b"anna", KeepAlive(CLUSTER, 0, 0, 0, ANNA), queue.planes.instant())
 
 
 def disconnect(queue: ReplicatedQueue, *names: str) -> None:

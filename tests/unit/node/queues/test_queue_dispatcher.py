@@ -143,7 +143,7 @@ def test_messages_of_a_closed_client_are_requeued_at_once_without_a_failure(
     gone = queue.consume()
     plane, instant = queue.planes[queue.leader], queue.planes.instant()
     plane.receive(b"peer", Disconnect(CLUSTER, 0, 0, 1, ANNA), instant)
-    plane.receive(b"peer", KeepAlive(CLUSTER, 0, 0, 1, ANNA), instant)  # it was on its way
+    plane.receive(b"peer", KeepAlive(CLUSTER, 0, 0, 0, ANNA), instant)  # it was on its way
     queue.wait(0.5)
     assert queue.got(gone) == []
     rows = queue.rows(queue.consume(BEN, most=9))
@@ -477,7 +477,7 @@ def test_the_end_of_a_connection_redelivers_what_its_client_holds(queue: Replica
     assert queue.stats()["in_progress"] == 1, "its client is connected, so it is alive"
     ended.add(b"peer")
     plane.on_connection_ended(b"peer", queue.planes.instant())
-    plane.receive(b"peer", KeepAlive(CLUSTER, 0, 0, 1, ANNA), queue.planes.instant())  # it was on its way
+    plane.receive(b"peer", KeepAlive(CLUSTER, 0, 0, 0, ANNA), queue.planes.instant())  # it was on its way
     queue.wait(2.0)
     assert queue.stats()["in_progress"] == 0
 

@@ -58,7 +58,7 @@ def test_a_client_that_reaches_only_the_next_leader_is_alive(queue: ReplicatedQu
     queue.consume()
     planes = queue.planes
     for _ in range(5):
-        planes["n2"].receive(b"peer", KeepAlive(CLUSTER, 0, 0, 1, ANNA), planes.instant())
+        planes["n2"].receive(b"peer", KeepAlive(CLUSTER, 0, 0, 0, ANNA), planes.instant())
         queue.wait(0.9)
     queue.transfer_leadership("n2")
     queue.wait(3.75)
@@ -73,7 +73,7 @@ def test_a_keepalive_during_a_transfer_reaches_the_next_leader(
     queue.wait(4.0)
     queue.begin_transfer("n2")
     planes = queue.planes
-    planes["n2"].receive(b"peer", KeepAlive(CLUSTER, 0, 0, 1, ANNA), planes.instant())
+    planes["n2"].receive(b"peer", KeepAlive(CLUSTER, 0, 0, 0, ANNA), planes.instant())
     queue.elect("n2")
     queue.wait(4.75)
     assert queue.stats()["in_progress"] == 1
