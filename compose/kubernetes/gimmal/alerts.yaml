@@ -133,7 +133,8 @@ groups:
           summary: "{{ $value }} voters of {{ $labels.job }} do not have the log of the meta group."
           description: "Run gimmal doctor before you stop a node."
 
-      # The delay covers the moves after a zone has returned, and the wait of a zone that has flapped.
+      # The delay covers the moves after a zone has returned, and the wait of a zone that has flapped. A zone that
+      # stays down leaves the cluster table before this alert fires: GimmalNodeDown reports it.
       - alert: GimmalZonesAtRisk
         expr: max by (job) (gimmal_zones_at_risk) > 0
         for: 10m
