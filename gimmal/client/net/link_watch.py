@@ -4,12 +4,13 @@ Until the client has its first table, its caller waits, and the monitors report 
 with credentials keeps monitors for refusals, and one without has none: see `gimmal.client.net.monitor`.
 """
 
+import math
 from collections.abc import Container
 from typing import Final
 
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.net.diagnosis import Diagnosis, WrongKey
-from gimmal.client.net.handshakes import Handshakes
+from gimmal.client.net.handshakes import RETRY_AFTER_S, Handshakes
 from gimmal.client.net.monitor import HANDSHAKES, NOTHING, REFUSALS
 from gimmal.client.net.sockets import NodeSockets
 from gimmal.security.key_pairs import ClientKey
@@ -24,6 +25,7 @@ class LinkWatch:
         self._core = core
         self._sockets = sockets
         self._lasting_events = REFUSALS if key is not None else NOTHING
+        self._is_idle_from = math.inf
         sockets.watch(HANDSHAKES)
 
     @property
@@ -48,7 +50,11 @@ class LinkWatch:
                 sockets.search(address)
         if core.table is not None:
             sockets.watch(self._lasting_events)
-        if sockets.watched_events == NOTHING:
+        # A client that was idle has not read its sockets yet, so a link may have connected long ago. It waits for one
+        # more check, however late that comes: a client with rare and short calls needs new sockets too.
+        was_idle = now > self._is_idle_from
+        self._is_idle_from = math.inf if was_idle else now + RETRY_AFTER_S
+        if was_idle or sockets.watched_events == NOTHING:
             return []
         to_replace = handshakes.take_to_replace(now)
         for address in handshakes.take_to_examine(now):
