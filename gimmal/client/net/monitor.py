@@ -11,6 +11,7 @@ import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import Final, TypeAlias
 
@@ -51,7 +52,8 @@ class Monitor:
 
     def __init__(self, socket: Socket, events: int) -> None:
         self._reader: Socket = socket.context.socket(zmq.PAIR, socket_class=type(socket))
-        self._stop = weakref.finalize(self, _stop_reports, socket, self._reader, os.getpid())
+        self._stop = partial(_stop_reports, socket, self._reader, os.getpid())
+        self._finalizer = weakref.finalize(self, self._stop)
         endpoint = f"inproc://handshakes-{next(_numbers)}"
         try:
             self._reader.setsockopt(zmq.LINGER, 0)
@@ -80,7 +82,9 @@ class Monitor:
 
     def close(self) -> None:
         """End the reports, and free the descriptors."""
-        self._stop()
+        if self._finalizer.alive:
+            self._stop()  # not through the finalizer, which does nothing in the last exit handlers of a program
+            self._finalizer.detach()
         self._reader.close()
 
 

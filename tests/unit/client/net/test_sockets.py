@@ -109,6 +109,33 @@ with zmq.Context() as context, context.socket(zmq.ROUTER) as node:
     subprocess.run([sys.executable, "-c", program], capture_output=True, check=True, timeout=30)
 
 
+@pytest.mark.slow
+def test_a_monitor_that_is_closed_in_an_exit_handler_does_not_block_the_clients() -> None:
+    """Python runs all finalizers at the exit, and none afterwards. A later handler may still connect a client."""
+    program = """
+import atexit
+
+@atexit.register  # first, so that it runs last
+def use_sockets():
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as node:
+        sockets = NodeSockets(zmq.DEALER, {}, print)
+        sockets.watch(zmq.EVENT_ALL)
+        sockets.open("127.0.0.1:1")  # it reports each attempt
+        sockets.watch(0)
+        node.poll(1_000)  # time for some attempts
+        sockets.open(f"127.0.0.1:{node.bind_to_random_port('tcp://127.0.0.1')}").send(b"")
+        node.recv_multipart()
+        sockets.close_all()
+    print("done")
+
+import weakref, zmq
+from gimmal.client.net.sockets import NodeSockets
+weakref.finalize(atexit, int)
+"""
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True, timeout=30)
+    assert ended.stdout == b"done\n"
+
+
 def test_a_replaced_socket_has_another_descriptor(stack: ExitStack) -> None:
     """An event loop that watches the descriptor would not notice that another socket has it now."""
     sockets, address = node_sockets(stack), silent_address(stack)
