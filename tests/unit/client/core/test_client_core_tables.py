@@ -69,7 +69,7 @@ def test_rows_that_do_not_match_cause_a_full_refresh(world: World) -> None:
 
     def fate(address: str, message: Message) -> float | None:
         if isinstance(message, TableRows) and message.table[2] == 1:
-            late = TableRows(CLUSTER, 1, 0, 2, (*newer.to_wire(1)[:1], 9, 8, (), (), ()))
+            late = TableRows(CLUSTER, 1, 0, 2, (*newer.to_wire(1)[:1], 9, 8, (), (), (), *newer.to_wire(1)[6:]))
             with pytest.raises(RemoteProtocolError, match="since version 8"):
                 client.core.receive(address, late, world.now)
             return DROP
