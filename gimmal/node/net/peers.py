@@ -2,6 +2,7 @@
 
 - A link is one ZeroMQ connection, used in one direction. The other node replies on its own link to this node.
 - Entries and snapshots (`BULK`) have the second link, which opens with the first of them. Each link fails by itself.
+  It connects to where the first one is connected, so that a new leader does not depend on a name server.
 - Frames may be lost: the protocols above repeat them. A link queues frames only until its connection is established.
 - When a connection fails, its frames are dropped, also new ones for up to 0.2 s. Then the next frame opens a new link.
 - When a connection breaks, the node tests the address once, and reports a refusal or no
@@ -271,6 +272,11 @@ class Peer:
     probes_at_s: float = 0.0
     has_answered: bool = False
 
+    @property
+    def with_bulk(self) -> "tuple[Peer, ...]":
+        """This state, and that of the second link if there is one."""
+        return (self,) if self.bulk is None else (self, self.bulk)
+
 
 class PeerLinks:
     """The links of a node.
@@ -365,7 +371,8 @@ class PeerLinks:
                 peer.waiting_bytes += len(frame)
                 return False
         elif asyncio.get_running_loop().time() >= peer.opens_at_s:
-            endpoint = numeric(peer.address)
+            first = self._peer_by_address[peer.address]
+            endpoint = first.link.endpoint if first.link is not None and first.is_connected else numeric(peer.address)
             if endpoint is not None:
                 self._open(peer, endpoint)
             else:
@@ -423,7 +430,7 @@ class PeerLinks:
         peer.failures += 1
 
     def _forget(self, peer: Peer) -> None:
-        for one in (peer,) if peer.bulk is None else (peer, peer.bulk):
+        for one in peer.with_bulk:
             self._close_link(one)
             one.is_forgotten = True
         del self._peer_by_address[peer.address]
@@ -470,7 +477,9 @@ class PeerLinks:
             results = [await _connect(endpoint, _CONNECT_TIMEOUT_MS / 1000) for endpoint in endpoints]
             if ProbeResult.ACCEPTED in results and peer.link is link:
                 logger.info("reconnecting to %s: the name no longer leads to %s", peer.address, link.endpoint)
-                self._begin_outage(peer)
+                for one in self._peer_by_address[peer.address].with_bulk:  # else the second would follow the first back
+                    if one.link is not None and one.link.endpoint == link.endpoint:
+                        self._begin_outage(one)
 
     def _on_answer(self, peer: Peer) -> None:
         if peer.link is None or not peer.link.is_answered():

@@ -142,6 +142,29 @@ def test_a_heartbeat_does_not_wait_behind_entries(context: Context) -> None:
     run_with_links(context, scenario)
 
 
+def test_entries_need_no_name_server_while_the_first_link_is_connected(
+    context: Context, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    address, entries = free_address(), encode(Append(*BLANK, 1, (), ()))
+    named = [address]
+
+    async def resolve(_address: str) -> list[Endpoint | None]:
+        return list(map(numeric, named))
+
+    monkeypatch.setattr(peers, "resolve", resolve)
+
+    async def scenario(links: PeerLinks, _refused: list[str]) -> None:
+        with Receiver(context, address) as receiver:
+            links.send("name.invalid:1", b"frame")
+            await until(lambda: links._peer_by_address["name.invalid:1"].is_connected)
+            named.clear()
+            links.send("name.invalid:1", entries)
+            await until(lambda: entries in receiver.received() or links.dropped > 0)
+            assert links.dropped == 0
+
+    run_with_links(context, scenario)
+
+
 def test_frames_for_a_name_wait_until_it_is_looked_up(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
     address = free_address()
     nobody, somebody = numeric(free_address()), numeric(address)
@@ -534,5 +557,30 @@ def test_a_link_follows_its_name_but_only_to_a_process(context: Context, monkeyp
             named[:] = [after]
             await until(lambda: reaches(right))
             assert refused == []
+
+    run_with_links(context, scenario)
+
+
+def test_both_links_follow_their_name_together(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
+    before, after, entries = free_address(), free_address(), encode(Append(*BLANK, 1, (), ()))
+    named, pause_s = [before], [1_000.0]
+
+    async def resolve(_address: str) -> list[Endpoint | None]:
+        return list(map(numeric, named))
+
+    monkeypatch.setattr(peers, "resolve", resolve)
+    monkeypatch.setattr(peers, "lookup_pause_s", lambda _: pause_s.pop() if pause_s else 0.01)
+
+    async def scenario(links: PeerLinks, _refused: list[str]) -> None:
+        def reaches(receiver: Receiver, frame: bytes) -> bool:
+            links.send("name.invalid:1", frame)
+            return frame in receiver.received()
+
+        with Receiver(context, before) as wrong, Receiver(context, after) as right:
+            await until(lambda: reaches(wrong, b"frame") and not pause_s)  # the first link makes no further lookup
+            await until(lambda: reaches(wrong, entries))
+            named[:] = [after]
+            await until(lambda: reaches(right, entries))
+            await until(lambda: reaches(right, b"frame"))
 
     run_with_links(context, scenario)
