@@ -377,6 +377,16 @@ def test_a_small_append_gets_the_time_of_the_chunks_before_it() -> None:
     assert line.stream.delay_s(2.0) == pytest.approx(0, abs=0.01)
 
 
+def test_a_probe_gets_the_time_of_the_chunks_also_if_the_disk_delays_its_turn() -> None:
+    line = begun()
+    line.stream.snapshot_bytes = BYTES_PER_S_MIN
+    line.stream.probe()
+    line.send(1.0)
+    assert line.stream.delay_s(2.0) == pytest.approx(0, abs=0.01)
+    line.wait(1.0 + SILENT_AFTER_S, is_alive=True)
+    assert not line.stream.is_silent(1.0 + SILENT_AFTER_S)
+
+
 @pytest.mark.parametrize(("bytes_per_s", "keeps_up"), [(BYTES_PER_S_MIN, True), (BYTES_PER_S_MIN / 4, False)])
 def test_a_backlog_delays_only_a_follower_on_a_slower_link(bytes_per_s: float, *, keeps_up: bool) -> None:
     line, now = begun(), 1.0
