@@ -2,7 +2,8 @@
 
 With credentials, the connections of clients get an I/O thread of their own. libzmq computes handshakes in the thread
 that carries the messages. If hundreds of clients connected at once, acknowledgements of other nodes would wait behind
-them, and healthy replicas would leave the ISR.
+them, and healthy replicas would leave the ISR. The links for entries get a third thread, because libzmq encrypts each
+message in one piece, and a large value once for each follower.
 """
 
 import logging
@@ -26,8 +27,9 @@ _Socket = TypeVar("_Socket", bound=BoundSocket)
 _Context: TypeAlias = zmq.Context[zmq.Socket[bytes]]
 
 # The I/O threads, as the bits of `zmq.AFFINITY`.
-_THREAD_FOR_NODES: Final = 0b01
-_THREAD_FOR_CLIENTS: Final = 0b10
+_THREAD_FOR_NODES: Final = 0b001
+_THREAD_FOR_CLIENTS: Final = 0b010
+THREAD_FOR_BULK: Final = 0b100
 
 
 class Listeners(NamedTuple):
@@ -81,8 +83,8 @@ def open_listeners(context: _Context, config: NodeConfig, access: AccessControl 
             listen("peer", ClientSocket),
             listen("pubsub", partial(SubscriberSocket, waiting_max=waiting_max)),
         )
-    context.set(zmq.IO_THREADS, 2)
-    context.setsockopt(zmq.AFFINITY, _THREAD_FOR_NODES)  # the default of all sockets, also of the links to other nodes
+    context.set(zmq.IO_THREADS, 3)
+    context.setsockopt(zmq.AFFINITY, _THREAD_FOR_NODES)  # the default of all sockets, also of the first link to a node
     for_clients: Options = {zmq.AFFINITY: _THREAD_FOR_CLIENTS}
     # Bound first: nothing may connect before it can reply.
     authenticator = Authenticator(context, access.admits)

@@ -34,6 +34,7 @@ from typing import Any, Final
 
 import zmq
 
+from gimmal.node.net.listeners import THREAD_FOR_BULK
 from gimmal.node.net.sockets import send_frame
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey
@@ -283,7 +284,7 @@ class PeerLinks:
 
     `on_refused(address)` is called when an address refuses connections, and `on_unreachable(address)` when an address
     does not answer after its connection broke. `dropped` counts frames that were not sent. `key` returns the current
-    key of the cluster.
+    key of the cluster. With a key, the context needs the I/O threads that `open_listeners` gives it.
     """
 
     def __init__(
@@ -404,6 +405,8 @@ class PeerLinks:
     def _open(self, peer: Peer, endpoint: Endpoint) -> None:
         peer.attempts += 1
         keys = connecting_options(self._key(), peer.refusals) if self._key is not None else {}
+        if keys and peer is self._peer_by_address[peer.address].bulk:
+            keys = {**keys, zmq.AFFINITY: THREAD_FOR_BULK}
         try:
             link = peer.link = Link(self._context, endpoint, keys)
         except zmq.ZMQError as error:

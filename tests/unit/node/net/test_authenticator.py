@@ -1,5 +1,6 @@
 """Who gets in at the three sockets of a node with keys."""
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from socket import create_connection
@@ -12,11 +13,13 @@ from gimmal.errors import ConfigError
 from gimmal.node.config import NodeConfig
 from gimmal.node.net.authenticator import AccessControl, open_access
 from gimmal.node.net.listeners import Listeners, open_listeners
+from gimmal.node.net.peers import PeerLinks
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_files import cluster_key_text, write_new
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, encode
 from gimmal.system.ports import free_places
-from gimmal.wire import limits
+from gimmal.wire import codec, limits
+from gimmal.wire.peer_messages import BLANK, Append
 
 Context = zmq.Context[zmq.Socket[bytes]]
 Options = dict[zmq.SocketOption, int | bytes]
@@ -117,6 +120,24 @@ def test_other_nodes_do_not_wait_for_the_handshakes_of_clients(
         finally:
             reader.connect("inproc://unread")
             busy._socket.disable_monitor()
+
+
+def test_entries_are_encrypted_in_a_thread_of_their_own(
+    context: Context, listeners: Listeners, config: NodeConfig, access: AccessControl
+) -> None:
+    async def threads_of_links() -> list[object]:
+        links = PeerLinks(context, lambda _: None, lambda _: None, access.key_for_nodes)
+        try:
+            for frame in (b"heartbeat", codec.encode(Append(*BLANK, 1, (), ()))):
+                links.send(config.peer, frame)
+            both = links._peer_by_address[config.peer].with_bulk
+            return [one.link.socket.getsockopt(zmq.AFFINITY) for one in both if one.link is not None]
+        finally:
+            links.close()
+
+    first, bulk = asyncio.run(threads_of_links())
+    listening = [one._socket.getsockopt(zmq.AFFINITY) for one in (listeners.nodes, listeners.clients)]
+    assert bulk not in (0, first, *listening)  # 0 stands for any thread
 
 
 @pytest.mark.slow
