@@ -35,6 +35,7 @@ class StaticNetworkClient:
             address_book=AddressBook((), DEFAULT_NETWORK),
             connected=list,
             unreachable_nodes=list,
+            describe_lost_cluster=str,
         )
         self.receiver: Any = None
         self.key = None

@@ -8,6 +8,7 @@ from gimmal.store.queues.commands import ACK
 from gimmal.types import Command
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal
+from gimmal.wire.peer_messages import SnapshotChunk
 from tests.harness.cluster.data_planes import DataPlanes, get, home, set_
 
 KEYS = [b"{busy}%d" % number for number in range(100)]
@@ -103,6 +104,14 @@ def test_no_write_waits_for_a_follower_without_progress(planes: DataPlanes) -> N
     assert planes.replies[number] is True
     assert all(result is True for result in planes.call("n1", *writes(5)))
     planes.run(12)
+    assert "catch-up restarted" not in logged(planes), "silence does not show that a chunk is lost"
+
+
+@pytest.mark.slow
+def test_a_snapshot_whose_chunks_are_lost_begins_again(planes: DataPlanes) -> None:
+    for _ in range(600):
+        planes.in_flight = [(name, one) for name, one in planes.in_flight if not isinstance(one, SnapshotChunk)]
+        step(planes)
     assert f"catch-up restarted: n3 in partition {home(get(KEYS[0]))}; its snapshot made no progress" in logged(planes)
 
 

@@ -146,8 +146,8 @@ def test_nobody_gets_in_without_the_gate(listeners: Listeners, config: NodeConfi
     assert listeners.authenticator is not None
     listeners.authenticator.close()
     listeners.authenticator.receive = lambda: False  # type: ignore[method-assign]
-    assert not admitted(listeners, config, key_of(WEB))
-    assert not admitted(listeners, config, key_of(KeyPair.create()))
+    for pair in (WEB, KeyPair.create()):
+        assert not admitted(listeners, config, {**key_of(pair), zmq.HANDSHAKE_IVL: 3_000})  # the node would wait longer
 
 
 @pytest.mark.slow
