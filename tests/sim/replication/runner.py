@@ -18,7 +18,7 @@ def _sizes(plan: Plan) -> tuple[Change, ...]:
         (snapshot_transfer, "CHUNK_BYTES", plan.chunk_bytes),
         (append_pipeline, "BATCH_BYTES", plan.batch_bytes),
         (append_pipeline, "LARGE_BYTES", plan.large_bytes),
-        (snapshot_transfer, "LARGE_BYTES", plan.large_bytes),
+        (snapshot_transfer, "LARGE_CHUNK_BYTES", plan.large_bytes),
         (append_pipeline, "CREDIT_BYTES", plan.credit_bytes),
         (disk_stream, "_CHUNK_BYTES", plan.chunk_bytes),
         (disk_stream, "REWRITE_BYTES", plan.rewrite_bytes),
