@@ -1,9 +1,8 @@
 """Opens the sockets on which a node listens.
 
-With credentials, the connections of clients get an I/O thread of their own. libzmq computes handshakes in the thread
-that carries the messages. If hundreds of clients connected at once, acknowledgements of other nodes would wait behind
-them, and healthy replicas would leave the ISR. The links for entries get a third thread, because libzmq encrypts each
-message in one piece, and a large value once for each follower.
+With credentials, the links for entries get an I/O thread of their own, because libzmq encrypts each message in one
+piece, and a large value once for each follower. All listening sockets share the other thread. With one each, a flood of
+connections would outrun the event loop, which has to close them: `docs/explanation/decisions.md#slow-handshakes`.
 """
 
 import logging
@@ -16,7 +15,7 @@ import zmq
 from gimmal.errors import ConfigError
 from gimmal.node.config import NodeConfig, is_loopback
 from gimmal.node.net.authenticator import AccessControl, Authenticator
-from gimmal.node.net.sockets import BoundSocket, ClientSocket, KeyedClientSocket, Options, SubscriberSocket
+from gimmal.node.net.sockets import BoundSocket, ClientSocket, KeyedClientSocket, SubscriberSocket
 from gimmal.security.curve import CLIENTS, NODES, SUBSCRIBERS, listening_options
 from gimmal.system.endpoints import NO_ADDRESS, bindable, look_up, numeric
 from gimmal.wire import limits
@@ -27,9 +26,8 @@ _Socket = TypeVar("_Socket", bound=BoundSocket)
 _Context: TypeAlias = zmq.Context[zmq.Socket[bytes]]
 
 # The I/O threads, as the bits of `zmq.AFFINITY`.
-_THREAD_FOR_NODES: Final = 0b001
-_THREAD_FOR_CLIENTS: Final = 0b010
-THREAD_FOR_BULK: Final = 0b100
+_SHARED_THREAD: Final = 0b01
+THREAD_FOR_BULK: Final = 0b10
 
 
 class Listeners(NamedTuple):
@@ -83,16 +81,14 @@ def open_listeners(context: _Context, config: NodeConfig, access: AccessControl 
             listen("peer", ClientSocket),
             listen("pubsub", partial(SubscriberSocket, waiting_max=waiting_max)),
         )
-    context.set(zmq.IO_THREADS, 3)
-    context.setsockopt(zmq.AFFINITY, _THREAD_FOR_NODES)  # the default of all sockets, also of the first link to a node
-    for_clients: Options = {zmq.AFFINITY: _THREAD_FOR_CLIENTS}
+    context.set(zmq.IO_THREADS, 2)
+    context.setsockopt(zmq.AFFINITY, _SHARED_THREAD)  # the default of all sockets, also of the first link to a node
     # Bound first: nothing may connect before it can reply.
     authenticator = Authenticator(context, access.admits)
     options = partial(listening_options, access.key)
-    subscriber_options = {**options(SUBSCRIBERS), **for_clients}
     return Listeners(
-        listen("client", partial(KeyedClientSocket, keys={**options(CLIENTS), **for_clients})),
+        listen("client", partial(KeyedClientSocket, keys=options(CLIENTS))),
         listen("peer", partial(ClientSocket, keys=options(NODES))),
-        listen("pubsub", partial(SubscriberSocket, waiting_max=waiting_max, keys=subscriber_options)),
+        listen("pubsub", partial(SubscriberSocket, waiting_max=waiting_max, keys=options(SUBSCRIBERS))),
         authenticator,
     )

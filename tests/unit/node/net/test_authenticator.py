@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path
-from socket import create_connection
 from typing import Any
 
 import pytest
@@ -104,22 +103,6 @@ def test_unknown_keys_and_other_mechanisms_get_in_nowhere(listeners: Listeners, 
     assert not admitted(listeners, config, {})
     assert not admitted(listeners, config, {zmq.PLAIN_USERNAME: b"web", zmq.PLAIN_PASSWORD: WEB.secret})
     assert not admitted(listeners, config, key_of(WEB, ClusterKey((KeyPair.create(),))))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("port", ["client", "pubsub"])
-def test_other_nodes_do_not_wait_for_the_handshakes_of_clients(
-    context: Context, listeners: Listeners, config: NodeConfig, port: str
-) -> None:
-    """An event without a reader stops the I/O thread that has accepted a client, as hundreds of handshakes would."""
-    busy = listeners.clients if port == "client" else listeners.subscribers
-    busy._socket.monitor("inproc://unread", zmq.EVENT_ACCEPTED)
-    with create_connection(("127.0.0.1", busy.port)), context.socket(zmq.PAIR) as reader:
-        try:
-            assert gets_in(listeners, config.peer, zmq.DEALER, {**key_of(CLUSTER.pairs[0]), zmq.HANDSHAKE_IVL: 20_000})
-        finally:
-            reader.connect("inproc://unread")
-            busy._socket.disable_monitor()
 
 
 def test_entries_are_encrypted_in_a_thread_of_their_own(
