@@ -64,7 +64,10 @@ class CalmChecks:
 
 def check_zone_loss(world: World, workload: Workload, rng: Random) -> None:
     """With three zones, kill all nodes of one. Raise Violation unless each partition then takes writes and reads."""
-    zones = sorted({host.settings.zone for host in members(world)})
+    table = world.checks.tables.newest(HOME)
+    assert table is not None
+    drained = {row.name for row in table.nodes if not row.effective_weight}  # they get neither replicas nor votes
+    zones = sorted({host.settings.zone for host in members(world) if host.name not in drained})
     if len(zones) < 3:
         return
     voters = _await_spread(world)
