@@ -41,8 +41,9 @@ for spare in range(0, 16):
         attempt(spare, lambda: queue.consume(timeout=0.1))
         attempt(spare, lambda: db.subscribe("news", timeout=0.3))
         assert db.set("key", spare), "the client works again"
-        with db.subscribe("news") as news:
-            assert db.publish("news", spare) == 1
+        # The node may not have heard yet that an earlier subscription has ended, so each one has its own channel.
+        with db.subscribe(f"news.{spare}") as news:
+            assert db.publish(f"news.{spare}", spare) == 1
             assert news.get(5).payload == spare
 print(failures)
 """
