@@ -14,6 +14,7 @@ from gimmal.types import Operation
 class Link:
     """The connection to one node, since `opened_at`. Operations wait in `queue` until the socket is writable.
 
+    `holds_until` is when writes stop waiting for the node's reply to earlier ones: see `gimmal.client.core.hold`.
     `is_watched` is set while the node may delay a reply: then the client must notice a lost connection.
     `is_foreign` is set while another cluster replies at the address.
     `name_error` says why the host name of the address does not resolve; else it is empty.
@@ -23,6 +24,7 @@ class Link:
         "address",
         "deadline",
         "flow_token",
+        "holds_until",
         "incarnation",
         "is_foreign",
         "is_ready",
@@ -42,6 +44,7 @@ class Link:
         self.name_error = ""
         self.queue: list[Operation] = []
         self.flow_token = 0
+        self.holds_until = 0.0
         self.deadline = 0.0  # the latest of those in `queue`
 
 

@@ -1,0 +1,100 @@
+"""When a busy client holds its writes back for a larger request."""
+
+import pytest
+
+from gimmal.client.core.hold import BUSY_OPERATIONS, FULL_BATCH, HOLD_MAX_S
+from gimmal.wire.messages import Reply, Request
+from tests.harness.cluster.fake_network import DROP, Outcome, World, only_towards
+
+NODE, OTHER_NODE = "h1:1", "h2:1"
+
+
+class Writer:
+    """A client with a request of `count` writes in flight to `NODE`."""
+
+    def __init__(self, count: int = BUSY_OPERATIONS + 1) -> None:
+        self.world = World()
+        self.client = self.world.writer()
+        self.write(count)
+        assert self.send() == [count], "the first writes do not wait"
+
+    def write(self, count: int = 1, node: str = NODE, timeout: float = 5.0) -> list[Outcome]:
+        outcomes = [self.client.incr(key, timeout) for key in self.world.keys_of(node, count)]
+        for outcome in outcomes:
+            outcome.call.may_be_held = True
+        return outcomes
+
+    def send(self, run_s: float | None = None) -> list[int]:
+        """Return the sizes of the requests that leave now, or within this time."""
+        before = len(self.client.requests)
+        self.client.flush()
+        if run_s is not None:
+            self.world.run(run_s)
+        return [len(request.operations) for request in self.client.sent(Request, before)]
+
+
+def test_the_writes_of_several_turns_leave_together_with_the_next_reply() -> None:
+    writer = Writer()
+    outcomes = []
+    for _ in range(3):
+        outcomes += writer.write(2)
+        assert writer.send() == []
+    assert writer.send(run_s=HOLD_MAX_S / 2) == [6]
+    assert all(outcome.is_done for outcome in outcomes)
+
+
+def test_a_hold_ends_without_a_reply() -> None:
+    writer = Writer()
+    writer.world.fate = only_towards(Reply, DROP)
+    writer.write()
+    assert writer.send(run_s=0.9 * HOLD_MAX_S) == []
+    assert writer.send(run_s=0.2 * HOLD_MAX_S) == [1]
+
+
+def test_a_client_with_few_calls_holds_nothing_back() -> None:
+    writer = Writer(count=BUSY_OPERATIONS - 1)
+    writer.write()
+    assert writer.send() == [1]
+
+
+def test_a_write_does_not_wait_for_another_node() -> None:
+    writer = Writer()
+    writer.write(node=OTHER_NODE)
+    assert writer.send() == [1]
+
+
+def test_a_write_does_not_wait_behind_reads() -> None:
+    writer = Writer()
+    for key in writer.world.keys_of(OTHER_NODE, BUSY_OPERATIONS):
+        writer.client.get(key)
+    writer.send()
+    writer.write(node=OTHER_NODE)
+    assert writer.send() == [1]
+
+
+def test_a_full_batch_does_not_wait() -> None:
+    writer = Writer()
+    writer.write(FULL_BATCH)
+    assert writer.send() == [FULL_BATCH]
+
+
+@pytest.mark.parametrize("reason", ["a read", "a short timeout", "a write without a caller"])
+def test_an_operation_that_may_not_wait_takes_the_held_writes_along(reason: str) -> None:
+    writer = Writer()
+    writer.write(2)
+    assert writer.send() == []
+    (key,) = writer.world.keys_of(NODE, 1)
+    if reason == "a read":
+        writer.client.get(key).call.may_be_held = True
+    elif reason == "a short timeout":
+        writer.write(timeout=HOLD_MAX_S)
+    else:
+        writer.client.incr(key)
+    assert writer.send() == [3]
+
+
+def test_a_client_that_closes_holds_nothing_back() -> None:
+    writer = Writer()
+    writer.write()
+    writer.client.core.end_holds()
+    assert writer.send() == [1]
