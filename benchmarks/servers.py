@@ -158,15 +158,19 @@ class ReplicatedRedis:
 
 @dataclass(frozen=True)
 class RedisCluster:
-    """Three masters. As in gimmal, `replicas` includes the master. With `appendfsync` they use an append-only file."""
+    """As in gimmal, `replicas` includes the master. With `appendfsync` the servers use an append-only file.
+
+    The first servers are the masters. Each further one replicates the master of its index modulo `masters`.
+    """
 
     replicas: int = 1
     appendfsync: str = ""
     node_timeout_ms: int = 5_000
+    masters: int = NODES
 
     def start(self, stack: ExitStack) -> Servers:
         """Start the servers, and form the cluster."""
-        count = NODES * self.replicas
+        masters, count = self.masters, self.masters * self.replicas
         free = free_ports(2 * count)
         ports, bus_ports = free[:count], free[count:]
         settings = {
@@ -183,28 +187,28 @@ class RedisCluster:
         nodes: list[Any] = [stack.enter_context(redis.Redis(LOOPBACK, port)) for port in ports]
         for index, node in enumerate(nodes):
             node.execute_command("CLUSTER SET-CONFIG-EPOCH", index + 1)
-        for index, node in enumerate(nodes[:NODES]):
-            node.execute_command("CLUSTER ADDSLOTSRANGE", index * SLOTS // NODES, (index + 1) * SLOTS // NODES - 1)
+        for index, node in enumerate(nodes[:masters]):
+            node.execute_command("CLUSTER ADDSLOTSRANGE", index * SLOTS // masters, (index + 1) * SLOTS // masters - 1)
             for port, bus_port in addresses.items():
                 node.execute_command("CLUSTER MEET", LOOPBACK, port, bus_port)
-        wait_until(lambda: all(_knows_replicas(node, 1) for node in nodes), "the nodes of Redis have met")
-        for index, node in enumerate(nodes[NODES:]):
-            node.execute_command("CLUSTER REPLICATE", nodes[index % NODES].execute_command("CLUSTER MYID"))
-        wait_until(lambda: is_redis_healthy(nodes), "the replicas of Redis are in sync")
+        wait_until(lambda: all(_knows_replicas(node, [1] * masters) for node in nodes), "the nodes of Redis have met")
+        for index, node in enumerate(nodes[masters:]):
+            node.execute_command("CLUSTER REPLICATE", nodes[index % masters].execute_command("CLUSTER MYID"))
+        wait_until(lambda: is_redis_healthy(nodes, masters), "the replicas of Redis are in sync")
         return Servers(pids, ports, commands=commands)
 
 
-def _knows_replicas(node: Any, replicas: int) -> bool:
-    """Return whether a node serves, and knows this many replicas for the slots of each master."""
+def _knows_replicas(node: Any, replicas: list[int]) -> bool:
+    """Return whether a node serves, and knows these numbers of replicas for the slots of the masters."""
     counts = [len(addresses) for _first, _last, *addresses in node.execute_command("CLUSTER", "SLOTS")]
-    return counts == [replicas] * NODES and node.execute_command("CLUSTER INFO")["cluster_state"] == "ok"
+    return counts == replicas and node.execute_command("CLUSTER INFO")["cluster_state"] == "ok"
 
 
-def is_redis_healthy(nodes: Sequence[Any]) -> bool:
+def is_redis_healthy(nodes: Sequence[Any], masters: int = NODES) -> bool:
     """Return whether all nodes of a Redis Cluster serve, know each other, and are in sync."""
     try:
         are_in_sync = all(node.info("replication").get("master_link_status", "up") == "up" for node in nodes)
-        return are_in_sync and all(_knows_replicas(node, len(nodes) // NODES) for node in nodes)
+        return are_in_sync and all(_knows_replicas(node, [len(nodes) // masters] * masters) for node in nodes)
     except redis.ConnectionError:
         return False
 

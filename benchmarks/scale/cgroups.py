@@ -1,13 +1,13 @@
 """Limits the CPU time of running processes with the cgroups of Linux, version 1 or 2.
 
-Each process gets a new group. A keeper removes the groups: a shell that waits for the end of a pipe. So they also go
-when the benchmark is interrupted or killed. It changes no group that it has not created.
+Each process, or each set of processes, gets a new group. A keeper removes the groups: a shell that waits for the end of
+a pipe. So they also go when the benchmark is interrupted or killed. It changes no group that it has not created.
 """
 
 import secrets
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -81,17 +81,22 @@ def _nearest_parent(home: Path, mount: Path) -> Path:
     raise NoLimitsError("`cgroup.subtree_control` enables the CPU controller in no group above this process")
 
 
-@contextmanager
-def limited(pids: Sequence[int], share: Share) -> Iterator[list[Path]]:
+def limited(pids: Sequence[int], share: Share) -> AbstractContextManager[list[Path]]:
     """Limit each of these children of this process to a share, and yield their groups. Raises `NoLimitsError`."""
+    return limited_together([[pid] for pid in pids], share)
+
+
+@contextmanager
+def limited_together(machines: Sequence[Sequence[int]], share: Share) -> Iterator[list[Path]]:
+    """As `limited`, but the processes of each machine have one share together."""
     controller, run = find_controller(), secrets.token_hex(4)
-    groups = [controller.parent / f"gimmal-bench-{run}-{pid}" for pid in pids]
+    groups = [controller.parent / f"gimmal-bench-{run}-{pids[0]}" for pids in machines]
     command = ["/bin/sh", "-c", _KEEPER_SCRIPT, "keeper", str(controller.home), *map(str, groups)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, process_group=0):
         try:
-            for pid, group in zip(pids, groups, strict=True):
+            for pids, group in zip(machines, groups, strict=True):
                 group.mkdir()
-                for name, text in (controller.settings(share) | {"cgroup.procs": str(pid)}).items():
+                for name, text in [*controller.settings(share).items(), *[("cgroup.procs", str(pid)) for pid in pids]]:
                     (group / name).write_text(text)
         except OSError as error:
             raise NoLimitsError(f"cannot set up a cgroup: {error.strerror}") from error

@@ -1,6 +1,7 @@
 """Runs the experiment of docs/tutorial/experiment.md, saves its output, and draws its chart.
 
 It needs a new cluster from `make up`, with the variables of that page still set. Run `make down` afterwards.
+The comparison with Redis Cluster needs `redis-server`, `redis-benchmark` and the permission to create cgroups.
 """
 
 import argparse
@@ -13,28 +14,63 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
+from typing import NamedTuple
 
 from benchmarks.harness.record import RESULTS, processors
+from benchmarks.harness.report import table_of
 from benchmarks.pages import DOCS, GREEN, GREY, RED, chart, replace_section
+from benchmarks.scale import redis_cluster
+from benchmarks.scale.cgroups import NoLimitsError
+from benchmarks.scale.redis_cluster import Case
 from benchmarks.scale.validity import busy_share, doubts_about_machine
+from benchmarks.servers import NotInstalledError
 
 COMPOSE_DIRECTORY = DOCS.parent / "compose"
 GIMMAL = sys.executable, "-m", "gimmal"
-BENCH = *GIMMAL, "bench", "--reads=0", "--concurrency=500", "--duration=0"
+COMPOSE = ("docker-compose",) if shutil.which("docker-compose") else ("docker", "compose")
 STEP_MAX_S = 400
 SECOND = re.compile(r" +(?P<number>\d+) +(?P<nodes>\d+) +(?P<rate>[\d,]+) [ #]+ \S+ +(?P<p99>\S+) +\S+")
 
 
-def steps() -> list[tuple[str, Sequence[str], int, int]]:
-    """Return the title and the command of each step, the number of nodes after it, and the seconds to stay there."""
-    compose = ["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]
-    return [
-        ("three nodes", ["true"], 3, 30),
-        ("add three", [*compose, "up", "-d", "--no-recreate", "--scale", "extra=3"], 6, 30),
-        ("kill one", [*compose, "kill", "node2"], 5, 10),
-        ("start it", [*compose, "start", "node2"], 6, 20),
-        ("drain one", [*GIMMAL, "drain", "extra-3"], 5, 10),
-    ]
+THREE, SAME_LOAD, TWICE_THE_LOAD = Case(3, 500, 1), Case(6, 500, 1), Case(6, 1_000, 2)
+
+
+class Step(NamedTuple):
+    """A command, the number of nodes after it, and the seconds to stay there."""
+
+    title: str
+    command: Sequence[str]
+    nodes: int
+    seconds: int
+
+
+GROWTH = (
+    Step("three nodes", ["true"], 3, 30),
+    Step("add three", [*COMPOSE, "up", "-d", "--no-recreate", "--scale", "extra=3"], 6, 30),
+)
+FAILURES = (
+    Step("twice the load", ["true"], 6, 30),
+    Step("kill one", [*COMPOSE, "kill", "node2"], 5, 10),
+    Step("start it", [*COMPOSE, "start", "node2"], 6, 20),
+    Step("drain one", [*GIMMAL, "drain", "extra-3"], 5, 10),
+)
+
+
+class Run(NamedTuple):
+    """The output of one bench, and the second in which each step began."""
+
+    lines: list[str]
+    began: dict[str, int]
+
+    def rate_of(self, nodes: int) -> float:
+        """Return the calls a second that the summary gives for the first steady cluster of this size."""
+        rows = (line.split() for line in self.lines if re.match(rf"{nodes} +\d", line))
+        return _number(next(rows)[2])
+
+    def sections(self) -> tuple[str, str]:
+        """Return the seconds and the summary, as blocks of Markdown."""
+        head, seconds, summary = "\n".join(shortened(self.lines)).split("\n\n", 2)
+        return f"```text\n{head}\n\n{seconds}\n```", f"```text\n{summary}\n```"
 
 
 class Output:
@@ -67,13 +103,14 @@ class Output:
         sys.exit(f"the cluster has not settled at {nodes} nodes")
 
 
-def experiment() -> tuple[list[str], dict[str, int]]:
-    """Return the output of the bench, and the second in which each step began."""
+def run_bench(load: Case, steps: Iterable[Step]) -> Run:
+    """Take the steps under a load."""
     began = {}
-    with subprocess.Popen(BENCH, stdout=subprocess.PIPE, text=True) as bench:
+    options = "--reads=0", f"--concurrency={load.callers}", f"--processes={load.processes}", "--duration=0"
+    with subprocess.Popen([*GIMMAL, "bench", *options], stdout=subprocess.PIPE, text=True) as bench:
         output = Output(bench.stdout or ())
         try:
-            for title, command, nodes, seconds in steps():
+            for title, command, nodes, seconds in steps:
                 began[title] = output.second
                 subprocess.run(command, cwd=COMPOSE_DIRECTORY, check=True, stdout=sys.stderr)
                 output.wait_for(nodes, seconds)
@@ -82,7 +119,7 @@ def experiment() -> tuple[list[str], dict[str, int]]:
             list(output.read())
     if bench.returncode:
         sys.exit(bench.returncode)
-    return output.lines, began
+    return Run(output.lines, began)
 
 
 def shortened(lines: Sequence[str]) -> Iterator[str]:
@@ -96,10 +133,15 @@ def _number(text: str) -> float:
     return float("nan" if text == "-" else text.replace(",", ""))
 
 
-def draw(image: Path, lines: Sequence[str], began: dict[str, int]) -> None:
-    """Draw the rate and the p99 of each second."""
-    seconds = [found for line in lines if (found := SECOND.fullmatch(line))]
-    times, rates, p99s = ([_number(second[field]) for second in seconds] for field in ("number", "rate", "p99"))
+def draw(image: Path, runs: Iterable[Run]) -> None:
+    """Draw the rate and the p99 of each second, for one run after the other."""
+    seconds: list[re.Match[str]] = []
+    began: dict[str, int] = {}
+    for run in runs:
+        began |= {title: len(seconds) + second for title, second in run.began.items()}
+        seconds += [found for line in run.lines if (found := SECOND.fullmatch(line))]
+    times = range(1, len(seconds) + 1)
+    rates, p99s = ([_number(second[field]) for second in seconds] for field in ("rate", "p99"))
     with chart(image, rows=2) as (upper, lower):
         upper.plot(times, rates, color=GREEN)
         upper.set(ylabel="writes a second")
@@ -109,6 +151,21 @@ def draw(image: Path, lines: Sequence[str], began: dict[str, int]) -> None:
             upper.annotate(title, (second, 1), xycoords=("data", "axes fraction"), rotation=30, fontsize=9)
             for panel in (upper, lower):
                 panel.axvline(second, color=GREY, linewidth=1)
+
+
+def comparison(growth: Run, failures: Run, cores: float) -> str:
+    """Return the table of the three cases, with Redis Cluster beside gimmal if it can run here."""
+    cases = THREE, SAME_LOAD, TWICE_THE_LOAD
+    rates_by_system = {"gimmal": [growth.rate_of(3), growth.rate_of(6), failures.rate_of(6)]}
+    try:
+        rates_by_system["Redis Cluster"] = redis_cluster.writes_per_s(cases, cores)
+    except (NoLimitsError, NotInstalledError) as error:
+        print(f"Redis Cluster is left out: {error!r}", file=sys.stderr)
+    rows = [{"nodes": str(case.nodes), "callers": f"{case.callers:,}"} for case in cases]
+    for system, rates in rates_by_system.items():
+        for row, rate in zip(rows, rates, strict=True):
+            row[f"{system}, writes/s"] = f"{rate:,.0f} (**{rate / rates[0]:.2f}**)"
+    return table_of(rows)
 
 
 def main() -> None:
@@ -121,21 +178,19 @@ def main() -> None:
     os.environ.pop("GIMMAL_URL", None)  # it drains a node, so it must not reach any other cluster
     os.environ["GIMMAL_KEY_FILE"] = str(COMPOSE_DIRECTORY / "secrets" / "admin.key")
     doubts = list(doubts_about_machine(busy_share()))
-    lines, began = experiment()
+    runs = growth, failures = run_bench(SAME_LOAD, GROWTH), run_bench(TWICE_THE_LOAD, FAILURES)
     RESULTS.mkdir(exist_ok=True)
-    (RESULTS / "experiment.txt").write_text("\n".join([*lines, ""]))
-    draw((DOCS / "images" if options.write else RESULTS) / "experiment.svg", lines, began)
-    rates = {words[0]: _number(words[2]) for line in lines if re.match(r"\d+ ", line) and (words := line.split())}
-    result = (
-        f"In this run, six nodes served **{rates['6'] / rates['3']:.2f} times** the writes of three. "
-        f"Each had {limit} of a core, on a machine with {processors()}."
-    )
-    print(result, *doubts)
+    (RESULTS / "experiment.txt").write_text("\n".join([*growth.lines, "", *failures.lines, ""]))
+    draw((DOCS / "images" if options.write else RESULTS) / "experiment.svg", runs)
+    conditions = f"Each node had {limit} of a core, on a machine with {processors()}."
+    result = comparison(growth, failures, float(limit)), conditions, *doubts
+    print(*result, sep="\n\n")
     if options.write:
         page = DOCS / "tutorial" / "experiment.md"
-        head, seconds, summary = "\n".join(shortened(lines)).split("\n\n", 2)
-        replace_section(page, "seconds", f"```text\n{head}\n\n{seconds}\n```")
-        replace_section(page, "summary", f"```text\n{summary}\n```", result, *doubts)
+        replace_section(page, "growth", growth.sections()[1])
+        for marker, section in zip(("seconds", "summary"), failures.sections(), strict=True):
+            replace_section(page, marker, section)
+        replace_section(page, "comparison", *result)
 
 
 if __name__ == "__main__":
