@@ -1,4 +1,4 @@
-"""Admin requests that go directly to one node, without a `Client`: status, replica digests and admin commands.
+"""Admin requests that go directly to one node, without a `Client`: status, load, replica digests and admin commands.
 
 The status needs neither a cluster table nor another node, so health checks use it. The node forwards admin commands to
 the leader of the meta group.
@@ -13,7 +13,8 @@ all of those replicas are equal.
 
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
@@ -34,8 +35,10 @@ from gimmal.wire.messages import (
     ErrorCode,
     ErrorReply,
     FetchDigests,
+    FetchLoad,
     FetchLogEnds,
     FetchStatus,
+    Load,
     LogEnds,
     Message,
     Status,
@@ -122,6 +125,35 @@ def ask_log_ends(address: str, timeout: float) -> LogEnds:
     raise RemoteProtocolError(f"request for the ends of logs to {address}: unexpected reply {message}")
 
 
+def sample_loads(
+    address_by_name: Mapping[str, str], duration_s: float, timeout: float
+) -> tuple[dict[str, Load], dict[str, str]]:
+    """Have nodes sample their load at the same time. Return the loads, and why the others sent none, by node.
+
+    Raises:
+        PermissionDenied: the key lacks the permission `admin`.
+    """
+    request = FetchLoad(b"", 0, 0, 0, round(1000 * duration_s))
+    loads: dict[str, Load] = {}
+    failures: dict[str, str] = {}
+    with ExitStack() as stack:
+        receivers = {
+            name: stack.enter_context(_asking(address, request, duration_s + timeout))
+            for name, address in address_by_name.items()
+        }
+        for name, receive in receivers.items():
+            try:
+                message = receive()
+            except (NoRoute, RemoteProtocolError) as error:
+                failures[name] = str(error)
+                continue
+            if isinstance(message, Load):
+                loads[name] = message
+            else:
+                failures[name] = f"unexpected reply {type(message).__name__}"
+    return loads, failures
+
+
 def send_admin_command(address: str, command: Command, timeout: float, key: KeySource = None) -> AdminReply:
     """Have the meta group decide on a command, and return the result.
 
@@ -137,6 +169,13 @@ def send_admin_command(address: str, command: Command, timeout: float, key: KeyS
 
 
 def _ask(address: str, request: Message, timeout: float, key: KeySource = None) -> Message:
+    with _asking(address, request, timeout, key) as receive:
+        return receive()
+
+
+@contextmanager
+def _asking(address: str, request: Message, timeout: float, key: KeySource = None) -> Iterator[Callable[[], Message]]:
+    """Send a request, and yield a function that waits for the reply. The connection closes afterwards."""
     client_key = find_key(key, address)
     options = {zmq.MAXMSGSIZE: limits.MESSAGE_BYTES_MAX + limits.ENCRYPTION_BYTES}
     has_effect = isinstance(request, AdminRequest)
@@ -144,16 +183,20 @@ def _ask(address: str, request: Message, timeout: float, key: KeySource = None) 
         options[zmq.IMMEDIATE] = 1  # without a connection, the command is certainly not sent
     is_found, give_up_at = threading.Event(), time.monotonic() + timeout
     sockets = NodeSockets(zmq.DEALER, options, is_found.set, client_key)
-    try:
-        socket = _send(sockets, address, encode(request), give_up_at, is_found)
+
+    def receive() -> Message:
         if socket is not None and socket.poll(_left_ms(give_up_at)):
             return _checked(address, decode(socket.recv(), TO_CLIENTS))
+        text = f"no reply from {address} within {timeout:g} s"
+        if socket is not None and has_effect:
+            raise OperationTimeout(text, maybe_applied=True)
+        raise NoRoute(f"{text}: check that the node runs")
+
+    try:
+        socket = _send(sockets, address, encode(request), give_up_at, is_found)
+        yield receive
     finally:
         sockets.close_all()
-    text = f"no reply from {address} within {timeout:g} s"
-    if socket is not None and has_effect:
-        raise OperationTimeout(text, maybe_applied=True)
-    raise NoRoute(f"{text}: check that the node runs")
 
 
 def _send(

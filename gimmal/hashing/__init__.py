@@ -7,7 +7,15 @@ computes a balanced assignment from it, and the next assignment after a change. 
 
 from gimmal.hashing.placement import Assignment, Plans, has_choice_of_followers, plan, planning
 from gimmal.hashing.ring import VIRTUAL_NODES_PER_WEIGHT, WEIGHT_MAX, Member, Ring
-from gimmal.hashing.slots import PARTITIONS_DEFAULT, SLOTS, check_partitions, key_slot, partition_of, prefix_slot
+from gimmal.hashing.slots import (
+    PARTITIONS_DEFAULT,
+    SLOTS,
+    check_partitions,
+    hash_tag,
+    key_slot,
+    partition_of,
+    prefix_slot,
+)
 from gimmal.hashing.steps import Steps
 
 __all__ = [
@@ -22,6 +30,7 @@ __all__ = [
     "Steps",
     "check_partitions",
     "has_choice_of_followers",
+    "hash_tag",
     "key_slot",
     "partition_of",
     "plan",

@@ -20,20 +20,23 @@ Fewer are spread less evenly: `docs/explanation/scaling.md`.
 """
 
 
+def hash_tag(key: bytes) -> bytes:
+    """Return the hash tag of a key without its braces; empty if it has none."""
+    start = key.find(b"{") + 1
+    end = key.find(b"}", start) if start else 0
+    return key[start:end] if end > start else b""
+
+
 def key_slot(key: bytes) -> int:
     """Return the slot of a key, 0 to 16383."""
     if b"{" in key:
-        start = key.find(b"{") + 1
-        end = key.find(b"}", start)
-        if end > start:
-            key = key[start:end]
+        key = hash_tag(key) or key
     return crc_hqx(key, 0) & (SLOTS - 1)
 
 
 def prefix_slot(prefix: bytes) -> int | None:
     """Return the slot of all keys that start with a prefix; None unless it has a complete hash tag."""
-    start = prefix.find(b"{") + 1
-    return key_slot(prefix) if start and prefix.find(b"}", start) > start else None
+    return key_slot(prefix) if hash_tag(prefix) else None
 
 
 def partition_of(slot: int, partitions: int) -> int:

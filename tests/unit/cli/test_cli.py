@@ -26,7 +26,7 @@ from gimmal.node.config import SETTINGS, NodeConfig, load_config
 COMMANDS = ["node", "demo", "status", "health", "recover", "unsafe-elect", "verify", "bench", "get"]
 COMMANDS += ["set", "del", "incr", "ttl", "watch", "count", "publish"]
 COMMANDS += ["subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor", "preflight"]
-COMMANDS += ["features", "backup", "restore", "export", "import", "redis", "dev", "keys", "worker", "dashboard"]
+COMMANDS += ["features", "backup", "restore", "export", "import", "redis", "dev", "keys", "worker", "dashboard", "top"]
 
 QUEUE_COMMANDS = [
     "produce",

@@ -1,0 +1,108 @@
+"""Finds the busiest keys, queues, channels and hash tags of a node, for `gimmal top`.
+
+A `FetchLoad` starts a sample, and the node replies when its time is over. Each connection has a sample of its own,
+which ends with it. Without a sample, nothing is counted and nothing is stored.
+
+The unit is one key, member or message, so a batch counts as much as the single calls that it replaces.
+"""
+
+import math
+from typing import Final
+
+from gimmal.hashing import hash_tag
+from gimmal.store import channels
+from gimmal.store.queues import commands as queues
+from gimmal.store.transactions.steps import ORDER, REPORT
+from gimmal.types import Command, Operation
+from gimmal.wire import limits
+from gimmal.wire.commands import COMMANDS, steps_of
+from gimmal.wire.messages import NameKind
+
+_KIND_BY_PART: Final = {queues.PART: NameKind.QUEUE, channels.PART: NameKind.CHANNEL}
+_BOOKKEEPING: Final = (ORDER, REPORT)  # steps that a client adds to those of the application
+
+
+class LoadSample:
+    """The operations of one period, and the counts of their most frequent names in bounded memory.
+
+    When a kind has too many names, each count is lowered by the median, and those that reach zero are `dropped`. This
+    is the summary of Misra and Gries ("Finding repeated elements", 1982). A count is never too high, and too low by at
+    most 2 / `limits.SAMPLED_NAMES_MAX` of the operations. The kinds are kept apart, because the small errors that many
+    keys cause would add up over the shards of a queue.
+    """
+
+    def __init__(self, starts_at_s: float, ends_at_s: float) -> None:
+        self.starts_at_s = starts_at_s
+        self.ends_at_s = ends_at_s
+        self.operations = 0
+        self.dropped = 0
+        self._counts: dict[NameKind, dict[bytes, int]] = {kind: {} for kind in NameKind}
+
+    def rows(self) -> tuple[tuple[int, bytes, int], ...]:
+        """Return (kind, name, count) of the names that are left."""
+        return tuple((int(kind), *row) for kind, counts in self._counts.items() for row in counts.items())
+
+    def add_command(self, command: Command) -> None:
+        spec = COMMANDS[command[0]]
+        if spec.has_steps:
+            for step in steps_of(command):
+                if step[0] not in _BOOKKEEPING:
+                    self.add_command(step)
+        elif spec.has_one_key:
+            self.add(_KIND_BY_PART.get(spec.part, NameKind.KEY), command[1], spec.step_count(command))
+        elif keys := spec.keys(command):
+            for key in keys:
+                self.add(NameKind.KEY, key, 1)
+        else:
+            self.operations += 1
+
+    def add(self, kind: NameKind, key: bytes, operations: int) -> None:
+        """Count operations on a key, a channel or the key of a queue's shard."""
+        self.operations += operations
+        self._count(kind, key, operations)
+        # The key of each shard has a tag, which matters only if it comes from the name of the queue.
+        if tag := hash_tag(queues.queue_of(key) if kind is NameKind.QUEUE else key):
+            self._count(NameKind.TAG, b"{%b}" % tag, operations)
+
+    def _count(self, kind: NameKind, key: bytes, operations: int) -> None:
+        counts = self._counts[kind]
+        counts[key] = counts.get(key, 0) + operations
+        if len(counts) > limits.SAMPLED_NAMES_MAX:
+            median = sorted(counts.values())[len(counts) // 2]
+            self._counts[kind] = {name: count - median for name, count in counts.items() if count > median}
+            self.dropped += len(counts) - len(self._counts[kind])
+
+
+class LoadSampler:
+    """The running `samples`, by the connection that has asked for each. Times are those of `Instant.seconds`."""
+
+    def __init__(self) -> None:
+        self.samples: Final[dict[bytes, LoadSample]] = {}
+
+    def start(self, peer: bytes, duration_s: float, now_s: float) -> bool:
+        """Start a sample unless the connection has one. Return False if too many others are running."""
+        if peer not in self.samples and len(self.samples) < limits.SAMPLES_MAX:
+            self.samples[peer] = LoadSample(now_s, now_s + duration_s)
+        return peer in self.samples
+
+    def on_operations(self, operations: tuple[Operation, ...]) -> None:
+        """Count the operations of a request."""
+        for sample in self.samples.values():
+            for _, _, _, _, _, command in operations:
+                sample.add_command(command)
+
+    def on_read(self, key: bytes) -> None:
+        """Count a read of one key that is not part of a request."""
+        for sample in self.samples.values():
+            sample.add(NameKind.KEY, key, 1)
+
+    def on_connection_ended(self, peer: bytes) -> None:
+        self.samples.pop(peer, None)
+
+    def next_deadline(self) -> float:
+        return min([sample.ends_at_s for sample in self.samples.values()], default=math.inf)
+
+    def take_finished(self, now_s: float) -> list[tuple[bytes, LoadSample]]:
+        """Return and forget the samples whose time is over, each with its connection."""
+        finished = [peer for peer, sample in self.samples.items() if sample.ends_at_s <= now_s]
+        return [(peer, self.samples.pop(peer)) for peer in finished]
