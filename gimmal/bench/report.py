@@ -13,7 +13,7 @@ from gimmal.client.cluster_info import Cluster
 _WIDTH: Final = 79
 _BAR_WIDTH: Final = 28  # the rows leave room for the ^C that a terminal prints
 _SECOND_ROW: Final = "{:>5} {:>5} {:>9}  {:<28} {:>8} {:>8} {:>7}"
-_PHASE_ROW: Final = "{:<13} {:>7} {:>10} {:>9} {:>9} {:>9} {:>9}"
+_PHASE_ROW: Final = "{:<15} {:>7} {:>10} {:>9} {:>9} {:>9} {:>9}"
 
 # A latency above the longest call is worth a remark only if the histogram and asyncio's timers do not explain it.
 _QUEUED_FACTOR: Final = 1.1
