@@ -2,8 +2,8 @@
 
 from collections import Counter
 from collections.abc import Container, Set
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Final
 
 from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.cli.app import counted, shown_bytes
@@ -29,29 +29,35 @@ _FULL: Final = 0.9
 
 
 @dataclass(frozen=True, slots=True)
-class Loss:
-    """The cost of losing one node: partitions that refuse writes, partitions that lose data, and what follows.
+class Harm:
+    """What a failure costs: partitions that refuse writes, partitions that lose data, and the voters' majority."""
+
+    writes_refused: int
+    data_lost: int
+    majority_lost: bool
+
+    @property
+    def is_harmless(self) -> bool:
+        """Whether the cluster continues and loses nothing."""
+        return not (self.writes_refused or self.data_lost or self.majority_lost)
+
+
+@dataclass(frozen=True, slots=True)
+class Loss(Harm):
+    """The cost of losing one node, and what follows.
 
     `copy_bytes` is the size of its replicas, and `copy_s` the estimated time to replace them. `obstacle` says why other
     nodes cannot replace them; else it is empty.
     """
 
     node: str
-    writes_refused: int
-    data_lost: int
-    majority_lost: bool
     copy_bytes: int
     copy_s: int
     obstacle: str
 
-    @property
-    def is_harmless(self) -> bool:
-        """Whether the cluster continues without the node and loses nothing."""
-        return not (self.writes_refused or self.data_lost or self.majority_lost)
-
 
 @dataclass(frozen=True, slots=True)
-class ZoneLoss:
+class ZoneLoss(Harm):
     """The cost of losing all `nodes` of a zone at once, or of a host whose nodes have no zone. `kind` says which.
 
     `is_survivable` says whether the cluster has enough zones or hosts, and replicas, to survive the loss of any one.
@@ -60,26 +66,12 @@ class ZoneLoss:
     kind: str
     name: str
     nodes: tuple[str, ...]
-    writes_refused: int
-    data_lost: int
-    majority_lost: bool
     is_survivable: bool
-
-    @property
-    def is_harmless(self) -> bool:
-        """Whether the cluster continues without these nodes and loses nothing."""
-        return not (self.writes_refused or self.data_lost or self.majority_lost)
 
     @property
     def is_needless_risk(self) -> bool:
         """Whether this loss would harm the cluster, although it could survive it."""
         return self.is_survivable and not self.is_harmless
-
-
-class _Harm(NamedTuple):
-    writes_refused: int
-    data_lost: int
-    majority_lost: bool
 
 
 def losses(report: ClusterReport) -> list[Loss]:
@@ -96,7 +88,13 @@ def zone_losses(report: ClusterReport) -> list[ZoneLoss]:
     usable = {node.name for node in cluster.nodes if node.weight}
     is_survivable = could_survive(domains, usable, cluster.replication_factor)
     return [
-        ZoneLoss(kind, name, tuple(sorted(nodes)), *_harm_without(nodes, report), is_survivable)
+        ZoneLoss(
+            **asdict(_harm_without(nodes, report)),
+            kind=kind,
+            name=name,
+            nodes=tuple(sorted(nodes)),
+            is_survivable=is_survivable,
+        )
         for kind, name, nodes in domains
         if kind != "node"
     ]
@@ -137,7 +135,7 @@ def voters_without_log(report: ClusterReport) -> list[str]:
     ]
 
 
-def _harm_without(names: Set[str], report: ClusterReport) -> _Harm:
+def _harm_without(names: Set[str], report: ClusterReport) -> Harm:
     """Return what it costs if these nodes fail together, beside those that do not reply."""
     cluster = report.cluster
     assert cluster is not None, "only a cluster has partitions"
@@ -149,22 +147,19 @@ def _harm_without(names: Set[str], report: ClusterReport) -> _Harm:
             lost += {*partition.in_sync, *partition.eligible} <= names
     voters = {node.name for node in report.nodes if node.row is not None and node.row.role}
     voters_left = len((left & voters).difference(voters_without_log(report)))
-    return _Harm(refused, lost, majority_lost=voters_left < len(cluster.voters) // 2 + 1)
+    return Harm(refused, lost, majority_lost=voters_left < len(cluster.voters) // 2 + 1)
 
 
 def _loss_of(row: "NodeInfo", report: ClusterReport) -> Loss:
     cluster = report.cluster
     assert cluster is not None, "only a cluster has partitions"
-    harm = _harm_without({row.name}, report)
     copy_bytes = row.partitions_held * replica_bytes(report)
     kept_bytes = row.partitions_held * replica_bytes(report, with_cache=False)
     others = [other for other in report.nodes if _has_replied(other) and other.name != row.name]
     receivers = [other for other in others if other.row is not None and other.row.weight]
     return Loss(
+        **asdict(_harm_without({row.name}, report)),
         node=row.name,
-        writes_refused=harm.writes_refused,
-        data_lost=harm.data_lost,
-        majority_lost=harm.majority_lost,
         copy_bytes=copy_bytes,
         copy_s=_copy_s(copy_bytes, _sharing(len(receivers), cluster)),
         obstacle=_obstacle(receivers, kept_bytes, cluster.replication_factor) if copy_bytes or row.weight else "",
