@@ -3,7 +3,7 @@
 `health`, `status`, `doctor`, `recover`, the probes, the metrics and the live page all use these rules. The cluster
 table is no evidence: without a majority it does not change, so it still shows all nodes alive and all replicas in sync.
 
-The texts name no nodes, because probes need no password.
+The texts of probes name no nodes, because probes need no password.
 """
 
 from collections.abc import Iterable
@@ -19,11 +19,11 @@ SLOW: Final = "slow"
 """That of a node which serves, but is kept out of the in-sync sets because it delays writes."""
 
 
-def outage(statuses: Iterable[NodeStatus], advice: str = SEE_DISASTER_RECOVERY) -> str:
+def outage(statuses: Iterable[NodeStatus], *, is_probe: bool = False) -> str:
     """Return why none of these nodes has a lease; empty if one has, or if none belongs to a cluster.
 
-    A lease proves that a majority of the voters has replied within the last second. `advice` is the last sentence
-    if the meta group has no leader.
+    A lease proves that a majority of the voters has replied within the last second. A probe does not advise a
+    recovery, because its node may be the only one that is cut off.
     """
     members = [status for status in statuses if "voters" in status and status["cluster"]]
     if not members or any(status["has_lease"] for status in members):
@@ -35,9 +35,11 @@ def outage(statuses: Iterable[NodeStatus], advice: str = SEE_DISASTER_RECOVERY) 
     best = max(members, key=lambda status: (status["table_version"], status["voters_reachable"], status["voters"]))
     reachable, voters = int(best["voters_reachable"]), int(best["voters"])
     counts = f"{reachable} of {voters} voters reachable" if voters else "no voter reachable"
+    advice = SEE_STATUS if is_probe else SEE_DISASTER_RECOVERY
     if reachable > voters // 2:
         return f"no leader of the meta group: {counts}. Retry; if this lasts, read the logs of the voters. {advice}"
-    return f"no majority: {counts}. Start the other voters, or repair the network. {advice}"
+    missing = "" if is_probe else str(best.get("voters_missing", "")).replace(",", ", ")
+    return f"no majority: {counts}. Start {missing or 'the other voters'}, or repair the network. {advice}"
 
 
 def is_serving(status: NodeStatus) -> bool:
@@ -67,7 +69,7 @@ def why_not_ready(status: NodeStatus) -> str:
     The replicas of other nodes must not count, because Kubernetes assumes that it may stop a pod that is not ready.
     """
     if not is_serving(status):
-        return outage([status], SEE_STATUS) or str(status["state"])  # this node may be the only one that is cut off
+        return outage([status], is_probe=True) or str(status["state"])
     behind = status["replicas_out_of_sync"]
     return f"serving, {behind} of its replicas are not in sync" if behind else ""
 

@@ -356,7 +356,10 @@ def _unavailable(cluster: "Cluster") -> list[str]:
     waiting = [number for number, row in enumerate(cluster.partitions) if row.leader is None and row.returned]
     if waiting:
         text = f"{counted(len(waiting), 'partition')} without a leader ({shown_numbers(waiting)})"
-        advice = "start the other nodes with their data, or run gimmal recover"
+        rows = [cluster.partitions[number] for number in waiting]
+        were_in_sync = {name for row in rows for name in (*row.eligible, *dict(row.returned))}
+        missing = ", ".join(node.name for node in cluster.nodes if node.name in were_in_sync and not _is_alive(node))
+        advice = f"start {missing or 'the other nodes'} with the stored data, or run gimmal recover"
         texts.append(f"{text}: too few complete replicas are back: {advice}")
     return texts
 

@@ -145,16 +145,26 @@ class Routes:
         return f"node {name} at {address}" if name else address
 
     def describe_leader(self, partition: int) -> str:
-        """Return the leader of a partition, or the reason why it has none, for error texts."""
+        """Return a partition's leader or why it has none, and the failed nodes that it needs, for error texts."""
         link, _ = self.by_partition[partition]
         if link is self._nowhere:
             return self._why_no_leader(partition)
-        return self.describe_node(link.address)
+        leader, row = self.describe_node(link.address), self._row_of(partition)
+        failed = self._failed(row.replicas) if len(row.in_sync) <= len(row.replicas) // 2 else ""
+        return f"{leader}, which lacks the replicas on {failed}" if failed else leader
+
+    def _row_of(self, partition: int) -> PartitionRow:
+        assert self._table is not None, "partitions come with a table"
+        return self._table.partitions[partition]
+
+    def _failed(self, names: Collection[str]) -> str:
+        """Return a text with those of the nodes that have failed; empty if none has."""
+        rows = self._table.nodes if self._table is not None else ()
+        failed = [row.name for row in rows if row.name in names and row.status != ALIVE]
+        return f"failed node{'s' if len(failed) > 1 else ''} {', '.join(failed)}" if failed else ""
 
     def _why_no_leader(self, partition: int) -> str:
-        table = self._table
-        assert table is not None, "partitions come with a table"
-        row = table.partitions[partition]
+        row = self._row_of(partition)
         if row.leader is not None:
             return f"its leader {row.leader} has no address in network {self._address_book.network!r}"
         candidates = [member.name for member in (*row.in_sync, *row.eligible)]
@@ -165,7 +175,8 @@ class Routes:
                     f"no leader: the log on {names} is damaged or cut. To continue with the writes that are left, run "
                     "`gimmal recover --accept-loss`"
                 )
-            return f"no leader: its replicas on {names} wait for those on other nodes. `gimmal recover` says more"
+            awaited = self._failed([*candidates, *[replica.name for replica in row.returned]]) or "other nodes"
+            return f"no leader: its replicas on {names} wait for those on {awaited}. `gimmal recover` says more"
         if not candidates:
             return f"no leader: its data was lost with nodes {', '.join(row.replicas)}"
         if len(candidates) == 1:

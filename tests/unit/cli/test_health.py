@@ -92,8 +92,10 @@ def test_only_the_node_that_is_behind_is_not_ready() -> None:
 
 
 def test_the_probe_of_one_node_does_not_advise_to_stop_all() -> None:
-    problem = why_not_ready(FACTS | {"has_lease": 0, "has_meta_leader": 0, "voters_reachable": 1})
+    facts = FACTS | {"has_lease": 0, "has_meta_leader": 0, "voters_reachable": 1}
+    problem = why_not_ready(facts | {"voters_missing": "n2,n3"})
     assert problem.startswith("no majority")
+    assert "n2" not in problem, "a probe needs no password"
     assert SEE_DISASTER_RECOVERY not in problem
 
 

@@ -88,6 +88,7 @@ def test_all_checks_name_a_lost_majority_first(nodes: Nodes, gimmal: Shell, faul
             True,
             True,
         ), words
+    assert "Start n2, n3, or repair" in line
     for command in ("health", "status", "doctor", "recover"):
         assert gimmal.json(command)[1]["outage"] == line
     assert "serving" not in gimmal("status")[1] + gimmal("health")[1]

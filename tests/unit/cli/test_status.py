@@ -157,6 +157,16 @@ def test_partitions_without_leader_and_lost_partitions_are_counted(
     assert report["partitions_with_lost_writes"] == [1]
 
 
+def test_partitions_that_wait_name_the_nodes_that_were_not_started(
+    nodes: Nodes, capsys: pytest.CaptureFixture[str]
+) -> None:
+    waiting = PartitionInfo(None, ("n1", "n2", "n3"), (), eligible=("n2",), returned=(("n1", 7), ("n3", 7)))
+    rows = tuple(replace(row, state="alive" if row.name == "n1" else "fenced") for row in CLUSTER.nodes)
+    nodes.clusters["n1:1"] = replace(CLUSTER, nodes=rows, partitions=(waiting,))
+    assert main(["status"]) == 1
+    assert "too few complete replicas are back: start n2, n3 with the stored data" in capsys.readouterr().out
+
+
 def test_the_json_output_has_the_same_content(nodes: Nodes, capsys: pytest.CaptureFixture[str]) -> None:
     report = shown(capsys)
     assert (report["cluster"], report["table_version"], report["voters"]) == (CLUSTER.id, 7, ["n1", "n2"])

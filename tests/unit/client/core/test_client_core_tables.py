@@ -2,13 +2,14 @@
 
 import random
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
 from gimmal.client.cluster_info import cluster_info
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.net.diagnosis import Diagnosis, no_table
-from gimmal.cluster.table import Table
+from gimmal.cluster.table import COMPLETE, FENCED, ReturnedReplica, Table
 from gimmal.errors import DataLost, NoRoute, RemoteProtocolError
 from gimmal.types import Incarnation
 from gimmal.wire.messages import ErrorCode, ErrorReply, FetchTable, Message, Reply, Request, TableRows
@@ -294,6 +295,29 @@ def test_the_error_for_a_partition_without_a_leader_names_its_replicas(
     world.run(2.0)
     assert type(outcome.error()) is NoRoute
     assert f"(partition {world.partition('key')}, no leader: {text})" in str(outcome.error())
+
+
+@pytest.mark.parametrize(
+    ("changes", "text"),
+    [
+        (
+            {"leader": None, "in_sync": (), "returned": (ReturnedReplica("n1", 1, COMPLETE, 1, 7),)},
+            "no leader: its replicas on n1 wait for those on failed nodes n2, n3.",
+        ),
+        (
+            {"leader": "n1", "in_sync": (Incarnation("n1", 1),)},
+            "node n1 at h1:1, which lacks the replicas on failed nodes n2, n3",
+        ),
+    ],
+)
+def test_the_error_names_the_nodes_that_were_not_started(world: World, changes: dict[str, Any], text: str) -> None:
+    missing = Incarnation("n2", 1), Incarnation("n3", 1)
+    rows = [row._replace(replicas=("n1", "n2", "n3"), eligible=missing, **changes) for row in world.table.partitions]
+    nodes = [row if row.name == "n1" else row._replace(status=FENCED) for row in world.table.nodes]
+    world.become(replace(world.table, nodes=tuple(nodes), partitions=tuple(rows)))
+    outcome = world.connect().incr("key", timeout=1.0)
+    world.run(2.0)
+    assert text in str(outcome.error())
 
 
 def test_an_operation_on_a_lost_partition_fails_at_once(world: World) -> None:
