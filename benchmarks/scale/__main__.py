@@ -12,6 +12,7 @@ from benchmarks.pages import DOCS, replace_section, without_targets
 from benchmarks.scale.messages import messages
 from benchmarks.scale.moves import moves
 from benchmarks.scale.partitions import partitions
+from benchmarks.scale.shards import shards
 from benchmarks.scale.throughput import throughput
 from benchmarks.scale.validity import is_valid
 
@@ -19,6 +20,7 @@ PARTS: dict[str, Callable[[Path, argparse.Namespace], str]] = {
     "throughput": lambda image, options: throughput(image, options.rounds, options.seconds or 3.0),
     "messages": lambda image, _: messages(image),
     "partitions": lambda _, options: partitions(options.rounds, options.seconds or 0.5),
+    "shards": lambda *_: shards(),
     "moves": lambda image, _: moves(image),
 }
 

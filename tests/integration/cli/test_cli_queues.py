@@ -3,6 +3,7 @@
 from gimmal import App
 from gimmal.testing import LocalCluster
 from tests.integration.shell import Shell
+from tests.integration.waiting import wait_until
 
 
 def test_a_message_goes_through_a_queue(gimmal: Shell, key: str) -> None:
@@ -19,6 +20,20 @@ def test_a_message_goes_through_a_queue(gimmal: Shell, key: str) -> None:
         "completed    4",
     ]
     assert gimmal("queue", "groups", key) == (0, "default\n", "")
+
+
+def test_the_statistics_say_how_many_nodes_lead_a_queue(gimmal: Shell, gimmal_cluster: LocalCluster, key: str) -> None:
+    def spread(name: str) -> tuple[int, int]:
+        _, stats = gimmal.json("queue", "stats", name)
+        return stats["shards"], stats["leader_nodes"]
+
+    gimmal("queue", "produce", f"{key}1", "a")
+    assert spread(f"{key}1") == (1, 1)
+    gimmal("queue", "produce", key, "a", "--shards", "6")
+    wait_until(
+        lambda: spread(key) == (6, len({gimmal_cluster.leader_of_queue(key, shard) for shard in range(6)})),
+        "the leaders of all shards are counted",
+    )
 
 
 def test_a_look_at_a_queue_creates_nothing(gimmal: Shell, key: str) -> None:
