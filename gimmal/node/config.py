@@ -362,7 +362,12 @@ class NodeConfig:
         "What a full node evicts: refuse for only the keys marked as cache, lru for any key.",
     )
     subscriber_backlog: int = setting(64 * 1024**2, _BYTES, "Maximum buffer for each slow subscriber, such as 8mb.")
-    copy_rate: int = setting(32 * 1024**2, _BYTES, "Maximum bytes per second for moving replicas, such as 32mb.")
+    copy_rate: int = setting(
+        32 * 1024**2,
+        _BYTES,
+        "Maximum bytes per second that the node sends to move replicas, such as 32mb. It does not limit repairs, nor "
+        "a move that the writers of its partition would outrun.",
+    )
     connections_max: int = setting(10_000, _COUNT, "Maximum number of client connections.")
     connections_per_address: int = setting(1_000, _COUNT, "Maximum number of client connections from one address.")
     http: str | None = setting(

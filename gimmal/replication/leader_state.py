@@ -136,6 +136,7 @@ class LeaderState:
         "inherited_ms",
         "pending_isr",
         "required_acks",
+        "snapshot_cut",
         "transferee",
         "view",
     )
@@ -164,6 +165,7 @@ class LeaderState:
         self.required_acks: tuple[Progress, ...] = ()  # the followers in the maximal ISR
         self.can_commit = False  # whether the ISR of the table has `min_in_sync` replicas
         self.awaits_follower = False  # nothing commits for a moment, so that a follower can reach the commit position
+        self.snapshot_cut = (-1, False)  # the base of the latest snapshot, and whether it has small chunks
 
     def apply_partition_state(self, view: PartitionState) -> None:
         """Apply a newer row of the same leader epoch."""

@@ -1,9 +1,9 @@
 """The diagnosis of `gimmal status` and `doctor`: problems, advice, and the cost of losing a node or a zone."""
 
 from collections import Counter
-from collections.abc import Container, Set
+from collections.abc import Container, Iterable, Set
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.cli.app import counted, shown_bytes
@@ -14,8 +14,8 @@ from gimmal.types import NodeStatus
 if TYPE_CHECKING:
     from gimmal.client.cluster_info import Cluster, NodeInfo
 
-_COPIED_PER_S: Final = 20 * 2**20
-"""Bytes of replicas that a node receives in a second, for estimates. Small keys and busy nodes take longer."""
+_ASSUMED_BYTES_PER_S: Final = 20 * 2**20
+"""The pace of a repair for each receiver, if no node has measured it. Small keys and busy nodes take longer."""
 
 _NUMBERS_MAX: Final = 8
 
@@ -72,6 +72,13 @@ class ZoneLoss(Harm):
     def is_needless_risk(self) -> bool:
         """Whether this loss would harm the cluster, although it could survive it."""
         return self.is_survivable and not self.is_harmless
+
+
+class Pace(NamedTuple):
+    """How many bytes of replicas a node receives in a second."""
+
+    bytes_per_s: int
+    is_measured: bool
 
 
 def losses(report: ClusterReport) -> list[Loss]:
@@ -161,7 +168,7 @@ def _loss_of(row: "NodeInfo", report: ClusterReport) -> Loss:
         **asdict(_harm_without({row.name}, report)),
         node=row.name,
         copy_bytes=copy_bytes,
-        copy_s=_copy_s(copy_bytes, _sharing(len(receivers), cluster)),
+        copy_s=_copy_s(copy_bytes, _sharing(len(receivers), cluster), repair_pace(report).bytes_per_s),
         obstacle=_obstacle(receivers, kept_bytes, cluster.replication_factor) if copy_bytes or row.weight else "",
     )
 
@@ -293,7 +300,10 @@ def _moves(report: ClusterReport, cluster: "Cluster") -> list[str]:
     receiving = {name for partition in cluster.partitions for name in partition.adding}
     receivers = max(len(receiving), int(status.get("receivers_planned", 0)))
     text = f"about {shown_bytes(size)} to copy"
-    text += f": {_copy_s(size, receivers)} s if each node gets 20 MiB/s" if size else ""
+    is_repair = any(len(row.in_sync) < len(row.replicas) for row in cluster.partitions if row.adding)
+    nodes = [node for node in report.nodes if node.name in receiving]
+    if size and (pace := _measured_bytes_per_s(nodes, is_repair=is_repair)):
+        text += f": {_copy_s(size, receivers, pace)} s at the measured {shown_bytes(pace)}/s for each node"
     waiting = f"; waiting: {reason}" if reason else ""
     return [f"{counted(moving, 'partition')} in reassignment, {planned:,} more planned, {text}{waiting}"]
 
@@ -320,8 +330,21 @@ def _sharing(receivers: int, cluster: "Cluster") -> int:
     return min(receivers, cluster.replication_factor) if cluster.replication_factor > 1 else receivers
 
 
-def _copy_s(size_bytes: int, receivers: int) -> int:
-    return 1 + size_bytes // (_COPIED_PER_S * max(1, receivers))
+def repair_pace(report: ClusterReport) -> Pace:
+    """Return the pace of a repair. That of moves says nothing about it, because they rest."""
+    measured = _measured_bytes_per_s(report.nodes, is_repair=True)
+    return Pace(measured or _ASSUMED_BYTES_PER_S, is_measured=bool(measured))
+
+
+def _measured_bytes_per_s(nodes: Iterable[NodeReport], *, is_repair: bool) -> int:
+    """Return the mean pace of the last repair or move to these nodes; 0 if none has measured one."""
+    name = "repair_bytes_per_s" if is_repair else "move_bytes_per_s"
+    paces = [pace for node in nodes if (pace := int(node.status.get(name, 0)))]
+    return sum(paces) // len(paces) if paces else 0
+
+
+def _copy_s(size_bytes: int, receivers: int, bytes_per_s: int) -> int:
+    return 1 + size_bytes // (bytes_per_s * max(1, receivers))
 
 
 def _without_leader(cluster: "Cluster", excluded: Container[int]) -> dict[tuple[str, ...], list[int]]:

@@ -21,6 +21,7 @@ from gimmal.cli.admin.redundancy import (
     absent_nodes,
     losses,
     notes,
+    repair_pace,
     too_few_partitions,
     unwritable,
     zone_advice,
@@ -42,6 +43,7 @@ from gimmal.cli.app import (
     print_table,
     print_text,
     resolve_seeds,
+    shown_bytes,
 )
 from gimmal.cli.help_text import CONNECTION
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute
@@ -221,7 +223,7 @@ def health(
     return DONE if is_healthy else FAILED
 
 
-_HEADINGS: Final = ("node lost now", "writes refused", "data lost", "replicas replaced (estimate)")
+_HEADINGS: Final = ("node lost now", "writes refused", "data lost")
 _ZONE_HEADINGS: Final = ("zone or host lost now", "nodes", "writes refused", "data lost", "meta group")
 
 
@@ -230,8 +232,9 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _STATUS_TIMEOUT_S
     """Show what would happen if a node or a zone failed now, for each of them.
 
     Run it before maintenance. It reports whether writes would stop or data would be lost, and how long the other nodes
-    would take to replace the replicas. That time assumes 20 MiB/s per node, and starts when the cluster gives up on the
-    lost node. If each node may fail, it also says whether there are too few partitions to balance the leaders.
+    would take to replace the replicas. That time starts when the cluster gives up on the lost node. It uses the pace
+    of the last repair, or assumes 20 MiB/s per node if no running node has measured one. If each node may fail, it also
+    says whether there are too few partitions to balance the leaders.
     Nodes that share an address and have no zone count as one host, whose loss is shown like that of a zone.
 
     Exits with status 1 if it is not safe to stop a node: the cluster has no majority, a partition has no leader, or
@@ -258,7 +261,10 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _STATUS_TIMEOUT_S
     else:
         if report.outage:
             print_text(report.outage)
-        print_table([_HEADINGS, *(_row(loss) for loss in found)])
+        pace = repair_pace(report)
+        source = "measured" if pace.is_measured else "assumed"
+        replaced = f"replicas replaced ({shown_bytes(pace.bytes_per_s)}/s {source})"
+        print_table([(*_HEADINGS, replaced), *(_row(loss) for loss in found)])
         if zones:
             print_table([("",) * len(_ZONE_HEADINGS), _ZONE_HEADINGS, *map(_zone_row, zones)])
         for text in layout + _advice(found, zones, report):

@@ -371,6 +371,15 @@ def test_each_of_four_nodes_may_fail(monkeypatch: pytest.MonkeyPatch, capsys: py
     assert "in about" in lines[0], "cache can be evicted"
 
 
+def test_doctor_uses_the_pace_of_the_last_repair(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    four = cluster_of(*map(node, ("n1", "n2", "n3", "n4")), partitions=[partition("n1", "n2", "n3")] * 120)
+    _, lines = diagnosed(monkeypatch, capsys, four, repair_bytes_per_s=4 * MIB, move_bytes_per_s=MIB)
+    assert lines[0].endswith("in about 11 s")
+    assert run(capsys, "doctor")[1][0].endswith("replicas replaced (4.0 MiB/s measured)")
+
+
 def test_only_the_neighbours_share_the_replicas_of_a_lost_node(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -496,9 +505,11 @@ def test_moves_are_shown_with_the_reason_of_a_delay() -> None:
     moving = cluster_of(*DRAINING.nodes[:3], node("n5"), partitions=DRAINING.partitions)
     facts: dict[str, int | str] = {"meta_role": "leader", "moves_planned": 7, "moves_wait_for": "n3 is full"}
     facts["replicas_planned"] = 9
+    text = "1 partition in reassignment, 7 more planned, about 10.0 MiB to copy"
+    assert notes(reported(moving, **facts)) == [f"{text}; waiting: n3 is full"], "no time before it is measured"
+    facts |= {"move_bytes_per_s": 2 * MIB, "repair_bytes_per_s": 50 * MIB}
     assert notes(reported(moving, **facts)) == [
-        "1 partition in reassignment, 7 more planned, about 10.0 MiB to copy: 1 s if each node gets 20 MiB/s; "
-        "waiting: n3 is full"
+        f"{text}: 6 s at the measured 2.0 MiB/s for each node; waiting: n3 is full"
     ]
 
 

@@ -5,11 +5,12 @@ from math import inf
 import pytest
 
 from gimmal.replication import snapshot_transfer
+from gimmal.replication.move_pace import ClientActivity, MovePace
 from gimmal.replication.snapshot_transfer import CHUNKS_AHEAD, TRANSFERS_MAX, SnapshotSender
 from gimmal.wire.peer_messages import BLANK, SnapshotAck
 from tests.harness.replicas.replica_group import ReplicaGroup, first_incarnation, state_of
 
-RATE = 1_000.0
+RATE = 100.0
 
 
 @pytest.fixture
@@ -29,7 +30,7 @@ class Sender:
     def __init__(self, group: ReplicaGroup, copy_rate: float = inf) -> None:
         self.group = group
         self.now_s = 0.0
-        self.snapshots = SnapshotSender(copy_rate, group["a"]._pipeline_to)
+        self.snapshots = SnapshotSender(MovePace(copy_rate, ClientActivity()), group["a"]._pipeline_to)
 
     def add(self, partition: int, name: str) -> None:
         replica = self.group.replica("a", partition)
@@ -104,7 +105,7 @@ def test_the_copy_rate_delays_the_next_snapshot_but_no_repair(group: ReplicaGrou
         sender.add(partition, name)
     assert sender.all() == [("b", 0)]
     at_s = sender.snapshots.next_deadline()
-    assert at_s == sender.snapshots.sent_bytes / RATE
+    assert at_s == pytest.approx(sender.snapshots.sent_bytes / RATE, abs=0.1)
     under_replicated(group, 2)
     assert sender.all() == [("d", 2)]
     assert sender.snapshots.next_deadline() == at_s, "repairs do not count"
@@ -112,17 +113,10 @@ def test_the_copy_rate_delays_the_next_snapshot_but_no_repair(group: ReplicaGrou
     assert sender.all() == [("c", 1)]
 
 
-def test_the_copy_rate_does_not_delay_chunks_of_a_started_snapshot(
-    group: ReplicaGroup, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(snapshot_transfer, "CHUNK_BYTES", 20)
-    group.fill("a", 100)
-    group.run(0.1)
-    sender = Sender(group, RATE)
-    sender.add(0, "c")
-    assert sender.all() == [("c", 0)] * 2
-    replica = group.replica("a")
-    assert replica.leader_state is not None
-    ack = SnapshotAck(*BLANK, 0, 1, replica.commit, 2, is_complete=False)
-    sender.snapshots.on_ack(ack, replica.leader_state.followers_by_member[first_incarnation("c")], 0.0)
-    assert sender.all() == [("c", 0)] * 2
+def test_a_repair_does_not_wait_for_the_places_of_moves(group: ReplicaGroup) -> None:
+    sender = Sender(group)
+    for partition, name in enumerate("ccddb"):
+        sender.add(partition, name)
+    assert len(sender.all()) == TRANSFERS_MAX
+    under_replicated(group, 4)
+    assert sender.all() == [("b", 4)]

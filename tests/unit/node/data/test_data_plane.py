@@ -57,6 +57,13 @@ def core() -> DataPlane:
 # -- requests ----------------------------------------------------------------------------
 
 
+def test_a_request_makes_moves_give_way(core: DataPlane) -> None:
+    replica_manager = core.serving.replica_manager
+    assert (replica_manager.clients.is_recent(START.seconds), replica_manager.level) == (False, TABLE.level)
+    execute(core, get(b"a"))
+    assert replica_manager.clients.is_recent(START.seconds)
+
+
 def test_operations_are_executed_in_order(core: DataPlane) -> None:
     assert execute(core, incr(b"k"), get(b"k"), incr(b"k"), kv.delete_command(b"k"), get(b"k")) == [
         *(1, NEW + ONE, 2, True, None)
@@ -348,6 +355,7 @@ def test_the_status_has_all_facts(core: DataPlane) -> None:
         **dict.fromkeys(("moved", "reads_confirmed", "protocol_errors", "expired", "evicted"), 0),
         **dict.fromkeys(("partitions_under_replicated", "uncommitted_bytes", "snapshots_sent", "snapshots_taken"), 0),
         **dict.fromkeys(("replicas_filling", "replicas_to_send", "bytes_to_send", "snapshot_bytes_sent"), 0),
+        **dict.fromkeys(("move_bytes_per_s", "repair_bytes_per_s"), 0),
         **dict.fromkeys(("writes_slowed", "catch_ups_restarted", "replicas_out_of_sync"), 0),
         "replicas_max": limits.PARTITIONS_MAX,
         "restore_percent": 115,

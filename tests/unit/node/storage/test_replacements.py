@@ -142,3 +142,22 @@ def test_a_rewrite_waits_for_a_snapshot_that_is_being_written(group: StoredFollo
         assert group.stored_keys() in (1, KEYS + 1)
     assert disk.rewrite.count == 1
     assert group.stored_keys() == KEYS + 1
+
+
+@pytest.mark.parametrize(
+    ("has_clients", "is_repair", "after_s", "is_small"),
+    [(True, False, 4.0, True), (True, False, 5.0, False), (True, True, 0.0, False), (False, False, 0.0, False)],
+)
+def test_a_moved_replica_is_written_in_single_small_parts_for_a_while(
+    group: StoredFollower, after_s: float, *, has_clients: bool, is_repair: bool, is_small: bool
+) -> None:
+    replica, disk = group.replica("n3"), DiskStream({})
+    assert replica.view is not None
+    replica.view = replica.view._replace(is_under_replicated=is_repair)
+    replica.reset(group.replica("n1").engine, KEYS, 1, 0)
+    disk.follow(replica)
+    assert disk.take({0: replica}, 0.0, has_clients=has_clients) is not None
+    list(disk.on_written(1, 0.0))
+    write = disk.take({0: replica}, after_s, has_clients=has_clients)
+    assert write is not None
+    assert (sum(map(len, write.frames)) < _CHUNK_BYTES) == is_small
