@@ -11,6 +11,7 @@ from benchmarks.harness.record import RESULTS
 from benchmarks.pages import DOCS, replace_section, without_targets
 from benchmarks.scale.messages import messages
 from benchmarks.scale.moves import moves
+from benchmarks.scale.own_cores import own_cores
 from benchmarks.scale.partitions import partitions
 from benchmarks.scale.shards import shards
 from benchmarks.scale.throughput import throughput
@@ -22,6 +23,7 @@ PARTS: dict[str, Callable[[Path, argparse.Namespace], str]] = {
     "partitions": lambda _, options: partitions(options.rounds, options.seconds or 0.5),
     "shards": lambda *_: shards(),
     "moves": lambda image, _: moves(image),
+    "own-cores": lambda *_: own_cores(),
 }
 
 

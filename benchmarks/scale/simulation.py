@@ -33,16 +33,19 @@ _TICK_S, _TIMEOUT_S, _START_S = 0.05, 30.0, 3.0
 
 
 class Simulation:
-    """Nodes that have formed a cluster. `sent` counts the messages between them, by their class."""
+    """Nodes that have formed a cluster. `sent` counts the messages between them, by their class.
 
-    def __init__(self, nodes: int) -> None:
+    `node` and `clients` are subclasses that replace the usual ones.
+    """
+
+    def __init__(self, nodes: int, node: "type[Node] | None" = None, clients: "type[Clients] | None" = None) -> None:
         self.now = 0.0
         self.sent: Counter[type[Message]] = Counter()
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = count()
         names = [f"n{number}" for number in range(1, nodes + 1)]
-        self.nodes = {name: Node(self, name, names) for name in names}
-        self.clients = Clients(self)
+        self.nodes = {name: (node or Node)(self, name, names) for name in names}
+        self.clients = (clients or Clients)(self)
         self.run(_START_S)
 
     def post(self, at: float, action: Callable[[], None]) -> None:
@@ -132,6 +135,9 @@ class Node:
                 self._core.receive_from_node(message, now)
         self._has_turn = False
         self._core.end_turn(self, now)
+        self._plan_next_turn()
+
+    def _plan_next_turn(self) -> None:
         if (due_at := self._core.next_deadline()) < self._timer_at:
             self._timer_at = due_at
             self._simulation.post(max(due_at, self._free_at), partial(self._on_timer, due_at))

@@ -10,6 +10,7 @@ from benchmarks.scale.__main__ import write_page
 from benchmarks.scale.cgroups import Controller, NoLimitsError, Share, find_controller
 from benchmarks.scale.messages import Writers, followers_per_leader, messages_per_write, start_cluster
 from benchmarks.scale.moves import judge
+from benchmarks.scale.own_cores import own_cores
 from benchmarks.scale.throughput import SHARE, report
 
 
@@ -103,10 +104,19 @@ def test_only_a_valid_run_changes_the_page_and_its_chart(tmp_path: Path) -> None
 
 
 def test_the_targets_of_moves_leave_out_the_lost_node() -> None:
-    rows = [{"p99, ms": p99, "longest call, ms": most} for p99, most in (("10", "20"), ("40", "90"), ("900", "999"))]
-    assert "rises by up to 30 ms, and the longest call takes 90 ms" in judge(rows)
-    assert "at most 20 ms is **MISSED**" in judge(rows)
-    assert "at most 250 ms is met" in judge(rows)
+    rows = [
+        {"seconds": "25", "p50, ms": "2.0", "p99, ms": p99, "longest call, ms": longest}
+        for p99, longest in (("10", "20"), ("40", "90"), ("70", "80"), ("900", "999"))
+    ]
+    assert "up to 35 times the steady p50, and the longest call 45 times" in judge(rows)
+    assert "at most 30 times is **MISSED**" in judge(rows)
+    assert "at most 60 times is met" in judge(rows)
+    assert "the drain is met" in judge(rows)
+
+
+@pytest.mark.slow
+def test_nodes_with_cores_of_their_own_join_and_are_drained() -> None:
+    assert "| two nodes are drained |" in own_cores(values=0)
 
 
 def test_a_page_gets_the_measurements_of_a_report_without_its_targets() -> None:
