@@ -6,6 +6,7 @@ from math import inf
 import pytest
 
 from gimmal.replication import snapshot_transfer
+from gimmal.replication.follower import RESEND_AFTER_S
 from gimmal.replication.leader_state import PartitionState, Progress
 from gimmal.replication.move_pace import CLIENTS_FOR_S, SMALL_STEPS, CopyMeter
 from gimmal.replication.replica_manager import ReplicaManager
@@ -126,6 +127,15 @@ def test_a_receiver_reports_its_clients_only_when_all_nodes_know_that_message() 
 def test_senders_share_a_receiver_that_has_clients() -> None:
     assert begun("c", "ab").finish() == pytest.approx(2 * begun("c", "a").finish())
     assert begun("ab", "ab").finish() == pytest.approx(begun("a", "a").finish())
+
+
+def test_a_new_replica_does_not_repeat_the_histories_of_the_others() -> None:
+    move = Move("ab")
+    for partition, name in enumerate("ab"):
+        move.apply_state(row(2, name, name + "c"), "c", partition)
+        assert [packet.target for packet in move.turn("c")] == [name]
+    move.now += RESEND_AFTER_S
+    assert [packet.target for packet in move.turn("c")] == ["a", "b"]
 
 
 def test_long_round_trips_do_not_make_the_rests_longer() -> None:
