@@ -412,6 +412,18 @@ def test_64_partitions_move_to_one_node_at_a_time() -> None:
     }
 
 
+def test_four_leaders_copy_to_one_node_at_a_time() -> None:
+    cluster = RebalancedCluster("abcdefgh", 32)
+    cluster.wait(2)
+    cluster.slow = "z"
+    cluster.join("z", weight=8)
+    cluster.wait(5)
+    assert len({row.leader for row in cluster.table.partitions if "z" in row.adding}) == 4
+    cluster.slow = ()
+    cluster.wait(5)
+    assert (cluster.moving(), cluster.rebalancer.status()["moves_planned"]) == (0, 0)
+
+
 @pytest.mark.slow
 def test_leaders_that_delay_their_transfers_do_not_delay_other_copies(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = RebalancedCluster("a", 256, factor=1)
