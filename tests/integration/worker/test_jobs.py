@@ -42,6 +42,38 @@ def app(gimmal_cluster: LocalCluster) -> Iterator[gimmal.App]:
                 db.queue(queue.name).delete()
 
 
+@pytest.mark.parametrize("is_async_test", [False, True])
+def test_drain_runs_the_jobs_that_were_delayed_when_it_began(app: gimmal.App, is_async_test: bool) -> None:
+    def drain() -> int:
+        return asyncio.run(app.drain_async(delayed=True)) if is_async_test else app.drain(delayed=True)
+
+    @app.job
+    def tick() -> None:
+        tick.using(delay=3600).enqueue()
+
+    @app.job
+    def doze() -> None:
+        raise gimmal.Snooze(3600)
+
+    tick.using(delay=3600).enqueue()
+    doze.enqueue()
+    assert (app.drain(), app.drain(), drain(), drain(), app.drain()) == (1, 0, 2, 2, 0)
+
+
+def test_drain_runs_all_delayed_jobs_of_a_group_key_in_order(app: gimmal.App) -> None:
+    seen: list[int] = []
+    note = app.job(lambda number: seen.append(number), name="note")  # noqa: PLW0108  # a job needs a signature
+    for number in range(5):
+        note.using(delay=3600 - number, group_key="one").enqueue(number)
+    assert (app.drain(delayed=True), seen) == (5, [0, 1, 2, 3, 4])
+
+
+def test_drain_refuses_more_delayed_jobs_than_it_can_list(app: gimmal.App) -> None:
+    app.job(lambda: None, name="many").using(delay=3600).enqueue_many([{}] * 1_000)
+    with pytest.raises(gimmal.InvalidArgument, match="fewer than 1,000"):
+        app.drain(delayed=True)
+
+
 @pytest.mark.parametrize("unique", [False, True])
 def test_a_delay_may_be_a_time_in_any_season(app: gimmal.App, unique: bool) -> None:
     remind = app.job(lambda day: None, name="remind", unique=unique)
