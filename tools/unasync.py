@@ -16,6 +16,8 @@ HEADER = "# Generated from aio/{name} by `python tools/unasync.py`. Change that 
 REPLACEMENTS = (
     (r"\basync (?=def\b|with\b|for\b)", ""),
     (r" *@must_be_awaited\n", ""),
+    (r"\bPendingSubscription\((.*)\)", r"\1"),
+    (r"\bPendingSubscription\b", "Subscription"),
     (r"\banext\b", "next"),
     (r"\bAwaitable\[(\w+(?:\[\w+\])?)\]", r"\1"),
     (r"\b__a(?=enter__|exit__|iter__|next__)", "__"),

@@ -10,7 +10,7 @@ from gimmal.client.aio.consumer import AsyncConsumer
 from gimmal.client.aio.network import AsyncNetworkClient
 from gimmal.client.aio.producer import AsyncProducer
 from gimmal.client.aio.queue import AsyncQueue, type_of
-from gimmal.client.aio.subscription import AsyncSubscription
+from gimmal.client.aio.subscription import AsyncSubscription, PendingSubscription
 from gimmal.client.aio.transaction import AsyncTransaction, until_committed
 from gimmal.client.arguments import (
     DEFAULT_GROUP,
@@ -281,7 +281,7 @@ class AsyncOperations(AsyncCollections):
         return await self._run(self._commands.publish(channel_bytes(channel), messages), timeout)
 
     @overload
-    async def subscribe(
+    def subscribe(
         self,
         channel: Key,
         callback: Callable[[Any], Any] | None = None,
@@ -291,10 +291,10 @@ class AsyncOperations(AsyncCollections):
         max_pending: int = 10_000,
         overflow: Overflow = "drop_oldest",
         timeout: Duration | None = None,
-    ) -> AsyncSubscription: ...
+    ) -> PendingSubscription[Any]: ...
 
     @overload
-    async def subscribe(
+    def subscribe(
         self,
         channel: Key,
         callback: Callable[[Value], Any] | None = None,
@@ -305,9 +305,9 @@ class AsyncOperations(AsyncCollections):
         max_pending: int = 10_000,
         overflow: Overflow = "drop_oldest",
         timeout: Duration | None = None,
-    ) -> AsyncSubscription[Value]: ...
+    ) -> PendingSubscription[Value]: ...
 
-    async def subscribe(
+    def subscribe(
         self,
         channel: Key,
         callback: Callable[[Any], Any] | None = None,
@@ -318,7 +318,7 @@ class AsyncOperations(AsyncCollections):
         max_pending: int = 10_000,
         overflow: Overflow = "drop_oldest",
         timeout: Duration | None = None,
-    ) -> AsyncSubscription:
+    ) -> PendingSubscription[Any]:
         """Subscribe to a channel. The subscription receives the messages that are published after this call returns.
 
         Iterate over the subscription to get each `ChannelMessage(channel, payload)` in order. If messages were missed,
@@ -344,7 +344,7 @@ class AsyncOperations(AsyncCollections):
 
         Example:
             ```python
-            async with await db.subscribe("news.*", pattern=True) as news:
+            async with db.subscribe("news.*", pattern=True) as news:
                 assert await db.publish("news.sport", {"goals": 1}) == 1
                 assert await news.get(timeout=5.0) == gimmal.ChannelMessage("news.sport", {"goals": 1})
             ```
@@ -352,7 +352,8 @@ class AsyncOperations(AsyncCollections):
         check_callbacks(callback, on_gap, awaits=True)
         topic, inbox = inbox_for(channel, max_pending, overflow, pattern=pattern)
         values = self._values.typed(type)
-        return await self._subscribe(topic, inbox, values, callback, on_gap, self._timeout_or_default(timeout))
+        timeout_s = self._timeout_or_default(timeout)
+        return PendingSubscription(self._subscribe(topic, inbox, values, callback, on_gap, timeout_s))
 
     # -- the cluster ------------------------------------------------------------------------------------------
 

@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any, Final, Generic, Self
 
 from gimmal.client.arguments import ProcessBound
@@ -24,7 +24,7 @@ _CALLS_FOR_S: Final = 0.005
 
 
 class AsyncSubscription(ProcessBound, Generic[Value_co]):
-    """A subscription to a channel or pattern. Create it with `db.subscribe`.
+    """A subscription to a channel or pattern. Create it with `async with db.subscribe(...)`, or await that call.
 
     `async for event in subscription` yields each `ChannelMessage` in order, and a `Gap` where messages were missed.
 
@@ -33,7 +33,7 @@ class AsyncSubscription(ProcessBound, Generic[Value_co]):
 
     Example:
         ```python
-        async with await db.subscribe("news") as news:
+        async with db.subscribe("news") as news:
             await db.publish("news", "first")
             async for event in news:
                 assert event.payload == "first"
@@ -140,6 +140,35 @@ class AsyncSubscription(ProcessBound, Generic[Value_co]):
 
     async def __aexit__(self, *_: object) -> None:
         await self.unsubscribe()
+
+
+class PendingSubscription(Coroutine[Any, Any, AsyncSubscription[Value_co]]):
+    """What `subscribe` returns: a coroutine that `async with` can also enter without an `await`."""
+
+    def __init__(self, subscribing: Coroutine[Any, Any, AsyncSubscription[Value_co]]) -> None:
+        self._subscribing = subscribing
+
+    def __await__(self) -> Generator[Any, None, AsyncSubscription[Value_co]]:
+        return self._subscribing.__await__()
+
+    def send(self, value: Any, /) -> Any:
+        """Resume the coroutine, as a task does."""
+        return self._subscribing.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        """Raise an error in the coroutine, as a cancelled task does."""
+        return self._subscribing.throw(*error)
+
+    def close(self) -> None:
+        """Abandon the coroutine."""
+        self._subscribing.close()
+
+    async def __aenter__(self) -> AsyncSubscription[Value_co]:
+        self._subscription = await self._subscribing
+        return self._subscription
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._subscription.unsubscribe()
 
 
 async def listen(receiver: "Receiver", topic: bytes, inbox: Inbox, timeout: float) -> "SubscriptionState":

@@ -288,7 +288,7 @@ class Operations(Collections):
         max_pending: int = 10_000,
         overflow: Overflow = "drop_oldest",
         timeout: Duration | None = None,
-    ) -> Subscription: ...
+    ) -> Subscription[Any]: ...
 
     @overload
     def subscribe(
@@ -315,7 +315,7 @@ class Operations(Collections):
         max_pending: int = 10_000,
         overflow: Overflow = "drop_oldest",
         timeout: Duration | None = None,
-    ) -> Subscription:
+    ) -> Subscription[Any]:
         """Subscribe to a channel. The subscription receives the messages that are published after this call returns.
 
         Iterate over the subscription to get each `ChannelMessage(channel, payload)` in order. If messages were missed,
@@ -349,7 +349,8 @@ class Operations(Collections):
         check_callbacks(callback, on_gap, awaits=False)
         topic, inbox = inbox_for(channel, max_pending, overflow, pattern=pattern)
         values = self._values.typed(type)
-        return self._subscribe(topic, inbox, values, callback, on_gap, self._timeout_or_default(timeout))
+        timeout_s = self._timeout_or_default(timeout)
+        return self._subscribe(topic, inbox, values, callback, on_gap, timeout_s)
 
     # -- the cluster ------------------------------------------------------------------------------------------
 

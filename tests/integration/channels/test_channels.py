@@ -53,6 +53,24 @@ def test_what_another_client_publishes_at_once_arrives(
                 assert subscription.get(LONG_S) == gimmal.ChannelMessage(channel, number)
 
 
+def test_asyncio_can_enter_subscribe_or_run_it_as_a_task(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
+    async def use() -> None:
+        async with gimmal_cluster.connect_async(timeout=LONG_S) as client:
+            async with client.subscribe(gimmal_prefix, type=int) as entered:
+                assert await client.publish(gimmal_prefix, 1) == 1
+                assert await entered.get(LONG_S) == gimmal.ChannelMessage(gimmal_prefix, 1)
+            assert [event async for event in entered] == []  # it has ended
+
+            cancelled = asyncio.create_task(client.subscribe(gimmal_prefix))
+            cancelled.cancel()
+            async with await asyncio.create_task(client.subscribe(gimmal_prefix)) as awaited:
+                await client.publish(gimmal_prefix, 2)
+                assert await awaited.get(LONG_S) == gimmal.ChannelMessage(gimmal_prefix, 2)
+            assert cancelled.cancelled()
+
+    asyncio.run(use())
+
+
 @pytest.mark.slow
 def test_the_same_for_asyncio(gimmal_cluster: LocalCluster, gimmal_prefix: str, full: bool) -> None:
     async def use() -> None:
