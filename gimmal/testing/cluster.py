@@ -95,7 +95,7 @@ class ControlledCluster(ABC):
         """Start another node, wait until it has joined the cluster, and return its name.
 
         Raises:
-            NoRoute: it did not join within 60 s; the message has the last lines of its log.
+            NoRoute: it did not join within 60 s, or a `start_timeout`. The message has the last lines of its log.
         """
         self._check_open()
         self._last_number += 1

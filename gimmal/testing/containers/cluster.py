@@ -7,8 +7,10 @@ loopback. The cluster chooses these, because Docker would choose others each tim
 import atexit
 import math
 import signal
+import socket
 import subprocess
 import time
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Interface
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from testcontainers.core.network import Network
 
 _PUBSUB_PORT: Final = CLIENT_PORT + 2
+_CONNECT_TIMEOUT_S: Final = 2.0
 _PAUSE_TIMEOUT_S: Final = 10.0
 _POLL_INTERVAL_S: Final = 0.05
 _SIGNALLED: Final = 128
@@ -40,7 +43,9 @@ class ContainerCluster(ControlledCluster):
 
     Its methods and options have the meanings of those of `LocalCluster`, so one test can run on both. It needs the
     extra `containers`, and a Docker engine on this machine that has `image`. All nodes are ready when the constructor
-    returns. They need no credentials, and their ports are published on loopback only.
+    returns. They need no credentials, and their ports are published on loopback only. That is the loopback of Docker's
+    host, so tests that run in a container themselves need `--network=host`. `start_timeout` is how many seconds the
+    constructor and `add_node` wait for their nodes.
 
     The first call of `isolate`, `partition` or `slow` starts a helper container with the privileges to change the
     networks of other containers. These faults act on packets. So a one-way partition soon blocks connections in both
@@ -49,7 +54,7 @@ class ContainerCluster(ControlledCluster):
     Raises:
         ConfigError: the extra, the engine or the image is missing.
         InvalidArgument: an argument is out of range.
-        NoRoute: a node did not start within 60 s; the message has the last lines of its log.
+        NoRoute: a node did not start in time, or its port cannot be reached. The message has the end of its log.
 
     Example:
         ```python
@@ -79,8 +84,10 @@ class ContainerCluster(ControlledCluster):
         lost_after_s: Duration | None = None,
         data_dir: bool = False,
         log_level: Literal["debug", "info", "warning", "error"] = "info",
+        start_timeout: Duration = START_TIMEOUT_S,
     ) -> None:
         super().__init__(nodes, partitions)
+        self._start_timeout_s = seconds("start_timeout", start_timeout, may_be_infinite=True)
         if data_dir not in (True, False):
             raise InvalidArgument("cannot keep the data of containers in a directory: data_dir is True or False")
         settings = {
@@ -104,7 +111,7 @@ class ContainerCluster(ControlledCluster):
             self._network = self._engine.create_network()
             for name in self.names:
                 self._launch(name, f"--expect={nodes}")
-            self.wait_healthy(START_TIMEOUT_S)
+            self._wait_for_start(self.names, self._checks.check_healthy)
         except BaseException:
             self.close()
             raise
@@ -121,7 +128,17 @@ class ContainerCluster(ControlledCluster):
 
     def _join(self, name: str) -> None:
         self._launch(name)
-        self._checks.wait(lambda: self._checks.check_serving(name), START_TIMEOUT_S)
+        self._wait_for_start([name], lambda: self._checks.check_serving(name))
+
+    def _wait_for_start(self, names: Sequence[str], check: Callable[[], object]) -> None:
+        def check_with_ports() -> None:
+            for name in names:
+                self._checks.check_lives(name)
+            for name in names:
+                _check_port(name, self._places[name].ports()[0])
+            check()
+
+        self._checks.wait(check_with_ports, self._start_timeout_s)
 
     def _launch(self, name: str, *flags: str) -> None:
         (self._places[name],) = free_places(1)
@@ -187,6 +204,18 @@ class ContainerCluster(ControlledCluster):
 
     def _remove_nodes(self) -> None:
         self._engine.close()
+
+
+def _check_port(name: str, port: int) -> None:
+    """Check that a published port accepts connections. If it does not, the log of the node shows nothing wrong."""
+    try:
+        socket.create_connection(("127.0.0.1", port), _CONNECT_TIMEOUT_S).close()
+    except OSError as error:
+        reason = (
+            f"{error}. Docker publishes the port on the loopback of its own host. So use an engine on this machine, "
+            "and if the tests run in a container, start that with --network=host"
+        )
+        raise NotYet(name, f"runs, but could not be reached at 127.0.0.1:{port}", reason) from None
 
 
 class _ContainerProcess:
