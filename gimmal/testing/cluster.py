@@ -173,7 +173,7 @@ class ControlledCluster(ABC):
         """Remove a stopped or killed node for good, and wait until the others have its replicas.
 
         Raises:
-            InvalidArgument: the node is running.
+            InvalidArgument: the node is running, or no other one is.
             NoRoute: the cluster has not removed it in time.
         """
         self._check_name(name)
@@ -184,9 +184,11 @@ class ControlledCluster(ABC):
         del self._places[name]
 
     def _remove_replicas(self, name: str, timeout: Duration, *, is_failed: bool) -> None:
+        others = [self._places[other].client for other in self._processes if other != name]
+        if not others:
+            raise InvalidArgument(f"cannot remove the replicas of node {name}: no other node is running")
         with self.connect() as client:
-            (address, *_) = (self._places[other].client for other in self._processes if other != name)
-            drain = partial(self._checks.drain_node, client, address, name, is_failed=is_failed)
+            drain = partial(self._checks.drain_node, client, others[0], name, is_failed=is_failed)
             self._checks.wait(drain, timeout, _POLL_INTERVAL_S)
             self._checks.wait(lambda: check_left(client, name, is_removed=is_failed), timeout, _POLL_INTERVAL_S)
         self._leaders_until = 0.0

@@ -325,3 +325,12 @@ def test_invalid_faults_are_refused_and_not_written(gimmal_cluster: LocalCluster
         with pytest.raises(InvalidArgument, match="from 0 and at most 60"):
             gimmal_cluster.slow("n1", "n2", delay)
     assert gimmal_cluster._faults.file.read_bytes() == before
+
+
+def test_the_only_node_can_be_neither_drained_nor_forgotten() -> None:
+    with LocalCluster(1) as cluster:
+        with pytest.raises(InvalidArgument, match="no other node is running"):
+            cluster.drain("n1")
+        cluster.kill("n1")
+        with pytest.raises(InvalidArgument, match="no other node is running"):
+            cluster.forget("n1")
