@@ -16,6 +16,7 @@ import pytest
 import gimmal
 import gimmal.testing
 from gimmal.node.config import load_config
+from gimmal.store.footprint import CACHE_OVERHEAD_BYTES
 from tests import doc_pages, doc_reader
 
 pytestmark = [pytest.mark.processes, pytest.mark.quick]
@@ -140,6 +141,11 @@ def test_the_chart_on_failover_shows_the_present_table() -> None:
 
     image = page.IMAGE.read_text(encoding="utf-8")
     assert page.stamp_of(page.read_table()) in image, "run: python -m benchmarks.failover.page"
+
+
+def test_the_guide_for_memory_names_what_a_cache_key_costs() -> None:
+    page = (ROOT / "docs/how-to/memory.md").read_text(encoding="utf-8")
+    assert f"cache takes another {CACHE_OVERHEAD_BYTES} bytes" in page
 
 
 def test_the_readme_has_rows_of_the_page_on_performance() -> None:
