@@ -49,8 +49,9 @@ def _name(path: Path) -> str:
 
 
 def _marks_of(page: Path) -> list[pytest.MarkDecorator]:
-    """The output on this page is different if a node stalls."""
-    return [pytest.mark.alone] if _name(page) == "docs/how-to/operations.md" else []
+    if _name(page) == "docs/how-to/operations.md":  # its output is different if a node stalls
+        return [pytest.mark.alone]
+    return [] if _name(page) == "README.md" else [pytest.mark.periphery]
 
 
 @pytest.mark.parametrize("path", [*PAGES, ARCHITECTURE, ROOT / "CHANGELOG.md", ROOT / "SECURITY.md"], ids=_name)

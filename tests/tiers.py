@@ -1,8 +1,11 @@
-"""Decides when each test runs, and runs the stages of `make test-all`: `python -m tests.tiers [options of pytest]`.
+"""Decides when each test runs, and runs the stages of `make test-all`: `python -m tests.tiers PART [pytest options]`.
 
 There are two tiers. `make test`, like a plain `pytest`, is for each commit. `make test-all` has the rest. It runs
 in stages, one pytest command after the other, because tests that compute would take the CPU from nodes that have to
 reply in time. Only the long simulations run beside the other stages, on the CPU time that those leave unused.
+
+Each stage belongs either to the gate, which each change has to pass, or is postponed until the full run before a
+release. So PART is `gate`, `postponed`, `all`, or the name of one stage.
 
 The marks of a test decide its stages. `pyproject.toml` describes them, and a test has some of them from its folder.
 """
@@ -36,20 +39,29 @@ class Stage(NamedTuple):
     in_background: bool = False
     # The tests and the processes that they start use the compiled wheel, as most users do.
     is_compiled: bool = False
+    # The gate leaves the stage out.
+    is_postponed: bool = False
 
 
 RULES: Final = Stage("rules")  # make check
 QUICK: Final = Stage("quick")  # make test
 SLOW: Final = Stage("slow", 2)
 PROCESSES: Final = Stage("processes", 4, is_compiled=True)  # more workers than cores, because these tests often wait
-ALONE: Final = Stage("alone", is_compiled=True)
+PERIPHERY: Final = Stage("periphery", 4, is_compiled=True, is_postponed=True)
+ALONE: Final = Stage("alone", is_compiled=True, is_postponed=True)
 SOURCE_ONLY: Final = Stage("source-only")
 WHEEL: Final = Stage("wheel", 2, is_compiled=True)
-BUILDS: Final = Stage("builds", 2, "loadfile")  # each file builds once, in a fixture
+BUILDS: Final = Stage("builds", 2, "loadfile", is_postponed=True)  # each file builds once, in a fixture
 SIMULATIONS: Final = Stage("simulations", 2, in_background=True, is_compiled=True)
 
-SECOND_TIER: Final = (SLOW, PROCESSES, ALONE, SOURCE_ONLY, WHEEL, BUILDS, SIMULATIONS)
+SECOND_TIER: Final = (SLOW, PROCESSES, PERIPHERY, ALONE, SOURCE_ONLY, WHEEL, BUILDS, SIMULATIONS)
 STAGES: Final = {stage.name: stage for stage in (RULES, QUICK, *SECOND_TIER)}
+PARTS: Final = {
+    "all": SECOND_TIER,
+    "gate": tuple(stage for stage in SECOND_TIER if not stage.is_postponed),
+    "postponed": tuple(stage for stage in SECOND_TIER if stage.is_postponed),
+    **{stage.name: (stage,) for stage in SECOND_TIER},
+}
 
 FOLDERS_BY_MARK: Final = {
     "simulated": (
@@ -66,6 +78,7 @@ FOLDERS_BY_MARK: Final = {
     "also_compiled": ("unit/wire", "transcripts"),
     "slow": ("unit/benchmarks",),
     "processes": ("integration", "contrib"),
+    "periphery": ("contrib", "integration/benchmarks", "integration/monitoring"),
     "builds": ("docker",),
     "on_request": ("docker/long", "kubernetes"),
 }
@@ -80,7 +93,9 @@ def stages_of(marks: Set[str]) -> set[Stage]:
     if "builds" in marks:
         return {BUILDS}
     if "processes" in marks:
-        stage = ALONE if "alone" in marks else PROCESSES
+        stage = PERIPHERY if "periphery" in marks else PROCESSES
+        if "alone" in marks:
+            stage = ALONE
         if "source_only" in marks:
             stage = SOURCE_ONLY
         return {stage, QUICK} if "quick" in marks and "slow" not in marks else {stage}
@@ -160,13 +175,13 @@ def _lower_priority(pid: int) -> None:
             Path(f"/proc/{pid}/autogroup").write_text("19")
 
 
-def run(options: Sequence[str]) -> bool:
-    """Run the stages of the second tier, also after a test has failed. Return whether they passed.
+def run(stages: Sequence[Stage], options: Sequence[str]) -> bool:
+    """Run stages of the second tier, also after a test has failed. Return whether they passed.
 
     The summary gives the time by which each stage has lengthened the run.
     """
     statuses, summary = [], []
-    commands = {stage: command_of(stage, options) for stage in SECOND_TIER}
+    commands = {stage: command_of(stage, options) for stage in stages}
     with ExitStack() as stack:
         finish = {one: stack.enter_context(in_background(commands[one])) for one in commands if one.in_background}
         for stage, command in commands.items():
@@ -184,10 +199,14 @@ def run(options: Sequence[str]) -> bool:
 
 
 def main() -> int:
-    """Run the second tier with the options of the command line, and return the exit status."""
+    """Run the part of the second tier that the command line names, and return the exit status."""
+    part, *options = sys.argv[1:] or [""]
+    if part not in PARTS:
+        print(f"There is no part {part!r}. Choose one of: {', '.join(PARTS)}", file=sys.stderr)
+        return 2
     # Ctrl-C also reaches pytest, which needs time to remove its containers and then reports the interruption.
     signal.signal(signal.SIGINT, lambda *_: None)
-    return 0 if run(sys.argv[1:]) else 1
+    return 0 if run(PARTS[part], options) else 1
 
 
 if __name__ == "__main__":

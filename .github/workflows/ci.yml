@@ -25,9 +25,14 @@ jobs:
       - uses: docker://rhysd/actionlint:1.7.12
 
   # The job is not root, so .ci/run installs nothing. The runner has make, a compiler, Docker, Helm, PHP, PostgreSQL and Chrome.
+  # Together, these stages are `.ci/run --all`.
   tests:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [demo, check, quick, slow, processes, periphery, alone, source-only, wheel, builds, simulations, seeds]
     steps:
       - uses: actions/checkout@v6
         with:
@@ -40,16 +45,28 @@ jobs:
       - run: make .venv/.dev && .venv/bin/pip install uwsgi
       # One test builds a network of three machines in a user namespace, which Ubuntu forbids by default.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - run: .ci/run
-      - if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
-        run: make mutants
-      - uses: actions/upload-artifact@v6
+      - run: .ci/run --stage=${{ matrix.stage }}
+      - if: matrix.stage == 'builds'
+        uses: actions/upload-artifact@v6
         with:
           name: sdist-and-pure-wheel
           path: |
             dist/*.tar.gz
             dist/*-none-any.whl
           if-no-files-found: error
+
+  mutants:
+    if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make mutants
 
   # Many tests read /proc, so macOS runs only the demo, which fails if the cluster loses data.
   macos-demo:
@@ -170,7 +187,7 @@ jobs:
   # It runs no code of the repository, because it may publish. The job `image` has checked that the tag names the version.
   publish:
     if: github.event_name == 'push' && github.ref_type == 'tag' && vars.PUBLISH_TO_PYPI == 'true'
-    needs: [workflows, tests, kubernetes, image, versions, compiled-wheels]
+    needs: [workflows, tests, mutants, kubernetes, image, versions, compiled-wheels]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     environment: pypi

@@ -28,7 +28,7 @@ from tests.integration.monitoring.browser import NEEDS_CHROMIUM, chromium, click
 from tests.integration.waiting import wait_until
 from tests.integration.worker.workers import environment_for
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.periphery]
 
 
 @pytest.fixture(scope="module", params=["local store", "cluster"])
