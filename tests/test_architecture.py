@@ -5,6 +5,7 @@ that is not core. Under `if TYPE_CHECKING:` everything may be named.
 """
 
 import ast
+import re
 import subprocess
 import sys
 import tomllib
@@ -235,3 +236,24 @@ def test_importing_gimmal_loads_the_client_only() -> None:
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     heavy = ("gimmal.node", "gimmal.cli", "gimmal.testing", "typer", "rich", "pydantic", "pytest")
     assert [name for name in done.stdout.split() if name.startswith(heavy)] == []
+
+
+def defined_names(body: list[ast.stmt], prefix: str = "") -> Iterator[str]:
+    """Yield the classes, functions, methods and annotated names of a module or class."""
+    for node in body:
+        if isinstance(node, ast.AnnAssign):
+            yield prefix + ast.unparse(node.target)
+        elif isinstance(node, ast.FunctionDef):
+            yield prefix + node.name
+        elif isinstance(node, ast.ClassDef):
+            yield prefix + node.name
+            yield from defined_names(node.body, f"{prefix}{node.name}.")
+
+
+def test_the_ten_first_files_have_what_the_page_says_to_read() -> None:
+    page = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
+    rows = re.findall(r"^\| \d+ \| \[.*\]\((gimmal/\S+)\) \|.*\| (.*) \|$", page, re.MULTILINE)
+    assert len(rows) == 10
+    for file, cell in rows:
+        defined = set(defined_names(ast.parse((ROOT / file).read_text(encoding="utf-8")).body))
+        assert set() < set(re.findall(r"`(\S+)`", cell)) <= defined, f"ARCHITECTURE.md names what {file} lacks"
