@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from gimmal.client.core.calls import Call
 from gimmal.types import Operation
+from gimmal.wire.commands import COMMANDS
 
 HOLD_MAX_S: Final = 0.1
 """How long after the earlier writes the hold ends without a reply. Those may wait for a lock, or be lost."""
@@ -28,12 +29,15 @@ def may_hold(queue: list[Operation], call_by_number: dict[int, Call[Any]]) -> bo
     """Return whether the operations for a node may wait, given all open operations of the client.
 
     One that may not wait takes all others along, so that the operations for a node keep their order. That is a read, a
-    write that no caller waits for, or one with so short a timeout that the hold would take much of it.
+    write that no caller waits for, or one with so short a timeout that the hold would take much of it. Nor may a
+    transaction wait: the writes in flight may be waiting for its locks, and then no reply ends the hold.
     """
     if len(call_by_number) <= BUSY_OPERATIONS or len(queue) >= FULL_BATCH:
         return False
     for operation in queue:
         call = call_by_number.get(operation[0])
         if call is None or not (call.is_write and call.may_be_held and call.timeout >= _TIMEOUT_MIN_S):
+            return False
+        if COMMANDS[operation[5][0]].has_steps:
             return False
     return True

@@ -2,8 +2,11 @@
 
 import pytest
 
+from gimmal.client.core.calls import GatherCall
 from gimmal.client.core.hold import BUSY_OPERATIONS, FULL_BATCH, HOLD_MAX_S
+from gimmal.store.transactions.commands import commit_command, prepare_command
 from gimmal.wire.messages import Reply, Request
+from tests.harness.cluster.data_planes import incr
 from tests.harness.cluster.fake_network import DROP, Outcome, World, only_towards
 
 NODE, OTHER_NODE = "h1:1", "h2:1"
@@ -91,6 +94,25 @@ def test_an_operation_that_may_not_wait_takes_the_held_writes_along(reason: str)
     else:
         writer.client.incr(key)
     assert writer.send() == [3]
+
+
+def test_a_commit_does_not_wait_behind_writes_that_wait_for_its_lock() -> None:
+    world = World()
+    client, (key,), transaction = world.writer(), world.keys_of(NODE, 1), bytes(16)
+    locked = world.partition(key)
+    other_key = next(other for other in world.keys_of(NODE, 20) if world.partition(other) != locked)
+    coordinator = world.partition(other_key)
+    prepare = prepare_command(transaction, (incr(key.encode()),), coordinator=coordinator, hold_ms=2_000)
+    prepared = client.call(lambda _: GatherCall([(locked, prepare)]))
+    world.run(HOLD_MAX_S)
+    ((_, deadline_ms, _),) = prepared.result()
+    writes = [client.incr(key) for _ in range(BUSY_OPERATIONS)]
+    world.run(HOLD_MAX_S / 10)
+    assert not any(write.is_done for write in writes)
+    commit = commit_command(transaction, (incr(other_key.encode()),), deadline_ms=deadline_ms, participants=(locked,))
+    client.call(lambda _: GatherCall([(coordinator, commit)])).call.may_be_held = True
+    world.run(HOLD_MAX_S / 2)
+    assert all(write.is_done for write in writes)
 
 
 def test_a_client_that_closes_holds_nothing_back() -> None:
