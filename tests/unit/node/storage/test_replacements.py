@@ -161,3 +161,23 @@ def test_a_moved_replica_is_written_in_single_small_parts_for_a_while(
     write = disk.take({0: replica}, after_s, has_clients=has_clients)
     assert write is not None
     assert (sum(map(len, write.frames)) < _CHUNK_BYTES) == is_small
+
+
+@pytest.mark.parametrize("cause", ["a replica fails", "it is in sync", "a new leader sends entries"])
+def test_a_moved_replica_stops_giving_way(group: StoredFollower, cause: str) -> None:
+    replica, disk = group.replica("n3"), DiskStream({})
+    assert replica.view is not None
+    replica.view = replica.view._replace(is_under_replicated=False)
+    replica.reset(group.replica("n1").engine, KEYS, 1, 0)
+    disk.follow(replica)
+    assert disk.take({0: replica}, 0.0, has_clients=True) is not None
+    list(disk.on_written(1, 0.0))
+    if cause == "a replica fails":
+        replica.view = replica.view._replace(is_under_replicated=True)
+    elif cause == "it is in sync":
+        replica.view = replica.view._replace(in_sync=replica.view.assigned)
+    else:  # the replies for all partitions wait from now on
+        disk.follow(replica, (0, 2, KEYS, 1, KEYS, ()))
+    write = disk.take({0: replica}, 0.0, has_clients=True)
+    assert write is not None
+    assert sum(map(len, write.frames)) > _CHUNK_BYTES
