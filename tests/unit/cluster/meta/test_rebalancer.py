@@ -529,6 +529,21 @@ def test_reassignments_that_take_long_are_logged_once_a_minute() -> None:
     assert [line.partition("partition ")[0] for line in cluster.lines[1:]] == [slow.partition("partition ")[0]] * 2
 
 
+@pytest.mark.slow
+def test_long_reassignments_are_not_logged_while_others_end() -> None:
+    cluster = RebalancedCluster("abc", 16)
+    cluster.wait(2)
+    cluster.slow = "de"
+    cluster.join("d")
+    cluster.join("e")
+    cluster.wait(50)
+    cluster.slow = "d"
+    cluster.wait(50)
+    assert not [line for line in cluster.lines if "in progress" in line]
+    cluster.wait(20)
+    assert [line for line in cluster.lines if "in progress" in line]
+
+
 def test_a_rebalancer_that_does_not_lead_is_idle() -> None:
     cluster = RebalancedCluster("abc", 16)
     cluster.join("d")
