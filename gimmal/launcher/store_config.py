@@ -5,6 +5,7 @@ The caller holds `node.lock`.
 
 import re
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -45,7 +46,7 @@ def prepare(directory: StoreDirectory) -> NodeConfig:
     file = directory.config_file
     if not file.exists():
         _create(directory)
-    config = load_config({}, {}, file)
+    config = _load(file)
     if config.data_dir is None:
         raise ConfigError(f"{file} has no setting 'data_dir': correct the file, or delete it to get the defaults")
     text = file.read_text(encoding="utf-8")
@@ -56,7 +57,13 @@ def prepare(directory: StoreDirectory) -> NodeConfig:
     if own_text == text and all(map(can_listen, range(port, port + _PORT_COUNT))):
         return config
     _replace(file, _OWN_PORT.sub(str(free_run(_PORT_COUNT)), own_text))
-    return load_config({}, {}, file)
+    return _load(file)
+
+
+def _load(file: Path) -> NodeConfig:
+    """Return the settings. Users read from shared memory, so the node has a read port only if the file names one."""
+    config = load_config({}, {}, file)
+    return replace(config, read_port=config.read_port or 0)
 
 
 def _create(directory: StoreDirectory) -> None:

@@ -55,6 +55,7 @@ _FROM_STATUS: Final = {
     "disk_bytes": ("disk_bytes", "Size of the stored replicas."),
     "disk_free_bytes": ("disk_free_bytes", "Free space for the data directory."),
     "connections": ("connections", "Connections of clients and subscribers."),
+    "read_connections": ("read_connections", "Connections of clients to the read port."),
     "connections_max": ("connections_limit", "The setting connections_max."),
     "connections_refused": ("connections_refused_total", "Connections closed at a limit."),
     "keys_refused": ("authentication_failures_total", "Connections refused because of their credentials."),

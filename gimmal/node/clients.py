@@ -272,7 +272,7 @@ class Replies:
 
         A read has changed nothing, so it is also refused if the unread replies of all clients leave no room for it.
         """
-        size_bytes = size_of(result) if type(result) is tuple else len(result) if type(result) is bytes else 0
+        size_bytes = size_of_result(result)
         if size_bytes > limits.REPLY_BYTES_MAX:
             self.refuse(
                 peer,
@@ -296,22 +296,26 @@ class Replies:
         if type(result) is Refused:
             self.refuse(peer, number, result.refusal, result.text)
             return
+        self.count_hits(code, result)
+        self.add(peer, number, result, is_read=True)
+
+    def count_hits(self, code: int, result: Any) -> None:
+        """Count the keys that a read with the command `code` has found and missed."""
         if code == GET:
             if result is None:
                 self.misses += 1
             else:
                 self.hits += 1
         elif code == GET_MANY:
-            self._count_hits(result)
+            self._count_records(result)
         elif code == VERSIONED[GET]:
             _, _, record = result
-            self._count_hits((record,))
+            self._count_records((record,))
         elif code == VERSIONED[GET_MANY]:
             _, _, records = result
-            self._count_hits(records)
-        self.add(peer, number, result, is_read=True)
+            self._count_records(records)
 
-    def _count_hits(self, records: tuple[Any, ...]) -> None:
+    def _count_records(self, records: tuple[Any, ...]) -> None:
         misses = records.count(None)
         self.misses += misses
         self.hits += len(records) - misses
@@ -341,6 +345,11 @@ class Replies:
             cluster, source, destination, version = self._header()
             reply = Reply(cluster, source, destination, version, flow_token, numbers, results, refusals)
             self._outbox.append((peer, reply))
+
+
+def size_of_result(result: object) -> int:
+    """Return the approximate size of the values in a result."""
+    return size_of(result) if isinstance(result, tuple) else len(result) if isinstance(result, bytes) else 0
 
 
 def size_of(result: tuple[Any, ...]) -> int:

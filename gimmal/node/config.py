@@ -44,6 +44,8 @@ _NAME_MAX: Final = 63
 CLIENT_PORT: Final = 7700
 _PORT_OFFSETS: Final = {"client": 0, "peer": 1, "pubsub": 2}
 """The ports of a node, counted from the one in `listen` or `advertise`."""
+READ_PORT_OFFSET: Final = 4
+"""The default read port, counted from the client port. By convention, HTTP has the one before it."""
 _HOST_AND_PORT: Final = re.compile(r"(?P<host>[\w.-]+|\*|\[[\w:.%-]+\])(:(?P<port>[0-9]{1,5}))?", re.ASCII)
 _WILDCARDS: Final = ("0.0.0.0", "*", "[::]")  # noqa: S104 - the node refuses them
 CLUSTER_KEY: Final = "GIMMAL_CLUSTER_KEY"
@@ -104,6 +106,15 @@ def _parse_http(value: Any) -> str | None:
     """Parse an address, or a port on loopback. An empty text turns HTTP off."""
     text = str(value)
     return parse_address(text if ":" in text else f"127.0.0.1:{text}") if text else None
+
+
+def _parse_read_port(value: Any) -> int:
+    """Parse a port, or `off`, for which it returns 0."""
+    if value == "off":
+        return 0
+    if not re.fullmatch(r"[0-9]{1,5}", str(value)) or not 0 < int(value) < 65_536:
+        raise ValueError("expected a port from 1 to 65535, or off")
+    return int(value)
 
 
 def is_loopback(address: str) -> bool:
@@ -388,6 +399,12 @@ class NodeConfig:
     )
     peer: str = setting("127.0.0.1:7701", _ADDRESS, "Listen address for other nodes.", unset="--listen, port + 1")
     pubsub: str = setting("127.0.0.1:7702", _ADDRESS, "Listen address for subscribers.", unset="--listen, port + 2")
+    read_port: int | None = setting(
+        None,
+        Parser("PORT|off", _parse_read_port),
+        "Port for direct reads, on the host of --client. Without it, reads take longer.",
+        unset=f"--client, port + {READ_PORT_OFFSET}",
+    )
     advertise_client: str | None = setting(
         None, _ADDRESS, "Address at which clients reach this node.", unset="--advertise or --client"
     )
@@ -429,6 +446,16 @@ class NodeConfig:
             raise ConfigError(
                 f"setting 'fsync' is {self.fsync!r}, but the node does not store its replicas: set 'storage' to 'disk'"
             )
+
+    @property
+    def client_port(self) -> int:
+        """The port on which the node listens for clients."""
+        return int(self.client.rpartition(":")[2])
+
+    @property
+    def effective_read_port(self) -> int:
+        """The port for direct reads; 0 if they are off."""
+        return self.client_port + READ_PORT_OFFSET if self.read_port is None else self.read_port
 
     @property
     def advertised_peer(self) -> str:

@@ -27,10 +27,12 @@ from gimmal.node.meter import Meter
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.replica_manager import LOG_BYTES
 from gimmal.replication.stored_replicas import StoredReplica
+from gimmal.security.access import Principal
 from gimmal.types import Instant, NodeStatus
 from gimmal.version import PROGRAM_VERSION
 from gimmal.wire import limits
 from gimmal.wire.codec import VERSION
+from gimmal.wire.direct_reads import NOT_NOW, decode_read
 from gimmal.wire.messages import (
     AdminReply,
     AdminRequest,
@@ -151,6 +153,23 @@ class NodeCore:
             self.data.send(peer, message)
         else:
             self.data.receive(peer, message, now)
+
+    def answer_directly(self, body: bytes, client: Principal, now: Instant) -> bytes:
+        """Return the reply to a frame on the read port. It needs no `end_turn`, because it leaves no work.
+
+        Raises:
+            RemoteProtocolError: the frame is malformed.
+        """
+        read = decode_read(body)
+        if read is None:
+            return NOT_NOW
+        _, _, _, command = read
+        frame = self.data.answer_directly(read, now) if client.may(command) else None
+        if frame is None:
+            return NOT_NOW  # the ordinary way will count it
+        if self.meter is not None:
+            self.meter.on_direct_read(command[0], now)
+        return frame
 
     def receive_from_node(self, message: PeerMessage, now: Instant) -> None:
         """Process one message from another node.

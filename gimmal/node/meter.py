@@ -57,6 +57,12 @@ class Meter:
             if count % TIMED_ONE_IN == 1 and code != CONSUME:
                 self._start_timing(peer, operation[0], code, now)
 
+    def on_direct_read(self, code: int, arrived: Instant) -> None:
+        """Count a direct read whose reply is about to leave."""
+        self.operations[code] = count = self.operations[code] + 1
+        if count % TIMED_ONE_IN == 1:
+            self.durations[code].add(self._read_clocks().seconds - arrived.seconds)
+
     def on_replies(self, replies: list[ToClient]) -> None:
         for peer, message in replies:
             if type(message) is Reply:

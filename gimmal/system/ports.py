@@ -14,6 +14,9 @@ from gimmal.errors import NoRoute
 PORTS: Final = range(10_000, 30_000)
 """The node ports of Kubernetes begin at 30,000. The ephemeral range begins at 32,768 on Linux, and 49,152 on macOS."""
 
+NODE_PORT_COUNT: Final = 5
+"""A node has consecutive ports for clients, other nodes, subscribers, HTTP and direct reads."""
+
 _HOST: Final = "127.0.0.1"
 _ATTEMPTS_MAX: Final = 1_000
 
@@ -36,10 +39,9 @@ class NodeAddresses(NamedTuple):
 
 
 def free_places(count: int, *, http: bool = False) -> list[NodeAddresses]:
-    """Return free addresses for `count` nodes."""
-    each = 4 if http else 3
-    addresses = [f"{_HOST}:{port}" for port in free_ports(each * count)]
-    return [NodeAddresses(*addresses[start : start + each]) for start in range(0, len(addresses), each)]
+    """Return free addresses for `count` nodes. The default read port of each is free too."""
+    firsts = [free_run(NODE_PORT_COUNT) for _ in range(count)]
+    return [NodeAddresses(*(f"{_HOST}:{first + offset}" for offset in range(4 if http else 3))) for first in firsts]
 
 
 def free_ports(count: int) -> list[int]:

@@ -23,12 +23,9 @@ class LocalReads:
         self.records: RecordReader | None = None
 
     def answer(self, call: Call[Any], table: Table | None) -> bool:
-        """Complete a call if the shared records have all its results, and return whether they do.
-
-        `table` is that of the client. Subclasses of `Call` always go to the node, because the core does more for them.
-        """
+        """Complete a call if the shared records have all its results, and return whether they do."""
         records = self.records
-        if records is None or table is None or call.is_write or type(call) is not Call or not call.parts:
+        if records is None or table is None or not call.is_plain_read:
             return False
         now_s = clock_gettime(CLOCK_WITH_SLEEP)
         if not records.is_usable(table.cluster, now_s):
@@ -49,5 +46,5 @@ class LocalReads:
                 results.append(tuple([one or None for one in found]))
             else:
                 return False
-        call.results, call.open_count = results, 0
+        call.complete(results)
         return True

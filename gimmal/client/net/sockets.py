@@ -191,6 +191,11 @@ class NodeSockets:
             self.search(address)
         return socket
 
+    def endpoint_of(self, address: str) -> Endpoint | None:
+        """Return the endpoint to which the socket of an address connects; None while it is unknown."""
+        found = self.found_by_address.get(address)
+        return found.endpoint if found is not None else numeric(address)
+
     def _create(self, address: str) -> Socket:
         try:
             socket = _shared_context.get().socket(self._kind, self)

@@ -113,6 +113,14 @@ class Authorizer:
         if (client := self._access.client_of(key)) is not None:
             self._routes.on_relayed(peer, descriptor, events, key, client)
 
+    def key_of(self, peer: bytes) -> str:
+        """Return the public key of the sender of a message that was just received."""
+        return self._clients.key_by_peer[peer]
+
+    def client_of(self, key: str) -> Principal | None:
+        """Return the owner of a public key, with its present permissions; None if the key was withdrawn."""
+        return self._access.client_of(key)
+
     def may_subscribe(self, descriptor: int) -> bool:
         """Return whether the client of a connection to the XPUB still has the permission to it.
 

@@ -280,6 +280,7 @@ class Connections:
                 "connections limited to %d instead of %d: the process may open %d files. Raise its limit (ulimit -Hn)",
                 *(possible, connections_max, descriptors),
             )
+        self._possible, self._connections_max = possible, connections_max
         self._clients = ConnectionLimits(min(connections_max, possible), max_per_address)
         self._nodes = ConnectionLimits(max_from_nodes, max_from_nodes)
         self._view = DescriptorView()
@@ -304,6 +305,10 @@ class Connections:
                 for monitor in self.monitors:
                     monitor.end_long_handshake(descriptor, traffic)
         self.requests.end_far_ahead()  # subscribers are paused, and nodes have flow control
+
+    def room_for_direct_reads(self) -> int:
+        """Return how many connections the read port may have. Clients can do without them, so the others come first."""
+        return min(self._connections_max, (self._possible - len(self._clients)) // 2)
 
     def slow_subscribers(self, relayed: Iterable[int]) -> list[int]:
         """Return the descriptors of the subscribers for which messages wait in the operating system."""

@@ -25,6 +25,7 @@ import zmq.backend
 from gimmal.compilation import mypyc_attr
 from gimmal.node.net.handshake_log import FAILURES
 from gimmal.node.pubsub.routes import EFFORT_PER_TURN, NO_CONNECTION
+from gimmal.system.endpoints import unmapped
 from gimmal.wire import limits, topics
 
 _NUMBERS: Final = 2**32
@@ -188,7 +189,9 @@ class BoundSocket(ReceivingSocket):
         self._options = {**_OPTIONS, **options}
         super().__init__(self._bind(context.socket(kind)))
         _, self._listener = struct.unpack("=HI", self.events.recv_multipart()[0])  # the first one is LISTENING
-        self.port = int(self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
+        host, _, port = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).removeprefix("tcp://").rpartition(":")
+        self.host = unmapped(host.strip("[]"))  # numeric, also if the address names an interface
+        self.port = int(port)
         self.refusal_bytes_max = _REFUSAL_BYTES_MAX + (_WELCOME_BYTES if zmq.CURVE_SERVER in options else 0)
         self.connections = OpenConnections()
         self.key_by_descriptor: dict[int, str] = {}

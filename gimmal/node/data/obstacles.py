@@ -1,0 +1,86 @@
+"""Decides whether a leader can execute an operation at once, and if not, names what is in its way.
+
+Both ways into a node ask `first_obstacle`. On the ordinary way, the handler refuses or delays the operation according
+to the answer. A direct read (`gimmal.wire.direct_reads`) gets "not now" for any obstacle. Nothing here changes state.
+"""
+
+from enum import Enum
+
+from gimmal.hashing import key_slot
+from gimmal.node.data.expiry import expire_if_due
+from gimmal.node.leader.leadership import Leadership
+from gimmal.replication.replica import Replica
+from gimmal.store.transactions.read_versions import VERSIONED_CODES
+from gimmal.store.transactions.state import Lock, first_locked
+from gimmal.types import Command
+from gimmal.wire.commands import Spec, keys_of, level_of
+
+
+class Obstacle(Enum):
+    """Why an operation cannot be executed at once."""
+
+    NOT_SERVED = "not served"  # this node does not lead the partition in this epoch, or is not ready
+    WRONG_PARTITION = "wrong partition"  # a key belongs to another one
+    NOT_ENABLED = "not enabled"  # the cluster has a lower feature level than the command
+    NO_LEASE = "no lease"  # another node may lead by now
+    LOCKED = "locked"  # by a transaction, which may have committed at its coordinator already
+    EXPIRED = "expired"  # a key's time is over, but its EXPIRE has not committed
+    UNTRACKED = "untracked"  # the read is versioned, and the partition does not record its changes yet
+
+
+def first_obstacle(leadership: Leadership, partition: int, epoch: int, command: Command, spec: Spec) -> Obstacle | None:
+    """Return the first obstacle to an operation, or None. A read under epoch 0 accepts stale data.
+
+    For a point read, None means that the committed state has its result. Other operations have further conditions.
+    """
+    replica = leadership.served.get(partition)
+    if replica is None or (epoch and epoch != replica.epoch) or leadership.closed_store.catching_up:
+        return Obstacle.NOT_SERVED
+    if not keys_belong_to(leadership, partition, command, spec):
+        return Obstacle.WRONG_PARTITION
+    if (level_of(command)[0] if spec.has_steps else spec.level) > leadership.level:
+        return Obstacle.NOT_ENABLED
+    if not spec.is_point_read:
+        return None
+    if epoch and not leadership.is_leased:
+        return Obstacle.NO_LEASE
+    return obstacle_at_keys(leadership, replica, epoch, command)
+
+
+def obstacle_at_keys(leadership: Leadership, replica: Replica, epoch: int, command: Command) -> Obstacle | None:
+    """Return what a read has to wait for when its leader is beyond doubt, or None."""
+    engine = replica.engine
+    if engine.locks and blocking_lock(replica, epoch, command) is not None:
+        return Obstacle.LOCKED
+    if engine.keys.expires_at_ms and due_expiries(leadership, replica, command):
+        return Obstacle.EXPIRED
+    if command[0] in VERSIONED_CODES and is_untracked(replica):
+        return Obstacle.UNTRACKED
+    return None
+
+
+def keys_belong_to(leadership: Leadership, partition: int, command: Command, spec: Spec) -> bool:
+    """Return whether all keys of a command are in a partition."""
+    slots = leadership.slots_per_partition
+    if spec.has_one_key:
+        return key_slot(command[1]) // slots == partition
+    return all(key_slot(key) // slots == partition for key in spec.keys(command))
+
+
+def blocking_lock(replica: Replica, epoch: int, command: Command) -> Lock | None:
+    """Return the first lock for which a read waits. One that accepts stale data waits for none."""
+    return first_locked(replica.engine.locks, command) if epoch else None
+
+
+def due_expiries(leadership: Leadership, replica: Replica, command: Command) -> list[Command]:
+    """Return an EXPIRE for each key of a read that has expired and is not locked."""
+    now_ms = max(leadership.now.unix_ms, replica.log.now_ms)  # a key that has expired by the log's time stays expired
+    found = [
+        expire_if_due(replica.engine.keys, key, now_ms) for key in keys_of(command) if key not in replica.engine.locks
+    ]
+    return [expiry for expiry in found if expiry is not None]
+
+
+def is_untracked(replica: Replica) -> bool:
+    """Return whether a partition has yet to commit TRACK_CHANGES."""
+    return replica.engine.keys.changes is None

@@ -1,0 +1,248 @@
+"""The read port of a node: its tickets and connections. `gimmal.wire.direct_reads` has the protocol.
+
+Everything runs in the thread of the event loop, and nothing blocks. A connection gets one read or one step of its
+handshake at a time, so none can keep the loop busy. The node queues no reply: if the kernel does not take one, the
+client has not read the earlier ones, and loses its connection.
+
+A connection is *new* until it has shown a ticket. New ones are few and short-lived, and get no reply.
+"""
+
+import asyncio
+import errno
+import logging
+import secrets
+import socket
+from collections.abc import Callable
+from typing import Final
+
+from gimmal.errors import ConfigError, RemoteProtocolError
+from gimmal.node.clients import Header
+from gimmal.node.config import NodeConfig
+from gimmal.security import tls
+from gimmal.system.endpoints import listen_on
+from gimmal.wire.direct_reads import CONNECTIONS_MAX, LENGTH_BYTES, REQUEST_BYTES_MAX, RESULT_BYTES_MAX, body_of, framed
+from gimmal.wire.messages import TICKET_NAME_BYTES, TICKET_SECRET_BYTES, Ticket
+
+logger = logging.getLogger("gimmal.node")
+
+NEW_MAX = 64
+NEW_FOR_S = 3.0
+IDLE_FOR_S = 60.0
+_SWEEP_EVERY_S: Final = 1.0
+_BACKLOG: Final = 1_024
+_RECEIVED_BYTES_MAX: Final = LENGTH_BYTES + REQUEST_BYTES_MAX + 1  # one more shows that there is too much
+
+
+class _Holder:
+    """The ticket of one ZeroMQ connection, and the connections that use it. `key` is the client's public key, if any."""
+
+    def __init__(self, key: str) -> None:
+        self.key = key
+        self.name = secrets.token_bytes(TICKET_NAME_BYTES)
+        self.secret = secrets.token_bytes(TICKET_SECRET_BYTES)
+        self.proof = secrets.token_bytes(TICKET_SECRET_BYTES)
+        self.connections: set[_Connection] = set()
+
+
+class _Connection:
+    """One accepted socket. `holder` is None while it is new."""
+
+    def __init__(self, accepted: socket.socket) -> None:
+        self.socket = accepted
+        self.holder: _Holder | None = None
+        self.received = b""
+        self.idle_sweeps = 0  # since it was accepted, or since its last read
+
+
+class ReadPort:
+    """The port, which may be closed: `problem` then says why. Its tickets tell clients the same.
+
+    - `host`: the numeric host on which the node listens for clients.
+    - `answer(key, body)` returns the frame that replies to a read of the client with a public key.
+    - `room()` returns how many connections the port may have now.
+    - `is_cut_off()` returns whether an injected fault drops the messages of clients.
+
+    Raises:
+        ConfigError: the node cannot listen on the port that its settings name.
+    """
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        host: str,
+        answer: Callable[[str, bytes], bytes],
+        room: Callable[[], int],
+        is_cut_off: Callable[[], bool],
+        *,
+        has_keys: bool,
+    ) -> None:
+        self.problem = ""
+        self._answer = answer
+        self._room = room
+        self._is_cut_off = is_cut_off
+        self._holder_by_peer: dict[bytes, _Holder] = {}
+        self._holder_by_name: dict[str, _Holder] = {}  # in hex
+        self._new: dict[_Connection, None] = {}  # the oldest first
+        self._admitted: dict[_Connection, None] = {}
+        self._tls = tls.server_context(self._secret_of) if has_keys and tls.HAS_PSK else None
+        self._listener = self._listen(config, host, has_keys=has_keys)
+        self._distance = config.effective_read_port - config.client_port if self._listener is not None else 0
+        self._is_accepting = False
+        self._loop: asyncio.AbstractEventLoop
+        self._timer: asyncio.TimerHandle | None = None
+
+    def _listen(self, config: NodeConfig, host: str, *, has_keys: bool) -> socket.socket | None:
+        port = config.effective_read_port
+        if not port:
+            self.problem = "its read port is off"
+            return None
+        address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        if has_keys and not tls.HAS_PSK:
+            reason, level = tls.NEEDS_PSK, logging.INFO
+        else:
+            try:
+                listener = listen_on(address)
+            except (OSError, OverflowError) as error:
+                reason, level = f"it cannot listen on {address}: {error}", logging.WARNING
+            else:
+                listener.listen(_BACKLOG)
+                listener.setblocking(False)
+                return listener
+        if config.read_port is not None:
+            raise ConfigError(f"node {config.name} cannot open its read port: {reason}. Change --read-port, or set off")
+        self.problem = f"it has no read port: {reason}"
+        logger.log(level, "node %s has no read port, so reads take longer: %s. See --read-port", config.name, reason)
+        return None
+
+    def start(self) -> None:
+        """Begin to serve in the running event loop."""
+        self._loop = asyncio.get_running_loop()
+        if self._listener is not None:
+            self._sweep(self._listener)
+
+    def close(self) -> None:
+        """Close the port and all its connections."""
+        for connection in [*self._new, *self._admitted]:
+            self._end(connection)
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._listener is not None:
+            self._loop.remove_reader(self._listener.fileno())
+            self._listener.close()
+
+    @property
+    def connection_count(self) -> int:
+        """The connections that have shown a ticket."""
+        return len(self._admitted)
+
+    # -- tickets --------------------------------------------------------------------------------------------------
+
+    def ticket_for(self, peer: bytes, key: str, header: Header) -> Ticket:
+        """Return the ticket of an open ZeroMQ connection. Report the end of that to `withdraw`."""
+        if self.problem:
+            return Ticket(*header, 0, b"", b"", b"", self.problem)
+        holder = self._holder_by_peer.get(peer)
+        if holder is None:
+            holder = self._holder_by_peer[peer] = _Holder(key)
+            self._holder_by_name[holder.name.hex()] = holder
+        return Ticket(*header, self._distance, holder.name, holder.secret, holder.proof, "")
+
+    def withdraw(self, peer: bytes) -> None:
+        """End the ticket of a ZeroMQ connection, if it has one, and the connections that use it."""
+        holder = self._holder_by_peer.pop(peer, None)
+        if holder is not None:
+            del self._holder_by_name[holder.name.hex()]
+            for connection in list(holder.connections):
+                self._end(connection)
+
+    def _secret_of(self, name: str) -> bytes:
+        holder = self._holder_by_name.get(name)
+        return holder.secret if holder is not None else b""
+
+    def _admit(self, connection: _Connection, body: bytes) -> bytes:
+        """Check the first frame of a connection, and return the reply."""
+        holder = self._holder_by_name.get(body[:TICKET_NAME_BYTES].hex())
+        if holder is None or not secrets.compare_digest(holder.secret, body[TICKET_NAME_BYTES:]):
+            raise RemoteProtocolError("the ticket is unknown")
+        if len(self._admitted) >= self._room():
+            raise RemoteProtocolError("the node has too many connections")
+        if len(holder.connections) >= CONNECTIONS_MAX:  # the client has given one up, and its end has not arrived
+            self._end(max(holder.connections, key=lambda other: other.idle_sweeps))
+        del self._new[connection]
+        self._admitted[connection] = None
+        holder.connections.add(connection)
+        connection.holder = holder
+        return framed(holder.proof)
+
+    # -- connections ----------------------------------------------------------------------------------------------
+
+    def _accept(self, listener: socket.socket) -> None:
+        try:
+            accepted, _ = listener.accept()
+        except OSError as error:
+            if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
+                self._loop.remove_reader(listener.fileno())  # it stays readable, so wait for the next sweep
+                self._is_accepting = False
+            return
+        try:
+            accepted.setblocking(False)
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * RESULT_BYTES_MAX)  # room for any one reply
+            if self._tls is not None:  # each `recv` continues the handshake
+                accepted = self._tls.wrap_socket(accepted, server_side=True, do_handshake_on_connect=False)
+        except OSError:
+            accepted.close()
+            return
+        if len(self._new) >= NEW_MAX:
+            self._end(next(iter(self._new)))
+        connection = _Connection(accepted)
+        self._new[connection] = None
+        self._loop.add_reader(accepted.fileno(), self._on_readable, connection)
+
+    def _on_readable(self, connection: _Connection) -> None:
+        try:
+            data = connection.socket.recv(_RECEIVED_BYTES_MAX)
+        except tls.WOULD_BLOCK:
+            return
+        except OSError:
+            data = b""
+        if not data:
+            self._end(connection)
+        elif not self._is_cut_off():
+            try:
+                self._on_data(connection, connection.received + data)
+            except (OSError, RemoteProtocolError):
+                self._end(connection)
+
+    def _on_data(self, connection: _Connection, received: bytes) -> None:
+        body = body_of(received, REQUEST_BYTES_MAX)
+        if body is None:
+            connection.received = received
+            return
+        holder = connection.holder
+        reply = self._admit(connection, body) if holder is None else self._answer(holder.key, body)
+        connection.received, connection.idle_sweeps = b"", 0
+        connection.socket.sendall(reply)
+
+    def _end(self, connection: _Connection) -> None:
+        if connection.holder is None:
+            del self._new[connection]
+        else:
+            del self._admitted[connection]
+            connection.holder.connections.remove(connection)
+        self._loop.remove_reader(connection.socket.fileno())
+        connection.socket.close()
+
+    def _sweep(self, listener: socket.socket) -> None:
+        """End the connections that are idle, and those whose descriptors the client port needs now."""
+        for connections, limit_s in ((self._new, NEW_FOR_S), (self._admitted, IDLE_FOR_S)):
+            for connection in list(connections):
+                connection.idle_sweeps += 1
+                if connection.idle_sweeps * _SWEEP_EVERY_S > limit_s:
+                    self._end(connection)
+        for connection in list(self._admitted)[self._room() :]:
+            self._end(connection)
+        if not self._is_accepting:
+            self._is_accepting = True
+            self._loop.add_reader(listener.fileno(), self._accept, listener)
+        self._timer = self._loop.call_later(_SWEEP_EVERY_S, self._sweep, listener)
