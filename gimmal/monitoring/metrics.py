@@ -40,6 +40,7 @@ _FROM_STATUS: Final = {
     "voters_lacking": ("voters_lacking", "Voters that are silent, lack entries of the log, or are yet to be added."),
     "hits": ("hits_total", "Keys that get and get_many have found."),
     "misses": ("misses_total", "Keys that get and get_many have not found."),
+    "direct_reads": ("direct_reads_total", "Reads that the read port has answered."),
     "expired": ("expired_keys_total", "Keys deleted at their expiry time."),
     "evicted": ("evicted_keys_total", "Keys deleted at a memory limit."),
     "evicted_marked": ("evicted_marked_keys_total", "The evicted keys that were marked as cache."),

@@ -27,7 +27,6 @@ from gimmal.node.meter import Meter
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.replica_manager import LOG_BYTES
 from gimmal.replication.stored_replicas import StoredReplica
-from gimmal.security.access import Principal
 from gimmal.types import Instant, NodeStatus
 from gimmal.version import PROGRAM_VERSION
 from gimmal.wire import limits
@@ -50,6 +49,8 @@ from gimmal.wire.peer_messages import PeerMessage, ToPeer
 
 if TYPE_CHECKING:
     from random import Random
+
+    from gimmal.security.access import Principal
 
 _SAVES_PER_TURN_MAX: Final = 1_000
 
@@ -154,7 +155,7 @@ class NodeCore:
         else:
             self.data.receive(peer, message, now)
 
-    def answer_directly(self, body: bytes, client: Principal, now: Instant) -> bytes:
+    def answer_directly(self, body: bytes, client: "Principal", now: Instant) -> bytes:
         """Return the reply to a frame on the read port. It needs no `end_turn`, because it leaves no work.
 
         Raises:

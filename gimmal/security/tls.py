@@ -27,7 +27,7 @@ def client_context(name: bytes, secret: bytes) -> ssl.SSLContext:
 
 
 def server_context(secret_of: Callable[[str], bytes]) -> ssl.SSLContext:
-    """Return the context of a read port. `secret_of` gets the name of a ticket in hex, and is empty if it is unknown."""
+    """Return the context of a read port. `secret_of` takes the name of a ticket in hex; empty means unknown."""
     context: Any = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.num_tickets = 0  # a resumed session would outlive its key

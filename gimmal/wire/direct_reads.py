@@ -72,14 +72,8 @@ def decode_read(body: bytes) -> DirectRead | None:
     try:
         table_version, partition, epoch, command = fields
         has_types = type(table_version) is type(partition) is type(epoch) is type(command[0]) is int
-        # Epoch 0 would accept stale data.
-        if (
-            has_types
-            and epoch > 0
-            and type(command) is tuple
-            and COMMANDS[command[0]].is_direct
-            and is_request(command)
-        ):
+        is_direct = has_types and type(command) is tuple and COMMANDS[command[0]].is_direct
+        if is_direct and epoch > 0 and is_request(command):  # epoch 0 would accept stale data
             return table_version, partition, epoch, command
     except (ValueError, TypeError, LookupError):
         pass

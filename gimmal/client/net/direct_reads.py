@@ -225,13 +225,8 @@ class DirectReads:
     def on_ticket(self, address: str, endpoint: Endpoint | None, ticket: Ticket) -> None:
         """Connect in the background. `endpoint` is that of the ZeroMQ connection to the node."""
         port, table = self._ports.get(address), self._core.table
-        if (
-            port is None
-            or not port.awaits_ticket
-            or endpoint is None
-            or table is None
-            or ticket.cluster != table.cluster
-        ):
+        is_ours = table is not None and ticket.cluster == table.cluster
+        if port is None or not port.awaits_ticket or endpoint is None or not is_ours:
             return
         port.awaits_ticket = False
         if ticket.problem:

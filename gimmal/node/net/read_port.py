@@ -34,7 +34,7 @@ _RECEIVED_BYTES_MAX: Final = LENGTH_BYTES + REQUEST_BYTES_MAX + 1  # one more sh
 
 
 class _Holder:
-    """The ticket of one ZeroMQ connection, and the connections that use it. `key` is the client's public key, if any."""
+    """The ticket of one ZeroMQ connection, and the connections that use it. `key` is its public key, if any."""
 
     def __init__(self, key: str) -> None:
         self.key = key
@@ -106,7 +106,7 @@ class ReadPort:
                 reason, level = f"it cannot listen on {address}: {error}", logging.WARNING
             else:
                 listener.listen(_BACKLOG)
-                listener.setblocking(False)
+                listener.settimeout(0.0)
                 return listener
         if config.read_port is not None:
             raise ConfigError(f"node {config.name} cannot open its read port: {reason}. Change --read-port, or set off")
@@ -185,7 +185,7 @@ class ReadPort:
                 self._is_accepting = False
             return
         try:
-            accepted.setblocking(False)
+            accepted.settimeout(0.0)
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             accepted.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * RESULT_BYTES_MAX)  # room for any one reply
             if self._tls is not None:  # each `recv` continues the handshake

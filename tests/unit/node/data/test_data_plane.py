@@ -352,7 +352,7 @@ def test_the_status_has_all_facts(core: DataPlane) -> None:
         **counts,
         "replicas_diverged": 0,
         **dict.fromkeys(("diverged_partitions", "stalled_partitions", "unleased_partitions"), ""),
-        **dict.fromkeys(("moved", "reads_confirmed", "protocol_errors", "expired", "evicted"), 0),
+        **dict.fromkeys(("moved", "reads_confirmed", "direct_reads", "protocol_errors", "expired", "evicted"), 0),
         **dict.fromkeys(("partitions_under_replicated", "uncommitted_bytes", "snapshots_sent", "snapshots_taken"), 0),
         **dict.fromkeys(("replicas_filling", "replicas_to_send", "bytes_to_send", "snapshot_bytes_sent"), 0),
         **dict.fromkeys(("move_bytes_per_s", "repair_bytes_per_s"), 0),
