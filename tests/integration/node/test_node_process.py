@@ -16,7 +16,7 @@ import zmq
 import gimmal
 from gimmal.admin.requests import ask_status
 from gimmal.errors import GimmalError, NoRoute
-from gimmal.system.ports import free_ports
+from gimmal.system.ports import free_places, free_ports
 from gimmal.wire.codec import VERSION, encode
 from gimmal.wire.messages import FetchStatus
 from tests.integration.waiting import PATIENCE_S, wait_until
@@ -30,7 +30,7 @@ class Node:
     """A node of a test's own, and what it logs."""
 
     def __init__(self, folder: Path, flags: tuple[str, ...], file_blocks_max: str) -> None:
-        self.client, self.peer, pubsub = free_addresses(3)
+        ((self.client, self.peer, pubsub, _),) = free_places(1)
         self._log = folder / "node.log"
         limited = ["/bin/sh", "-c", f'ulimit -f {file_blocks_max}; exec "$@"', "gimmal"]
         addresses = [f"--client={self.client}", f"--peer={self.peer}", f"--pubsub={pubsub}"]

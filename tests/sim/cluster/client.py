@@ -7,6 +7,9 @@ reconnects until it succeeds; the node sees a new connection as another peer.
 
 A client repeats only what is lost. But nodes must also bear copies of operations in progress, which clients of 0.6.0
 send. So in a network that duplicates messages, a client hears at once that all its late operations are missing.
+
+Half of the reads that may be direct are. They reach a node between two of its turns, also after the client's other
+connection has broken.
 """
 
 from collections.abc import Callable, Generator
@@ -17,8 +20,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Flow
+from gimmal.client.net.direct_reads import WAIT_S
 from gimmal.errors import GimmalError, RemoteProtocolError
-from gimmal.wire.codec import decode, encode
+from gimmal.security.access import CLUSTER_CLIENT
+from gimmal.wire.codec import decode, encode, unpack_tree
+from gimmal.wire.direct_reads import LENGTH_BYTES, NOT_NOW, DirectRead, frame_of
 from gimmal.wire.messages import FROM_CLIENTS, TO_CLIENTS, Inquiry, Message, Missing
 from tests.sim.cluster.host import NEVER, Host
 from tests.sim.cluster.network import Link
@@ -35,6 +41,8 @@ _DETECTED_WITHIN_S: Final = (0.02, 0.5, 2.0)
 _RECONNECT_AFTER_S: Final = (0.1, 0.4)
 _BREAKS_PER_LOSS: Final = 0.2
 _BLOCKED_RATE: Final = 0.5
+_DIRECT_SHARE: Final = 0.5
+_AFTER_PAUSE_S: Final = 1e-6
 
 
 @dataclass(slots=True, eq=False)
@@ -83,6 +91,47 @@ def resume(flow: Generator[object, Any, None], done: Call[Any] | None) -> object
     except GimmalError as error:
         return flow.throw(error)
     return flow.send(outcome)
+
+
+class _DirectRead:
+    """One direct read. Without a result after `WAIT_S`, its call starts in the ordinary way."""
+
+    def __init__(
+        self, clients: "Clients", world: "World", machine: ClientMachine, call: Call[Any], timeout_s: float
+    ) -> None:
+        self._clients, self._world, self._machine, self._call = clients, world, machine, call
+        self._timeout_s = timeout_s
+        self._began_at = world.now
+        self._is_over = False
+
+    def send(self, address: str, read: DirectRead) -> None:
+        self._world.plan_in(WAIT_S, lambda: self._end(NOT_NOW))
+        connection = self._machine.connections.get(address)
+        if connection is not None and (arrival := self._clients.arrival(self._machine, connection.host.address)):
+            self._world.plan(arrival, lambda: self._answer(connection, frame_of(read)[LENGTH_BYTES:]))
+
+    def _answer(self, connection: Connection, body: bytes) -> None:
+        world, host = self._world, connection.host
+        if host.core is None or host.generation != connection.generation:
+            return  # the ticket has ended with its process
+        if world.now <= host.stopped_until:
+            world.plan(host.stopped_until + _AFTER_PAUSE_S, lambda: self._answer(connection, body))
+            return
+        reply = host.core.answer_directly(body, CLUSTER_CLIENT, host.clock.instant(world.now, 0.0))
+        world.counts["direct_reads_not_now" if reply == NOT_NOW else "direct_reads"] += 1
+        if (arrival := self._clients.arrival(host, self._machine.address)) is not None:
+            world.plan(arrival, lambda: self._end(reply))
+
+    def _end(self, reply: bytes) -> None:
+        if self._is_over:
+            return
+        self._is_over = True
+        if reply == NOT_NOW:
+            self._call.spent_s = self._world.now - self._began_at
+            self._clients.start(self._machine, [self._call], self._timeout_s)
+        else:
+            self._call.complete([unpack_tree(reply[LENGTH_BYTES:])])
+            self._machine.on_done(self._call, self._world.now)
 
 
 class Clients:
@@ -150,6 +199,17 @@ class Clients:
             call.may_be_held = True
             machine.core.start(call, max(timeout_s, least_s), self._world.now)
         self._flush(machine)
+
+    def start_either_way(self, machine: ClientMachine, calls: list[Call[Any]], timeout_s: float) -> None:
+        """As `start`, but try some calls as direct reads first. The caller must not `forget` them."""
+        ordinary = []
+        for call in calls:
+            route = machine.core.route_directly(call, self._world.now)
+            if route is not None and self._rng.random() < _DIRECT_SHARE:
+                _DirectRead(self, self._world, machine, call, timeout_s).send(*route)
+            else:
+                ordinary.append(call)
+        self.start(machine, ordinary, timeout_s)
 
     def next_call(self, machine: ClientMachine, flow: Flow[None], done: Call[Any] | None) -> Call[Any] | None:
         """Resume a flow, and start its background steps. Return the call for which it waits; None at its end."""

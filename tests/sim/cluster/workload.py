@@ -102,7 +102,7 @@ class Workload:
         return max(_CATCH_UP_EVERY_S, left_s / self.batches_left)
 
     def _start(self, machine: ClientMachine, calls: list[Call[Any]], timeout_s: float) -> None:
-        self._clients.start(machine, calls, timeout_s)
+        self._clients.start_either_way(machine, calls, timeout_s)
 
     def allow_loss(self, partition: int) -> None:
         """Allow the loss of all keys of a partition."""

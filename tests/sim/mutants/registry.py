@@ -12,6 +12,7 @@ from tests.sim.cluster.simulation import Simulation
 from tests.sim.mutants.backups import BACKUPS
 from tests.sim.mutants.channels import CHANNELS
 from tests.sim.mutants.cluster import CLUSTER
+from tests.sim.mutants.direct_reads import DIRECT_LEASES, DIRECT_READS
 from tests.sim.mutants.enumerations import ENUMERATIONS
 from tests.sim.mutants.leases import LEASES
 from tests.sim.mutants.memory import MEMORY
@@ -83,6 +84,8 @@ GROUPS: Final = (
     Group("Queues", QUEUES, run_cluster),
     Group("Channels", CHANNELS, run_cluster),
     Group("Reads", READS, run_cluster),
+    Group("Direct reads", DIRECT_READS, run_cluster),
+    Group("Leases of direct reads", DIRECT_LEASES, run_leases),
     Group("Transactions", TRANSACTIONS, run_cluster),
     Group("Backups", BACKUPS, run_cluster),
     Group("Memory", MEMORY, run_cluster),

@@ -7,14 +7,16 @@ clock. This module simulates the kernel: messages stay in the socket's buffer wh
 import time
 from collections.abc import Callable
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.state import REFUSE
 from gimmal.cluster.raft import EMPTY, Configuration, Identity, Save, Stored, rewritten
 from gimmal.node import clocks
 from gimmal.node.core import NodeCore
+from gimmal.security.access import CLUSTER_CLIENT
 from gimmal.types import Instant
+from gimmal.wire.direct_reads import NOT_NOW
 from gimmal.wire.messages import Message
 from gimmal.wire.peer_messages import PeerMessage
 from tests.harness.cluster.memory_io import MemoryIo
@@ -30,6 +32,13 @@ _HOLDERS: Final = ((0, 1, 2), (1, 2, 0), (3, 0, 2), (3, 2, 1))
 PARTITIONS: Final = len(_HOLDERS)
 
 _BOOTSTRAP: Final = (commands.BOOTSTRAP, CLUSTER, 3, REFUSE, tuple(map(tuple, _MEMBERS)), _HOLDERS)
+
+
+class SentDirectly(NamedTuple):
+    """A frame for the read port. The checks know it by its number."""
+
+    number: int
+    body: bytes
 
 
 class Socket:
@@ -81,6 +90,7 @@ class Host:
         self.core = NodeCore(config, journal, Random(f"{name} {seed}"), self.read(), uuid=_MEMBERS[number].uuid)
         self.sent: list[tuple[str, PeerMessage]] = []
         self.answers: list[tuple[bytes, Message]] = []
+        self.answered_directly: list[int] = []
 
     @property
     def address(self) -> str:
@@ -104,7 +114,11 @@ class Host:
         """Run a turn for messages of clients."""
         received, _, now = clocks.drained(self.from_clients.receive, self.read)
         for peer, message in received:
-            self.core.receive(peer, message, now)
+            if isinstance(message, SentDirectly):
+                if self.core.answer_directly(message.body, CLUSTER_CLIENT, now) != NOT_NOW:
+                    self.answered_directly.append(message.number)
+            else:
+                self.core.receive(peer, message, now)
         self._finish_turn(now)
 
     def on_timer(self) -> None:

@@ -11,9 +11,11 @@ from typing import Final, NamedTuple
 
 from gimmal.hashing import key_slot, partition_of
 from gimmal.store.keys import GET
+from gimmal.wire import limits
+from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Reply, Request
 from tests.harness.cluster.meta_states import CLUSTER
-from tests.sim.cluster.leases.host import PARTITIONS, Host
+from tests.sim.cluster.leases.host import PARTITIONS, Host, SentDirectly
 from tests.sim.violation import Violation
 
 CHECK: Final = "no read under a lease misses a later leader"
@@ -48,6 +50,9 @@ class ReadChecks:
 
     def on_turn(self, host: Host) -> None:
         """Check the replies of a host's turn, and look for new leaders."""
+        while host.answered_directly:
+            self.counts["direct replies"] += 1
+            self._on_reply(host, host.answered_directly.pop())
         replies, host.answers = host.answers, []
         for peer, message in replies:
             if isinstance(message, Reply) and peer == _CLIENT:
@@ -72,12 +77,15 @@ class ReadChecks:
                     self.read(host, partition)
 
     def read(self, host: Host, partition: int) -> None:
-        """Send a read to a host, in its own epoch."""
+        """Send a read to a host on both ways, in its own epoch. The direct one has the negative number."""
         replica = host.core.data.serving.replica_manager.replicas.get(partition)
         if replica is not None:
             self.counts["reads"] += 1
             number = self.counts["reads"]
-            self._reads[host.name, number] = _Read(partition, replica.epoch, host.time)
+            read = _Read(partition, replica.epoch, host.time)
+            self._reads[host.name, number] = self._reads[host.name, -number] = read
+            body = pack_tree((limits.INTEGER_MAX, partition, replica.epoch, (GET, KEYS[partition])))
+            host.from_clients.waiting.append((_CLIENT, SentDirectly(-number, body)))
             operation = (number, partition, replica.epoch, 0, 0, (GET, KEYS[partition]))
             request = Request(CLUSTER, 0, 0, 0, self._flow_tokens[host.name], 500, (operation,))
             host.from_clients.waiting.append((_CLIENT, request))

@@ -10,7 +10,7 @@ from tests.sim.mutants.registry import MUTANTS
 from tests.slow import slow_after
 
 FEW, MANY = 20, 100
-MUST_HAPPEN = ("reads", "replies under a lease", "leaders")
+MUST_HAPPEN = ("reads", "replies under a lease", "direct replies", "leaders")
 
 
 @pytest.mark.parametrize("seed", slow_after(5, range(1, FEW + 1)))

@@ -101,7 +101,7 @@ class TimeChecks:
                 old = rng.choice(self._written)
                 calls.append(self._commands.get(old.key, None, "linearizable"))
                 calls[-1].waiter = partial(self._on_read, old)
-            self._clients.start(machine, calls, _TIMEOUT_S)
+            self._clients.start_either_way(machine, calls, _TIMEOUT_S)
         if world.now < self._plan.ends_at - 2 * _TIMEOUT_S:
             world.plan_in(_CALL_EVERY_S, self._call)
 

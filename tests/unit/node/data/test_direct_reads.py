@@ -1,0 +1,229 @@
+"""When a client tries a direct read and a node answers it, in simulated time."""
+
+from dataclasses import replace
+from math import inf
+from typing import Any, Final
+
+import pytest
+
+from gimmal.client.commands import Commands
+from gimmal.client.core.calls import Call
+from gimmal.client.core.pending import SLOW_AFTER_S
+from gimmal.client.transactions.read_versions import versioned
+from gimmal.errors import OperationTimeout, RemoteProtocolError
+from gimmal.node.core import NodeCore
+from gimmal.node.meter import Meter
+from gimmal.security.access import CLUSTER_CLIENT, Access
+from gimmal.store import keys as kv
+from gimmal.store.transactions.commands import COMMIT
+from gimmal.wire.codec import pack_tree, unpack_tree
+from gimmal.wire.commands import COMMANDS
+from gimmal.wire.direct_reads import LENGTH_BYTES, NOT_NOW, RESULT_BYTES_MAX, DirectRead
+from gimmal.wire.messages import TICKET_LEVEL, Request
+from tests.harness.cluster.fake_network import DROP, only_towards
+from tests.harness.cluster.queue_world import QueueClient, QueueWorld
+from tests.harness.cluster.replicated_network import three_replicas
+from tests.harness.cluster.serial_cluster import PARTITIONS, SerialClient, SerialCluster
+from tests.harness.cluster.transactions import Steps, delaying, keys_in
+
+LATER: Final = "not now"
+
+
+@pytest.fixture
+def world() -> QueueWorld:
+    return QueueWorld(table=three_replicas(8))
+
+
+@pytest.fixture
+def client(world: QueueWorld) -> QueueClient:
+    return world.client()
+
+
+def get(world: QueueWorld, key: str) -> Call[Any]:
+    return world.commands.get(key, None, "linearizable")
+
+
+def route(client: QueueClient, call: Call[Any]) -> tuple[str, DirectRead]:
+    found = client.core.route_directly(call, client.world.now)
+    assert found is not None
+    return found
+
+
+def directly(client: QueueClient, call: Call[Any]) -> Any:
+    """Return the outcome of a direct read, or `LATER`."""
+    address, read = route(client, call)
+    frame = client.world.cores[address].answer_directly(read, client.world.instant())
+    if frame is None:
+        return LATER
+    call.complete([unpack_tree(frame[LENGTH_BYTES:])])
+    return call.outcome()
+
+
+def write(client: QueueClient, key: str, value: Any, ttl: float | None = None) -> None:
+    outcome = client.call(lambda _: client.world.commands.set(key, value, ttl))
+    client.world.run(0.1)
+    assert outcome.result()
+
+
+# --- the node
+
+
+def test_each_point_read_of_a_key_or_collection_is_direct() -> None:
+    direct = {spec.name for spec in COMMANDS.values() if spec.is_direct}
+    assert {"get", "exists", "ttl", "stamped get"} <= direct
+    for spec in COMMANDS.values():
+        assert spec.is_direct == (spec.part is kv.PART and spec.is_point_read and spec.has_one_key), spec.name
+
+
+def test_only_the_present_leader_answers(world: QueueWorld, client: QueueClient) -> None:
+    write(client, "k", 1)
+    assert directly(client, get(world, "k")) == 1
+    leader, (version, partition, epoch, command) = route(client, get(world, "k"))
+    assert world.cores[leader].answer_directly((version, partition, epoch + 1, command), world.instant()) is None
+    for follower in world.cores.keys() - {leader}:
+        assert world.cores[follower].answer_directly((version, partition, epoch, command), world.instant()) is None
+
+
+def test_a_leader_needs_its_lease(world: QueueWorld, client: QueueClient) -> None:
+    write(client, "k", 1)
+    world.cores[world.leader_address("k")].on_lease(world.instant().seconds + 0.05)
+    assert directly(client, get(world, "k")) == 1
+    world.now += 0.06  # without a turn of the node
+    assert directly(client, get(world, "k")) == LATER
+
+
+def test_a_key_of_another_partition_is_not_reported_as_missing(world: QueueWorld, client: QueueClient) -> None:
+    (key,) = keys_in(world, 0)
+    assert directly(client, Call([(1, (kv.GET, key.encode()))], list)) == LATER
+
+
+def test_a_command_needs_its_feature_level(
+    world: QueueWorld, client: QueueClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(COMMANDS[kv.GET], "level", world.table.level + 1)
+    assert directly(client, get(world, "k")) == LATER
+
+
+def test_a_lock_stops_reads_of_its_key_only(world: QueueWorld, client: QueueClient) -> None:
+    (low, high), (neighbour,) = keys_in(world, 0, 7), keys_in(world, 0, prefix="other")
+    reader = world.client()
+    world.fate = delaying(COMMIT, 0.3)
+    Steps(client).incr(low, high).commit()
+    world.run(0.1)
+    assert (directly(reader, get(world, low)), directly(reader, get(world, neighbour))) == (LATER, None)
+    world.run(0.5)
+    assert directly(reader, get(world, low)) == 1
+
+
+def test_an_expiry_has_to_commit_first(world: QueueWorld, client: QueueClient) -> None:
+    write(client, "k", 1, ttl=0.3)
+    assert directly(client, get(world, "k")) == 1
+    world.now += 0.3  # without a turn of the node
+    assert directly(client, get(world, "k")) == LATER  # a next leader with a slower clock would still have the key
+
+
+def test_a_versioned_read_needs_a_partition_that_records_changes(world: QueueWorld, client: QueueClient) -> None:
+    assert directly(client, versioned(get(world, "k"))) == LATER
+    Steps(client).read(get(world, "k"))
+    assert directly(client, versioned(get(world, "k"))) != LATER
+
+
+def test_a_large_result_takes_the_ordinary_way_and_counts_only_there(world: QueueWorld, client: QueueClient) -> None:
+    write(client, "k", bytes(RESULT_BYTES_MAX))
+    assert directly(client, get(world, "k")) == LATER
+    assert world.cores[world.leader_address("k")].status()["hits"] == 0
+
+
+def test_a_client_that_only_reads_learns_of_a_newer_table(world: QueueWorld, client: QueueClient) -> None:
+    world.become(replace(world.table, version=world.table.version + 1))
+    assert directly(client, get(world, "k")) == LATER
+    client.get("k")
+    world.run(1.0)
+    assert directly(client, get(world, "k")) is None
+
+
+def one_node(**settings: Any) -> tuple[SerialCluster, SerialClient, NodeCore]:
+    cluster = SerialCluster(1, **settings)
+    return cluster, SerialClient(cluster), cluster.cores["n1"]
+
+
+def read_of(db: SerialClient, key: str) -> DirectRead:
+    found = db._core.route_directly(Commands(PARTITIONS, db._values).get(key, None, "linearizable"), -inf)
+    assert found is not None
+    return found[1]
+
+
+def test_a_read_needs_permission() -> None:
+    cluster, db, core = one_node()
+    web = Access.parse('[clients.web]\nread = ["page:*"]').clients["web"]
+    assert core.answer_directly(pack_tree(read_of(db, "page:1")), web, cluster.now) != NOT_NOW
+    assert core.answer_directly(pack_tree(read_of(db, "secret")), web, cluster.now) == NOT_NOW
+
+
+def test_a_direct_read_counts_like_any_other_and_saves_its_key_from_eviction() -> None:
+    cluster, db, core = one_node(max_entries=3, policy="lru")
+    core.meter = Meter(lambda: cluster.now)
+    for key in "abc":
+        db.set(key, 1)
+    before = core.status(cluster.now)
+    for key in "az":
+        core.answer_directly(pack_tree(read_of(db, key)), CLUSTER_CLIENT, cluster.now)
+    after = core.status(cluster.now)
+    added = {name: int(after[name]) - int(before[name]) for name in ("hits", "misses", "operations", "direct_reads")}
+    assert added == {"hits": 1, "misses": 1, "operations": 2, "direct_reads": 2}
+    assert (core.meter.operations[kv.GET], sum(core.meter.durations[kv.GET].counts)) == (2, 1)
+    db.set("d", 1)
+    assert (db.get("a"), db.get("b")) == (1, None)
+
+
+def test_the_port_executes_nothing_but_well_formed_linearizable_point_reads() -> None:
+    cluster, db, core = one_node()
+    db.set("k", 1)
+    version, partition, epoch, command = read_of(db, "k")
+    commands = [(kv.DELETE, b"k"), (kv.GET_MANY, (b"k",)), (kv.GET,), (kv.GET, "k"), (255, b"k"), (), b"\x01k", None]
+    trees: list[object] = [(version, partition, epoch, other) for other in commands]
+    trees += [(version, partition, 0, command), (version, -1, epoch, command), (None, partition, epoch, command)]
+    for tree in (*trees, (version, 2**64 - 1, 2**64 - 1, command), (), 1, b"abcd", "abcd"):
+        assert core.answer_directly(pack_tree(tree), CLUSTER_CLIENT, cluster.now) == NOT_NOW, tree
+    for body in (b"", b"\xc1", b"\x80", b"\xdd\xff\xff\xff\xff", b"\x91" * 4_000):
+        with pytest.raises(RemoteProtocolError):
+            core.answer_directly(body, CLUSTER_CLIENT, cluster.now)
+    assert db.get("k") == 1
+
+
+# --- the client
+
+
+def test_a_read_does_not_overtake_a_write_of_its_client(world: QueueWorld, client: QueueClient) -> None:
+    written, other = keys_in(world, 0, 1)
+    for _ in ("held until its session is open", "in flight"):
+        client.incr(written)
+        assert client.core.route_directly(get(world, written), world.now) is None
+        assert directly(client, get(world, other)) is None
+        world.run(0.1)
+    assert directly(client, get(world, written)) == 2
+
+
+def test_nodes_of_the_previous_release_are_not_asked(world: QueueWorld, client: QueueClient) -> None:
+    assert client.core.table is not None
+    client.core.table = replace(client.core.table, level=TICKET_LEVEL - 1)
+    assert client.core.route_directly(get(world, "k"), world.now) is None
+
+
+def test_other_calls_are_not_direct(world: QueueWorld, client: QueueClient) -> None:
+    commands = world.commands
+    many = commands.get_many(keys_in(world, 0, 1), "linearizable")
+    for call in (commands.set("k", 1), commands.get("k", None, "any"), many, Call.for_table_refresh()):
+        assert client.core.route_directly(call, world.now) is None
+
+
+def test_a_wait_in_vain_delays_neither_the_timeout_nor_the_search_for_a_new_leader(
+    world: QueueWorld, client: QueueClient
+) -> None:
+    world.fate = only_towards(Request, DROP)
+    call = get(world, "k")
+    call.spent_s = 0.1
+    outcome = client.call(lambda _: call, timeout=1.0)
+    assert call.resend_at == pytest.approx(world.now + SLOW_AFTER_S - 0.1)
+    world.run(0.95)
+    assert isinstance(outcome.error(), OperationTimeout)
