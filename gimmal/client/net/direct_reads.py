@@ -51,6 +51,7 @@ _PAUSE_MAX_S: Final = 60.0
 _RECEIVED_BYTES_MAX: Final = 32 * 1024  # above the size of a TLS record, of which `poll` would not show a remainder
 
 NOT_TRIED: Final = "the client has not connected to the read port yet"
+NOT_REACHED: Final = "the client does not reach the node"
 
 
 class Port:
@@ -80,10 +81,14 @@ class Port:
             self.problem, self.asks_at, self._pause_s = "", -math.inf, _PAUSE_S
 
     def fail(self, problem: str) -> None:
-        """Close the free connections, each of which could delay another call, and pause."""
-        self.free.clear()
+        """Record that an attempt to connect has failed. The pause before the next one grows."""
         self.problem, self.asks_at = problem, time.monotonic() + self._pause_s
         self._pause_s = min(2 * self._pause_s, _PAUSE_MAX_S)
+
+    def on_silence(self, problem: str) -> None:
+        """Close the free connections, because each of them could delay another call."""
+        self.free.clear()
+        self.problem, self.asks_at = problem, time.monotonic() + _PAUSE_S
 
 
 class Connection:
@@ -168,7 +173,7 @@ class Connection:
         """Stop waiting for a reply. The node or the network hangs."""
         self._close()
         if (port := self._port()) is not None:
-            port.fail(f"the read port at {self._endpoint} has not replied within {WAIT_S:g} s")
+            port.on_silence(f"the read port at {self._endpoint} has not replied within {WAIT_S:g} s")
 
     def _on_error(self, error: Exception) -> None:
         """End this connection alone. That has delayed nothing, and is usual: the node closes idle ones."""
@@ -252,7 +257,7 @@ class DirectReads:
         """Return why reads from each node are not direct, by its address. The text is empty if they are."""
         links, table = self._core.links, self._core.table
         return {
-            address: self._problem_of(address, table.level) if link.is_ready else "the client does not reach the node"
+            address: self._problem_of(address, table.level) if link.is_ready else NOT_REACHED
             for address, link in links.items()
             if link.incarnation and table is not None
         }
@@ -263,4 +268,4 @@ class DirectReads:
         if level < TICKET_LEVEL:
             return not_enabled("a direct read", TICKET_LEVEL, level)
         port = self._ports.get(address)
-        return port.problem if port is not None else NOT_TRIED
+        return NOT_TRIED if port is None else "" if port.free else port.problem

@@ -21,13 +21,13 @@ from gimmal.node.config import NodeConfig
 from gimmal.security import tls
 from gimmal.system.endpoints import listen_on
 from gimmal.wire.direct_reads import CONNECTIONS_MAX, LENGTH_BYTES, REQUEST_BYTES_MAX, RESULT_BYTES_MAX, body_of, framed
+from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
 from gimmal.wire.messages import TICKET_NAME_BYTES, TICKET_SECRET_BYTES, Ticket
 
 logger = logging.getLogger("gimmal.node")
 
-NEW_MAX = 64
-NEW_FOR_S = 3.0
-IDLE_FOR_S = 60.0
+NEW_MAX: Final = 64
+IDLE_FOR_S: Final = 60
 _SWEEP_EVERY_S: Final = 1.0
 _BACKLOG: Final = 1_024
 _RECEIVED_BYTES_MAX: Final = LENGTH_BYTES + REQUEST_BYTES_MAX + 1  # one more shows that there is too much
@@ -235,7 +235,7 @@ class ReadPort:
 
     def _sweep(self, listener: socket.socket) -> None:
         """End the connections that are idle, and those whose descriptors the client port needs now."""
-        for connections, limit_s in ((self._new, NEW_FOR_S), (self._admitted, IDLE_FOR_S)):
+        for connections, limit_s in ((self._new, HANDSHAKE_TIMEOUT_S), (self._admitted, IDLE_FOR_S)):
             for connection in list(connections):
                 connection.idle_sweeps += 1
                 if connection.idle_sweeps * _SWEEP_EVERY_S > limit_s:

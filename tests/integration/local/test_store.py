@@ -19,7 +19,7 @@ import gimmal
 from gimmal.client.local.directory import StoreDirectory
 from gimmal.client.options import NO_KEY
 from gimmal.launcher.store_config import prepare
-from gimmal.system.ports import free_run
+from gimmal.system.ports import NODE_PORT_COUNT, free_run
 from tests.integration.local.stores import node_processes, operations_sent, port_of, serving_node
 from tests.integration.shell import Shell
 from tests.integration.waiting import wait_until
@@ -232,7 +232,7 @@ def test_two_nodes_join_without_a_stale_read_and_serve_all_data_after_the_last_c
     directory: Path, processes: ExitStack, capsys: pytest.CaptureFixture[str]
 ) -> None:
     values, key = {f"key{number}": number for number in range(1_000)}, directory / "cluster.key"
-    seeds = [f"127.0.0.1:{free_run(3)}" for _ in range(2)]
+    seeds = [f"127.0.0.1:{free_run(NODE_PORT_COUNT)}" for _ in range(2)]
     with gimmal.open(directory, timeout=LONG_S) as db, gimmal.open(directory, timeout=LONG_S) as reader:
 
         def has_grown() -> bool:
@@ -267,7 +267,7 @@ def test_a_permanent_node_takes_over_at_another_address_and_stays(directory: Pat
     with gimmal.open(directory, timeout=LONG_S) as db:
         db.set("count", 1)
         pid, log = serving_node(directory), directory / "permanent.log"
-        words = "node", f"--config={directory / 'gimmal.toml'}", f"--listen=127.0.0.2:{free_run(3)}"
+        words = "node", f"--config={directory / 'gimmal.toml'}", f"--listen=127.0.0.2:{free_run(NODE_PORT_COUNT)}"
         with log.open("w") as output:
             node = processes.enter_context(subprocess.Popen([sys.executable, "-m", "gimmal", *words], stderr=output))
         processes.callback(node.kill)
@@ -394,7 +394,11 @@ def test_a_store_keeps_its_number_of_partitions_without_a_setting(
     store.config_file.write_text(settings)
 
     with gimmal.open(directory, timeout=LONG_S) as db:
-        flags = "--name=n2", f"--listen=127.0.0.1:{free_run(3)}", f"--join=127.0.0.1:{port_of(directory) + 1}"
+        flags = (
+            "--name=n2",
+            f"--listen=127.0.0.1:{free_run(NODE_PORT_COUNT)}",
+            f"--join=127.0.0.1:{port_of(directory) + 1}",
+        )
         start(processes, "-m", "gimmal", "node", *flags, f"--cluster-key-file={store.key_file}", "--log-level=error")
         wait_until(lambda: [node.partitions_in_sync for node in db.cluster().nodes] == [256, 256], "n2 has all", 200)
         assert shell("backup", backup, "--seeds", url_of(directory), "--timeout=60")[0] == 0

@@ -12,7 +12,7 @@ import pytest
 import redis
 
 from gimmal.cli import main
-from gimmal.system.ports import free_run
+from gimmal.system.ports import NODE_PORT_COUNT, free_run
 from tests.integration.node import without_ipv6
 from tests.integration.waiting import PATIENCE_S, wait_until
 
@@ -36,8 +36,8 @@ def test_one_address_serves_ipv4_and_ipv6(tmp_path: Path, monkeypatch: pytest.Mo
     elif without_ipv6.SOCKET_CALL is None:
         pytest.skip("this machine cannot imitate a kernel without IPv6")
     program, advertised = (["-m", "gimmal"], "::1") if has_ipv6 else ([without_ipv6.__file__], "127.0.0.1")
-    first, password = free_run(5), secrets.token_hex()
-    *_, http, gateway = ports = range(first, first + 5)
+    first, password = free_run(NODE_PORT_COUNT + 1), secrets.token_hex()
+    *_, http, gateway = ports = *range(first, first + 4), first + NODE_PORT_COUNT  # with keys, not all have a read port
     monkeypatch.chdir(tmp_path)
     assert main(["auth", "new", "cluster"]) == 0
     environment = os.environ | {"GIMMAL_KEY_FILE": "cluster.key", "GIMMAL_CLUSTER_KEY_FILE": "cluster.key"}

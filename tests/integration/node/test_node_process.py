@@ -16,14 +16,15 @@ import zmq
 import gimmal
 from gimmal.admin.requests import ask_status
 from gimmal.errors import GimmalError, NoRoute
-from gimmal.system.ports import free_places, free_ports
+from gimmal.system.ports import free_places
 from gimmal.wire.codec import VERSION, encode
 from gimmal.wire.messages import FetchStatus
 from tests.integration.waiting import PATIENCE_S, wait_until
 
 
 def free_addresses(count: int) -> list[str]:
-    return [f"127.0.0.1:{port}" for port in free_ports(count)]
+    """Return free addresses. Any of them may be a client address, because its default read port is free too."""
+    return [place.client for place in free_places(count)]
 
 
 class Node:

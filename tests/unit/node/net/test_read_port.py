@@ -1,0 +1,73 @@
+"""When the read port ends connections by itself. The tests call its sweep instead of waiting for it."""
+
+import asyncio
+import socket
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+
+import pytest
+
+from gimmal.node.config import NodeConfig
+from gimmal.node.net.read_port import IDLE_FOR_S, ReadPort
+from gimmal.system.ports import free_ports
+from gimmal.wire.direct_reads import NOT_NOW, framed
+from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
+
+
+class Scene:
+    """A port with one ticket, whose connections and sweeps are driven by hand."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        (self._number,) = free_ports(1)
+        self._stack = stack
+        self.room = 10
+        config = NodeConfig(read_port=self._number)
+        self.port = ReadPort(config, "127.0.0.1", lambda *_: NOT_NOW, lambda: self.room, lambda: False, has_keys=False)
+        self.port.start()
+        stack.enter_context(closing(self.port))
+        self._ticket = self.port.ticket_for(b"peer", "", (b"", 0, 0, 0))
+
+    def connect(self) -> socket.socket:
+        connection = self._stack.enter_context(socket.create_connection(("127.0.0.1", self._number)))
+        assert self.port._listener is not None
+        while not self.port._new:
+            self.port._accept(self.port._listener)
+        return connection
+
+    def admit(self) -> None:
+        self.connect().sendall(framed(self._ticket.name + self._ticket.secret))
+        while self.port._new:
+            self.port._on_readable(next(iter(self.port._new)))
+
+    def sweep(self, times: int) -> None:
+        assert self.port._listener is not None
+        for _ in range(times):
+            self.port._sweep(self.port._listener)
+
+
+def _silent_connections_end(scene: Scene) -> None:
+    scene.admit()
+    scene.connect()
+    scene.sweep(HANDSHAKE_TIMEOUT_S + 1)
+    assert (len(scene.port._new), scene.port.connection_count) == (0, 1)
+    scene.sweep(IDLE_FOR_S - HANDSHAKE_TIMEOUT_S)
+    assert scene.port.connection_count == 0
+
+
+def _the_client_port_comes_first(scene: Scene) -> None:
+    scene.room = 2
+    for _ in range(3):
+        scene.admit()
+    assert scene.port.connection_count == 2
+    scene.room = 1
+    scene.sweep(1)
+    assert scene.port.connection_count == 1
+
+
+@pytest.mark.parametrize("rule", [_silent_connections_end, _the_client_port_comes_first])
+def test_connections_are_bounded(rule: Callable[[Scene], None]) -> None:
+    async def run() -> None:
+        with ExitStack() as stack:
+            rule(Scene(stack))
+
+    asyncio.run(run())
