@@ -347,9 +347,9 @@ class Replies:
             self._outbox.append((peer, reply))
 
 
-def size_of_result(result: object) -> int:
+def size_of_result(result: Any) -> int:
     """Return the approximate size of the values in a result."""
-    return size_of(result) if isinstance(result, tuple) else len(result) if isinstance(result, bytes) else 0
+    return size_of(result) if type(result) is tuple else len(result) if type(result) is bytes else 0
 
 
 def size_of(result: tuple[Any, ...]) -> int:
