@@ -62,7 +62,7 @@ class Port:
         self.open: weakref.WeakSet[Connection] = weakref.WeakSet()  # also those in use
         self.problem = NOT_TRIED
         self.misses = 0
-        self.asks_at = -math.inf  # the earliest time to fetch a ticket; infinity while a thread connects
+        self.asks_at = -math.inf  # the earliest time to fetch a ticket
         self.awaits_ticket = False
         self._pause_s = _PAUSE_S
 
@@ -217,7 +217,7 @@ class DirectReads:
     def finish(self, call: Call[Any], began_at: float) -> bool:
         """Account for a direct read that is over, and return whether it has completed its call."""
         if call.open_count:
-            call.spent_s = time.monotonic() - began_at
+            call.spent_s = min(time.monotonic() - began_at, WAIT_S)  # any more was a pause of this process
             return False
         self.answered += 1
         return True
@@ -268,4 +268,6 @@ class DirectReads:
         if level < TICKET_LEVEL:
             return not_enabled("a direct read", TICKET_LEVEL, level)
         port = self._ports.get(address)
-        return NOT_TRIED if port is None else "" if port.free else port.problem
+        if port is None:
+            return NOT_TRIED
+        return "" if port.free else port.problem
