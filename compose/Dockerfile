@@ -3,6 +3,7 @@
 #     docker build --file compose/Dockerfile --tag gimmal .
 #
 # BASE_IMAGE: any image with Python 3.11 or newer and its venv module. Compiling needs apt-get or gcc in it.
+#     With keys, direct reads need Python 3.13 or newer.
 # COMPILED: 1 compiles the modules that every operation passes, in a few minutes. Empty installs plain Python.
 ARG BASE_IMAGE=python:3.13-slim
 
@@ -38,7 +39,7 @@ RUN printf 'listen = "0.0.0.0"\ndata_dir = "/data"\n' > /etc/gimmal.toml
 VOLUME /data
 ENV GIMMAL_CONFIG=/etc/gimmal.toml PATH=/opt/gimmal/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 USER 10001
-EXPOSE 7700 7701 7702
+EXPOSE 7700 7701 7702 7704
 # Docker 20.10 does not end a check after its timeout. On a busy machine, checks would accumulate.
 # Swarm and ECS replace a container whose check fails. A node that waits for a majority must stay, so the check is --live.
 HEALTHCHECK --interval=10s --timeout=10s --start-period=30s CMD ["timeout", "-s", "KILL", "8", "gimmal", "health", "--live"]

@@ -77,7 +77,10 @@ services:
       GIMMAL_ADVERTISE: node1
       GIMMAL_NETWORKS: "internal=node1:7700/node1:7702,\
         host=127.0.0.1:${NODE1_CLIENT_PORT:-7700}/127.0.0.1:${NODE1_PUBSUB_PORT:-7702}"
-    ports: ["127.0.0.1:${NODE1_CLIENT_PORT:-7700}:7700", "127.0.0.1:${NODE1_PUBSUB_PORT:-7702}:7702"]
+    ports:
+      - "127.0.0.1:${NODE1_CLIENT_PORT:-7700}:7700"
+      - "127.0.0.1:${NODE1_PUBSUB_PORT:-7702}:7702"
+      - "127.0.0.1:${NODE1_READ_PORT:-7704}:7704"
     volumes: ["node1:/data", *secrets]
 
   node2:
@@ -87,7 +90,10 @@ services:
       GIMMAL_ADVERTISE: node2
       GIMMAL_NETWORKS: "internal=node2:7700/node2:7702,\
         host=127.0.0.1:${NODE2_CLIENT_PORT:-7710}/127.0.0.1:${NODE2_PUBSUB_PORT:-7712}"
-    ports: ["127.0.0.1:${NODE2_CLIENT_PORT:-7710}:7700", "127.0.0.1:${NODE2_PUBSUB_PORT:-7712}:7702"]
+    ports:
+      - "127.0.0.1:${NODE2_CLIENT_PORT:-7710}:7700"
+      - "127.0.0.1:${NODE2_PUBSUB_PORT:-7712}:7702"
+      - "127.0.0.1:${NODE2_READ_PORT:-7714}:7704"
     volumes: ["node2:/data", *secrets]
 
   node3:
@@ -97,7 +103,10 @@ services:
       GIMMAL_ADVERTISE: node3
       GIMMAL_NETWORKS: "internal=node3:7700/node3:7702,\
         host=127.0.0.1:${NODE3_CLIENT_PORT:-7720}/127.0.0.1:${NODE3_PUBSUB_PORT:-7722}"
-    ports: ["127.0.0.1:${NODE3_CLIENT_PORT:-7720}:7700", "127.0.0.1:${NODE3_PUBSUB_PORT:-7722}:7702"]
+    ports:
+      - "127.0.0.1:${NODE3_CLIENT_PORT:-7720}:7700"
+      - "127.0.0.1:${NODE3_PUBSUB_PORT:-7722}:7702"
+      - "127.0.0.1:${NODE3_READ_PORT:-7724}:7704"
     volumes: ["node3:/data", *secrets]
 
   # Further nodes: extra-1, extra-2, ... They share a volume, with a directory each. Docker's name server has the number of

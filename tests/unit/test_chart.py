@@ -204,6 +204,7 @@ def test_only_the_ports_for_clients_are_open_to_all() -> None:
         7701: [{"podSelector": policy["podSelector"]}],
         7702: None,
         7703: [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}],
+        7704: None,
     }
 
 

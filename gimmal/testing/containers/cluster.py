@@ -19,7 +19,7 @@ from gimmal.client.numbers import Duration, seconds
 from gimmal.client.options import NO_KEY, exempt_from_credentials
 from gimmal.errors import InvalidArgument
 from gimmal.hashing import PARTITIONS_DEFAULT
-from gimmal.node.config import CLIENT_PORT
+from gimmal.node.config import CLIENT_PORT, READ_PORT_OFFSET
 from gimmal.system.ports import free_places
 from gimmal.testing.cluster import START_TIMEOUT_S, ControlledCluster
 from gimmal.testing.containers.engine import Engine, explained
@@ -150,6 +150,11 @@ class ContainerCluster(ControlledCluster):
         """Return the arguments with which docker-py creates the container of a node."""
         place = self._places[name]
         client_port, _, pubsub_port = place.ports()
+        published = {
+            CLIENT_PORT: client_port,
+            _PUBSUB_PORT: pubsub_port,
+            CLIENT_PORT + READ_PORT_OFFSET: client_port + READ_PORT_OFFSET,
+        }
         addresses = ["--listen=0.0.0.0", f"--advertise={name}", f"--networks=host={place.client}/{place.pubsub}"]
         return {
             "command": ["node", "--insecure", f"--join={','.join(self.names)}", *addresses, *self._flags, *flags],
@@ -157,7 +162,7 @@ class ContainerCluster(ControlledCluster):
             "hostname": name,
             "network": self._network.name,
             "networking_config": {self._network.name: {"Aliases": [name]}},
-            "ports": {CLIENT_PORT: ("127.0.0.1", client_port), _PUBSUB_PORT: ("127.0.0.1", pubsub_port)},
+            "ports": {inner: ("127.0.0.1", outer) for inner, outer in published.items()},
             "read_only": True,
             "cap_drop": ["ALL"],
             "security_opt": ["no-new-privileges:true"],

@@ -22,7 +22,7 @@ from gimmal.admin.requests import ask_status
 from gimmal.client.options import NO_KEY, find_key
 from gimmal.security.access import Access
 from gimmal.security.key_pairs import KeyPair, encode, shown
-from gimmal.system.ports import free_ports
+from gimmal.system.ports import NODE_PORT_COUNT, free_ports, free_run
 from tests.docker.images import BUILD_S, ROOT, Images
 from tests.integration.writes import Writes
 
@@ -41,9 +41,13 @@ class Project:
     def __init__(self, images: Images, secrets: Path) -> None:
         self.secrets = secrets
         self.name = f"gimmal-tests-{uuid.uuid4().hex[:8]}"
-        *self.ports, self.redis_port = free_ports(7)
-        names = [f"{node.upper()}_{what}_PORT" for node in NODES for what in ("CLIENT", "PUBSUB")]
-        ports = dict(zip(names, map(str, self.ports), strict=True)) | {"REDIS_PORT": str(self.redis_port)}
+        self.client_ports = [free_run(NODE_PORT_COUNT) for _ in NODES]
+        (self.redis_port,) = free_ports(1)
+        ports = {
+            f"{node.upper()}_{what}_PORT": str(client_port + offset)
+            for node, client_port in zip(NODES, self.client_ports, strict=True)
+            for what, offset in (("CLIENT", 0), ("PUBSUB", 2), ("READ", 4))
+        } | {"REDIS_PORT": str(self.redis_port)}
         build = {"BASE_IMAGE": images.base, "COMPILED": "1" if images.is_compiled else ""}
         self.environment = {**os.environ, **ports, **build, "CLUSTER_SECRETS_DIR": str(secrets)}
         has_plugin = subprocess.run(["docker", "compose", "version"], capture_output=True, check=False).returncode == 0
@@ -53,7 +57,7 @@ class Project:
 
     @property
     def seeds(self) -> str:
-        return ",".join(f"127.0.0.1:{port}" for port in self.ports[::2])
+        return ",".join(f"127.0.0.1:{port}" for port in self.client_ports)
 
     def run(self, *words: str) -> str:
         command = [*self._tool, "--project-name", self.name, "--file", "compose/compose.yaml", *words]
@@ -64,7 +68,7 @@ class Project:
     def wait(self) -> None:
         """Wait until another node may be stopped, with the command of the README."""
         give_up_at = time.monotonic() + UP_WITHIN_S
-        for port in self.ports[::2]:
+        for port in self.client_ports:
             while gimmal_command("health", "--in-sync", "--node", f"127.0.0.1:{port}").returncode:
                 assert time.monotonic() < give_up_at, self.run("logs", "--tail=20")
 

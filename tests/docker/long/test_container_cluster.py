@@ -10,7 +10,7 @@ import pytest
 from testcontainers.core.container import DockerContainer
 
 from gimmal.admin.requests import ask_status
-from gimmal.errors import InvalidArgument, NoRoute
+from gimmal.errors import GimmalError, InvalidArgument, NoRoute
 from gimmal.testing import ContainerCluster, LocalCluster
 from gimmal.testing.containers.engine import LABEL
 from tests.docker.images import BUILD_S, Images
@@ -76,6 +76,16 @@ def test_faults_act_on_packets_and_only_they_need_privileges(images: Images) -> 
             ask_status(cluster.addresses["n3"], 1.0)
         cluster.heal()
         cluster.wait_healthy()
+
+
+def test_reads_are_direct_until_their_node_is_cut_off(images: Images) -> None:
+    with ContainerCluster(nodes=1, image=images.node) as cluster, cluster.connect() as db:
+        direct_reads = db._current_network_client().direct_reads
+        db.set("key", "value")
+        wait_until(lambda: db.get("key") == "value" and direct_reads.answered, "a read is direct")
+        cluster.isolate("n1", clients=True)
+        with pytest.raises(GimmalError):
+            db.get("key", timeout=1.0)
 
 
 def test_a_container_of_the_user_joins_the_network_and_outlives_it(images: Images) -> None:

@@ -52,6 +52,9 @@
 {{- fail (printf "remove settings.%s: the chart derives it from its other values" $name) }}
 {{- end }}
 {{- end }}
+{{- if and (eq $variable "GIMMAL_READ_PORT") (not (kindIs "invalid" $value)) (ne (toString $value) "off") }}
+{{- fail "settings.read_port can only be \"off\", in quotes: the network policy admits the port 7704" }}
+{{- end }}
 {{- if not (kindIs "invalid" $value) }}
 {{- /* Without toJson, a million would become 1e+06. */}}
 - {name: {{ $variable }}, value: {{ ternary $value (toJson $value) (kindIs "string" $value) | quote }}}

@@ -16,6 +16,7 @@ spec:
     - {name: peer, port: 7701}
     - {name: pubsub, port: 7702}
     - {name: http, port: 7703}
+    - {name: read, port: 7704}
 ---
 # Only nodes reach the port for nodes, and only the namespace of Prometheus reaches HTTP. Probes are always allowed.
 apiVersion: networking.k8s.io/v1
@@ -27,7 +28,7 @@ spec:
   podSelector:
     matchLabels: {{- $labels | nindent 6 }}
   ingress:
-    - ports: [{port: 7700}, {port: 7702}]
+    - ports: [{port: 7700}, {port: 7702}, {port: 7704}]
     - ports: [{port: 7701}]
       from:
         - podSelector:

@@ -59,6 +59,7 @@ spec:
             - {name: peer, containerPort: 7701}
             - {name: pubsub, containerPort: 7702}
             - {name: http, containerPort: 7703}
+            - {name: read, containerPort: 7704}
           env: {{- include "gimmal.settings" . | nindent 12 }}
           {{- if .Values.stopped }}
           command: [sleep, infinity]
