@@ -41,6 +41,7 @@ class Callers:
         self.verdict = Verdict()
         self._meter = Meter(self.verdict.findings)
         self._plan = plan
+        self._direct_reads = db._current_network_client().direct_reads
         context = Context(db, plan, partitions, self.verdict.findings)
         numbers = range(index, plan.concurrency, plan.processes)
         self._callers = {number: CALLERS[plan.workload](context, number) for number in numbers}
@@ -67,6 +68,7 @@ class Callers:
         for task in self._tasks:
             if task.done():
                 task.result()
+        self._meter.sample.direct_reads, self._direct_reads.answered = self._direct_reads.answered, 0
         return self._meter.take(busy)
 
     async def stop(self) -> None:

@@ -5,6 +5,7 @@ import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, Protocol
 
+from gimmal.admin.read_ports import described
 from gimmal.bench.plan import Plan, Workload
 from gimmal.bench.timeline import Period, Phase, Second, Timeline
 from gimmal.bench.verdict import Finding, Verdict
@@ -29,7 +30,7 @@ _CHECKED: Final[Mapping[Workload, tuple[str, tuple[Finding, ...]]]] = {
 class Report(Protocol):
     """Shows a run. The methods are called in this order."""
 
-    def begin(self, cluster: Cluster) -> None: ...
+    def begin(self, cluster: Cluster, read_problems: Mapping[str, str]) -> None: ...
     def second(self, second: Second) -> None: ...
     def summary(self, timeline: Timeline) -> None: ...
     def verdict(self, verdict: Verdict) -> None: ...
@@ -41,13 +42,17 @@ class TextReport:
     def __init__(self, plan: Plan, print_line: Callable[[str], None]) -> None:
         self._plan, self._print = plan, print_line
         self._full_bar = 0.0  # the rate that fills the bar
+        self._may_read_directly = False
 
-    def begin(self, cluster: Cluster) -> None:
+    def begin(self, cluster: Cluster, read_problems: Mapping[str, str]) -> None:
         plan = self._plan
         pace = "as fast as possible" if plan.rate is None else f"{plan.rate:,g} calls/s"
         self._say(f"Calls:   {_calls_of(plan)}")
         self._say(f"Load:    concurrency {plan.concurrency}, processes {plan.processes}, {pace}")
         self._say(f"Cluster: partitions {len(cluster.partitions)}, replicas {cluster.replication_factor}")
+        for line in described(read_problems):
+            self._say(f"Ports:   {line}")
+        self._may_read_directly = "" in read_problems.values()
         self._say(f"Prefix:  {plan.prefix}")
         self._print("")
         self._print(_SECOND_ROW.format("s", "nodes", "calls/s", "", "p50 ms", "p99 ms", "errors"))
@@ -75,6 +80,11 @@ class TextReport:
         self._print("")
         for remark in _remarks(timeline, titles):
             self._say(remark)
+        if self._may_read_directly:
+            self._say(
+                f"Direct reads: {timeline.calls.direct_reads:,}. The callers of a process send their reads in batches "
+                "instead while several of them wait."
+            )
         self._print("")
         self._say("Checking and removing the data ...")
 
@@ -103,12 +113,13 @@ class JsonReport:
     def __init__(self, plan: Plan, print_object: Callable[[Mapping[str, object]], None]) -> None:
         self._plan, self._print = plan, print_object
 
-    def begin(self, cluster: Cluster) -> None:
+    def begin(self, cluster: Cluster, read_problems: Mapping[str, str]) -> None:
         plan = self._plan
         self._print(
             {"type": "start", "workload": plan.workload, "calls": _calls_of(plan), "prefix": plan.prefix}
             | {"concurrency": plan.concurrency, "processes": plan.processes, "rate": plan.rate}
             | {"partitions": len(cluster.partitions), "replicas": cluster.replication_factor}
+            | {"read_problems": dict(read_problems)}
         )
 
     def second(self, second: Second) -> None:
@@ -125,6 +136,7 @@ class JsonReport:
                 "longest_outage_s": round(timeline.calls.outage_s, 3),
                 "saturated_s": round(timeline.saturated_s, 3),
                 "skipped_calls": timeline.calls.skipped,
+                "direct_reads": timeline.calls.direct_reads,
             }
         )
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Final
 
+from gimmal.admin.read_ports import read_problems
 from gimmal.admin.requests import ask_status
 from gimmal.bench.load import prepared
 from gimmal.bench.plan import Plan
@@ -30,7 +31,7 @@ def run(plan: Plan, duration_s: float, report: Report, is_interrupted: Callable[
     with connect(plan.url, timeout=plan.timeout_s) as db, prepared(plan) as load:
         cluster = db.cluster()
         policies, timeline = _ask_policies(cluster, plan, {}), Timeline(cluster)
-        report.begin(cluster)
+        report.begin(cluster, read_problems(db, plan.timeout_s) if plan.workload == "keys" else {})
         with _watching(db, cluster) as latest:
             load.start()
             started_at, at_s = time.monotonic(), 0.0

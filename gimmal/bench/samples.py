@@ -47,6 +47,7 @@ class Sample:
         longest_call_s: the longest time from the real start of a call to its end.
         outage_s: the longest time from the start of a call until its partition served that call or a later one.
         skipped: calls of a fixed rate that were still overdue when the load stopped.
+        direct_reads: the reads that a read port has answered.
         busy: the share of the period in which the busiest process did not wait for anything.
         findings: what the checkers have counted in the period.
     """
@@ -57,6 +58,7 @@ class Sample:
     longest_call_s: float = 0.0
     outage_s: float = 0.0
     skipped: int = 0
+    direct_reads: int = 0
     busy: float = 0.0
     findings: Counter[Finding] = field(default_factory=Counter)
 
@@ -68,6 +70,7 @@ class Sample:
         self.longest_call_s = max(self.longest_call_s, other.longest_call_s)
         self.outage_s = max(self.outage_s, other.outage_s)
         self.skipped += other.skipped
+        self.direct_reads += other.direct_reads
         self.busy = max(self.busy, other.busy)
         self.findings.update(other.findings)
 

@@ -37,6 +37,7 @@ from gimmal.cli.app import (
     Seeds,
     Timeout,
     app,
+    connected,
     counted,
     print_json,
     print_lines,
@@ -236,12 +237,15 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _STATUS_TIMEOUT_S
     of the last repair, or assumes 20 MiB/s per node if no running node has measured one. If each node may fail, it also
     says whether there are too few partitions to balance the leaders.
     Nodes that share an address and have no zone count as one host, whose loss is shown like that of a zone.
+    It also tries the read port of each node, and says whether reads from this machine are direct, or why not.
 
     Exits with status 1 if it is not safe to stop a node: the cluster has no majority, a partition has no leader, or
     losing a node would stop writes or lose data. The status is also 1 while the nodes' clocks disagree, a node is
     slow, shut out or lacks files, or a link between two nodes is slow or broken. And it is 1 if the loss of a zone or
     host would stop writes, although the cluster has enough of them to survive it, which takes at least three.
     """
+    from gimmal.admin import read_ports  # noqa: PLC0415
+
     report = fetch_report(seeds, timeout)
     if report.cluster is None:
         raise NoRoute(
@@ -254,9 +258,11 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _STATUS_TIMEOUT_S
     clocks = report.clock_faults
     # Advice about the layout must not distract from a greater danger.
     layout = zone_advice(zones, report.cluster) + too_few_partitions(report.cluster) if nodes_may_fail else []
+    problems = _fetch_read_problems(seeds, timeout) if not _needs_recovery(report) else {}
     if as_json:
         nodes = [asdict(loss) for loss in found]
         fields = {"safe": is_safe, "outage": report.outage, "nodes": nodes, "zones": list(map(asdict, zones))}
+        fields["read_problems"] = problems
         print_json({**fields, "clocks": clocks, "shut_out": report.shut_out, "notes": layout + notes(report)})
     else:
         if report.outage:
@@ -267,11 +273,21 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _STATUS_TIMEOUT_S
         print_table([(*_HEADINGS, replaced), *(_row(loss) for loss in found)])
         if zones:
             print_table([("",) * len(_ZONE_HEADINGS), _ZONE_HEADINGS, *map(_zone_row, zones)])
-        for text in layout + _advice(found, zones, report):
+        for text in read_ports.described(problems) + layout + _advice(found, zones, report):
             print_text(text)
         for text in clocks:
             print_text(f"{text}. Check the time synchronisation (NTP) and the connections of the nodes")
     return DONE if is_safe and not (clocks or report.shut_out or report.slow_nodes or report.poor_links) else FAILED
+
+
+def _fetch_read_problems(seeds: str, timeout: float) -> dict[str, str]:
+    from gimmal.admin.read_ports import read_problems  # noqa: PLC0415
+
+    try:
+        with connected(seeds, timeout) as db:
+            return read_problems(db, timeout)
+    except GimmalError as error:  # the rest of the diagnosis is more important
+        return {"the cluster": f"a client cannot connect: {error}"}
 
 
 def _needs_recovery(report: ClusterReport) -> bool:

@@ -86,11 +86,11 @@ def test_a_change_of_a_node_is_reported_once(nodes: list[NodeInfo], event: str, 
 def test_the_report_compares_the_steady_seconds_of_each_size() -> None:
     one, two, lines = cluster("aa", A), cluster("ab", A, B), list[str]()
     timeline, report = Timeline(one), TextReport(Plan(""), lines.append)
-    report.begin(one)
+    report.begin(one, {"a": "", "b": "its port is closed"})
     for at_s, (state, calls) in enumerate([(one, 25), (None, 0), *[(two, 5)] * 4, (two, 250_000)], 1):
         sample = Sample(Counter({0: 3 * calls, 1: calls}), busy=float(calls > 100))
         report.second(timeline.add(sample, at_s, state))
-    timeline.end(Sample(Counter({0: 64}), skipped=7))
+    timeline.end(Sample(Counter({0: 64}), skipped=7, direct_reads=9))
     report.summary(timeline)
     report.verdict(Verdict(doubt="a long reason " * 9, has_leftovers=True))
     text = " ".join(" ".join(lines).split())
@@ -103,6 +103,8 @@ def test_the_report_compares_the_steady_seconds_of_each_size() -> None:
     assert "a=75% b=25%" in text
     assert "bottleneck for 1 of 7 s" in text
     assert "never made: 7." in text
+    assert "to a are direct Ports: reads from here to b are not direct, and so slower: its port is closed" in text
+    assert "Direct reads: 9." in text
 
 
 def summary_of(timeline: Timeline) -> str:
