@@ -1,5 +1,7 @@
 """Transfers from a queue are applied exactly once: during faults of workers and nodes, and in consistent backups.
 
+Other processes read directly during these faults, and their results must be linearizable.
+
 The faults run for `--minutes`, and at least until each kind has occurred. A seed determines their order.
 """
 
@@ -18,6 +20,7 @@ from gimmal.cli import main
 from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster
 from tests.integration.faults.nemesis import GIVE_UP_AFTER_S
+from tests.integration.faults.readers import Readers
 from tests.integration.faults.transfers import TIMEOUT_S, TOTAL, Transfers, check_state
 
 pytestmark = pytest.mark.alone
@@ -53,7 +56,8 @@ class Faults:
 
     def round(self) -> list[Callable[[], str]]:
         """Return faults of each kind, in a random order."""
-        faults = [*[self._kill_worker] * 5, self._kill_node, self._kill_all, self._pause, *[self._join_or_drain] * 2]
+        of_nodes = [self._kill_node, self._kill_all, self._pause, self._isolate, *[self._join_or_drain] * 2]
+        faults = [*[self._kill_worker] * 5, *of_nodes]
         self._rng.shuffle(faults)
         return faults
 
@@ -98,6 +102,12 @@ class Faults:
         self._cluster.resume(name)
         return "nodes paused"
 
+    def _isolate(self) -> str:
+        self._cluster.isolate(self._rng.choice(self._cluster.names))  # clients still reach it, and could read old data
+        time.sleep(self._rng.uniform(2.0, 4.0))
+        self._cluster.heal()
+        return "nodes isolated"
+
     def _join_or_drain(self) -> str:
         cluster = self._cluster
         if len(cluster.names) == NODES:
@@ -140,6 +150,7 @@ def test_each_transfer_is_applied_once(minutes: float, seed: int, report: Callab
     with (
         LocalCluster(NODES, partitions=PARTITIONS, data_dir=True) as cluster,
         Transfers(cluster, seed, rate=20.0) as transfers,
+        Readers(cluster.seeds, seed) as readers,
     ):
         faults = Faults(cluster, transfers, seed)
         started_at = reported_at = time.monotonic()
@@ -152,11 +163,14 @@ def test_each_transfer_is_applied_once(minutes: float, seed: int, report: Callab
             if time.monotonic() > reported_at + _REPORT_EVERY_S:
                 reported_at = time.monotonic()
                 report(f"{reported_at - started_at:5.0f} s  {listed(transfers.counts)}; {listed(faults.counts)}")
+        reads = readers.check()
         receipts = check_end(cluster, transfers)
         report(f"faults in {time.monotonic() - started_at:.0f} s: {listed(faults.counts)}")
         report(f"{listed(transfers.counts)}; errors of calls: {listed(transfers.errors())}")
         report(f"{len(transfers.ordered):,} orders were acknowledged; {receipts:,} transfers have one receipt each")
         report("every balance and every read is right, and no lock is left")
+        report(f"{reads.total:,} reads of single keys are linearizable; {reads.direct:,} of them were direct")
+        assert reads.direct > reads.total / 2
         assert all(transfers.counts[kind] for kind in ("reads", "audits"))
         assert faults.longest_recovery_s <= _RECOVERY_S
 
