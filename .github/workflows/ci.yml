@@ -32,7 +32,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [demo, check, quick, slow, processes, periphery, alone, source-only, wheel, builds, simulations, seeds]
+        stage: [demo, check, quick, slow, processes, periphery, alone, source-only, wheel, builds, simulations, tls, seeds]
     steps:
       - uses: actions/checkout@v6
         with:
@@ -40,7 +40,10 @@ jobs:
           fetch-depth: 0 # the test of rolling upgrades runs an earlier commit
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          # The last is the default. The first is for .ci/tls.
+          python-version: |
+            3.13
+            3.11
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server prometheus php-redis
       - run: make .venv/.dev && .venv/bin/pip install uwsgi
       # One test builds a network of three machines in a user namespace, which Ubuntu forbids by default.
