@@ -53,7 +53,7 @@ class _Reader:
         value = next(self._values)
         if second != self._second:
             self._second, key = second, f"expiring:{second}.{self._number}"
-            # To the checker, expiry is a deletion at an unknown time. So a key that was read as expired must not return.
+            # To the checker, expiry is a deletion at an unknown time. So a key once read as expired must not return.
             self.history.begin("expiry", Operation.delete(key), now())
             self._record(partial(db.set, key, value, ttl=_TTL_S), Operation.set(key, value))
         elif chance < 0.02:
@@ -127,7 +127,7 @@ class Readers:
         for process in self._processes:
             output, _ = process.communicate(timeout=_END_WITHIN_S)
             assert process.returncode == 0, "a reader has failed"
-            own_rows, own_direct = pickle.loads(output)  # noqa: S301 - from our own process
+            own_rows, own_direct = pickle.loads(output)
             rows += own_rows
             direct += own_direct
         history = History()
