@@ -16,10 +16,10 @@ from gimmal.client.flows import Flow
 from gimmal.client.keys.watch import KeyWatch
 from gimmal.client.transactions.advisory_locks import AdvisoryLock, random_id
 from gimmal.client.transactions.read_versions import validation
-from gimmal.gateway.arguments import WRONG_TYPE
+from gimmal.gateway.arguments import WRONG_TYPE, has_string_form, string_of
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.context import OVER_LIMIT, CommandContext, Request
-from gimmal.gateway.databases import number_of
+from gimmal.gateway.databases import Database, number_of
 from gimmal.gateway.layouts import LEASE_S
 from gimmal.gateway.lua import ScriptAborted
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_reply
@@ -46,6 +46,19 @@ async def execute_plain(connection: Connection, request: Request) -> Reply:
         return await _wait(context, outcome)
     reply: Reply = outcome
     return reply
+
+
+async def execute_get(connection: Connection, name: bytes, *, is_mget: bool) -> Reply:
+    """As `execute_plain`, for GET or MGET of one key. Caches send little else, and one read needs no attempts."""
+    db, database = connection.db, await connection.shared.layouts.database(connection.database_number)
+    try:
+        value = await db._run(db._commands.get(database.key_of(name), None, "linearizable"), None)
+    except errors.WrongType:
+        if not is_mget:
+            raise
+        value = None
+    await _check_layout(connection, database, has_written=False)
+    return [string_of(value) if has_string_form(value) else None] if is_mget else string_of(value)
 
 
 async def execute_block(
@@ -133,17 +146,22 @@ def _size_of(outcome: Outcome) -> int:
 
 
 async def _check_layouts(context: CommandContext) -> None:
+    for database in context.databases.values():
+        await _check_layout(context.connection, database, has_written=bool(context.written))
+
+
+async def _check_layout(connection: Connection, database: Database, *, has_written: bool) -> None:
     """End the connection if the layout of a database has changed during a command: its keys are not in use any more.
 
     A write is not acknowledged either if the layout cannot be read, because other gateways may still reach it.
     """
-    for number, database in context.databases.items():
-        try:
-            if await context.connection.shared.layouts.database(number) != database:
-                context.connection.disconnect(f"the layout of database {number} has changed during a command")
-        except (errors.GimmalError, ReplyError) as error:
-            if context.written:
-                context.connection.disconnect(f"cannot read the layout of database {number} after a write: {error}")
+    number = database.number
+    try:
+        if (await connection.shared.layouts.database(number)).layout is not database.layout:
+            connection.disconnect(f"the layout of database {number} has changed during a command")
+    except (errors.GimmalError, ReplyError) as error:
+        if has_written:
+            connection.disconnect(f"cannot read the layout of database {number} after a write: {error}")
 
 
 async def _wait(context: CommandContext, blocked: Blocked) -> Reply:
