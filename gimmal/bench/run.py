@@ -31,7 +31,8 @@ def run(plan: Plan, duration_s: float, report: Report, is_interrupted: Callable[
     with connect(plan.url, timeout=plan.timeout_s) as db, prepared(plan) as load:
         cluster = db.cluster()
         policies, timeline = _ask_policies(cluster, plan, {}), Timeline(cluster)
-        report.begin(cluster, read_problems(db, plan.timeout_s) if plan.workload == "keys" else {})
+        has_reads = plan.workload == "keys" and plan.read_share > 0
+        report.begin(cluster, read_problems(db, plan.timeout_s) if has_reads else {})
         with _watching(db, cluster) as latest:
             load.start()
             started_at, at_s = time.monotonic(), 0.0

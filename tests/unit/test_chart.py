@@ -98,6 +98,7 @@ def test_the_chart_has_the_version_of_the_package() -> None:
         ("resources.limits.memory=1.5Gi", "memory"),
         ("resources.limits.memory=128Mi", "at least 256Mi"),
         ("settings.max_memory=4gb", "remove settings.max_memory"),
+        ("settings.read_port=9000", "the network policy admits the port 7704"),
         ("spreadOverZones=true,nodes=5", "needs Kubernetes 1.35"),
     ],
 )

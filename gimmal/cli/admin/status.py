@@ -258,7 +258,7 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _STATUS_TIMEOUT_S
     clocks = report.clock_faults
     # Advice about the layout must not distract from a greater danger.
     layout = zone_advice(zones, report.cluster) + too_few_partitions(report.cluster) if nodes_may_fail else []
-    problems = _fetch_read_problems(seeds, timeout) if not _needs_recovery(report) else {}
+    problems = {} if _needs_recovery(report) else _fetch_read_problems(report, seeds, timeout)
     if as_json:
         nodes = [asdict(loss) for loss in found]
         fields = {"safe": is_safe, "outage": report.outage, "nodes": nodes, "zones": list(map(asdict, zones))}
@@ -280,14 +280,14 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _STATUS_TIMEOUT_S
     return DONE if is_safe and not (clocks or report.shut_out or report.slow_nodes or report.poor_links) else FAILED
 
 
-def _fetch_read_problems(seeds: str, timeout: float) -> dict[str, str]:
+def _fetch_read_problems(report: ClusterReport, seeds: str, timeout: float) -> dict[str, str]:
     from gimmal.admin.read_ports import read_problems  # noqa: PLC0415
 
     try:
         with connected(seeds, timeout) as db:
             return read_problems(db, timeout)
     except GimmalError as error:  # the rest of the diagnosis is more important
-        return {"the cluster": f"a client cannot connect: {error}"}
+        return {node.name: f"a client has failed to try the read port: {error}" for node in report.nodes}
 
 
 def _needs_recovery(report: ClusterReport) -> bool:
