@@ -1,6 +1,6 @@
-"""Processes that read one key at a time, and so directly, while they also write. As a program, this module is one.
+"""Processes that read one key at a time, and so directly, beside writes. As a program, this module is one.
 
-They share a few keys, which they set, delete, and change in transactions. Other keys expire. All keys are replaced each
+The first also sets and deletes these keys, changes them in transactions, and lets one expire. They are replaced each
 second, so that the history of each stays short enough to check. The processes have the same monotonic clock.
 """
 
@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, Self
 
 import gimmal
 from gimmal import Client, GimmalError, Transaction
+from gimmal.client.net import direct_reads
 from tests.checkers.history import Ending, History, Kind, Operation, Row
 from tests.checkers.linearizability import check_linearizability
 from tests.integration.faults.record import now
@@ -24,7 +25,8 @@ from tests.integration.faults.record import now
 _PROCESSES: Final = 3
 _KEYS: Final = 8
 _TTL_S: Final = 0.2
-_PAUSE_S: Final = 0.002
+_READS_IN_A_ROW: Final = 10
+_PAUSE_S: Final = 0.015
 _TIMEOUT_S: Final = 10.0
 _END_WITHIN_S: Final = 120.0
 
@@ -34,6 +36,10 @@ class Reads(NamedTuple):
 
     total: int
     direct: int
+
+
+def _shared_keys(second: int) -> list[str]:
+    return [f"shared:{second}.{index}" for index in range(_KEYS)]
 
 
 class _Reader:
@@ -47,31 +53,31 @@ class _Reader:
         self._values = (f"{number}.{serial}" for serial in count())
         self._second = 0
 
-    def step(self) -> None:
-        db, second, chance = self._db, int(now()), self._rng.random()
-        key, other = (f"shared:{second}.{index}" for index in self._rng.sample(range(_KEYS), 2))
-        value = next(self._values)
+    def read(self) -> None:
+        second = int(now())
+        key = self._rng.choice([f"expiring:{second}", *_shared_keys(second)])
+        self._record(partial(self._db.get, key), Operation.get(key))
+
+    def write(self) -> None:
+        db, second, chance, value = self._db, int(now()), self._rng.random(), next(self._values)
+        keys = self._rng.sample(_shared_keys(second), 2)
+        key = keys[0]
         if second != self._second:
-            self._second, key = second, f"expiring:{second}.{self._number}"
+            self._second, key = second, f"expiring:{second}"
             # To the checker, expiry is a deletion at an unknown time. So a key once read as expired must not return.
             self.history.begin("expiry", Operation.delete(key), now())
             self._record(partial(db.set, key, value, ttl=_TTL_S), Operation.set(key, value))
-        elif chance < 0.02:
-            self._record(
-                partial(self._set_both, key, other, value), *(Operation.set(one, value) for one in (key, other))
-            )
-        elif chance < 0.06:
+        elif chance < 0.3:
+            self._record(partial(self._set_all, keys, value), *(Operation.set(one, value) for one in keys))
+        elif chance < 0.9:
             self._record(partial(db.set, key, value), Operation.set(key, value))
-        elif chance < 0.07:
-            self._record(partial(db.delete, key), Operation.delete(key))
         else:
-            key = f"expiring:{second}.{self._rng.randrange(_PROCESSES)}" if chance < 0.25 else key
-            self._record(partial(db.get, key), Operation.get(key))
+            self._record(partial(db.delete, key), Operation.delete(key))
 
-    def _set_both(self, key: str, other: str, value: str) -> bool:
+    def _set_all(self, keys: list[str], value: str) -> bool:
         def write(tx: Transaction) -> None:
-            tx.set(key, value)
-            tx.set(other, value)
+            for key in keys:
+                tx.set(key, value)
 
         self._db.transact(write)
         return True
@@ -89,11 +95,15 @@ class _Reader:
 
 
 def _read_until_input_ends(seeds: str, number: int, seed: int) -> None:
+    direct_reads.WAIT_S = 1.0  # so reads stay direct on a busy machine, and late replies are checked too
     with gimmal.connect(seeds, timeout=_TIMEOUT_S) as db:
         reader = _Reader(db, number, seed)
         print("connected", flush=True)
         while not select.select([sys.stdin], [], [], _PAUSE_S)[0]:
-            reader.step()
+            if number == 0:
+                reader.write()
+            for _ in range(_READS_IN_A_ROW):
+                reader.read()
         pickle.dump((list(reader.history), db._current_network_client().direct_reads.answered), sys.stdout.buffer)
 
 
