@@ -17,7 +17,7 @@ from gimmal.client.options import find_key
 from gimmal.errors import InvalidArgument, NoRoute
 from gimmal.security.key_files import cluster_key_text
 from gimmal.security.key_pairs import ClusterKey, KeyPair
-from gimmal.system import ports
+from gimmal.system.ports import NodeAddresses, free_places
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import state_of, wait_until
 
@@ -177,23 +177,27 @@ def test_a_node_that_was_killed_comes_back_as_another_life_of_the_same_node(pair
         pair.start("n2")
 
 
+def choose_badly_once(monkeypatch: pytest.MonkeyPatch, **taken: str) -> list[list[NodeAddresses]]:
+    """Give the last node of the next attempt addresses that are taken. Return a list that gets all attempts."""
+    attempts: list[list[NodeAddresses]] = []
+
+    def choose(count: int, *, http: bool) -> list[NodeAddresses]:
+        places = free_places(count, http=http)
+        if not attempts:
+            places[-1] = places[-1]._replace(**taken)
+        attempts.append(places)
+        return places
+
+    monkeypatch.setattr("gimmal.testing.local_cluster.free_places", choose)
+    return attempts
+
+
 @pytest.mark.slow
 def test_an_added_node_takes_other_ports_when_its_own_were_taken(
     pair: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    choose = ports.free_ports
-    attempts: list[list[int]] = []
-
     with socket.create_server(("127.0.0.1", 0)) as server:
-
-        def choose_badly_once(count: int) -> list[int]:
-            ports = choose(count)
-            if not attempts:
-                ports[1] = server.getsockname()[1]
-            attempts.append(ports)
-            return ports
-
-        monkeypatch.setattr(ports, "free_ports", choose_badly_once)
+        attempts = choose_badly_once(monkeypatch, peer=f"127.0.0.1:{server.getsockname()[1]}")
         name = pair.add_node()
         assert len(attempts) == 2
         assert "--peer" in pair.logs(name)
@@ -227,22 +231,11 @@ def test_a_failed_start_shows_the_log_and_leaves_nothing(directories: Path) -> N
 
 @pytest.mark.slow
 def test_a_start_is_tried_again_when_a_port_was_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    attempts: list[list[int]] = []
-    choose = ports.free_ports
-
     with socket.create_server(("127.0.0.1", 0)) as server:
-
-        def choose_badly_once(count: int) -> list[int]:
-            ports = choose(count)
-            if not attempts:
-                ports[3] = server.getsockname()[1]
-            attempts.append(ports)
-            return ports
-
-        monkeypatch.setattr(ports, "free_ports", choose_badly_once)
+        attempts = choose_badly_once(monkeypatch, client=f"127.0.0.1:{server.getsockname()[1]}")
         with LocalCluster(nodes=2) as cluster:
             assert len(attempts) == 2
-            assert cluster.addresses["n2"] == f"127.0.0.1:{attempts[1][3]}"
+            assert cluster.addresses["n2"] == attempts[1][-1].client
             assert "Address already in use" in cluster.logs("n2")
 
 
@@ -251,15 +244,7 @@ def test_a_node_of_another_cluster_is_not_taken_for_ours(
     gimmal_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The other cluster's n1 answers where ours should, before ours has noticed that the port is taken."""
-    attempts: list[list[int]] = []
-    choose = ports.free_ports
-    taken = int(gimmal_cluster.addresses["n1"].rpartition(":")[2])
-
-    def choose_badly_once(count: int) -> list[int]:
-        attempts.append(choose(count) if attempts else [taken, *choose(count - 1)])
-        return attempts[-1]
-
-    monkeypatch.setattr(ports, "free_ports", choose_badly_once)
+    attempts = choose_badly_once(monkeypatch, client=gimmal_cluster.addresses["n1"])
     with LocalCluster(nodes=1) as cluster:
         assert len(attempts) == 2
         with cluster.connect() as db:
