@@ -8,6 +8,7 @@ next request also fetches a ticket, and a thread connects with it. After a failu
 a while. Times are monotonic seconds.
 """
 
+import _thread
 import math
 import select
 import socket
@@ -19,7 +20,6 @@ from typing import Any, Final
 
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
-from gimmal.client.net.resolver import start_thread
 from gimmal.errors import RemoteProtocolError
 from gimmal.security import tls
 from gimmal.system.endpoints import Endpoint
@@ -238,7 +238,10 @@ class DirectReads:
             port.fail(f"the node says that {ticket.problem}")
             return
         port.asks_at = time.monotonic() + _PAUSE_MAX_S  # until the thread sets it
-        if not start_thread(partial(port.connect, endpoint, ticket, has_keys=self._has_keys), "gimmal-read-port"):
+        try:
+            # Not a `Thread`: its `start` waits, and may lose or replace the exception of a signal handler in this call.
+            _thread.start_new_thread(partial(port.connect, endpoint, ticket, has_keys=self._has_keys), ())
+        except RuntimeError:  # the system has too many threads, or the interpreter ends
             port.fail("the client cannot start a thread to connect")
 
     def retain(self, addresses: Container[str]) -> None:

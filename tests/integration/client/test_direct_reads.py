@@ -7,6 +7,8 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -17,6 +19,7 @@ from gimmal.admin.requests import ask_status
 from gimmal.client.net import direct_reads
 from gimmal.errors import NoRoute, OperationTimeout
 from gimmal.node.config import READ_PORT_OFFSET
+from gimmal.system.endpoints import numeric
 from gimmal.system.ports import NODE_PORT_COUNT, can_listen, free_ports, free_run
 from gimmal.testing import LocalCluster
 from gimmal.wire.direct_reads import CONNECTIONS_MAX, RESULT_BYTES_MAX, framed
@@ -30,6 +33,7 @@ from tests.integration.read_ports import (
     reads_of,
     record_tickets,
     serving,
+    ticket_of,
 )
 from tests.integration.waiting import PATIENCE_S, wait_until
 
@@ -119,6 +123,28 @@ def test_the_reply_to_an_interrupted_read_reaches_no_other_call(
     assert db.get("key:2") == 2
     read_until_direct(db, "key:3")
     assert db.get("key:4") == 4
+
+
+def test_an_interrupt_at_the_start_of_a_connection_reaches_the_caller(cluster: LocalCluster, db: Client) -> None:
+    address, ticket, reads = cluster.addresses["n1"], ticket_of(db), reads_of(db)
+    endpoint = numeric(address)
+
+    def interrupt(*_: object) -> None:
+        nonlocal steps_left
+        steps_left -= 1
+        if not steps_left:
+            raise TimeoutError
+
+    for step in count(1):  # a profiler runs where signal handlers do: around each call of a function
+        reads._ports[address].awaits_ticket, steps_left = True, step
+        with suppress(TimeoutError):
+            sys.setprofile(interrupt)
+            try:
+                direct_reads.DirectReads.on_ticket(reads, address, endpoint, ticket)
+            finally:
+                sys.setprofile(None)
+            assert steps_left > 0, "the exception was lost"
+            break
 
 
 _GREENLETS_AND_A_FORK = """
