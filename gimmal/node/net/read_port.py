@@ -30,6 +30,7 @@ NEW_MAX: Final = 64
 IDLE_FOR_S: Final = 60
 _SWEEP_EVERY_S: Final = 1.0
 _BACKLOG: Final = 1_024
+_PORT_MAX: Final = 65_535
 _RECEIVED_BYTES_MAX: Final = LENGTH_BYTES + REQUEST_BYTES_MAX + 1  # one more shows that there is too much
 
 
@@ -99,10 +100,12 @@ class ReadPort:
         address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         if has_keys and not tls.HAS_PSK:
             reason, level = tls.NEEDS_PSK, logging.INFO
+        elif port > _PORT_MAX:  # the system would take the number modulo 65,536
+            reason, level = f"there is no port {port}", logging.WARNING
         else:
             try:
                 listener = listen_on(address)
-            except (OSError, OverflowError) as error:
+            except OSError as error:
                 reason, level = f"it cannot listen on {address}: {error}", logging.WARNING
             else:
                 listener.listen(_BACKLOG)

@@ -71,3 +71,9 @@ def test_connections_are_bounded(rule: Callable[[Scene], None]) -> None:
             rule(Scene(stack))
 
     asyncio.run(run())
+
+
+def test_a_default_beyond_the_last_port_opens_no_other() -> None:
+    config = NodeConfig(client="127.0.0.1:65532")
+    port = ReadPort(config, "127.0.0.1", lambda *_: NOT_NOW, lambda: 1, lambda: False, has_keys=False)
+    assert "there is no port 65536" in port.problem
