@@ -4,7 +4,8 @@ Everything runs in the thread of the event loop, and nothing blocks. A connectio
 handshake at a time, so none can keep the loop busy. The node queues no reply: if the kernel does not take one, the
 client has not read the earlier ones, and loses its connection.
 
-A connection is *new* until it has shown a ticket. New ones are few and short-lived, and get no reply.
+A connection is *new* until it has shown a ticket. New ones are few and short-lived, get no reply, and share a small
+part of the processor time, because a stranger can make a handshake of TLS take milliseconds.
 """
 
 import asyncio
@@ -12,6 +13,7 @@ import errno
 import logging
 import secrets
 import socket
+import time
 from collections.abc import Callable
 from typing import Final
 
@@ -27,6 +29,7 @@ from gimmal.wire.messages import TICKET_NAME_BYTES, TICKET_SECRET_BYTES, Ticket
 logger = logging.getLogger("gimmal.node")
 
 NEW_MAX: Final = 64
+NEW_CPU_S = 0.05  # between two sweeps
 IDLE_FOR_S: Final = 60
 _SWEEP_EVERY_S: Final = 1.0
 _BACKLOG: Final = 1_024
@@ -84,6 +87,7 @@ class ReadPort:
         self._holder_by_peer: dict[bytes, _Holder] = {}
         self._holder_by_name: dict[str, _Holder] = {}  # in hex
         self._new: dict[_Connection, None] = {}  # the oldest first
+        self._new_cpu_s = 0.0  # what new connections have taken since the last sweep
         self._admitted: dict[_Connection, None] = {}
         self._tls = tls.server_context(self._secret_of) if has_keys and tls.HAS_PSK else None
         self._listener = self._listen(config, host, has_keys=has_keys)
@@ -203,6 +207,16 @@ class ReadPort:
         self._loop.add_reader(accepted.fileno(), self._on_readable, connection)
 
     def _on_readable(self, connection: _Connection) -> None:
+        if connection.holder is not None:
+            self._read(connection)
+        elif self._new_cpu_s < NEW_CPU_S:
+            began_s = time.thread_time()
+            self._read(connection)
+            self._new_cpu_s += time.thread_time() - began_s
+        else:
+            self._loop.remove_reader(connection.socket.fileno())  # until the next sweep
+
+    def _read(self, connection: _Connection) -> None:
         try:
             data = connection.socket.recv(_RECEIVED_BYTES_MAX)
         except tls.WOULD_BLOCK:
@@ -245,6 +259,9 @@ class ReadPort:
                     self._end(connection)
         for connection in list(self._admitted)[self._room() :]:
             self._end(connection)
+        self._new_cpu_s = 0.0
+        for connection in self._new:
+            self._loop.add_reader(connection.socket.fileno(), self._on_readable, connection)
         if not self._is_accepting:
             self._is_accepting = True
             self._loop.add_reader(listener.fileno(), self._accept, listener)

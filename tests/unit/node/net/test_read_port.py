@@ -1,6 +1,7 @@
 """When the read port ends connections by itself. The tests call its sweep instead of waiting for it."""
 
 import asyncio
+import select
 import socket
 from collections.abc import Callable
 from contextlib import ExitStack, closing
@@ -8,7 +9,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from gimmal.node.config import NodeConfig
-from gimmal.node.net.read_port import IDLE_FOR_S, ReadPort
+from gimmal.node.net.read_port import IDLE_FOR_S, NEW_CPU_S, ReadPort
 from gimmal.system.ports import free_ports
 from gimmal.wire.direct_reads import NOT_NOW, framed
 from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
@@ -64,7 +65,21 @@ def _the_client_port_comes_first(scene: Scene) -> None:
     assert scene.port.connection_count == 1
 
 
-@pytest.mark.parametrize("rule", [_silent_connections_end, _the_client_port_comes_first])
+def _strangers_share_a_little_time(scene: Scene) -> None:
+    scene.port._new_cpu_s = NEW_CPU_S
+    scene.connect().sendall(b"\xff" * 4)
+    (stranger,) = scene.port._new
+    assert select.select([stranger.socket], [], [], 60.0)[0]
+    scene.port._on_readable(stranger)
+    assert scene.port._new, "its frame is not read yet"
+    scene.sweep(1)
+    scene.port._on_readable(stranger)
+    assert not scene.port._new
+
+
+@pytest.mark.parametrize(
+    "rule", [_silent_connections_end, _the_client_port_comes_first, _strangers_share_a_little_time]
+)
 def test_connections_are_bounded(rule: Callable[[Scene], None]) -> None:
     async def run() -> None:
         with ExitStack() as stack:
