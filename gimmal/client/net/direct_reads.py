@@ -110,7 +110,7 @@ class Connection:
         self._socket.settimeout(_CONNECTS_WITHIN_S)
         self._socket.connect(self._endpoint.address)
         if has_keys:
-            self._socket = tls.client_context(ticket.name, ticket.secret).wrap_socket(self._socket)
+            self._socket = tls.shake_hands(self._socket, ticket.name, ticket.secret)
             self._close = weakref.finalize(self, self._socket.close)
         self._socket.settimeout(0.0)
         self._socket.sendall(framed(ticket.name + ticket.secret))

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Final
 
 import pytest
@@ -85,7 +86,7 @@ def connect(cluster: LocalCluster, ticket: Ticket | None = None) -> socket.socke
     connection = socket.create_connection(read_port_of(cluster), PATIENCE_S)
     if ticket is None or cluster._keys is None:
         return connection
-    return tls.client_context(ticket.name, ticket.secret).wrap_socket(connection)
+    return tls.shake_hands(connection, ticket.name, ticket.secret)
 
 
 def admitted(cluster: LocalCluster, ticket: Ticket) -> socket.socket:
@@ -221,6 +222,14 @@ def test_no_certificate_takes_the_place_of_the_key(
     with serving(lambda one: server.wrap_socket(one, server_side=True).close()) as port, cluster.connect() as db:
         record_tickets(db, port)
         assert "CERTIFICATE_VERIFY_FAILED" in problem_of(db)
+    with (
+        serving(lambda one: server.wrap_socket(one, server_side=True).close()) as port,
+        socket.create_connection(("127.0.0.1", port), PATIENCE_S) as connection,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        patch.setattr(tls, "ssl", SimpleNamespace(**vars(ssl) | {"SSLContext": lambda _: ssl.create_default_context()}))
+        with pytest.raises(ConnectionError, match="instead of the ticket"):  # although it trusts that certificate
+            tls.shake_hands(connection, b"name", bytes(32))
     with pytest.raises((ssl.SSLError, ConnectionError)):
         client.wrap_socket(connect(cluster))
 
