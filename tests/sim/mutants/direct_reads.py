@@ -10,7 +10,7 @@ from gimmal.security.access import Principal
 from gimmal.wire import limits
 from tests.changes import Change
 from tests.sim.cluster.leases.read_checks import CHECK
-from tests.sim.mutants.directed import of_test, with_fixtures
+from tests.sim.mutants.directed import of_test
 from tests.sim.mutants.mutant import Mutant, always
 from tests.unit.node.data import test_direct_reads as direct
 
@@ -58,11 +58,4 @@ DIRECT_READS: Final = (
     ),
 )
 
-DIRECT_LEASES: Final = (
-    Mutant(
-        "direct reads without a lease",
-        (_ignoring(Obstacle.NO_LEASE),),
-        test=with_fixtures(direct.test_a_leader_needs_its_lease),
-        detected_by=(CHECK,),
-    ),
-)
+DIRECT_LEASES: Final = (Mutant("direct reads without a lease", (_ignoring(Obstacle.NO_LEASE),), detected_by=(CHECK,)),)
