@@ -91,10 +91,10 @@ class LoadSampler:
             for _, _, _, _, _, command in operations:
                 sample.add_command(command)
 
-    def on_read(self, key: bytes) -> None:
-        """Count a read of one key that is not part of a request."""
+    def on_direct_read(self, command: Command) -> None:
+        """Count a read that the read port has answered."""
         for sample in self.samples.values():
-            sample.add(NameKind.KEY, key, 1)
+            sample.add_command(command)
 
     def on_connection_ended(self, peer: bytes) -> None:
         self.samples.pop(peer, None)

@@ -93,7 +93,7 @@ def test_samples_that_overlap_each_count_their_own_time() -> None:
     execute(plane, get(b"a"))
     plane.receive(b"second", fetch(300), later(0.1))
     plane.receive(b"first", fetch(200), later(0.1))  # a copy
-    plane.load_sampler.on_read(b"a")
+    plane.load_sampler.on_direct_read((kv.GET, b"a"))
     assert loads_at(plane, 0.1) == {}
     assert plane.next_deadline() == later(0.2).seconds
     first, second = loads_at(plane, 0.2)[b"first"], loads_at(plane, 0.5)[b"second"]
