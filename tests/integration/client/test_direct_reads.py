@@ -127,7 +127,7 @@ def test_the_reply_to_an_interrupted_read_reaches_no_other_call(
 
 def test_an_interrupt_at_the_start_of_a_connection_reaches_the_caller(cluster: LocalCluster, db: Client) -> None:
     address, ticket, reads = cluster.addresses["n1"], ticket_of(db), reads_of(db)
-    endpoint = numeric(address)
+    endpoint, steps_left = numeric(address), 0
 
     def interrupt(*_: object) -> None:
         nonlocal steps_left
