@@ -14,6 +14,7 @@ import logging
 import secrets
 import socket
 import time
+import weakref
 from collections.abc import Callable
 from typing import Final
 
@@ -112,6 +113,7 @@ class ReadPort:
             except OSError as error:
                 reason, level = f"it cannot listen on {address}: {error}", logging.WARNING
             else:
+                weakref.finalize(self, listener.close)  # for a server that is never started
                 listener.listen(_BACKLOG)
                 listener.settimeout(0.0)
                 return listener
