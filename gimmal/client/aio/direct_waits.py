@@ -1,0 +1,85 @@
+"""Waits in an event loop for the replies to direct reads, as `Connection.wait` does in a thread.
+
+To watch a descriptor and set a timer for each read would take two more system calls. So a connection stays watched
+after its read, and one timer serves all: it ends the reads that are late, and forgets the connections without a read.
+"""
+
+import asyncio
+from typing import Any, NamedTuple
+
+from gimmal.client.core.calls import Call
+from gimmal.client.net import direct_reads
+from gimmal.client.net.direct_reads import Connection
+
+
+class _Read(NamedTuple):
+    call: Call[Any]
+    over: "asyncio.Future[None]"
+    until: float  # in the time of the loop
+
+    def end(self) -> None:
+        if not self.over.done():  # else its task was cancelled
+            self.over.set_result(None)
+
+
+class DirectWaits:
+    """The direct reads of one client that are in flight."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        # Exactly the watched connections. These references keep them open, so no other socket gets their descriptors.
+        self._read_by_connection: dict[Connection, _Read | None] = {}
+        self._timer: asyncio.TimerHandle | None = None  # not later than `until` of any read
+
+    async def wait(self, connection: Connection, call: Call[Any]) -> None:
+        """Return when the direct read of a call is over, with or without a result."""
+        loop = self._loop
+        read = _Read(call, loop.create_future(), loop.time() + direct_reads.WAIT_S)
+        if connection not in self._read_by_connection:
+            loop.add_reader(connection.descriptor, self._on_readable, connection)
+        self._read_by_connection[connection] = read
+        self._check_by(read.until)
+        try:
+            await read.over
+        finally:
+            if self._read_by_connection.get(connection) is read:  # cancelled: nobody may get the reply
+                self._forget(connection)
+
+    def close(self) -> None:
+        """End all reads without a result."""
+        if self._timer is not None:
+            self._timer.cancel()
+        for connection, read in list(self._read_by_connection.items()):
+            self._forget(connection)
+            if read is not None and not self._loop.is_closed():
+                read.end()
+
+    def _on_readable(self, connection: Connection) -> None:
+        read = self._read_by_connection[connection]
+        if read is None:  # the connection has ended
+            self._forget(connection)
+        elif connection.receive(read.call):
+            self._read_by_connection[connection] = None
+            read.end()
+
+    def _check_by(self, at: float) -> None:
+        if self._timer is None or at < self._timer.when():
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self._loop.call_at(at, self._check)
+
+    def _check(self) -> None:
+        self._timer, now = None, self._loop.time()
+        for connection, read in list(self._read_by_connection.items()):
+            if read is not None and now < read.until:
+                self._check_by(read.until)
+                continue
+            self._forget(connection)
+            if read is not None:
+                connection.give_up()
+                read.end()
+
+    def _forget(self, connection: Connection) -> None:
+        if not self._loop.is_closed():
+            self._loop.remove_reader(connection.descriptor)
+        del self._read_by_connection[connection]
