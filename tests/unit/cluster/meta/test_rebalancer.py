@@ -424,6 +424,18 @@ def test_four_leaders_copy_to_one_node_at_a_time() -> None:
     assert (cluster.moving(), cluster.rebalancer.status()["moves_planned"]) == (0, 0)
 
 
+def test_any_number_of_leaders_repair_to_one_node() -> None:
+    cluster = RebalancedCluster("abcdefgh", 32)
+    cluster.wait(2)
+    cluster.slow = "z"
+    cluster.join("z", weight=8)
+    cluster.wait(5)
+    for name in "ae":
+        cluster.fence(name)
+    cluster.wait(70)
+    assert len({row.leader for row in cluster.table.partitions if "z" in row.adding}) > 4
+
+
 @pytest.mark.slow
 def test_leaders_that_delay_their_transfers_do_not_delay_other_copies(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = RebalancedCluster("a", 256, factor=1)
