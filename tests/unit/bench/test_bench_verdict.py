@@ -5,6 +5,7 @@ import pickle
 from collections import Counter, deque
 from collections.abc import Callable
 from itertools import count
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -38,6 +39,9 @@ class Keys:
         self.faults, self.fault, self.writes, self.serial = faults, "", count(), count(1)
         self.history: dict[str, list[tuple[Any, int]]] = {}
         self.delayed: list[Callable[[], object]] = []
+
+    def _current_network_client(self) -> SimpleNamespace:
+        return SimpleNamespace(direct_reads=SimpleNamespace(answered=0))
 
     def write(self, apply: Callable[[], Any], undo: Callable[[], object]) -> Any:
         while self.delayed:

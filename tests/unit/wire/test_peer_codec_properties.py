@@ -37,6 +37,7 @@ BY_FIELD: dict[str, SearchStrategy[Any]] = {
     **dict.fromkeys(["attempt", "uuid"], UUIDS),
     "digest": st.binary(min_size=8, max_size=8),
     "rumors": RUMORS,
+    "senders": st.integers(1, limits.NODES_MAX),
     "entries": st.lists(st.tuples(TERMS, NATURALS, BRANCHES), max_size=4).map(tuple),
     "configuration": st.tuples(VOTERS, VOTERS),
     **dict.fromkeys(["state", "command", "profile"], BRANCHES),
