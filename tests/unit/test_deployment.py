@@ -38,7 +38,7 @@ def test_a_node_of_compose_is_reached_from_inside_and_from_the_host(name: str, p
         "internal": (f"{name}:7700", f"{name}:7702"),
         "host": (f"127.0.0.1:{port}", f"127.0.0.1:{port + 2}"),
     }
-    assert service["ports"] == [f"127.0.0.1:{port}:7700", f"127.0.0.1:{port + 2}:7702"]
+    assert service["ports"] == [f"127.0.0.1:{port + offset}:{7700 + offset}" for offset in (0, 2, 4)]
 
 
 def test_additional_nodes_of_compose_join_the_first_three() -> None:
