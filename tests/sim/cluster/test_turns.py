@@ -10,6 +10,7 @@ import pytest
 
 from gimmal.node.core import NodeCore
 from gimmal.node.data.plane import DataPlane
+from gimmal.node.data.sessions import SessionKeeper
 from gimmal.types import Instant
 from gimmal.wire.messages import Message, Request
 from tests.sim.cluster.node_subject import start_node
@@ -29,6 +30,7 @@ def left_behind(core: NodeCore) -> list[object]:
         if data._now.seconds + drift_s < data.next_deadline():  # else the plane has asked for the next turn at once
             found.append(serving.is_open and replica_manager.alter_queue.is_due)
             replica_manager._is_touched = True
+            _postpone_housekeeping(data)
             serving.tick()
             found.append(replica_manager.drain(data._now))
     if not control.has_work:
@@ -38,6 +40,12 @@ def left_behind(core: NodeCore) -> list[object]:
     if not data.has_work and not control.has_work:
         found += core.log_lines()
     return [thing for thing in found if thing]
+
+
+def _postpone_housekeeping(data: DataPlane) -> None:
+    """Leave the search for idle sessions to the next real tick. It has no deadline, because one comes soon anyway."""
+    keeper = next(one for one in data.serving.components.all if isinstance(one, SessionKeeper))
+    keeper._check_at_ms = max(keeper._check_at_ms, data._now.unix_ms + 1)
 
 
 DRIFT_S = 0.05
