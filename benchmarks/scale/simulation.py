@@ -177,7 +177,6 @@ class Clients:
 
     def _turn(self, process: bytes) -> None:
         for call in self._new_calls.pop(process):
-            call.may_be_held = True  # as in the asyncio client
             self.core.start(call, _TIMEOUT_S, self._simulation.now)
         self._send(process)
 
