@@ -29,7 +29,8 @@ class DirectWaits:
         self._loop = loop
         # Exactly the watched connections. These references keep them open, so no other socket gets their descriptors.
         self._read_by_connection: dict[Connection, _Read | None] = {}
-        self._timer: asyncio.TimerHandle | None = None  # not later than `until` of any read
+        # Not later than `until` of any read. All reads wait equally long, so a new one never needs an earlier timer.
+        self._timer: asyncio.Handle | None = None
 
     async def wait(self, connection: Connection, call: Call[Any]) -> None:
         """Return when the direct read of a call is over, with or without a result."""
@@ -38,7 +39,8 @@ class DirectWaits:
         if connection not in self._read_by_connection:
             loop.add_reader(connection.descriptor, self._on_readable, connection)
         self._read_by_connection[connection] = read
-        self._check_by(read.until)
+        if self._timer is None:
+            self._timer = loop.call_at(read.until, self._check)
         try:
             await read.over
         finally:
@@ -62,22 +64,18 @@ class DirectWaits:
             self._read_by_connection[connection] = None
             read.end()
 
-    def _check_by(self, at: float) -> None:
-        if self._timer is None or at < self._timer.when():
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer = self._loop.call_at(at, self._check)
-
     def _check(self) -> None:
-        self._timer, now = None, self._loop.time()
-        for connection, read in list(self._read_by_connection.items()):
-            if read is not None and now < read.until:
-                self._check_by(read.until)
-                continue
-            self._forget(connection)
-            if read is not None:
-                connection.give_up()
+        now, watched = self._loop.time(), list(self._read_by_connection.items())
+        later = [read.until for _, read in watched if read is not None and now < read.until]
+        self._timer = self._loop.call_at(min(later), self._check) if later else None
+        for connection, read in watched:
+            if read is None:
+                self._forget(connection)
+            elif now >= read.until:
+                self._forget(connection)
                 read.end()
+                if not connection.receive(read.call):  # if the loop was blocked, the reply may have come in time
+                    connection.give_up()
 
     def _forget(self, connection: Connection) -> None:
         if not self._loop.is_closed():
