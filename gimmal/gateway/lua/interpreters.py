@@ -34,6 +34,7 @@ from gimmal.gateway.resp import (
     Pairs,
     Reply,
     ReplyError,
+    RequestParser,
     Unordered,
     Unsupported,
     Verbatim,
@@ -174,6 +175,7 @@ class _Worker:
         self, process: "subprocess.Popen[bytes]", reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         self._process, self._reader, self._writer = process, reader, writer
+        self._parser = RequestParser()
         self.is_idle = False
 
     @classmethod
@@ -211,7 +213,7 @@ class _Worker:
         self._writer.write(data)
         async with asyncio.timeout(timeout_s):
             try:
-                return await read_request(self._reader, REPLY_BYTES_MAX)
+                return await read_request(self._reader, self._parser, REPLY_BYTES_MAX)
             except RemoteProtocolError:
                 raise _aborted(f"its reply or one of its commands exceeds {REPLY_BYTES_MAX >> 20} MiB") from None
             except (EOFError, OSError):

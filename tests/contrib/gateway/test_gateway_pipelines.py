@@ -17,7 +17,7 @@ from gimmal.gateway.dispatch import Dispatcher
 from gimmal.gateway.execution import execute_uncontended
 from gimmal.gateway.lua import Interpreters
 from gimmal.gateway.misses import Misses
-from gimmal.gateway.resp import ReplyError, starts_with_request
+from gimmal.gateway.resp import ReplyError
 from gimmal.gateway.settings import Settings
 from gimmal.store.keys import DELETE
 from gimmal.testing import LocalCluster
@@ -88,10 +88,10 @@ def test_replies_wait_neither_for_a_blocked_command_nor_for_an_incomplete_one(po
         assert replies.read(7).split() == [b"$1", b"x"]
 
 
-def test_only_a_whole_request_is_read_ahead() -> None:
-    whole = bytearray(requests("set a \r\n"))
-    assert [size for size in range(len(whole) + 1) if starts_with_request(whole[:size])] == [len(whole)]
-    assert not starts_with_request(bytearray(b"*1\r\n$1\r\nlong\r\n"))
+def test_the_requests_before_a_malformed_one_still_run(port: int) -> None:
+    with raw(port) as connection, connection.makefile("rb") as replies:
+        connection.sendall(requests("incr n; incr n") + b"*1\r\n$1\r\nlong\r\n" + requests("incr n"))
+        assert replies.read() == b":1\r\n:2\r\n-ERR Protocol error: a string is longer than announced\r\n"
 
 
 @pytest.mark.parametrize("error", [errors.NoRoute("no leader"), errors.PermissionDenied("no"), ReplyError("ERR limit")])
