@@ -207,10 +207,32 @@ def client_beyond_the_table(root: Path) -> list[str]:
     return found
 
 
+def private_members_of_the_client(root: Path) -> list[str]:
+    """Places where a tool uses a private member of `Client` or `AsyncClient`, not `gimmal.client.low_level`."""
+    modules = read_modules(root)
+    members = {
+        node.name if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) else node.attr
+        for name, module in modules.items()
+        if re.fullmatch(r"gimmal\.client\.(aio|sync)\.(client|operations|collections|keys)", name)
+        for node in ast.walk(module.tree)
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        or (isinstance(node, ast.Attribute) and _name(node.value) == "self")
+    }
+    return [
+        f"{name}:{node.lineno}: uses {ast.unparse(node)}; take it from gimmal.client.low_level"
+        for name, module in modules.items()
+        if re.match(r"gimmal\.(admin|bench|cli|gateway|monitoring|testing)\b", name)
+        for node in ast.walk(module.tree)
+        if isinstance(node, ast.Attribute) and node.attr in members and re.match(r"_[a-z]", node.attr)
+        if ast.unparse(node.value) not in ("self", "super()")
+    ]
+
+
 CHECKERS = {
     "impure_imports": impure_imports,
     "unstable_calls": unstable_calls,
     "client_beyond_the_table": client_beyond_the_table,
+    "private_members_of_the_client": private_members_of_the_client,
 }
 
 

@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final
 
+from gimmal.client.low_level import LowLevelClient
 from gimmal.client.sync.client import Client
 
 _TIMEOUT_MIN_S: Final = 3.0
@@ -16,7 +17,7 @@ def read_problems(db: Client, timeout: float) -> dict[str, str]:
     Raises:
         GimmalError: no node has replied.
     """
-    by_address = db._current_network_client().check_direct_reads(max(timeout, _TIMEOUT_MIN_S))
+    by_address = LowLevelClient(db).check_direct_reads(max(timeout, _TIMEOUT_MIN_S))
     nodes = db.cluster(timeout=timeout).nodes
     return {
         node.name: by_address[node.address] for node in nodes if node.state == "alive" and node.address in by_address

@@ -19,6 +19,8 @@ from gimmal.bench.samples import Meter, Sample
 from gimmal.bench.verdict import Verdict
 from gimmal.bench.workloads import CALLERS, Caller, Context
 from gimmal.client.aio.client import AsyncClient, connect_async
+from gimmal.client.low_level import AsyncLowLevelClient
+from gimmal.client.net.direct_reads import DirectReads
 from gimmal.errors import GimmalError, OperationTimeout, OutOfDisk, OutOfMemory, PermissionDenied, QueueFull
 
 Order: TypeAlias = Literal["start", "sample", "stop", "finish"]
@@ -37,11 +39,11 @@ _NOT_ARRIVED: Final = "messages have not arrived"
 class Callers:
     """The callers of the process with this index, with their measurements and findings."""
 
-    def __init__(self, db: AsyncClient, plan: Plan, partitions: int, index: int) -> None:
+    def __init__(self, db: AsyncClient, direct_reads: DirectReads, plan: Plan, partitions: int, index: int) -> None:
         self.verdict = Verdict()
         self._meter = Meter(self.verdict.findings)
         self._plan = plan
-        self._direct_reads = db._current_network_client().direct_reads
+        self._direct_reads = direct_reads
         context = Context(db, plan, partitions, self.verdict.findings)
         numbers = range(index, plan.concurrency, plan.processes)
         self._callers = {number: CALLERS[plan.workload](context, number) for number in numbers}
@@ -191,7 +193,7 @@ class _TimedSelector(selectors.DefaultSelector):
 async def _serve(parent: Connection, selector: _TimedSelector) -> Verdict:
     plan, index = parent.recv()
     async with connect_async(plan.url, timeout=plan.timeout_s) as db:
-        callers = Callers(db, plan, len((await db.cluster()).partitions), index)
+        callers = Callers(db, AsyncLowLevelClient(db).direct_reads, plan, len((await db.cluster()).partitions), index)
         try:
             await callers.open()
             parent.send(callers.sample(0.0))

@@ -84,8 +84,8 @@ class CommandContext:
 
     def __init__(self, connection: Connection, *, is_plain: bool, watched: Mapping[bytes, PlacedCommand]) -> None:
         self.connection = connection
-        self.commands = connection.db._commands
-        self.values = connection.db._values
+        self.commands = connection.shared.low_level.commands
+        self.values = connection.shared.low_level.values
         self.is_plain = is_plain  # whether it is one command outside MULTI and scripts; only such a one may block
         self.protocol = connection.protocol  # of the replies; a script has its own
         self.database_number = connection.database_number
@@ -298,12 +298,13 @@ class CommandContext:
     async def _write(self, advisory_lock: AdvisoryLock) -> None:
         if self._view is not None:
             steps = [(partition, self._as_sent(step)) for partition, step in self._view.buffer.key_steps]
-            db = self.connection.db
-            with await db._large_commits.slot(self._view.buffer.spread_step_count, db._timeout) as left_s:
+            low_level = self.connection.shared.low_level
+            with await low_level.commit_slot(self._view.buffer.spread_step_count) as left_s:
                 if self._assumed_kinds:
-                    await db._run_flow(_commit_unless_refused(steps, advisory_lock), left_s)
+                    await low_level.run_flow(_commit_unless_refused(steps, advisory_lock), left_s)
                 else:
-                    self._results = await db._run_flow(commit_with_results(steps, random_id, advisory_lock), left_s)
+                    commit = commit_with_results(steps, random_id, advisory_lock)
+                    self._results = await low_level.run_flow(commit, left_s)
         elif self._is_divided:
             await self._write_in_parts()
         else:

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from gimmal.admin.redis_layouts import LAYOUT_KEY, Layout
 from gimmal.client.aio.client import AsyncClient
+from gimmal.client.low_level import AsyncLowLevelClient
 from gimmal.client.prefixes import Sweep
 from gimmal.gateway.arguments import integer
 from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, ReplyError, Unsupported, shown
@@ -166,11 +167,12 @@ async def scan_page(
 
     The nodes compare the literal start of the pattern, and the gateway the rest.
     """
-    sweep, names = Sweep(SCAN, database.prefix + pattern.start, database.db._current_core()), []
+    low_level = AsyncLowLevelClient(database.db)
+    sweep, names = Sweep(SCAN, database.prefix + pattern.start, low_level.core), []
     if position is not None:
         names, sweep.cursor_by_partition = position.names, position.cursor_by_partition.copy()
     if not names:
-        pages = sweep.take(await database.db._run(sweep.next_call(), None))
+        pages = sweep.take(await low_level.run(sweep.next_call(), None))
         found = [database.name_of(key) for page in pages for key in page.found]
         names = [name for name in found if name and pattern.matches(name)]
     rest = ScanPosition(names[names_max:], sweep.cursor_by_partition)

@@ -50,9 +50,10 @@ async def execute_plain(connection: Connection, request: Request) -> Reply:
 
 async def execute_get(connection: Connection, name: bytes, *, is_mget: bool) -> Reply:
     """As `execute_plain`, for GET or MGET of one key. Caches send little else, and one read needs no attempts."""
-    db, database = connection.db, await connection.shared.layouts.database(connection.database_number)
+    low_level = connection.shared.low_level
+    database = await connection.shared.layouts.database(connection.database_number)
     try:
-        value = await db._run(db._commands.get(database.key_of(name), None, "linearizable"), None)
+        value = await low_level.run(low_level.commands.get(database.key_of(name), None, "linearizable"), None)
     except errors.WrongType:
         if not is_mget:
             raise
@@ -107,7 +108,7 @@ async def _until_committed(
             raise
 
     try:
-        return await until_committed(connection.db._run_flow, attempt, _REPEATS_FOR_S)
+        return await until_committed(connection.shared.low_level.run_flow, attempt, _REPEATS_FOR_S)
     except errors.Conflict as conflict:
         raise errors.Overloaded(f"the keys could not be reserved for long enough: {conflict}: retry") from None
 

@@ -15,6 +15,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
+from gimmal.client.low_level import LowLevelClient
 from gimmal.client.sync.client import Client
 from gimmal.client.sync.queue import Queue
 from gimmal.monitoring.cluster_view import ClusterView
@@ -44,7 +45,7 @@ class Dashboard:
         self._token = secrets.token_hex(24)
         _, port = self._listener.getsockname()
         self.url = f"http://127.0.0.1:{port}/{self._token}/"
-        self._core = db._network_client.core
+        self._core = LowLevelClient(db).core
         self._cluster = ClusterView(lambda: None, self._core.address_book.address_of)  # the key is in the environment
         self._client = ClientThreads(lambda: db, _THREADS)
         self._handlers = page_handlers(self._client, self._nodes, partial(self._client.run, overview))

@@ -22,6 +22,7 @@ from gimmal.cli.progress import CommandProgress
 from gimmal.client.aio.client import AsyncClient, connect_async
 from gimmal.client.collections import reads, writes
 from gimmal.client.commands import Commands, encode_key, new_ttl_to_ms
+from gimmal.client.low_level import AsyncLowLevelClient
 from gimmal.client.numbers import score
 from gimmal.client.values import Values
 from gimmal.errors import CommandError, GimmalError, InvalidArgument, RemoteProtocolError, TooLarge, WrongType
@@ -60,8 +61,9 @@ async def export_keys(prefix: str | bytes, seeds: str, timeout: float, progress:
 
 async def _line_of(client: AsyncClient, key: str | bytes) -> str | GimmalError | None:
     """Return the line of a key, or the fault of its value; None if the key was deleted or has expired."""
+    low_level = AsyncLowLevelClient(client)
     try:
-        found = await client._run_pages(reads.scanned_contents(client._commands, _VALUES, key), None)
+        found = await low_level.run_pages(reads.scanned_contents(low_level.commands, _VALUES, key), None)
     except (RemoteProtocolError, TooLarge, WrongType) as error:  # of this key; other errors concern the cluster
         return error
     is_cache = await client.is_cache(key)
@@ -108,8 +110,9 @@ async def import_keys(lines: BinaryIO, seeds: str, timeout: float, progress: Pro
 
 
 async def _write(client: AsyncClient, commands: list[Command]) -> None:
+    low_level = AsyncLowLevelClient(client)
     for command in commands:
-        await client._run(client._commands.one(command), None)
+        await low_level.run(low_level.commands.one(command), None)
 
 
 def writes_of(number: int, line: bytes) -> list[Command]:

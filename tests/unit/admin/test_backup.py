@@ -365,9 +365,10 @@ def test_a_backup_that_fits_only_without_its_cache_is_restored_without_it(
     other = client_of(1)
     status = UNLIMITED | {"max_entries": room}
     monkeypatch.setattr(restore, "_statuses", lambda *_: dict.fromkeys(("n1", "n2", "n3"), status))
-    client = Mock(_current_core=lambda: other.core, _run_flow=lambda flow, *_, **__: run_flow(other, flow))
-    client._current_network_client().deliveries = deliveries_of(other)
-    assert restore.restore_backup(client, tmp_path / "file", 60.0) == loaded
+    low_level = Mock(core=other.core, deliveries=deliveries_of(other))
+    low_level.run_flow = lambda flow, *_, **__: run_flow(other, flow)
+    monkeypatch.setattr(restore, "LowLevelClient", lambda _: low_level)
+    assert restore.restore_backup(Mock(), tmp_path / "file", 60.0) == loaded
     assert sum(one(other, key, IS_CACHE) for key in (b"brief", b"recent", b"key7")) == loaded.keys - 300
 
 
@@ -384,10 +385,11 @@ def test_a_restore_loads_nothing_until_the_deleted_data_is_freed(
         memory_bytes = used_bytes.pop() if used_bytes else 0
         return {"n1": UNLIMITED | {"max_memory_bytes": 10**6, "memory_bytes": memory_bytes}}
 
-    client = Mock(_current_core=lambda: source.core, _run_flow=lambda flow, *_, **__: steps.append(flow.__name__))
+    low_level = Mock(core=source.core, run_flow=lambda flow, *_, **__: steps.append(flow.__name__))
+    monkeypatch.setattr(restore, "LowLevelClient", lambda _: low_level)
     monkeypatch.setattr(restore, "_statuses", statuses)
     monkeypatch.setattr(restore, "_POLL_EVERY_S", 0)
-    restore.restore_backup(client, tmp_path / "file", 60.0, replace=True)
+    restore.restore_backup(Mock(), tmp_path / "file", 60.0, replace=True)
     assert steps == ["full", "prepare", "delete_all", "full", "full", "free", "load_states", "free"]
 
 

@@ -5,8 +5,8 @@ import pickle
 from collections import Counter, deque
 from collections.abc import Callable
 from itertools import count
-from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, strategies as st
@@ -39,9 +39,6 @@ class Keys:
         self.faults, self.fault, self.writes, self.serial = faults, "", count(), count(1)
         self.history: dict[str, list[tuple[Any, int]]] = {}
         self.delayed: list[Callable[[], object]] = []
-
-    def _current_network_client(self) -> SimpleNamespace:
-        return SimpleNamespace(direct_reads=SimpleNamespace(answered=0))
 
     def write(self, apply: Callable[[], Any], undo: Callable[[], object]) -> Any:
         while self.delayed:
@@ -140,7 +137,7 @@ class Messages(Keys):
 def verdict_of(plan: Plan, faults: dict[int, str], *, policy: str = "refuse") -> Verdict:
     async def run() -> Verdict:
         db: Any = Keys(faults) if plan.workload == "keys" else Messages(faults)
-        callers = Callers(db, plan, 1, 0)
+        callers = Callers(db, Mock(), plan, 1, 0)
         await callers.open()
         calls = sum([await callers._call(callers._callers[0], 0, 0) for _ in range(200)])
         await callers.finish(lambda: False)
@@ -272,6 +269,6 @@ def test_callers_remove_their_data_in_turns_until_one_fails(is_failing: bool) ->
 
     db: Any = SlowKeys({0: "undeletable"} if is_failing else {})
     plan = Plan("", concurrency=300)
-    asyncio.run(Callers(db, plan, 1, 0).abort())
+    asyncio.run(Callers(db, Mock(), plan, 1, 0).abort())
     assert db.ended == plan.concurrency
     assert (db.peak > plan.concurrency / 2) == is_failing

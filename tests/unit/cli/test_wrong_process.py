@@ -55,5 +55,6 @@ def test_a_restore_does_not_take_its_room_for_that_of_the_node() -> None:
 
 def test_the_gateway_does_not_report_its_memory() -> None:
     core = World(table=three_nodes(4)).connect(["h1:1"]).core
-    shared = Shared(Mock(_current_core=lambda: core), Mock(), Mock())
+    shared = Shared(Mock(), Mock(), Mock())
+    shared.low_level = Mock(core=core)
     assert asyncio.run(shared.node_status()).keys() == {"name", "cluster"}
