@@ -10,14 +10,29 @@ from gimmal.client.sync.client import Client
 _TIMEOUT_MIN_S: Final = 3.0
 """Longer than a client tries to connect, so that a filtered port is reported as such."""
 
+_FROM_SHARED_MEMORY: Final = "repeated reads come from shared memory, and need no read port"
+_WITHOUT_PORTS: Final = "a client that opens a local store by its path uses no read port"
+
 
 def read_problems(db: Client, timeout: float) -> dict[str, str]:
     """Try the read port of each node that is alive, and return by its name why that has failed; "" if it has not.
 
+    The client of a local store tries no port. Its texts say whether it reads from shared memory instead.
+
     Raises:
         GimmalError: no node has replied.
     """
-    by_address = LowLevelClient(db).check_direct_reads(max(timeout, _TIMEOUT_MIN_S))
+    low_level = LowLevelClient(db)
+    if (local_reads := low_level.local_reads) is not None:
+        nodes = db.cluster(timeout=timeout).nodes
+        if len(nodes) > 1:
+            reason = f"{_WITHOUT_PORTS}, and a cluster shares no memory: connect by address"
+        elif local_reads.records is None:
+            reason = f"{_WITHOUT_PORTS}, and this one has no access to shared memory"
+        else:
+            reason = _FROM_SHARED_MEMORY
+        return {node.name: reason for node in nodes if node.state == "alive"}
+    by_address = low_level.check_direct_reads(max(timeout, _TIMEOUT_MIN_S))
     nodes = db.cluster(timeout=timeout).nodes
     return {
         node.name: by_address[node.address] for node in nodes if node.state == "alive" and node.address in by_address
@@ -31,6 +46,8 @@ def described(problems: Mapping[str, str]) -> list[str]:
         names_by_problem[problem].append(name)
     if list(names_by_problem) == [""]:
         return ["reads from here are direct"]
+    if list(names_by_problem) == [_FROM_SHARED_MEMORY]:
+        return [_FROM_SHARED_MEMORY]
     return [
         f"reads from here to {', '.join(names)} are "
         + (f"not direct, and so slower: {problem}" if problem else "direct")

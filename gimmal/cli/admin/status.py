@@ -229,7 +229,9 @@ _ZONE_HEADINGS: Final = ("zone or host lost now", "nodes", "writes refused", "da
 
 
 @app.command()
-def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _STATUS_TIMEOUT_S, as_json: Json = False) -> int:
+def doctor(
+    context: typer.Context, *, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _STATUS_TIMEOUT_S, as_json: Json = False
+) -> int:
     """Show what would happen if a node or a zone failed now, for each of them.
 
     Run it before maintenance. It reports whether writes would stop or data would be lost, and how long the other nodes
@@ -238,6 +240,7 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _STATUS_TIMEOUT_S
     says whether there are too few partitions to balance the leaders.
     Nodes that share an address and have no zone count as one host, whose loss is shown like that of a zone.
     It also tries the read port of each node, and says whether reads from this machine are direct, or why not.
+    For a local store, it says whether they come from shared memory.
 
     Exits with status 1 if it is not safe to stop a node: the cluster has no majority, a partition has no leader, or
     losing a node would stop writes or lose data. The status is also 1 while the nodes' clocks disagree, a node is
@@ -258,7 +261,8 @@ def doctor(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _STATUS_TIMEOUT_S
     clocks = report.clock_faults
     # Advice about the layout must not distract from a greater danger.
     layout = zone_advice(zones, report.cluster) + too_few_partitions(report.cluster) if nodes_may_fail else []
-    problems = {} if _needs_recovery(report) else _fetch_read_problems(report, seeds, timeout)
+    url = context.meta.get("store_url", seeds)  # only a client that opens a local store has its shared memory
+    problems = {} if _needs_recovery(report) else _fetch_read_problems(report, url, timeout)
     if as_json:
         nodes = [asdict(loss) for loss in found]
         fields = {"safe": is_safe, "outage": report.outage, "nodes": nodes, "zones": list(map(asdict, zones))}
