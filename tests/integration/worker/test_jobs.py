@@ -60,6 +60,13 @@ def test_drain_runs_the_jobs_that_were_delayed_when_it_began(app: gimmal.App, is
     assert (app.drain(), app.drain(), drain(), drain(), app.drain()) == (1, 0, 2, 2, 0)
 
 
+@pytest.mark.parametrize("is_async_test", [False, True])
+def test_drain_with_delayed_jobs_accepts_a_kind_that_was_never_enqueued(app: gimmal.App, is_async_test: bool) -> None:
+    app.job(lambda: None, name="unused")
+    app.job(lambda: None, name="used").using(delay=3600).enqueue()
+    assert (asyncio.run(app.drain_async(delayed=True)) if is_async_test else app.drain(delayed=True)) == 1
+
+
 def test_drain_runs_all_delayed_jobs_of_a_group_key_in_order(app: gimmal.App) -> None:
     seen: list[int] = []
     note = app.job(lambda number: seen.append(number), name="note")  # noqa: PLW0108  # a job needs a signature
