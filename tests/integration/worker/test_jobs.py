@@ -75,6 +75,44 @@ def test_drain_runs_all_delayed_jobs_of_a_group_key_in_order(app: gimmal.App) ->
     assert (app.drain(delayed=True), seen) == (5, [0, 1, 2, 3, 4])
 
 
+def test_drain_runs_delayed_jobs_of_all_kinds_by_their_due_time(app: gimmal.App) -> None:
+    seen: list[int] = []
+
+    def note(hours: int) -> None:
+        seen.append(hours)
+
+    one, other = app.job(note, name="one"), app.job(note, name="other")
+    for job, hours, key in ((one, 6, None), (one, 1, "key"), (one, 4, "key"), (other, 5, None), (other, 2, None)):
+        job.using(delay=3600 * hours, group_key=key).enqueue(hours)
+    one.using(delay=3600 * 3).enqueue(3)
+    other.enqueue(0)
+    assert (app.drain(delayed=True), seen) == (7, [0, 1, 2, 3, 4, 5, 6])
+
+
+@pytest.mark.parametrize("delay", [0, 3600])
+def test_in_drain_an_earlier_job_cancels_a_delayed_one(app: gimmal.App, delay: int) -> None:
+    @app.job
+    def remind() -> None:
+        pytest.fail("the reminder was to be cancelled")
+
+    @app.job
+    def pay(reminder: str) -> None:
+        assert remind.cancel(reminder)
+
+    pay.using(delay=delay).enqueue(remind.using(delay=7200).enqueue())
+    assert app.drain(delayed=True) == 1
+
+
+@pytest.mark.parametrize("delay", [0, 3600])
+def test_after_an_error_in_drain_later_jobs_keep_their_delay(app: gimmal.App, delay: int) -> None:
+    invert = app.job(lambda number: 1 / number, name="invert")
+    invert.using(delay=delay).enqueue(0)
+    invert.using(delay=7200).enqueue(1)
+    with pytest.raises(ZeroDivisionError):
+        app.drain(delayed=True)
+    assert (app.drain(), app.drain(delayed=True)) == (0, 1)
+
+
 def test_drain_refuses_more_delayed_jobs_than_it_can_list(app: gimmal.App) -> None:
     app.job(lambda: None, name="many").using(delay=3600).enqueue_many([{}] * 1_000)
     with pytest.raises(gimmal.InvalidArgument, match="fewer than 1,000"):
