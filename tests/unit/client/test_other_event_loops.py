@@ -13,6 +13,7 @@ WAYS: dict[str, Callable[[Path], Awaitable[object]]] = {
     "open_async": gimmal.open_async,
     "shared_async": lambda _: gimmal.shared_async(SEEDS),
     "enqueue_async": lambda _: gimmal.App("shop", url=SEEDS).job(lambda: None, name="job").enqueue_async(),
+    "unique": lambda _: gimmal.App("shop", url=SEEDS).job(lambda: None, name="job", unique=True).enqueue_async(),
     "drain_async": lambda _: gimmal.App("shop", url=SEEDS).drain_async(),
 }
 
