@@ -4,8 +4,9 @@ Everything runs in the thread of the event loop, and nothing blocks. A connectio
 handshake at a time, so none can keep the loop busy. The node queues no reply: if the kernel does not take one, the
 client has not read the earlier ones, and loses its connection.
 
-A connection is *new* until it has shown a ticket. New ones are few and short-lived, get no reply, and share a small
-part of the processor time, because a stranger can make a handshake of TLS take milliseconds.
+A connection is *new* until it has shown a ticket. New ones are few and short-lived, and get a few reads and no reply.
+Accepting and reading them shares a small part of the processor time, because a stranger can make a handshake of TLS
+take milliseconds. When that is spent, they wait for the next sweep, and further ones wait in the kernel's backlog.
 """
 
 import asyncio
@@ -30,11 +31,13 @@ from gimmal.wire.messages import TICKET_NAME_BYTES, TICKET_SECRET_BYTES, Ticket
 logger = logging.getLogger("gimmal.node")
 
 NEW_MAX: Final = 64
+NEW_READS_MAX: Final = 12  # with TLS, a client sends three times, and the network may split each
 NEW_CPU_S = 0.05  # between two sweeps
 IDLE_FOR_S: Final = 60
 _SWEEP_EVERY_S: Final = 1.0
 _BACKLOG: Final = 1_024
 _PORT_MAX: Final = 65_535
+_TICKET_BYTES: Final = TICKET_NAME_BYTES + TICKET_SECRET_BYTES
 _RECEIVED_BYTES_MAX: Final = LENGTH_BYTES + REQUEST_BYTES_MAX + 1  # one more shows that there is too much
 
 
@@ -56,6 +59,7 @@ class _Connection:
         self.socket = accepted
         self.holder: _Holder | None = None
         self.received = b""
+        self.reads_while_new = 0
         self.idle_sweeps = 0  # since it was accepted, or since its last read
 
 
@@ -186,12 +190,24 @@ class ReadPort:
     # -- connections ----------------------------------------------------------------------------------------------
 
     def _accept(self, listener: socket.socket) -> None:
+        if self._new_cpu_s < NEW_CPU_S:
+            began_s = time.thread_time()
+            self._add_connection(listener)
+            self._new_cpu_s += time.thread_time() - began_s
+        else:
+            self._pause_accepting(listener)
+
+    def _pause_accepting(self, listener: socket.socket) -> None:
+        """Ignore the listener until the next sweep, because it stays readable."""
+        self._loop.remove_reader(listener.fileno())
+        self._is_accepting = False
+
+    def _add_connection(self, listener: socket.socket) -> None:
         try:
             accepted, _ = listener.accept()
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
-                self._loop.remove_reader(listener.fileno())  # it stays readable, so wait for the next sweep
-                self._is_accepting = False
+                self._pause_accepting(listener)
             return
         try:
             accepted.settimeout(0.0)
@@ -214,6 +230,9 @@ class ReadPort:
         elif self._new_cpu_s < NEW_CPU_S:
             began_s = time.thread_time()
             self._read(connection)
+            connection.reads_while_new += 1  # also without data, as within a handshake of TLS
+            if connection.reads_while_new >= NEW_READS_MAX and connection in self._new:
+                self._end(connection)
             self._new_cpu_s += time.thread_time() - began_s
         else:
             self._loop.remove_reader(connection.socket.fileno())  # until the next sweep
@@ -234,11 +253,11 @@ class ReadPort:
                 self._end(connection)
 
     def _on_data(self, connection: _Connection, received: bytes) -> None:
-        body = body_of(received, REQUEST_BYTES_MAX)
+        holder = connection.holder
+        body = body_of(received, _TICKET_BYTES if holder is None else REQUEST_BYTES_MAX)
         if body is None:
             connection.received = received
             return
-        holder = connection.holder
         reply = self._admit(connection, body) if holder is None else self._answer(holder.key, body)
         connection.received, connection.idle_sweeps = b"", 0
         connection.socket.sendall(reply)

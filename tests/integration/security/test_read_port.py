@@ -7,6 +7,7 @@ import socket
 import ssl
 import subprocess
 import threading
+import time
 from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -21,9 +22,10 @@ import pytest
 from gimmal.admin.requests import ask_status
 from gimmal.client.net import direct_reads
 from gimmal.errors import GimmalError, PermissionDenied
-from gimmal.node.net.read_port import NEW_MAX
+from gimmal.node.net.read_port import NEW_MAX, NEW_READS_MAX
 from gimmal.security import tls
 from gimmal.system.calls import raise_descriptor_limit
+from gimmal.system.endpoints import Endpoint
 from gimmal.testing import LocalCluster
 from gimmal.wire.direct_reads import CONNECTIONS_MAX, REQUEST_BYTES_MAX, frame_of, framed
 from gimmal.wire.messages import Ticket
@@ -187,6 +189,36 @@ def test_silent_connections_take_few_descriptors(cluster: LocalCluster, ticket: 
     finally:
         for connection in silent:
             connection.close()
+
+
+def test_many_clients_that_come_at_once_are_all_admitted(cluster: LocalCluster, ticket: Ticket) -> None:
+    host, port = read_port_of(cluster)
+    client_port, together = Endpoint(socket.AF_INET, (host, port - ticket.distance)), threading.Barrier(200)
+
+    def join(own: direct_reads.Port) -> None:
+        def is_admitted() -> bool:
+            if time.monotonic() >= own.asks_at:
+                own.connect(client_port, ticket, has_keys=cluster._keys is not None)
+            return bool(own.free)
+
+        together.wait()
+        wait_until(is_admitted, "the client is admitted", every_s=0.2)
+
+    raise_descriptor_limit(1_024)
+    with ThreadPoolExecutor(together.parties) as pool:
+        list(pool.map(join, [direct_reads.Port() for _ in range(together.parties)]))
+
+
+@with_keys
+def test_a_handshake_may_not_trickle_in(cluster: LocalCluster, ticket: Ticket) -> None:
+    """It sends for so short a time that the limit on the age of a new connection is not what closes it."""
+    with connect(cluster) as connection, suppress(ConnectionError):
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection.sendall(b"\x16\x03\x01\x10\x00")  # announces a record of 4,096 bytes
+        for _ in range(4 * NEW_READS_MAX):
+            connection.sendall(b"x")
+            admitted(cluster, ticket).close()  # meanwhile the node has read that byte
+        assert _count_ended([connection]) == 1
 
 
 def test_a_capture_has_keys_and_values_only_without_encryption(cluster: LocalCluster) -> None:

@@ -11,8 +11,11 @@ import pytest
 from gimmal.node.config import NodeConfig
 from gimmal.node.net.read_port import IDLE_FOR_S, NEW_CPU_S, ReadPort
 from gimmal.system.ports import free_ports
-from gimmal.wire.direct_reads import NOT_NOW, framed
+from gimmal.wire.direct_reads import LENGTH_BYTES, NOT_NOW, framed
 from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
+from gimmal.wire.messages import TICKET_NAME_BYTES, TICKET_SECRET_BYTES
+
+TICKET_BYTES = TICKET_NAME_BYTES + TICKET_SECRET_BYTES
 
 
 class Scene:
@@ -38,7 +41,13 @@ class Scene:
     def admit(self) -> None:
         self.connect().sendall(framed(self._ticket.name + self._ticket.secret))
         while self.port._new:
-            self.port._on_readable(next(iter(self.port._new)))
+            self.read()
+
+    def read(self) -> None:
+        """Let the port know that its one new connection has data."""
+        (connection,) = self.port._new
+        assert select.select([connection.socket], [], [], 60.0)[0]
+        self.port._on_readable(connection)
 
     def sweep(self, times: int) -> None:
         assert self.port._listener is not None
@@ -66,19 +75,58 @@ def _the_client_port_comes_first(scene: Scene) -> None:
 
 
 def _strangers_share_a_little_time(scene: Scene) -> None:
-    scene.port._new_cpu_s = NEW_CPU_S
     scene.connect().sendall(b"\xff" * 4)
-    (stranger,) = scene.port._new
-    assert select.select([stranger.socket], [], [], 60.0)[0]
-    scene.port._on_readable(stranger)
+    scene.port._new_cpu_s = NEW_CPU_S
+    scene.read()
     assert scene.port._new, "its frame is not read yet"
     scene.sweep(1)
-    scene.port._on_readable(stranger)
+    scene.read()
+    assert not scene.port._new
+
+
+def _accepting_takes_from_that_time(scene: Scene) -> None:
+    listener = scene.port._listener
+    assert listener is not None
+    scene.connect()
+    assert scene.port._new_cpu_s > 0
+    scene.port._new_cpu_s = NEW_CPU_S
+    with socket.create_connection(listener.getsockname()):
+        assert select.select([listener], [], [], 60.0)[0]
+        scene.port._accept(listener)
+        assert len(scene.port._new) == 1
+        assert not asyncio.get_running_loop().remove_reader(listener), "the loop would spin"
+        scene.sweep(1)
+        assert asyncio.get_running_loop().remove_reader(listener)
+        scene.port._accept(listener)
+        assert len(scene.port._new) == 2
+
+
+def _the_first_frame_is_no_larger_than_a_ticket(scene: Scene) -> None:
+    scene.connect().sendall(framed(bytes(TICKET_BYTES + 1))[:LENGTH_BYTES])
+    scene.read()
+    assert not scene.port._new
+
+
+def _a_ticket_may_not_trickle_in(scene: Scene) -> None:
+    connection = scene.connect()
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    for byte in framed(bytes(TICKET_BYTES))[:-1]:
+        if scene.port._new:
+            connection.sendall(bytes([byte]))
+            scene.read()
     assert not scene.port._new
 
 
 @pytest.mark.parametrize(
-    "rule", [_silent_connections_end, _the_client_port_comes_first, _strangers_share_a_little_time]
+    "rule",
+    [
+        _silent_connections_end,
+        _the_client_port_comes_first,
+        _strangers_share_a_little_time,
+        _accepting_takes_from_that_time,
+        _the_first_frame_is_no_larger_than_a_ticket,
+        _a_ticket_may_not_trickle_in,
+    ],
 )
 def test_connections_are_bounded(rule: Callable[[Scene], None]) -> None:
     async def run() -> None:
