@@ -13,8 +13,13 @@ from time import perf_counter
 from benchmarks.harness.rows import Load, Session, WrongReplyError, pace
 from benchmarks.keys.clients import KeyClient
 from benchmarks.processes import resident_bytes
+from benchmarks.servers import NODES
+from gimmal.client.net.direct_reads import MISSES_PER_CONNECTION
 
 BATCH = 100
+FIRST_READS = 4 * NODES * MISSES_PER_CONNECTION
+"""After so many reads, a client of gimmal uses the read port of each node, even if the keys are spread unevenly."""
+
 _generations = count()
 
 
@@ -85,6 +90,12 @@ class Calls(KeyLoad):
     """Single GETs and SETs from one caller, from tasks, or from `threads` that share a blocking client."""
 
     threads: int = 0
+
+    async def open(self, session: Session) -> None:
+        """Also warm up by a number of reads. In the warm-up of a round, one of many processes makes too few."""
+        await super().open(session)
+        for key in self.keys[:FIRST_READS]:
+            await self.client.get(key)
 
     async def run(self, seconds: float) -> int:
         """Run the callers, each on its own keys."""

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -17,7 +18,10 @@ from benchmarks.keys.loads import Calls
 from benchmarks.keys.processes import Processes
 from benchmarks.scale.cgroups import Share, why_no_limits
 from benchmarks.servers import Gimmal, Servers
+from gimmal.client.net import direct_reads
 from gimmal.testing import LocalCluster
+from tests.integration.read_ports import reads_of
+from tests.integration.waiting import PATIENCE_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks need Linux")]
 
@@ -46,6 +50,15 @@ def test_each_process_writes_keys_of_its_own(tasks: int) -> None:
         assert measure(load, Servers([], url=f"gimmal://{cluster.seeds}")).operations >= 2
         assert client.count() == 200
     assert not any(Path(f"/proc/{pid}").exists() for pid in load.client_pids)
+
+
+def test_reads_are_direct_before_the_first_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(direct_reads, "WAIT_S", PATIENCE_S)  # a node without CPU time must not pass for one that hangs
+    with LocalCluster(network_faults=False) as cluster, cluster.connect(timeout=2 * PATIENCE_S) as client:
+        monkeypatch.setattr("benchmarks.keys.clients.connect_gimmal", AsyncMock(return_value=client))
+        session = Session("row", System("gimmal", Gimmal(), gimmal_keys), Servers([]), AsyncExitStack(), True)
+        asyncio.run(Calls(write_every=10, key_count=1_000).open(session))
+        wait_until(lambda: list(reads_of(client).problems().values()) == ["", "", ""], "each read port is connected")
 
 
 class LosesAWrite(Load):
