@@ -33,7 +33,7 @@ class Workload(NamedTuple):
 
 
 WORKLOADS = {
-    "worker": Workload("`gimmal worker` with a backlog", "dramatiq", "dramatiq"),
+    "worker": Workload("`gimmal worker` with a backlog", "dramatiq", "dramatiq", claims_lead=False),
     "pay-distinct": Workload("exactly-once jobs, on disk", "postgres", "PostgreSQL", claims_lead=False),
     "pay-read": Workload("exactly-once jobs that read, on disk", "postgres", "PostgreSQL", claims_lead=False),
     "consumer": Workload("a queue consumer", "jetstream", "JetStream"),
@@ -52,7 +52,18 @@ WORKLOADS = {
 }
 """The lines of the page on performance, by the name of the row."""
 
-IN_README = "worker", "pay-distinct", "pay-read", "enqueue", "get-200", "get", "set", "transaction-3", "channel-200"
+IN_README = (
+    "worker",
+    "pay-distinct",
+    "pay-read",
+    "enqueue",
+    "get-200",
+    "get",
+    "set",
+    "processes-mix",
+    "transaction-3",
+    "channel-200",
+)
 
 ROWS = {
     row.name: row
