@@ -28,9 +28,9 @@ def login(password: str) -> dict[str, str]:
     return {"Authorization": f"Basic {b64encode(f'any:{password}'.encode()).decode()}"}
 
 
-def metric(url: str, name: str, **labels: str) -> float:
+def metric(url: str, name: str, headers: dict[str, str] | None = None, /, **labels: str) -> float:
     """Return the sum of the samples with these labels, as Prometheus' parser reads them."""
-    status, text = fetch(url, "/metrics")
+    status, text = fetch(url, "/metrics", headers)
     assert status == 200, text
     samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
     assert len({(one.name, *one.labels.items()) for one in samples}) == len(samples), "a series appears twice"

@@ -9,12 +9,14 @@ from typing import NamedTuple
 from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, UNKNOWN, Entry, select
 from tests.integration.faults.week.plan import WORKERS_AWAY, Event
 
-STEADY_CALLS = ("browse", "login", "order", "inquire", "mail", "restock", "announce", "notify", "audit")
+STEADY_CALLS = ("browse", "login", "order", "inquire", "mail", "restock", "announce", "notify", "audit", "view")
 CALLS = (*STEADY_CALLS, "crawl")
+DIRECT_PART_MIN = 0.25  # after a deployment, a restart or a late reply, reads take the ordinary way for a while
 FAILED_PART_MAX = 0.05
 MISSED_PART_MAX = 0.75
 PAUSE_MAX_S = 45.0  # more than the lease of a lock or a message
 RESIDENT_MAX_MIB = 256  # what docs/how-to/memory.md tells to give a small node
+ZONES = 3
 _ALERT_LINGERS_S = 45.0
 _LOOKS_BACK_S = {"GimmalWritesRefused": 300.0}
 
@@ -31,6 +33,14 @@ class Contents(NamedTuple):
     members: int | None  # the steps that the long job has counted, once it has ended
 
 
+class Layout(NamedTuple):
+    """Where the cluster has its voters, and the replicas of each partition. All are names of nodes."""
+
+    zone_by_node: dict[str, str]
+    voters: tuple[str, ...]
+    replicas: list[tuple[str, ...]]
+
+
 def violations_of_week(journal: list[Entry], events: list[Event], contents: Contents) -> list[str]:
     return [
         *jobs_take_effect_once(journal, contents),
@@ -40,6 +50,8 @@ def violations_of_week(journal: list[Entry], events: list[Event], contents: Cont
         *jobs_have_met_faults(journal),
         *a_backup_has_met_writes(journal),
         *sessions_stay(journal, contents),
+        *_listed("reads have missed a confirmed write", _names(journal, "stale read", OK)),
+        *the_quiet_consumer_keeps_its_messages(journal),
         *_listed("accepted jobs of RQ have not run", unsent_mails(journal)),
         *late_jobs_run(journal),
         *the_cache_saves_work(journal),
@@ -71,6 +83,41 @@ def violations_of_order(restored: set[int]) -> list[str]:
     """
     missing = set(range(max(restored, default=0) + 1)) - restored
     return list(_listed("writes from before the instant of the backup are missing", map(str, missing)))
+
+
+def violations_of_zones(layout: Layout) -> list[str]:
+    """Check that any one zone could fail. That is promised only once replicas and votes have moved."""
+    zone_by_node = layout.zone_by_node
+    votes = Counter(zone_by_node[voter] for voter in layout.voters)
+    zones_of_partitions = [sorted(zone_by_node[node] for node in replicas) for replicas in layout.replicas]
+    return [
+        *_listed("nodes have no zone", (node for node, zone in zone_by_node.items() if not zone)),
+        *_listed(
+            f"partitions do not have one replica in each of {ZONES} zones",
+            (
+                f"{number} in {' '.join(zones)}"
+                for number, zones in enumerate(zones_of_partitions)
+                if not len(zones) == len(set(zones)) == ZONES
+            ),
+        ),
+        *(f"zone {zone} has {own} of {votes.total()} voters" for zone, own in votes.items() if 2 * own > votes.total()),
+    ]
+
+
+def violations_of_direct_reads(journal: list[Entry], nodes: Iterable[str]) -> list[str]:
+    """Check that reads were direct. Otherwise, the check for stale reads would say nothing about the read port."""
+    answering = {one.name for one in select(journal, "late direct reads") if one.detail > 0}
+    violations = list(_listed("nodes have answered no direct read after the last event", set(nodes) - answering))
+    direct, checked = checked_reads(journal)
+    if direct <= DIRECT_PART_MIN * checked:
+        violations.append(f"only {direct} of {checked} checked reads were direct")
+    return violations
+
+
+def checked_reads(journal: list[Entry]) -> tuple[int, int]:
+    """Return how many of the reads that were compared with confirmed writes were direct, and how many there were."""
+    counts = [one.detail for one in select(journal, "checked reads")]
+    return sum(direct for direct, _ in counts), sum(checked for _, checked in counts)
 
 
 def unsent_mails(journal: list[Entry]) -> set[str]:
@@ -145,6 +192,20 @@ def late_jobs_run(journal: list[Entry]) -> Iterator[str]:
 
 def sessions_stay(journal: list[Entry], contents: Contents) -> Iterator[str]:
     yield from _listed("sessions are lost or damaged", _names(journal, "login", OK) - contents.sessions)
+
+
+def the_quiet_consumer_keeps_its_messages(journal: list[Entry]) -> Iterator[str]:
+    """No event excuses a second delivery. That takes a nack, an expired lease, or a lost consumer.
+
+    This one stays connected, and its leases outlast the week. They are replicated, so they survive a killed leader.
+    """
+    held, joined = _names(journal, "held", OK), _names(journal, "joined", OK)
+    yield from _listed("messages of the quiet consumer were delivered again", held & _names(journal, "rival got", OK))
+    yield from _listed(
+        "messages of the quiet consumer could not be acknowledged", held - _names(journal, "ack of held", OK)
+    )
+    if not any(one.detail in joined for one in select(journal, "leader of held")):
+        yield "no message of the quiet consumer has moved to the node that joined"
 
 
 def the_cache_saves_work(journal: list[Entry]) -> Iterator[str]:

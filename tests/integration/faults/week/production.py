@@ -18,6 +18,7 @@ import rq
 import gimmal
 from gimmal.monitoring.readiness import risk_of_stopping, why_not_ready
 from gimmal.testing import LocalCluster
+from gimmal.testing.local_cluster import HTTP_PASSWORD
 from tests.contrib.gateway.gateway_process import gateway
 from tests.doc_pages import ROOT
 from tests.integration.faults.gauges import MIB, resident_mib, status_of
@@ -30,8 +31,10 @@ from tests.integration.faults.week.application import (
     listen_to_news,
     payload_of,
 )
-from tests.integration.faults.week.checks import Contents
+from tests.integration.faults.week.checks import ZONES, Contents, Layout
 from tests.integration.faults.week.journal import Entry, Journal, select
+from tests.integration.faults.week.quiet_consumer import QUEUE, QuietConsumer
+from tests.integration.monitoring.http_client import login, metric
 from tests.integration.monitoring.prometheus import prometheus, query, write_targets
 from tests.integration.waiting import PATIENCE_S, wait_until
 from tests.integration.worker.workers import Worker
@@ -70,7 +73,9 @@ class Site:
 
     def __init__(self, stack: ExitStack, directory: Path, nodes: int) -> None:
         self.directory = directory
-        self.cluster = LocalCluster(nodes, data_dir=True, auth=True, http=True, max_memory=MAX_MEMORY_BYTES)
+        self.cluster = LocalCluster(
+            nodes, zones=ZONES, data_dir=True, auth=True, http=True, max_memory=MAX_MEMORY_BYTES
+        )
         stack.callback(self.cluster.close)
         stack.callback(self._keep_logs)
         self.db = stack.enter_context(self.cluster.connect(timeout=PATIENCE_S))
@@ -153,13 +158,25 @@ class Site:
             pass
 
     def backlog(self) -> int:
-        groups = [queue.groups["default"] for queue in self.db.queues()]
+        """Return the number of the shop's unfinished jobs."""
+        groups = [queue.groups["default"] for queue in self.db.queues() if queue.name != QUEUE]
         return sum(group[count] for group in groups for count in ("pending", "delayed", "in_progress"))
 
     def is_in_sync(self) -> bool:
         """Return whether `gimmal health --in-sync` would allow to stop any node."""
         statuses = [status_of(self.cluster, name) for name in self.cluster.pids]
         return not any(why_not_ready(status) or risk_of_stopping(status) for status in statuses)
+
+    def layout(self) -> Layout:
+        state = self.db.cluster()
+        return Layout(
+            {node.name: node.zone for node in state.nodes}, state.voters, [row.replicas for row in state.partitions]
+        )
+
+    def direct_reads(self) -> dict[str, int]:
+        """Return how many reads the read port of each node has answered since its start. All nodes have to run."""
+        headers = login(HTTP_PASSWORD)
+        return {name: int(metric(url, "direct_reads_total", headers)) for name, url in self.cluster.urls.items()}
 
     def _receipts(self, journal: list[Entry]) -> Iterator[tuple[str, str]]:
         """Yield (id, result) for each job of a journal that has a result here."""
@@ -201,6 +218,9 @@ class Production(Site):
             rq.Queue(NEWSLETTERS, client).enqueue(application.send_mail, "newsletter", payload_of("newsletter"))
         self.db.set_many(dict.fromkeys([*DRAFTS, *ARTICLES], ""))
         listen_to_news(self._services.enter_context(gimmal.connect(self.shop_url)), self.journal)  # for the whole week
+        self._quiet_clients = stack.enter_context(ExitStack())
+        url = self.url_for("courier", produce=[QUEUE], consume=[QUEUE])
+        self._quiet_consumer = QuietConsumer(self._quiet_clients, url, self.journal)
         self._changing_workers = threading.Lock()
         self._has_workers = False
         self._has_webs = True
@@ -251,6 +271,10 @@ class Production(Site):
     def stop_shop(self) -> None:
         self._services.close()
 
+    def finish_the_quiet_consumer(self) -> None:
+        with self._quiet_clients:
+            self._quiet_consumer.finish(self.cluster)
+
     def _replace_workers(self) -> None:
         with self._workers.pop_all():  # the old ones stop when the new ones run
             self._workers.enter_context(self._worker_of_rq())
@@ -290,8 +314,17 @@ class Production(Site):
 
     def add_node(self) -> str:
         name = self.cluster.add_node()
+        self.journal.add("joined", name)
         write_targets(self.cluster, self._monitoring)
         return name
+
+    def observe_late_direct_reads(self) -> None:
+        """Wait until each node has answered further direct reads, and note how many. Call this after the last event."""
+        before = self.direct_reads()
+        with suppress(AssertionError):  # the checks name the nodes
+            wait_for(lambda: all(count > before[name] for name, count in self.direct_reads().items()), "all have")
+        for name, count in self.direct_reads().items():
+            self.journal.add("late direct reads", name, count - before[name])
 
     def observe(self) -> None:
         """Note the alerts that fire, and the memory of each node's process."""

@@ -7,9 +7,12 @@ import pytest
 from tests.integration.faults.week.checks import (
     STEADY_CALLS,
     Contents,
+    Layout,
     violations_of_backup,
+    violations_of_direct_reads,
     violations_of_order,
     violations_of_week,
+    violations_of_zones,
 )
 from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, UNKNOWN, Entry
 from tests.integration.faults.week.plan import (
@@ -56,7 +59,17 @@ JOURNAL = [
     Entry("alert", "GimmalMemoryNearlyFull", "n1", 15),
     Entry("alert", "GimmalWritesRefused", "n1", 15),
     Entry("alert", "GimmalSlowNode", "n2", 90),
+    Entry("held", "stays"),
+    Entry("held", "moves"),
+    Entry("joined", "n4", OK, 40),
+    Entry("leader of held", "stays", "n1"),
+    Entry("leader of held", "moves", "n4", 100),
+    Entry("rival got", "probe", OK, 100),
+    Entry("ack of held", "stays"),
+    Entry("ack of held", "moves", OK, 100),
 ]
+ZONE_BY_NODE = {"n1": "z1", "n2": "z2", "n3": "z3", "n4": "z1"}
+LAYOUT = Layout(ZONE_BY_NODE, ("n1", "n2", "n3"), [("n1", "n2", "n3"), ("n2", "n3", "n4")])
 
 
 @pytest.mark.parametrize("duration_s", [SHORTEST_WEEK_S, 600, WEEK_S])
@@ -106,6 +119,10 @@ def test_a_good_week_has_no_violation() -> None:
         ([Entry("alert", "GimmalNoMajority", "", 15)], "without a cause"),
         ([Entry("alert", "GimmalSlowNode", "n1", 90)], "without a cause"),
         ([Entry("alert", "GimmalMemoryNearlyFull", "n1", 90)], "without a cause"),
+        ([Entry("alert", "GimmalZonesAtRisk", "", 90)], "without a cause"),
+        ([Entry("stale read", "shop.views:7 was 1 after 2")], "missed a confirmed write"),
+        ([Entry("rival got", "moves")], "delivered again"),
+        ([Entry("held", "new"), Entry("ack of held", "new", "StaleLease()")], "could not be acknowledged"),
         ([Entry("resident MiB", "n1", 300)], "more than 256 MiB"),
     ],
 )
@@ -162,6 +179,40 @@ def test_a_backup_with_a_write_needs_all_earlier_ones() -> None:
     assert violations_of_order(set())
 
 
+@pytest.mark.parametrize(
+    ("layout", "expected"),
+    [
+        (LAYOUT._replace(zone_by_node=ZONE_BY_NODE | {"n4": ""}), "nodes have no zone, such as n4"),
+        (LAYOUT._replace(replicas=[*LAYOUT.replicas, ("n1", "n2", "n4")]), "such as 2 in z1 z1 z2"),
+        (LAYOUT._replace(replicas=[("n1", "n2")]), "such as 0 in z1 z2"),
+        (LAYOUT._replace(replicas=[tuple(ZONE_BY_NODE)]), "such as 0 in z1 z1 z2 z3"),
+        (LAYOUT._replace(voters=("n1", "n3", "n4")), "zone z1 has 2 of 3 voters"),
+    ],
+)
+def test_replicas_and_voters_have_to_be_spread_over_the_zones(layout: Layout, expected: str) -> None:
+    assert violations_of_zones(LAYOUT) == []
+    (violation,) = violations_of_zones(layout)
+    assert expected in violation
+
+
+@pytest.mark.parametrize(
+    ("late", "checked", "expected"),
+    [
+        ({"n1": 5, "n4": 1}, [(0, 12), (12, 12), (12, 12)], []),
+        ({"n1": 5, "n4": 0}, [(12, 12)], ["1 nodes have answered no direct read after the last event, such as n4"]),
+        ({"n4": 5}, [(12, 12)], ["1 nodes have answered no direct read after the last event, such as n1"]),
+        ({"n1": 5, "n4": 1}, [(0, 12), (5, 12)], ["only 5 of 24 checked reads were direct"]),
+        ({"n1": 5, "n4": 1}, [], ["only 0 of 0 checked reads were direct"]),
+    ],
+)
+def test_direct_reads_have_to_reach_each_node_and_to_be_checked(
+    late: dict[str, int], checked: list[tuple[int, int]], expected: list[str]
+) -> None:
+    journal = [Entry("late direct reads", node, count) for node, count in late.items()]
+    journal += [Entry("checked reads", "view", counts) for counts in checked]
+    assert violations_of_direct_reads(journal, ["n1", "n4"]) == expected
+
+
 def test_a_week_without_a_death_is_a_violation() -> None:
     journal = [one for one in JOURNAL if one.kind != "dead"]
     assert violations_of_week(journal, EVENTS, CONTENTS._replace(apologies={})) == ["no job has died"]
@@ -175,6 +226,9 @@ def test_a_week_without_a_death_is_a_violation() -> None:
         ("billed", "stood still"),
         ("killed", "after a kill"),
         ("restored in order", "no backup has a write"),
+        ("joined", "has moved"),
+        ("leader of held", "has moved"),
+        ("ack of held", "could not be acknowledged"),
     ],
 )
 def test_silence_is_a_violation(kind: str, expected: str) -> None:

@@ -13,12 +13,21 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 
+from gimmal.security import tls
 from tests.integration.faults.gauges import leftovers
-from tests.integration.faults.week.checks import CALLS, Contents, unsent_mails, violations_of_week
+from tests.integration.faults.week.checks import (
+    CALLS,
+    Contents,
+    checked_reads,
+    unsent_mails,
+    violations_of_direct_reads,
+    violations_of_week,
+    violations_of_zones,
+)
 from tests.integration.faults.week.events import ACTION_BY_KIND
 from tests.integration.faults.week.journal import Entry, select
 from tests.integration.faults.week.plan import SHORTEST_WEEK_S, WEEK_S, Event, draw_plan
@@ -55,6 +64,19 @@ def _summary_of_jobs(journal: list[Entry], contents: Contents) -> str:
     )
 
 
+def _summary_of_reads(journal: list[Entry]) -> str:
+    direct, checked = checked_reads(journal)
+    if not tls.HAS_PSK:
+        return f"checked reads: {checked:,}; READS WERE NOT DIRECT: {tls.NEEDS_PSK}"
+    late = {one.name: one.detail for one in select(journal, "late direct reads")}
+    return f"checked reads: {checked:,}, of which {direct:,} were direct; direct reads after the last event: {late}"
+
+
+def _summary_of_held_messages(journal: list[Entry]) -> str:
+    leaders = Counter(one.detail for one in select(journal, "leader of held"))
+    return f"messages of the quiet consumer, by their last leader: {dict(sorted(leaders.items()))}"
+
+
 class Week:
     """Runs each event in a thread, and collects all violations, because another run takes long."""
 
@@ -89,20 +111,32 @@ class Week:
 
     def check(self) -> None:
         production, cluster, db = self._production, self._production.cluster, self._production.db
+        if tls.HAS_PSK:
+            with self._checking("the direct reads"):
+                cluster.wait_healthy(LONG_PATIENCE_S)
+                production.observe_late_direct_reads()
+                self.violations += violations_of_direct_reads(production.journal.read(), cluster.names)
         with self._checking("the last jobs"):
             production.stop_webs()
             production.let_the_long_job_end()
             wait_for(lambda: not production.backlog() and not unsent_mails(production.journal.read()), "all have run")
         with self._checking("stopping the shop"):
             production.stop_shop()
+        with self._checking("the last moves"):
+            cluster.wait_healthy()
+            cluster.wait_balanced(LONG_PATIENCE_S)
+        with self._checking("the zones"):
+            with suppress(AssertionError):  # a zone that has flapped waits for its vote, for up to 300 s
+                wait_for(lambda: not violations_of_zones(production.layout()), "any zone may fail")
+            self.violations += violations_of_zones(production.layout())
+        with self._checking("the quiet consumer"):
+            production.finish_the_quiet_consumer()
         with self._checking("reading the data"):
             journal = production.journal.read()
             contents = production.contents(journal)
             self.violations += violations_of_week(journal, self._happened, contents)
             self._report(_summary_of_jobs(journal, contents))
         with self._checking("the replicas"):
-            cluster.wait_healthy()
-            cluster.wait_balanced(LONG_PATIENCE_S)
             replicas = cluster.compare_replicas(PATIENCE_S)
             assert replicas.is_good, replicas
         with self._checking("deleting all data"):
@@ -120,6 +154,7 @@ class Week:
         for kind in (*CALLS, "rendered", "schedule", "heard", "bank"):
             counts = Counter(one.detail for one in select(journal, kind))
             lines.append(f"{kind}: {', '.join(f'{count:,} {detail}' for detail, count in counts.most_common())}")
+        lines += [_summary_of_reads(journal), _summary_of_held_messages(journal)]
         lines.append(f"subscribers of the news: {len(select(journal, 'subscribed'))}")
         lines.append(f"numbered writes in each backup: {[one.detail for one in select(journal, 'restored in order')]}")
         lines.append(f"alerts: {', '.join(sorted({one.name for one in select(journal, 'alert')}))}")

@@ -37,12 +37,17 @@ from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, U
 
 RUSH_THREADS = 3
 USERS = 200
+COUNTERS = [f"shop.views:{number}" for number in range(64)]
+READS_PER_VIEW = 12
 
 db = app.db
+reader = gimmal.connect(os.environ["GIMMAL_URL"])
+"""It never writes, so no reply to a write tells it of a new leader. Only `view` uses it, from one thread."""
 mails = rq.Queue(connection=redis.Redis.from_url(os.environ["RQ_REDIS_URL"]))
 numbers = itertools.count()
 stopping = threading.Event()
 sessions: set[str] = set()
+confirmed_by_counter: dict[str, int] = {}
 subscription_by_channel: dict[str, gimmal.Subscription] = {}
 
 
@@ -118,6 +123,20 @@ def audit(_name: str) -> None:
     assert db.count(ARTICLE_PREFIX) == len(ARTICLES), "the count of the articles is wrong"
 
 
+def view(name: str) -> None:
+    """Raise a counter. Then read it and some others with both clients: none may be below what a write has returned."""
+    raised = random.choice(COUNTERS)
+    confirmed_by_counter[raised] = db.incr(raised)
+    counters = [raised, *random.choices(list(confirmed_by_counter), k=READS_PER_VIEW - 1)]
+    direct_reads = reader._current_network_client().direct_reads
+    before = direct_reads.answered
+    for counter, client in itertools.product(counters, (reader, db)):
+        if (found := client.get(counter, 0)) < confirmed_by_counter[counter]:
+            journal.add("stale read", f"{counter} was {found} after {confirmed_by_counter[counter]}")
+    # Other threads use `db` too, so only the count of `reader` tells which way these reads have taken.
+    journal.add("checked reads", name, (direct_reads.answered - before, len(counters)))
+
+
 def subscribe(channel: str) -> None:
     if channel == "news":
         listen_to_news(db, journal)
@@ -162,7 +181,7 @@ def repeat(call: Callable[[str], None], every_s: float, during: Path | None = No
 def main() -> None:
     logging.basicConfig(format="%(asctime)s [%(process)d] %(message)s")
     steady = [(browse, 1), (order, 2), (inquire, 4), (announce, 1), (restock, 2.5), (login, 8), (mail, 8)]
-    steady += [(notify, 2), (audit, 8)]
+    steady += [(notify, 2), (audit, 8), (view, 1)]
     rushes = [(order, 0.2, SALE), (crawl, 0.2, CRAWLER)] * RUSH_THREADS
     threads = [threading.Thread(target=repeat, args=load) for load in (*steady, *rushes)]
     for channel in ("news", *(f"user:{os.getpid()}-{number}" for number in range(USERS))):
