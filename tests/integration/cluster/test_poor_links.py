@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from gimmal.cli.admin.status import doctor
+from gimmal.cli import main
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import wait_until
 
@@ -12,7 +12,7 @@ from tests.integration.waiting import wait_until
 @pytest.mark.slow
 def test_doctor_names_a_poor_link_until_it_is_repaired(capsys: pytest.CaptureFixture[str]) -> None:
     def diagnosis() -> tuple[int, list[str]]:
-        status = doctor(seeds=cluster.seeds, as_json=True)
+        status = main(["doctor", "--seeds", cluster.seeds, "--json"])
         notes = json.loads(capsys.readouterr().out)["notes"]
         return status, [note.partition(":")[0] for note in notes if note.startswith("the link")]
 

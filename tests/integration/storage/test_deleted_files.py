@@ -8,7 +8,7 @@ import pytest
 
 import gimmal
 from gimmal.admin.requests import ask_status
-from gimmal.cli.admin.status import doctor
+from gimmal.cli import main
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import wait_until
 
@@ -80,7 +80,7 @@ def test_writes_need_two_of_three_nodes_with_files(tmp_path: Path, capsys: pytes
         assert writes_all(db, "old")
         shutil.rmtree(tmp_path / "n1")
         wait_until(lambda: refusing(cluster) == ["n1"], "the node has noticed it")
-        assert doctor(seeds=cluster.seeds, timeout=30) == 1
+        assert main(["doctor", "--seeds", cluster.seeds, "--timeout", "30"]) == 1
         assert "n1: files are missing" in capsys.readouterr().out
         wait_until(lambda: writes_all(db, "kept"), "the others have taken over")
         for name in ("n2", "n3"):

@@ -52,8 +52,8 @@ def connect(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], _Connectio
 class _LoopWithPlainHandles(asyncio.SelectorEventLoop):
     """As in uvloop, a timer need not have `when`, and may fire a little early."""
 
-    def call_at(self, when: float, callback: Callable[..., object], *arguments: Any, **options: Any) -> Any:
-        timer = super().call_at(when - 0.0005, callback, *arguments, **options)
+    def call_at(self, when: float, *arguments: Any, **options: Any) -> Any:  # type: ignore[override]
+        timer = super().call_at(when - 0.0005, *arguments, **options)
         return SimpleNamespace(cancel=timer.cancel, _source_traceback=None)
 
 
