@@ -1,7 +1,6 @@
 """Each direct read of an event loop ends, and only a port that is silent gets the blame."""
 
 import asyncio
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from socket import socket, socketpair
@@ -15,7 +14,7 @@ from gimmal.client.aio.direct_waits import DirectWaits
 from gimmal.client.net import direct_reads
 from gimmal.client.net.direct_reads import Connection
 
-_WAIT_S = 0.002
+_WAIT_S = 1_000.0
 _PATIENCE_S = 30
 
 
@@ -49,7 +48,16 @@ def connect(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], _Connectio
         yield lambda: _Connection(*map(stack.enter_context, socketpair()))
 
 
-class _LoopWithPlainHandles(asyncio.SelectorEventLoop):
+class _Loop(asyncio.SelectorEventLoop):
+    """To raise `blocked_s` is the same as to block the loop for so long."""
+
+    blocked_s = 0.0
+
+    def time(self) -> float:
+        return super().time() + self.blocked_s
+
+
+class _LoopWithPlainHandles(_Loop):
     """As in uvloop, a timer need not have `when`, and may fire a little early."""
 
     def call_at(self, when: float, *arguments: Any, **options: Any) -> Any:  # type: ignore[override]
@@ -57,53 +65,49 @@ class _LoopWithPlainHandles(asyncio.SelectorEventLoop):
         return SimpleNamespace(cancel=timer.cancel, _source_traceback=None)
 
 
-@pytest.mark.parametrize("loop_factory", [asyncio.SelectorEventLoop, _LoopWithPlainHandles])
-def test_silent_reads_that_overlap_all_end(
-    connect: Callable[[], _Connection], loop_factory: Callable[[], asyncio.AbstractEventLoop]
-) -> None:
-    connections = [connect() for _ in range(3)]
+@pytest.mark.parametrize("loop_type", [_Loop, _LoopWithPlainHandles])
+def test_silent_reads_that_overlap_all_end(connect: Callable[[], _Connection], loop_type: type[_Loop]) -> None:
+    loop, connections = loop_type(), [connect() for _ in range(3)]
 
     async def read() -> None:
-        with closing(DirectWaits(asyncio.get_running_loop())) as waits:
+        with closing(DirectWaits(loop)) as waits:
             reads = []
             for connection in connections:
                 reads.append(connection.read(waits))
                 await asyncio.sleep(0)
-                time.sleep(_WAIT_S / 3)  # the loop cannot wait for less than a millisecond
-            done, pending = await asyncio.wait(reads, timeout=_PATIENCE_S)
-            assert not pending
-            await asyncio.gather(*done)
+                loop.blocked_s += _WAIT_S / 3
+            for number, reading in enumerate(reads):
+                await asyncio.wait_for(reading, _PATIENCE_S)
+                assert not any(later.done() for later in reads[number + 1 :])
+                loop.blocked_s += _WAIT_S / 3
 
-    with asyncio.Runner(loop_factory=loop_factory) as runner:
-        runner.run(read())
+    with closing(loop):
+        loop.run_until_complete(read())
     assert [connection.outcomes for connection in connections] == [["silence"]] * 3
 
 
 def test_a_reply_counts_that_came_while_the_loop_was_blocked(connect: Callable[[], _Connection]) -> None:
-    connection = connect()
+    loop, connection = _Loop(), connect()
 
     def block() -> None:
         connection.node.send(b"x")
-        time.sleep(2 * _WAIT_S)
+        loop.blocked_s += _WAIT_S
 
     async def read() -> None:
-        loop = asyncio.get_running_loop()
         with closing(DirectWaits(loop)) as waits:
             reading = connection.read(waits)
             await asyncio.sleep(0)
-            time.sleep(2 * _WAIT_S)  # so the timer is due in the turn of `block`, and follows it
+            loop.blocked_s += _WAIT_S  # so the timer is due in the turn of `block`, and follows it
             loop.call_soon(block)
             await reading
 
-    asyncio.run(read())
+    with closing(loop):
+        loop.run_until_complete(read())
     assert connection.outcomes == ["reply"]
 
 
-def test_close_ends_a_read_without_blaming_its_port(
-    connect: Callable[[], _Connection], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_close_ends_a_read_without_blaming_its_port(connect: Callable[[], _Connection]) -> None:
     connection = connect()
-    monkeypatch.setattr(direct_reads, "WAIT_S", 2 * _PATIENCE_S)
 
     async def read() -> None:
         waits = DirectWaits(asyncio.get_running_loop())
