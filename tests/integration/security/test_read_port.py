@@ -212,11 +212,12 @@ def test_many_clients_that_come_at_once_are_all_admitted(cluster: LocalCluster, 
 @with_keys
 def test_a_handshake_may_not_trickle_in(cluster: LocalCluster, ticket: Ticket) -> None:
     """It sends for so short a time that the limit on the age of a new connection is not what closes it."""
-    with connect(cluster) as connection, suppress(ConnectionError):
+    with connect(cluster) as connection:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.sendall(b"\x16\x03\x01\x10\x00")  # announces a record of 4,096 bytes
         for _ in range(4 * NEW_READS_MAX):
-            connection.sendall(b"x")
+            with suppress(ConnectionError):
+                connection.sendall(b"x")
             admitted(cluster, ticket).close()  # meanwhile the node has read that byte
         assert _count_ended([connection]) == 1
 
