@@ -93,6 +93,10 @@ class ClusterCheck:
         """Return the seeds whose reply is worth a wait: those without one, if the table is too small to have all."""
         return sorted(self.unchecked - self.foreign) if len(table.nodes) < len(self._seeds) else []
 
+    def waiting_seeds(self) -> set[str]:
+        """Return the seeds that had no cluster when they last replied, and have never named the client's."""
+        return (self.unchecked & self.foreign) - self._other_cluster_by_seed.keys()
+
     def on_disconnected(self, address: str, now: float) -> None:
         """Record that the connection to a node has ended."""
         self._disconnected_at = {**self._recently_connected(now), address: now}
@@ -105,14 +109,18 @@ class ClusterCheck:
         return address in self._seeds and self.foreign.issuperset([*connected, *self._recently_connected(now)])
 
 
-def may_succeed(table: Table, previous: Table) -> bool:
+def may_succeed(table: Table, previous: Table, waiting_seeds: int = 0) -> bool:
     """Return whether a cluster may replace another one, whose nodes may only be unreachable.
 
     It has to be large enough. Fenced nodes count: a node that has restarted empty and split off is fenced in the
-    cluster that it has left. And the other cluster must be unable to continue from its disks, for which it needs a
-    majority of its voters. A voter has lost its disk if the new cluster has a node with its name and its address.
+    cluster that it has left. So do the seeds that were waiting for a cluster, because they may have joined after the
+    client fetched `previous`.
+
+    And the other cluster must be unable to continue from its disks, for which it needs a majority of its voters.
+    A voter has lost its disk if the new cluster has a node with its name and its address.
     """
-    if len(table.nodes) < min(_SUCCESSOR_NODES, len(previous.nodes)):
+    previous_size = max(len(previous.nodes), 1 + waiting_seeds)  # no sum: a seed may be one of these nodes
+    if len(table.nodes) < min(_SUCCESSOR_NODES, previous_size):
         return False
     emptied = {(node.name, node.peer) for node in table.nodes}
     may_return = [

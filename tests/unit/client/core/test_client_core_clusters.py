@@ -9,7 +9,7 @@ from gimmal.client.core.calls import GatherCall
 from gimmal.client.core.cluster_check import may_succeed
 from gimmal.cluster.table import FENCED, Table
 from gimmal.errors import NoRoute, OperationTimeout, RemoteProtocolError, Unavailable
-from gimmal.wire.messages import Request
+from gimmal.wire.messages import ErrorCode, ErrorReply, Request
 from tests.harness.cluster.fake_network import CLUSTER, DROP, PARTITIONS, World, only_towards, three_nodes
 from tests.harness.cluster.tables import StaticNode, static_table
 from tests.harness.commands import consume_command
@@ -274,6 +274,30 @@ def test_a_client_that_reaches_only_the_split_off_node_does_not_follow_it() -> N
     world.run(6.0)
     read.error()
     assert client.core.table == world.table
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_a_client_that_has_missed_the_growth_of_its_cluster_follows_only_a_whole_new_one(count: int) -> None:
+    """Seed 848007339: the client's table had only the first node, and it read from that node's second cluster."""
+    nodes = [static_node(i, i) for i in range(1, count + 1)]
+    first = static_table(CLUSTER, nodes[:1], PARTITIONS)
+    world = World(table=first)
+    world.disconnected |= set(SEEDS[1:])
+    client = world.writer(SEEDS[:count])
+    waits = ErrorReply(b"", 0, 0, 0, ErrorCode.NOT_READY, "belongs to no cluster yet")
+    for seed in SEEDS[1:count]:
+        client.core.receive(seed, waits, world.now)  # then it joins, and the client hears no more of it
+    split_off_first_node(world)
+    read = client.get("a")
+    world.run(20.0)
+    assert "connect a new client" in str(read.error())
+    assert client.core.table == first
+
+    world.become(static_table(OTHER[1:] + b"x", nodes, PARTITIONS))
+    world.disconnected.clear()
+    read = client.get("a")
+    world.run(3.0)
+    assert read.result() is None
 
 
 def test_a_client_does_not_follow_the_fenced_node_of_a_cluster_of_two() -> None:
