@@ -70,7 +70,13 @@ class Connection:
         with self.socket.get_monitor_socket(zmq.EVENT_DISCONNECTED) as monitor:
             for _ in range(times):
                 await self.socket.send(frame, copy=False)
-            assert await monitor.poll(1000 * limits.TIMEOUT_MAX_S), "the connection stays open"
+            # libzmq does not report the end of a connection while unread replies fill the socket.
+            poller = zmq.asyncio.Poller()
+            for socket in (monitor, self.socket):
+                poller.register(socket, zmq.POLLIN)
+            while monitor not in (ready := dict(await poller.poll(1000 * limits.TIMEOUT_MAX_S))):
+                assert ready, "the connection stays open"
+                await self.socket.recv()
             self.socket.close()
 
 
