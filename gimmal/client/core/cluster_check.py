@@ -31,6 +31,7 @@ class ClusterCheck:
 
     - `foreign`: the addresses of nodes whose last message named another cluster, or none.
     - `unchecked`: the seeds that have not named the client's cluster yet.
+    - `waiting`: the seeds that had no table when they were last asked. They may have joined the client's cluster since.
     - `conflict`: why the client sends no operations, as the text of an error; else empty.
     - `ask_at`: when to call `to_ask` next.
     """
@@ -38,6 +39,7 @@ class ClusterCheck:
     def __init__(self, seeds: tuple[str, ...]) -> None:
         self.foreign: set[str] = set()
         self.unchecked = set(seeds)
+        self.waiting: set[str] = set()
         self.conflict = ""
         self.ask_at = math.inf
         self._seeds = seeds
@@ -93,9 +95,14 @@ class ClusterCheck:
         """Return the seeds whose reply is worth a wait: those without one, if the table is too small to have all."""
         return sorted(self.unchecked - self.foreign) if len(table.nodes) < len(self._seeds) else []
 
-    def waiting_seeds(self) -> set[str]:
-        """Return the seeds that had no cluster when they last replied, and have never named the client's."""
-        return (self.unchecked & self.foreign) - self._other_cluster_by_seed.keys()
+    def on_waiting(self, address: str) -> None:
+        """Record that a node has no table yet, because it waits for a cluster or is joining one."""
+        if address in self._seeds:
+            self.waiting.add(address)
+
+    def on_table(self, address: str) -> None:
+        """Record that a node has replied with a table, of any cluster."""
+        self.waiting.discard(address)
 
     def on_disconnected(self, address: str, now: float) -> None:
         """Record that the connection to a node has ended."""
@@ -109,7 +116,7 @@ class ClusterCheck:
         return address in self._seeds and self.foreign.issuperset([*connected, *self._recently_connected(now)])
 
 
-def may_succeed(table: Table, previous: Table, waiting_seeds: int = 0) -> bool:
+def may_succeed(table: Table, previous: Table, waiting_count: int = 0) -> bool:
     """Return whether a cluster may replace another one, whose nodes may only be unreachable.
 
     It has to be large enough. Fenced nodes count: a node that has restarted empty and split off is fenced in the
@@ -119,7 +126,7 @@ def may_succeed(table: Table, previous: Table, waiting_seeds: int = 0) -> bool:
     And the other cluster must be unable to continue from its disks, for which it needs a majority of its voters.
     A voter has lost its disk if the new cluster has a node with its name and its address.
     """
-    previous_size = max(len(previous.nodes), 1 + waiting_seeds)  # no sum: a seed may be one of these nodes
+    previous_size = max(len(previous.nodes), 1 + waiting_count)  # no sum: its own nodes also wait after a restart
     if len(table.nodes) < min(_SUCCESSOR_NODES, previous_size):
         return False
     emptied = {(node.name, node.peer) for node in table.nodes}

@@ -276,28 +276,52 @@ def test_a_client_that_reaches_only_the_split_off_node_does_not_follow_it() -> N
     assert client.core.table == world.table
 
 
+def first_nodes(count: int, cluster: bytes) -> Table:
+    return static_table(cluster, [static_node(i, i) for i in range(1, count + 1)], PARTITIONS)
+
+
+def not_ready(cluster: bytes = b"") -> ErrorReply:
+    """Return the reply of a node without a table, which names a cluster while it is joining that."""
+    return ErrorReply(cluster, 0, 0, 0, ErrorCode.NOT_READY, "belongs to no cluster yet")
+
+
 @pytest.mark.parametrize("count", [2, 3])
-def test_a_client_that_has_missed_the_growth_of_its_cluster_follows_only_a_whole_new_one(count: int) -> None:
+@pytest.mark.parametrize("named", [b"", CLUSTER], ids=["waiting", "joining"])
+@pytest.mark.parametrize("has_table", [False, True])
+def test_a_client_that_has_missed_the_growth_of_its_cluster_follows_only_a_whole_new_one(
+    count: int, named: bytes, has_table: bool
+) -> None:
     """Seed 848007339: the client's table had only the first node, and it read from that node's second cluster."""
-    nodes = [static_node(i, i) for i in range(1, count + 1)]
-    first = static_table(CLUSTER, nodes[:1], PARTITIONS)
-    world = World(table=first)
+    world = World(table=first_nodes(1, CLUSTER))
     world.disconnected |= set(SEEDS[1:])
-    client = world.writer(SEEDS[:count])
-    waits = ErrorReply(b"", 0, 0, 0, ErrorCode.NOT_READY, "belongs to no cluster yet")
+    client = world.connect(SEEDS[:count]) if has_table else world.join(SEEDS[:count])
     for seed in SEEDS[1:count]:
-        client.core.receive(seed, waits, world.now)  # then it joins, and the client hears no more of it
+        client.core.receive(seed, not_ready(named), world.now)  # then it joins, and the client hears no more of it
+    world.run(20.0)
     split_off_first_node(world)
     read = client.get("a")
     world.run(20.0)
     assert "connect a new client" in str(read.error())
-    assert client.core.table == first
+    assert client.core.table == first_nodes(1, CLUSTER)
 
-    world.become(static_table(OTHER[1:] + b"x", nodes, PARTITIONS))
+    world.become(first_nodes(count, OTHER))
     world.disconnected.clear()
     read = client.get("a")
     world.run(3.0)
     assert read.result() is None
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_client_follows_a_small_cluster_whose_own_nodes_it_has_seen_waiting(count: int) -> None:
+    world = World(table=first_nodes(count, CLUSTER))
+    client = world.writer(SEEDS[:count])
+    for seed in SEEDS[:count]:
+        client.core.receive(seed, not_ready(), world.now)
+    world.become(first_nodes(count, OTHER))
+    world.disconnected |= set(SEEDS[1:])
+    client.get(world.keys_of("h1:1", 1)[0])
+    world.run(3.0)
+    assert client.core.table == first_nodes(count, OTHER)
 
 
 def test_a_client_does_not_follow_the_fenced_node_of_a_cluster_of_two() -> None:
