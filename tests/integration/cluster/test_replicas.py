@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from gimmal import errors
-from gimmal.admin.requests import ask_status
+from gimmal.admin.requests import ask_log_ends
 from gimmal.cli import main
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import PATIENCE_S, wait_until
@@ -106,10 +106,11 @@ def test_what_all_copies_have_lost_is_said_and_never_guessed(capfd: pytest.Captu
             with pytest.raises(errors.DataLost):
                 client.set("key", "another")
         addresses = cluster.addresses.values()
-        wait_until(  # the last one to register learns that a moment after the others
-            lambda: all(ask_status(one, PATIENCE_S)["state"] == "serving" for one in addresses), "all nodes serve"
+        wait_until(  # the last one to register names its incarnation only when it also has the time of the cluster
+            lambda: all(ask_log_ends(one, PATIENCE_S).source for one in addresses), "all nodes report their replicas"
         )
         assert main(["recover", *seeds]) == 1
+        assert "all live replicas are empty" in "".join(capfd.readouterr())
         assert main(["recover", "--accept-loss", *seeds]) == 0
         capfd.readouterr()
         with cluster.connect() as client:
