@@ -13,6 +13,7 @@ from typing import BinaryIO, Final
 
 from gimmal.errors import GimmalError
 from gimmal.system.calls import sync_file, sync_path
+from gimmal.system.files import create_private
 
 STANDARD_INPUT: Final = Path("/dev/stdin")
 STANDARD_OUTPUT: Final = Path("/dev/stdout")
@@ -75,7 +76,7 @@ def _replacement_of(path: Path) -> Iterator[BinaryIO]:
     # The name is chosen before the file exists, so that an interrupt at any point finds it.
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     try:
-        with open(os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "wb") as file:
+        with open(create_private(temporary), "wb") as file:
             yield file
         temporary.replace(path)
     finally:

@@ -1,13 +1,13 @@
 """The load generator of `gimmal bench` and of `benchmarks/scale`: starts the processes, and merges their replies."""
 
 import os
-import signal
+import socket
 import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from multiprocessing.connection import Connection, Pipe
+from multiprocessing.connection import Connection
 from typing import TypeVar
 
 from gimmal.bench.plan import Plan
@@ -15,7 +15,7 @@ from gimmal.bench.process import Order
 from gimmal.bench.samples import Sample
 from gimmal.bench.verdict import Finding, Verdict
 from gimmal.errors import GimmalError
-from gimmal.system.signals import stop_signals
+from gimmal.system.children import start_without_stop_signals
 
 _Reply = TypeVar("_Reply", Sample, Verdict)
 
@@ -85,23 +85,22 @@ def prepared(plan: Plan) -> Iterator[Load]:
     with ExitStack() as processes, ExitStack() as sockets:  # all sockets close before the first process is awaited
         connections = {}
         for index in range(plan.processes):
-            ours, theirs = Pipe()
+            ours, theirs = _connection_pair()
             sockets.enter_context(ours).send((plan, index))
             with theirs:
                 connections[processes.enter_context(_spawn(theirs.fileno())).pid] = ours
         yield Load(connections)
 
 
-def _spawn(descriptor: int) -> "subprocess.Popen[bytes]":
-    """Start a process with the stop signals blocked, because Ctrl-C reaches it too, and it still has work to do."""
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals())
-    try:
-        return subprocess.Popen(  # noqa: S603 - our own module
-            [sys.executable, "-P", "-m", "gimmal.bench.process", str(descriptor)],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
-            pass_fds=[descriptor],
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},  # the same gimmal, wherever we have found it
-        )
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+def _spawn(handle: int) -> "subprocess.Popen[bytes]":
+    """Start a process that Ctrl-C does not stop, because it still has work to do then."""
+    environment = {"PYTHONPATH": os.pathsep.join(sys.path)}  # the same gimmal, wherever we have found it
+    return start_without_stop_signals(["-P", "-m", "gimmal.bench.process", str(handle)], [handle], environment)
+
+
+def _connection_pair() -> tuple[Connection, Connection]:
+    """Return two connected sockets. On Windows, `multiprocessing.Pipe` would return pipes."""
+    first, second = socket.socketpair()
+    first.settimeout(None)
+    second.settimeout(None)
+    return Connection(first.detach()), Connection(second.detach())

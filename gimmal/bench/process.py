@@ -11,7 +11,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from multiprocessing.connection import Connection
-from time import monotonic
+from time import perf_counter  # on Windows before Python 3.13, `monotonic` has steps of 16 ms
 from typing import Final, Literal, TypeAlias
 
 from gimmal.bench.plan import Plan
@@ -22,6 +22,8 @@ from gimmal.client.aio.client import AsyncClient, connect_async
 from gimmal.client.low_level import AsyncLowLevelClient
 from gimmal.client.net.direct_reads import DirectReads
 from gimmal.errors import GimmalError, OperationTimeout, OutOfDisk, OutOfMemory, PermissionDenied, QueueFull
+from gimmal.system.children import inherited_socket
+from gimmal.system.signals import ignore_ctrl_break
 
 Order: TypeAlias = Literal["start", "sample", "stop", "finish"]
 
@@ -55,7 +57,7 @@ class Callers:
         await _await_all(caller.open() for caller in self._callers.values())
 
     def start(self) -> None:
-        now, rate, self._stopped_at = monotonic(), self._plan.rate, math.inf
+        now, rate, self._stopped_at = perf_counter(), self._plan.rate, math.inf
         self._tasks = [
             asyncio.create_task(
                 self._call_at_once(caller)
@@ -75,17 +77,17 @@ class Callers:
 
     async def stop(self) -> None:
         """Let the calls in progress end. Cancelling them would leave their outcome unknown."""
-        self._stopped_at, tasks, self._tasks = monotonic(), self._tasks, []
+        self._stopped_at, tasks, self._tasks = perf_counter(), self._tasks, []
         await _await_all(tasks)
 
     async def _call_at_once(self, caller: Caller) -> None:
-        while (now := monotonic()) < self._stopped_at:
+        while (now := perf_counter()) < self._stopped_at:
             if not await self._call(caller, now, now):
                 await asyncio.sleep(_PAUSE_AFTER_ERROR_S)
 
     async def _call_on_schedule(self, caller: Caller, planned_at: float, period_s: float) -> None:
         """Keep the schedule after a stall, so that each call that was due meanwhile counts its wait as latency."""
-        while (now := monotonic()) < self._stopped_at:
+        while (now := perf_counter()) < self._stopped_at:
             if now < planned_at:
                 await asyncio.sleep(min(planned_at - now, _SLEEP_MAX_S))
                 continue
@@ -105,18 +107,20 @@ class Callers:
             await caller.call()
         except GimmalError as error:
             failure = type(error)
-        self._meter.record(caller.partition, planned_at, started_at, monotonic(), failure.__name__ if failure else "")
+        self._meter.record(
+            caller.partition, planned_at, started_at, perf_counter(), failure.__name__ if failure else ""
+        )
         if failure in _FULL or (failure is None and caller.is_behind):
             await self._catch_up(caller)
         return failure is None
 
     async def _catch_up(self, caller: Caller) -> None:
-        started_at = monotonic()
+        started_at = perf_counter()
         try:
             await caller.catch_up()
         except GimmalError as error:
-            self._meter.record(caller.partition, started_at, started_at, monotonic(), type(error).__name__)
-        self._meter.sample.outage_s = max(self._meter.sample.outage_s, monotonic() - started_at)
+            self._meter.record(caller.partition, started_at, started_at, perf_counter(), type(error).__name__)
+        self._meter.sample.outage_s = max(self._meter.sample.outage_s, perf_counter() - started_at)
 
     async def finish(self, has_patience: Callable[[], bool]) -> None:
         """Check and remove the data. No caller waits for another's check, because the process may be killed soon."""
@@ -142,8 +146,8 @@ class Callers:
         await self._remove_now(caller)  # in an outage, taking turns would add up the timeouts of all callers
 
     async def _remove_now(self, caller: Caller) -> None:
-        give_up_at = monotonic() + _REMOVE_S
-        if await _insist(caller.remove, lambda: monotonic() < give_up_at):
+        give_up_at = perf_counter() + _REMOVE_S
+        if await _insist(caller.remove, lambda: perf_counter() < give_up_at):
             self.verdict.has_leftovers = True
 
 
@@ -173,18 +177,18 @@ class _TimedSelector(selectors.DefaultSelector):
 
     def __init__(self) -> None:
         super().__init__()
-        self._since, self._waited_s = monotonic(), 0.0
+        self._since, self._waited_s = perf_counter(), 0.0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        started_at = monotonic()
+        started_at = perf_counter()
         events = super().select(timeout)
         if timeout != 0:
-            self._waited_s += monotonic() - started_at
+            self._waited_s += perf_counter() - started_at
         return events
 
     def take_busy_share(self) -> float:
         """Return the share of the time since the last call in which the loop had work."""
-        now = monotonic()
+        now = perf_counter()
         share = 1 - self._waited_s / (now - self._since)
         self._since, self._waited_s = now, 0.0
         return share
@@ -203,8 +207,8 @@ async def _serve(parent: Connection, selector: _TimedSelector) -> Verdict:
                 elif order == "stop":
                     await callers.stop()
                 parent.send(callers.sample(selector.take_busy_share()))
-            give_up_at = monotonic() + _CHECK_S
-            await callers.finish(lambda: monotonic() < give_up_at and not parent.poll())  # readable if it has exited
+            give_up_at = perf_counter() + _CHECK_S
+            await callers.finish(lambda: perf_counter() < give_up_at and not parent.poll())  # readable if it has exited
         except BaseException:
             await callers.abort()
             raise
@@ -227,4 +231,5 @@ def main(descriptor: int) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]))
+    ignore_ctrl_break()
+    main(inherited_socket(int(sys.argv[1])))

@@ -2,7 +2,6 @@
 
 import os
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -21,6 +20,7 @@ from gimmal.security.key_files import (
 )
 from gimmal.security.key_pairs import CLUSTER, ClientKey, ClusterKey, KeyPair, check_name, encode, shown
 from gimmal.system.calls import sync_file
+from gimmal.system.files import copy_owner
 
 if TYPE_CHECKING:
     from gimmal.security.access import Access
@@ -137,8 +137,7 @@ def _replace(file: Path, text: str) -> None:
         mode = file.stat().st_mode if file.exists() else _PUBLIC_MODE
         new_file.touch(mode)
         new_file.chmod(mode)  # whatever the umask is: a node may run as another user
-        with suppress(FileNotFoundError, PermissionError):  # only root can keep another owner
-            os.chown(new_file, file.stat().st_uid, file.stat().st_gid)
+        copy_owner(file, new_file)
         with new_file.open("w", encoding="utf-8") as opened:
             opened.write(text)
             opened.flush()

@@ -21,6 +21,7 @@ from gimmal.cli.redis import CacheDatabases, OnePartition, ShareKeys, Spread
 from gimmal.errors import ConfigError
 from gimmal.node.config import CLUSTER_KEY, load_config, parse_host, variables_by_setting
 from gimmal.system.endpoints import look_up
+from gimmal.system.posix import require_posix
 from gimmal.system.signals import stop_signals
 
 if TYPE_CHECKING:
@@ -86,6 +87,7 @@ def dev(
     Prints the seeds, and each node's live page and process id. Kill a node to watch a failover. Clients need no
     credentials, because only this machine can reach the nodes. Variables such as GIMMAL_MAX_MEMORY apply to every node.
     """
+    require_posix("run a development cluster")
     from gimmal.testing import LocalCluster  # noqa: PLC0415 - see gimmal.cli
 
     if not redis:

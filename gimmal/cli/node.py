@@ -14,6 +14,7 @@ import typer
 from gimmal.cli.app import Json, app, print_json
 from gimmal.cli.help_text import GENERAL
 from gimmal.node.config import SETTINGS, Setting, flag_of, load_config
+from gimmal.system.posix import require_posix
 
 _Config = Annotated[Path | None, typer.Option(metavar="FILE", help="TOML file with settings.", rich_help_panel=GENERAL)]
 _TestingFaults = Annotated[Path | None, typer.Option(hidden=True)]
@@ -58,6 +59,7 @@ def node(
     Order of precedence: flag, environment variable (GIMMAL_MAX_ENTRIES for --max-entries), file (--config or
     GIMMAL_CONFIG), default.
     """
+    require_posix("run a node")
     from gimmal.launcher.services import launch  # noqa: PLC0415
     from gimmal.system.endpoints import own_address  # noqa: PLC0415
 

@@ -12,6 +12,7 @@ from gimmal.cli.app import DEFAULT_SEEDS, Json, Seeds, app, print_json, print_li
 from gimmal.cli.help_text import CONNECTION
 from gimmal.errors import ConfigError
 from gimmal.security.key_pairs import ClientKey
+from gimmal.system.posix import require_posix
 
 OnePartition = Annotated[
     list[int] | None,
@@ -75,6 +76,7 @@ def redis(
     password if it has a key file, or listens on an address other than loopback. Connections from Redis clients are not
     encrypted.
     """
+    require_posix("run the gateway for Redis clients")
     import asyncio  # noqa: PLC0415 - see gimmal.cli
 
     from gimmal.client.options import NO_KEY  # noqa: PLC0415
@@ -136,7 +138,8 @@ def _print_commands(*, as_json: bool) -> None:
 def _password(file: Path | None) -> bytes | None:
     """Return the password. It is not an option, because all users of a machine can read its command lines."""
     if file is None:
-        return os.environb.get(b"GIMMAL_REDIS_PASSWORD")
+        password = os.environ.get("GIMMAL_REDIS_PASSWORD")
+        return None if password is None else os.fsencode(password)
     try:
         return file.read_bytes().rstrip(b"\r\n")
     except OSError as error:

@@ -14,13 +14,7 @@ The design is described in `docs/explanation/client.md`.
 """
 
 import logging
-import sys
 
 from gimmal.security.escaping import escape_record
-from gimmal.version import NEEDS_WSL
 
 logging.getLogger("gimmal.client").addFilter(escape_record)
-
-# Jobs and adapters import this package too. `import gimmal` must not fail, because pytest always loads the plugin.
-if sys.platform == "win32":
-    raise ImportError(NEEDS_WSL)

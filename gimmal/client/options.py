@@ -18,8 +18,10 @@ from gimmal.client.numbers import Duration
 from gimmal.errors import ConfigError, InvalidArgument
 from gimmal.security.key_files import parse_client_key, read_text
 from gimmal.security.key_pairs import SECRET_PREFIX, ClientKey, hide_secrets
+from gimmal.system.posix import require_posix
 
 SCHEME: Final = "gimmal://"
+_OPEN_STORE: Final = "open a local store"
 _OPTIONS: Final = ("timeout", "network", "key_file")
 _PORT: Final = 7700
 
@@ -69,9 +71,11 @@ def directory_in(seeds: Seeds) -> Path | None:
 
     Raises:
         InvalidArgument: the URL has no valid path.
+        ConfigError: the URL names a directory, and this system is Windows.
     """
     if not isinstance(seeds, str) or not seeds.strip().startswith(f"{SCHEME}/"):
         return None
+    require_posix(_OPEN_STORE)
     path = unquote(seeds.strip().removeprefix(SCHEME).partition("?")[0], errors="surrogateescape")
     if not path.strip("/") or "\0" in path:
         raise InvalidArgument(f"the URL has neither seeds nor a directory: use {SCHEME}host or {SCHEME}/srv/state")
@@ -83,7 +87,9 @@ def url_of(directory: str | os.PathLike[str]) -> str:
 
     Raises:
         InvalidArgument: the name is empty, or a URL.
+        ConfigError: this system is Windows.
     """
+    require_posix(_OPEN_STORE)
     name = os.fsdecode(directory)
     if not name or "://" in name:
         raise InvalidArgument("cannot open the store: give a directory, such as './state'. Use connect for a URL")

@@ -11,12 +11,12 @@ does one whose peers run, but refuse its key or do not reply to it: they are not
 import asyncio
 import logging
 import math
-import signal
 from typing import Final
 
 from gimmal.monitoring.readiness import is_serving, why_not_in_sync, why_not_ready
 from gimmal.node.clocks import read_clocks
 from gimmal.node.core import NodeCore
+from gimmal.system.posix import signal
 from gimmal.system.systemd import notify
 from gimmal.types import NodeStatus
 

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from gimmal.errors import ConfigError
 from gimmal.system.endpoints import listen_on
+from gimmal.system.readers import readers_of
 
 logger = logging.getLogger("gimmal.node")
 
@@ -104,12 +105,12 @@ async def serve(listener: socket.socket, handler: Handler) -> None:
 
 async def _readable(source: socket.socket) -> None:
     """Wait until a socket is readable. Unlike `sock_accept` and `sock_recv`, this always gives the node a turn."""
-    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(source.fileno(), is_readable.set)
+    readers, is_readable = readers_of(asyncio.get_running_loop()), asyncio.Event()
+    readers.add_reader(source.fileno(), is_readable.set)
     try:
         await is_readable.wait()
     finally:
-        loop.remove_reader(source.fileno())
+        readers.remove_reader(source.fileno())
 
 
 async def _exchange(connection: socket.socket, handler: Handler) -> None:

@@ -8,11 +8,11 @@ that was suspended in between would answer a read under a lease that had expired
 lease.
 """
 
-import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
 from gimmal.system.calls import CLOCK_WITH_SLEEP
+from gimmal.system.posix import time
 from gimmal.types import Instant, instant
 
 CLOCK: Final = CLOCK_WITH_SLEEP

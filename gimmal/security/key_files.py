@@ -1,4 +1,4 @@
-"""Reads and writes the credentials of clusters and clients: TOML files with mode 0600, which are never overwritten.
+"""Reads and writes the credentials of clusters and clients: private TOML files, which are never overwritten.
 
 secrets = ["gimmal-secret-..."]     # cluster.key, the same for all nodes
 switched = true                     # only during a rotation: the first of two secrets is the new one
@@ -8,15 +8,14 @@ secret = "gimmal-secret-..."
 cluster = ["T7sQ..."]
 """
 
-import os
 import tomllib
 from pathlib import Path
 from typing import Any, Final
 
 from gimmal.errors import ConfigError
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, check_support, decode_public, encode, hide_secrets
+from gimmal.system.files import create_private
 
-_MODE: Final = 0o600
 _CLUSTER_FIELDS: Final = frozenset(["secrets"])
 _CLIENT_FIELDS: Final = frozenset(["name", "secret", "cluster"])
 
@@ -44,7 +43,7 @@ def write_new(file: Path, text: str) -> None:
         ConfigError: the file exists, or cannot be written.
     """
     try:
-        descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _MODE)
+        descriptor = create_private(file)
     except FileExistsError:
         raise ConfigError(
             f"{file} exists, and a key file is never overwritten: move it, or choose another name"

@@ -5,30 +5,25 @@ An alternative may be slower or less exact, but it keeps the guarantee for which
 """
 
 import errno
-import fcntl
 import mmap
-import os
-import resource
-import select
-import selectors
-import socket
 import struct
 import subprocess
 import sys
-import termios
-import time
 from array import array
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, BinaryIO, Final, NamedTuple
+from typing import Any, BinaryIO, Final, NamedTuple, cast
+
+from gimmal.system.linux import fcntl, os, select, selectors, socket, time
+from gimmal.system.posix import IS_POSIX, resource, termios
 
 IS_LINUX: Final[bool] = sys.platform == "linux"
 
 # -- clock and machine --------------------------------------------------------------------------------------------
 
-CLOCK_WITH_SLEEP: Final[int] = time.CLOCK_BOOTTIME if IS_LINUX else time.CLOCK_MONOTONIC
+CLOCK_WITH_SLEEP: Final[int] = time.CLOCK_BOOTTIME if IS_LINUX else getattr(time, "CLOCK_MONOTONIC", 0)
 """A clock that continues while the machine sleeps. On macOS, CLOCK_MONOTONIC does; `time.monotonic` does on neither."""
 
 
@@ -61,7 +56,7 @@ def open_anonymous_file() -> BinaryIO:
         return open(os.memfd_create("gimmal"), "r+b")
     import tempfile  # noqa: PLC0415 - each client imports this module
 
-    return tempfile.TemporaryFile()
+    return cast("BinaryIO", tempfile.TemporaryFile())
 
 
 def sync_file(descriptor: int) -> None:
@@ -86,7 +81,9 @@ def sync_data(descriptor: int) -> None:
 
 
 def sync_path(path: Path) -> None:
-    """Return when a file, or the names in a directory, are on the disk."""
+    """Return when a file, or the names in a directory, are on the disk. Windows cannot sync by a path."""
+    if not IS_POSIX:  # only backups ask there, after they have synced their file
+        return
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         sync_file(descriptor)
@@ -116,6 +113,7 @@ def bypass_cache(descriptor: int) -> None:
 _PR_SET_THP_DISABLE: Final = 41
 _TIMER_ABSTIME: Final = 1
 _OPEN_MAX: Final = 10_240
+_WINDOWS_FILES_MAX: Final = 8_192  # a constant of its C library
 _POLL_S: Final = 0.01
 
 
@@ -145,6 +143,11 @@ def _libc() -> Any:
     import ctypes  # noqa: PLC0415 - clients do not need it
 
     return ctypes.CDLL(None)
+
+
+def descriptor_limit() -> int:
+    """Return how many files this process may open."""
+    return int(resource.getrlimit(resource.RLIMIT_NOFILE)[0]) if IS_POSIX else _WINDOWS_FILES_MAX
 
 
 def raise_descriptor_limit(count: int) -> None:
@@ -178,7 +181,7 @@ class OwnProcess:
         """Return the resident memory. The alternative is its peak, which shows only growth beyond an earlier one."""
         if IS_LINUX:
             return int(os.pread(self._files["statm"], 64, 0).split()[1]) * mmap.PAGESIZE
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss  # macOS counts bytes
+        return int(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)  # macOS counts bytes
 
     def descriptors(self) -> Iterable[int]:
         """Return numbers among which are all open descriptors."""
@@ -224,7 +227,7 @@ class Traffic(NamedTuple):
 def cookie_of(connection: socket.SocketType) -> bytes:
     """Return what distinguishes a connection from later ones with its descriptor: a number, or else its addresses."""
     if IS_LINUX:
-        return connection.getsockopt(socket.SOL_SOCKET, _SO_COOKIE, 8)
+        return bytes(connection.getsockopt(socket.SOL_SOCKET, _SO_COOKIE, 8))
     return repr((connection.getsockname(), connection.getpeername())).encode()
 
 
@@ -244,7 +247,7 @@ def unsent_bytes(descriptor: int) -> int:
         if IS_LINUX:
             return int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
         with socket.socket(fileno=os.dup(descriptor)) as connection:
-            return connection.getsockopt(socket.SOL_SOCKET, _SO_NWRITE)
+            return int(connection.getsockopt(socket.SOL_SOCKET, _SO_NWRITE))
     except OSError:
         return 0
 

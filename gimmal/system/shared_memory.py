@@ -5,9 +5,7 @@ never raises SIGBUS. Other processes find it by its name, among the descriptors 
 """
 
 import errno
-import fcntl
 import mmap
-import os
 import sys
 import weakref
 from collections.abc import Iterator
@@ -15,6 +13,8 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from gimmal.system.calls import IS_LINUX
+from gimmal.system.linux import fcntl, os
+from gimmal.system.signals import call_after_fork
 
 CAN_SHARE_MEMORY: Final[bool] = (
     IS_LINUX and hasattr(os, "memfd_create") and os.uname().machine == "x86_64" and sys.maxsize > 2**32
@@ -30,7 +30,7 @@ _SYS_GET_ROBUST_LIST: Final = 274
 # belong to other files. So a child process never frees the mappings of its parent.
 _attached: Final[weakref.WeakSet[mmap.mmap]] = weakref.WeakSet()
 _inherited: Final[set[mmap.mmap]] = set()
-os.register_at_fork(after_in_child=lambda: _inherited.update(_attached))
+call_after_fork(lambda: _inherited.update(_attached))
 
 
 def create(name: str, size_bytes: int, *, others_may_write: bool = False) -> mmap.mmap:
@@ -53,7 +53,7 @@ def path_of(pid: int, name: str) -> str:
         for entry in entries:
             with suppress(FileNotFoundError):  # it was closed meanwhile
                 if os.readlink(entry) == wanted:
-                    return entry.path
+                    return str(entry.path)
     raise FileNotFoundError(errno.ENOENT, f"process {pid} shares no memory with the name {name}")
 
 

@@ -5,11 +5,11 @@ The manual pages sd_notify(3) and sd-daemon(3) describe them.
 
 import logging
 import os
-import socket
 import sys
 from contextlib import suppress
 from typing import Final
 
+from gimmal.system.posix import socket
 from gimmal.system.stderr import unblock_stderr
 
 _PRIORITY_BY_LEVEL: Final = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}

@@ -5,7 +5,6 @@
 
 import atexit
 import os
-import signal
 import subprocess
 import time
 from abc import ABC, abstractmethod
@@ -26,6 +25,7 @@ from gimmal.errors import ClientClosed, InvalidArgument, NoRoute
 from gimmal.hashing import check_partitions, key_slot, partition_of
 from gimmal.node.net.faults import DELAY_MAX_S
 from gimmal.system.ports import NodeAddresses
+from gimmal.system.posix import require_posix, signal
 from gimmal.testing.node_checks import NodeChecks, NodeProcess, check_left
 from gimmal.wire.limits import SHARDS_MAX
 
@@ -61,6 +61,7 @@ class ControlledCluster(ABC):
     _faults: Faults
 
     def __init__(self, nodes: int, partitions: int) -> None:
+        require_posix(f"start a {type(self).__name__}")
         _check_size(nodes, partitions)
         self.names: tuple[str, ...] = tuple(f"n{number}" for number in range(1, nodes + 1))
         self._places: dict[str, NodeAddresses] = {}

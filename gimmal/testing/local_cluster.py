@@ -11,7 +11,6 @@ import atexit
 import json
 import os
 import shutil
-import signal
 import subprocess
 import tempfile
 from collections.abc import Iterable, Sequence
@@ -30,6 +29,7 @@ from gimmal.security.key_files import client_key_text, cluster_key_text, write_n
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, check_name
 from gimmal.system.calls import wait_until_stopped
 from gimmal.system.ports import NodeAddresses, can_listen, free_places
+from gimmal.system.posix import signal
 from gimmal.testing.cluster import START_TIMEOUT_S, ControlledCluster
 from gimmal.testing.node_checks import NodeChecks
 from gimmal.testing.places import places_from

@@ -8,15 +8,15 @@ from the starting one (`os.fork`, `multiprocessing`) close their copy of the pip
 """
 
 import contextlib
-import os
 import shutil
-import signal
 import subprocess
 import weakref
 from pathlib import Path
 from typing import Final
 
 from gimmal.system.interpreter import start_module
+from gimmal.system.posix import os, signal
+from gimmal.system.signals import call_after_fork
 
 # The kernel sends SIGHUP to an orphaned process group with stopped members.
 _KEEPER_SCRIPT: Final = 'trap "" HUP; read -r _; rm -rf -- "$1"; kill -KILL 0'
@@ -90,4 +90,4 @@ def _let_go_of_all() -> None:
         group.let_go()
 
 
-os.register_at_fork(after_in_child=_let_go_of_all)
+call_after_fork(_let_go_of_all)

@@ -148,4 +148,5 @@ def _next_match_s(fields: list[str], zone: tzinfo, after_s: int) -> int:
 
 
 def _offset_at(at_s: int, zone: tzinfo) -> timedelta:
-    return datetime.fromtimestamp(at_s, zone).utcoffset() or timedelta()
+    at = _EPOCH.replace(tzinfo=UTC) + timedelta(seconds=at_s)  # on Windows, `fromtimestamp` fails before 1970
+    return at.astimezone(zone).utcoffset() or timedelta()

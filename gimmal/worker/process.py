@@ -36,6 +36,9 @@ from gimmal.client.queues.feed import receipt_in
 from gimmal.client.queues.settle import is_revoked
 from gimmal.client.sync.client import Client
 from gimmal.errors import AuthenticationFailed, GimmalError, OperationTimeout, OutOfDisk, OutOfMemory, Unavailable
+from gimmal.system.children import inherited_file, inherited_socket
+from gimmal.system.files import use_utf8_output
+from gimmal.system.signals import call_after_fork, ignore_ctrl_break, terminate_self
 from gimmal.worker import django
 from gimmal.worker.app import App, select_jobs
 from gimmal.worker.attempt import Attempt
@@ -403,16 +406,19 @@ def _refuse_greenlets() -> None:
 
 def _stop_with(supervisor: socket.socket) -> None:
     with suppress(ConnectionError):
-        supervisor.recv(1)  # it sends nothing, so this returns when it has exited
-    os.kill(os.getpid(), signal.SIGTERM)
+        supervisor.recv(1)  # it sends nothing, so this returns when it has exited or wants this process to stop
+    terminate_self()
 
 
 def _main() -> None:
-    _, socket_descriptor, file_descriptor, arguments = sys.argv
-    supervisor, options = socket.socket(fileno=int(socket_descriptor)), Options(*json.loads(arguments))
+    _, socket_handle, file_handle, arguments = sys.argv
+    supervisor, options = socket.socket(fileno=inherited_socket(int(socket_handle))), Options(*json.loads(arguments))
+    file_descriptor = inherited_file(int(file_handle))
+    ignore_ctrl_break()
+    use_utf8_output()
     threading.Thread(target=_stop_with, args=(supervisor,), name="gimmal-supervisor", daemon=True).start()
     # A process that a job forks, as in a `multiprocessing.Pool`, has to exit on SIGTERM as usual.
-    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
+    call_after_fork(lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     faulthandler.enable()
     try:
         app = _load(options)
@@ -421,7 +427,7 @@ def _main() -> None:
     configure_logging()
     _enable_loggers()
     try:
-        _Process(app, options, supervisor, RunningJobs(int(file_descriptor))).run()
+        _Process(app, options, supervisor, RunningJobs(file_descriptor)).run()
     except GimmalError as error:
         sys.exit(f"{type(error).__name__}: {error}")
 

@@ -37,4 +37,5 @@ class RunningJobs:
 
 def jobs_in(file: BinaryIO) -> list[str]:
     """Return the jobs that a process has left in its table."""
+    file.seek(0)  # on Windows, `mmap` has moved the position that both processes share
     return sorted(text.decode(errors="replace") for text in file.read().split(b"\0") if text)

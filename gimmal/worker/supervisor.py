@@ -6,17 +6,15 @@ process. The process reports `STARTED` and `STOPPING` on it, and stops when it c
 
 import json
 import logging
-import os
 import signal
 import socket
-import subprocess
-import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from gimmal.system.calls import open_anonymous_file
+from gimmal.system.children import GroupLeader, handle_of
 from gimmal.worker.running import jobs_in
 
 logger = logging.getLogger("gimmal.worker")
@@ -63,27 +61,27 @@ class _Child:
     def __init__(self, options: Options) -> None:
         self._socket, theirs = socket.socketpair()
         self.running = open_anonymous_file()
-        descriptors = [theirs.fileno(), self.running.fileno()]
+        self._socket.settimeout(0)
+        handles = [handle_of(theirs), handle_of(self.running)]
         with theirs:
-            self.process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-                [sys.executable, "-uP", "-m", "gimmal.worker.process", *map(str, descriptors), json.dumps(options)],
-                stdin=subprocess.DEVNULL,
-                pass_fds=descriptors,
-                process_group=0,
-            )
+            arguments = ["-uP", "-m", "gimmal.worker.process", *map(str, handles), json.dumps(options)]
+            self._leader = GroupLeader(arguments, handles)
+        self.process = self._leader.process
         self.started_at = time.monotonic()
         self._reports = b""
 
     def has_reported(self, report: bytes) -> bool:
-        with suppress(BlockingIOError):
-            self._reports += self._socket.recv(4096, socket.MSG_DONTWAIT)
+        with suppress(BlockingIOError, ConnectionError):  # Windows resets the connection of a process that exits
+            self._reports += self._socket.recv(4096)
         return report in self._reports
+
+    def terminate(self) -> None:
+        """Ask the process to stop."""
+        self._leader.terminate(self._socket)
 
     def kill(self) -> None:
         """Kill what is left of the process and of the commands that its jobs have started."""
-        with suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait()
+        self._leader.kill_group()
         self._socket.close()
         self.running.close()
 
@@ -156,7 +154,7 @@ class Supervisor:
         """Ask all processes to stop, and return whether they have exited in time and before a second signal."""
         began_at = time.monotonic()
         for child in self._children:
-            child.process.terminate()
+            child.terminate()
         while any(child.process.poll() is None for child in self._children):
             is_late = time.monotonic() > began_at + self._options.shutdown_timeout_s + EXIT_WITHIN_S
             if is_late or any(at > began_at + _SAME_SIGNAL_WITHIN_S for at in self._signal_times):

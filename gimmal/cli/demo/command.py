@@ -3,6 +3,7 @@
 import time
 
 from gimmal.cli.app import DONE, FAILED, Json, app, print_json
+from gimmal.system.posix import require_posix
 
 
 @app.command()
@@ -12,6 +13,7 @@ def demo(*, as_json: Json = False) -> int:
     Runs for about 30 seconds on free ports of this machine and leaves no process or file behind. Exits with status 1 if
     a check failed.
     """
+    require_posix("run the demo")
     from rich.console import Console  # noqa: PLC0415 - see gimmal.cli
 
     from gimmal.cli.demo.chapters import run_chapters  # noqa: PLC0415

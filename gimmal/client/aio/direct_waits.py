@@ -5,11 +5,13 @@ after its read, and one timer serves all: it ends the reads that are late, and f
 """
 
 import asyncio
+from functools import partial
 from typing import Any, NamedTuple
 
 from gimmal.client.core.calls import Call
 from gimmal.client.net import direct_reads
 from gimmal.client.net.direct_reads import Connection
+from gimmal.system.readers import readers_of
 
 
 class _Read(NamedTuple):
@@ -27,6 +29,7 @@ class DirectWaits:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
+        self._readers = readers_of(loop)
         # Exactly the watched connections. These references keep them open, so no other socket gets their descriptors.
         self._read_by_connection: dict[Connection, _Read | None] = {}
         # Not later than `until` of any read. All reads wait equally long, so a new one never needs an earlier timer.
@@ -37,7 +40,7 @@ class DirectWaits:
         loop = self._loop
         read = _Read(call, loop.create_future(), loop.time() + direct_reads.WAIT_S)
         if connection not in self._read_by_connection:
-            loop.add_reader(connection.descriptor, self._on_readable, connection)
+            self._readers.add_reader(connection.descriptor, partial(self._on_readable, connection))
         self._read_by_connection[connection] = read
         if self._timer is None:
             self._timer = loop.call_at(read.until, self._check)
@@ -79,5 +82,5 @@ class DirectWaits:
 
     def _forget(self, connection: Connection) -> None:
         if not self._loop.is_closed():
-            self._loop.remove_reader(connection.descriptor)
+            self._readers.remove_reader(connection.descriptor)
         del self._read_by_connection[connection]

@@ -5,6 +5,7 @@ The write session refuses the abandoned write from then on, in case it arrives l
 """
 
 import os
+import socket
 
 from gimmal.client.commands import Commands
 from gimmal.client.flows import BackgroundStep, Flow
@@ -13,7 +14,7 @@ from gimmal.errors import CommandError, Unavailable
 
 def claim(commands: Commands, key: bytes, lease_s: float) -> Flow[int]:
     """Set an absent key for `lease_s` seconds, and return its version; 0 if it exists."""
-    owner = f"{os.uname().nodename}, process {os.getpid()}, claim {os.urandom(8).hex()}"  # an operator can read it
+    owner = f"{socket.gethostname()}, process {os.getpid()}, claim {os.urandom(8).hex()}"  # an operator can read it
     call = commands.claim(key, owner, lease_s)
     try:
         version: int = yield call

@@ -1,6 +1,5 @@
 """The fast read path of `gimmal.open`: the client reads keys from shared memory, without a request to the node."""
 
-from time import clock_gettime
 from typing import Any
 
 from gimmal.client.core.calls import Call
@@ -8,6 +7,7 @@ from gimmal.cluster.table import Table
 from gimmal.compilation import mypyc_attr
 from gimmal.store.keys import GET, GET_MANY
 from gimmal.system.calls import CLOCK_WITH_SLEEP
+from gimmal.system.posix import time
 from gimmal.system.shared_records import RecordReader
 
 
@@ -27,7 +27,7 @@ class LocalReads:
         records = self.records
         if records is None or table is None or not call.is_plain_read:
             return False
-        now_s = clock_gettime(CLOCK_WITH_SLEEP)
+        now_s = time.clock_gettime(CLOCK_WITH_SLEEP)
         if not records.is_usable(table.cluster, now_s):
             return False
         results: list[Any] = []

@@ -10,7 +10,6 @@ a while. Times are monotonic seconds.
 
 import _thread
 import math
-import select
 import socket
 import time
 import weakref
@@ -23,6 +22,7 @@ from gimmal.client.core.machine import ClientCore
 from gimmal.errors import RemoteProtocolError
 from gimmal.security import tls
 from gimmal.system.endpoints import Endpoint
+from gimmal.system.waiting import poll_of
 from gimmal.version import not_enabled
 from gimmal.wire.codec import unpack_tree
 from gimmal.wire.direct_reads import (
@@ -100,8 +100,7 @@ class Connection:
         self._socket = socket.socket(endpoint.family)
         self._close = weakref.finalize(self, self._socket.close)
         self.descriptor = self._socket.fileno()
-        self._poll = select.poll()
-        self._poll.register(self.descriptor, select.POLLIN)
+        self._poll = poll_of(self.descriptor)
         self._received = b""
 
     def greet(self, ticket: Ticket, *, has_keys: bool) -> None:

@@ -5,7 +5,6 @@ between its calls. So its lasting monitors may watch only `REFUSALS`, of which a
 """
 
 import os
-import select
 import sys
 import time
 import weakref
@@ -18,6 +17,7 @@ from typing import Final, TypeAlias
 import zmq
 
 from gimmal.client.net.handshakes import Event
+from gimmal.system.waiting import poll_of
 
 Socket: TypeAlias = "zmq.Socket[bytes]"
 
@@ -97,8 +97,7 @@ def _stop_reports(socket: Socket, reader: Socket, pid: int) -> None:
 def wait_for_frame(socket: Socket, timeout: float, is_stopped: Callable[[], bool]) -> bool:
     """Return whether a socket has a frame in time. Unlike `Socket.poll`, this lets other greenlets run."""
     give_up_at, pid = time.monotonic() + timeout, os.getpid()
-    poll = select.poll()
-    poll.register(int(socket.getsockopt(zmq.FD)), select.POLLIN)
+    poll = poll_of(int(socket.getsockopt(zmq.FD)))
     while os.getpid() == pid and not is_stopped():  # unlike a thread, a greenlet continues after a fork
         if _is_readable(socket):
             return True

@@ -5,17 +5,15 @@ at the same time. The first that sends the ZeroMQ greeting is used, because a pr
 node runs.
 """
 
-import os
-import select
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
-from errno import EINPROGRESS
 from typing import Final, NamedTuple
 
 from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up
+from gimmal.system.waiting import READABLE, begin_connecting, check_connection, poll_of
 
 SIGNATURE: Final = b"\xff"
 """The first byte that every ZeroMQ socket sends."""
@@ -64,21 +62,18 @@ def _try_endpoints(endpoints: Iterable[Endpoint], timeout: float) -> SearchResul
     """Connect to all endpoints at once; return the first that sends the signature."""
     give_up_at = time.monotonic() + timeout
     reasons: dict[Endpoint | None, str] = {}
-    poll = select.poll()
+    poll = poll_of()
     waiting: dict[int, tuple[Endpoint, socket.socket]] = {}
     with ExitStack() as stack:
         for endpoint in endpoints:
             try:
                 one = stack.enter_context(socket.socket(endpoint.family, socket.SOCK_STREAM))
-                one.settimeout(0.0)
-                error = one.connect_ex(endpoint.address)
-            except OSError as failure:  # no descriptor is left, or the machine has no such addresses
-                error = failure.errno or 0
-            if error not in (0, EINPROGRESS):
-                reasons[endpoint] = os.strerror(error)
+                begin_connecting(one, endpoint.address)
+            except OSError as error:  # also if no descriptor is left, or the machine has no such addresses
+                reasons[endpoint] = error.strerror or str(error)
                 continue
             waiting[one.fileno()] = endpoint, one
-            poll.register(one, select.POLLIN)
+            poll.register(one.fileno(), READABLE)
         while waiting and (left_s := give_up_at - time.monotonic()) > 0:
             for descriptor, _ in poll.poll(left_s * 1000):
                 endpoint, one = waiting.pop(descriptor)
@@ -95,6 +90,7 @@ def _try_endpoints(endpoints: Iterable[Endpoint], timeout: float) -> SearchResul
 def _why_not(one: socket.socket) -> str | None:
     """Return why a connection with a result is not one to a ZeroMQ socket; None if it is."""
     try:
+        check_connection(one)
         received = one.recv(16)
     except OSError as error:
         return error.strerror or str(error)

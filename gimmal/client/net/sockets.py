@@ -15,7 +15,6 @@ also a numeric one, to find out which of the two its node uses.
 import atexit
 import math
 import os
-import resource
 import threading
 import time
 from collections import deque
@@ -36,6 +35,7 @@ from gimmal.client.per_process import PerProcess
 from gimmal.errors import NoRoute
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey
+from gimmal.system.calls import descriptor_limit
 from gimmal.system.endpoints import Endpoint, lookup_pause_s, numeric
 from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
 
@@ -62,7 +62,7 @@ def check_descriptors(count: int, purpose: str) -> None:
         for _ in range(count):
             found.append(os.open(os.devnull, os.O_RDONLY))
     except OSError as error:
-        limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        limit = descriptor_limit()
         raise NoRoute(
             f"{purpose}: {error.strerror}. The process may open {limit} files: close some, or raise the limit "
             "(ulimit -n)"
@@ -100,7 +100,8 @@ class _SharedContext:
             if self._context is None:
                 check_descriptors(_CONTEXT_DESCRIPTORS, "cannot open a connection")  # libzmq would abort the process
                 self._context = zmq.Context()
-                self._context.set(zmq.MAX_SOCKETS, _SOCKETS_MAX)
+                limit = int(self._context.get(zmq.SOCKET_LIMIT))  # it is lower on Windows
+                self._context.set(zmq.MAX_SOCKETS, min(_SOCKETS_MAX, limit))
             self._users.add(user)
             return self._context.socket(kind, socket_class=_ClosingSocket)
 

@@ -4,17 +4,16 @@ A loop of asyncio would mark its thread as asynchronous. Under gevent, all green
 refuse each SQL query, and no second loop could start. A `Receiver` needs only callbacks, so this loop has only those.
 """
 
-import contextlib
 import heapq
 import logging
 import math
 import os
-import select
-import socket
 import time
 from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol, TypeAlias
+
+from gimmal.system.waiting import READABLE, SocketWakeup, poll_of
 
 logger = logging.getLogger("gimmal.client")
 
@@ -65,9 +64,7 @@ class CallbackLoop:
         self._timers: list[_Timer] = []  # a heap
         self._readers: dict[int, Callback] = {}
         self._is_stopped = self._is_closed = False
-        self._wakeups, self._waker = socket.socketpair()
-        self._waker.settimeout(0)
-        self._wakeups.settimeout(0)
+        self._wakeup = SocketWakeup()
 
     def call_soon(self, callback: Callback) -> None:
         self._ready.append(callback)
@@ -77,8 +74,7 @@ class CallbackLoop:
         self._ready.append(callback)
         if self._is_closed:
             raise RuntimeError("the loop is closed")
-        with contextlib.suppress(OSError):  # enough wakeups wait, or the loop has just closed
-            self._waker.send(b"\0")
+        self._wakeup.set()
 
     def call_later(self, delay_s: float, callback: Callback) -> Timer:
         timer = _Timer(time.monotonic() + delay_s, callback)
@@ -87,7 +83,7 @@ class CallbackLoop:
 
     def add_reader(self, descriptor: int, callback: Callback) -> None:
         self._readers[descriptor] = callback
-        self._poller.register(descriptor, select.POLLIN)
+        self._poller.register(descriptor, READABLE)
 
     def remove_reader(self, descriptor: int) -> None:
         if self._readers.pop(descriptor, None) is not None:
@@ -99,8 +95,7 @@ class CallbackLoop:
     def close(self) -> None:
         """Run the callbacks that are ready, and accept no others. Only the thread of the loop may call this."""
         self._is_closed = True
-        self._wakeups.close()
-        self._waker.close()
+        self._wakeup.close()
         self._run_ready()
 
     def stop(self) -> None:
@@ -109,8 +104,8 @@ class CallbackLoop:
 
     def run(self) -> None:
         """Run callbacks until `stop`."""
-        self._poller = select.poll()  # that of gevent works only in the thread that has created it
-        self.add_reader(self._wakeups.fileno(), self._read_wakeups)
+        self._poller = poll_of()  # that of gevent works only in the thread that has created it
+        self.add_reader(self._wakeup.descriptor, self._wakeup.clear)
         pid = os.getpid()
         while not self._is_stopped:
             events = self._poller.poll(self._wait_ms())
@@ -132,7 +127,3 @@ class CallbackLoop:
                 self._ready.popleft()()
             except Exception:
                 logger.exception("subscriptions: unexpected error")
-
-    def _read_wakeups(self) -> None:
-        with contextlib.suppress(OSError):  # the loop is closed
-            self._wakeups.recv(4_096)

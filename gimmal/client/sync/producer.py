@@ -5,6 +5,7 @@ import threading
 import weakref
 from collections.abc import Sequence
 from concurrent.futures import Future
+from functools import partial
 from typing import Final
 
 from gimmal.client.core.workers import is_worker
@@ -17,6 +18,7 @@ from gimmal.client.queues.outbox import CLOSED, BatchOutcome, Outbox, Submitted
 from gimmal.client.queues.produce import DeliveryOptions, EncodedMessage
 from gimmal.client.queues.shards import QueueShards
 from gimmal.errors import ClientClosed
+from gimmal.system.waiting import wait_interruptibly
 
 _IDLE_S: Final = 1.0
 
@@ -92,9 +94,10 @@ class Producer:
     def _wait_for_results(self, outboxes: Sequence[Outbox[Future[str]]], timeout_s: float, *, is_patient: bool) -> bool:
         """Return whether the messages so far get results in time. With `is_patient`, progress renews the timeout."""
         goals = [(outbox, outbox.added_count) for outbox in outboxes]
+        wait = partial(self._has_results.wait_for, lambda: all(outbox.done_count >= goal for outbox, goal in goals))
         while True:
             before = [outbox.stored_count for outbox in outboxes]
-            if self._has_results.wait_for(lambda: all(outbox.done_count >= goal for outbox, goal in goals), timeout_s):
+            if wait_interruptibly(wait, timeout_s):
                 return True
             if not is_patient or before == [outbox.stored_count for outbox in outboxes]:
                 return False

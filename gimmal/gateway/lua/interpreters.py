@@ -182,7 +182,7 @@ class _Worker:
     async def start(cls, arguments: Sequence[str]) -> Self:
         ours, theirs = socket.socketpair()
         with theirs:
-            reader, writer = await asyncio.open_unix_connection(sock=ours)
+            reader, writer = await asyncio.open_connection(sock=ours)
             try:
                 process = subprocess.Popen(  # noqa: S603 - our own interpreter and file
                     [sys.executable, "-I", "-S", str(Path(__file__).with_name("worker.py")), *arguments],

@@ -10,6 +10,8 @@ import resource
 import sys
 import time
 
+assert sys.platform != "win32"  # the gateway does not run there
+
 _PYTHON_BYTES = 128 * 2**20
 
 

@@ -5,7 +5,6 @@ both files again when their content has changed. A file that cannot be used chan
 """
 
 import logging
-import resource
 import stat
 import time
 from collections.abc import Callable, Mapping
@@ -23,6 +22,7 @@ from gimmal.security.curve import NODES, SUBSCRIBERS
 from gimmal.security.key_files import parse_cluster_key, read_text
 from gimmal.security.key_pairs import ClientKey, ClusterKey, encode, shown
 from gimmal.system.endpoints import unmapped
+from gimmal.system.posix import resource
 from gimmal.types import NodeStatus
 
 logger = logging.getLogger("gimmal.node")

@@ -6,7 +6,6 @@ credentials, a peer without valid ones is never admitted.
 """
 
 import logging
-import resource
 import struct
 import time
 from collections import OrderedDict
@@ -25,6 +24,7 @@ from gimmal.node.net.sockets import BoundSocket, ReceivingSocket, SubscriberSock
 from gimmal.node.net.subscriber_pacing import SubscriberPacing
 from gimmal.node.pubsub.routes import NO_CONNECTION
 from gimmal.system.calls import OwnProcess, Traffic, unsent_bytes
+from gimmal.system.posix import resource
 from gimmal.wire import limits
 
 logger = logging.getLogger("gimmal.node")

@@ -11,8 +11,6 @@ breaks while its queue is full and contains a ZeroMQ heartbeat. Any peer could c
 of one turn instead, and reads the rest in the next turn. `connections` ends a connection of which too much waits.
 """
 
-import os
-import select
 import struct
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -26,6 +24,7 @@ from gimmal.compilation import mypyc_attr
 from gimmal.node.net.handshake_log import FAILURES
 from gimmal.node.pubsub.routes import EFFORT_PER_TURN, NO_CONNECTION
 from gimmal.system.endpoints import unmapped
+from gimmal.system.posix import os, select
 from gimmal.wire import limits, topics
 
 _NUMBERS: Final = 2**32

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import ClassVar, Final, TypeVar
 
 from gimmal.errors import GimmalError, with_advice
+from gimmal.system import posix
 from gimmal.system.calls import allocate, sync_data, sync_file, sync_path
 from gimmal.wire.segments import Content, Tail
 
@@ -101,7 +102,7 @@ class DiskReserve:
         self._directory = directory = path.parent
         self._user = user
         self._consequence = consequence
-        self._file = os.open(path, os.O_CREAT | os.O_CLOEXEC | os.O_RDWR, 0o600)
+        self._file = os.open(path, os.O_CREAT | os.O_RDWR, 0o600)
         self._size_bytes = os.fstat(self._file).st_size
         self.fill()
         if self._size_bytes < RESERVE_BYTES:
@@ -114,7 +115,7 @@ class DiskReserve:
         """Occupy the whole reserve again, if there is enough free space."""
         if self._size_bytes >= RESERVE_BYTES:
             return
-        disk = os.fstatvfs(self._file)
+        disk = posix.os.fstatvfs(self._file)
         if disk.f_bavail * disk.f_frsize < _FREE_MIN_BYTES:
             return
         try:
@@ -158,7 +159,7 @@ VOID: Final = "void"
 """Why segments are set aside. The names of their folders begin with this."""
 
 _NAME: Final = re.compile(r"[0-9]{20}")
-_FLAGS: Final = os.O_CREAT | os.O_CLOEXEC | os.O_APPEND | os.O_WRONLY | os.O_EXCL
+_FLAGS: Final = os.O_CREAT | os.O_APPEND | os.O_WRONLY | os.O_EXCL
 
 
 class LogError(GimmalError):
@@ -270,7 +271,7 @@ class LogFiles(DurableFiles):
                     write_all(file.write, self.read(first, _WINDOW_BYTES, start))
                 sync_file(file.fileno())
             sync_path(self.directory)
-            self._last = os.open(self._path(first), os.O_CLOEXEC | os.O_APPEND | os.O_WRONLY)
+            self._last = os.open(self._path(first), os.O_APPEND | os.O_WRONLY)
 
     def create_folder(self) -> bool:
         """Create the folder of the segments. Return whether it was missing.
@@ -424,7 +425,7 @@ class LogFiles(DurableFiles):
         if not self._is_in_place():
             return 0, 0
         with self._fatal("read"):
-            disk = os.statvfs(self.directory.parent)
+            disk = posix.os.statvfs(self.directory.parent)
         was_full, self._was_full = self._was_full, False
         free_bytes = 0 if was_full else disk.f_bavail * disk.f_frsize  # the system does not subtract a quota
         return free_bytes, disk.f_blocks * disk.f_frsize

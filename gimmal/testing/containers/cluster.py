@@ -6,7 +6,6 @@ loopback. The cluster chooses these, because Docker would choose others each tim
 
 import atexit
 import math
-import signal
 import socket
 import subprocess
 import time
@@ -21,6 +20,7 @@ from gimmal.errors import InvalidArgument
 from gimmal.hashing import PARTITIONS_DEFAULT
 from gimmal.node.config import CLIENT_PORT, READ_PORT_OFFSET
 from gimmal.system.ports import free_places
+from gimmal.system.posix import signal
 from gimmal.testing.cluster import START_TIMEOUT_S, ControlledCluster
 from gimmal.testing.containers.engine import Engine, explained
 from gimmal.testing.containers.network_faults import Machine, NetworkFaults

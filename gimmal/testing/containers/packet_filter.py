@@ -9,19 +9,26 @@ Each line in the pipe `REQUESTS` is a JSON list of all `Rule`s. When they are in
 """
 
 import ctypes
-import fcntl
 import json
-import os
 import random
 import select
-import socket
 import struct
+import sys
 import time
 from collections import deque
 from contextlib import suppress
 from ipaddress import IPv4Network
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
+
+if sys.platform == "linux":
+    import fcntl
+    import os
+    import socket
+else:  # there this module is only imported for `Rule` and its own source text
+    fcntl: Any
+    os: Any
+    socket: Any
 
 REQUESTS: Final = "/run/requests"
 REPLIES: Final = "/run/replies"
@@ -88,7 +95,7 @@ class _Detour:
 def _real_device() -> str:
     for _, name in socket.if_nameindex():
         if name.startswith("eth"):
-            return name
+            return str(name)
     raise FileNotFoundError("the container has no network")
 
 
