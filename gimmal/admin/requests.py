@@ -4,23 +4,16 @@ The status needs neither a cluster table nor another node, so health checks use 
 the leader of the meta group.
 
 `key` is what `gimmal.connect` takes as `key_file`.
-
-`compare_replicas` asks all nodes for digests. A digest covers the whole state of a replica at one entry of its log. Two
-replicas can only be compared at the same entry. If clients are writing, they rarely are, so the comparison is repeated
-up to ten times. For each partition, the last attempt that could compare it counts. A difference stays until
-all of those replicas are equal.
 """
 
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 import zmq
 
-from gimmal.admin.progress import SILENT, Progress
 from gimmal.client.net.sockets import NodeSockets, Socket
 from gimmal.client.options import KeySource, find_key
 from gimmal.errors import NoRoute, OperationTimeout, PermissionDenied, RemoteProtocolError
@@ -37,6 +30,7 @@ from gimmal.wire.messages import (
     FetchDigests,
     FetchLoad,
     FetchLogEnds,
+    FetchMarkedDigests,
     FetchStatus,
     Load,
     LogEnds,
@@ -47,10 +41,7 @@ from gimmal.wire.messages import (
 _RETRY_AFTER_S: Final = 0.02
 
 
-_DigestsByPartition: TypeAlias = dict[int, dict[str, str]]
-"""For some partitions, the digest (hex) of each node's replica."""
-
-_Digests: TypeAlias = dict[int, tuple[int, bytes]]
+ReplicaDigests: TypeAlias = dict[int, tuple[int, bytes]]
 """The log position and the digest of each replica of a node, by partition."""
 
 
@@ -84,8 +75,8 @@ def ask_status_of(name: str, cluster_id: str, address: str, timeout: float, key:
 
 def ask_digests(
     address: str, timeout: float, key: KeySource = None, on_page: Callable[[int], None] = lambda _: None
-) -> _Digests:
-    """Return (log position, digest of the state) of each replica on a node, by partition.
+) -> ReplicaDigests:
+    """Return (log position, digest of the present state) of each replica on a node, by partition.
 
     `on_page` gets the number of digests that have arrived so far.
 
@@ -93,7 +84,7 @@ def ask_digests(
         NoRoute: the node did not reply within `timeout` seconds.
         RemoteProtocolError: the reply is not that of a gimmal node of this version.
     """
-    found: _Digests = {}
+    found: ReplicaDigests = {}
     upcoming = 0
     give_up_at = time.monotonic() + timeout
     while upcoming >= 0:
@@ -112,14 +103,27 @@ def ask_digests(
     return found
 
 
-def ask_log_ends(address: str, timeout: float) -> LogEnds:
+def ask_marked_digests(address: str, request: FetchMarkedDigests, timeout: float, key: KeySource = None) -> Digests:
+    """Send one request for the digests at a mark in the log, and return the reply, which may not have them yet.
+
+    Raises:
+        NoRoute: the node did not reply within `timeout` seconds.
+        RemoteProtocolError: the reply is not that of a gimmal node of this version.
+    """
+    message = _ask(address, request, timeout, key)
+    if isinstance(message, Digests):
+        return message
+    raise RemoteProtocolError(f"digest request to {address}: unexpected reply {message}")
+
+
+def ask_log_ends(address: str, timeout: float, key: KeySource = None) -> LogEnds:
     """Return the ends of the logs on a node. The header has the incarnation and the table of its replicas.
 
     Raises:
         NoRoute: the node did not reply within `timeout` seconds.
         RemoteProtocolError: the reply is not that of a gimmal node of this version.
     """
-    message = _ask(address, FetchLogEnds(b"", 0, 0, 0), timeout)
+    message = _ask(address, FetchLogEnds(b"", 0, 0, 0), timeout, key)
     if isinstance(message, LogEnds):
         return message
     raise RemoteProtocolError(f"request for the ends of logs to {address}: unexpected reply {message}")
@@ -223,81 +227,3 @@ def _checked(address: str, reply: Message) -> Message:
 
 def _left_ms(give_up_at: float) -> int:
     return max(0, int((give_up_at - time.monotonic()) * 1000))
-
-
-_TRIES_MAX: Final = 10
-_TRY_EVERY_S: Final = 0.1
-
-
-@dataclass(frozen=True, slots=True)
-class ReplicasReport:
-    """The result of a comparison, by partition.
-
-    `equal` counts the partitions whose replicas are equal. `differing` has the digest (hex) of each node for the
-    others. `unsettled` has the log position of each node, for partitions whose replicas never were at the same entry.
-    """
-
-    equal: int
-    differing: _DigestsByPartition
-    unsettled: dict[int, dict[str, int]]
-
-    @property
-    def is_good(self) -> bool:
-        """Whether all replicas are equal."""
-        return not self.differing and not self.unsettled
-
-
-def compare_replicas(
-    address_by_name: Mapping[str, str],
-    timeout: float,
-    key: KeySource = None,
-    *,
-    progress: Progress = SILENT,
-    replicas: int = 0,
-) -> ReplicasReport:
-    """Compare the replicas of nodes, given by their client addresses. `replicas` is their number, for `progress`.
-
-    Raises:
-        NoRoute: a node did not reply within `timeout` seconds.
-        RemoteProtocolError: the reply is not that of a gimmal node of this version.
-    """
-    digests_by_node: dict[str, _Digests] = {}
-    compared: _DigestsByPartition = {}
-
-    def on_page(count: int) -> None:
-        done = count + sum(map(len, digests_by_node.values()))
-        progress.update(done, done / replicas if replicas else None)
-
-    for attempt in range(1, _TRIES_MAX + 1):
-        progress.begin("verify" if attempt == 1 else f"verify, attempt {attempt}", "replica")
-        digests_by_node.clear()
-        for name, address in address_by_name.items():
-            digests_by_node[name] = ask_digests(address, timeout, key, on_page)
-        report = _compare(digests_by_node, compared)
-        if report.is_good or attempt == _TRIES_MAX:
-            break
-        time.sleep(_TRY_EVERY_S)
-    return report
-
-
-def _compare(digests_by_node: Mapping[str, _Digests], compared: _DigestsByPartition) -> ReplicasReport:
-    """Add the results of one attempt to `compared`, and return the report of all attempts so far."""
-    differing: _DigestsByPartition = {}
-    unsettled: dict[int, dict[str, int]] = {}
-    partitions = sorted({*compared}.union(*digests_by_node.values()))
-    for partition in partitions:
-        replicas = {name: held[partition] for name, held in digests_by_node.items() if partition in held}
-        digests_by_commit: dict[int, set[bytes]] = {}
-        for commit, digest in replicas.values():
-            digests_by_commit.setdefault(commit, set()).add(digest)
-        earlier = compared.get(partition, {})
-        hides_difference = len({*earlier.values()}) > 1 and not replicas.keys() >= earlier.keys()
-        is_comparable = len(digests_by_commit) == 1 and not hides_difference
-        if is_comparable or any(len(digests) > 1 for digests in digests_by_commit.values()):
-            compared[partition] = {name: digest.hex() for name, (_, digest) in replicas.items()}
-        known = compared.get(partition, {})
-        if len({*known.values()}) > 1:
-            differing[partition] = known
-        elif replicas.keys() - known.keys():
-            unsettled[partition] = {name: commit for name, (commit, _) in replicas.items()}
-    return ReplicasReport(len(partitions) - len(differing) - len(unsettled), differing, unsettled)

@@ -3,16 +3,17 @@
 The numbers are derived from the position in the log.
 
 Clients keep these numbers, so they must never decrease. A restore therefore jumps past the highest one in its backup,
-with SKIP_NUMBERS. NOOP, the first entry of each leader epoch, is defined here too.
+with SKIP_NUMBERS. The two entries that only take a position in the log are defined here too: NOOP and DIGEST_MARK.
 """
 
 from typing import Final, TypeAlias
 
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import Part
+from gimmal.wire.commands import Part, since
+from gimmal.wire.messages import MARKED_DIGESTS_LEVEL
 from gimmal.wire.permissions import ADMIN
-from gimmal.wire.schema import Int
+from gimmal.wire.schema import POSITIVE, Int
 
 PART: Final[Part] = Part("numbers")
 
@@ -56,7 +57,12 @@ SKIP_NUMBERS: Final = PART.write(25, "skip numbers", _skip_numbers, _NUMBER, per
 
 
 def _do_nothing(numbers: Numbers, seq: int, now_ms: int, command: Command) -> None:
-    """Change nothing. This is the first entry of each epoch: its commit shows that all earlier ones have committed."""
+    """Change nothing."""
 
 
 NOOP: Final = PART.internal(66, "no-op", _do_nothing, may_free=False)
+"""The first entry of each epoch: its commit shows that all earlier ones have committed."""
+
+DIGEST_MARK: Final = PART.internal(79, "digest mark", _do_nothing, POSITIVE, may_free=False)
+"""The entry at which replicas are compared. Its argument identifies the comparison: `gimmal.node.data.digests`."""
+since(MARKED_DIGESTS_LEVEL, DIGEST_MARK)

@@ -14,7 +14,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, Protocol, Self
 
-from gimmal.admin.requests import ReplicasReport, compare_replicas
+from gimmal.admin.comparison import ReplicasReport, compare_replicas
 from gimmal.client.aio.client import AsyncClient, connect_async
 from gimmal.client.arguments import count_of, parse_queue_name
 from gimmal.client.commands import Key, encode_key
@@ -265,10 +265,10 @@ class ControlledCluster(ABC):
         return leader
 
     def compare_replicas(self, timeout: Duration = 5.0) -> ReplicasReport:
-        """Check that the replicas on the running nodes have the same data. Call it while no client is writing.
+        """Check that the replicas on the running nodes have the same data. Clients may write meanwhile.
 
         In the result, `equal` is the number of partitions whose replicas match, and `differing` lists those that do
-        not. `unsettled` has those that could not be compared, because they were written to all the time.
+        not. `unsettled` has those that could not be compared, because a replica is still catching up.
 
         Raises:
             NoRoute: a node did not reply within `timeout` seconds.

@@ -37,6 +37,7 @@ from gimmal.wire.messages import (
     ErrorCode,
     ErrorReply,
     FetchDigests,
+    FetchMarkedDigests,
     FetchStatus,
     FetchTable,
     KeepAlive,
@@ -193,6 +194,8 @@ class FuzzedNode(StoredNode):
         header = self.core.control.cluster, 0, 0, self._choose.choice((0, 1, 2**62))
         messages = [KeepAlive(*header, CLIENT), Disconnect(*header, CLIENT), FetchStatus(*header), FetchTable(*header)]
         messages.append(FetchDigests(*header, self._choose.choice(NUMBERS)))
+        partitions = _HOME, self._choose.choice(NUMBERS)
+        messages.append(FetchMarkedDigests(*header, self._choose.randint(1, 6), partitions, may_log=True))
         if peer != _ADMIN:  # an administrator may remove the node
             messages.append(AdminRequest(*header, (self._choose.randrange(16), "n1")))
         return self._choose.choice(messages)

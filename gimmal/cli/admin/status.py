@@ -51,9 +51,10 @@ from gimmal.errors import GimmalError, InvalidArgument, NoRoute
 from gimmal.monitoring.readiness import is_serving, outage, risk_of_stopping, shown_state
 from gimmal.node.config import read_settings
 from gimmal.security.escaping import escaped
+from gimmal.version import not_enabled
 
 if TYPE_CHECKING:
-    from gimmal.admin.requests import ReplicasReport
+    from gimmal.admin.comparison import ReplicasReport
 
 
 _STATUS_TIMEOUT_S = 2.0
@@ -342,11 +343,12 @@ _SHOWN_MAX: Final = 10
 def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S, as_json: Json = False) -> int:
     """Compare the replicas of every partition.
 
-    The nodes compute a digest of each replica while they serve clients. Two replicas are compared at the same log
-    entry, so a partition with many writes may need several attempts. Exits with status 1 if replicas differ, or could
-    not be compared.
+    All replicas of a partition compute a digest of their data at the same log entry, while they serve clients. That
+    needs feature level 7. Below it, a partition can only be compared while no client writes to it. Exits with status 1
+    if replicas differ, or could not be compared, for example because one of them is still catching up.
     """
-    from gimmal.admin.requests import ask_status_of, compare_replicas  # noqa: PLC0415
+    from gimmal.admin.comparison import compare_replicas  # noqa: PLC0415
+    from gimmal.admin.requests import ask_status_of  # noqa: PLC0415
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
     from gimmal.client.cluster_info import addresses_of_alive  # noqa: PLC0415
 
@@ -362,11 +364,13 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
         unsettled = {str(partition): commits for partition, commits in report.unsettled.items()}
         print_json({"equal": report.equal, "differing": differing, "unsettled": unsettled})
     else:
-        print_lines(_described(report))
+        print_lines(_described(report, cluster.feature_level))
     return DONE if report.is_good else FAILED
 
 
-def _described(report: "ReplicasReport") -> str:
+def _described(report: "ReplicasReport", feature_level: int) -> str:
+    from gimmal.wire.messages import MARKED_DIGESTS_LEVEL  # noqa: PLC0415 - see gimmal.cli
+
     lines = [f"{report.equal:,} partitions: all replicas are equal"]
     for partition, digests in list(report.differing.items())[:_SHOWN_MAX]:
         by_node = ", ".join(f"{escaped(name)} {digest}" for name, digest in digests.items())
@@ -377,4 +381,6 @@ def _described(report: "ReplicasReport") -> str:
     more = len(report.differing) + len(report.unsettled) - (len(lines) - 1)
     if more:
         lines.append(f"and {more} more partitions; --json lists all")
+    if report.unsettled and feature_level < MARKED_DIGESTS_LEVEL:
+        lines.append(not_enabled("a comparison while clients write", MARKED_DIGESTS_LEVEL, feature_level))
     return "\n".join(lines)

@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from gimmal.node.data.admission import Admission
 from gimmal.node.data.backups import Backups
+from gimmal.node.data.digests import DigestResponder, MarkedDigests
 from gimmal.node.data.eviction import Eviction
 from gimmal.node.data.expiry import Expiry
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
 from gimmal.node.data.read_snapshots import RangeReads
-from gimmal.node.data.scans import DigestResponder, Scanner, StateReaders
+from gimmal.node.data.scans import Scanner, StateReaders
 from gimmal.node.data.sessions import SessionKeeper
 from gimmal.node.data.watches import Watches
 from gimmal.node.leader.component import Component
@@ -76,6 +77,7 @@ class Components:
         self.scanner = self.add(Scanner(leadership))
         self.add(RangeReads(leadership, self.scanner, self.eviction))
         self.add(StateReaders(leadership))
+        self.marked_digests = self.add(MarkedDigests(leadership))
         self.digest_responder = self.add(DigestResponder(leadership))
         self.publisher = self.add(Publisher(leadership, broadcaster))
         records = leadership.shared_records

@@ -1,15 +1,15 @@
-"""Serves expensive reads, such as key scans, backups and digests, in small steps so that they do not stall a node.
+"""Serves expensive reads, such as key scans and backups, in small steps so that they do not stall a node.
 
 A node that computes for seconds without a heartbeat would be fenced.
 
 - `Scanner` answers reads of many keys or messages, and finds the keys that a DELETE_PREFIX deletes. All of them
   together examine at most `limits.SCAN_TURN_MAX` keys and messages in one turn.
 - `StateReaders` serves the backups that are not point-in-time: one partition after the other, one chunk per request.
-- `TableResponder` sends the table, and `DigestResponder` the digests of replicas.
+- `TableResponder` sends the table.
 """
 
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from gimmal.cluster.table import Table
 from gimmal.hashing import prefix_slot
@@ -19,7 +19,7 @@ from gimmal.node.leader.component import Component, Runs, Write
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.refusals import TOO_MANY_SCANS
 from gimmal.replication.replica import Replica
-from gimmal.store.engine import READ_CHUNK, Digest, backup_chunks, highest_number
+from gimmal.store.engine import READ_CHUNK, backup_chunks, highest_number
 from gimmal.store.keys import DELETE_FOUND, DELETE_PREFIX, SCAN, Refused
 from gimmal.types import Command, Operation
 from gimmal.wire import limits
@@ -285,66 +285,3 @@ def row_count(tree: tuple[Any, ...]) -> int:
     """Return the number of rows in a tree of `Table.to_wire`."""
     _, _, _, _, nodes, partitions, *_ = tree
     return len(nodes) + len(partitions)
-
-
-DIGESTS_MAX: Final = 4
-DIGEST_KEPT_S: Final = 5.0
-_FROZEN_PER_STEP: Final = 16
-
-
-class _UnfinishedDigest(NamedTuple):
-    """The digest of a replica after entry `commit`. A client has requested it last at `asked_at_s`."""
-
-    epoch: int
-    commit: int
-    digest: Digest
-    asked_at_s: float
-
-
-class DigestResponder(Component):
-    """Computes digests of the replicas of one incarnation, with a limited number of steps per turn.
-
-    A large replica takes several requests, each of which continues its digest. At most `DIGESTS_MAX` are unfinished,
-    and they are dropped after `DIGEST_KEPT_S` without a request.
-
-    A replica that is not assigned to the node any more has none: it gets no entries, and differs from the others.
-    """
-
-    def __init__(self, leadership: Leadership) -> None:
-        super().__init__(leadership)
-        self._replica_manager = leadership.replica_manager
-        self._budget = limits.DIGEST_TURN_MAX
-        self._unfinished: dict[int, _UnfinishedDigest] = {}  # by partition
-
-    def end_turn(self) -> None:
-        self._budget = limits.DIGEST_TURN_MAX
-
-    def tick(self) -> None:
-        """Free the digests that no client waits for."""
-        if not self._unfinished:
-            return
-        now_s = self.leadership.now.seconds
-        for partition in [key for key, one in self._unfinished.items() if one.asked_at_s + DIGEST_KEPT_S <= now_s]:
-            del self._unfinished[partition]
-
-    def digests(self, first: int, now_s: float) -> tuple[int, tuple[tuple[int, int, int, bytes], ...], bool]:
-        """Return the fields of a `Digests` for the partitions from `first` on."""
-        found: list[tuple[int, int, int, bytes]] = []
-        replicas, unassigned = self._replica_manager.replicas, self._replica_manager.unassigned
-        for partition in sorted(number for number in replicas if number >= first and number not in unassigned):
-            if self._budget <= 0 or (partition not in self._unfinished and len(self._unfinished) >= DIGESTS_MAX):
-                return partition if found else first, tuple(found), False
-            if partition not in self._unfinished:
-                self._unfinished[partition] = self._begin(replicas[partition], now_s)
-            epoch, commit, digest, _ = self._unfinished.pop(partition)
-            while self._budget > 0 and not digest.result:
-                self._budget -= digest.advance()
-            if not digest.result:
-                self._unfinished[partition] = _UnfinishedDigest(epoch, commit, digest, now_s)
-                return partition, tuple(found), True
-            found.append((partition, epoch, commit, digest.result))
-        return -1, tuple(found), False
-
-    def _begin(self, replica: Replica, now_s: float) -> _UnfinishedDigest:
-        self._budget -= 1 + replica.engine.item_count // _FROZEN_PER_STEP
-        return _UnfinishedDigest(replica.epoch, replica.commit, Digest(replica.engine), now_s)

@@ -84,6 +84,7 @@ def test_every_node_may_be_restarted_while_clients_write() -> None:
                 cluster.wait_healthy()
                 wait_until(lambda: has_all_in_sync(cluster), f"{name} has caught up")
                 writers.wait_for(20)
+            assert cluster.compare_replicas().is_good, "also while clients write"
         check_counters(cluster, writers)
         wait_until(lambda: has_balance(cluster), "leaders have spread")
         assert cluster.compare_replicas().is_good

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 
-from gimmal.admin.requests import ReplicasReport
+from gimmal.admin.comparison import ReplicasReport
 from gimmal.client.aio.client import AsyncClient
 from gimmal.client.sync.client import Client
 

@@ -1,0 +1,218 @@
+"""Computes digests of a node's replicas, with which `gimmal verify` finds out whether all replicas have the same data.
+
+Two digests can only be compared if they are of the same log entry, and while clients write, two replicas are hardly
+ever at the same entry. So the leader logs an entry for this purpose, the *mark*, and each replica freezes its state
+when it applies that entry. CockroachDB checks its replicas in the same way.
+
+- `MarkedDigests` does that. `gimmal.admin.comparison` is the other side of its protocol.
+- `DigestResponder` digests whichever state a replica has at the moment. It serves the tools of 0.7.0, and clusters that
+  have not enabled the feature level of the mark.
+
+Each digest is reported with the entry that it is of. So a mark that is lost, late or logged twice can only leave a
+partition uncompared. It cannot make equal replicas look different.
+
+A replica that is not assigned to the node any more has no digest, because it gets no entries.
+"""
+
+import math
+from typing import Final, NamedTuple, TypeAlias
+
+from gimmal.node.leader.component import Component
+from gimmal.node.leader.leadership import Leadership
+from gimmal.replication.replica import Replica
+from gimmal.store.engine import AwaitedDigest, Digest
+from gimmal.store.numbers import DIGEST_MARK
+from gimmal.wire import limits
+from gimmal.wire.messages import MARKED_DIGESTS_LEVEL, FetchMarkedDigests
+
+DIGESTS_MAX: Final = 4
+"""Requests that a node works on at the same time, of each of the two kinds."""
+
+DIGEST_KEPT_S: Final = 5.0
+"""Time after which a node drops a request that the client has not repeated."""
+
+MARK_WAIT_S: Final = 2.0
+"""Time after which a replica stops waiting for a mark that its leader should have logged."""
+
+_FROZEN_PER_STEP: Final = 16
+
+_Row: TypeAlias = tuple[int, int, int, bytes]
+"""(partition, epoch, commit, digest)"""
+
+_Reply: TypeAlias = tuple[int, tuple[_Row, ...], bool]
+"""The fields of a `Digests`."""
+
+
+class _Comparison:
+    """The part of one `FetchMarkedDigests` on this node. Each of its replicas is in `unfinished` or in `rows`."""
+
+    def __init__(self, mark: int) -> None:
+        self.mark = mark
+        self.unfinished: dict[int, AwaitedDigest] = {}  # by partition
+        self.rows: list[_Row] = []
+        self.asked_at_s = 0.0
+        self.waits_until_s = math.inf  # for the mark; finite from the first request that lets the leaders log it
+
+
+class MarkedDigests(Component):
+    """Answers `FetchMarkedDigests`. The digests are computed in the background, while the client repeats its request.
+
+    A replica that cannot expect the mark digests its present state instead. That is enough to compare a partition that
+    commits nothing, for example because it has no leader. Otherwise the client learns which replica is behind.
+    """
+
+    def __init__(self, leadership: Leadership) -> None:
+        super().__init__(leadership)
+        self._comparisons: dict[int, _Comparison] = {}  # by mark
+
+    def answer(self, request: FetchMarkedDigests) -> _Reply:
+        """Begin or continue a comparison, and return the reply. A comparison ends when its digests are returned."""
+        comparison = self._comparisons.get(request.mark)
+        if comparison is None:
+            if len(self._comparisons) >= DIGESTS_MAX:
+                return 0, (), False
+            comparison = self._comparisons[request.mark] = self._begin(request)
+        now_s = comparison.asked_at_s = self.leadership.now.seconds
+        if request.may_log:
+            comparison.waits_until_s = min(comparison.waits_until_s, now_s + MARK_WAIT_S)
+        for partition in list(comparison.unfinished):
+            self._follow_replica(comparison, partition, may_log=request.may_log)
+        if comparison.unfinished:
+            return 0, (), True
+        del self._comparisons[request.mark]
+        return -1, tuple(comparison.rows), False
+
+    def _begin(self, request: FetchMarkedDigests) -> _Comparison:
+        comparison = _Comparison(request.mark)
+        for partition in request.partitions:
+            replica = self._assigned(partition)
+            if replica is not None:
+                comparison.unfinished[partition] = AwaitedDigest(replica.engine, request.mark)
+        return comparison
+
+    def _assigned(self, partition: int) -> Replica | None:
+        replica_manager = self.leadership.replica_manager
+        return None if partition in replica_manager.unassigned else replica_manager.replicas.get(partition)
+
+    def _follow_replica(self, comparison: _Comparison, partition: int, *, may_log: bool) -> None:
+        """Log the mark of a partition that this node leads, or stop waiting for a mark that will not come."""
+        replica = self._checked_replica(comparison, partition)
+        if replica is None or not may_log or comparison.unfinished[partition].digest is not None:
+            return
+        leadership = self.leadership
+        if comparison.waits_until_s <= leadership.now.seconds or not self._expects_mark(replica):
+            comparison.unfinished[partition].begin(replica.commit)
+        elif partition in leadership.served and leadership.may_write(replica) and not leadership.disk_exhaustion:
+            leadership.propose_once(partition, (DIGEST_MARK, comparison.mark))
+
+    def _checked_replica(self, comparison: _Comparison, partition: int) -> Replica | None:
+        """Return the replica of an unfinished digest. Drop the digest if the replica has left this node meanwhile.
+
+        If a snapshot has replaced the state of the replica, the digest begins again with the new state.
+        """
+        replica, awaited = self._assigned(partition), comparison.unfinished[partition]
+        if replica is None:
+            awaited.cancel()
+            del comparison.unfinished[partition]
+        elif replica.engine is not awaited.engine:
+            awaited.cancel()
+            comparison.unfinished[partition] = AwaitedDigest(replica.engine, comparison.mark)
+        return replica
+
+    def _expects_mark(self, replica: Replica) -> bool:
+        """Return whether the partition can commit a mark, and only together with this replica."""
+        view = replica.view
+        if view is None or view.leader is None or self.leadership.level < MARKED_DIGESTS_LEVEL:
+            return False
+        return replica.me in view.in_sync and len(view.in_sync) >= view.min_in_sync
+
+    def next_deadline(self) -> float:
+        return math.inf if self._next_frozen() is None else -math.inf
+
+    def _next_frozen(self) -> tuple[_Comparison, int] | None:
+        """Return the oldest comparison that has a frozen state to digest, and the partition of that state."""
+        for comparison in self._comparisons.values():
+            for partition, awaited in comparison.unfinished.items():
+                if awaited.digest is not None:
+                    return comparison, partition
+        return None
+
+    def tick(self) -> None:
+        if not self._comparisons:
+            return
+        for mark, comparison in list(self._comparisons.items()):
+            if comparison.asked_at_s + DIGEST_KEPT_S <= self.leadership.now.seconds:
+                for awaited in self._comparisons.pop(mark).unfinished.values():
+                    awaited.cancel()
+        found = self._next_frozen()
+        if found is not None:
+            self._step(*found)
+
+    def _step(self, comparison: _Comparison, partition: int) -> None:
+        """Hash one chunk of a frozen state."""
+        replica = self._checked_replica(comparison, partition)
+        if replica is None:
+            return
+        awaited = comparison.unfinished[partition]
+        digest = awaited.digest
+        if digest is not None:
+            digest.advance()
+            if digest.result:
+                comparison.rows.append((partition, replica.epoch, awaited.seq, digest.result))
+                del comparison.unfinished[partition]
+
+
+class _UnfinishedDigest(NamedTuple):
+    """The digest of a replica after entry `commit`. A client has requested it last at `asked_at_s`."""
+
+    epoch: int
+    commit: int
+    digest: Digest
+    asked_at_s: float
+
+
+class DigestResponder(Component):
+    """Answers `FetchDigests`: digests of the present states, with a limited number of steps per turn.
+
+    A large replica takes several requests, each of which continues its digest. At most `DIGESTS_MAX` are unfinished,
+    and they are dropped after `DIGEST_KEPT_S` without a request.
+    """
+
+    def __init__(self, leadership: Leadership) -> None:
+        super().__init__(leadership)
+        self._replica_manager = leadership.replica_manager
+        self._budget = limits.DIGEST_TURN_MAX
+        self._unfinished: dict[int, _UnfinishedDigest] = {}  # by partition
+
+    def end_turn(self) -> None:
+        self._budget = limits.DIGEST_TURN_MAX
+
+    def tick(self) -> None:
+        """Free the digests that no client waits for."""
+        if not self._unfinished:
+            return
+        now_s = self.leadership.now.seconds
+        for partition in [key for key, one in self._unfinished.items() if one.asked_at_s + DIGEST_KEPT_S <= now_s]:
+            del self._unfinished[partition]
+
+    def digests(self, first: int, now_s: float) -> _Reply:
+        """Return the fields of a `Digests` for the partitions from `first` on."""
+        found: list[_Row] = []
+        replicas, unassigned = self._replica_manager.replicas, self._replica_manager.unassigned
+        for partition in sorted(number for number in replicas if number >= first and number not in unassigned):
+            if self._budget <= 0 or (partition not in self._unfinished and len(self._unfinished) >= DIGESTS_MAX):
+                return partition if found else first, tuple(found), False
+            if partition not in self._unfinished:
+                self._unfinished[partition] = self._begin(replicas[partition], now_s)
+            epoch, commit, digest, _ = self._unfinished.pop(partition)
+            while self._budget > 0 and not digest.result:
+                self._budget -= digest.advance()
+            if not digest.result:
+                self._unfinished[partition] = _UnfinishedDigest(epoch, commit, digest, now_s)
+                return partition, tuple(found), True
+            found.append((partition, epoch, commit, digest.result))
+        return -1, tuple(found), False
+
+    def _begin(self, replica: Replica, now_s: float) -> _UnfinishedDigest:
+        self._budget -= 1 + replica.engine.item_count // _FROZEN_PER_STEP
+        return _UnfinishedDigest(replica.epoch, replica.commit, Digest(replica.engine), now_s)
