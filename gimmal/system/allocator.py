@@ -3,6 +3,8 @@
 from functools import cache
 from typing import Final
 
+from gimmal.system.calls import c_function
+
 _REUSED_BYTES: Final = 8 * 1024 * 1024
 
 
@@ -20,8 +22,7 @@ def reuse_large_buffers() -> None:
 
 def return_free_memory() -> None:
     """Let glibc return its free pages to the kernel, also those between used blocks. Other allocators need no call."""
-    import ctypes  # noqa: PLC0415 - clients do not need it
+    if (trim := c_function("malloc_trim")) is not None:
+        import ctypes  # noqa: PLC0415 - clients do not need it
 
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
-    if trim is not None:
         trim(ctypes.c_size_t(0))

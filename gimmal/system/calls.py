@@ -1,7 +1,7 @@
 """The portability layer: Linux system calls, each with a fallback for macOS. No other package depends on the system.
 
-An alternative may be slower or less exact, but it keeps the guarantee for which the call exists.
-`docs/reference/systems.md` has the differences.
+Linux itself may lack a call too: a sandbox or an emulator can refuse it, or return zeros. The same alternatives apply
+then. `gimmal.system.facilities` finds those that weaken a promise, and `docs/reference/systems.md` lists all.
 """
 
 import errno
@@ -10,11 +10,11 @@ import struct
 import subprocess
 import sys
 from array import array
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, BinaryIO, Final, NamedTuple, cast
+from typing import BinaryIO, Final, NamedTuple, cast
 
 from gimmal.system.linux import fcntl, os, select, selectors, socket, time
 from gimmal.system.posix import IS_POSIX, resource, termios
@@ -23,7 +23,15 @@ IS_LINUX: Final[bool] = sys.platform == "linux"
 
 # -- clock and machine --------------------------------------------------------------------------------------------
 
-CLOCK_WITH_SLEEP: Final[int] = time.CLOCK_BOOTTIME if IS_LINUX else getattr(time, "CLOCK_MONOTONIC", 0)
+
+def _clock_with_sleep() -> int:
+    with suppress(OSError):
+        if IS_LINUX and time.clock_gettime(time.CLOCK_BOOTTIME):
+            return int(time.CLOCK_BOOTTIME)
+    return getattr(time, "CLOCK_MONOTONIC", 0)  # Windows has none
+
+
+CLOCK_WITH_SLEEP: Final[int] = _clock_with_sleep()
 """A clock that continues while the machine sleeps. On macOS, CLOCK_MONOTONIC does; `time.monotonic` does on neither."""
 
 
@@ -31,7 +39,8 @@ def read_boot_id() -> str:
     """Return the id that the kernel has chosen when the machine was started, or an empty text."""
     try:
         if IS_LINUX:
-            return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
+            boot_id = Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
+            return boot_id if boot_id.strip("0-") else ""  # zeros would be the same after each start
         return _output_of("/usr/sbin/sysctl", "-n", "kern.bootsessionuuid")
     except OSError:
         return ""
@@ -48,12 +57,35 @@ def _output_of(*command: str) -> str:
 _F_FULLFSYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
 _F_NOCACHE: Final[int | None] = getattr(fcntl, "F_NOCACHE", None)
 _NOT_SUPPORTED: Final = (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY)
+_REFUSED: Final = (*_NOT_SUPPORTED, errno.ENOSYS, errno.EPERM, errno.EACCES)
+"""The errors with which a sandbox refuses a call. Unlike EIO or ENOSPC, they say nothing about the file."""
+
+_MFD_CLOEXEC: Final = 1
+_MFD_ALLOW_SEALING: Final = 2
+
+
+def create_memfd(name: str) -> int:
+    """Return the descriptor of an empty file in memory, which can be sealed. Raises OSError.
+
+    A Python that was built for an old glibc, such as that of conda-forge, has no `os.memfd_create`. The C library with
+    which it runs has the function nevertheless.
+    """
+    flags = _MFD_CLOEXEC | _MFD_ALLOW_SEALING
+    if hasattr(os, "memfd_create"):
+        return int(os.memfd_create(name, flags))
+    if (memfd_create := c_function("memfd_create")) is None:
+        raise OSError(errno.ENOSYS, "this system has no memfd_create")
+    import ctypes  # noqa: PLC0415 - most clients do not need it
+
+    if (descriptor := memfd_create(os.fsencode(name), flags)) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 def open_anonymous_file() -> BinaryIO:
     """Return an empty file without a name. On Linux it is in memory, so it also works in a read-only container."""
-    if hasattr(os, "memfd_create"):
-        return open(os.memfd_create("gimmal"), "r+b")
+    with suppress(OSError):
+        return open(create_memfd("gimmal"), "r+b")
     import tempfile  # noqa: PLC0415 - each client imports this module
 
     return cast("BinaryIO", tempfile.TemporaryFile())
@@ -75,9 +107,14 @@ def sync_file(descriptor: int) -> None:
 def sync_data(descriptor: int) -> None:
     """Return when the content of a file is on the disk. Its times may not be."""
     if IS_LINUX:
-        os.fdatasync(descriptor)
-    else:
-        sync_file(descriptor)
+        try:
+            os.fdatasync(descriptor)
+        except OSError as error:
+            if error.errno not in _REFUSED:  # after another error, `fsync` may succeed without the data
+                raise
+        else:
+            return
+    sync_file(descriptor)
 
 
 def sync_path(path: Path) -> None:
@@ -94,18 +131,24 @@ def sync_path(path: Path) -> None:
 def allocate(descriptor: int, size_bytes: int) -> None:
     """Extend a file to a size, and let it occupy that much of the disk."""
     if IS_LINUX:
-        os.posix_fallocate(descriptor, 0, size_bytes)
-        return
+        try:
+            os.posix_fallocate(descriptor, 0, size_bytes)
+        except OSError as error:
+            if error.errno not in _REFUSED:
+                raise
     while (position := os.fstat(descriptor).st_size) < size_bytes:
         os.pwrite(descriptor, os.urandom(size_bytes - position), position)  # a file system may compress zeros
 
 
-def bypass_cache(descriptor: int) -> None:
-    """Ask that the next reads of a file come from the disk."""
-    if IS_LINUX:
-        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-    elif _F_NOCACHE is not None:
-        fcntl.fcntl(descriptor, _F_NOCACHE, 1)
+def bypass_cache(descriptor: int) -> bool:
+    """Ask that the next reads of a file come from the disk. Return False if they may still come from the cache."""
+    with suppress(OSError):  # a refusal must not look like damage of the file
+        if IS_LINUX:
+            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+            return True
+        if _F_NOCACHE is not None:
+            fcntl.fcntl(descriptor, _F_NOCACHE, 1)  # this does not drop what the cache already has
+    return False
 
 
 # -- processes ----------------------------------------------------------------------------------------------------
@@ -115,17 +158,24 @@ _TIMER_ABSTIME: Final = 1
 _OPEN_MAX: Final = 10_240
 _WINDOWS_FILES_MAX: Final = 8_192  # a constant of its C library
 _POLL_S: Final = 0.01
+_HAS_EPOLL: Final = IS_LINUX and selectors.DefaultSelector.__name__ == "EpollSelector"  # `selectors` has tried it
 
 
-def avoid_huge_pages() -> None:
+def avoid_huge_pages() -> bool:
     """Turn off transparent huge pages for this process. Many distributions of Linux use them for all memory.
 
     libzmq allocates a whole frame when it has read its length. With huge pages, the first byte of each takes 2 MiB.
+    Return False if the system uses them for all memory, and has refused to turn them off.
     """
-    if IS_LINUX:
+    if (prctl := c_function("prctl")) is not None:
         import ctypes  # noqa: PLC0415 - clients do not need it
 
-        _libc().prctl(_PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+        if prctl(_PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (1, 0, 0, 0))) == 0:
+            return True
+    try:
+        return not IS_LINUX or "[always]" not in Path("/sys/kernel/mm/transparent_hugepage/enabled").read_text("ascii")
+    except OSError:  # the kernel has no such pages
+        return True
 
 
 def wait_for_cpu_time(cpu_s: float) -> None:
@@ -133,16 +183,21 @@ def wait_for_cpu_time(cpu_s: float) -> None:
 
     It may return earlier: after a signal, and at once on a system without such timers.
     """
-    if IS_LINUX and time.process_time() < cpu_s:
+    clock_nanosleep = c_function("clock_nanosleep")
+    if clock_nanosleep is not None and 0 < time.process_time() < cpu_s:  # a clock that stays at zero would never end it
         until = struct.pack("ll", *divmod(int(cpu_s * 1e9), 10**9))  # struct timespec
-        _libc().clock_nanosleep(time.CLOCK_PROCESS_CPUTIME_ID, _TIMER_ABSTIME, until, None)
+        clock_nanosleep(time.CLOCK_PROCESS_CPUTIME_ID, _TIMER_ABSTIME, until, None)
 
 
 @cache
-def _libc() -> Any:
-    import ctypes  # noqa: PLC0415 - clients do not need it
+def c_function(name: str) -> Callable[..., int] | None:
+    """Return a function of the C library of Linux; None if that lacks it, or if Python was built without ctypes."""
+    with suppress(ImportError, OSError):
+        if IS_LINUX:
+            import ctypes  # noqa: PLC0415 - most clients do not need it
 
-    return ctypes.CDLL(None)
+            return getattr(ctypes.CDLL(None, use_errno=True), name, None)
+    return None
 
 
 def descriptor_limit() -> int:
@@ -172,35 +227,59 @@ def wait_until_stopped(pid: int) -> None:
 
 
 class OwnProcess:
-    """Reads the memory and the descriptors of this process, also when it cannot open another file."""
+    """Reads the memory and the descriptors of this process, also when it cannot open another file.
+
+    `knows_resident` is False if `resident_bytes` has to use its alternative.
+    """
 
     def __init__(self) -> None:
-        self._files = {name: os.open(f"/proc/self/{name}", os.O_RDONLY) for name in ("statm", "status") if IS_LINUX}
+        self._statm = _open_own("statm", _resident_pages)
+        self._status = _open_own("status", _descriptor_slots)
+        self.knows_resident = self._statm is not None
 
     def resident_bytes(self) -> int:
         """Return the resident memory. The alternative is its peak, which shows only growth beyond an earlier one."""
-        if IS_LINUX:
-            return int(os.pread(self._files["statm"], 64, 0).split()[1]) * mmap.PAGESIZE
-        return int(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)  # macOS counts bytes
+        if self._statm is not None:
+            return _resident_pages(self._statm) * mmap.PAGESIZE
+        peak: int = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return peak * (1024 if IS_LINUX else 1)  # macOS counts bytes
 
     def descriptors(self) -> Iterable[int]:
         """Return numbers among which are all open descriptors."""
-        if IS_LINUX:
-            return range(int(os.pread(self._files["status"], 4_096, 0).partition(b"FDSize:")[2].split()[0]))
+        if self._status is not None:
+            return range(_descriptor_slots(self._status))
         try:
             return [int(name) for name in os.listdir("/dev/fd")]
-        except OSError:  # all are open
+        except OSError:  # all are open, or the folder is missing
             return range(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 
     def close(self) -> None:
         """Close the descriptors that this object uses."""
-        for descriptor in self._files.values():
-            os.close(descriptor)
+        for descriptor in (self._statm, self._status):
+            if descriptor is not None:
+                os.close(descriptor)
+
+
+def _open_own(name: str, read_figure: Callable[[int], int]) -> int | None:
+    """Open a file in /proc/self. Return None if it cannot be read, or if its figure is missing or zero."""
+    with suppress(OSError, ValueError, IndexError):
+        if IS_LINUX:
+            with open(f"/proc/self/{name}", "rb", buffering=0) as file:
+                return os.dup(file.fileno()) if read_figure(file.fileno()) else None
+    return None
+
+
+def _resident_pages(statm: int) -> int:
+    return int(os.pread(statm, 64, 0).split()[1])
+
+
+def _descriptor_slots(status: int) -> int:
+    return int(os.pread(status, 4_096, 0).partition(b"FDSize:")[2].split()[0])
 
 
 def epoll_of(selector: selectors.DefaultSelector) -> "select.epoll | None":
-    """Return the epoll of a selector, which waits for the same descriptors in less time; None on macOS. Close both."""
-    return select.epoll.fromfd(os.dup(selector.fileno())) if IS_LINUX else None
+    """Return the epoll of a selector, which waits for its descriptors in less time; None if it has none. Close both."""
+    return select.epoll.fromfd(os.dup(selector.fileno())) if _HAS_EPOLL else None
 
 
 # -- TCP connections ----------------------------------------------------------------------------------------------
@@ -226,23 +305,30 @@ class Traffic(NamedTuple):
 
 def cookie_of(connection: socket.SocketType) -> bytes:
     """Return what distinguishes a connection from later ones with its descriptor: a number, or else its addresses."""
-    if IS_LINUX:
-        return bytes(connection.getsockopt(socket.SOL_SOCKET, _SO_COOKIE, 8))
+    try:
+        if IS_LINUX and any(cookie := connection.getsockopt(socket.SOL_SOCKET, _SO_COOKIE, 8)):
+            return bytes(cookie)
+    except OSError as error:
+        if error.errno in (errno.EBADF, errno.ENOTSOCK):
+            raise
     return repr((connection.getsockname(), connection.getpeername())).encode()
 
 
 def read_traffic(connection: socket.SocketType) -> Traffic:
-    """Return the counters of a connection. Raises OSError if it is no TCP socket."""
+    """Return the counters of a connection. Raises OSError if it is no TCP socket.
+
+    They mean something only if `TcpSupport.has_counters`.
+    """
     if IS_LINUX:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-        sent_ms, received_ms, sent_bytes, received_bytes = _TCP_INFO.unpack(info)
+        sent_ms, received_ms, sent_bytes, received_bytes = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
         return Traffic(cookie_of(connection), min(sent_ms, received_ms) / 1000, sent_bytes, received_bytes)
     info = connection.getsockopt(socket.IPPROTO_TCP, _TCP_CONNECTION_INFO, _CONNECTION_INFO.size)
     return Traffic(cookie_of(connection), None, *_CONNECTION_INFO.unpack(info))
 
 
 def unsent_bytes(descriptor: int) -> int:
-    """Return how much waits in the send buffer of a connection; 0 if it has ended."""
+    """Return how much waits in the send buffer of a connection; 0 if it has ended, or if the system does not tell."""
     try:
         if IS_LINUX:
             return int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
@@ -252,11 +338,18 @@ def unsent_bytes(descriptor: int) -> int:
         return 0
 
 
+def is_send_buffer_full(descriptor: int) -> bool:
+    """Return whether a write to a connection would have to wait."""
+    poll = select.poll()
+    poll.register(descriptor, select.POLLOUT)
+    return not poll.poll(0)
+
+
 class Arrivals:
     """Reports the connections that may have received data, although another thread reads them."""
 
     def __init__(self) -> None:
-        self._epoll = select.epoll() if IS_LINUX else None
+        self._epoll = select.epoll() if _HAS_EPOLL else None
         self._descriptors: set[int] = set()
 
     def add(self, descriptor: int) -> None:
@@ -280,10 +373,8 @@ class Arrivals:
             self._epoll.close()
 
 
-CAN_PAUSE_INPUT: Final = IS_LINUX
-"""Whether `pause_input` exists. Without it, a caller has to end the connection."""
-
 _SO_ATTACH_FILTER: Final = 26
+_SO_GET_FILTER: Final = 26
 _SO_DETACH_FILTER: Final = 27
 _DROP_DATA: Final = (  # a program for the classic Berkeley packet filter: code, jump if true, jump if false, operand
     (0x30, 0, 0, 12),  # A = the byte with the length of the TCP header
@@ -302,6 +393,12 @@ def pause_input(connection: socket.SocketType) -> None:
     program = array("B", b"".join(struct.pack("=HBBI", *step) for step in _DROP_DATA))
     address, _ = program.buffer_info()  # the kernel copies the program during the call
     connection.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HL", len(_DROP_DATA), address))
+
+
+def is_input_paused(connection: socket.SocketType) -> bool:
+    """Return whether a connection has the filter of `pause_input`. Raises OSError if the system does not tell."""
+    # This option counts its length in steps, of eight bytes each. So the result has one byte for each step.
+    return len(connection.getsockopt(socket.SOL_SOCKET, _SO_GET_FILTER, 8 * len(_DROP_DATA))) == len(_DROP_DATA)
 
 
 def resume_input(connection: socket.SocketType) -> None:

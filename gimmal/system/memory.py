@@ -27,11 +27,14 @@ class SpareMemory:
         """Return the distance to the nearest limit, less a reserve of a tenth of that limit. It may be negative."""
         spare_bytes = _UNLIMITED_BYTES
         for source in (self._machine, self._control_groups, self._process):
-            with suppress(OSError, ValueError, LookupError):
-                for limit_bytes, used_bytes in source():
-                    reserve_bytes = min(limit_bytes // 10, _RESERVE_BYTES_MAX)
-                    spare_bytes = min(spare_bytes, limit_bytes - reserve_bytes - used_bytes)
+            for limit_bytes, used_bytes in _readable(source()):
+                reserve_bytes = min(limit_bytes // 10, _RESERVE_BYTES_MAX)
+                spare_bytes = min(spare_bytes, limit_bytes - reserve_bytes - used_bytes)
         return spare_bytes
+
+    def knows_machine(self) -> bool:
+        """Return whether the system tells how much of the machine's memory is in use."""
+        return any(_readable(self._machine()))
 
     def _machine(self) -> Iterator[tuple[int, int]]:
         kib = _figures(self._root / "proc/meminfo")
@@ -50,6 +53,12 @@ class SpareMemory:
                 for each in (group, *group.parents):
                     with suppress(FileNotFoundError):  # a container sees only its own group, at the top
                         yield from _control_group(self._root / "sys/fs/cgroup" / controller / each, controller)
+
+
+def _readable(limits: Iterator[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+    """Yield the limits and their use as far as the system reports them. A sandbox may report a limit of zero."""
+    with suppress(OSError, ValueError, LookupError):
+        yield from ((limit_bytes, used_bytes) for limit_bytes, used_bytes in limits if limit_bytes)
 
 
 def _control_group(folder: Path, controller: str) -> Iterator[tuple[int, int]]:

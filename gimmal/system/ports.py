@@ -84,10 +84,13 @@ def _none_free(count: int) -> NoRoute:
 
 def _reserve(port: int) -> bool:
     """Return whether a port was free. It is left in the state TIME_WAIT, in which a bind without SO_REUSEADDR fails."""
-    with socket.socket() as server:
+    with socket.socket(type=socket.SOCK_DGRAM) as lock, socket.socket() as server:
         try:
+            lock.bind((_HOST, port))  # the UDP port keeps other callers out between the two binds below
+            with socket.socket() as probe:
+                probe.bind((_HOST, port))
+            server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # gVisor would ignore it after `bind`
             server.bind((_HOST, port))
-            server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             server.listen()
         except OSError as error:
             if error.errno != errno.EADDRINUSE:

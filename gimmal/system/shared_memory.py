@@ -12,15 +12,19 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from gimmal.system.calls import IS_LINUX
-from gimmal.system.linux import fcntl, os
+from gimmal.system.calls import CLOCK_WITH_SLEEP, IS_LINUX, create_memfd
+from gimmal.system.linux import fcntl, os, time
 from gimmal.system.signals import call_after_fork
 
-CAN_SHARE_MEMORY: Final[bool] = (
-    IS_LINUX and hasattr(os, "memfd_create") and os.uname().machine == "x86_64" and sys.maxsize > 2**32
-)
+CAN_SHARE_MEMORY: Final[bool] = IS_LINUX and os.uname().machine == "x86_64" and sys.maxsize > 2**32
 """Python has no memory barriers. Only on x86-64 do all cores see the stores of a process in order without them."""
 
+# From linux/fcntl.h. A Python without `os.memfd_create` lacks these too.
+_F_ADD_SEALS: Final = 1033
+_F_GET_SEALS: Final = 1034
+_F_SEAL_SEAL: Final = 0x1
+_F_SEAL_SHRINK: Final = 0x2
+_F_SEAL_GROW: Final = 0x4
 _F_SEAL_FUTURE_WRITE: Final = 0x10  # since Linux 5.1
 _PTHREAD_PROCESS_SHARED: Final = 1
 _PTHREAD_MUTEX_ROBUST: Final = 1
@@ -35,12 +39,12 @@ call_after_fork(lambda: _inherited.update(_attached))
 
 def create(name: str, size_bytes: int, *, others_may_write: bool = False) -> mmap.mmap:
     """Return new memory that is filled with zeros. Raises OSError."""
-    descriptor = os.memfd_create(_full_name(name), os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    descriptor = create_memfd(_full_name(name))
     try:
         os.posix_fallocate(descriptor, 0, size_bytes)  # a lack of memory is an error now, and not a signal later
         memory = mmap.mmap(descriptor, size_bytes)  # it keeps a duplicate of the descriptor
-        seals = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
-        fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, seals if others_may_write else seals | _F_SEAL_FUTURE_WRITE)
+        seals = _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_SEAL
+        fcntl.fcntl(descriptor, _F_ADD_SEALS, seals if others_may_write else seals | _F_SEAL_FUTURE_WRITE)
         return memory
     finally:
         os.close(descriptor)
@@ -64,7 +68,7 @@ def attach(pid: int, name: str, size_bytes: int, *, writes: bool = False) -> mma
         found = os.fstat(descriptor)
         if (
             os.readlink(f"/proc/self/fd/{descriptor}") != _link_of(name)  # the path may lead elsewhere by now
-            or not fcntl.fcntl(descriptor, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK
+            or not fcntl.fcntl(descriptor, _F_GET_SEALS) & _F_SEAL_SHRINK
             or (found.st_uid, found.st_size) != (os.geteuid(), size_bytes)
         ):
             raise OSError(errno.EINVAL, f"the memory {name} of process {pid} has another owner, size or seal")
@@ -76,7 +80,9 @@ def attach(pid: int, name: str, size_bytes: int, *, writes: bool = False) -> mma
 
 
 def _full_name(name: str) -> str:
-    """Add the time namespace to a name. Processes in another one would misread the times in the memory."""
+    """Add the time namespace and an unusual clock to a name. Processes with others would misread the times."""
+    if CLOCK_WITH_SLEEP == time.CLOCK_MONOTONIC:
+        name += "-monotonic"
     try:
         return f"{name}-{os.stat('/proc/self/ns/time').st_ino}"
     except FileNotFoundError:  # the kernel has no such namespaces

@@ -242,6 +242,7 @@ def doctor(
     Nodes that share an address and have no zone count as one host, whose loss is shown like that of a zone.
     It also tries the read port of each node, and says whether reads from this machine are direct, or why not.
     For a local store, it says whether they come from shared memory.
+    It names each facility that the system of a node lacks, as in a sandbox, if that weakens a promise.
 
     Exits with status 1 if it is not safe to stop a node: the cluster has no majority, a partition has no leader, or
     losing a node would stop writes or lose data. The status is also 1 while the nodes' clocks disagree, a node is
@@ -268,6 +269,7 @@ def doctor(
         nodes = [asdict(loss) for loss in found]
         fields = {"safe": is_safe, "outage": report.outage, "nodes": nodes, "zones": list(map(asdict, zones))}
         fields["read_problems"] = problems
+        fields["system_warnings"] = _system_warnings(report)
         print_json({**fields, "clocks": clocks, "shut_out": report.shut_out, "notes": layout + notes(report)})
     else:
         if report.outage:
@@ -278,11 +280,22 @@ def doctor(
         print_table([(*_HEADINGS, replaced), *(_row(loss) for loss in found)])
         if zones:
             print_table([("",) * len(_ZONE_HEADINGS), _ZONE_HEADINGS, *map(_zone_row, zones)])
+        for text, names in _system_warnings(report).items():
+            print_text(f"the system of {', '.join(names)} has {text}")
         for text in read_ports.described(problems) + layout + _advice(found, zones, report):
             print_text(text)
         for text in clocks:
             print_text(f"{text}. Check the time synchronisation (NTP) and the connections of the nodes")
     return DONE if is_safe and not (clocks or report.shut_out or report.slow_nodes or report.poor_links) else FAILED
+
+
+def _system_warnings(report: ClusterReport) -> dict[str, list[str]]:
+    """Return the names of the nodes by each warning about their systems. Nodes before 0.8.0 report none."""
+    names_by_text: dict[str, list[str]] = {}
+    for node in report.nodes:
+        for text in str(node.status.get("system_warnings", "")).splitlines():
+            names_by_text.setdefault(text, []).append(node.name)
+    return names_by_text
 
 
 def _fetch_read_problems(report: ClusterReport, seeds: str, timeout: float) -> dict[str, str]:

@@ -2,8 +2,8 @@
 
 libzmq reports only the descriptor of a connection. `shutdown` on it ends the connection. Then libzmq closes it, as if
 the peer had disconnected. libzmq may close a descriptor at any time, and use its number again. So before it acts on a
-descriptor, the node checks that it is still the same connection, by the socket's *cookie*: a unique id on Linux
-(SO_COOKIE), and its addresses elsewhere.
+descriptor, the node checks that it is still the same connection, by the socket's *cookie*: a unique id (SO_COOKIE),
+or its addresses on a system without such ids.
 """
 
 import os
@@ -16,6 +16,7 @@ from typing import Final
 
 from gimmal.system.calls import Traffic, cookie_of, read_traffic
 from gimmal.system.endpoints import unmapped
+from gimmal.system.facilities import tcp_support
 
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
 _IPV6_NETWORK_BYTES: Final = 8
@@ -52,7 +53,9 @@ def _borrow(descriptor: int) -> socket.SocketType:
 
 
 def traffic_of(descriptor: int) -> Traffic | None:
-    """Return the counters of a descriptor; None if it is no TCP socket."""
+    """Return the counters of a descriptor; None if it is no TCP socket, or if the system has no counters."""
+    if not tcp_support().has_counters:
+        return None
     try:
         one = _borrow(descriptor)
         try:
@@ -81,21 +84,21 @@ class AcceptedConnection:
         self.host: str = unmapped(peer[0])
 
     def traffic(self) -> Traffic | None:
-        """Return the counters; None if the connection has ended."""
+        """Return the counters; None if the connection has ended, or if the system has no counters."""
         traffic = traffic_of(self.descriptor)
         return traffic if traffic is not None and traffic.cookie == self.cookie else None
 
     def idle_s(self, now_s: float) -> float | None:
-        """Return the seconds without data; None if the connection has ended. Only one thread may call this.
+        """Return the seconds without data; None if `traffic` is None. Only one thread may call this.
 
-        If the system does not report them, they count from the last call that found new data.
+        If the system does not report them, or reports zero, they count from the last call that found new data.
         """
         traffic = self.traffic()
         if traffic is None:
             return None
         if (counted := (traffic.sent_bytes, traffic.received_bytes)) != self._counted:
             self._counted, self._counted_at_s = counted, now_s
-        return now_s - self._counted_at_s if traffic.idle_s is None else traffic.idle_s
+        return traffic.idle_s or now_s - self._counted_at_s
 
     def change(self, action: Callable[[socket.socket], object]) -> None:
         """Apply an action to the socket, unless the connection has ended."""

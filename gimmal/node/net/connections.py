@@ -23,7 +23,8 @@ from gimmal.node.net.peers import LINKS_MAX
 from gimmal.node.net.sockets import BoundSocket, ReceivingSocket, SubscriberSocket
 from gimmal.node.net.subscriber_pacing import SubscriberPacing
 from gimmal.node.pubsub.routes import NO_CONNECTION
-from gimmal.system.calls import OwnProcess, Traffic, unsent_bytes
+from gimmal.system.calls import OwnProcess, Traffic, is_send_buffer_full, unsent_bytes
+from gimmal.system.facilities import tcp_support
 from gimmal.system.posix import resource
 from gimmal.wire import limits
 
@@ -55,7 +56,10 @@ class Connection:
         """Whether the connection is open, and its handshake complete.
 
         libzmq reports a complete handshake without its connection. But only then does it send more than a refusal.
+        On a system without counters, each connection counts as admitted, so that a stranger cannot displace a client.
         """
+        if not tcp_support().has_counters:
+            return True
         traffic = self.accepted.traffic()
         return traffic is not None and traffic.sent_bytes > self._bound.refusal_bytes_max
 
@@ -313,6 +317,8 @@ class Connections:
     def slow_subscribers(self, relayed: Iterable[int]) -> list[int]:
         """Return the descriptors of the subscribers for which messages wait in the operating system."""
         descriptors = *self._subscribers.descriptors, *relayed
+        if not tcp_support().reports_unsent:
+            return [descriptor for descriptor in descriptors if is_send_buffer_full(descriptor)]
         return [descriptor for descriptor in descriptors if unsent_bytes(descriptor) > _SLOW_BYTES]
 
     def end_client(self, descriptor: int) -> None:

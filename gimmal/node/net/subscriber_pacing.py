@@ -13,7 +13,8 @@ from typing import Final
 
 from gimmal.node.net.accepted import AcceptedConnection
 from gimmal.node.net.sockets import SubscriberSocket
-from gimmal.system.calls import CAN_PAUSE_INPUT, Arrivals, pause_input, resume_input
+from gimmal.system.calls import Arrivals, pause_input, resume_input
+from gimmal.system.facilities import tcp_support
 
 WAITING_BYTES_MAX: Final = 128 * 1024
 """Subscriptions of one connection that wait in the node: up to 50 ms of work."""
@@ -38,6 +39,7 @@ class SubscriberPacing:
     def __init__(self, socket: SubscriberSocket) -> None:
         self.pauses = 0
         self._socket = socket
+        self._can_pause = tcp_support().can_pause
         self._subscribers: dict[int, _Subscriber] = {}  # by descriptor; a later connection replaces an ended one
         self._paused: set[_Subscriber] = set()
         self._arrivals = Arrivals()
@@ -78,7 +80,7 @@ class SubscriberPacing:
             subscriber.times_empty, subscriber.waiting_bytes = times_empty, 0
         subscriber.waiting_bytes += traffic.received_bytes - subscriber.received_bytes
         subscriber.received_bytes = traffic.received_bytes
-        if not CAN_PAUSE_INPUT:
+        if not self._can_pause:
             if subscriber.waiting_bytes > UNPAUSED_BYTES_MAX:
                 subscriber.accepted.reset()
         elif subscriber.waiting_bytes > WAITING_BYTES_MAX:

@@ -3,7 +3,9 @@
 import errno
 import fcntl
 import os
+from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -37,3 +39,16 @@ def test_an_allocated_file_occupies_the_disk(tmp_path: Path, monkeypatch: pytest
         calls.allocate(opened.fileno(), 100_000)
         os.fsync(opened.fileno())
     assert file.stat().st_size == 100_000 <= file.stat().st_blocks * 512
+
+
+@pytest.mark.skipif(not calls.IS_LINUX, reason="other systems have no fdatasync")
+@pytest.mark.parametrize(("failure", "is_raised"), [(errno.ENOSYS, False), (errno.EIO, True)])
+def test_fsync_replaces_fdatasync_only_if_that_is_refused(
+    failure: int, is_raised: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced = list[int]()
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="failed") if is_raised else nullcontext():
+        patch.setattr(os, "fdatasync", Mock(side_effect=OSError(failure, "failed")))
+        patch.setattr(os, "fsync", synced.append)
+        calls.sync_data(7)
+    assert synced == ([] if is_raised else [7])

@@ -35,3 +35,9 @@ def test_the_nearest_limit_counts(tmp_path: Path, files: dict[str, str], spare_m
 
 def test_a_system_without_these_files_has_no_limit(tmp_path: Path) -> None:
     assert SpareMemory(MB, tmp_path).spare_bytes() > MB * MB
+
+
+def test_a_limit_of_zero_is_unknown(tmp_path: Path) -> None:
+    (tmp_path / "proc").mkdir()
+    (tmp_path / "proc/meminfo").write_text("MemTotal: 0 kB\nMemAvailable: 0 kB\n")
+    assert SpareMemory(None, tmp_path).spare_bytes() > MB * MB

@@ -5,6 +5,7 @@ import socket
 import struct
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
+from unittest.mock import Mock
 
 import pytest
 import zmq
@@ -16,6 +17,7 @@ from gimmal.node.net.sockets import BoundSocket, ClientSocket, SubscriberSocket
 from gimmal.security.curve import CLIENTS, connecting_options, listening_options
 from gimmal.security.key_pairs import ClusterKey, KeyPair
 from gimmal.system.calls import read_traffic
+from gimmal.system.facilities import tcp_support
 from gimmal.wire import limits
 
 LONG_MS = 30_000
@@ -44,13 +46,37 @@ def test_an_ipv4_client_of_an_ipv6_socket_has_its_own_address() -> None:
         assert client.recv(1) == b""
 
 
-def test_without_an_idle_time_of_the_system_it_counts_from_the_last_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gimmal.node.net.accepted.read_traffic", lambda one: read_traffic(one)._replace(idle_s=None))
+@pytest.mark.parametrize("idle_s", [None, 0.0])
+def test_without_an_idle_time_of_the_system_it_counts_from_the_last_change(
+    idle_s: float | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gimmal.node.net.accepted.read_traffic", lambda one: read_traffic(one)._replace(idle_s=idle_s))
     with accepted_from("127.0.0.1", "127.0.0.1") as (connection, client):
         for now_s in (10.0, 20.0):
             client.sendall(b"!")
             os.read(connection.descriptor, 1)
             assert [connection.idle_s(now_s), connection.idle_s(now_s + 3)] == [0, 3]
+
+
+def test_without_counters_a_connection_does_not_look_silent(monkeypatch: pytest.MonkeyPatch) -> None:
+    support = tcp_support()._replace(has_counters=False)
+    monkeypatch.setattr("gimmal.node.net.accepted.tcp_support", lambda: support)
+    with accepted_from("127.0.0.1", "127.0.0.1") as (connection, _):
+        assert [connection.idle_s(10.0), connection.idle_s(20.0)] == [None, None]
+
+
+@pytest.mark.parametrize("reports_unsent", [tcp_support().reports_unsent, False], ids=["as it is", "alternative"])
+def test_a_subscriber_that_does_not_read_is_slow(reports_unsent: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    support = tcp_support()._replace(reports_unsent=reports_unsent)
+    monkeypatch.setattr("gimmal.node.net.connections.tcp_support", lambda: support)
+    if not reports_unsent:
+        monkeypatch.setattr("gimmal.node.net.connections.unsent_bytes", lambda _: 0)
+    connections = Mock(_subscribers=Mock(descriptors=[]))
+    with accepted_from("127.0.0.1", "127.0.0.1") as (slow, _), accepted_from("127.0.0.1", "127.0.0.1") as (other, _):
+        os.set_blocking(slow.descriptor, False)
+        while not (found := Connections.slow_subscribers(connections, [slow.descriptor, other.descriptor])):
+            os.write(slow.descriptor, bytes(16_384))  # raises BlockingIOError if a full buffer is not noticed
+        assert found == [slow.descriptor]
 
 
 def test_another_socket_with_the_same_descriptor_is_left_alone() -> None:

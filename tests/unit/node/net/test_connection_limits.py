@@ -8,6 +8,7 @@ import pytest
 from gimmal.node.net.accepted import network_of
 from gimmal.node.net.connections import Connection, ConnectionLimits, shares
 from gimmal.system.calls import Traffic
+from gimmal.system.facilities import tcp_support
 from gimmal.wire.limits import INPUT_BYTES_MAX
 
 
@@ -61,6 +62,13 @@ def test_one_address_cannot_use_the_connections_of_others() -> None:
 def test_all_addresses_together_have_a_limit() -> None:
     limits = ConnectionLimits(20, 10)
     assert [open_count(added(limits, network, 10)) for network in "abc"] == [10, 10, 0]
+
+
+def test_without_counters_a_new_connection_replaces_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    support = tcp_support()._replace(has_counters=False)
+    monkeypatch.setattr("gimmal.node.net.connections.tcp_support", lambda: support)
+    fakes = added(ConnectionLimits(2, 2), "a", 3, is_admitted=False)
+    assert [fake.is_open for fake in fakes] == [True, True, False]
 
 
 @pytest.mark.parametrize("network", ["a", "b"])

@@ -10,10 +10,12 @@ import zmq
 from gimmal.node.net.accepted import AcceptedConnection, DescriptorView
 from gimmal.node.net.sockets import SubscriberSocket
 from gimmal.node.net.subscriber_pacing import WAITING_BYTES_MAX, SubscriberPacing
+from gimmal.system.facilities import tcp_support
 
 TOPICS = [b"channel %0100d" % number for number in range(2 * WAITING_BYTES_MAX // 100)]
 
 
+@pytest.mark.skipif(not tcp_support().can_pause, reason="this process cannot use socket filters")
 def test_a_subscriber_that_sends_too_much_is_paused_and_loses_nothing() -> None:
     with (
         zmq.Context() as context,
@@ -42,7 +44,8 @@ def test_a_subscriber_that_sends_too_much_is_paused_and_loses_nothing() -> None:
 
 
 def test_a_system_that_cannot_pause_ends_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gimmal.node.net.subscriber_pacing.CAN_PAUSE_INPUT", False)
+    support = tcp_support()._replace(can_pause=False)
+    monkeypatch.setattr("gimmal.node.net.subscriber_pacing.tcp_support", lambda: support)
     monkeypatch.setattr("gimmal.node.net.subscriber_pacing.UNPAUSED_BYTES_MAX", 1_000)
     with (
         zmq.Context() as context,
