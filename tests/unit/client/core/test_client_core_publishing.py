@@ -3,7 +3,7 @@
 import pytest
 
 from gimmal.client.commands import Commands
-from gimmal.errors import OperationTimeout
+from gimmal.errors import OperationTimeout, is_after_leader_change
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.store.channels import PUBLISH
 from gimmal.store.sessions import OPEN_SESSION
@@ -59,7 +59,25 @@ def test_a_publish_with_a_late_reply_is_not_retried(trio: Trio) -> None:
     with pytest.raises(OperationTimeout, match="may have reached its subscribers") as caught:
         outcome.result()
     assert caught.value.maybe_applied
+    assert not is_after_leader_change(caught.value)
     assert attempts(client) == 1
+
+
+@pytest.mark.parametrize("has_changed_before", [False, True])
+def test_a_timeout_reports_only_a_leader_change_after_the_last_attempt(trio: Trio, has_changed_before: bool) -> None:
+    """In both cases, the leader is another one when the call ends than when it began."""
+    client, table = trio.connect(), trio.with_leaders(other_leader(trio))
+    trio.fate = lambda address, message: DROP if type(message) is Reply and not message.refusals else 0.001
+    if has_changed_before:
+        trio.become(table)
+    outcome = publish(client)
+    trio.run(0.05)
+    if not has_changed_before:
+        trio.become(table)
+    trio.run(6.0)
+    with pytest.raises(OperationTimeout, match="no reply within") as caught:
+        outcome.result()
+    assert is_after_leader_change(caught.value) != has_changed_before
 
 
 def test_a_publish_fails_soon_after_its_leader_has_failed(trio: Trio) -> None:
@@ -72,6 +90,7 @@ def test_a_publish_fails_soon_after_its_leader_has_failed(trio: Trio) -> None:
     trio.run(0.9)
     with pytest.raises(OperationTimeout, match="its leader was replaced") as caught:
         outcome.result()
+    assert is_after_leader_change(caught.value)
     assert caught.value.maybe_applied
     assert attempts(client) == 1
 
@@ -153,6 +172,7 @@ def test_another_leader_does_not_publish_it_again(trio: Trio, published: list[ob
     trio.become(trio.with_leaders(other_leader(trio)))
     trio.run(1.0 if is_known else 0.0)
     reconnect(trio, client)
-    with pytest.raises(OperationTimeout, match="may have reached its subscribers"):
+    with pytest.raises(OperationTimeout, match="may have reached its subscribers") as caught:
         outcome.result()
+    assert is_after_leader_change(caught.value)
     assert len(published) == 1
