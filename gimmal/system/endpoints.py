@@ -9,6 +9,14 @@ from typing import Any, Final, NamedTuple
 NO_ADDRESS: Final = (OSError, ValueError, OverflowError)
 """Raised by Python for unknown names, invalid ports and labels that are too long."""
 
+PROBE_AFTER_S: Final = 30
+PROBE_EVERY_S: Final = 10
+PROBES_MAX: Final = 3
+"""The TCP keepalive of nodes and gateways: when an idle connection is first probed, how often, and how many times.
+
+A NAT or a load balancer forgets a silent connection after minutes, but systems first probe after two hours by default.
+"""
+
 _LOOKUP_PAUSE_MIN_S: Final = 1.0
 _LOOKUP_PAUSE_MAX_S: Final = 30.0
 
@@ -62,6 +70,15 @@ def listen_on(address: str) -> socket.socket:
     host, _, port = address.rpartition(":")
     endpoint = numeric(bindable(address)) or Endpoint(socket.AF_INET, (host, int(port)))
     return socket.create_server(endpoint.address, family=endpoint.family, dualstack_ipv6=endpoint.address[0] == "::")
+
+
+def probe_idle_connections(listener: socket.socket) -> None:
+    """Turn on TCP keepalive for the connections that a socket will accept. They end if the other side has vanished."""
+    idle_option = getattr(socket, "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE")  # of macOS
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    listener.setsockopt(socket.IPPROTO_TCP, idle_option, PROBE_AFTER_S)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_EVERY_S)
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES_MAX)
 
 
 def unmapped(host: str) -> str:

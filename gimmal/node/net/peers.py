@@ -38,7 +38,16 @@ from gimmal.node.net.listeners import THREAD_FOR_BULK
 from gimmal.node.net.sockets import send_frame
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey
-from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up, lookup_pause_s, numeric
+from gimmal.system.endpoints import (
+    NO_ADDRESS,
+    PROBE_AFTER_S,
+    PROBE_EVERY_S,
+    PROBES_MAX,
+    Endpoint,
+    look_up,
+    lookup_pause_s,
+    numeric,
+)
 from gimmal.timing.backoff import backoff_s
 from gimmal.wire import limits
 from gimmal.wire.codec import UnsupportedVersion, is_error_of_other_version
@@ -203,9 +212,9 @@ class Link:
             (zmq.RECONNECT_IVL, _NEVER_MS),  # 0 would hide some failures
             (zmq.TCP_MAXRT, _UNACKNOWLEDGED_MS),
             (zmq.TCP_KEEPALIVE, 1),
-            (zmq.TCP_KEEPALIVE_IDLE, 30),
-            (zmq.TCP_KEEPALIVE_INTVL, 10),
-            (zmq.TCP_KEEPALIVE_CNT, 3),
+            (zmq.TCP_KEEPALIVE_IDLE, PROBE_AFTER_S),
+            (zmq.TCP_KEEPALIVE_INTVL, PROBE_EVERY_S),
+            (zmq.TCP_KEEPALIVE_CNT, PROBES_MAX),
             (zmq.SNDHWM, WAITING_FRAMES_MAX),
             (zmq.RCVHWM, 0),  # see gimmal.node.net.sockets; the first received frame closes the link
             (zmq.IPV6, 1),

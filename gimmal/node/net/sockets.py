@@ -23,7 +23,7 @@ import zmq.backend
 from gimmal.compilation import mypyc_attr
 from gimmal.node.net.handshake_log import FAILURES
 from gimmal.node.pubsub.routes import EFFORT_PER_TURN, NO_CONNECTION
-from gimmal.system.endpoints import unmapped
+from gimmal.system.endpoints import PROBE_AFTER_S, PROBE_EVERY_S, PROBES_MAX, unmapped
 from gimmal.system.posix import os, select
 from gimmal.wire import limits, topics
 
@@ -138,9 +138,9 @@ _OPTIONS: Final[Options] = {
     zmq.HANDSHAKE_IVL: limits.HANDSHAKE_TIMEOUT_S * 1_000,
     zmq.BACKLOG: 1_024,
     zmq.TCP_KEEPALIVE: 1,
-    zmq.TCP_KEEPALIVE_IDLE: 30,
-    zmq.TCP_KEEPALIVE_INTVL: 10,
-    zmq.TCP_KEEPALIVE_CNT: 3,
+    zmq.TCP_KEEPALIVE_IDLE: PROBE_AFTER_S,
+    zmq.TCP_KEEPALIVE_INTVL: PROBE_EVERY_S,
+    zmq.TCP_KEEPALIVE_CNT: PROBES_MAX,
     zmq.RCVHWM: 0,
     zmq.IPV6: 1,
 }
