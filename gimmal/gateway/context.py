@@ -230,8 +230,7 @@ class CommandContext:
             if self._published_bytes > REQUEST_BYTES_MAX:
                 raise TooManyBytes(f"a script may publish at most {REQUEST_BYTES_MAX >> 20} MiB")
             self._publications.append(outcome)
-            count: int = await self.connection.run(self.commands.one((PUBLISH, outcome.channel, ())))
-            return count
+            return await self._broadcast(outcome.channel, ())  # without a message, it only counts the subscriptions
         if not isinstance(outcome, Writes):
             return outcome
         self.written += outcome.commands
@@ -337,16 +336,35 @@ class CommandContext:
                 raise Unsupported(f"ERR a part of the command may be applied: {error}", kind="in part") from None
 
     async def _publish(self, publication: Publication) -> Reply:
-        """Send a message once. As with a failover of Redis, it may be lost without an error for the publisher."""
+        """Send a message, and return the number of subscriptions or an error."""
         try:
-            return await self.connection.db.publish(publication.channel, publication.message)
+            return await self._broadcast(publication.channel, (self.values.encode(publication.message),))
         except errors.GimmalError as error:
-            is_lost = isinstance(error, errors.OperationTimeout) and error.maybe_applied
-            if is_lost or not self.is_plain:  # a script never sees this error
+            is_unknown = isinstance(error, errors.OperationTimeout) and error.maybe_applied
+            if is_unknown or not self.is_plain:  # a script never sees this error
                 logger.warning("message may be lost: %s", escaped(str(error)))
-            if is_lost:
-                return 0
             return error_reply(error, may_retry=self.is_plain)  # the rest of a block is applied
+
+    async def _broadcast(self, channel: bytes, payloads: tuple[bytes, ...]) -> int:
+        """Publish, and do so once more if the leader was replaced before it replied. Return the subscriptions.
+
+        Subscribers stay connected through a failover, so they would never learn of a lost message. A leader that is
+        only slow still has the message, so a timeout is no reason to repeat it.
+        """
+
+        def new_call() -> Call[int]:
+            return self.commands.one((PUBLISH, channel, payloads))
+
+        try:
+            return await self.connection.run(new_call())
+        except errors.OperationTimeout as first_error:
+            if not errors.is_after_leader_change(first_error):
+                raise
+            try:
+                return await self.connection.run(new_call())
+            except errors.GimmalError as error:  # it may say that nothing was sent, which is not true of both attempts
+                text = f"{first_error}. The second attempt has failed too: {errors.without_advice(error)}"
+                raise errors.OperationTimeout(text, maybe_applied=True) from None
 
 
 def _added_kind(command: Command) -> int | None:

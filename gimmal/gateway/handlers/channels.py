@@ -3,7 +3,8 @@
 Each subscription of a connection is one of the gimmal client, with a task that forwards its messages.
 
 The protocol has no event for missed messages: Redis only loses them with the connection. So a `Gap` closes it.
-An ordinary failover does not: it rarely loses a message, and a client would miss many while it reconnects.
+An ordinary failover does not, because a client would miss many messages while it reconnects. Instead, the gateway of
+the publisher repeats a message that the failed leader has not confirmed: see `CommandContext._broadcast`.
 """
 
 import asyncio

@@ -1,0 +1,91 @@
+"""When the gateway publishes a message a second time, and what it replies if the outcome stays unknown."""
+
+import asyncio
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from gimmal.errors import GimmalError, NoRoute, OperationTimeout, mark_leader_change
+from gimmal.gateway.connection import Connection
+from gimmal.gateway.context import CommandContext
+from gimmal.gateway.outcomes import Publication
+from gimmal.gateway.resp import encode
+from gimmal.testing import LocalCluster
+from tests.contrib.gateway.gateway_process import gateway
+from tests.contrib.gateway.talking import connect
+
+pytestmark = pytest.mark.slow
+
+TIMEOUT = OperationTimeout("no reply", maybe_applied=True)
+FAILOVER = OperationTimeout("its leader was replaced", maybe_applied=True)
+mark_leader_change(FAILOVER)
+NOT_SENT = NoRoute("nothing was sent")
+
+
+@pytest.mark.parametrize(
+    ("attempts", "reply"),
+    [
+        ([2], b":2"),
+        ([FAILOVER, 2], b":2"),
+        ([TIMEOUT], b"-ERR OperationTimeout"),
+        ([NOT_SENT], b"-TRYAGAIN"),
+        ([FAILOVER, FAILOVER], b"-ERR OperationTimeout"),
+        ([FAILOVER, NOT_SENT], b"-ERR OperationTimeout"),
+    ],
+)
+def test_only_a_failover_repeats_a_message_and_only_once(attempts: list[int | GimmalError], reply: bytes) -> None:
+    """`attempts` has the outcome of each call that the gateway has to make."""
+    remaining = attempts.copy()
+
+    async def run(call: object) -> int:
+        if isinstance(outcome := remaining.pop(0), GimmalError):
+            raise outcome
+        return outcome
+
+    low_level = SimpleNamespace(commands=SimpleNamespace(one=tuple), values=SimpleNamespace(encode=bytes))
+    connection = SimpleNamespace(run=run, shared=SimpleNamespace(low_level=low_level), protocol=2, database_number=0)
+    context = CommandContext(cast(Connection, connection), is_plain=True, watched={})
+    assert encode(asyncio.run(context._publish(Publication(b"bus", b"hello"))), 2).startswith(reply)
+    assert not remaining
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(3, partitions=4, network_faults=False) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def port(cluster: LocalCluster) -> Iterator[int]:
+    with gateway(cluster.seeds) as port:
+        yield port
+
+
+def _next_number(subscriber: Any) -> int:
+    message = subscriber.get_message(timeout=60)
+    assert message is not None, "a message is lost"
+    return int(message["data"])
+
+
+@pytest.mark.parametrize(("fault", "is_script"), [("pause", False), ("kill", False), ("pause", True)])
+def test_a_failover_loses_no_message_and_keeps_the_order(
+    cluster: LocalCluster, port: int, fault: str, is_script: bool
+) -> None:
+    with connect(port) as client, client.pubsub() as subscriber:
+        subscriber.subscribe("bus")
+        assert subscriber.get_message(timeout=60)["type"] == "subscribe"
+        client.publish("bus", 0)
+        assert _next_number(subscriber) == 0
+        getattr(cluster, fault)(leader := cluster.leader_of("bus"))
+        pipeline = client.pipeline(transaction=False)
+        for number in (1, 2, 3):
+            if is_script:
+                pipeline.eval("return redis.call('publish', 'bus', ARGV[1])", 0, number)
+            else:
+                pipeline.publish("bus", number)
+        assert pipeline.execute() == [1, 1, 1]
+        assert [_next_number(subscriber) for _ in range(3)] == [1, 2, 3]
+    cluster.restart(leader)
+    cluster.wait_healthy()
