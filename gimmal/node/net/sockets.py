@@ -104,6 +104,9 @@ _RECEIVE_FRAMES_MAX: Final = 256
 _RECEIVE_BYTES_MAX: Final = 128 * 1024
 """To process 128 KiB of small values takes up to 10 ms. Replies and heartbeats leave at the end of the turn."""
 
+SKIPPED_FRAMES_MAX: Final = 4_096
+"""Further frames of a malformed message that one turn drops, in about 2 ms. libzmq accepts any number of them."""
+
 _FEW_FRAMES: Final = 4
 """To ask a socket so many times whether it has more costs as much as the exception of one that is empty."""
 
@@ -270,6 +273,7 @@ class ClientSocket(BoundSocket):
         socket.setsockopt(zmq.ROUTER_RAW, 1)
         super()._use(socket)
         self._receive_peer: Callable[[], bytes] = partial(socket.recv, _NOBLOCK)
+        self._skipped_peer = b""  # if not empty, the next frame of the socket is the rest of a message of this peer
 
     def _unbind(self) -> zmq.Socket[bytes]:
         """Return a new socket. ROUTER_RAW cannot be undone, and a bind with it would skip the handshake."""
@@ -280,9 +284,12 @@ class ClientSocket(BoundSocket):
     def receive(self, count_max: int = _RECEIVE_FRAMES_MAX) -> tuple[list[tuple[bytes, bytes | None]], bool]:
         """Return (peer, frame) pairs, and whether a limit was reached before the socket was found empty.
 
-        A frame of None stands for a message of more than one frame.
+        A frame of None stands for a message of more than one frame. It may take further calls to drop all of them.
         """
         received: list[tuple[bytes, bytes | None]] = []
+        if self._skipped_peer:
+            self._skip_frames(self._skipped_peer)
+            return received, True
         receive_peer, receive, get = self._receive_peer, self._socket.recv, self._socket.getsockopt
         read, discarded = self.connections.read_bytes_by_peer, self.connections.discarded
         size_bytes = 0
@@ -290,17 +297,20 @@ class ClientSocket(BoundSocket):
             for _ in range(count_max):
                 peer = receive_peer()
                 if peer in discarded:
-                    while get(_RCVMORE):
-                        receive(_NOBLOCK, copy=False)
+                    receive(_NOBLOCK, copy=False)
+                    if get(_RCVMORE):
+                        self._skip_frames(peer)
+                        break
                     continue
                 # A ROUTER always has a frame behind the identity.
-                frame: bytes | None = receive(_NOBLOCK) if peer in read else self._receive_first(peer)
-                frame_bytes = len(frame or b"") + _FRAMING_BYTES
-                while get(_RCVMORE):
-                    frame_bytes += len(receive(_NOBLOCK)) + _FRAMING_BYTES
-                    frame = None
+                frame: bytes = receive(_NOBLOCK) if peer in read else self._receive_first(peer)
+                frame_bytes = len(frame) + _FRAMING_BYTES
                 if peer in read:
                     read[peer] += frame_bytes
+                if get(_RCVMORE):
+                    received.append((peer, None))
+                    self._skip_frames(peer)
+                    break
                 received.append((peer, frame))
                 size_bytes += frame_bytes
                 if size_bytes >= _RECEIVE_BYTES_MAX or count_max == 1:
@@ -311,6 +321,19 @@ class ClientSocket(BoundSocket):
             discarded.clear()
             return received, False
         return received, True
+
+    def _skip_frames(self, peer: bytes) -> None:
+        """Drop further frames of the present message. If it has too many for one turn, the next `receive` continues."""
+        size_bytes = 0
+        self._skipped_peer = peer
+        for _ in range(SKIPPED_FRAMES_MAX):
+            frame = self._socket.recv(_NOBLOCK, copy=False)
+            size_bytes += len(frame) + _FRAMING_BYTES
+            if not frame.more:
+                self._skipped_peer = b""
+                break
+        if peer in self.connections.read_bytes_by_peer and peer not in self.connections.discarded:
+            self.connections.read_bytes_by_peer[peer] += size_bytes
 
     def _receive_first(self, peer: bytes) -> bytes:
         """Receive the first frame of a peer, and with it the descriptor of its connection."""

@@ -13,7 +13,7 @@ import zmq
 from gimmal.node.net.accepted import AcceptedConnection, DescriptorView
 from gimmal.node.net.authenticator import Authenticator
 from gimmal.node.net.connections import Connection, Connections
-from gimmal.node.net.sockets import BoundSocket, ClientSocket, SubscriberSocket
+from gimmal.node.net.sockets import SKIPPED_FRAMES_MAX, BoundSocket, ClientSocket, SubscriberSocket
 from gimmal.security.curve import CLIENTS, connecting_options, listening_options
 from gimmal.security.key_pairs import ClusterKey, KeyPair
 from gimmal.system.calls import read_traffic
@@ -158,6 +158,33 @@ def test_read_bytes_are_counted_and_discarded_messages_are_not_returned() -> Non
             bound.connections.discard_input(descriptor)
         bound.receive()
         assert not bound.connections.discarded
+
+
+@pytest.mark.parametrize("is_discarded", [False, True])
+def test_a_message_of_many_frames_takes_several_turns(is_discarded: bool) -> None:
+    """In one turn, a few megabytes of empty frames would take so long that the node is fenced."""
+    with (
+        zmq.Context() as context,
+        closing(ClientSocket(context, "127.0.0.1:0")) as bound,
+        context.socket(zmq.DEALER) as hostile,
+        context.socket(zmq.DEALER) as other,
+    ):
+        hostile.connect(f"tcp://127.0.0.1:{bound.port}")
+        hostile.send(b"first")
+        assert bound._socket.poll(LONG_MS)
+        (((peer, _),), _) = bound.receive()
+        if is_discarded:
+            bound.connections.discarded.add(peer)
+        hostile.send_multipart([b""] * (2 * SKIPPED_FRAMES_MAX + 2))
+        assert bound._socket.poll(LONG_MS)
+        assert bound.receive() == ([] if is_discarded else [(peer, None)], True)
+        other.connect(f"tcp://127.0.0.1:{bound.port}")
+        other.send(b"next")
+        for _ in range(2):
+            assert bound.has_more()
+            assert bound.receive() == ([], True)
+        assert bound._socket.poll(LONG_MS)
+        assert [frame for _, frame in bound.receive()[0]] == [b"next"]
 
 
 def test_a_long_handshake_ends_although_the_loop_has_not_seen_its_connection() -> None:
