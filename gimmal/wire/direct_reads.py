@@ -21,6 +21,7 @@ from gimmal.errors import RemoteProtocolError
 from gimmal.types import Command
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.commands import COMMANDS, is_request
+from gimmal.wire.items import CLIENT_LISTS_MAX, has_more_items
 
 DirectRead: TypeAlias = tuple[int, int, int, Command]
 """(version of the client's cluster table, partition, leader epoch, command)."""
@@ -68,6 +69,9 @@ def decode_read(body: bytes) -> DirectRead | None:
     Raises:
         RemoteProtocolError: the body is not msgpack.
     """
+    size_bytes = len(body)
+    if size_bytes > CLIENT_LISTS_MAX and has_more_items(body, size_bytes, 0, CLIENT_LISTS_MAX):
+        raise RemoteProtocolError("malformed read: its arrays declare more items than the frame has bytes")
     fields: Any = unpack_tree(body)
     try:
         table_version, partition, epoch, command = fields

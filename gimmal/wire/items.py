@@ -9,6 +9,10 @@ from typing import Final
 _DECLARED_MAX: Final = 16 * 1024 * 1024
 """Items for which msgpack may allocate memory before it reads them: it trusts the declared length of each list."""
 
+CLIENT_LISTS_MAX: Final = 64
+"""Long lists for which msgpack may allocate memory unchecked in a frame of a client. Each may declare as many items as
+the frame has bytes. A turn of a node decodes many small frames, so their time has to be in proportion to their size."""
+
 _LIST_16: Final = b"\xdc"
 _LIST_32: Final = b"\xdd"
 _SEARCHES_MAX: Final = 512
@@ -35,13 +39,14 @@ _LONG_FORM_MIN: Final = 16
 """Long forms are slow to read. Encoders use none for a smaller length, so such an object counts as so many items."""
 
 
-def has_more_items(data: bytes, max_count: int, start: int = 0) -> bool:
+def has_more_items(data: bytes, max_count: int, start: int = 0, lists_max: int = _DECLARED_MAX) -> bool:
     """Return whether the lists and maps of a msgpack object have or declare more than `max_count` items.
 
     It reads at most two markers for each permitted item, whatever the size of the data, and none after the object.
+    It may miss false lengths in small data that has at most `lists_max` long lists.
     """
     end = len(data)
-    if end <= max_count and not _has_more_long_lists(data, _DECLARED_MAX // max(end, 1)):
+    if end <= max_count and not _has_more_long_lists(data, min(lists_max, _DECLARED_MAX // (end or 1))):
         return False  # an item takes at least one byte
     try:
         return _count_items(data, start, max_count) > max_count

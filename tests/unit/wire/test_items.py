@@ -12,10 +12,14 @@ from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.pubsub.inbox import ChannelMessage, Gap, Inbox, take_event
 from gimmal.client.values import Values
-from gimmal.errors import CommandError, OperationTimeout, TooLarge
+from gimmal.errors import CommandError, OperationTimeout, RemoteProtocolError, TooLarge
+from gimmal.store.keys import GET
 from gimmal.wire import items
+from gimmal.wire.codec import decode, encode, pack_tree
+from gimmal.wire.direct_reads import REQUEST_BYTES_MAX, decode_read
 from gimmal.wire.items import has_more_items
 from gimmal.wire.limits import VALUE_BYTES_MAX, VALUE_ITEMS_MAX
+from gimmal.wire.messages import Request
 from tests.slow import slow_after
 
 LENGTHS = (0, 1, 2, 15, 16, 31, 32, 33, 255, 256)
@@ -193,3 +197,18 @@ def test_markers_of_long_lists_are_counted_exactly(most: int) -> None:
     assert not items._has_more_long_lists(data, most)
     assert items._has_more_long_lists(b"\xdc" + data, most)
     assert items._has_more_long_lists(data + b"\xdd", most)
+
+
+@pytest.mark.parametrize("size_bytes", [1_000, REQUEST_BYTES_MAX, 16_000])
+def test_small_frames_of_clients_are_checked_before_msgpack_allocates_their_lists(size_bytes: int) -> None:
+    """Each nested list declares nearly as many items as the frame has bytes. For 4 KiB, msgpack would take 32 MB."""
+    bomb = ((b"\xdc" + (size_bytes - 1).to_bytes(2, "big")) * 300).ljust(size_bytes, b"\0")
+    with pytest.raises(RemoteProtocolError, match="declare more items"):
+        decode(encode(Request(bytes(16), 0, 0, 0, 0, 0, ()))[:2] + bomb)
+    with pytest.raises(RemoteProtocolError, match="declare more items"):
+        decode_read(bomb)
+
+
+def test_a_key_of_a_direct_read_may_look_like_long_lists() -> None:
+    read = 1, 0, 1, (GET, b"\xdc" * 500)
+    assert decode_read(pack_tree(read)) == read
