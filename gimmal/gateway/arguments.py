@@ -23,7 +23,8 @@ TTL_MAX_S: Final = limits.TTL_MS_MAX / 1000
 """Longer times to live are cut to this. Programs use them to say "never"."""
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
-_SCORE: Final = re.compile(rb"[-+]?((?P<digits>(\d+(\.\d*)?|\.\d+)(e[-+]?\d+)?)|inf|infinity)", re.IGNORECASE)
+# An argument can have millions of digits. `++` and `*+` keep a failed match from going back through all of them.
+_SCORE: Final = re.compile(rb"[-+]?((?P<digits>(\d++(\.\d*+)?|\.\d++)(e[-+]?\d++)?)|inf|infinity)", re.IGNORECASE)
 _DECIMAL: Final = re.compile(rb"[-+]?(\d{1,400}(\.\d{0,400})?|\.\d{1,400})([eE][-+]?\d{1,3})?")
 _DECIMALS: Final = decimal.Context(prec=19, Emin=-308, Emax=308, traps=[])
 _NOT_A_FLOAT: Final = "ERR value is not a valid float"

@@ -25,6 +25,7 @@ logger = logging.getLogger("gimmal.node")
 CONNECTIONS_MAX: Final = 128
 CONNECTION_S: Final = 15.0
 HEAD_BYTES_MAX: Final = 16_384
+HEADERS_MAX: Final = 100  # one turn of a node may have to parse those of all connections
 BODY_BYTES_MAX: Final = 4_096
 _ACCEPT_AGAIN_S: Final = 0.1
 
@@ -146,6 +147,9 @@ async def _read_request(connection: socket.socket) -> Request:
             raise HttpError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, text)
         data += await _receive(connection, HEAD_BYTES_MAX - len(data))
     head, _, body = data.partition(b"\r\n\r\n")
+    if head.count(b"\r\n") > HEADERS_MAX:
+        text = f"cannot read the request: it has more than {HEADERS_MAX} headers"
+        raise HttpError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, text)
     first, *lines = head.decode("latin-1").split("\r\n")
     headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
     start = _REQUEST_LINE.fullmatch(first)

@@ -54,6 +54,8 @@ def test_the_limit_applies_to_each_request() -> None:
         (b"*1\r\n:1\r\n", "and a length"),
         (b"*1\r\n$" + b"1" * 11 + b"\r\n", "and a length"),
         (b"*1\r\n" + b"$" * 70_000, "too long"),
+        (b"a" * _BYTES_MAX, "too long"),
+        (b"a " * 20 + b'"unbalanced\r\n', "exceeds"),  # the rest of the line is not parsed
         (b"POST / HTTP/1.1\r\nflushall\r\n", "HTTP"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

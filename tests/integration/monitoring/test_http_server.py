@@ -11,7 +11,7 @@ import pytest
 
 from gimmal.errors import ConfigError
 from gimmal.monitoring import http_server
-from gimmal.monitoring.http_server import CONNECTIONS_MAX, HEAD_BYTES_MAX, Request, Response, listen, serve
+from gimmal.monitoring.http_server import CONNECTIONS_MAX, HEAD_BYTES_MAX, HEADERS_MAX, Request, Response, listen, serve
 
 T = TypeVar("T")
 GET = b"GET /?query HTTP/1.1\r\n\r\n"
@@ -61,6 +61,7 @@ def exchange(port: int, data: bytes) -> bytes:
         (POST % b"Transfer-Encoding: chunked", 400),
         (POST % b"Content-Length: 1000000000", 413),
         (b"x" * HEAD_BYTES_MAX, 431),
+        (b"GET / HTTP/1.1\r\n" + b"a:\r\n" * (HEADERS_MAX + 1) + b"\r\n", 431),
         (b"GET /bug HTTP/1.1\r\n\r\n", 500),
     ],
     ids=lambda value: repr(value)[:45],
