@@ -1,8 +1,8 @@
 """The read port of a node: its tickets and connections. `gimmal.wire.direct_reads` has the protocol.
 
-Everything runs in the thread of the event loop, and nothing blocks. A connection gets one read or one step of its
-handshake at a time, so none can keep the loop busy. The node queues no reply: if the kernel does not take one, the
-client has not read the earlier ones, and loses its connection.
+Everything runs in the thread of the event loop, and nothing blocks. In each turn, the node takes at most the bytes of
+one request from a connection, also within TLS, so none can keep the loop busy. The node queues no reply: if the kernel
+does not take one, the client has not read the earlier ones, and loses its connection.
 
 A connection is *new* until it has shown a ticket. New ones are few and short-lived, and get a few reads and no reply.
 Accepting and reading them shares a small part of the processor time, because a stranger can make a handshake of TLS
@@ -55,7 +55,7 @@ class _Holder:
 class _Connection:
     """One accepted socket. `holder` is None while it is new."""
 
-    def __init__(self, accepted: socket.socket) -> None:
+    def __init__(self, accepted: socket.socket | tls.AcceptedSocket) -> None:
         self.socket = accepted
         self.holder: _Holder | None = None
         self.received = b""
@@ -213,14 +213,12 @@ class ReadPort:
             accepted.settimeout(0.0)
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             accepted.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * RESULT_BYTES_MAX)  # room for any one reply
-            if self._tls is not None:  # each `recv` continues the handshake
-                accepted = self._tls.wrap_socket(accepted, server_side=True, do_handshake_on_connect=False)
+            connection = _Connection(accepted if self._tls is None else tls.AcceptedSocket(self._tls, accepted))
         except OSError:
             accepted.close()
             return
         if len(self._new) >= NEW_MAX:
             self._end(next(iter(self._new)))
-        connection = _Connection(accepted)
         self._new[connection] = None
         self._loop.add_reader(accepted.fileno(), self._on_readable, connection)
 

@@ -15,14 +15,14 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
 from gimmal.admin.requests import ask_status
 from gimmal.client.net import direct_reads
 from gimmal.errors import GimmalError, PermissionDenied
-from gimmal.node.net.read_port import NEW_MAX, NEW_READS_MAX
+from gimmal.node.net.read_port import IDLE_FOR_S, NEW_MAX, NEW_READS_MAX
 from gimmal.security import tls
 from gimmal.system.calls import raise_descriptor_limit
 from gimmal.system.endpoints import Endpoint
@@ -220,6 +220,102 @@ def test_a_handshake_may_not_trickle_in(cluster: LocalCluster, ticket: Ticket) -
                 connection.sendall(b"x")
             admitted(cluster, ticket).close()  # meanwhile the node has read that byte
         assert _count_ended([connection]) == 1
+
+
+def _long_hello(byte_count: int) -> bytes:
+    """Return the start of a ClientHello with one byte in each record, and as many empty records as OpenSSL accepts."""
+
+    def record(body: bytes) -> bytes:
+        return b"\x16\x03\x01" + len(body).to_bytes(2) + body
+
+    return record(b"\x01" + (130_000).to_bytes(3) + bytes(60)) + (record(b"") * 31 + record(b"\0")) * byte_count
+
+
+@with_keys
+def test_the_node_does_not_read_a_long_handshake_of_tiny_records(cluster: LocalCluster, ticket: Ticket) -> None:
+    """These 21 MB exceed the buffers of the kernel. OpenSSL would read them in one call, which takes seconds."""
+    with connect(cluster) as connection, pytest.raises(ConnectionError):
+        connection.sendall(_long_hello(129_000))
+
+
+@with_keys
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_a_request_may_not_consist_of_many_records(cluster: LocalCluster, ticket: Ticket, is_complete: bool) -> None:
+    """Records with one byte of data stand for key updates and empty records, which Python cannot send."""
+    request = request_for(cluster, "page:1" * 10) if is_complete else framed(bytes(REQUEST_BYTES_MAX))[:1_000]
+    with admitted(cluster, ticket) as connection:
+        with suppress(OSError):  # the node may be faster
+            for byte in request:
+                connection.sendall(bytes([byte]))
+        assert select.select([connection], [], [], IDLE_FOR_S / 2)[0], "it closes without waiting for the idle limit"
+        with suppress(ConnectionError, ssl.SSLEOFError):
+            assert connection.recv(100) == b""
+
+
+class Pair:
+    """The node's end of an encrypted connection, and a client that decides when its records are sent."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self.raw, self.accepted = map(stack.enter_context, socket.socketpair())
+        self.accepted.settimeout(0.0)
+        self.node = tls.AcceptedSocket(tls.server_context(lambda name: bytes(32)), self.accepted)
+        context: Any = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.set_psk_client_callback(lambda hint: ("name", bytes(32)))
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._client = context.wrap_bio(self._incoming, self._outgoing)
+
+    def shake_hands(self) -> None:
+        with pytest.raises(ssl.SSLWantReadError):
+            self._client.do_handshake()
+        self.send()
+        with pytest.raises(tls.WOULD_BLOCK):
+            self.node.recv(REQUEST_BYTES_MAX)
+        self._incoming.write(self.raw.recv(65_536))
+        self._client.do_handshake()
+        self.send(b"ticket")
+        assert self.node.recv(REQUEST_BYTES_MAX) == b"ticket"
+        self.node.sendall(b"proof")
+
+    def send(self, *records: bytes) -> None:
+        for record in records:
+            self._client.write(record)
+        self.raw.sendall(self._outgoing.read())
+
+
+@pytest.fixture
+def pair() -> Iterator[Pair]:
+    with ExitStack() as stack:
+        yield Pair(stack)
+
+
+@needs_psk
+def test_a_step_of_the_handshake_gets_only_the_bytes_that_the_node_allows(pair: Pair) -> None:
+    pair.raw.sendall(hello := _long_hello(20))
+    with pytest.raises(tls.WOULD_BLOCK):
+        pair.node.recv(1_000)
+    assert pair.accepted.recv(len(hello)) == hello[1_000:]
+
+
+@needs_psk
+def test_no_data_stays_behind_in_openssl(pair: Pair) -> None:
+    """The socket would not become readable for it. The overhead of earlier requests does not count for later ones."""
+    pair.shake_hands()
+    for _ in range(tls.OVERHEAD_BYTES_MAX):
+        pair.send(b"length", b" and body")
+        assert pair.node.recv(REQUEST_BYTES_MAX) == b"length and body"
+        pair.node.sendall(b"reply")
+        pair.raw.recv(1_000)
+
+
+@needs_psk
+def test_the_longest_request_takes_two_steps(pair: Pair) -> None:
+    pair.shake_hands()
+    pair.send(request := framed(bytes(REQUEST_BYTES_MAX)))
+    with pytest.raises(tls.WOULD_BLOCK):
+        pair.node.recv(len(request) + 1)
+    assert pair.node.recv(len(request) + 1) == request
+    pair.node.sendall(b"reply")
 
 
 def test_a_capture_has_keys_and_values_only_without_encryption(cluster: LocalCluster) -> None:
