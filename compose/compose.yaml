@@ -22,7 +22,7 @@ x-node: &node
   <<: *container
   restart: unless-stopped
   stop_grace_period: 10s
-  mem_limit: ${NODE_MEMORY_LIMIT:-2g}
+  mem_limit: ${NODE_MEMORY_LIMIT:-3g}
   cpus: ${NODE_CPU_LIMIT:-0}
   # Compose does not restart an unhealthy container, so this check also fails without a majority.
   healthcheck:
@@ -41,7 +41,7 @@ x-settings: &settings
   GIMMAL_DATA_DIR: /data
   GIMMAL_CLUSTER_KEY_FILE: /etc/gimmal/cluster.key
   GIMMAL_ACCESS_FILE: /etc/gimmal/access.toml
-  # Half of mem_limit: a full node refuses writes before the kernel kills it.
+  # A third of mem_limit: a full node refuses writes before the kernel kills it.
   GIMMAL_MAX_MEMORY: ${GIMMAL_MAX_MEMORY:-1gb}
   # Default seeds of the `gimmal` command inside a container.
   GIMMAL_URL: node1,node2,node3

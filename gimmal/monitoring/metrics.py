@@ -52,6 +52,10 @@ _FROM_STATUS: Final = {
     "queue_bytes": ("memory_queues_bytes", "The part of the memory with queues, transactions and write sessions."),
     "kept_percent": ("memory_kept_percent", "How much of its closest limit the node cannot evict; 0 without a limit."),
     "max_memory": ("memory_limit_bytes", "The setting max_memory."),
+    "process_limit_bytes": (
+        "process_limit_bytes",
+        "The memory that the process may take: that of its container, else three times max_memory, or the machine's.",
+    ),
     "missing_files": ("files_missing", "1 if files were deleted from the data directory of the running node."),
     "disk_bytes": ("disk_bytes", "Size of the stored replicas."),
     "disk_free_bytes": ("disk_free_bytes", "Free space for the data directory."),
@@ -141,6 +145,9 @@ def _status(core: NodeCore, config: NodeConfig) -> Iterator[str]:
     for key, (name, text) in _FROM_STATUS.items():
         if (value := values.get(key)) is not None:
             yield _family(name, text, [("", int(value))])
+    if "resident_bytes" in status:  # without the prefix, because dashboards know this name from other programs
+        name = "process_resident_memory_bytes"
+        yield f"# HELP {name} Resident memory of the process.\n# TYPE {name} gauge\n{name} {status['resident_bytes']}\n"
     latency_s = int(status["latency_us"]) / 1e6
     yield _family("node_latency_seconds", "How long a write waits for the node; 0 if not measured.", [("", latency_s)])
 

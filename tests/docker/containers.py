@@ -13,7 +13,7 @@ class HarshCluster(ContainerCluster):
     """The constructor returns when all replicas are in sync.
 
     `small_disk` names a node whose journal is on a disk in memory, and its mount options. With `max_memory_mib`, each
-    container is limited to twice that much, without swap.
+    container is limited to twice that much, without swap. That is tighter than the guide asks for.
     """
 
     def __init__(

@@ -3,6 +3,7 @@
 `tests/kubernetes` runs it.
 """
 
+import copy
 import functools
 import os
 import re
@@ -18,6 +19,7 @@ import yaml
 
 import gimmal
 from gimmal.node.config import NodeConfig, load_config
+from gimmal.system.memory import PROCESS_FACTOR
 from tests.doc_pages import ROOT, Command, complaint_about
 from tests.kubernetes.namespace import CHART, GUIDE
 
@@ -30,10 +32,10 @@ EVERYTHING = (
 )
 
 
-def helm(*arguments: str) -> subprocess.CompletedProcess[str]:
+def helm(*arguments: str, chart: Path = CHART) -> subprocess.CompletedProcess[str]:
     if shutil.which("helm") is None:
         pytest.skip("helm is not installed: micromamba install -c conda-forge kubernetes-helm")
-    command = "helm", *arguments, str(CHART), "--namespace=db", f"--kube-version={OLDEST_KUBERNETES}.0"
+    command = "helm", *arguments, str(chart), "--namespace=db", f"--kube-version={OLDEST_KUBERNETES}.0"
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
@@ -67,6 +69,22 @@ def settings_of(resources: dict[str, Any], address: str = "10.0.0.5") -> NodeCon
             case _:
                 environment[variable["name"]] = variable["value"]
     return load_config({}, environment)
+
+
+@pytest.mark.parametrize(
+    ("limit", "max_memory"), [("2Gi", "1024mb"), ("2560Mi", "1024mb"), ("6Gi", "2048mb"), ("1536Mi", "512mb")]
+)
+def test_an_upgrade_lowers_max_memory_only_with_the_limit(limit: str, max_memory: str, tmp_path: Path) -> None:
+    """The running nodes have half of 2Gi, as the chart of 0.7.0 set it. A copy of the chart finds them in a file."""
+    running = copy.deepcopy(rendered("resources.limits.memory=3Gi")["StatefulSet/store"])
+    container_of({"StatefulSet/store": running})["resources"]["limits"]["memory"] = "2Gi"
+    chart = shutil.copytree(CHART, tmp_path / "gimmal")
+    (chart / "running.yaml").write_text(yaml.safe_dump(running))
+    template = chart / "templates" / "_settings.tpl"
+    lookup = 'lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name'
+    template.write_text(template.read_text().replace(lookup, '.Files.Get "running.yaml" | fromYaml'))
+    done = helm("template", "store", f"--set=image=gimmal:test,resources.limits.memory={limit}", chart=chart)
+    assert f"{{name: GIMMAL_MAX_MEMORY, value: {max_memory}}}" in done.stdout, done.stderr
 
 
 def test_the_chart_passes_lint() -> None:
@@ -116,7 +134,7 @@ def test_a_node_has_the_name_and_address_of_its_pod(address: str, advertised: st
 
 def test_the_values_become_settings() -> None:
     config = settings_of(rendered('resources.limits.memory="3Gi",settings.max_entries=2000000', "--set-json"))
-    assert (config.max_memory, config.max_entries) == (3 * 2**29, 2_000_000)
+    assert (config.max_memory, config.max_entries) == (3 * 2**30 // PROCESS_FACTOR, 2_000_000)
 
 
 def test_a_node_has_credentials_that_kubernetes_updates() -> None:

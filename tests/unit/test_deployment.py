@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from gimmal.node.config import NodeConfig, load_config
+from gimmal.system.memory import PROCESS_FACTOR
 
 pytestmark = pytest.mark.slow
 
@@ -59,7 +60,7 @@ def test_a_node_of_compose_has_keys_and_a_memory_limit(name: str) -> None:
     for file in (config.cluster_key_file, config.access_file):
         assert file is not None
         assert f"./secrets/nodes:{file.parent}:ro" in service["volumes"]
-    assert (service["mem_limit"], config.max_memory) == ("2g", 2**30)
+    assert (service["mem_limit"], config.max_memory) == (f"{PROCESS_FACTOR}g", 2**30)
 
 
 def test_only_a_check_that_restarts_no_container_needs_a_majority() -> None:

@@ -152,6 +152,17 @@ groups:
           summary: "Queues and kept keys take {{ $value }} % of the memory limit of {{ $labels.instance }}."
           description: "Run gimmal status, and see docs/how-to/memory.md: start workers, mark keys as cache, or raise the limit."
 
+      # The process can be much larger than the data that max_memory counts. Backups begin to fail at about 90 %.
+      - alert: GimmalProcessNearMemoryLimit
+        expr: process_resident_memory_bytes / gimmal_process_limit_bytes >= 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The process of {{ $labels.instance }} takes {{ $value | humanizePercentage }} of the memory that it may use."
+          description: >-
+            Give each node three times its max_memory, or lower max_memory, and restart the nodes one at a time.
+            See docs/how-to/memory.md#watch-the-process.
+
       # A rewrite of the log needs room for a second copy.
       - alert: GimmalDiskNearlyFull
         expr: gimmal_disk_free_bytes < gimmal_disk_bytes + 512 * 1024 * 1024

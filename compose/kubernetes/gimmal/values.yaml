@@ -8,12 +8,12 @@ imagePullSecrets: [] # such as [{name: registry}]
 # At least 3. Before you lower it, drain the nodes with the highest numbers.
 nodes: 3
 
-# For each node. Its max_memory is half of the memory limit, which is also its request unless you set one.
+# For each node. Its max_memory is a third of the memory limit, which is also its request unless you set one.
 resources:
   requests:
     cpu: 200m # fits a small machine; a busy node needs 1
   limits:
-    memory: 1Gi # a whole number of Mi or Gi
+    memory: 1536Mi # a whole number of Mi or Gi
 
 # The volume of each node. Kubernetes refuses to change these values after the installation.
 storage:

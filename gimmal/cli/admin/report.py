@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 _CLIENT_MEMORY: Final = ("unread_bytes", "consume_bytes", "delayed_bytes", "subscription_bytes", "backlog_bytes")
 _MEMORY: Final = ("max_memory_bytes", "cache_bytes", "kept_key_bytes", "queue_bytes", "kept_percent")
+_PROCESS: Final = ("resident_bytes", "process_limit_bytes", "process_limit_kind")
 _TRANSACTIONS: Final = ("transactions_prepared", "transactions_oldest_s")
 _STORAGE: Final = ("storage", "fsync", "disk_bytes", "disk_free_bytes", "disk_write_us", "disk_write_us_max")
 
@@ -117,7 +118,7 @@ class NodeReport:
             "max_feature_level": row.max_feature_level if row else None,
             **{name: self.status.get(name) for name in (*own, "clock_offset_ms", "subscriptions", "slow_subscribers")},
             **{name: self.status.get(name) for name in (*_CLIENT_MEMORY, *_STORAGE, "version", "protocol")},
-            **{name: self.status.get(name) for name in (*_TRANSACTIONS, *_MEMORY, "latency_us")},
+            **{name: self.status.get(name) for name in (*_TRANSACTIONS, *_MEMORY, *_PROCESS, "latency_us")},
         }
 
 

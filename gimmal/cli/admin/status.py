@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from gimmal.cli.admin.meta_group import fetch_cluster
+from gimmal.cli.admin.process_memory import process_sizes
 from gimmal.cli.admin.redundancy import (
     Loss,
     ZoneLoss,
@@ -242,6 +243,7 @@ def doctor(
     Nodes that share an address and have no zone count as one host, whose loss is shown like that of a zone.
     It also tries the read port of each node, and says whether reads from this machine are direct, or why not.
     For a local store, it says whether they come from shared memory.
+    It warns if the process of a node is close to the memory limit of its container or machine.
     It names each facility that the system of a node lacks, as in a sandbox, if that weakens a promise.
 
     Exits with status 1 if it is not safe to stop a node: the cluster has no majority, a partition has no leader, or
@@ -282,7 +284,7 @@ def doctor(
             print_table([("",) * len(_ZONE_HEADINGS), _ZONE_HEADINGS, *map(_zone_row, zones)])
         for text, names in _system_warnings(report).items():
             print_text(f"the system of {', '.join(names)} has {text}")
-        for text in read_ports.described(problems) + layout + _advice(found, zones, report):
+        for text in process_sizes(report) + read_ports.described(problems) + layout + _advice(found, zones, report):
             print_text(text)
         for text in clocks:
             print_text(f"{text}. Check the time synchronisation (NTP) and the connections of the nodes")

@@ -12,6 +12,7 @@ from rich.live import Live
 from rich.text import Text
 
 from gimmal.cli.admin.features import next_step
+from gimmal.cli.admin.process_memory import process_sizes
 from gimmal.cli.admin.redundancy import notes
 from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.cli.app import counted, shown_bytes
@@ -69,6 +70,7 @@ def rendered(report: ClusterReport, width: int, *, wide: bool) -> RenderableType
         *reasons,
         *report.clock_faults,
         *(text for node in report.nodes for text in _memory(node, wide=wide)),
+        *process_sizes(report, of_all=wide),
         *disks,
         *_transactions(report),
         *_summary(report, wide=wide).splitlines(),

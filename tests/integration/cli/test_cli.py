@@ -265,7 +265,8 @@ def test_status_shows_every_node(gimmal: Shell, gimmal_cluster: LocalCluster) ->
     assert status == 0
     heading, *lines, last = output.splitlines()
     rows, memory = lines[:3], lines[3:]
-    assert [" of cache, " in line for line in memory] == [True] * 3
+    assert [" of cache, " in line for line in memory[:3]] == [True] * 3
+    assert [": the process takes " in line for line in memory[3:]] == [True] * (3 if sys.platform == "linux" else 0)
     assert heading.split()[:4] == ["node", "client", "address", "state"]
     assert [row.split()[:3] + row.split()[4:5] for row in rows] == [
         [name, address, "serving", "64/64"] for name, address in gimmal_cluster.addresses.items()

@@ -27,7 +27,7 @@ def test_each_metric_and_label_value_of_the_rules_exists() -> None:
         _, text = fetch(cluster.urls["n1"], "/metrics")
     samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
     expressions = " ".join(rule["expr"] for rule in RULES)
-    assert set(re.findall(r"gimmal_\w+", expressions)) <= {sample.name for sample in samples}
+    assert set(re.findall(r"(?:gimmal|process)_\w+", expressions)) <= {sample.name for sample in samples}
     reasons = {reason for choice in re.findall(r'reason=~"(.*?)"', expressions) for reason in choice.split("|")}
     assert reasons <= {sample.labels.get("reason") for sample in samples}
 
@@ -38,6 +38,11 @@ def test_each_metric_and_label_value_of_the_rules_exists() -> None:
     [
         ({}, {"GimmalNotScraped"}),
         ({"gimmal_memory_kept_percent{%s}": 80}, {"GimmalNotScraped", "GimmalMemoryNearlyFull"}),
+        ({"process_resident_memory_bytes{%s}": 70, "gimmal_process_limit_bytes{%s}": 100}, {"GimmalNotScraped"}),
+        (
+            {"process_resident_memory_bytes{%s}": 97, "gimmal_process_limit_bytes{%s}": 100},
+            {"GimmalNotScraped", "GimmalProcessNearMemoryLimit"},
+        ),
         ({"gimmal_slow{%s}": 1, "gimmal_node_latency_seconds{%s}": 0}, {"GimmalNotScraped", "GimmalSlowNode"}),
         ({"gimmal_files_missing{%s}": 1}, {"GimmalNotScraped", "GimmalFilesMissing"}),
         ({"gimmal_zones_at_risk{%s}": 1}, {"GimmalNotScraped", "GimmalZonesAtRisk"}),

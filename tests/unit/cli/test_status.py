@@ -114,6 +114,43 @@ def test_kept_data_is_a_warning_and_a_full_cache_is_not(nodes: Nodes, capsys: py
     assert [line[:2] for line in text.splitlines() if "is short of memory" in line] == ["n2"]
 
 
+def process_of(name: str, resident_mib: int, limit_mib: int, kind: str, max_memory_mib: int) -> Facts:
+    sizes = {"resident_bytes": resident_mib << 20, "process_limit_bytes": limit_mib << 20}
+    return status_of(name, process_limit_kind=kind, max_memory_bytes=max_memory_mib << 20, **sizes)
+
+
+@pytest.mark.parametrize("command", ["status", "doctor"])
+def test_a_process_is_shown_beside_its_limit(
+    nodes: Nodes, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.setattr("gimmal.cli.admin.status._fetch_read_problems", lambda *_: {})
+    nodes.statuses["n1:1"] = process_of("n1", 2_100, 3_072, "container", 1_024)
+    nodes.statuses["n2:1"] = process_of("n2", 1_990, 2_048, "container", 1_024)
+    nodes.statuses["n3:1"] = status_of("n3", max_memory_bytes=1 << 30)  # of 0.7.0, or on macOS
+    main([command])
+    lines = [line for line in capsys.readouterr().out.splitlines() if "process" in line]
+    assert lines == [
+        "n1: the process takes 2.1 GiB, 68 % of the 3.0 GiB of its container",
+        "n2: the process takes 1.9 GiB, 97 % of the 2.0 GiB of its container",
+        (
+            "n2 is close to the memory limit of its process: it takes 1.9 GiB, 97 % of the 2.0 GiB of its container. "
+            "Backups can fail, and the system may kill it. Give it 3.0 GiB or lower max_memory to 682mb, and "
+            "restart the nodes one at a time. See docs/how-to/memory.md#watch-the-process"
+        ),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("kind", "max_memory_mib", "advice"),
+    [("machine", 0, "may kill it. Set max_memory to 1024mb"), ("assumed", 1_024, "can fail. Restart the nodes")],
+)
+def test_the_way_out_fits_the_limit_of_a_process(
+    nodes: Nodes, capsys: pytest.CaptureFixture[str], kind: str, max_memory_mib: int, advice: str
+) -> None:
+    nodes.statuses["n1:1"] = process_of("n1", 2_900, 3_072, kind, max_memory_mib)
+    assert [advice in note for note in shown(capsys)["notes"]] == [True]
+
+
 def test_each_node_is_a_line_with_its_state_and_role(nodes: Nodes, capsys: pytest.CaptureFixture[str]) -> None:
     del nodes.statuses["n3:1"]
     nodes.statuses["n2:1"] = status_of("n2", state="joining", why="n2 is not registered", table_version=6)
@@ -173,6 +210,7 @@ def test_the_json_output_has_the_same_content(nodes: Nodes, capsys: pytest.Captu
     first = report["nodes"][0]
     assert first == {
         **dict.fromkeys(("max_memory_bytes", "cache_bytes", "kept_key_bytes", "queue_bytes", "kept_percent")),
+        **dict.fromkeys(("resident_bytes", "process_limit_bytes", "process_limit_kind")),
         "name": "n1",
         "state": "serving",
         "why": "",

@@ -1,11 +1,28 @@
-{{/* Half of the memory limit: docs/how-to/memory.md. */}}
+{{/* A whole number of Mi or Gi, in Mi. */}}
+{{- define "gimmal.mebibytes" -}}
+{{- mul (regexFind "[0-9]+" .) (ternary 1024 1 (hasSuffix "Gi" .)) }}
+{{- end }}
+
+{{/*
+A third of the memory limit: docs/how-to/memory.md. The chart of 0.7.0 gave half of it, and nodes that have stored so
+much would refuse writes with less. So an upgrade lowers max_memory only if it lowers the limit.
+*/}}
 {{- define "gimmal.maxMemory" -}}
-{{- $limit := .Values.resources.limits.memory }}
-{{- $mebibytes := mul (regexFind "[0-9]+" $limit) (ternary 1024 1 (hasSuffix "Gi" $limit)) }}
-{{- if lt $mebibytes 256 }}
+{{- $limit := include "gimmal.mebibytes" .Values.resources.limits.memory | int }}
+{{- if lt $limit 256 }}
 {{- fail "resources.limits.memory must be at least 256Mi" }}
 {{- end }}
-{{- div $mebibytes 2 }}mb
+{{- $maxMemory := div $limit 3 }}
+{{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- range $container := dig "spec" "template" "spec" "containers" list $running }}
+{{- $runningLimit := dig "resources" "limits" "memory" "0Mi" $container | include "gimmal.mebibytes" | int }}
+{{- range $container.env }}
+{{- if and (eq .name "GIMMAL_MAX_MEMORY") (ge $limit $runningLimit) }}
+{{- $maxMemory = max $maxMemory (trimSuffix "mb" .value | int) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- $maxMemory }}mb
 {{- end }}
 
 {{/* The settings of a node that the chart decides, as environment variables. */}}
