@@ -1,9 +1,12 @@
 """The command `gimmal demo`, which runs the chapters and prints their result."""
 
 import time
+from typing import Final
 
 from gimmal.cli.app import DONE, FAILED, Json, app, print_json
 from gimmal.system.posix import require_posix
+
+_DESCRIPTORS: Final = 4_096  # its clients need about 250, and macOS allows 256 by default
 
 
 @app.command()
@@ -18,7 +21,9 @@ def demo(*, as_json: Json = False) -> int:
 
     from gimmal.cli.demo.chapters import run_chapters  # noqa: PLC0415
     from gimmal.cli.demo.report import CheckFailed, Report  # noqa: PLC0415
+    from gimmal.system.calls import raise_descriptor_limit  # noqa: PLC0415
 
+    raise_descriptor_limit(_DESCRIPTORS)
     console = Console(quiet=as_json, highlight=False, soft_wrap=True)
     report = Report(console)
     started_at_s = time.monotonic()
