@@ -11,28 +11,25 @@ _TIMEOUT_MIN_S: Final = 3.0
 """Longer than a client tries to connect, so that a filtered port is reported as such."""
 
 _FROM_SHARED_MEMORY: Final = "repeated reads come from shared memory, and need no read port"
-_WITHOUT_PORTS: Final = "a client that opens a local store by its path uses no read port"
 
 
 def read_problems(db: Client, timeout: float) -> dict[str, str]:
     """Try the read port of each node that is alive, and return by its name why that has failed; "" if it has not.
 
-    The client of a local store tries no port. Its texts say whether it reads from shared memory instead.
+    If the client of a local store reads from shared memory, its text says that instead. Only a store with a
+    single node shares memory.
 
     Raises:
         GimmalError: no node has replied.
     """
     low_level = LowLevelClient(db)
-    if (local_reads := low_level.local_reads) is not None:
-        nodes = db.cluster(timeout=timeout).nodes
-        if len(nodes) > 1:
-            reason = f"{_WITHOUT_PORTS}, and a cluster shares no memory: connect by address"
-        elif local_reads.records is None:
-            reason = f"{_WITHOUT_PORTS}, and this one has no access to shared memory"
-        else:
-            reason = _FROM_SHARED_MEMORY
-        return {node.name: reason for node in nodes if node.state == "alive"}
-    by_address = low_level.check_direct_reads(max(timeout, _TIMEOUT_MIN_S))
+    prefix = ""
+    if (local_reads := low_level.local_reads) is not None and len(nodes := db.cluster(timeout=timeout).nodes) == 1:
+        if local_reads.records is not None:
+            return {node.name: _FROM_SHARED_MEMORY for node in nodes if node.state == "alive"}
+        prefix = "this client has no access to shared memory, and "
+    problems = low_level.check_direct_reads(max(timeout, _TIMEOUT_MIN_S))
+    by_address = {address: problem and prefix + problem for address, problem in problems.items()}
     nodes = db.cluster(timeout=timeout).nodes
     return {
         node.name: by_address[node.address] for node in nodes if node.state == "alive" and node.address in by_address

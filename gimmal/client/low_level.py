@@ -62,7 +62,7 @@ class _Parts:
 
     @property
     def local_reads(self) -> LocalReads | None:
-        """What the client of a local store has instead of direct reads; None for other clients."""
+        """What the client of a local store tries before a direct read; None for other clients."""
         return self._client._current_network_client().local_reads
 
 

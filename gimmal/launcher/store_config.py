@@ -5,7 +5,6 @@ The caller holds `node.lock`.
 
 import re
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -15,10 +14,10 @@ from gimmal.node.config import NodeConfig, load_config
 from gimmal.security.key_files import cluster_key_text, write_new
 from gimmal.security.key_pairs import ClusterKey, KeyPair
 from gimmal.system.calls import sync_path
-from gimmal.system.ports import PORTS, can_listen, free_run
+from gimmal.system.ports import NODE_PORT_COUNT, PORTS, can_listen, free_run
 from gimmal.wire.journal_records import JOURNAL
 
-_PORT_COUNT: Final = 3
+_NEEDED_PORT_COUNT: Final = 3  # the node can do without its read port
 _OWN_PORT: Final = re.compile(r'(?<=^listen = "127\.0\.0\.1:)[0-9]{5}(?=")', re.MULTILINE)
 _CHOSEN_FOR: Final = re.compile(r"(?<=# chosen for the directory with inode )[0-9]+")
 _TEMPLATE: Final = """\
@@ -46,7 +45,7 @@ def prepare(directory: StoreDirectory) -> NodeConfig:
     file = directory.config_file
     if not file.exists():
         _create(directory)
-    config = _load(file)
+    config = load_config({}, {}, file)
     if config.data_dir is None:
         raise ConfigError(f"{file} has no setting 'data_dir': correct the file, or delete it to get the defaults")
     text = file.read_text(encoding="utf-8")
@@ -54,16 +53,10 @@ def prepare(directory: StoreDirectory) -> NodeConfig:
     if not found or (port := int(found[0])) not in PORTS:
         return config
     own_text = _CHOSEN_FOR.sub(str(directory.path.stat().st_ino), text)
-    if own_text == text and all(map(can_listen, range(port, port + _PORT_COUNT))):
+    if own_text == text and all(map(can_listen, range(port, port + _NEEDED_PORT_COUNT))):
         return config
-    _replace(file, _OWN_PORT.sub(str(free_run(_PORT_COUNT)), own_text))
-    return _load(file)
-
-
-def _load(file: Path) -> NodeConfig:
-    """Return the settings. Users read from shared memory, so the node has a read port only if the file names one."""
-    config = load_config({}, {}, file)
-    return replace(config, read_port=config.read_port or 0)
+    _replace(file, _OWN_PORT.sub(str(free_run(NODE_PORT_COUNT)), own_text))
+    return load_config({}, {}, file)
 
 
 def _create(directory: StoreDirectory) -> None:
@@ -73,7 +66,7 @@ def _create(directory: StoreDirectory) -> None:
     if not directory.key_file.exists():
         _replace(directory.key_file, cluster_key_text(ClusterKey((KeyPair.create(),))))
     names = {"data_dir": directory.data_dir.name, "key_file": directory.key_file.name}
-    text = _TEMPLATE.format(port=free_run(_PORT_COUNT), inode=directory.path.stat().st_ino, **names)
+    text = _TEMPLATE.format(port=free_run(NODE_PORT_COUNT), inode=directory.path.stat().st_ino, **names)
     _replace(directory.config_file, text)
     with suppress(PermissionError):  # a parent that cannot be listed, such as /home with mode 0711
         sync_path(directory.path / "..")

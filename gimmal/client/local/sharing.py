@@ -29,7 +29,7 @@ def offering_records(store_id: str) -> Iterator[RecordWriter | None]:
                 stack.enter_context(shared_memory.owning(memory))
                 records = RecordWriter(memory, hits)
         except (OSError, ImportError) as error:  # Python may have been built without ctypes
-            logging.getLogger("gimmal.node").warning("cannot share memory, so each read needs a request: %s", error)
+            logging.getLogger("gimmal.node").warning("cannot share memory, so each read goes to the node: %s", error)
         yield records
 
 

@@ -10,6 +10,7 @@ import gimmal
 from gimmal.cli import main
 from gimmal.client.net import direct_reads
 from gimmal.client.options import url_of
+from gimmal.security.tls import HAS_PSK
 from gimmal.system.shared_memory import CAN_SHARE_MEMORY
 from gimmal.testing import LocalCluster
 from tests.integration.read_ports import read_port_of
@@ -48,5 +49,5 @@ def test_the_reads_of_a_local_store_come_from_shared_memory(
         assert "slower" not in text
         assert "Direct reads" not in text
         text = output(f"{url_of(tmp_path)}?key_file={tmp_path / 'cluster.key'}")
-        assert "not direct, and so slower" in text
-        assert "no access to shared memory" in text
+        assert "reads come from shared memory" not in text
+        assert ("are direct" if HAS_PSK else "slower: this client has no access to shared memory, and") in text

@@ -248,7 +248,7 @@ def test_two_nodes_join_without_a_stale_read_and_serve_all_data_after_the_last_c
             start(processes, "-m", "gimmal", "node", *flags, f"--cluster-key-file={key}", "--log-level=error")
         doctor = "doctor", "--seeds", url_of(directory), "--timeout=30"
         wait_until(has_grown, "the cluster has grown", 200)
-        assert "a cluster shares no memory" in " ".join(Shell(capsys)(*doctor)[1].split())
+        assert "shared memory" not in " ".join(Shell(capsys)(*doctor)[1].split())
         values.update({name: -value for name, value in values.items()})
         db.set_many(values)
         sent = operations_sent(reader)

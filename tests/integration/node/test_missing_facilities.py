@@ -1,7 +1,6 @@
 """A real node without each facility of the kernel in turn: it keeps its promises, or says which one it cannot keep."""
 
 import json
-import os
 import re
 import sys
 from pathlib import Path
@@ -14,6 +13,7 @@ from gimmal.node.storage.files import RESERVE_BYTES
 from gimmal.system.facilities import tcp_support
 from gimmal.testing import LocalCluster
 from tests.doc_pages import ROOT
+from tests.integration.sandboxes import take_away
 from tests.integration.waiting import PATIENCE_S, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="these are facilities of Linux")]
@@ -46,12 +46,6 @@ def documented_warnings() -> dict[str, bool]:
     return {
         name: warns == "yes" for name, warns in re.findall(r"^\| [^|]+ \| `(.+?)`.* \| (yes|no) \|$", section, re.M)
     }
-
-
-def take_away(monkeypatch: pytest.MonkeyPatch, facility: str, way: str) -> None:
-    """Let the processes that the test starts lack a facility."""
-    monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/integration/sandbox_site"), prepend=os.pathsep)
-    monkeypatch.setenv("TAKEN_AWAY", f"{facility}:{way}")
 
 
 def test_each_facility_of_the_reference_is_taken_away() -> None:
