@@ -9,7 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, BinaryIO
 
@@ -77,6 +77,22 @@ def start_without_stop_signals(
             return _start(arguments, handles, environment, stdout=subprocess.DEVNULL)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def reap_orphans(own: Iterable["subprocess.Popen[bytes]"]) -> None:
+    """If this is the first process of a container, reap the exited processes that it has inherited from their parents.
+
+    Each would otherwise stay as a zombie, and count towards the limit of processes. `own` are the processes that the
+    caller has started: they keep their exit status.
+    """
+    if sys.platform == "linux" and os.getpid() == 1:
+        process_by_pid = {process.pid: process for process in own if process.returncode is None}
+        with suppress(ChildProcessError):  # there are no children
+            while exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                if exited.si_pid in process_by_pid:
+                    process_by_pid.pop(exited.si_pid).wait()
+                else:
+                    os.waitpid(exited.si_pid, 0)
 
 
 class GroupLeader:

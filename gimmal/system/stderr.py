@@ -1,4 +1,4 @@
-"""A standard error that never waits for its reader, so that a stuck log collector cannot stop a server.
+"""A standard error that never waits for its reader, so that a stuck log collector cannot stop a server or a worker.
 
 A thread does the writing. The descriptor cannot be made non-blocking instead, because other processes share that flag.
 Asking whether it is writable is not enough either: a long line, or another writer, can fill it after the answer.
@@ -12,15 +12,19 @@ import stat
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
+
+from gimmal.system.posix import IS_POSIX
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 BACKLOG_BYTES_MAX: Final = 1024 * 1024
 _EXIT_WAIT_S: Final = 2.0
+_SLOW_READER_S: Final = 1.0  # a reader that takes longer for one chunk counts as stuck
+_CHUNK_BYTES: Final = 64 * 1024
 
 
 def unblock_stderr(dropped_notice: Callable[[int], str]) -> None:
@@ -35,6 +39,58 @@ def unblock_stderr(dropped_notice: Callable[[int], str]) -> None:
     writer = DroppingWriter(stream.fileno(), dropped_notice)
     sys.stderr = io.TextIOWrapper(writer, stream.encoding, stream.errors, line_buffering=True)
     atexit.register(writer.wait_until_written, _EXIT_WAIT_S)
+
+
+def relay_output(dropped_notice: Callable[[int], str]) -> dict[int, int]:
+    """Pass standard output and standard error through a `DroppingWriter`, also for the processes that inherit them.
+
+    Unlike `unblock_stderr`, this covers whatever writes to the descriptors, such as C code and other programs, and
+    keeps the last lines of a child that crashes. It applies only to pipes and sockets, and only on POSIX: a file has
+    no reader to wait for, and programs have to recognise a terminal.
+
+    Returns:
+        For each descriptor that was replaced, a duplicate of the original. A child that outlives this process needs
+        them for `end_relay`.
+    """
+    streams_by_file: dict[tuple[int, int], list[int]] = {}  # if both go to one reader, one pipe keeps their order
+    for descriptor in (1, 2) if IS_POSIX else ():
+        with suppress(OSError):  # it is closed
+            file = os.fstat(descriptor)
+            if stat.S_ISFIFO(file.st_mode) or stat.S_ISSOCK(file.st_mode):
+                streams_by_file.setdefault((file.st_dev, file.st_ino), []).append(descriptor)
+    originals: dict[int, int] = {}
+    for descriptors in streams_by_file.values():
+        originals |= _start_relay(descriptors, dropped_notice)
+    return originals
+
+
+def end_relay(originals: Mapping[int, int]) -> None:
+    """Let this process write directly again. `originals` is the result of `relay_output`, here or in the parent."""
+    for descriptor, original in originals.items():
+        os.dup2(original, descriptor)
+
+
+def _start_relay(descriptors: list[int], dropped_notice: Callable[[int], str]) -> dict[int, int]:
+    def copy() -> None:
+        while chunk := os.read(source, _CHUNK_BYTES):
+            writer.wait_for_room(_SLOW_READER_S)
+            writer.write(chunk)
+        writer.wait_until_written(_EXIT_WAIT_S)
+
+    def finish() -> None:
+        end_relay(originals)  # this closes the pipe, unless a stray process still has it
+        thread.join(_EXIT_WAIT_S)
+
+    original = os.dup(descriptors[0])
+    originals, writer = dict.fromkeys(descriptors, original), DroppingWriter(original, dropped_notice)
+    source, sink = os.pipe()
+    thread = threading.Thread(target=copy, name="gimmal-relay", daemon=True)
+    thread.start()
+    for descriptor in descriptors:
+        os.dup2(sink, descriptor)
+    os.close(sink)
+    atexit.register(finish)
+    return originals
 
 
 class DroppingWriter(io.RawIOBase):
@@ -68,10 +124,15 @@ class DroppingWriter(io.RawIOBase):
         lines = bytes(data)
         with self._changed:
             if self._dropped_lines or self._backlog_bytes >= BACKLOG_BYTES_MAX:
-                self._dropped_lines += lines.count(b"\n")
+                self._dropped_lines += lines.count(b"\n") or 1
             else:
                 self._append(lines)
         return len(lines)
+
+    def wait_for_room(self, timeout_s: float) -> None:
+        """Give a slow reader time before the next `write`. Once lines are being dropped, this returns at once."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._dropped_lines or self._backlog_bytes < BACKLOG_BYTES_MAX, timeout_s)
 
     def wait_until_written(self, timeout_s: float) -> None:
         with self._changed:

@@ -39,6 +39,7 @@ from gimmal.errors import AuthenticationFailed, GimmalError, OperationTimeout, O
 from gimmal.system.children import inherited_file, inherited_socket
 from gimmal.system.files import use_utf8_output
 from gimmal.system.signals import call_after_fork, ignore_ctrl_break, terminate_self
+from gimmal.system.stderr import end_relay
 from gimmal.worker import django
 from gimmal.worker.app import App, select_jobs
 from gimmal.worker.attempt import Attempt
@@ -136,6 +137,15 @@ class _Process:
         signal.signal(signal.SIGTERM, self._on_sigterm)
         # A job can block the event loop before the next consumer has started, so the main thread must not wait here.
         self._pool_loop.submit(self._start())
+        try:
+            self._watch(db, lifespans)
+        finally:  # after an exception too: the exit handlers would return messages while the consumers fetch them again
+            self._finish_jobs()
+            self._finish_commits()
+            self._close(db, lifespans)
+
+    def _watch(self, db: Client, lifespans: Lifespans) -> None:
+        """Return when this process has to stop."""
         while not self._is_stopping:
             self._pause()
             _enable_loggers()
@@ -146,9 +156,6 @@ class _Process:
                 self._retire("its event loop does not run")
             if db.is_closed or any(other.is_closed for other in self._async_dbs.copy().values()):
                 self._retire("its client was closed")
-        self._finish_jobs()
-        self._finish_commits()
-        self._close(db, lifespans)
 
     def _on_sigterm(self, *_: object) -> None:
         self._is_stopping = True
@@ -363,7 +370,10 @@ class _Process:
         db.close(_CLOSE_WITHIN_S)
         timer = threading.Timer(_CLOSE_WITHIN_S, _exit_without_threads)
         timer.daemon = True
-        timer.start()
+        try:
+            timer.start()
+        except RuntimeError:  # the system has no free thread, probably because of those that the jobs have left
+            _exit_without_threads()
         atexit.register(timer.cancel)  # runs as soon as all threads have ended
 
 
@@ -376,7 +386,8 @@ def _exit_without_threads() -> None:
 
 def _exit_after(seconds: float) -> None:
     """Print all stacks to standard error and exit after this time, unless the function is called again before."""
-    faulthandler.dump_traceback_later(seconds, exit=True, file=2)
+    with suppress(RuntimeError):  # each call starts a thread, and the system may have none free until the next call
+        faulthandler.dump_traceback_later(seconds, exit=True, file=2)
 
 
 def _enable_loggers() -> None:
@@ -404,19 +415,21 @@ def _refuse_greenlets() -> None:
         sys.exit("gimmal worker needs real threads: let only the web server call gevent's monkey.patch_all()")
 
 
-def _stop_with(supervisor: socket.socket) -> None:
+def _stop_with(supervisor: socket.socket, outputs: dict[int, int]) -> None:
     with suppress(ConnectionError):
         supervisor.recv(1)  # it sends nothing, so this returns when it has exited or wants this process to stop
+    end_relay(outputs)
     terminate_self()
 
 
 def _main() -> None:
-    _, socket_handle, file_handle, arguments = sys.argv
+    _, socket_handle, file_handle, outputs, arguments = sys.argv
     supervisor, options = socket.socket(fileno=inherited_socket(int(socket_handle))), Options(*json.loads(arguments))
     file_descriptor = inherited_file(int(file_handle))
     ignore_ctrl_break()
     use_utf8_output()
-    threading.Thread(target=_stop_with, args=(supervisor,), name="gimmal-supervisor", daemon=True).start()
+    stop = partial(_stop_with, supervisor, dict(json.loads(outputs)))
+    threading.Thread(target=stop, name="gimmal-supervisor", daemon=True).start()
     # A process that a job forks, as in a `multiprocessing.Pool`, has to exit on SIGTERM as usual.
     call_after_fork(lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     faulthandler.enable()

@@ -2,6 +2,9 @@
 
 The supervisor imports no code of the application and opens no client, so no job can harm it. It has a socket to each
 process. The process reports `STARTED` and `STOPPING` on it, and stops when it closes, so it never stays as an orphan.
+
+The supervisor is often the first process of a container, so it also reaps the orphans that jobs leave. And it relays
+the output of all processes, so that a log that nobody reads stops none of them.
 """
 
 import json
@@ -9,12 +12,13 @@ import logging
 import signal
 import socket
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
 from typing import Final, NamedTuple
 
 from gimmal.system.calls import open_anonymous_file
-from gimmal.system.children import GroupLeader, handle_of
+from gimmal.system.children import GroupLeader, handle_of, reap_orphans
+from gimmal.system.stderr import relay_output
 from gimmal.worker.running import jobs_in
 
 logger = logging.getLogger("gimmal.worker")
@@ -29,6 +33,7 @@ _PAUSE_MAX_S: Final = 5.0
 _FAILED_STARTS_MAX: Final = 5  # for each process; an exit then shows the problem to systemd or Kubernetes
 _STABLE_AFTER_S: Final = 30.0
 _SAME_SIGNAL_WITHIN_S: Final = 0.5  # a wrapper such as `timeout` sends its signal to the process and to its group
+_FORMATTER: Final = logging.Formatter("%(asctime)s %(levelname)s [%(process)d] %(message)s")
 
 
 class Options(NamedTuple):
@@ -50,22 +55,30 @@ def configure_logging() -> None:
     A handler on the root logger would print twice what another logger handles, and would disable `basicConfig`.
     """
     logging.lastResort = logging.StreamHandler()
-    logging.lastResort.setFormatter(logging.Formatter("%(asctime)s %(levelname)s [%(process)d] %(message)s"))
+    logging.lastResort.setFormatter(_FORMATTER)
     if not logging.root.handlers and logging.root.level == logging.WARNING:
         logging.root.setLevel(logging.INFO)
+
+
+def _dropped_notice(count: int) -> str:
+    text = f"log lines dropped: {count}, because the output of the worker was not read in time"
+    return _FORMATTER.format(logging.LogRecord(logger.name, logging.WARNING, "", 0, text, None, None))
 
 
 class _Child:
     """A process in a group of its own, so that Ctrl-C does not interrupt the commands that its jobs run."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, outputs: Mapping[int, int]) -> None:
         self._socket, theirs = socket.socketpair()
-        self.running = open_anonymous_file()
-        self._socket.settimeout(0)
-        handles = [handle_of(theirs), handle_of(self.running)]
-        with theirs:
-            arguments = ["-uP", "-m", "gimmal.worker.process", *map(str, handles), json.dumps(options)]
-            self._leader = GroupLeader(arguments, handles)
+        with theirs, ExitStack() as on_failure:
+            on_failure.enter_context(self._socket).settimeout(0)
+            self.running = on_failure.enter_context(open_anonymous_file())
+            handles = [handle_of(theirs), handle_of(self.running)]
+            arguments = [*map(str, handles), json.dumps(list(outputs.items())), json.dumps(options)]
+            self._leader = GroupLeader(
+                ["-uP", "-m", "gimmal.worker.process", *arguments], [*handles, *outputs.values()]
+            )
+            on_failure.pop_all()
         self.process = self._leader.process
         self.started_at = time.monotonic()
         self._reports = b""
@@ -92,6 +105,7 @@ class Supervisor:
     def __init__(self, options: Options) -> None:
         self._options = options
         self._children: list[_Child] = []
+        self._outputs: dict[int, int] = {}  # the result of `relay_output`
         self._signal_times: list[float] = []
         self._starts_left = 1  # that may fail in a row, while no process works
         self._pause_s = 0.0
@@ -99,6 +113,7 @@ class Supervisor:
 
     def run(self, stop_signals: Sequence[int]) -> bool:
         """Run until one of the signals arrives. Return False if the start has failed, or processes had to be killed."""
+        self._outputs = relay_output(_dropped_notice)
         configure_logging()
         for number in stop_signals:
             signal.signal(number, lambda *_: self._signal_times.append(time.monotonic()))
@@ -106,19 +121,22 @@ class Supervisor:
             while not self._signal_times:
                 self._remove_exited()
                 if self._starts_left <= 0:
-                    logger.error("worker cannot start: %s", self._options.target)
-                    self._stop()
+                    self._stop(logging.ERROR, f"worker cannot start: {self._options.target}")
                     return False
                 self._start_missing()
-                time.sleep(POLL_S)
-            text = "worker stopping: running jobs have %g s to finish, and a second signal kills them"
-            logger.info(text, self._options.shutdown_timeout_s)
-            return self._stop()
+                self._pause()
+            within = f"{self._options.shutdown_timeout_s:g} s"
+            text = f"worker stopping: running jobs have {within} to finish, and a second signal kills them"
+            return self._stop(logging.INFO, text)
         finally:
             for number in stop_signals:  # Python removes its handlers before it has exited
                 signal.signal(number, signal.SIG_IGN)
             for child in self._children:
                 child.kill()
+
+    def _pause(self) -> None:
+        time.sleep(POLL_S)
+        reap_orphans(child.process for child in self._children)
 
     def _remove_exited(self) -> None:
         """Plan the next start. The pause before it doubles while processes crash early."""
@@ -145,20 +163,22 @@ class Supervisor:
         stopping = sum(child.has_reported(STOPPING) for child in self._children)
         while len(self._children) < wanted + min(stopping, wanted) and time.monotonic() >= self._next_start_at:
             try:
-                self._children.append(_Child(self._options))
+                self._children.append(_Child(self._options, self._outputs))
             except OSError as error:
-                logger.error("cannot start a process, retrying: %s", error)
+                logger.error("cannot start a process: %s", error)
+                self._starts_left -= 1
                 self._next_start_at = time.monotonic() + _PAUSE_MAX_S
 
-    def _stop(self) -> bool:
+    def _stop(self, level: int, reason: str) -> bool:
         """Ask all processes to stop, and return whether they have exited in time and before a second signal."""
         began_at = time.monotonic()
         for child in self._children:
             child.terminate()
+        logger.log(level, "%s", reason)  # only now, because a terminal can block
         while any(child.process.poll() is None for child in self._children):
             is_late = time.monotonic() > began_at + self._options.shutdown_timeout_s + EXIT_WITHIN_S
             if is_late or any(at > began_at + _SAME_SIGNAL_WITHIN_S for at in self._signal_times):
                 logger.warning("killing the processes: their jobs will be delivered again")
                 return False
-            time.sleep(POLL_S)
+            self._pause()
         return True

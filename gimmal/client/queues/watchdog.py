@@ -12,10 +12,12 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.client.deliveries import Message
+from gimmal.client.net.resolver import start_thread
 from gimmal.client.queues import settle
 from gimmal.client.queues.consumer_core import ConsumerOptions
 from gimmal.client.queues.feed import receipt_in
@@ -112,6 +114,7 @@ class Watchdog:
         self._lock = threading.Lock()  # an attempt either ends in time or is interrupted
         self._attempts: dict[Attempt, None] = {}  # oldest first
         self._held_up: set[Attempt] = set()  # at their limit, and waiting for the event loop
+        self._unreported: list[Callable[[], None]] = []  # calls of `_report` that still need a thread
         self._is_closed = threading.Event()
         reason = f"the handler exceeded its time limit of {self._limit_s:g} s"
         self.nack = settle.nack_settlement(reason.encode())
@@ -152,7 +155,14 @@ class Watchdog:
             pass
 
     def check(self, now: float) -> float:
-        """Act on the attempts that have reached the limit, and return the seconds until the next one can."""
+        """Act on the attempts that have reached the limit, and return the seconds until the next check."""
+        left_s = self._check_attempts(now)
+        if self._unreported:
+            with self._lock:
+                self._unreported = [one for one in self._unreported if not start_thread(one, "gimmal-time-limit")]
+        return min(left_s, _POLL_S) if self._unreported else left_s
+
+    def _check_attempts(self, now: float) -> float:
         with self._lock:
             for attempt in self._attempts.copy():  # `begin` takes no lock
                 left_s = attempt.started_at + self._limit_s - now
@@ -201,8 +211,9 @@ class Watchdog:
         grace_s = 0.0 if attempt.coroutine is None else CANCELLED_WITHIN_S
         self._interrupt(attempt)
         if self._on_time_limit is not None:  # it may wait for other handlers, whose limits must still apply
-            arguments = self._on_time_limit, attempt, grace_s
-            threading.Thread(target=self._report, args=arguments, name="gimmal-time-limit", daemon=True).start()
+            report = partial(self._report, self._on_time_limit, attempt, grace_s)
+            if not start_thread(report, "gimmal-time-limit"):
+                self._unreported.append(report)
 
     def _warn(self, attempt: Attempt, event: str) -> None:
         cause = f"{event} {self._limit_s:g} s"

@@ -1,6 +1,7 @@
 """Writing to standard error never waits, and each line is either written or counted."""
 
 import os
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -23,3 +24,15 @@ def test_lines_that_nobody_reads_are_dropped_and_counted_in_their_place(is_block
             assert written
             assert line == b"dropped %d\n" % (len(lines) - written)
         writer.wait_until_written(60)
+
+
+def test_a_caller_that_waits_for_room_loses_nothing_to_a_slow_reader() -> None:
+    source, sink = os.pipe()
+    writer, line = DroppingWriter(sink, "dropped {}".format), bytes(BACKLOG_BYTES_MAX) + b"\n"
+    with open(source, "rb") as reader, ThreadPoolExecutor() as pool, open(sink, "wb"):
+        received = pool.submit(reader.read)
+        for _ in range(3):
+            writer.wait_for_room(60)
+            writer.write(line)
+        writer.wait_until_written(60)
+    assert received.result() == 3 * line

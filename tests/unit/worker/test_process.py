@@ -1,6 +1,7 @@
 """What a worker process does with a coroutine that its time limit could not stop."""
 
 import math
+import threading
 from collections import OrderedDict
 from unittest.mock import Mock
 
@@ -26,3 +27,16 @@ def test_blocking_the_event_loop_is_a_failure_except_in_a_second_run(
     watchdog.check(math.inf)
     _Process._give_up(Mock(), job, attempt.message)
     assert job.queue().nack.call_count == failures
+
+
+def test_a_hanging_job_is_reported_as_soon_as_a_thread_is_free(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(settle, "_revoked", OrderedDict())
+    scene, start = Scene(1), Mock(side_effect=[RuntimeError, RuntimeError, None])
+    options = ConsumerOptions(None, "group", 1, None, pass_message=True, time_limit=600.0, on_time_limit=print)
+    watchdog = Watchdog(scene.queue.shards, options, lambda _: None)
+    watchdog.restart(Attempt(scene.messages[0], None))
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", start)
+        waits_s = [watchdog.check(math.inf) for _ in range(3)]
+    assert start.call_count == 3
+    assert waits_s[0] < waits_s[1] == waits_s[2] == 600.0
