@@ -38,8 +38,6 @@ _SILENT_S: Final = 3.0
 _SLOW_BYTES: Final = 64 * 1024
 _DESCRIPTORS_PER_LINK: Final = 5
 _OTHER_DESCRIPTORS: Final = 64
-_HEARTBEAT_BYTES_PER_S: Final = 1_024
-"""More than the heartbeats of a client, which libzmq does not pass on."""
 
 
 class Connection:
@@ -73,7 +71,7 @@ class Connection:
             self._checked,
             (traffic.received_bytes, read_bytes, now_s),
         )
-        left_bytes = max(0, read_bytes - read_before) + _HEARTBEAT_BYTES_PER_S * (now_s - before_s)
+        left_bytes = max(0, read_bytes - read_before) + limits.HEARTBEAT_BYTES_PER_S * (now_s - before_s)
         self._waiting_bytes = max(0.0, self._waiting_bytes + traffic.received_bytes - received_before - left_bytes)
         return self._waiting_bytes > limits.INPUT_BYTES_MAX
 

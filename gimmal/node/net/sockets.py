@@ -359,7 +359,8 @@ class SubscriberSocket(BoundSocket):
     """The XPUB for subscribers. It receives subscription events, and sends messages to the subscribers of a topic.
 
     At most `waiting_max` messages are queued for each subscriber. Further ones are dropped for this subscriber only.
-    `times_empty` and `is_behind` show another thread how far the loop has processed the subscriptions.
+    `times_empty`, `is_behind` and `event_count_by_descriptor` show another thread how far the loop has processed the
+    subscriptions. A later connection with the same descriptor continues its count.
     """
 
     def __init__(self, context: _Context, address: str, waiting_max: int, keys: Options = _NO_KEYS) -> None:
@@ -368,6 +369,7 @@ class SubscriberSocket(BoundSocket):
         options = {zmq.MAXMSGSIZE: size_max, zmq.SNDHWM: waiting_max, zmq.XPUB_NODROP: 1, zmq.XPUB_VERBOSE: 1}
         super().__init__(context, address, zmq.XPUB, {**options, **keys})
         self.times_empty = 0
+        self.event_count_by_descriptor: dict[int, int] = {}
         self.is_behind = False
 
     def has_more(self) -> bool:
@@ -383,11 +385,14 @@ class SubscriberSocket(BoundSocket):
         An event comes with the descriptor of its connection, or with `NO_CONNECTION` if that has ended.
         """
         received: list[tuple[bytes, int]] = []
+        counts = self.event_count_by_descriptor
         self.is_behind = True
         try:
             for _ in range(EFFORT_PER_TURN):
                 frame = self._socket.recv(_NOBLOCK, copy=False)
-                received.append((frame.bytes, self._source_of(frame)))
+                descriptor = self._source_of(frame)
+                counts[descriptor] = counts.get(descriptor, 0) + 1
+                received.append((frame.bytes, descriptor))
         except zmq.Again:
             self.times_empty, self.is_behind = self.times_empty + 1, False
             return received, False

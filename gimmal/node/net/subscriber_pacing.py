@@ -5,16 +5,21 @@ connection would not help: `docs/explanation/decisions.md#floods`. So a thread
 attaches a socket filter that drops its data, and TCP sends the data again later. Data to the subscriber is not
 affected.
 
+libzmq holds back a message of several frames until its last one has arrived, and then processes all in one call too.
+The socket looks empty meanwhile. So a connection that has sent much without any event stays paused until it has one.
+
 A system without such filters ends the connection, at a higher limit. The subscriber then connects again.
 """
 
 import threading
+import time
 from typing import Final
 
 from gimmal.node.net.accepted import AcceptedConnection
 from gimmal.node.net.sockets import SubscriberSocket
 from gimmal.system.calls import Arrivals, pause_input, resume_input
 from gimmal.system.facilities import tcp_support
+from gimmal.wire.limits import HEARTBEAT_BYTES_PER_S
 
 WAITING_BYTES_MAX: Final = 128 * 1024
 """Subscriptions of one connection that wait in the node: up to 50 ms of work."""
@@ -26,11 +31,17 @@ _CHECK_S: Final = 0.05
 
 
 class _Subscriber:
-    """`waiting_bytes` of the `received_bytes` have arrived since the socket was empty for the `times_empty`-th time."""
+    """What one connection has sent until the check at `checked_at_s`: its `received_bytes`.
+
+    - `waiting_bytes` of them have arrived since the socket was empty for the `times_empty`-th time.
+    - `held_bytes` of them have arrived since its events were first seen to number `event_count`, besides heartbeats.
+    """
 
     def __init__(self, accepted: AcceptedConnection) -> None:
         self.accepted = accepted
-        self.received_bytes = self.waiting_bytes = self.times_empty = 0
+        self.received_bytes = self.waiting_bytes = self.times_empty = self.event_count = 0
+        self.held_bytes = 0.0
+        self.checked_at_s = time.monotonic()
 
 
 class SubscriberPacing:
@@ -68,22 +79,44 @@ class SubscriberPacing:
             # Data that libzmq has read before this thread runs is not reported.
             for descriptor in arrivals or (list(self._subscribers) if self._socket.is_behind else ()):
                 self._check(self._subscribers[descriptor])
-            for subscriber in [one for one in self._paused if one.times_empty != self._socket.times_empty]:
+            self._resume()
+
+    def _resume(self) -> None:
+        """Resume the connections whose subscriptions the node has read."""
+        for subscriber in list(self._paused):
+            if subscriber.times_empty != self._socket.times_empty and not self._is_held_back(subscriber):
                 self._paused.remove(subscriber)
                 subscriber.accepted.change(resume_input)
 
+    def _event_count_of(self, subscriber: _Subscriber) -> int:
+        return self._socket.event_count_by_descriptor.get(subscriber.accepted.descriptor, 0)
+
+    def _is_held_back(self, subscriber: _Subscriber) -> bool:
+        """Return whether a connection is open, and has had no event since it has sent too much without one."""
+        has_no_event = subscriber.event_count == self._event_count_of(subscriber)
+        return has_no_event and subscriber.held_bytes > WAITING_BYTES_MAX and subscriber.accepted.traffic() is not None
+
     def _check(self, subscriber: _Subscriber) -> None:
-        times_empty, traffic = self._socket.times_empty, subscriber.accepted.traffic()
+        # The counts come first, so that the events of bytes that arrive later change them.
+        times_empty, event_count = self._socket.times_empty, self._event_count_of(subscriber)
+        traffic, now_s = subscriber.accepted.traffic(), time.monotonic()
         if traffic is None or subscriber in self._paused:
             return
         if subscriber.times_empty != times_empty:
             subscriber.times_empty, subscriber.waiting_bytes = times_empty, 0
-        subscriber.waiting_bytes += traffic.received_bytes - subscriber.received_bytes
-        subscriber.received_bytes = traffic.received_bytes
+        new_bytes = traffic.received_bytes - subscriber.received_bytes
+        subscriber.waiting_bytes += new_bytes
+        if subscriber.event_count == event_count:
+            heartbeat_bytes = HEARTBEAT_BYTES_PER_S * (now_s - subscriber.checked_at_s)
+            subscriber.held_bytes = max(0.0, subscriber.held_bytes + new_bytes - heartbeat_bytes)
+        else:
+            subscriber.event_count, subscriber.held_bytes = event_count, 0.0
+        subscriber.received_bytes, subscriber.checked_at_s = traffic.received_bytes, now_s
+        unread_bytes = max(subscriber.waiting_bytes, subscriber.held_bytes)
         if not self._can_pause:
-            if subscriber.waiting_bytes > UNPAUSED_BYTES_MAX:
+            if unread_bytes > UNPAUSED_BYTES_MAX:
                 subscriber.accepted.reset()
-        elif subscriber.waiting_bytes > WAITING_BYTES_MAX:
+        elif unread_bytes > WAITING_BYTES_MAX:
             subscriber.accepted.change(pause_input)
             self._paused.add(subscriber)
             self.pauses += 1
