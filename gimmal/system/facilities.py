@@ -95,7 +95,10 @@ def _can_close(accepted: socket.socket, peer: socket.socket) -> bool:
     if calls.cookie_of(accepted) == calls.cookie_of(peer) or accepted.getpeername() != peer.getsockname():
         return False
     accepted.shutdown(socket.SHUT_RDWR)
-    return accepted.recv(1) == b""
+    try:
+        return accepted.recv(1) == b""
+    except ConnectionError:  # a system may reset a connection that is shut down with unsent data
+        return True
 
 
 def weakened_promises(data_dir: Path | None) -> tuple[str, ...]:

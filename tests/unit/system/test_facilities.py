@@ -1,0 +1,41 @@
+"""What the trials of facilities find is what the system does."""
+
+import select
+import socket
+from contextlib import suppress
+from unittest.mock import Mock
+
+import pytest
+
+from gimmal.system import calls
+from gimmal.system.facilities import TcpSupport, tcp_support
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not calls.IS_LINUX, reason="other systems have no socket filters")
+def test_a_node_relies_on_socket_filters_exactly_if_they_drop_data() -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as peer,
+        server.accept()[0] as accepted,
+    ):
+        with suppress(OSError):
+            calls.pause_input(accepted)
+        peer.sendall(b"!")
+        has_arrived = bool(select.select([accepted], [], [], 0.1 if tcp_support().can_pause else 30)[0])
+    assert has_arrived is not tcp_support().can_pause
+
+
+@pytest.mark.parametrize("unsent_bytes", [0, 1])
+def test_a_send_buffer_that_always_looks_empty_is_not_trusted(
+    unsent_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(calls, "unsent_bytes", lambda _: unsent_bytes)
+    assert tcp_support.__wrapped__().reports_unsent is bool(unsent_bytes)
+
+
+def test_without_loopback_a_node_relies_only_on_posix(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket, "create_server", Mock(side_effect=OSError))
+    assert tcp_support.__wrapped__() == TcpSupport(
+        can_close=True, has_counters=False, reports_unsent=False, can_pause=False
+    )
