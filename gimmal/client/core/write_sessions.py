@@ -141,13 +141,6 @@ class WriteSession:
         """Return whether the session is open, and none of its writes is in progress."""
         return self.is_open and not any(number in self._pending for number in self.numbers)
 
-    def is_writing(self) -> bool:
-        """Return whether a write is in progress, sent or not. Any thread may call this."""
-        for number in self.numbers + self.waiting:  # noqa: SIM110 - this runs for each direct read
-            if number in self._pending:
-                return True
-        return False
-
     def has_waiting(self) -> bool:
         """Drop finished writes from the queue; return whether any are left."""
         self.waiting = [number for number in self.waiting if number in self._pending]

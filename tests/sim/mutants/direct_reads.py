@@ -2,7 +2,6 @@
 
 from typing import Any, Final
 
-from gimmal.client.core.write_sessions import WriteSession
 from gimmal.node.data import obstacles
 from gimmal.node.data.obstacles import Obstacle
 from gimmal.node.data.plane import DataPlane
@@ -50,11 +49,6 @@ DIRECT_READS: Final = (
         "direct reads hide newer tables",
         (DataPlane, "answer_directly", _with_any_table),
         direct.test_a_client_that_only_reads_learns_of_a_newer_table,
-    ),
-    of_test(
-        "direct reads overtake writes",
-        (WriteSession, "is_writing", always(False)),
-        direct.test_a_read_does_not_overtake_a_write_of_its_client,
     ),
 )
 

@@ -205,14 +205,11 @@ def test_the_port_executes_nothing_but_well_formed_linearizable_point_reads() ->
 # --- the client
 
 
-def test_a_read_does_not_overtake_a_write_of_its_client(world: QueueWorld, client: QueueClient) -> None:
-    written, other = keys_in(world, 0, 1)
-    for _ in ("held until its session is open", "in flight"):
-        client.incr(written)
-        assert client.core.route_directly(get(world, written), world.now) is None
-        assert directly(client, get(world, other)) is None
-        world.run(0.1)
-    assert directly(client, get(world, written)) == 2
+def test_a_read_is_direct_while_its_client_writes_to_the_same_partition(world: QueueWorld, client: QueueClient) -> None:
+    client.incr("k")
+    assert client.core.route_directly(get(world, "k"), world.now) is not None
+    world.run(0.1)
+    assert directly(client, get(world, "k")) == 1
 
 
 def test_nodes_of_the_previous_release_are_not_asked(world: QueueWorld, client: QueueClient) -> None:
