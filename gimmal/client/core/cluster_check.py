@@ -6,9 +6,7 @@ A client takes its first table from any seed, and then asks the other seeds for 
   which of both its user means, so it sends no operations until the seeds agree, or the dissenting minority has stopped.
 - A node that has belonged to the client's cluster, and now names another one or none, has lost its data or its address.
   The client stays while it is connected to a node of its cluster, and for `_ENDED_AFTER_S` afterwards.
-- A cluster ends when all its nodes have lost their data. The client then follows its seeds to the new one.
-- A cluster that stores its data on disks can return after any downtime. So the client gives it up only if no majority
-  of its voters can return. A voter that is now a node of the new cluster has lost its disk, and cannot.
+- After that, the client follows its seeds to another cluster, because a new client would go there too.
 
 Reasons: `docs/explanation/client.md`. Times are monotonic seconds.
 """
@@ -22,8 +20,6 @@ from gimmal.cluster.table import Table
 _ASK_EVERY_S: Final = 1.0
 _ENDED_AFTER_S: Final = 15.0
 """One lost connection does not show that a node has ended: the next attempt to connect may succeed."""
-_SUCCESSOR_NODES: Final = 3
-"""A new cluster with fewer nodes replaces only one that was not larger: its nodes may have split off from that one."""
 
 
 class ClusterCheck:
@@ -31,7 +27,6 @@ class ClusterCheck:
 
     - `foreign`: the addresses of nodes whose last message named another cluster, or none.
     - `unchecked`: the seeds that have not named the client's cluster yet.
-    - `waiting`: the seeds that had no table when they were last asked. They may have joined the client's cluster since.
     - `conflict`: why the client sends no operations, as the text of an error; else empty.
     - `ask_at`: when to call `to_ask` next.
     """
@@ -39,7 +34,6 @@ class ClusterCheck:
     def __init__(self, seeds: tuple[str, ...]) -> None:
         self.foreign: set[str] = set()
         self.unchecked = set(seeds)
-        self.waiting: set[str] = set()
         self.conflict = ""
         self.ask_at = math.inf
         self._seeds = seeds
@@ -95,15 +89,6 @@ class ClusterCheck:
         """Return the seeds whose reply is worth a wait: those without one, if the table is too small to have all."""
         return sorted(self.unchecked - self.foreign) if len(table.nodes) < len(self._seeds) else []
 
-    def on_waiting(self, address: str) -> None:
-        """Record that a node has no table yet, because it waits for a cluster or is joining one."""
-        if address in self._seeds:
-            self.waiting.add(address)
-
-    def on_table(self, address: str) -> None:
-        """Record that a node has replied with a table, of any cluster."""
-        self.waiting.discard(address)
-
     def on_disconnected(self, address: str, now: float) -> None:
         """Record that the connection to a node has ended."""
         self._disconnected_at = {**self._recently_connected(now), address: now}
@@ -114,25 +99,3 @@ class ClusterCheck:
     def has_ended(self, address: str, connected: Iterable[str], now: float) -> bool:
         """Return whether a seed at `address` may lead to another cluster, because no node of this one is left."""
         return address in self._seeds and self.foreign.issuperset([*connected, *self._recently_connected(now)])
-
-
-def may_succeed(table: Table, previous: Table, waiting_count: int = 0) -> bool:
-    """Return whether a cluster may replace another one, whose nodes may only be unreachable.
-
-    It has to be large enough. Fenced nodes count: a node that has restarted empty and split off is fenced in the
-    cluster that it has left. So do the seeds that were waiting for a cluster, because they may have joined after the
-    client fetched `previous`.
-
-    And the other cluster must be unable to continue from its disks, for which it needs a majority of its voters.
-    A voter has lost its disk if the new cluster has a node with its name and its address.
-    """
-    previous_size = max(len(previous.nodes), 1 + waiting_count)  # no sum: its own nodes also wait after a restart
-    if len(table.nodes) < min(_SUCCESSOR_NODES, previous_size):
-        return False
-    emptied = {(node.name, node.peer) for node in table.nodes}
-    may_return = [
-        node
-        for node in previous.nodes
-        if node.voter in previous.voters and node.stores_replicas and (node.name, node.peer) not in emptied
-    ]
-    return 2 * len(may_return) <= len(previous.voters)

@@ -6,10 +6,9 @@ import pytest
 
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import GatherCall
-from gimmal.client.core.cluster_check import may_succeed
-from gimmal.cluster.table import FENCED, Table
+from gimmal.cluster.table import Table
 from gimmal.errors import NoRoute, OperationTimeout, RemoteProtocolError, Unavailable
-from gimmal.wire.messages import ErrorCode, ErrorReply, Request
+from gimmal.wire.messages import Request
 from tests.harness.cluster.fake_network import CLUSTER, DROP, PARTITIONS, World, only_towards, three_nodes
 from tests.harness.cluster.tables import StaticNode, static_table
 from tests.harness.commands import consume_command
@@ -118,36 +117,28 @@ def static_node(name: int, host: int) -> StaticNode:
     return StaticNode(f"n{name}", f"h{host}:1", f"h{host}:2", f"h{host}:3")
 
 
-def test_a_client_waits_for_a_cluster_that_can_continue_from_its_disks() -> None:
-    world = World(table=on_disks(3))
+@pytest.mark.parametrize(
+    ("count", "names_and_hosts"),
+    [
+        pytest.param(1, [(2, 1)], id="one node is replaced by a node with another name"),
+        pytest.param(3, [(1, 1)], id="three nodes are replaced by one"),
+        pytest.param(3, [(4, 1), (5, 5), (6, 6)], id="a cluster is restored on other hosts"),
+    ],
+)
+def test_a_client_whose_cluster_is_gone_goes_where_a_new_client_goes(
+    count: int, names_and_hosts: list[tuple[int, int]]
+) -> None:
+    world = World(table=on_disks(count))
     client = world.writer(["h1:1"])
     for address in ("h2:1", "h3:1"):
         world.disconnected.add(address)
         client.core.on_unready(address)
-    world.become(static_table(OTHER, [static_node(i, i) for i in (1, 4, 5)], PARTITIONS), ("n1",))
+    world.become(static_table(OTHER, [static_node(*one) for one in names_and_hosts], PARTITIONS))
     world.run(20.0)
-    read = client.get(world.keys_of("h1:1", 1)[0])
-    world.run(6.0)
-    assert client.core.table is not None
-    assert client.core.table.cluster == CLUSTER
-    assert "connect a new client" in str(read.error())
-
-
-@pytest.mark.parametrize(
-    ("count", "names_and_hosts", "has_ended"),
-    [
-        pytest.param(3, [(1, 1), (2, 2), (4, 4)], True, id="two of three are emptied"),
-        pytest.param(5, [(1, 1), (2, 2), (3, 3)], True, id="three of five are emptied"),
-        pytest.param(5, [(1, 1), (2, 2), (6, 6)], False, id="two of five are emptied"),
-        pytest.param(3, [(1, 4), (2, 5), (3, 6)], False, id="others have their names"),
-        pytest.param(3, [(4, 1), (5, 2), (6, 3)], False, id="others have their addresses"),
-    ],
-)
-def test_a_cluster_on_disks_has_ended_when_no_majority_of_its_voters_can_return(
-    count: int, names_and_hosts: list[tuple[int, int]], has_ended: bool
-) -> None:
-    table = static_table(OTHER, [static_node(*one) for one in names_and_hosts], PARTITIONS)
-    assert may_succeed(table, on_disks(count)) == has_ended
+    read = client.get("a")
+    world.run(3.0)
+    assert read.result() is None
+    assert client.core.table == world.connect(["h1:1"]).core.table
 
 
 def test_only_the_seeds_of_a_client_lead_to_a_new_cluster() -> None:
@@ -265,7 +256,7 @@ def test_a_client_waits_for_seeds_only_if_its_table_is_too_small_to_have_them() 
         assert core.cluster_check.awaited(core.table) == awaited
 
 
-def test_a_client_that_reaches_only_the_split_off_node_does_not_follow_it() -> None:
+def test_a_client_that_reaches_only_the_split_off_node_does_not_follow_it_at_once() -> None:
     world = begun_anew()
     client = world.writer(SEEDS)
     split_off_first_node(world)
@@ -274,61 +265,6 @@ def test_a_client_that_reaches_only_the_split_off_node_does_not_follow_it() -> N
     world.run(6.0)
     read.error()
     assert client.core.table == world.table
-
-
-def first_nodes(count: int, cluster: bytes) -> Table:
-    return static_table(cluster, [static_node(i, i) for i in range(1, count + 1)], PARTITIONS)
-
-
-def not_ready(cluster: bytes = b"") -> ErrorReply:
-    """Return the reply of a node without a table, which names a cluster while it is joining that."""
-    return ErrorReply(cluster, 0, 0, 0, ErrorCode.NOT_READY, "belongs to no cluster yet")
-
-
-@pytest.mark.parametrize("count", [2, 3])
-@pytest.mark.parametrize("named", [b"", CLUSTER], ids=["waiting", "joining"])
-@pytest.mark.parametrize("has_table", [False, True])
-def test_a_client_that_has_missed_the_growth_of_its_cluster_follows_only_a_whole_new_one(
-    count: int, named: bytes, has_table: bool
-) -> None:
-    """Seed 848007339: the client's table had only the first node, and it read from that node's second cluster."""
-    world = World(table=first_nodes(1, CLUSTER))
-    world.disconnected |= set(SEEDS[1:])
-    client = world.connect(SEEDS[:count]) if has_table else world.join(SEEDS[:count])
-    for seed in SEEDS[1:count]:
-        client.core.receive(seed, not_ready(named), world.now)  # then it joins, and the client hears no more of it
-    world.run(20.0)
-    split_off_first_node(world)
-    read = client.get("a")
-    world.run(20.0)
-    assert "connect a new client" in str(read.error())
-    assert client.core.table == first_nodes(1, CLUSTER)
-
-    world.become(first_nodes(count, OTHER))
-    world.disconnected.clear()
-    read = client.get("a")
-    world.run(3.0)
-    assert read.result() is None
-
-
-@pytest.mark.parametrize("count", [1, 2])
-def test_a_client_follows_a_small_cluster_whose_own_nodes_it_has_seen_waiting(count: int) -> None:
-    world = World(table=first_nodes(count, CLUSTER))
-    client = world.writer(SEEDS[:count])
-    for seed in SEEDS[:count]:
-        client.core.receive(seed, not_ready(), world.now)
-    world.become(first_nodes(count, OTHER))
-    world.disconnected |= set(SEEDS[1:])
-    client.get(world.keys_of("h1:1", 1)[0])
-    world.run(3.0)
-    assert client.core.table == first_nodes(count, OTHER)
-
-
-def test_a_client_does_not_follow_the_fenced_node_of_a_cluster_of_two() -> None:
-    table = static_table(CLUSTER, [StaticNode(f"n{i}", f"h{i}:1", f"h{i}:2", f"h{i}:3") for i in (1, 2)], PARTITIONS)
-    fenced = replace(table, nodes=(table.nodes[0]._replace(status=FENCED), table.nodes[1]))
-    assert not may_succeed(replace(table, nodes=table.nodes[:1]), fenced)
-    assert may_succeed(table, fenced)
 
 
 def test_a_client_follows_a_single_node_that_has_restarted_empty() -> None:
