@@ -158,15 +158,17 @@ def sample_loads(
     return loads, failures
 
 
-def send_admin_command(address: str, command: Command, timeout: float, key: KeySource = None) -> AdminReply:
-    """Have the meta group decide on a command, and return the result.
+def send_admin_command(
+    address: str, command: Command, timeout: float, key: KeySource = None, *, cluster: bytes = b""
+) -> AdminReply:
+    """Have the meta group decide on a command, and return the result. With a `cluster`, other clusters refuse it.
 
     Raises:
         NoRoute: the node was not reachable within `timeout` seconds. The command has no effect.
         OperationTimeout: the command was sent, and the node did not reply in time.
         RemoteProtocolError: the reply is not that of a gimmal node of this version.
     """
-    message = _ask(address, AdminRequest(b"", 0, 0, 0, command), timeout, key)
+    message = _ask(address, AdminRequest(cluster, 0, 0, 0, command), timeout, key)
     if isinstance(message, AdminReply):
         return message
     raise RemoteProtocolError(f"admin command to {address}: unexpected reply {message}")

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 from urllib.parse import quote, unquote
 
+from gimmal.client.core.cluster_id import checked_cluster_id
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.numbers import Duration
 from gimmal.errors import ConfigError, InvalidArgument
@@ -22,7 +23,7 @@ from gimmal.system.posix import require_posix
 
 SCHEME: Final = "gimmal://"
 _OPEN_STORE: Final = "open a local store"
-_OPTIONS: Final = ("timeout", "network", "key_file")
+_OPTIONS: Final = ("timeout", "network", "key_file", "cluster_id")
 _PORT: Final = 7700
 
 
@@ -100,14 +101,32 @@ def options_in(seeds: Seeds) -> dict[str, str]:
     """Return the options of a URL such as `gimmal://host:port/?timeout=2&key_file=FILE`, by name.
 
     Raises:
-        InvalidArgument: an option is unknown or empty. The error does not repeat it: it may be a password.
+        InvalidArgument: an option is unknown, is empty or has two values. The error does not repeat a value, because
+            that may be a password.
     """
     texts = [text.strip() for text in ([seeds] if isinstance(seeds, str) else seeds)]
     queries = [text.partition("?")[2] for text in texts if text.startswith(SCHEME)]
     fields = [field.partition("=") for query in queries for field in query.split("&") if field]
     if not all(name in _OPTIONS and value for name, _, value in fields):
         raise InvalidArgument(f"the URL has an unknown or empty option: the options are {', '.join(_OPTIONS)}")
-    return {name: unquote(value) for name, _, value in fields}
+    options: dict[str, str] = {}
+    for name, _, value in fields:
+        if options.setdefault(name, unquote(value)) != unquote(value):
+            raise InvalidArgument(f"the option {name} has two different values in the URL: give only one")
+    return options
+
+
+def cluster_id_of(seeds: Seeds, given: str | None = None) -> str:
+    """Return the `cluster_id` that is given as an argument or in a URL; empty if there is none.
+
+    Raises:
+        InvalidArgument: it is invalid, or the argument and the URL name different clusters.
+    """
+    both = [checked_cluster_id(one) for one in (given, options_in(seeds).get("cluster_id")) if one is not None]
+    longest = max(both, key=len, default="")
+    if not all(map(longest.startswith, both)):
+        raise InvalidArgument(f"cluster_id is {given}, but the URL names another cluster: give only one of the two")
+    return longest
 
 
 def _split(text: str) -> list[str]:
@@ -227,15 +246,18 @@ _TIMEOUT_S: Final = 5.0
 
 
 class Options(NamedTuple):
-    """The addresses of the seeds, the default timeout in seconds, the address set and the key of a client."""
+    """The addresses of the seeds, the default timeout in seconds, the address set, the key and the `cluster_id`."""
 
     seeds: tuple[str, ...]
     timeout: float
     network: str | None
     key: ClientKey | None
+    cluster_id: str
 
 
-def options_of(seeds: Seeds, timeout: Duration | None, network: str | None, key: KeySource) -> Options:
+def options_of(
+    seeds: Seeds, timeout: Duration | None, network: str | None, key: KeySource, cluster_id: str | None = None
+) -> Options:
     """Return the options of a client. Those of a local store have no seeds and no key: its node reports them.
 
     Raises:
@@ -252,4 +274,5 @@ def options_of(seeds: Seeds, timeout: Duration | None, network: str | None, key:
         except ValueError:
             raise InvalidArgument("the timeout in the URL is not a number: use seconds, such as ?timeout=2.5") from None
     network = in_url.get("network") if network is None else network
-    return Options(addresses, check_timeout(timeout), network, None if is_local else find_key(key, seeds))
+    timeout_s, client_key = check_timeout(timeout), None if is_local else find_key(key, seeds)
+    return Options(addresses, timeout_s, network, client_key, cluster_id_of(seeds, cluster_id))

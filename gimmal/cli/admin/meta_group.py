@@ -1,12 +1,13 @@
 """Shared steps of the admin subcommands: fetch the cluster table, send a command to the meta group, print results."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cli.app import DONE, FAILED, connected, print_json, print_problem, print_text
 from gimmal.errors import GimmalError, NoRoute, OperationTimeout
+from gimmal.types import NodeStatus
 
 if TYPE_CHECKING:
     from gimmal.client.cluster_info import Cluster, NodeInfo
@@ -61,19 +62,22 @@ def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "Admin
     """Send a command to one node after the other; return the decision of the meta group.
 
     Raises:
-        NoRoute: no node is reachable and a member, or the seeds belong to several clusters. The command has no effect.
+        NoRoute: no node is reachable and a member, the seeds belong to several clusters, or they lead to another
+            cluster than the URL names. The command has no effect.
         OperationTimeout: a node has the command, and the meta group has not decided in time.
     """
     from gimmal.admin.requests import send_admin_command  # noqa: PLC0415
-    from gimmal.client.options import parse_seeds  # noqa: PLC0415
+    from gimmal.client.options import cluster_id_of, parse_seeds  # noqa: PLC0415
     from gimmal.cluster.meta.commands import Outcome  # noqa: PLC0415
 
-    addresses = parse_seeds(seeds)
-    _check_one_cluster(addresses, min(timeout, _SEED_TIMEOUT_S))
+    addresses, cluster_id = parse_seeds(seeds), cluster_id_of(seeds)
+    if not cluster_id:
+        _check_one_cluster(addresses, min(timeout, _SEED_TIMEOUT_S))
     problems, is_sent = [], False
     for address in chain(addresses, nodes_behind(addresses, timeout, is_checked=True)):
         try:
-            reply = send_admin_command(address, command, timeout)
+            cluster = _named_cluster_at(address, cluster_id, timeout) if cluster_id else b""
+            reply = send_admin_command(address, command, timeout, cluster=cluster)
         except (NoRoute, OperationTimeout) as error:
             problems.append(str(error))
             is_sent = is_sent or isinstance(error, OperationTimeout)
@@ -88,6 +92,26 @@ def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "Admin
     if is_sent:
         raise OperationTimeout(f"{text}; {_UNKNOWN}", maybe_applied=True)
     raise NoRoute(text)
+
+
+def _named_cluster_at(address: str, cluster_id: str, timeout: float) -> bytes:
+    """Return the whole id of the cluster at an address. Raises NoRoute unless that is the cluster of `cluster_id`."""
+    from gimmal.admin.requests import ask_status  # noqa: PLC0415
+
+    node_status = ask_status(address, timeout)
+    check_cluster_id(cluster_id, {address: node_status})
+    if not node_status.get("cluster"):
+        raise NoRoute(f"{address} belongs to no cluster yet")
+    return bytes.fromhex(str(node_status["cluster"]))
+
+
+def check_cluster_id(cluster_id: str, status_by_address: Mapping[str, NodeStatus]) -> None:
+    """Raise NoRoute if one of these nodes belongs to another cluster than that of `cluster_id`."""
+    from gimmal.client.core.cluster_id import admits, describe_wrong_cluster  # noqa: PLC0415
+
+    clusters = {address: str(one["cluster"]) for address, one in status_by_address.items() if one.get("cluster")}
+    if others := {address: cluster for address, cluster in clusters.items() if not admits(cluster_id, cluster)}:
+        raise NoRoute(describe_wrong_cluster(cluster_id, others))
 
 
 def _check_one_cluster(seeds: tuple[str, ...], timeout: float) -> None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cli.admin.meta_group import advertised_address, fetch_cluster, nodes_behind
+from gimmal.cli.admin.meta_group import advertised_address, check_cluster_id, fetch_cluster, nodes_behind
 from gimmal.errors import DIVERGED_ADVICE, GimmalError, NoRoute, RemoteProtocolError
 from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state
 from gimmal.types import NodeStatus
@@ -245,20 +245,20 @@ def fetch_report(seeds: str | tuple[str, ...], timeout: float) -> ClusterReport:
 
     Raises:
         ConfigError: the key in the environment cannot be used.
-        NoRoute: no node replied.
+        NoRoute: no node replied, or the seeds lead to another cluster than their URL names.
     """
     from gimmal.client.core.address_book import choose_address  # noqa: PLC0415
     from gimmal.client.net.diagnosis import (  # noqa: PLC0415
         explain,
         summary,
     )
-    from gimmal.client.options import find_key, parse_seeds  # noqa: PLC0415
+    from gimmal.client.options import SCHEME, cluster_id_of, find_key, parse_seeds  # noqa: PLC0415
 
-    seeds = parse_seeds(seeds) if isinstance(seeds, str) else seeds
+    seeds, cluster_id = parse_seeds(seeds), cluster_id_of(seeds)
     key = find_key(None, seeds)
     asked = set(seeds)
     status_by_address, others = _ask_seeds(seeds, timeout)
-    if not _newest(status_by_address):
+    if not _newest(status_by_address, cluster_id):
         asked.update(others)
         status_by_address |= _fetch_status(others, timeout)
     if not status_by_address:
@@ -266,15 +266,17 @@ def fetch_report(seeds: str | tuple[str, ...], timeout: float) -> ClusterReport:
             f"no cluster table from {', '.join(seeds)} within {timeout:g} s: no node replied. "
             + summary({seed: explain(seed, key) for seed in seeds})
         )
-    if not _newest(status_by_address):
+    if not _newest(status_by_address, cluster_id):
+        check_cluster_id(cluster_id, status_by_address)
         return ClusterReport(None, tuple(NodeReport(one, None, status_by_address.get(one, {})) for one in seeds))
     for _ in range(_ROUNDS_MAX):  # the table of a partitioned node is old: another node may have a newer one
-        cluster = fetch_cluster(_newest(status_by_address), timeout)
+        address = _newest(status_by_address, cluster_id)
+        cluster = fetch_cluster(f"{SCHEME}{address}/?cluster_id={cluster_id}" if cluster_id else address, timeout)
         address_by_name = {row.name: advertised_address(row, seeds, cluster) for row in cluster.nodes}
         others = [address for address in address_by_name.values() if address not in asked]
         asked.update(others)
         status_by_address |= _fetch_status(others, timeout)
-        newest = status_by_address[_newest(status_by_address)]
+        newest = status_by_address[_newest(status_by_address, cluster_id)]
         if newest.get("cluster", cluster.id) == cluster.id and _version(newest) <= cluster.table_version:
             break
     foreign = {
@@ -338,9 +340,18 @@ def _with_time_bounds(status: NodeStatus, asked_at_s: float, replied_at_s: float
     return status | {_AHEAD_MIN: time_ms - int(replied_at_s * 1000), _AHEAD_MAX: time_ms - int(asked_at_s * 1000)}
 
 
-def _newest(status_by_address: dict[str, NodeStatus]) -> str:
-    """Return the address with the newest table of the cluster that most nodes name; empty if no node has one."""
-    with_table = [address for address, node_status in status_by_address.items() if _version(node_status) > 0]
+def _newest(status_by_address: dict[str, NodeStatus], cluster_id: str = "") -> str:
+    """Return the address with the newest table of the cluster that most nodes name; empty if no node has one.
+
+    With a `cluster_id`, only the nodes of that cluster count.
+    """
+    from gimmal.client.core.cluster_id import admits  # noqa: PLC0415 - see gimmal.cli
+
+    with_table = [
+        address
+        for address, node_status in status_by_address.items()
+        if _version(node_status) > 0 and admits(cluster_id, str(node_status.get("cluster")))
+    ]
     sizes = Counter(node_status.get("cluster") for node_status in status_by_address.values())
     ranks = {address: (sizes[one.get("cluster")], _version(one)) for address, one in status_by_address.items()}
     return max(with_table, key=ranks.__getitem__, default="")

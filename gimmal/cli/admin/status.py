@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from gimmal.cli.admin.meta_group import fetch_cluster
+from gimmal.cli.admin.meta_group import check_cluster_id, fetch_cluster
 from gimmal.cli.admin.process_memory import process_sizes
 from gimmal.cli.admin.redundancy import (
     Loss,
@@ -90,12 +90,9 @@ def status(
     The exit status is 0 if all data can be read and written, even if a node is down. Otherwise it is 1. It is also 1
     if replicas have diverged, a node lacks files or cannot rejoin (is shut out), or a node of another cluster replied.
     """
-    from gimmal.client.options import parse_seeds  # noqa: PLC0415
-
-    addresses = parse_seeds(seeds)
     if watch:
-        return _watch(addresses, timeout, interval, wide=wide, as_json=as_json)
-    report = fetch_report(addresses, timeout)
+        return _watch(seeds, timeout, interval, wide=wide, as_json=as_json)
+    report = fetch_report(seeds, timeout)
     if as_json:
         print_json(_fields(report))
     else:
@@ -110,7 +107,7 @@ def status(
     return DONE if is_available and not (report.foreign or report.shut_out) else FAILED
 
 
-def _watch(seeds: tuple[str, ...], timeout: float, interval: float, *, wide: bool, as_json: bool) -> int:
+def _watch(seeds: str, timeout: float, interval: float, *, wide: bool, as_json: bool) -> int:
     """Print reports and errors until Ctrl-C."""
     try:
         if as_json:
@@ -131,16 +128,18 @@ def _fields(report: ClusterReport | GimmalError) -> dict[str, Any]:
     return {**report.as_fields(), "notes": notes(report)}
 
 
-def _reports(seeds: tuple[str, ...], timeout: float, interval: float) -> Iterator[ClusterReport | GimmalError]:
+def _reports(seeds: str, timeout: float, interval: float) -> Iterator[ClusterReport | GimmalError]:
     """Yield a report or an error per interval. Nodes of earlier reports replace seeds that have failed."""
-    known = seeds
+    known: tuple[str, ...] = (seeds,)
     while True:
         try:
             report = fetch_report(known, timeout)
+        except InvalidArgument:
+            raise  # the seeds are malformed, so no later report would succeed
         except GimmalError as error:
             yield error
         else:
-            known = tuple(dict.fromkeys([*seeds, *(node.address for node in report.nodes)]))
+            known = (seeds, *(node.address for node in report.nodes))
             yield report
         time.sleep(interval)
 
@@ -199,6 +198,7 @@ def health(
     from gimmal.admin.requests import ask_status  # noqa: PLC0415
     from gimmal.client.net.diagnosis import explain  # noqa: PLC0415
     from gimmal.client.options import (  # noqa: PLC0415
+        cluster_id_of,
         find_key,
         parse_seeds,
     )
@@ -214,6 +214,7 @@ def health(
         node_status = ask_status(address, timeout, key)
     except NoRoute as error:
         raise NoRoute(f"{error} ({explain(address, key)})") from None
+    check_cluster_id(cluster_id_of(node), {address: node_status})
     problem, risk = outage([node_status]), risk_of_stopping(node_status) if in_sync and is_serving(node_status) else ""
     is_healthy = live or (is_serving(node_status) and not risk)
     if as_json:

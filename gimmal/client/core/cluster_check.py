@@ -8,6 +8,9 @@ A client takes its first table from any seed, and then asks the other seeds for 
   The client stays while it is connected to a node of its cluster, and for `_ENDED_AFTER_S` afterwards.
 - After that, the client follows its seeds to another cluster, because a new client would go there too.
 
+A client with a `cluster_id` (`gimmal.client.core.cluster_id`) knows which cluster is meant. So it has no conflicts,
+and it follows its seeds to no other cluster.
+
 Reasons: `docs/explanation/client.md`. Times are monotonic seconds.
 """
 
@@ -26,14 +29,14 @@ class ClusterCheck:
     """What a client knows of the clusters of its nodes. A client that changes its cluster needs a new one.
 
     - `foreign`: the addresses of nodes whose last message named another cluster, or none.
-    - `unchecked`: the seeds that have not named the client's cluster yet.
+    - `unchecked`: the seeds that have not named the client's cluster yet. A client with a `cluster_id` checks none.
     - `conflict`: why the client sends no operations, as the text of an error; else empty.
     - `ask_at`: when to call `to_ask` next.
     """
 
-    def __init__(self, seeds: tuple[str, ...]) -> None:
+    def __init__(self, seeds: tuple[str, ...], *, has_cluster_id: bool) -> None:
         self.foreign: set[str] = set()
-        self.unchecked = set(seeds)
+        self.unchecked: set[str] = set() if has_cluster_id else set(seeds)
         self.conflict = ""
         self.ask_at = math.inf
         self._seeds = seeds

@@ -176,7 +176,7 @@ def _addresses_of_replicas(core: ClientCore, table: Table, partitions: Iterable[
     if book.forwarded:
         addresses.extend(book.seeds)
         # A seed may be a load balancer, which has only been faster than the advertised address.
-        addresses += [at for at, link in core.links.items() if at in book.on_trial and not link.is_foreign]
+        addresses += [at for at, link in core.links.items() if at in book.on_trial and not link.other_cluster]
     return _distinct(addresses)
 
 

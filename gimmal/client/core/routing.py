@@ -7,6 +7,7 @@ from collections.abc import Collection
 from typing import Final
 
 from gimmal.client.core.address_book import AddressBook
+from gimmal.client.core.cluster_id import describe_wrong_cluster
 from gimmal.cluster.table import ALIVE, DAMAGED, PartitionRow, Table
 from gimmal.types import Operation
 
@@ -16,7 +17,7 @@ class Link:
 
     `holds_until` is when writes stop waiting for the node's reply to earlier ones: see `gimmal.client.core.hold`.
     `is_watched` is set while the node may delay a reply: then the client must notice a lost connection.
-    `is_foreign` is set while another cluster replies at the address.
+    `other_cluster` has the id of another cluster while that replies at the address; else it is empty.
     `name_error` says why the host name of the address does not resolve; else it is empty.
     """
 
@@ -26,11 +27,11 @@ class Link:
         "flow_token",
         "holds_until",
         "incarnation",
-        "is_foreign",
         "is_ready",
         "is_watched",
         "name_error",
         "opened_at",
+        "other_cluster",
         "queue",
     )
 
@@ -38,7 +39,7 @@ class Link:
         self.address = address
         self.opened_at = now
         self.incarnation = 0
-        self.is_foreign = False
+        self.other_cluster = b""
         self.is_ready = False
         self.is_watched = False
         self.name_error = ""
@@ -58,7 +59,8 @@ class Routes:
     `links` is replaced, never changed. The owner of the sockets compares its identity to notice a change.
     """
 
-    def __init__(self, address_book: AddressBook, now: float) -> None:
+    def __init__(self, address_book: AddressBook, now: float, *, has_cluster_id: bool = False) -> None:
+        self._has_cluster_id = has_cluster_id
         self._address_book = address_book
         self._nowhere = Link(NOWHERE, now)
         self.links: dict[str, Link] = {address: Link(address, now) for address in address_book.seeds}
@@ -112,7 +114,7 @@ class Routes:
         return [
             name
             for name, link in self._link_by_name.copy().items()  # another thread may be in `adopt`
-            if not link.is_ready or link.is_foreign or self._node_name_by_address.get(link.address) != name
+            if not link.is_ready or link.other_cluster or self._node_name_by_address.get(link.address) != name
         ]
 
     def describe_lost_cluster(self) -> str:
@@ -120,10 +122,13 @@ class Routes:
 
         The client cannot tell nodes that were replaced from nodes that are down. Any thread may call this.
         """
-        links = self.links.values()
-        if self._table is None or any(link.is_ready and not link.is_foreign for link in links):
+        links, table = self.links.values(), self._table
+        if table is None or any(link.is_ready and not link.other_cluster for link in links):
             return ""
-        others = ", ".join(link.address for link in links if link.is_ready)
+        cluster_by_address = {link.address: link.other_cluster.hex() for link in links if link.is_ready}
+        if self._has_cluster_id and cluster_by_address:
+            return describe_wrong_cluster(table.cluster.hex(), cluster_by_address)
+        others = ", ".join(cluster_by_address)
         return (
             f"this client finds its cluster neither at its seeds ({', '.join(self._address_book.seeds)}) nor at the "
             f"nodes that it last knew{f', and another cluster replies at {others}' if others else ''}. If all these "

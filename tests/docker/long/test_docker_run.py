@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 
 import gimmal
+from gimmal.system.ports import free_ports
 from tests.docker.images import BUILD_S, Images
 from tests.docker.test_as_a_user import docker
+from tests.integration.client.test_replaced_cluster import check_clients_of_replaced_node
 from tests.integration.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.timeout(BUILD_S + 300)
@@ -63,3 +65,22 @@ def test_a_container_serves_the_host_and_other_containers(images: Images, option
         docker("run", "--rm", *inside, "--entrypoint=python3", images.node, *program)
         with gimmal.connect(seed, timeout=PATIENCE_S) as db:
             assert db.get("visits") == 2
+
+
+def test_clients_continue_when_a_container_is_replaced_without_its_volume(images: Images) -> None:
+    name, (port,) = f"gimmal-tests-{uuid.uuid4().hex[:8]}", free_ports(1)
+
+    def run_node(*more: str) -> None:
+        usual = "-e", "GIMMAL_INSECURE=true", "-p", f"127.0.0.1:{port}:7700"
+        docker("run", "--detach", "--name", name, *usual, *more, images.node)
+        gimmal.connect(f"127.0.0.1:{port}", timeout=PATIENCE_S).close()
+
+    def replace_node() -> None:
+        docker("rm", "--force", "--volumes", name)
+        run_node("--network", name)  # with another address
+
+    with ExitStack() as stack:
+        stack.callback(docker, "network", "rm", docker("network", "create", name))
+        stack.callback(docker, "rm", "--force", "--volumes", name)
+        run_node()
+        check_clients_of_replaced_node(f"127.0.0.1:{port}", replace_node)

@@ -79,10 +79,12 @@ class Outcome:
 class FakeClient:
     """A client: its core, and the calls and requests that it has sent."""
 
-    def __init__(self, world: "World", number: int, seeds: list[str], network: str | None) -> None:
+    def __init__(
+        self, world: "World", number: int, seeds: list[str], network: str | None, cluster_id: str = ""
+    ) -> None:
         self.world = world
         self.identity = f"client{number}".encode()
-        self.core = ClientCore(seeds, network, world.rng, world.now)
+        self.core = ClientCore(seeds, network, world.rng, world.now, cluster_id)
         self.requests: list[tuple[str, Message]] = []
         self.outcomes: dict[Call[Any], Outcome] = {}
         self.bad_messages = 0
@@ -207,9 +209,9 @@ class World:
         client.core.counters.clear()
         return client
 
-    def join(self, seeds: list[str] | None = None, network: str | None = None) -> FakeClient:
+    def join(self, seeds: list[str] | None = None, network: str | None = None, *, cluster_id: str = "") -> FakeClient:
         """Return a client that has not fetched the cluster table yet."""
-        client = FakeClient(self, len(self.clients), seeds or ["h1:1"], network)
+        client = FakeClient(self, len(self.clients), seeds or ["h1:1"], network, cluster_id)
         self.clients.append(client)
         return client
 

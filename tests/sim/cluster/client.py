@@ -10,10 +10,14 @@ send. So in a network that duplicates messages, a client hears at once that all 
 
 Half of the reads that may be direct are. They reach a node between two of its turns, also after the client's other
 connection has broken.
+
+Clients with a `cluster_id` must never adopt a table of another cluster. The others may follow a second cluster once
+they have lost their own. That ends the schedule, because all checks of their results assume one cluster.
 """
 
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -21,13 +25,16 @@ from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Flow
 from gimmal.client.net.direct_reads import WAIT_S
+from gimmal.cluster.table import Table
 from gimmal.errors import GimmalError, RemoteProtocolError
 from gimmal.security.access import CLUSTER_CLIENT
 from gimmal.wire.codec import decode, encode, unpack_tree
 from gimmal.wire.direct_reads import LENGTH_BYTES, NOT_NOW, DirectRead, frame_of
 from gimmal.wire.messages import FROM_CLIENTS, TO_CLIENTS, Inquiry, Message, Missing
-from tests.sim.cluster.host import NEVER, Host
+from tests.sim.cluster.checks.liveness import members
+from tests.sim.cluster.host import HOME, NEVER, Host
 from tests.sim.cluster.network import Link
+from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -43,6 +50,15 @@ _BREAKS_PER_LOSS: Final = 0.2
 _BLOCKED_RATE: Final = 0.5
 _DIRECT_SHARE: Final = 0.5
 _AFTER_PAUSE_S: Final = 1e-6
+_NO_CLUSTER_YET: Final = "00000000"
+"""The `cluster_id` of a client until the planned cluster exists, and an operator could look up its id."""
+
+KEEPS_NAMED_CLUSTER: Final = "a client uses only the cluster that it names"
+STAYS_WHILE_CONNECTED: Final = "a client stays in its cluster while it is connected to that"
+
+
+class FollowedSecondCluster(Exception):
+    """A client without a `cluster_id` has lost its cluster, and continues in a second cluster, as it should."""
 
 
 @dataclass(slots=True, eq=False)
@@ -140,11 +156,13 @@ class Clients:
     No call gets less time than `timeout_min_s`. `on_error` receives the error of each call and flow that fails.
     """
 
-    def __init__(self, world: "World", seed: int) -> None:
+    def __init__(self, world: "World", seed: int, *, names_cluster: bool = False) -> None:
+        self._first_cluster_id = _NO_CLUSTER_YET if names_cluster else ""
         self.machines: list[ClientMachine] = []
         self.timeout_min_s = 0.0
         self.on_error: Callable[[str, GimmalError, Call[Any] | None], None] = lambda client, error, call: None
         self._running: list[ClientMachine] = []  # also the private ones
+        self._unnamed: set[ClientMachine] = set()  # those that still have `_NO_CLUSTER_YET`
         self._world = world
         self._network: Network = world.network
         self._counts: Counter[str] = world.counts
@@ -163,12 +181,42 @@ class Clients:
         self, name: str, seeds: tuple[str, ...], on_done: Callable[[Call[Any], float], None]
     ) -> ClientMachine:
         """Start a client that is not one of `machines`, which all workloads use."""
-        core = ClientCore(seeds, None, Random(f"client {self._seed} {name}"), self._world.now)
+        core = ClientCore(seeds, None, Random(f"client {self._seed} {name}"), self._world.now, self._first_cluster_id)
         machine = ClientMachine(name, core, on_done)
+        core.on_new_table = partial(self._check_cluster, machine)
+        core.on_wrong_cluster = lambda why: self._counts.update(["second_clusters_refused"])
+        if self._first_cluster_id:
+            self._unnamed.add(machine)
         self._running.append(machine)
         self._network.attach(machine)
         self._flush(machine)
         return machine
+
+    def _name_cluster(self, machine: ClientMachine) -> None:
+        table = self._world.checks.tables.newest(HOME)
+        if table is not None:
+            machine.core.cluster_id = table.cluster.hex()[:8]
+            self._unnamed.remove(machine)
+            self._counts["clients_with_cluster_id"] += 1
+
+    def _check_cluster(self, machine: ClientMachine, before: Table | None, table: Table) -> None:
+        """Check a table that a client has adopted."""
+        if not table.cluster.hex().startswith(machine.core.cluster_id):
+            raise Violation(KEEPS_NAMED_CLUSTER, f"{machine.name} has entered cluster {table.cluster.hex()}")
+        if before is not None and before.cluster == table.cluster:
+            return
+        home = self._world.checks.tables.newest(HOME)
+        is_second = home is not None and home.cluster != table.cluster
+        if before is None:  # a new client has to notice the conflict of its seeds, if it can reach the others
+            if is_second and all(self.is_cut(machine, host) for host in members(self._world)):
+                raise FollowedSecondCluster
+            return
+        connections = filter(None, map(machine.connections.get, machine.core.connected()))
+        for host in (connection.host for connection in connections if not connection.is_broken):
+            if host.identity.cluster == before.cluster:
+                raise Violation(STAYS_WHILE_CONNECTED, f"{machine.name} has left {host.name}")
+        if is_second:
+            raise FollowedSecondCluster
 
     def add_beside(self, machine: ClientMachine, core: "KeepaliveThread") -> ClientMachine:
         """Start the keepalive thread of a client. It has its own connections, over the links of that machine."""
@@ -380,6 +428,8 @@ class Clients:
         machine, world = connection.machine, self._world
         if world.trace is not None:
             world.trace.delivered(world.now, connection.host, machine, message)
+        if machine in self._unnamed:
+            self._name_cluster(machine)
         try:
             self._done(machine, machine.core.receive(connection.address, message, world.now))
         except RemoteProtocolError:

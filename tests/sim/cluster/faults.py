@@ -320,7 +320,7 @@ class Faults:
         self._world.note(text)
 
 
-def both_ways(pairs: Iterable[tuple[Host, Host]]) -> list[Cut]:
+def both_ways(pairs: Iterable[tuple[Machine, Machine]]) -> list[Cut]:
     """Return the cuts of the links between pairs of machines."""
     return [([source], [target]) for pair in pairs for source, target in (pair, pair[::-1])]
 

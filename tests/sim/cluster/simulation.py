@@ -20,7 +20,7 @@ from tests.sim.cluster.checks.liveness import (
     unmet_conditions,
     without_room,
 )
-from tests.sim.cluster.client import DEFAULT_TIMEOUT_S, Clients
+from tests.sim.cluster.client import DEFAULT_TIMEOUT_S, Clients, FollowedSecondCluster
 from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.faults import Faults
 from tests.sim.cluster.host import HOME, Host, Settings
@@ -82,7 +82,7 @@ class Simulation:
         self.world = World(plan.seed, plan.conditions, start, trace)
         self.world.sync_s = plan.sync_s
         self.world.power_losses = plan.power_losses
-        self.clients = Clients(self.world, plan.seed)
+        self.clients = Clients(self.world, plan.seed, names_cluster=plan.names_cluster)
         self.budget = Budget(self.world, may_lose=plan.may_lose)
         self.world.may_crash, self.world.on_crash = self.budget.may_crash, self._on_crash
         self.faults = Faults(self.world, plan, self.budget, self.clients.machines)
@@ -116,7 +116,9 @@ class Simulation:
             self.world, plan, self.budget, faults=self.faults, workload=self.workload, allow_loss=self._allow_loss
         )
         self.damage = Damage(self.world, plan, self.budget, self.faults, self.disasters.on_old_voter)
-        self.second_clusters = SecondClusters(self.world, self.budget, self.faults, Random(f"second {plan.seed}"))
+        self.second_clusters = SecondClusters(
+            self.world, self.budget, self.faults, self.clients, Random(f"second {plan.seed}")
+        )
         self.slow_nodes = SlowNodeFaults(self.world, plan, self.faults, self.workload)
         self.times = TimeChecks(self.world, plan, self.clients)
         self.clock_faults = ClockFaults(self.world, plan, self.budget, self.faults, self.times.on_stopped_clock)
@@ -193,6 +195,8 @@ class Simulation:
             if self.world.tolerated:
                 self.world.checks.check_all_logs(self.world.hosts)
                 raise self.world.tolerated[0]
+        except FollowedSecondCluster:
+            self.world.counts["second_clusters_followed"] += 1
         except Violation as violation:
             violation.is_blocking = severity.blocks(violation.check, self.plan)
             if violation.check in ("no error in a node", "bounded work"):

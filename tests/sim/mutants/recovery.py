@@ -5,6 +5,7 @@ from dataclasses import replace
 from random import Random
 from typing import Any, Final
 
+from gimmal.client.core import machine
 from gimmal.cluster.raft import Raft
 from gimmal.node.control.lifecycle import NodeLifecycle
 from gimmal.node.control.meta_member import MetaMember
@@ -14,12 +15,14 @@ from gimmal.replication import replica_manager
 from gimmal.replication.cut_off import CutOffLeaders
 from gimmal.replication.replica_manager import ReplicaManager
 from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.client import KEEPS_NAMED_CLUSTER
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.plan import Machine, Plan, with_rare_faults
 from tests.sim.enumerations import test_lasting_faults
 from tests.sim.mutants.directed import with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
 from tests.sim.violation import RECOVERY
+from tests.unit.client.core import test_cluster_id
 from tests.unit.node.control import test_lone_restart, test_new_addresses, test_second_cluster
 from tests.unit.node.storage import test_salvage
 from tests.unit.replication import test_broken_links, test_divergence
@@ -40,6 +43,10 @@ def _only(kind: str) -> Callable[[Plan], Plan]:
 
 def _with_lagging_replicas(plan: Plan) -> Plan:
     return replace(_only(kinds.JOURNALS_DAMAGED)(plan), weights={kinds.PARTITION: 1.0, kinds.CRASH: 1.0})
+
+
+def _with_named_cluster(plan: Plan) -> Plan:
+    return replace(_only(kinds.LONE_FIRST)(plan), names_cluster=True, heal_at=30.0, ends_at=33.0)
 
 
 def _shortest(original: Any) -> Any:
@@ -85,6 +92,13 @@ RECOVERY_RULES: Final = (
         test=test_second_cluster.test_a_second_cluster_stops_at_a_late_invitation_and_does_not_serve_after_a_restart,
         detected_by=("one cluster, never two",),
         workload=_only(kinds.LONE_FIRST),
+    ),
+    Mutant(
+        "client with a cluster id follows another cluster",
+        ((machine, "admits", always(True)),),
+        test=test_cluster_id.test_a_client_waits_for_its_cluster_while_another_one_is_at_its_seeds,
+        detected_by=(KEEPS_NAMED_CLUSTER,),
+        workload=_with_named_cluster,
     ),
     Mutant(
         "only voter continues with an old journal",

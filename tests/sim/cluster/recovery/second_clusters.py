@@ -1,11 +1,14 @@
 """Second clusters: a node that bootstraps alone has restarted empty, while its cluster could not reach it.
 
-Its machine leaves the group of the planned cluster, and so does each machine that joins it. The clients have seeds of
-the planned cluster, so their histories show it if they use another one. A lone node must stop when its cluster reaches
-it again. The operator then follows docs/how-to/recovery.md: an empty directory, and `--join`.
+Its machine leaves the group of the planned cluster, and so does each machine that joins it. A lone node must stop when
+its cluster reaches it again. The operator then follows docs/how-to/recovery.md: an empty directory, and `--join`.
+
+Sometimes the clients reach only the lone node for so long that their cluster counts as gone. `tests.sim.cluster.client`
+checks what they do then.
 """
 
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final
 
@@ -17,19 +20,22 @@ from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
     from tests.sim.cluster.budget import Budget
+    from tests.sim.cluster.client import Clients
     from tests.sim.cluster.world import World
 
 _STOPS_IN_S: Final = 6.0
 _RETRY_AFTER_S: Final = 0.5
+_HIDDEN_S: Final = 22.0  # longer than a client needs to notice the loss of its cluster, and waits for it
 
 
 class SecondClusters:
     """The second clusters of one schedule, and what the operator does about them."""
 
-    def __init__(self, world: "World", budget: "Budget", faults: Faults, rng: Random) -> None:
+    def __init__(self, world: "World", budget: "Budget", faults: Faults, clients: "Clients", rng: Random) -> None:
         self._world = world
         self._budget = budget
         self._faults = faults
+        self._clients = clients
         self._rng = rng
         world.on_stopped = self._on_stopped
 
@@ -37,15 +43,17 @@ class SecondClusters:
         """Schedule the loss of the data of a node without seeds."""
         for host in self._world.hosts:
             if host.group == HOME and not host.settings.seeds:
-                self._world.plan(self._rng.uniform(6.0, 20.0), lambda host=host: self._empty(host))  # type: ignore[misc]
+                cut_s = self._rng.choice((0.0, 1.0, 4.0, 8.0, _HIDDEN_S))
+                at = self._rng.uniform(6.0, 8.0 if cut_s == _HIDDEN_S else 20.0)  # all faults end after about 30 s
+                self._world.plan(at, partial(self._empty, host, cut_s))
 
-    def _empty(self, host: Host) -> None:
-        """Restart a node without its data. The others may not reach it at first."""
+    def _empty(self, host: Host, cut_s: float) -> None:
+        """Restart a node without its data. The others do not reach it for `cut_s` seconds."""
         world = self._world
         if self._faults.is_over or host.settings.seeds or host.retired:
             return
         if not host.is_up or host.group != HOME or not self._budget.may_bootstrap_again(host):
-            world.plan_in(_RETRY_AFTER_S, lambda: self._empty(host))
+            world.plan_in(_RETRY_AFTER_S, lambda: self._empty(host, cut_s))
             return
         world.counts["first_nodes_emptied"] += 1
         world.kill(host)
@@ -53,7 +61,10 @@ class SecondClusters:
         empty_directory(host, self._rng)
         host.clear()
         links = both_ways((host, other) for other in members(world))
-        self._faults.cut(links, self._rng.choice((0.0, 1.0, 4.0, 8.0)))
+        if cut_s == _HIDDEN_S:
+            others = [other for other in members(world) if other is not host]
+            links += both_ways((machine, other) for machine in self._clients.machines for other in others)
+        self._faults.cut(links, cut_s)
         world.start(host)
 
     def _on_stopped(self, host: Host) -> None:

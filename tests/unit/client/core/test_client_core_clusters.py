@@ -171,7 +171,7 @@ def test_a_client_cannot_continue_in_a_cluster_with_another_number_of_partitions
     world.run(2.0)
     error = lost.error()
     assert isinstance(error, RemoteProtocolError)
-    assert "connect a new client" in str(error)
+    assert "connect again" in str(error)
 
 
 def test_a_foreign_node_is_only_an_outage_again_when_the_cluster_has_returned() -> None:

@@ -1,0 +1,41 @@
+"""The option `cluster_id`, with which an application names the only cluster that its client may use.
+
+A `cluster_id` is a cluster's id in hexadecimal digits, or the beginning of that id. An empty one admits any cluster.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from gimmal.errors import InvalidArgument
+
+_FORM: Final = re.compile(r"[0-9a-fA-F]{8,32}")
+"""Ids are random, so two clusters share their first eight digits once in four billion cases."""
+
+
+def checked_cluster_id(given: object) -> str:
+    """Return a `cluster_id` in lower case.
+
+    Raises:
+        TypeError: it is not a str.
+        InvalidArgument: it is not 8 to 32 hexadecimal digits.
+    """
+    if not isinstance(given, str):
+        raise TypeError(f"cluster_id must be a str, not {type(given).__name__}")
+    if not _FORM.fullmatch(given):
+        raise InvalidArgument("cluster_id must be the id that `gimmal status` shows, or at least its first 8 digits")
+    return given.lower()
+
+
+def admits(cluster_id: str, cluster: str) -> bool:
+    """Return whether a client with this `cluster_id` may use a cluster, whose whole id is given in hexadecimal."""
+    return cluster.startswith(cluster_id)
+
+
+def describe_wrong_cluster(cluster_id: str, cluster_by_address: Mapping[str, str]) -> str:
+    """Return the text of an error about addresses at which other clusters reply. Their ids are in hexadecimal."""
+    found = ", ".join(f"{address} belongs to cluster {cluster}" for address, cluster in cluster_by_address.items())
+    return (
+        f"this client may use only cluster {cluster_id}, but {found}. If the cluster was rebuilt, update cluster_id "
+        "to the id of the new cluster. Otherwise check the seeds"
+    )
