@@ -6,7 +6,7 @@ the inquiry follows the operation, and the node's reply to it follows the replie
 then reports the operation as `Missing`, it is neither on its way, nor in progress, nor answered.
 
 Silence means nothing: the inquiry may wait behind the same bytes. `gimmal.client.core.pending` repeats it with growing
-pauses, in case it was lost with its connection. The other side is `gimmal.node.data.inquiries`.
+pauses, and at once on a new connection. The other side is `gimmal.node.data.inquiries`.
 """
 
 from collections.abc import Container, Iterator

@@ -16,7 +16,6 @@ class Link:
     """The connection to one node, since `opened_at`. Operations wait in `queue` until the socket is writable.
 
     `holds_until` is when writes stop waiting for the node's reply to earlier ones: see `gimmal.client.core.hold`.
-    `is_watched` is set while the node may delay a reply: then the client must notice a lost connection.
     `other_cluster` has the id of another cluster while that replies at the address; else it is empty.
     `name_error` says why the host name of the address does not resolve; else it is empty.
     """
@@ -28,7 +27,6 @@ class Link:
         "holds_until",
         "incarnation",
         "is_ready",
-        "is_watched",
         "name_error",
         "opened_at",
         "other_cluster",
@@ -41,7 +39,6 @@ class Link:
         self.incarnation = 0
         self.other_cluster = b""
         self.is_ready = False
-        self.is_watched = False
         self.name_error = ""
         self.queue: list[Operation] = []
         self.flow_token = 0

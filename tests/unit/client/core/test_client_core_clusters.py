@@ -98,12 +98,11 @@ def test_a_client_leaves_its_cluster_only_15_s_after_it_has_lost_the_connection_
     world.disconnected.add("h3:1")
     client.core.on_unready("h3:1")
     world.become(three_nodes(cluster=OTHER), ("n1", "n2"))
-    for seconds, cluster in ((10.0, CLUSTER), (4.0, CLUSTER), (2.0, CLUSTER), (2.0, OTHER)):
+    for seconds, cluster in ((10.0, CLUSTER), (4.5, CLUSTER), (4.0, OTHER)):
         client.get(world.keys_of("h1:1", 1)[0])
-        world.run(0.5)
+        world.run(seconds)
         assert client.core.table is not None
         assert client.core.table.cluster == cluster
-        world.run(seconds - 0.5)
 
 
 def on_disks(count: int) -> Table:

@@ -40,13 +40,13 @@ class LateSocket:
         """There is nothing to close."""
 
 
-@pytest.mark.parametrize(("is_watched", "is_ready"), [(True, True), (False, False)])
-def test_a_frame_that_arrives_while_the_state_is_read_is_received(*, is_watched: bool, is_ready: bool) -> None:
+@pytest.mark.parametrize("is_ready", [True, False])
+def test_a_frame_that_arrives_while_the_state_is_read_is_received(*, is_ready: bool) -> None:
     pump, socket = Transport([NODE], None), LateSocket()
     sockets: dict[str, Any] = {NODE: socket}
     pump._socket_by_address, pump._received_by_address = sockets, {NODE: deque()}
     link = pump.core.links[NODE]
-    link.is_watched, link.is_ready = is_watched, is_ready
+    link.is_ready = is_ready
     assert pump.receive(NODE) == ([], False)
     assert not socket.frames + socket.on_the_way
     assert link.is_ready

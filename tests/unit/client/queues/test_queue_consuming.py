@@ -216,19 +216,6 @@ def test_a_consume_is_sent_again_when_its_connection_breaks(world: QueueWorld, c
     assert len(requests) == 1
 
 
-def test_links_are_monitored_only_while_a_consume_waits(world: QueueWorld, client: QueueClient) -> None:
-    queue = client.queue("q")
-    trip = queue.consume(timeout=3.0)
-    world.run(1.0)
-    watched = [address for address, link in client.core.links.items() if link.is_watched]
-    assert watched == [world.leader_address("q/0")]
-    world.run(5.0)
-    assert trip.is_done
-    client.get("k")
-    world.run(1.0)
-    assert not any(link.is_watched for link in client.core.links.values())
-
-
 def test_a_consume_without_replies_times_out_and_is_cancelled(world: QueueWorld, client: QueueClient) -> None:
     queue, maker = client.queue("q", shards=1), world.client().queue("q")
     queue.declare()
