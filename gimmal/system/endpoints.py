@@ -3,7 +3,9 @@
 libzmq resolves a name to one address only, and in the thread that carries all messages. So it only gets numeric ones.
 """
 
+import _socket
 import socket
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 NO_ADDRESS: Final = (OSError, ValueError, OverflowError)
@@ -41,9 +43,10 @@ class Endpoint(NamedTuple):
 
 
 def numeric(address: str) -> Endpoint | None:
-    """Return the endpoint of a `host:port` with a numeric host; None if the host is a name."""
+    """Return the endpoint of a `host:port` with a numeric host; None if the host is a name. This never waits."""
     try:
-        return _endpoints(address, socket.AI_NUMERICHOST)[0]
+        # gevent replaces the function of `socket` by one that waits for a thread, even if no name server is needed.
+        return _endpoints(address, _socket.getaddrinfo, socket.AI_NUMERICHOST)[0]
     except NO_ADDRESS:
         return None
 
@@ -54,7 +57,7 @@ def look_up(address: str) -> list[Endpoint]:
     Raises:
         OSError, ValueError, OverflowError: the name is unknown or invalid.
     """
-    return _endpoints(address, 0)
+    return _endpoints(address, socket.getaddrinfo, 0)
 
 
 def bindable(address: str) -> str:
@@ -95,10 +98,10 @@ def lookup_pause_s(age_s: float) -> float:
     return min(max(_LOOKUP_PAUSE_MIN_S, age_s / 10), _LOOKUP_PAUSE_MAX_S)
 
 
-def _endpoints(address: str, flags: int) -> list[Endpoint]:
+def _endpoints(address: str, getaddrinfo: Callable[..., Sequence[tuple[Any, ...]]], flags: int) -> list[Endpoint]:
     host, _, port = address.rpartition(":")
-    found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=flags)
-    return list(dict.fromkeys(Endpoint(family, end) for family, _, _, _, end in found))
+    found = getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=flags)
+    return list(dict.fromkeys(Endpoint(socket.AddressFamily(family), end) for family, _, _, _, end in found))
 
 
 def own_address() -> str:

@@ -73,7 +73,7 @@ class Diagnosis:
 
         if address not in self._running:
             self._running.add(address)
-            if not start_thread(run, "gimmal-diagnosis"):
+            if not start_thread(run):
                 self._running.discard(address)
 
     def may_accept(self, address: str) -> bool:

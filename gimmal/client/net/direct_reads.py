@@ -4,11 +4,10 @@ A caller takes a connection for one read, and puts it back only when it has the 
 and after an exception or a cancellation no other call can get that reply: the connection is gone.
 
 No call waits for a connection. Reads that find none take the ordinary way. After `MISSES_PER_CONNECTION` of them, the
-next request also fetches a ticket, and a thread connects with it. After a failure, the client leaves the port alone for
-a while. Times are monotonic seconds.
+next request also fetches a ticket, and a thread connects with it. After a failure or a late reply, the client leaves
+the port alone for a pause, which doubles each time. Times are monotonic seconds.
 """
 
-import _thread
 import math
 import socket
 import time
@@ -19,6 +18,7 @@ from typing import Any, Final
 
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
+from gimmal.client.net.resolver import start_thread
 from gimmal.errors import RemoteProtocolError
 from gimmal.security import tls
 from gimmal.system.endpoints import Endpoint
@@ -48,6 +48,8 @@ _TIMEOUT_MIN_S: Final = 0.25
 _CONNECTS_WITHIN_S: Final = 2.0
 _PAUSE_S: Final = 1.0
 _PAUSE_MAX_S: Final = 60.0
+_PROVEN_AFTER_READS: Final = 1_000
+"""So many direct reads save about as much time as one wait in vain costs. Only then does the pause begin anew."""
 _RECEIVED_BYTES_MAX: Final = 32 * 1024  # above the size of a TLS record, of which `poll` would not show a remainder
 
 NOT_TRIED: Final = "the client has not connected to the read port yet"
@@ -64,7 +66,9 @@ class Port:
         self.misses = 0
         self.asks_at = -math.inf  # the earliest time to fetch a ticket
         self.awaits_ticket = False
-        self._pause_s = _PAUSE_S
+        self.replies = 0  # since the last pause began
+        self._pause_s = _PAUSE_S  # the length of the next pause
+        self._paused_until = -math.inf
 
     def connect(self, client_port: Endpoint, ticket: Ticket, *, has_keys: bool) -> None:
         """Add a connection, or record why that has failed. This blocks."""
@@ -78,17 +82,20 @@ class Port:
         else:
             self.open.add(connection)
             self.free.append(connection)
-            self.problem, self.asks_at, self._pause_s = "", -math.inf, _PAUSE_S
+            self.problem, self.asks_at = "", self._paused_until
 
     def fail(self, problem: str) -> None:
-        """Record that an attempt to connect has failed. The pause before the next one grows."""
-        self.problem, self.asks_at = problem, time.monotonic() + self._pause_s
-        self._pause_s = min(2 * self._pause_s, _PAUSE_MAX_S)
+        """Record that an attempt to connect or a read has failed, and begin a pause before the next attempt."""
+        now = time.monotonic()
+        if now >= self._paused_until:  # the reads of several threads fail together, and count once
+            pause_s = _PAUSE_S if self.replies >= _PROVEN_AFTER_READS else self._pause_s
+            self.replies, self._paused_until, self._pause_s = 0, now + pause_s, min(2 * pause_s, _PAUSE_MAX_S)
+        self.problem, self.asks_at = problem, self._paused_until
 
     def on_silence(self, problem: str) -> None:
         """Close the free connections, because each of them could delay another call."""
         self.free.clear()
-        self.problem, self.asks_at = problem, time.monotonic() + _PAUSE_S
+        self.fail(problem)
 
 
 class Connection:
@@ -100,7 +107,6 @@ class Connection:
         self._socket = socket.socket(endpoint.family)
         self._close = weakref.finalize(self, self._socket.close)
         self.descriptor = self._socket.fileno()
-        self._poll = poll_of(self.descriptor)
         self._received = b""
 
     def greet(self, ticket: Ticket, *, has_keys: bool) -> None:
@@ -113,9 +119,9 @@ class Connection:
             self._close = weakref.finalize(self, self._socket.close)
         self._socket.settimeout(0.0)
         self._socket.sendall(framed(ticket.name + ticket.secret))
-        proof = None
+        poll, proof = poll_of(self.descriptor), None
         while proof is None:
-            if not self._poll.poll(1000 * WAIT_S):  # on a slower link, each read would wait in vain
+            if not poll.poll(1000 * WAIT_S):  # on a slower link, each read would wait in vain
                 raise TimeoutError(f"no reply within {WAIT_S:g} s")
             proof = self._receive(len(ticket.proof))
         if proof != ticket.proof:
@@ -155,6 +161,7 @@ class Connection:
             self._on_error(error)
             return True
         if (port := self._port()) is not None:
+            port.replies += 1
             port.free.append(self)
         return True
 
@@ -162,7 +169,8 @@ class Connection:
         """Block until the direct read is over."""
         until = time.monotonic() + WAIT_S
         left_s = WAIT_S
-        while left_s > 0 and self._poll.poll(1000 * left_s):
+        poll = poll_of(self.descriptor)  # not kept, because that of gevent works only in the thread that has created it
+        while left_s > 0 and poll.poll(1000 * left_s):
             if self.receive(call):
                 return
             left_s = until - time.monotonic()
@@ -237,10 +245,7 @@ class DirectReads:
             port.fail(f"the node says that {ticket.problem}")
             return
         port.asks_at = time.monotonic() + _PAUSE_MAX_S  # until the thread sets it
-        try:
-            # Not a `Thread`: its `start` waits, and may lose or replace the exception of a signal handler in this call.
-            _thread.start_new_thread(partial(port.connect, endpoint, ticket, has_keys=self._has_keys), ())
-        except RuntimeError:  # the system has too many threads, or the interpreter ends
+        if not start_thread(partial(port.connect, endpoint, ticket, has_keys=self._has_keys)):
             port.fail("the client cannot start a thread to connect")
 
     def retain(self, addresses: Container[str]) -> None:

@@ -5,8 +5,8 @@ at the same time. The first that sends the ZeroMQ greeting is used, because a pr
 node runs.
 """
 
+import _thread
 import socket
-import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
@@ -107,10 +107,14 @@ def _is_connected(one: socket.socket) -> bool:
     return True
 
 
-def start_thread(work: Callable[[], None], name: str) -> bool:
-    """Run a function in a thread that does not delay the end of the program; return False if none can start."""
+def start_thread(work: Callable[[], None]) -> bool:
+    """Run a function in a thread that does not delay the end of the program; return False if none can start.
+
+    The caller may hold the client's lock, because this does not wait. `Thread.start` would wait until the thread runs.
+    Under gevent, other greenlets run meanwhile, and without gevent that wait can lose a signal handler's exception.
+    """
     try:
-        threading.Thread(target=work, name=name, daemon=True).start()
+        _thread.start_new_thread(work, ())
     except RuntimeError:  # the system has too many threads, or the interpreter ends
         return False
     return True

@@ -63,7 +63,7 @@ class SeedSearch:
         self._next_at = now + min(_PAUSE_FIRST_S + lasted_s * _PAUSE_GROWTH, _PAUSE_MAX_S)
         timeout = min(max(lasted_s, HANGS_AFTER_S), limits.HANDSHAKE_TIMEOUT_S)
         self._is_running = True
-        if not start_thread(partial(self._attempt, seed, timeout), "gimmal-seed"):
+        if not start_thread(partial(self._attempt, seed, timeout)):
             self._is_running = False
 
     def stop(self) -> None:

@@ -322,7 +322,7 @@ class NodeSockets:
             self._searched.add(address)
             before = self.found_by_address.get(address)
             search = partial(_search, ref(self), address, before, self._kind, self._key, is_connected=is_connected)
-            if not start_thread(search, "gimmal-search"):
+            if not start_thread(search):
                 self._searched.discard(address)
 
     @property

@@ -19,10 +19,36 @@ app = gimmal.App("patched")
 app.job(lambda: None, name="job")
 """
 
+_READER_WITH_REAL_THREADS = """
+from gevent import monkey
+monkey.patch_all(thread=False)
+import sys, gimmal
+from tests.integration.waiting import wait_until
+
+with gimmal.connect(sys.argv[1]) as db:
+    reads = db._network_client.direct_reads
+    wait_until(lambda: db.get("missing") or reads.answered > 100, "reads are direct", every_s=0.001)
+"""
+_ROOT = Path(__file__).parents[3]
+
 
 def test_keys_queues_and_channels_leave_no_running_event_loop(gimmal_cluster: LocalCluster) -> None:
     application = Path(__file__).with_name("gevent_application.py")
     subprocess.run([sys.executable, "-m", "gevent.monkey", application, gimmal_cluster.seeds], check=True)
+
+
+def test_nothing_under_the_lock_of_a_client_switches_greenlets() -> None:
+    command = sys.executable, "-m", "gevent.monkey", Path(__file__).with_name("gevent_switches.py")
+    subprocess.run(command, env=os.environ | {"PYTHONPATH": _path_with_tests()}, check=True)
+
+
+def test_reads_are_direct_if_threads_are_not_patched(gimmal_cluster: LocalCluster) -> None:
+    command = sys.executable, "-P", "-c", _READER_WITH_REAL_THREADS, gimmal_cluster.seeds
+    subprocess.run(command, env=os.environ | {"PYTHONPATH": _path_with_tests()}, check=True)
+
+
+def _path_with_tests() -> str:
+    return os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(_ROOT)]))
 
 
 def test_a_worker_refuses_an_application_that_patches_its_threads(gimmal_cluster: LocalCluster, tmp_path: Path) -> None:

@@ -82,7 +82,7 @@ def attempts(monkeypatch: pytest.MonkeyPatch) -> list[Callable[[], None]]:
     """The attempts of seed searches. Each lasts until it is called, and finds no table."""
     started: list[Callable[[], None]] = []
 
-    def start(attempt: Callable[[], None], name: str) -> bool:
+    def start(attempt: Callable[[], None]) -> bool:
         started.append(attempt)
         return True
 
