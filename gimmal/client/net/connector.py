@@ -42,7 +42,7 @@ class Connector(Generic[T]):
             error = self._failures.error()
         if attempt is own:
             run = partial(self._run, own, connect)
-            if wait_s == math.inf or not start_thread(run):
+            if wait_s == math.inf or not start_thread(run, "gimmal-connect"):
                 run()
         if wait_s < math.inf and not wait([attempt], wait_s).done:
             raise error

@@ -17,7 +17,7 @@ import zmq
 
 from gimmal.client.core.machine import FORGETS_OUTAGE_AFTER_S, ClientCore
 from gimmal.client.net.handshakes import Handshakes
-from gimmal.client.net.resolver import SIGNATURE, SILENT, find_endpoint, start_thread
+from gimmal.client.net.resolver import SIGNATURE, SILENT, find_endpoint, start_without_waiting
 from gimmal.client.net.sockets import NodeSockets
 from gimmal.errors import AuthenticationFailed, NoRoute
 from gimmal.security.key_pairs import ClientKey, encode, shown
@@ -73,7 +73,7 @@ class Diagnosis:
 
         if address not in self._running:
             self._running.add(address)
-            if not start_thread(run):
+            if not start_without_waiting(run):
                 self._running.discard(address)
 
     def may_accept(self, address: str) -> bool:

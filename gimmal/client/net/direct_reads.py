@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
-from gimmal.client.net.resolver import start_thread
+from gimmal.client.net.resolver import start_without_waiting
 from gimmal.errors import RemoteProtocolError
 from gimmal.security import tls
 from gimmal.system.endpoints import Endpoint
@@ -245,7 +245,7 @@ class DirectReads:
             port.fail(f"the node says that {ticket.problem}")
             return
         port.asks_at = time.monotonic() + _PAUSE_MAX_S  # until the thread sets it
-        if not start_thread(partial(port.connect, endpoint, ticket, has_keys=self._has_keys)):
+        if not start_without_waiting(partial(port.connect, endpoint, ticket, has_keys=self._has_keys)):
             port.fail("the client cannot start a thread to connect")
 
     def retain(self, addresses: Container[str]) -> None:

@@ -7,6 +7,7 @@ node runs.
 
 import _thread
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
@@ -107,11 +108,20 @@ def _is_connected(one: socket.socket) -> bool:
     return True
 
 
-def start_thread(work: Callable[[], None]) -> bool:
-    """Run a function in a thread that does not delay the end of the program; return False if none can start.
+def start_thread(work: Callable[[], None], name: str) -> bool:
+    """Run a function in a thread that does not delay the end of the program; return False if none can start."""
+    try:
+        threading.Thread(target=work, name=name, daemon=True).start()
+    except RuntimeError:  # the system has too many threads, or the interpreter ends
+        return False
+    return True
 
-    The caller may hold the client's lock, because this does not wait. `Thread.start` would wait until the thread runs.
-    Under gevent, other greenlets run meanwhile, and without gevent that wait can lose a signal handler's exception.
+
+def start_without_waiting(work: Callable[[], None]) -> bool:
+    """Like `start_thread`, but for a caller that may hold the client's lock. The thread has no name.
+
+    `Thread.start` waits until the thread runs. Under gevent, other greenlets run meanwhile, and without gevent that
+    wait can lose the exception of a signal handler.
     """
     try:
         _thread.start_new_thread(work, ())

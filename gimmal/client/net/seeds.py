@@ -18,7 +18,7 @@ from typing import Final
 import zmq
 
 from gimmal.client.net.monitor import wait_for_frame
-from gimmal.client.net.resolver import start_thread
+from gimmal.client.net.resolver import start_without_waiting
 from gimmal.client.net.sockets import NodeSockets
 from gimmal.errors import NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
@@ -63,7 +63,7 @@ class SeedSearch:
         self._next_at = now + min(_PAUSE_FIRST_S + lasted_s * _PAUSE_GROWTH, _PAUSE_MAX_S)
         timeout = min(max(lasted_s, HANGS_AFTER_S), limits.HANDSHAKE_TIMEOUT_S)
         self._is_running = True
-        if not start_thread(partial(self._attempt, seed, timeout)):
+        if not start_without_waiting(partial(self._attempt, seed, timeout)):
             self._is_running = False
 
     def stop(self) -> None:

@@ -30,7 +30,7 @@ import zmq
 
 from gimmal.client.net.handshakes import Event
 from gimmal.client.net.monitor import NOTHING, OUTCOMES, Monitor
-from gimmal.client.net.resolver import GREETS_WITHIN_S, SILENT, find_endpoint, has_moved, start_thread
+from gimmal.client.net.resolver import GREETS_WITHIN_S, SILENT, find_endpoint, has_moved, start_without_waiting
 from gimmal.client.per_process import PerProcess
 from gimmal.errors import NoRoute
 from gimmal.security.curve import connecting_options
@@ -322,7 +322,7 @@ class NodeSockets:
             self._searched.add(address)
             before = self.found_by_address.get(address)
             search = partial(_search, ref(self), address, before, self._kind, self._key, is_connected=is_connected)
-            if not start_thread(search):
+            if not start_without_waiting(search):
                 self._searched.discard(address)
 
     @property

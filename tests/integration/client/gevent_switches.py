@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 from typing import Any
 from weakref import WeakSet
 
-import greenlet
+import greenlet  # type: ignore[import-untyped]
 
 import gimmal
 from gimmal.client.sync.network import NetworkClient

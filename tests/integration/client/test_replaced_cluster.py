@@ -128,7 +128,7 @@ def _commands(group: Any, words: tuple[str, ...] = ()) -> Iterator[tuple[tuple[s
             yield (*words, name), command
 
 
-_ARGUMENTS = {
+_ARGUMENTS: dict[tuple[str, ...], tuple[str, ...]] = {
     ("backup",): ("new.gimmal",),
     ("bench",): ("keys",),
     ("restore",): ("saved.gimmal",),

@@ -22,8 +22,8 @@ def url(gimmal_cluster: LocalCluster) -> str:
 
 def test_arguments_take_precedence_over_the_url() -> None:
     url = "gimmal://a:1,b:2/?timeout=2&network=in%20side"
-    assert options_of(iter([url]), None, None, "") == (("a:1", "b:2"), 2.0, "in side", None)
-    assert options_of(url, 3, "host", "") == (("a:1", "b:2"), 3.0, "host", None)
+    assert options_of(iter([url]), None, None, "") == (("a:1", "b:2"), 2.0, "in side", None, "")
+    assert options_of(url, 3, "host", "") == (("a:1", "b:2"), 3.0, "host", None, "")
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 import gimmal
-from tests.integration.client.test_forwarded_ports import Tunnel, port_of
+from tests.integration.client.test_forwarded_ports import Tunnel
+from tests.integration.client.test_seeds import port_of
 from tests.integration.node.test_node_process import free_addresses, node
 from tests.integration.waiting import PATIENCE_S
 

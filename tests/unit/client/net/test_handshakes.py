@@ -86,7 +86,7 @@ def attempts(monkeypatch: pytest.MonkeyPatch) -> list[Callable[[], None]]:
         started.append(attempt)
         return True
 
-    monkeypatch.setattr(seeds, "start_thread", start)
+    monkeypatch.setattr(seeds, "start_without_waiting", start)
     monkeypatch.setattr(SeedSearch, "_ask", lambda *_: b"")
     return started
 
