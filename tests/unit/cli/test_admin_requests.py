@@ -130,7 +130,7 @@ def test_a_command_skips_nodes_outside_the_cluster(monkeypatch: pytest.MonkeyPat
         "a:1": AdminReply(b"", 0, 0, 0, int(Outcome.NOT_LEADER), 0, "it belongs to no cluster yet"),
         "b:1": AdminReply(b"", 0, 0, 0, int(Outcome.REFUSED), 0, "no"),
     }
-    monkeypatch.setattr("gimmal.admin.requests.send_admin_command", lambda address, *_: replies[address])
+    monkeypatch.setattr("gimmal.admin.requests.send_admin_command", lambda address, *_, **__: replies[address])
     monkeypatch.setattr("gimmal.admin.requests.ask_status", lambda *_: {})
     assert meta_group.send_command("a:1,b:1", RECOVER, 1.0).text == "no"
     with pytest.raises(NoRoute, match="a:1: it belongs to no cluster yet"):
@@ -163,6 +163,6 @@ def test_unsafe_elect_takes_a_partition_and_a_node(cluster: Cluster, capsys: pyt
 
 def test_no_command_is_sent_to_seeds_of_two_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gimmal.admin.requests.ask_status", lambda address, _: {"cluster": address[0] * 32})
-    monkeypatch.setattr("gimmal.admin.requests.send_admin_command", lambda *_: pytest.fail("it was sent"))
+    monkeypatch.setattr("gimmal.admin.requests.send_admin_command", lambda *_, **__: pytest.fail("it was sent"))
     with pytest.raises(NoRoute, match=r"the seeds belong to different clusters: a:1 to a+, b:1 to b+"):
         meta_group.send_command("a:1,b:1", RECOVER, 1.0)

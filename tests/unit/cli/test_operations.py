@@ -62,7 +62,7 @@ class Meta:
         self.sent: list[tuple[Any, ...]] = []
         self.status: dict[str, int] = {}
 
-    def send(self, address: str, command: tuple[Any, ...], timeout: float) -> AdminReply:
+    def send(self, address: str, command: tuple[Any, ...], timeout: float, *, cluster: bytes) -> AdminReply:
         assert commands.is_well_formed(command)
         assert command[0] in commands.FROM_OPERATORS
         self.sent.append(command)

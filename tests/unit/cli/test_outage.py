@@ -185,7 +185,7 @@ def test_a_node_without_its_journal_is_in_sync_only_when_it_votes_again(nodes: N
 def test_a_command_that_was_sent_and_not_decided_has_an_unknown_result(
     monkeypatch: pytest.MonkeyPatch, gimmal: Shell, result: AdminReply | GimmalError, kind: str
 ) -> None:
-    def send(*_: object) -> AdminReply:
+    def send(*_: object, **options: object) -> AdminReply:
         if isinstance(result, GimmalError):
             raise result
         return result

@@ -31,7 +31,7 @@ def wrong_process_at_n2(request: pytest.FixtureRequest, monkeypatch: pytest.Monk
 def test_an_admin_command_does_not_go_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
     tried = []
 
-    def send(address: str, *_: object) -> None:
+    def send(address: str, *_: object, **options: object) -> None:
         tried.append(address)
         raise NoRoute("no reply")
 
