@@ -78,7 +78,10 @@ class AcceptedSocket:
             BlockingIOError, ssl.SSLWantReadError: there is no data yet.
             OSError: the connection has failed, or the other side has violated the protocol.
         """
-        self._check_overhead(OVERHEAD_BYTES_MAX + max_bytes)
+        if self._has_replied:
+            overhead_max_bytes = OVERHEAD_BYTES_MAX + max_bytes  # a record counts until it is complete
+            self._check_overhead(overhead_max_bytes)
+            max_bytes = min(max_bytes, overhead_max_bytes + 1 - self._overhead_bytes)
         encrypted = self._socket.recv(max_bytes)
         if not encrypted:
             return b""

@@ -309,6 +309,16 @@ def test_no_data_stays_behind_in_openssl(pair: Pair) -> None:
 
 
 @needs_psk
+def test_a_connection_with_too_much_overhead_gets_no_second_full_step(pair: Pair) -> None:
+    pair.shake_hands()
+    pair.send(*[b"x"] * 500)
+    data = b""
+    for _ in range(2):
+        data += pair.node.recv(REQUEST_BYTES_MAX)
+    assert 22 * len(data) < REQUEST_BYTES_MAX + 2 * tls.OVERHEAD_BYTES_MAX  # each record has 22 bytes of overhead
+
+
+@needs_psk
 def test_the_longest_request_takes_two_steps(pair: Pair) -> None:
     pair.shake_hands()
     pair.send(request := framed(bytes(REQUEST_BYTES_MAX)))
