@@ -118,8 +118,10 @@ def test_a_node_that_has_forgotten_the_mark_causes_another_attempt(cluster: Clus
     assert (cluster.compare(), cluster.marks()) == (ALL_EQUAL, 2)
 
 
-def test_partitions_without_a_leader_are_compared_without_a_wait(cluster: Cluster) -> None:
-    cluster.planes.change(leader=None)
+@pytest.mark.parametrize("leader", [None, "n1"])
+def test_partitions_that_cannot_commit_are_compared_without_a_wait(cluster: Cluster, leader: str | None) -> None:
+    cluster.planes.cuts = {"n1"}
+    cluster.planes.change(**({"in_sync": cluster.planes.in_sync("n1")} if leader else {"leader": None}))
     cluster.planes.adopt()
     began_s = cluster.planes.now
     assert cluster.compare() == ALL_EQUAL
@@ -155,17 +157,27 @@ def test_a_replica_that_leaves_its_node_is_not_compared(cluster: Cluster) -> Non
     assert (cluster.compare(), cluster.marks(), cluster.awaited()) == (ALL_EQUAL, 1, 0)
 
 
+def test_a_replica_that_a_node_keeps_after_its_removal_has_no_digest(cluster: Cluster) -> None:
+    cluster.planes.change(replicas=("n1", "n2"), in_sync=cluster.planes.in_sync("n1"))
+    cluster.planes.adopt()
+    assert HOME in cluster.planes["n3"].serving.replica_manager.replicas, "because the partition may still need it"
+    reply = cluster.ask("n3", FetchMarkedDigests(b"", 0, 0, 0, 1, (HOME,), may_log=False))
+    assert reply == Digests(*cluster.planes["n3"].header(), -1, ())
+
+
 def test_a_replica_that_gets_a_snapshot_reports_its_new_state(cluster: Cluster) -> None:
     request = FetchMarkedDigests(b"", 0, 0, 0, 1, (HOME,), may_log=True)
     cluster.planes.cuts = {"n3"}
     cluster.ask("n3", request)
     replica = cluster.planes.replica("n3", b"k")
-    replica.reset(Engine(Footprint()), 500, 1, replica.log.now_ms)
+    engine = Engine(Footprint())
+    engine.apply(500, (1, replica.log.now_ms, 0, 0, 0, set_(b"k")))
+    replica.reset(engine, 500, 1, replica.log.now_ms)
     for _ in range(2):
         cluster.planes.run(MARK_WAIT_S + 0.1)
         reply = cluster.ask("n3", request)
     assert isinstance(reply, Digests)
-    assert reply.digests == ((HOME, 1, 500, Engine(Footprint()).digest()),)
+    assert reply.digests == ((HOME, 1, 500, engine.digest()),)
 
 
 def test_abandoned_comparisons_keep_a_node_busy_only_for_a_while(cluster: Cluster) -> None:
