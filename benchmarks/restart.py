@@ -36,7 +36,8 @@ def fill(db: gimmal.Client, home: Path, keys: int) -> None:
     for first in range(0, keys, _BATCH):
         db.set_many({f"key:{number:012d}": _VALUE for number in range(first, min(keys, first + _BATCH))})
     filled_bytes = log_bytes(home)
-    ballast = [f"ballast:{number}" for number in range(3 * filled_bytes // _MB + 20)]
+    # A rewrite needs a log of twice the data in memory, where these keys take 2.3 times as much as in the log.
+    ballast = [f"ballast:{number}" for number in range(5 * filled_bytes // _MB + 20)]
     for key in ballast:
         db.set(key, bytes(_MB))
     db.delete_many(ballast)
