@@ -26,6 +26,8 @@ def start_module(
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GIMMAL_")}
     environment["PYTHONPATH"] = os.pathsep.join(_search_path())
     executable = _executable()
+    if sys.platform == "win32" and options.get("start_new_session"):  # a hidden console has the same effect there
+        options["creationflags"] = subprocess.CREATE_NO_WINDOW
     try:
         return subprocess.Popen(  # noqa: S603 - our own interpreter and module
             [executable, "-P", "-m", *arguments],

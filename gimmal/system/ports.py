@@ -10,6 +10,7 @@ from random import SystemRandom
 from typing import Final, NamedTuple
 
 from gimmal.errors import NoRoute
+from gimmal.system.posix import IS_POSIX
 
 PORTS: Final = range(10_000, 30_000)
 """The node ports of Kubernetes begin at 30,000. The ephemeral range begins at 32,768 on Linux, and 49,152 on macOS."""
@@ -93,7 +94,8 @@ def _reserve(port: int) -> bool:
             server.bind((_HOST, port))
             server.listen()
         except OSError as error:
-            if error.errno != errno.EADDRINUSE:
+            is_reserved = not IS_POSIX and isinstance(error, PermissionError)  # as Hyper-V does with whole ranges
+            if error.errno != errno.EADDRINUSE and not is_reserved:
                 raise
             return False
         with socket.create_connection((_HOST, port)):

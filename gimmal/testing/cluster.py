@@ -5,6 +5,7 @@
 
 import atexit
 import os
+import signal
 import subprocess
 import time
 from abc import ABC, abstractmethod
@@ -25,9 +26,11 @@ from gimmal.errors import ClientClosed, InvalidArgument, NoRoute
 from gimmal.hashing import check_partitions, key_slot, partition_of
 from gimmal.node.net.faults import DELAY_MAX_S
 from gimmal.system.ports import NodeAddresses
-from gimmal.system.posix import require_posix, signal
 from gimmal.testing.node_checks import NodeChecks, NodeProcess, check_left
 from gimmal.wire.limits import SHARDS_MAX
+
+SIGKILL: Final = 9
+"""The module `signal` lacks it on Windows, where a test can still kill a container."""
 
 START_TIMEOUT_S: Final = 60.0
 MOVE_TIMEOUT_S: Final = 120.0
@@ -61,7 +64,6 @@ class ControlledCluster(ABC):
     _faults: Faults
 
     def __init__(self, nodes: int, partitions: int) -> None:
-        require_posix(f"start a {type(self).__name__}")
         _check_size(nodes, partitions)
         self.names: tuple[str, ...] = tuple(f"n{number}" for number in range(1, nodes + 1))
         self._places: dict[str, NodeAddresses] = {}
@@ -317,7 +319,7 @@ class ControlledCluster(ABC):
 
     def _kill_all(self, processes: list[NodeProcess]) -> None:
         for process in processes:
-            process.send_signal(signal.SIGKILL)
+            process.send_signal(SIGKILL)
 
     def pause(self, name: str) -> None:
         """Pause a node until `resume`. Its sockets still accept connections, but it does not reply."""

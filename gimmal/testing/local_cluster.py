@@ -29,7 +29,7 @@ from gimmal.security.key_files import client_key_text, cluster_key_text, write_n
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, check_name
 from gimmal.system.calls import wait_until_stopped
 from gimmal.system.ports import NodeAddresses, can_listen, free_places
-from gimmal.system.posix import signal
+from gimmal.system.posix import require_posix, signal
 from gimmal.testing.cluster import START_TIMEOUT_S, ControlledCluster
 from gimmal.testing.node_checks import NodeChecks
 from gimmal.testing.places import places_from
@@ -162,6 +162,7 @@ class LocalCluster(ControlledCluster):
 
     Raises:
         InvalidArgument: an argument is out of range.
+        ConfigError: this system is Windows. Use `ContainerCluster` there.
         NoRoute: a node did not start within 60 s; the message has the last lines of its log.
 
     Example:
@@ -202,6 +203,7 @@ class LocalCluster(ControlledCluster):
         network_faults: bool = True,
         log_level: Literal["debug", "info", "warning", "error"] = "info",
     ) -> None:
+        require_posix("start a LocalCluster")
         super().__init__(nodes, partitions)
         self._zones = zones
         self._listen = listen

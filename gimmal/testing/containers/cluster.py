@@ -20,8 +20,7 @@ from gimmal.errors import InvalidArgument
 from gimmal.hashing import PARTITIONS_DEFAULT
 from gimmal.node.config import CLIENT_PORT, READ_PORT_OFFSET
 from gimmal.system.ports import free_places
-from gimmal.system.posix import signal
-from gimmal.testing.cluster import START_TIMEOUT_S, ControlledCluster
+from gimmal.testing.cluster import SIGKILL, START_TIMEOUT_S, ControlledCluster
 from gimmal.testing.containers.engine import Engine, explained
 from gimmal.testing.containers.network_faults import Machine, NetworkFaults
 from gimmal.testing.node_checks import NodeChecks, NodeProcess, NotYet
@@ -188,7 +187,7 @@ class ContainerCluster(ControlledCluster):
     def _kill_all(self, processes: list[NodeProcess]) -> None:
         # Docker replies only when a container has exited, so the last nodes would have time to react.
         with ThreadPoolExecutor(len(self.names)) as threads:
-            list(threads.map(lambda process: process.send_signal(signal.SIGKILL), processes))
+            list(threads.map(lambda process: process.send_signal(SIGKILL), processes))
 
     def _set_paused(self, name: str, *, is_paused: bool) -> None:
         container = self._containers[name]
@@ -240,7 +239,7 @@ class _ContainerProcess:
         return _SIGNALLED - status if status > _SIGNALLED else status
 
     def send_signal(self, number: int) -> None:
-        with explained(f"send {signal.Signals(number).name} to {self._container.name}"):
+        with explained(f"send signal {number:d} to {self._container.name}"):
             try:
                 self._container.kill(number)
             except OSError:

@@ -50,7 +50,6 @@ NEED_POSIX = (
     "gimmal.open_async('state')",
     "gimmal.connect('gimmal:///state')",
     "gimmal.testing.LocalCluster()",
-    "gimmal.testing.ContainerCluster()",
     *(f"gimmal.cli.main(['{command}'])" for command in ("node", "dev", "demo", "redis")),
     "gimmal.cli.main(['get', 'key', '--seeds', 'gimmal:///state'])",
     "gimmal.cli.main(['backup', 'file', '--from-data-dir', 'data'])",
