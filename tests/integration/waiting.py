@@ -1,5 +1,7 @@
 """Waiting for what real processes do: for a condition, never for a while."""
 
+import subprocess
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -8,6 +10,7 @@ from gimmal.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 
 PATIENCE_S = 30.0
+HAS_PROC = Path("/proc/self").exists()
 
 
 def wait_until(
@@ -28,9 +31,30 @@ def watches_waiting(cluster: LocalCluster) -> int:
 
 def state_of(pid: int) -> str:
     """The state of a process as the kernel names it ("S", "T", ...); "" when it has ended."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
-        return ""
-    state = stat.rpartition(")")[2].split()[0]
+    if sys.platform == "win32":
+        state = "R" if _runs_on_windows(pid) else ""
+    elif not HAS_PROC:
+        state = subprocess.run(
+            ["ps", "-o", "state=", "-p", str(pid)], capture_output=True, text=True, check=False
+        ).stdout[:1]
+    else:
+        try:
+            stat = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
+        except (FileNotFoundError, ProcessLookupError):
+            return ""
+        state = stat.rpartition(")")[2].split()[0]
     return "" if state in "ZX" else state  # a zombie has ended, and whoever adopted it has not noticed yet
+
+
+if sys.platform == "win32":
+    import _winapi
+
+    def _runs_on_windows(pid: int) -> bool:
+        try:
+            handle = _winapi.OpenProcess(_winapi.SYNCHRONIZE, False, pid)
+        except OSError:
+            return False
+        try:
+            return _winapi.WaitForSingleObject(handle, 0) == _winapi.WAIT_TIMEOUT
+        finally:
+            _winapi.CloseHandle(handle)

@@ -52,6 +52,7 @@ def _imitate() -> None:
     from gimmal.system import calls
 
     sys.platform = real
+    vars(sys.modules["gimmal"])["__doc__"] += "PYTEST_DONT_REWRITE"  # else pytest warns that it was imported too early
     # The kernel of Linux has the same counters in another structure.
     vars(calls).update(_TCP_CONNECTION_INFO=tcp_info, _CONNECTION_INFO=struct.Struct("=120xQQ"))
 

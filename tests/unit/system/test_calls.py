@@ -37,7 +37,7 @@ def test_an_allocated_file_occupies_the_disk(tmp_path: Path, monkeypatch: pytest
     file.write_bytes(b"start")
     with file.open("r+b") as opened:
         calls.allocate(opened.fileno(), 100_000)
-        os.fsync(opened.fileno())
+        calls.sync_file(opened.fileno())
     assert file.stat().st_size == 100_000 <= file.stat().st_blocks * 512
 
 

@@ -14,6 +14,8 @@ from zmq.utils.monitor import recv_monitor_message
 
 from gimmal.client.net.monitor import HANDSHAKES, NOTHING
 from gimmal.client.net.sockets import NodeSockets
+from gimmal.system.calls import IS_LINUX
+from tests.harness.systems import count_descriptors
 
 ATTEMPTS = 6
 PAUSE_MAX_MS = 400
@@ -51,14 +53,15 @@ def test_the_reconnect_interval_of_a_client_does_not_grow(stack: ExitStack) -> N
 
 def test_clients_share_a_context_until_the_last_one_is_closed(stack: ExitStack) -> None:
     address, threads = silent_address(stack), threading.active_count()
-    before = len(os.listdir("/proc/self/fd"))
+    before = count_descriptors()
     clients = [NodeSockets(zmq.DEALER, {}, lambda: None) for _ in range(10)]
     contexts = {id(client.open(address).context) for client in clients}
     assert len(contexts) == 1
-    assert len(os.listdir("/proc/self/fd")) - before <= 5 + 10 * 2
+    factor = 1 if IS_LINUX else 2  # elsewhere, libzmq needs a pair of sockets in place of each eventfd
+    assert count_descriptors() - before <= factor * (5 + 10 * 2)
     for client in clients:
         client.close_all()
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert count_descriptors() == before
     assert threading.active_count() == threads
 
 
@@ -75,7 +78,7 @@ def test_a_child_process_has_its_own_context(stack: ExitStack) -> None:
 
 
 def test_a_monitor_frees_its_descriptors(stack: ExitStack) -> None:
-    address, before = silent_address(stack), len(os.listdir("/proc/self/fd"))
+    address, before = silent_address(stack), count_descriptors()
     sockets = NodeSockets(zmq.DEALER, {}, lambda: None)
     sockets.watch(HANDSHAKES)
     sockets.open(address)
@@ -84,7 +87,7 @@ def test_a_monitor_frees_its_descriptors(stack: ExitStack) -> None:
     assert not sockets._monitors
     sockets.watch(HANDSHAKES)
     sockets.close_all()
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert count_descriptors() == before
 
 
 @pytest.mark.slow

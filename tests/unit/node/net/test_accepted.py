@@ -19,6 +19,7 @@ from gimmal.security.key_pairs import ClusterKey, KeyPair
 from gimmal.system.calls import read_traffic
 from gimmal.system.facilities import tcp_support
 from gimmal.wire import limits
+from tests.harness.systems import has_address
 
 LONG_MS = 30_000
 
@@ -39,6 +40,7 @@ def accepted_from(host: str, source: str) -> Iterator[tuple[AcceptedConnection, 
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
+@pytest.mark.skipif(not has_address("127.0.0.9"), reason="this machine has only one loopback address")
 def test_an_ipv4_client_of_an_ipv6_socket_has_its_own_address() -> None:
     with accepted_from("::ffff:127.0.0.1", "127.0.0.9") as (connection, client):
         assert connection.network == "127.0.0.9"
@@ -111,7 +113,8 @@ def is_admitted(bound: BoundSocket, peer: zmq.Socket[bytes], authenticator: Auth
                 for source, target in ((inner, outer), (outer, inner)):
                     if zmq.select([source], [], [], 0)[0]:
                         target.sendall(source.recv(4_096))
-            inner.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+            if hasattr(socket, "TCP_QUICKACK"):  # only Linux has it, and counts sent bytes when they are acknowledged
+                inner.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
             traffic, result = connection.accepted.traffic(), connection.is_admitted
         peer.disable_monitor()
         os.close(kept)

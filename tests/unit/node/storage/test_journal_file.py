@@ -16,6 +16,13 @@ from gimmal.cluster.raft import Save
 from gimmal.errors import ConfigError
 from gimmal.node.storage.files import DiskFull, LogFiles
 from gimmal.node.storage.journal import JournalError, JournalFile
+from tests.harness.systems import DATA_SYNC, count_descriptors, syncs_through_os
+
+
+@pytest.fixture(autouse=True)
+def _replaceable_syncs() -> Iterator[None]:
+    with syncs_through_os():
+        yield
 
 
 @pytest.fixture
@@ -98,7 +105,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
         monkeypatch.setattr(module, name, recorded)
 
-    for name in ("write", "fsync", "fdatasync", "rename"):
+    for name in {"write", "fsync", DATA_SYNC, "rename"}:
         watch(os, name)
     return seen
 
@@ -107,7 +114,7 @@ def test_files_and_directories_are_synced_in_an_order_that_survives_a_crash(
     journal: JournalFile, calls: list[str]
 ) -> None:
     journal.save(Save(b"one", replaces=False, confirmation=b"synced"))
-    assert calls == ["write", "fdatasync", "write"]
+    assert calls == ["write", DATA_SYNC, "write"]
     calls.clear()
     journal.replace(b"two")
     assert calls == ["write", "fsync", "rename", "fsync of the directory"]
@@ -118,7 +125,7 @@ def test_files_and_directories_are_synced_in_an_order_that_survives_a_crash(
 
 FAULTS: list[tuple[Any, str, str]] = [
     (os, "write", "append"),
-    (os, "fdatasync", "append"),
+    (os, DATA_SYNC, "append"),
     (os, "write", "replace"),
     (os, "fsync", "replace"),
     (os, "rename", "replace"),
@@ -195,10 +202,10 @@ def test_an_unusable_directory_is_an_error_with_the_reason(tmp_path: Path) -> No
 
 def test_a_failed_start_leaves_no_file_open(tmp_path: Path) -> None:
     (tmp_path / "journal").mkdir()
-    before = os.listdir("/proc/self/fd")
+    before = count_descriptors()
     with pytest.raises(ConfigError, match="Is a directory"):
         JournalFile(tmp_path)
-    assert os.listdir("/proc/self/fd") == before
+    assert count_descriptors() == before
 
 
 def test_a_journal_knows_that_its_directory_was_moved(tmp_path: Path) -> None:

@@ -3,7 +3,7 @@
 import errno
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,6 +14,13 @@ from gimmal.node.storage.files import DiskFull, LogError, LogFiles
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication.disk_stream import DiskWrite
 from tests.harness.cluster.stored_node import restore_log
+from tests.harness.systems import DATA_SYNC, syncs_through_os
+
+
+@pytest.fixture(autouse=True)
+def _replaceable_syncs() -> Iterator[None]:
+    with syncs_through_os():
+        yield
 
 
 def test_segments_are_created_appended_to_read_and_deleted(tmp_path: Path) -> None:
@@ -51,7 +58,7 @@ def test_all_data_is_synced_except_what_was_appended_last(tmp_path: Path, monkey
         synced.append((stat.S_ISDIR(status.st_mode), status.st_size if stat.S_ISREG(status.st_mode) else 0))
 
     monkeypatch.setattr(os, "fsync", sync)
-    monkeypatch.setattr(os, "fdatasync", sync)
+    monkeypatch.setattr(os, DATA_SYNC, sync)
     files = LogFiles(tmp_path)
     files.create(1, b"one")
     assert synced == [(True, 0), (False, 3), (True, 0)]
@@ -82,7 +89,7 @@ def test_an_error_of_the_disk_names_the_folder_and_what_to_do(tmp_path: Path, mo
     for call in (files.sync, partial(files.append, b"three"), partial(files.create, 2, b"three")):
         with pytest.raises(LogError, match="after an error"):
             call()  # a second sync could succeed without the data
-    monkeypatch.setattr(os, "fdatasync", fail)
+    monkeypatch.setattr(os, DATA_SYNC, fail)
     files.close()
 
 
@@ -92,7 +99,7 @@ def test_the_next_process_finds_an_error_of_the_disk_until_it_has_written_all_da
     files = LogFiles(tmp_path)
     files.create(1, b"one")
     assert not files.has_failed()
-    monkeypatch.setattr(os, "fdatasync", fail)
+    monkeypatch.setattr(os, DATA_SYNC, fail)
     with pytest.raises(LogError):
         files.sync()
     monkeypatch.undo()
@@ -118,7 +125,7 @@ def test_a_full_disk_leaves_the_log_as_it_was(tmp_path: Path, monkeypatch: pytes
         return written
 
     synced_bytes = list[int]()
-    monkeypatch.setattr(os, "fdatasync", lambda descriptor: synced_bytes.append(os.fstat(descriptor).st_size))
+    monkeypatch.setattr(os, DATA_SYNC, lambda descriptor: synced_bytes.append(os.fstat(descriptor).st_size))
     monkeypatch.setattr(os, "write", fill)
     for call in (partial(files.append, b"two"), partial(files.create, 2, b"two")):
         free_bytes = 2
