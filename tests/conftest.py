@@ -55,6 +55,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--upgrade-from", metavar="COMMIT", help="start of the rolling upgrade; default: last release")
     parser.addoption("--demo-output", type=Path, help="a file with the output of make demo; by default a test runs it")
     parser.addoption("--examples-url", help="the cluster for the tests of the examples; by default they start one")
+    parser.addoption("--windows-url", help="the cluster for tests/windows; by default they start one")
     parser.addoption("--kube-context", help="the context of kubectl in which tests/kubernetes creates its namespace")
     parser.addoption("--kube-image", help="the image of gimmal for tests/kubernetes")
     parser.addoption("--source-image", action="store_true", help="test containers without compiling their package")

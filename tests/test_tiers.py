@@ -61,7 +61,7 @@ def test_the_gate_postpones_only_tests_that_start_processes_or_build() -> None:
 
 def test_the_jobs_of_the_workflow_add_up_to_the_full_run() -> None:
     (matrix,) = re.findall(r"stage: \[(.*)\]", (ROOT / ".github/workflows/ci.yml").read_text(encoding="utf-8"))
-    own_stages = re.findall(r"^if runs (\w+)", SCRIPT, re.MULTILINE)
+    own_stages = re.findall(r"^if runs(?:_postponed)? (\w+)", SCRIPT, re.MULTILINE)
     assert sorted(matrix.split(", ")) == sorted([*own_stages, *(stage.name for stage in SECOND_TIER)])
     assert sorted(name for job in matrix.split(", ") for name in stages_of_ci(f"--stage={job}")) == sorted(STAGES)
 

@@ -80,7 +80,7 @@ FOLDERS_BY_MARK: Final = {
     "processes": ("integration", "contrib"),
     "periphery": ("contrib", "integration/benchmarks", "integration/monitoring"),
     "builds": ("docker",),
-    "on_request": ("docker/long", "kubernetes"),
+    "on_request": ("docker/long", "kubernetes", "windows"),  # `.ci/windows` requests the last
 }
 
 

@@ -28,11 +28,11 @@ jobs:
   # Together, these stages are `.ci/run --all`.
   tests:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        stage: [demo, check, quick, slow, processes, periphery, alone, source-only, wheel, builds, simulations, tls, seeds]
+        stage: [demo, check, quick, slow, processes, periphery, alone, source-only, wheel, builds, simulations, tls, seeds, windows]
     steps:
       - uses: actions/checkout@v6
         with:
@@ -45,6 +45,10 @@ jobs:
             3.13
             3.11
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server prometheus php-redis
+      - if: matrix.stage == 'windows'
+        run: sudo apt-get install --yes --no-install-recommends wine wine64
+      - if: matrix.stage == 'windows'
+        uses: mamba-org/setup-micromamba@v2
       - run: make .venv/.dev && .venv/bin/pip install uwsgi
       # One test builds a network of three machines in a user namespace, which Ubuntu forbids by default.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
@@ -71,10 +75,10 @@ jobs:
           python-version: "3.11"
       - run: make mutants
 
-  # Many tests read /proc, so macOS runs only the demo, which fails if the cluster loses data.
-  macos-demo:
+  # Many of the slow tests read /proc, so macOS runs only the quick ones, and the demo.
+  macos:
     runs-on: macos-15
-    timeout-minutes: 15
+    timeout-minutes: 30
     steps:
       - uses: actions/checkout@v6
         with:
@@ -83,6 +87,42 @@ jobs:
         with:
           python-version: "3.13"
       - run: make demo
+      - run: make test ARGS=-rfEs
+
+  # The runner cannot start Linux containers, so the nodes run in WSL. The stage `windows` above has more tests, under Wine.
+  windows:
+    runs-on: windows-2025
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.13"]
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - uses: Vampire/setup-wsl@v6
+        with:
+          distribution: Ubuntu-24.04
+          additional-packages: python3-venv
+      - name: Install gimmal in WSL
+        run: wsl --exec sh -c 'python3 -m venv /opt/gimmal && /opt/gimmal/bin/pip install --constraint constraints.txt .'
+      - name: Install gimmal on Windows
+        run: |
+          python -m venv .venv
+          .venv\Scripts\pip install --constraint constraints.txt ".[celery,django]" hypothesis pytest pytest-timeout
+      - name: Start three nodes, and test against them
+        run: |
+          Start-Process wsl -ArgumentList '--exec /opt/gimmal/bin/gimmal dev'
+          foreach ($attempt in 1..60) {
+            .venv\Scripts\gimmal health --timeout 2
+            if ($LASTEXITCODE -eq 0) { break }
+            Start-Sleep 1
+          }
+          .venv\Scripts\python -m pytest -rfEs tests/windows --windows-url gimmal://127.0.0.1:7700
 
   # The runner has kind and kubectl.
   kubernetes:
@@ -120,8 +160,14 @@ jobs:
 
   image:
     if: github.ref_type == 'tag'
-    runs-on: ubuntu-24.04
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { runner: ubuntu-24.04, architecture: amd64 }
+          - { runner: ubuntu-24.04-arm, architecture: arm64 }
     steps:
       - uses: actions/checkout@v6
         with:
@@ -130,11 +176,15 @@ jobs:
           version=${GITHUB_REF_NAME#v}
           docker build --file compose/Dockerfile --tag "gimmal:$version" .
           test "$(docker run --rm "gimmal:$version" --version)" = "gimmal $version"
-          helm package compose/kubernetes/gimmal --destination dist
-          docker save --output "dist/gimmal-$version-image.tar" "gimmal:$version"
+          mkdir -p dist
+          docker save --output "dist/gimmal-$version-image-$ARCHITECTURE.tar" "gimmal:$version"
+        env:
+          ARCHITECTURE: ${{ matrix.architecture }}
+      - if: matrix.architecture == 'amd64'
+        run: helm package compose/kubernetes/gimmal --destination dist
       - uses: actions/upload-artifact@v6
         with:
-          name: image-and-chart
+          name: image-${{ matrix.architecture }}
           path: dist
           if-no-files-found: error
 

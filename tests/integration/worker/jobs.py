@@ -3,8 +3,8 @@
 import asyncio
 import ctypes
 import os
-import signal
 import subprocess
+import sys
 import time
 from collections.abc import AsyncIterator
 from contextvars import ContextVar
@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import gimmal
+from tests.integration.stopping import KILL
 
 app = gimmal.App("shop")
 
@@ -63,7 +64,7 @@ def crash(status: int) -> None:
 
 @app.job(time_limit=0.2, max_attempts=1)
 def hang(file: Path) -> None:
-    with subprocess.Popen(["sleep", "600"]) as command:
+    with subprocess.Popen([sys.executable, "-S", "-c", "import time; time.sleep(600)"]) as command:
         file.write_text(str(command.pid))
 
 
@@ -104,7 +105,7 @@ def thumbnail() -> None:
     """Kill the process, in the first two attempts only when the innocent jobs run too."""
     for job in (report, report_async) if app.message.attempts <= 2 else ():
         wait(Path(f"{job.name}-{os.getpid()}"))
-    os.kill(os.getpid(), signal.SIGKILL)
+    os.kill(os.getpid(), KILL)
 
 
 def _start_report(name: str) -> float:

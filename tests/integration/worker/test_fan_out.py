@@ -12,6 +12,7 @@ import pytest
 
 from gimmal.cli import main
 from gimmal.testing import LocalCluster
+from tests.integration.stopping import KILL
 from tests.integration.waiting import PATIENCE_S, wait_until
 from tests.integration.worker.fan_out import ALLOWED, app, fan_out, note_death, part
 from tests.integration.worker.workers import Worker
@@ -86,7 +87,7 @@ def sigterm(scene: Scene) -> None:
 
 def sigkill(scene: Scene) -> None:
     worker, pid = scene.holder()
-    os.kill(pid, signal.SIGKILL)
+    os.kill(pid, KILL)
     worker.process.kill()
     scene.start_worker()
 

@@ -21,6 +21,7 @@ import gimmal
 from gimmal.errors import CLUSTER_ERRORS
 from gimmal.testing import LocalCluster
 from tests.integration.local.stores import serving_node
+from tests.integration.stopping import KILL
 from tests.integration.waiting import PATIENCE_S, wait_until
 from tests.integration.worker import readers
 from tests.integration.worker.readers import CHANGE
@@ -127,9 +128,9 @@ def test_transfers_form_one_serial_order_while_workers_and_nodes_fail(
 
     def kill_worker_and_node() -> None:
         started_count = worker.log.count("process ready")
-        os.kill(last_process(), signal.SIGKILL)
+        os.kill(last_process(), KILL)
         if cluster is None:
-            os.kill(node(), signal.SIGKILL)
+            os.kill(node(), KILL)
         else:
             cluster.kill(name := cluster.leader_of_queue(bank.queue.name))
             cluster.start(name)

@@ -2,7 +2,6 @@
 
 import os
 import re
-import signal
 import threading
 import time
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ import pytest
 import gimmal
 from gimmal.errors import CLUSTER_ERRORS
 from gimmal.testing import LocalCluster
+from tests.integration.stopping import KILL
 from tests.integration.waiting import PATIENCE_S, wait_until
 from tests.integration.worker import bank
 from tests.integration.worker.workers import Worker
@@ -149,7 +149,7 @@ def test_each_transfer_is_applied_once_while_workers_and_nodes_fail(full: bool, 
             fill_until_jobs_are_refused(worker, 5 if full else 0)
             for turn in range(1, rounds + 1):
                 wait_for_share(turn / (rounds + 3))
-                os.kill(int(re.findall(r"\[(\d+)\] process ready", worker.log)[-1]), signal.SIGKILL)
+                os.kill(int(re.findall(r"\[(\d+)\] process ready", worker.log)[-1]), KILL)
                 cluster.kill(node := cluster.leader_of_queue(queue.name) if turn % 2 else rng.choice(cluster.names))
                 worker.wait_for("process ready", 2 + turn)
                 cluster.start(node)

@@ -12,11 +12,13 @@ from typing import Any
 import pytest
 
 import gimmal
+from gimmal.system.posix import IS_POSIX
 from gimmal.testing import LocalCluster
 from tests.integration.full_node import fill, small_node
-from tests.integration.waiting import PATIENCE_S, state_of, wait_until
+from tests.integration.stopping import KILL, ask_to_stop
+from tests.integration.waiting import HAS_PROC, PATIENCE_S, state_of, wait_until
 from tests.integration.worker import jobs
-from tests.integration.worker.workers import Worker
+from tests.integration.worker.workers import Worker, store_in
 
 pytestmark = pytest.mark.slow
 
@@ -25,9 +27,10 @@ Start = Callable[..., Worker]
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    jobs.app.url = f"gimmal://{tmp_path_factory.mktemp('state')}?timeout=30"
-    with jobs.app.db:
-        yield jobs.app.url
+    with store_in(tmp_path_factory.mktemp("state")) as store:
+        jobs.app.url = f"{store}?timeout=30"
+        with jobs.app.db:
+            yield jobs.app.url
 
 
 @pytest.fixture
@@ -81,7 +84,7 @@ def test_jobs_that_outlast_the_shutdown_timeout_return_without_a_failure(start: 
 
 def test_a_second_signal_kills_the_jobs(start: Start, tmp_path: Path) -> None:
     def has_exited() -> bool:
-        worker.process.terminate()
+        ask_to_stop(worker.process)
         return worker.process.poll() is not None
 
     jobs.wait.enqueue(tmp_path / "never")
@@ -257,8 +260,9 @@ def test_concurrency_counts_all_kinds_and_the_rest_is_left_to_other_workers(url:
         wait_until(lambda: sum(queue.stats()["pending"] for queue in queues) == 26, "the process holds four jobs")
         worker.wait_for("waiting for a file", 4)
         (pid,) = re.findall(r"\[(\d+)\] process ready", worker.log)
-        print("threads:", threads := len(list(Path(f"/proc/{pid}/task").iterdir())))
-        assert threads <= 20
+        if HAS_PROC:
+            print("threads:", threads := len(list(Path(f"/proc/{pid}/task").iterdir())))
+            assert threads <= 20
         assert worker.log.count("waiting for a file") == 4
         (tmp_path / "go").touch()
         worker.wait_for("completed: attempt 1 of", 30)
@@ -285,9 +289,10 @@ def test_a_job_starts_beside_the_backlog_of_another_kind(sync_s: float, full: bo
 
 def test_only_the_job_that_kills_its_process_ends_dead(start: Start) -> None:
     guilty, innocent = jobs.thumbnail.enqueue(), {job: job.enqueue() for job in (jobs.report, jobs.report_async)}
+    killed = "exited: Killed" if IS_POSIX else f"exited: status {KILL}"
     with start("--only=thumbnail", "--only=report", "--only=report_async", "--quiet") as worker:
-        worker.wait_for(rf"ERROR .* exited: Killed; it was running report \S+, report_async \S+, thumbnail {guilty}", 2)
-        worker.wait_for(f"exited: Killed; it was running thumbnail {guilty}")
+        worker.wait_for(rf"ERROR .* {killed}; it was running report \S+, report_async \S+, thumbnail {guilty}", 2)
+        worker.wait_for(f"{killed}; it was running thumbnail {guilty}")
         wait_for_state(jobs.thumbnail, guilty, "dead")
         for job, job_id in innocent.items():
             wait_for_state(job, job_id, "completed")

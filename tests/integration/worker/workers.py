@@ -4,11 +4,16 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
 from uuid import uuid4
 
+from gimmal.system.posix import IS_POSIX
+from gimmal.testing import LocalCluster
 from tests.doc_pages import ROOT
+from tests.integration.stopping import OWN_CONSOLE, ask_to_stop
 from tests.integration.waiting import PATIENCE_S, state_of, wait_until
 
 
@@ -16,6 +21,16 @@ def environment_for(url: str) -> dict[str, str]:
     """Return the variables of a process that uses a store, and imports modules of the tests."""
     path = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(ROOT))))
     return {**os.environ, "PYTHONPATH": path, "GIMMAL_URL": url}
+
+
+@contextmanager
+def store_in(directory: Path) -> Iterator[str]:
+    """Yield the URL of a local store. Windows has none, so there it is that of a single node with a data directory."""
+    if IS_POSIX:
+        yield f"gimmal://{directory}"
+    else:
+        with LocalCluster(nodes=1, partitions=16, data_dir=directory) as cluster:
+            yield f"gimmal://{cluster.seeds}"
 
 
 class Worker:
@@ -26,7 +41,9 @@ class Worker:
         environment = environment_for(url) | variables
         with self._log.open("wb") as log:
             command = [sys.executable, "-m", "gimmal", "worker", *arguments]
-            self.process = subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                command, cwd=directory, env=environment, stdout=log, stderr=log, creationflags=OWN_CONSOLE
+            )
 
     def __enter__(self) -> Self:
         return self
@@ -46,6 +63,6 @@ class Worker:
         wait_until(lambda: len(re.findall(pattern, self.log)) >= count, f"the log has {pattern!r}", 2 * PATIENCE_S)
 
     def stop(self) -> int:
-        """Send SIGTERM, and return the exit status."""
-        self.process.terminate()
+        """Ask the worker to stop, and return the exit status."""
+        ask_to_stop(self.process)
         return self.process.wait(2 * PATIENCE_S)

@@ -9,7 +9,6 @@ A new kind is a row of `kinds.KINDS`, and a new event is a function in `EVENTS`.
 
 import os
 import re
-import signal
 import subprocess
 import sys
 import time
@@ -22,6 +21,7 @@ import pytest
 
 import gimmal
 from gimmal.testing import LocalCluster
+from tests.integration.stopping import KILL, ask_to_stop
 from tests.integration.waiting import PATIENCE_S, wait_until
 from tests.integration.worker.contract.kinds import CENTS, KINDS, UNTOUCHED, Order, register, result_of, runs_in
 from tests.integration.worker.workers import Worker, environment_for
@@ -141,7 +141,7 @@ def time_limit(scene: Scene) -> None:
 
 def sigterm(scene: Scene) -> None:
     """The store hangs when the last functions return. The others go first, because they would keep the process up."""
-    scene.worker.process.terminate()
+    ask_to_stop(scene.worker.process)
     scene.worker.wait_for("process stopping")
     scene.open_gates(first := [one for one in scene.orders if not one.startswith(("simple", "writes", "result"))])
     scene.worker.wait_for("completed:|is dead:|continues in another worker:", len(first))
@@ -166,7 +166,7 @@ def sigterm(scene: Scene) -> None:
 
 def killed_process(scene: Scene) -> None:
     scene.worker.wait_for("process ready")
-    os.kill(int(re.findall(r"\[(\d+)\] process ready", scene.worker.log)[0]), signal.SIGKILL)
+    os.kill(int(re.findall(r"\[(\d+)\] process ready", scene.worker.log)[0]), KILL)
     assert scene.finish() == dict.fromkeys(scene.orders, 2)
 
 
