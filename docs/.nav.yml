@@ -22,6 +22,7 @@ nav:
           - how-to/deployment.md
           - how-to/large-hosts.md
           - Containers: how-to/containers.md
+          - Windows: how-to/windows.md
           - Kubernetes: how-to/kubernetes.md
           - how-to/security.md
           - how-to/memory.md
