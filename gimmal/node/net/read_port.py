@@ -4,6 +4,9 @@ Everything runs in the thread of the event loop, and nothing blocks. In each tur
 one request from a connection, also within TLS, so none can keep the loop busy. The node queues no reply: if the kernel
 does not take one, the client has not read the earlier ones, and loses its connection.
 
+One client can get many tickets, and send on all their connections at once. So the reads of one turn also share
+`TURN_S`. The connections that are readable after that are *postponed*, and later turns read them in that order.
+
 A connection is *new* until it has shown a ticket. New ones are few and short-lived, and get a few reads and no reply.
 Accepting and reading them shares a small part of the processor time, because a stranger can make a handshake of TLS
 take milliseconds. When that is spent, they wait for the next sweep, and further ones wait in the kernel's backlog.
@@ -33,6 +36,7 @@ logger = logging.getLogger("gimmal.node")
 NEW_MAX: Final = 64
 NEW_READS_MAX: Final = 12  # with TLS, a client sends three times, and the network may split each
 NEW_CPU_S = 0.05  # between two sweeps
+TURN_S: Final = 0.01  # for all connections with a ticket; about what the client port takes in one turn
 IDLE_FOR_S: Final = 60
 _SWEEP_EVERY_S: Final = 1.0
 _BACKLOG: Final = 1_024
@@ -94,6 +98,8 @@ class ReadPort:
         self._new: dict[_Connection, None] = {}  # the oldest first
         self._new_cpu_s = 0.0  # what new connections have taken since the last sweep
         self._admitted: dict[_Connection, None] = {}
+        self._postponed: dict[_Connection, None] = {}  # admitted and without a reader in the loop; the oldest first
+        self._turn_s = 0.0  # what admitted connections have taken since `_begin_turn`, which is scheduled at TURN_S / 2
         self._tls = tls.server_context(self._secret_of) if has_keys and tls.HAS_PSK else None
         self._listener = self._listen(config, host, has_keys=has_keys)
         self._distance = config.effective_read_port - config.client_port if self._listener is not None else 0
@@ -224,7 +230,11 @@ class ReadPort:
 
     def _on_readable(self, connection: _Connection) -> None:
         if connection.holder is not None:
-            self._read(connection)
+            if self._turn_s < TURN_S:
+                self._read_admitted(connection)
+            else:
+                self._loop.remove_reader(connection.socket.fileno())
+                self._postponed[connection] = None
         elif self._new_cpu_s < NEW_CPU_S:
             began_s = time.thread_time()
             self._read(connection)
@@ -234,6 +244,23 @@ class ReadPort:
             self._new_cpu_s += time.thread_time() - began_s
         else:
             self._loop.remove_reader(connection.socket.fileno())  # until the next sweep
+
+    def _read_admitted(self, connection: _Connection) -> None:
+        """Read, and count the time. To save a callback for each read, short turns count as one until that matters."""
+        before_s, began_s = self._turn_s, time.monotonic()
+        self._read(connection)
+        self._turn_s += time.monotonic() - began_s
+        if before_s < TURN_S / 2 <= self._turn_s:
+            self._loop.call_soon(self._begin_turn)
+
+    def _begin_turn(self) -> None:
+        """Renew the time of admitted connections, and give it to the postponed connections first."""
+        self._turn_s = 0.0
+        while self._postponed and self._turn_s < TURN_S:
+            connection = next(iter(self._postponed))
+            del self._postponed[connection]
+            self._loop.add_reader(connection.socket.fileno(), self._on_readable, connection)
+            self._read_admitted(connection)
 
     def _read(self, connection: _Connection) -> None:
         try:
@@ -265,6 +292,7 @@ class ReadPort:
             del self._new[connection]
         else:
             del self._admitted[connection]
+            self._postponed.pop(connection, None)
             connection.holder.connections.remove(connection)
         self._loop.remove_reader(connection.socket.fileno())
         connection.socket.close()

@@ -5,13 +5,16 @@ import select
 import socket
 from collections.abc import Callable
 from contextlib import ExitStack, closing
+from types import SimpleNamespace
 
 import pytest
 
 from gimmal.node.config import NodeConfig
-from gimmal.node.net.read_port import IDLE_FOR_S, NEW_CPU_S, ReadPort
+from gimmal.node.loop import NodeLoop
+from gimmal.node.net import read_port
+from gimmal.node.net.read_port import IDLE_FOR_S, NEW_CPU_S, TURN_S, ReadPort
 from gimmal.system.ports import free_ports
-from gimmal.wire.direct_reads import LENGTH_BYTES, NOT_NOW, framed
+from gimmal.wire.direct_reads import CONNECTIONS_MAX, LENGTH_BYTES, NOT_NOW, framed
 from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
 from gimmal.wire.messages import TICKET_NAME_BYTES, TICKET_SECRET_BYTES
 
@@ -38,10 +41,12 @@ class Scene:
             self.port._accept(self.port._listener)
         return connection
 
-    def admit(self) -> None:
-        self.connect().sendall(framed(self._ticket.name + self._ticket.secret))
+    def admit(self) -> socket.socket:
+        connection = self.connect()
+        connection.sendall(framed(self._ticket.name + self._ticket.secret))
         while self.port._new:
             self.read()
+        return connection
 
     def read(self) -> None:
         """Let the port know that its one new connection has data."""
@@ -132,6 +137,52 @@ def test_connections_are_bounded(rule: Callable[[Scene], None]) -> None:
     async def run() -> None:
         with ExitStack() as stack:
             rule(Scene(stack))
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, NodeLoop])
+def test_a_turn_reads_only_some_of_many_slow_connections(
+    monkeypatch: pytest.MonkeyPatch, new_loop: Callable[[], asyncio.AbstractEventLoop]
+) -> None:
+    """Each read takes as long as a whole turn may. The first connection asks again at once, and must not come first."""
+    answered: list[bytes] = []
+    clock = SimpleNamespace(monotonic=lambda: len(answered) * TURN_S * 1.1, thread_time=lambda: 0.0)
+    monkeypatch.setattr(read_port, "time", clock)
+
+    async def run(stack: ExitStack) -> None:
+        scene = Scene(stack)
+        connections = [scene.admit() for _ in range(CONNECTIONS_MAX)]
+
+        def answer(key: str, body: bytes) -> bytes:
+            answered.append(body)
+            if len(answered) == 1:
+                connections[body[0]].sendall(framed(b"again"))
+            return NOT_NOW
+
+        scene.port._answer = answer
+        for number, connection in enumerate(connections):
+            connection.sendall(framed(bytes([number])))
+        for accepted in scene.port._admitted:
+            assert select.select([accepted.socket], [], [], 60.0)[0]
+        while (count := len(answered)) <= len(connections):
+            await asyncio.sleep(0)
+            assert len(answered) <= count + 1
+        assert answered[-1] == b"again"
+
+    with asyncio.Runner(loop_factory=new_loop) as runner, ExitStack() as stack:
+        runner.run(asyncio.wait_for(run(stack), 60.0))
+
+
+def test_a_postponed_connection_may_end() -> None:
+    async def run() -> None:
+        with ExitStack() as stack:
+            scene = Scene(stack)
+            scene.admit()
+            scene.port._turn_s = TURN_S
+            scene.port._on_readable(*scene.port._admitted)
+            scene.port.withdraw(b"peer")
+            scene.port._begin_turn()
 
     asyncio.run(run())
 
