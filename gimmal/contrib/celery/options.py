@@ -54,6 +54,11 @@ def check_connection(connection: Any) -> None:
     given = [name for name in ("credential_provider", "password", "ssl", "userid") if getattr(connection, name, None)]
     _refuse("the broker's settings", given if connection.virtual_host in (None, "/") else [*given, "virtual_host"])
     _check_prefix("broker_transport_options", options)
+    if any("cluster_id=" in url for url in connection.alt):
+        raise ImproperlyConfigured(
+            "broker_url: kombu loses cluster_id when it switches between alternate URLs; use one URL with all nodes, "
+            "such as 'gimmal://a:7700,b:7700/?cluster_id=5f0c93ab'"
+        )
     if not isinstance(confirms := options.get("confirm_publish", True), bool):
         raise ImproperlyConfigured(f"broker_transport_options: confirm_publish is {confirms!r}; use True or False")
     if options.get("queue_order_strategy", "round_robin") != "round_robin":

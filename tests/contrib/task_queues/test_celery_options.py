@@ -32,6 +32,12 @@ def test_the_other_options_of_the_redis_transport_are_refused() -> None:
             kombu.Connection("gimmal://127.0.0.1:1", transport_options={option: 1}).connect()
 
 
+def test_a_cluster_id_in_alternate_urls_is_refused() -> None:
+    """After a failover, kombu would use the second URL, which admits any cluster."""
+    with pytest.raises(ImproperlyConfigured, match="alternate URLs"):
+        kombu.Connection("gimmal://127.0.0.1:1/?cluster_id=12345678;gimmal://127.0.0.1:2").create_transport()
+
+
 def test_the_settings_of_the_redis_backend_are_refused() -> None:
     for setting in (name for name in DEFAULTS if name.startswith("redis_")):
         with pytest.raises(ImproperlyConfigured, match=rf"{setting} \((?!it is none)"):
