@@ -36,7 +36,7 @@ def test_a_client_waits_for_its_cluster_while_another_one_is_at_its_seeds() -> N
     client.core.on_wrong_cluster = warnings.append
     world.become(three_nodes(cluster=OTHER))
     for _ in range(3):
-        calls = client.incr("a"), client.get("a"), client.get_any("a")
+        calls = client.incr("a"), client.get("a"), client.get_any("a"), client.look()
         world.run(10.0)
         for call in calls:
             assert isinstance(call.error(), NoRoute)
