@@ -3,6 +3,7 @@
 Python imports this module at its start if the folder is in PYTHONPATH.
 """
 
+import errno
 import fcntl
 import os
 import select
@@ -26,7 +27,8 @@ def _refuse_fsync(descriptor: int) -> None:
 
 
 def _refuse_proc(event: str, arguments: tuple[Any, ...]) -> None:
-    assert event != "open" or not str(arguments[0]).startswith("/proc/"), f"macOS has no {arguments[0]}"
+    if event == "open" and str(arguments[0]).startswith("/proc/"):
+        raise FileNotFoundError(errno.ENOENT, "macOS has no such file", arguments[0])
 
 
 def _imitate() -> None:
