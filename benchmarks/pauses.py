@@ -1,382 +1,400 @@
-"""`python -m benchmarks.pauses [COUNT [KIND...]]`: the longest steps of a node with much data, in CPU time.
+"""Measures how much the background work of a cluster delays a client that has nothing to do with it.
 
-It measures snapshots, digests and backups of one partition, and the turns of a leader with all its components. A step
-is what a node does without looking at its sockets, with the collection of new objects that follows it.
+Each event gets three new nodes with the settings of `make up`: disks, credentials and 1 GB of memory. A *bystander* in
+another process starts 100 writes a second, whether or not its earlier ones have ended. Their latency during the event
+is shown as a multiple of their median before it.
 """
 
-import gc
-import math
-import sys
+import argparse
+import asyncio
+import os
+import tempfile
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import replace
-from functools import partial
-from random import Random
-from typing import Any, TypeVar
+from contextlib import ExitStack, contextmanager
+from itertools import count
+from pathlib import Path
+from typing import Any, NamedTuple
+from unittest import mock
 
-from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow, Table
-from gimmal.hashing import PARTITIONS_DEFAULT, key_slot, partition_of
-from gimmal.node.data.memory import MemoryLimits
-from gimmal.node.data.plane import DataPlane
-from gimmal.replication.snapshot_transfer import CHUNK_BYTES, CHUNK_ITEMS
-from gimmal.store import keys as kv, members
-from gimmal.store.cache import as_cache
-from gimmal.store.collection import SORTED_SET, pack_score
-from gimmal.store.engine import Digest, Engine
-from gimmal.store.footprint import Footprint
-from gimmal.store.queues import commands, peek
-from gimmal.store.queues.replay import CREATE_GROUP_SINCE
-from gimmal.store.sessions import OPEN_SESSION
-from gimmal.store.snapshot import SnapshotReader, chunks
-from gimmal.store.transactions.commands import COMMIT
-from gimmal.store.transactions.steps import REPORT
-from gimmal.types import Command, Incarnation, Instant
-from gimmal.version import FEATURE_LEVEL
-from gimmal.wire.codec import decode, encode, pack_tree, unpack_tree
-from gimmal.wire.commands import keys_of
-from gimmal.wire.limits import SESSION_IDLE_MS_MAX, SESSIONS_MAX, TRANSACTION_STEPS_MAX
-from gimmal.wire.messages import Reply, Request
-from gimmal.wire.queue_settings import given_of
+import gimmal
+from benchmarks.harness.record import processors
+from benchmarks.harness.report import table
+from benchmarks.processes import python_call, spawn, wait_until
+from gimmal.admin.backup import back_up
+from gimmal.admin.progress import Progress
+from gimmal.admin.requests import ask_status
+from gimmal.cluster.raft import read_journal
+from gimmal.node.storage.files import LogFiles
+from gimmal.node.storage.wal import WriteAheadLog
+from gimmal.replication import replica
+from gimmal.replication.disk_stream import DiskWrite, append_frame
+from gimmal.testing import LocalCluster
 
-QUEUE, GROUP, CLIENT = b"queue", b"default", bytes(16)
-BATCH = 500
-_LIFE_MS = 3_600_000
-_Result = TypeVar("_Result")
+CALLS_PER_S = 100
+TIMEOUT_S = 600.0
+_POLL_S = 0.2
+_BATCH = 1_000
+_VALUE = bytes(100)
+_KEY_BYTES = 280  # that a node counts for a key with this value
+_OWN_KEYS = 100  # of the bystander
+_EMPTY_BYTES = 1_000_000  # a node counts less when the items of an event are gone
 
+_CHECK_ON_DEMAND = """
+import asyncio, os, pathlib
+from gimmal.node.storage import scrubber
 
-class Partition:
-    """The state of a partition with a queue, which the methods fill with `count` items of one kind."""
+async def check_once(segments, check=scrubber.find_damage, home=pathlib.Path(__file__).parent):
+    while not (home / "begin").exists():
+        await asyncio.sleep(0.1)
+    scrubber.SCRUB_EVERY_S = 86_400
+    result = await check(segments)
+    (home / f"checked-{os.getpid()}").touch()
+    return result
 
-    def __init__(self, count: int) -> None:
-        self.engine = Engine(Footprint())
-        self._count = count
-        self._seq = 0
-        self.apply(commands.DECLARE, QUEUE, (None,) * 9)
-
-    def apply(self, *command: Any) -> Any:
-        self._seq += 1
-        return self.engine.apply(self._seq, (1, 1_000, 0, 0, 0, command))
-
-    def _batches(self) -> Iterator[range]:
-        return (range(first, min(first + BATCH, self._count)) for first in range(0, self._count, BATCH))
-
-    def keys(self) -> None:
-        for numbers in self._batches():
-            self.apply(kv.SET_MANY, tuple(item for one in numbers for item in (b"%d" % one, bytes(100))), 60_000)
-
-    def sorted_set(self) -> None:
-        for numbers in self._batches():
-            pairs = tuple(item for one in numbers for item in (b"%d" % one, pack_score(one * 7_919 % 100_003)))
-            self.apply(members.PUT_MEMBERS, b"board", SORTED_SET, pairs, 0, 0, None)
-
-    def messages(self, *, options: tuple[int, int, int] = (0, 0, 0), per_key: int = 0, has_ids: bool = False) -> None:
-        for numbers in self._batches():
-            rows = tuple(
-                (bytes(100), b"%d" % (one // per_key) if per_key else b"", b"%d" % one if has_ids else b"")
-                for one in numbers
-            )
-            self.apply(commands.PRODUCE, QUEUE, options, rows)
-
-    def deliveries(self, *, requeues: bool | None = None) -> None:
-        """Deliver all messages. They stay in flight, wait for a retry, or become dead letters."""
-        self.messages()
-        for request, _ in enumerate(self._batches(), 1):
-            granted = self.apply(commands.GRANT, QUEUE, GROUP, (CLIENT, b"worker"), request, (BATCH, 0))
-            if requeues is not None:
-                self.apply(commands.NACK, QUEUE, GROUP, CLIENT, granted, (requeues, 60_000), b"failed")
-
-    def groups(self, *, purges: bool = False) -> None:
-        for name in (b"a", b"b", b"c"):
-            self.engine.queues.shards[QUEUE].add_group(name)
-        self.messages()
-        if purges:
-            self.apply(commands.PURGE, QUEUE, b"a")
-
-    def retained(self) -> None:
-        """Retain all messages, of which a group replays the first ones."""
-        self.apply(commands.DELETE_GROUP, QUEUE, GROUP)
-        self.apply(commands.UPDATE, QUEUE, given_of(retention=60_000))
-        self.messages()
-        self.apply(CREATE_GROUP_SINCE, QUEUE, GROUP, 0)
-        self.apply(commands.GRANT, QUEUE, GROUP, (CLIENT, b"worker"), 1, (BATCH, 0))
+scrubber.SCRUB_EVERY_S, scrubber.find_damage = 1, check_once
+"""
 
 
-KINDS: dict[str, Callable[[Partition], None]] = {
-    "keys": Partition.keys,
-    "sorted-set": Partition.sorted_set,
-    "ready": Partition.messages,
-    "delayed": partial(Partition.messages, options=(60_000, 0, 0)),
-    "expiring": partial(Partition.messages, options=(0, 60_000, 0)),
-    "priority": partial(Partition.messages, options=(0, 0, 1)),
-    "own-key": partial(Partition.messages, per_key=1),
-    "key-pairs": partial(Partition.messages, per_key=2),
-    "one-key": partial(Partition.messages, per_key=sys.maxsize),
-    "dedup-id": partial(Partition.messages, has_ids=True),
-    "in-flight": Partition.deliveries,
-    "retried": partial(Partition.deliveries, requeues=True),
-    "dead": partial(Partition.deliveries, requeues=False),
-    "3-groups": Partition.groups,
-    "1-purged": partial(Partition.groups, purges=True),
-    "retained": Partition.retained,
+class Call(NamedTuple):
+    """A write of the bystander. It began at a Unix time."""
+
+    began_s: float
+    took_s: float
+    has_failed: bool
+
+
+class Row(NamedTuple):
+    """The calls that began during an event."""
+
+    title: str
+    duration_s: float
+    usual_s: float
+    calls: list[Call]
+
+    def cells(self) -> list[str]:
+        times_s = sorted(call.took_s for call in self.calls)
+        p50, p99 = (times_s[int(part * len(times_s))] / self.usual_s for part in (0.5, 0.99))
+        failed = sum(call.has_failed for call in self.calls)
+        figures = f"{self.duration_s:.1f}", f"{1_000 * self.usual_s:.1f}", f"{p50:.1f}", f"{p99:.0f}"
+        return [self.title, *figures, f"{1_000 * times_s[-1]:,.0f}", str(failed)]
+
+
+HEAD = ("event", "seconds", "usual write, ms", "p50 / usual", "p99 / usual", "longest, ms", "failed calls")
+
+
+def write_as_bystander(seeds: str, key_file: str, path: str) -> None:
+    """Write until the process is stopped, and add a line for each call to a file."""
+
+    async def write(db: gimmal.AsyncClient, number: int) -> None:
+        began_s, has_failed = time.time(), False
+        try:
+            await db.set(f"bystander:{number % _OWN_KEYS}", _VALUE)
+        except gimmal.GimmalError:
+            has_failed = True
+        print(began_s, time.time() - began_s, int(has_failed), file=file, flush=True)
+
+    async def run() -> None:
+        async with await gimmal.connect_async(seeds, key_file=key_file) as db, asyncio.TaskGroup() as calls:
+            await db.set_many({f"bystander:{number}": _VALUE for number in range(_OWN_KEYS)}, timeout=60)
+            first_s = time.monotonic()
+            for number in count():
+                await asyncio.sleep(first_s + number / CALLS_PER_S - time.monotonic())
+                calls.create_task(write(db, number))
+
+    with open(path, "w", encoding="utf-8") as file:
+        asyncio.run(run())
+
+
+class Scene:
+    """A cluster and its bystander, for an event with `count` items. `rows` has what was measured."""
+
+    def __init__(self, stack: ExitStack, count: int) -> None:
+        self.count = count
+        self.rows: list[Row] = []
+        self.home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self._stack = stack
+        self._usual_s = 0.0
+
+    def start(self, **settings: Any) -> None:
+        """Start the cluster and the bystander, and measure a usual call."""
+        settings = {"data_dir": self.home, "max_memory": "1gb", **settings}
+        self.cluster = self._stack.enter_context(LocalCluster(auth=True, network_faults=False, **settings))
+        self.db = self._stack.enter_context(self.cluster.connect(timeout=60))
+        self._key_file = self.cluster.new_key_file("bystander", admin=True)
+        (self.home / "calls").write_text("")
+        arguments = self.cluster.seeds, str(self._key_file), str(self.home / "calls")
+        spawn(self._stack, python_call("benchmarks.pauses", "write_as_bystander", *arguments))
+        wait_until(self._calls, "the bystander writes")
+        time.sleep(3)
+        times_s = sorted(call.took_s for call in self._calls()[CALLS_PER_S // 2 :])
+        self._usual_s = times_s[len(times_s) // 2]
+
+    def start_again(self, *flags: str) -> None:
+        """Start the nodes after they were killed, with further flags. Return when all partitions confirm writes."""
+        for name in self.cluster.names:
+            self.cluster._arguments[name] += flags
+            self.cluster.start(name)
+        self.db.set_many({f"probe:{number}": 0 for number in range(500)})
+
+    def _calls(self) -> list[Call]:
+        lines = [line.split() for line in (self.home / "calls").read_text().split("\n")[:-1]]
+        return [Call(float(began_s), float(took_s), has_failed == "1") for began_s, took_s, has_failed in lines]
+
+    def status(self, name: str) -> list[Any]:
+        """Return one figure of the status of each node."""
+        return [ask_status(address, 30, self._key_file)[name] for address in self.cluster.addresses.values()]
+
+    def wait(self, is_over: Callable[[], object]) -> None:
+        wait_until(is_over, "the event is over", TIMEOUT_S, _POLL_S)
+
+    def wait_until_empty(self) -> None:
+        self.wait(lambda: max(self.status("memory_bytes")) < _EMPTY_BYTES)
+
+    @contextmanager
+    def measuring(self, title: str, at_s: float = 0.0) -> Iterator[None]:
+        """Add a row for the calls that begin during a block. The block begins at the Unix time `at_s`, if given."""
+        if at_s:
+            assert time.time() < at_s, "the machine is too busy: the event has begun during its preparation"
+            time.sleep(at_s - time.time())
+        began_s = time.time()
+        yield
+        self.add_row(title, began_s, time.time())
+
+    def add_row(self, title: str, began_s: float, ended_s: float) -> None:
+        """Add a row for the calls that began between two Unix times, when all have ended."""
+        last_s = max(ended_s, began_s + 2 / CALLS_PER_S)
+        self.wait(lambda: sum(call.began_s > last_s for call in self._calls()) > CALLS_PER_S)
+        calls = [call for call in self._calls() if began_s <= call.began_s <= last_s]
+        self.rows.append(Row(title, ended_s - began_s, self._usual_s, calls))
+
+    def time_after_filling(self) -> float:
+        """Return a Unix time by which all items can be written, by the time that a sample of keys takes."""
+        began_s = time.time()
+        for batch in range(4):
+            self.db.set_many({f"sample:{batch}:{number}": _VALUE for number in range(5 * _BATCH)}, ttl=1)
+        return time.time() + 3 + 1.5 * (time.time() - began_s) * self.count / (20 * _BATCH)
+
+    def set_keys(self, expire_at_s: float = 0.0) -> None:
+        for first in range(0, self.count, 5 * _BATCH):
+            keys = {f"item:{number:011}": _VALUE for number in range(first, min(self.count, first + 5 * _BATCH))}
+            self.db.set_many(keys, ttl=expire_at_s - time.time() if expire_at_s else None)
+
+    def produce(self, option: str = "", at_s: float = 0.0) -> gimmal.Queue[Any]:
+        """Fill a queue. An `option` such as `delay` is set so that it ends at one Unix time for all messages."""
+        queue = self.db.queue("jobs")
+        for _ in range(self.count // _BATCH):
+            options: dict[str, Any] = {option: at_s - time.time()} if option else {}
+            queue.produce_many([_VALUE] * _BATCH, **options)
+        return queue
+
+
+def expiry(scene: Scene) -> None:
+    scene.start()
+    scene.set_keys(at_s := scene.time_after_filling())
+    with scene.measuring("keys expire together", at_s):
+        scene.wait_until_empty()
+
+
+def restart(scene: Scene) -> None:
+    scene.start()
+    scene.set_keys(at_s := scene.time_after_filling())
+    scene.cluster.kill(*scene.cluster.names)
+    time.sleep(max(0.0, at_s - time.time()))
+    scene.start_again()
+    with scene.measuring("a restart finds all keys expired"):
+        scene.wait_until_empty()
+
+
+def eviction(scene: Scene) -> None:
+    limit_bytes = scene.count * _KEY_BYTES
+    scene.start(policy="lru", max_memory=limit_bytes)
+    scene.set_keys()
+    scene.cluster.kill(*scene.cluster.names)
+    scene.start_again(f"--max-memory={limit_bytes // 2}")
+    with scene.measuring("a full cache restarts with half its `max_memory`"):
+        scene.wait(lambda: max(scene.status("memory_bytes")) <= 0.51 * limit_bytes)
+
+
+def delete_prefix(scene: Scene) -> None:
+    scene.start()
+    scene.set_keys()
+    with scene.measuring("`delete_prefix`"):
+        scene.db.delete_prefix("item:")
+
+
+def delays(scene: Scene) -> None:
+    scene.start()
+    queue = scene.produce("delay", at_s := scene.time_after_filling())
+    with scene.measuring("delayed messages become due", at_s):
+        queue.consume(timeout=10)
+        time.sleep(2)  # there is no end to wait for, because a node does nothing for each message
+
+
+def message_expiry(scene: Scene) -> None:
+    scene.start()
+    scene.produce("expires", at_s := scene.time_after_filling())
+    with scene.measuring("messages expire together", at_s):
+        scene.wait_until_empty()
+
+
+def leases(scene: Scene) -> None:
+    scene.start()
+    queue, at_s = scene.produce(), scene.time_after_filling()
+    for _ in range(scene.count // _BATCH):
+        queue.update(lease=at_s - time.time())
+        queue.consume_many(_BATCH)
+    with scene.measuring("leases expire together", at_s):
+        scene.wait(lambda: not queue.stats()["in_progress"])
+
+
+def retention(scene: Scene) -> None:
+    scene.start()
+    queue = scene.db.queue("jobs", retention=TIMEOUT_S)
+    scene.produce()
+    queue.purge()
+    time.sleep(3)
+    with scene.measuring("the retention of messages ends"):
+        queue.update(retention=1)
+        scene.wait_until_empty()
+
+
+def purge(scene: Scene) -> None:
+    scene.start()
+    queue = scene.produce()
+    with scene.measuring("a queue is purged"):
+        queue.purge()
+        scene.wait_until_empty()
+
+
+def deletion(scene: Scene) -> None:
+    scene.start()
+    queue = scene.produce()
+    with scene.measuring("a queue is deleted"):
+        queue.delete()
+        scene.wait_until_empty()
+
+
+def rewrite(scene: Scene) -> None:
+    scene.start()
+    scene.set_keys()
+    for _ in range(2 * scene.count * _KEY_BYTES // 1_000_000):  # the log becomes more than twice as large as the data
+        scene.db.set("ballast", bytes(1_000_000))
+    counts, size_bytes, began_s = scene.status("disk_rewrites"), sum(scene.status("disk_bytes")), time.time()
+    while sum(scene.status("disk_bytes")) < size_bytes + 2_000_000 and scene.status("disk_rewrites") == counts:
+        began_s = time.time()
+        time.sleep(_POLL_S)
+    scene.wait(lambda: all(now > before for now, before in zip(scene.status("disk_rewrites"), counts, strict=True)))
+    scene.add_row("the log is rewritten", began_s, time.time())
+
+
+def check(scene: Scene) -> None:
+    scene.start()
+    scene.cluster.kill(*scene.cluster.names)
+    for name in scene.cluster.names:
+        _append_frames(scene.home / name, scene.count)
+    (scene.home / "sitecustomize.py").write_text(_CHECK_ON_DEMAND)
+    path = os.pathsep.join([str(scene.home), str(Path(gimmal.__file__).parents[1]), str(Path(__file__).parents[1])])
+    with mock.patch.dict(os.environ, PYTHONPATH=path):
+        scene.start_again()
+    time.sleep(2)
+    with scene.measuring("the daily check of the log"):
+        (scene.home / "begin").touch()
+        scene.wait(lambda: len(list(scene.home.glob("checked-*"))) == len(scene.cluster.names))
+
+
+def _append_frames(data_dir: Path, frame_count: int) -> None:
+    """Give the log of a stopped node one frame for each of so many single writes, which would take long to make."""
+    identity = read_journal((data_dir / "journal").read_bytes()).identity
+    assert identity is not None, "the node has joined its cluster"
+    log = WriteAheadLog(LogFiles(data_dir), identity.cluster)
+    list(log.restore(identity.cluster))
+    for number in range(frame_count // _BATCH):
+        log.append(identity.cluster, DiskWrite(number + 1, [append_frame([])] * _BATCH))
+    log.close()
+
+
+def move(scene: Scene) -> None:
+    scene.start()
+    scene.produce()
+    follower = next(name for name in scene.cluster.names if name != scene.cluster.leader_of_queue("jobs"))
+    scene.cluster.add_node()
+    with scene.measuring("a queue moves to another node"):
+        scene.cluster.drain(follower, TIMEOUT_S)
+
+
+def repair(scene: Scene) -> None:
+    scene.start(data_dir=False)
+    scene.set_keys()
+    scene.cluster.kill("n3")
+    time.sleep(4)  # the failover is another event
+    scene.cluster.start("n3")
+    with scene.measuring("a node without a disk returns empty (a repair, which does not rest)"):
+        scene.cluster.wait_healthy(TIMEOUT_S)
+
+
+class _EndOfPause(Progress):
+    """Notes when a backup begins to read, which is when the writes continue."""
+
+    at_s = 0.0
+
+    def begin(self, *_: Any) -> None:
+        self.at_s = time.time()
+
+
+def backup(scene: Scene) -> None:
+    scene.start()
+    scene.set_keys()
+    began_s, end_of_pause = time.time(), _EndOfPause()
+    back_up(scene.db, scene.home / "backup", 60, end_of_pause)
+    ended_s = time.time()
+    scene.add_row("a backup pauses the writes", began_s, end_of_pause.at_s)
+    scene.add_row("a backup is read", end_of_pause.at_s, ended_s)
+
+
+EVENTS = {
+    event.__name__: event
+    for event in (
+        *(expiry, restart, eviction, delete_prefix, delays, message_expiry, leases, retention, purge, deletion),
+        *(rewrite, check, move, repair, backup),
+    )
 }
 
 
-class Steps:
-    """Runs steps, and keeps the CPU time of the longest one for each name, in milliseconds."""
+def write_page(rows: list[Row], item_count: int) -> None:
+    """Write the table to the page on performance."""
+    from benchmarks.pages import DOCS, replace_section  # noqa: PLC0415 - only this needs matplotlib
 
-    def __init__(self) -> None:
-        self.longest_ms: dict[str, float] = {}
-
-    def __call__(self, name: str, call: Callable[[], _Result]) -> _Result:
-        began_s = time.thread_time()
-        result = call()
-        gc.collect(0)
-        self.longest_ms[name] = max(self.longest_ms.get(name, 0.0), 1_000 * (time.thread_time() - began_s))
-        return result
-
-
-def copy_state(kind: str, count: int, step: Steps) -> None:
-    """Copy a state as to a follower or a backup, free the copy, and compute the digest."""
-    partition = Partition(count)
-    KINDS[kind](partition)
-    engine = partition.engine
-    gc.collect(0)
-    reader, pieces = SnapshotReader(), map(pack_tree, chunks(step("freeze", engine.freeze), CHUNK_BYTES, CHUNK_ITEMS))
-    while packed := step("send", partial(next, pieces, b"")):
-        step("receive", lambda: reader.take(unpack_tree(packed)))
-    copy = step("receive", partial(Engine.from_reader, Footprint(), reader))
-    step("free", copy.discard)
-    while copy.deleted.parts:
-        step("free", copy.deleted.free)
-    digest = step("digest", partial(Digest, engine))
-    while not digest.result:
-        step("digest", digest.advance)
-
-
-class Leader:
-    """The data plane of a single node. Each of its turns is a step, under the name of the present `phase`."""
-
-    def __init__(self, step: Steps, partitions: int, limits: MemoryLimits | None = None) -> None:
-        self.phase = "fill"
-        self._step = step
-        self._now = Instant(1_000.0, 1_700_000_000_000)
-        self._number = 0
-        node = NodeRow("n1", 1, bytes(16), "n1/1", "", 1, ALIVE, "n1:1", (), 1)
-        row = PartitionRow("n1", 1, 1, ("n1",), (Incarnation("n1", 1),))
-        self._table = Table(
-            cluster=bytes(16),
-            version=1,
-            voters=("n1/1",),
-            nodes=(node,),
-            partitions=(row,) * partitions,
-            level=FEATURE_LEVEL,
-        )
-        self.plane = DataPlane("n1", limits or MemoryLimits(), Random(1), self._now)
-        self.plane.on_lease(math.inf)
-        self.plane.adopt(self._table, 1, self._now)
-        self._flow_token = 0
-
-    def _turn(self, event: Callable[[], None] = lambda: None) -> None:
-        def turn() -> None:
-            event()
-            self.plane.tick(self._now)
-            for _, reply in self.plane.drain():
-                assert isinstance(reply, Reply)
-                assert not reply.refusals, reply.refusals
-                self._flow_token = reply.flow_token
-            self.plane.drain_for_nodes(self._now)
-
-        self._step(self.phase, turn)
-
-    def call(self, *command: Any) -> None:
-        """Run a turn with one operation."""
-        self.send(partition_of(key_slot(keys_of(command)[0]), len(self._table.partitions)), [command])
-
-    def send(self, partition: int, batch: list[Command]) -> None:
-        """Run a turn with one request, a tenth of a millisecond after the last."""
-        operations = tuple((number, partition, 0, 0, 0, one) for number, one in enumerate(batch, self._number + 1))
-        self._number += len(batch)
-        self._advance(0.0001)
-        request = Request(bytes(16), 0, 0, 1, self._flow_token, 5_000, operations)
-        self._turn(partial(self.plane.receive, b"peer", request, self._now))
-
-    def call_encoded(self, command: Command) -> None:
-        """Run a turn that also decodes the frame of an operation, for the first partition."""
-        self._number += 1
-        frame = encode(Request(bytes(16), 0, 0, 1, self._flow_token, 5_000, ((self._number, 0, 0, 0, 0, command),)))
-        self._turn(lambda: self.plane.receive(b"peer", decode(frame), self._now))
-
-    def _advance(self, seconds: float) -> None:
-        at_s = self._now.seconds + seconds
-        self._now = Instant(at_s, 1_700_000_000_000 + int((at_s - 1_000) * 1_000))
-
-    def wait(self, seconds: float = 0.0) -> None:
-        """Let time pass, and run turns until nothing is due."""
-        self._advance(seconds)
-        self._turn()
-        while self.plane.next_deadline() <= self._now.seconds:
-            self._turn()
-
-    def lead_again(self) -> None:
-        """Begin a new epoch in all partitions at once, as after a restart or a failover."""
-        self.phase = "lead"
-        version = self._table.version + 1
-        rows = [row._replace(epoch=version, version=version, changed_at=version) for row in self._table.partitions]
-        self._table = replace(self._table, version=version, partitions=tuple(rows))
-        self._turn(partial(self.plane.adopt, self._table, 1, self._now))
-        self.wait()
-
-    def set_keys(self, first: int, end: int, batch: int) -> None:
-        """Write the keys with these numbers, with a TTL."""
-        for start in range(first, end, batch):
-            names = [b"{%d}%d" % (start, number) for number in range(start, min(start + batch, end))]
-            self.call(kv.SET_MANY, tuple(item for name in names for item in (name, bytes(100))), _LIFE_MS)
-
-    def produce(self, count: int, batch: int, options: tuple[int, int, int]) -> None:
-        """Add messages to the queue."""
-        for start in range(0, count, batch):
-            self.call(commands.PRODUCE, QUEUE, options, ((bytes(100), b"", b""),) * min(batch, count - start))
-
-
-def refresh_keys(count: int, step: Steps, *, partitions: int, evicts: bool = False, batch: int = BATCH) -> None:
-    """Write keys with a TTL three times, lead them anew, and let them expire. If it `evicts`, replace them before."""
-    leader = Leader(step, partitions, MemoryLimits(count, None, "lru") if evicts else None)
-    leader.set_keys(0, count, batch)
-    leader.phase = "refresh"
-    for _ in range(2):
-        leader.set_keys(0, count, batch)
-    leader.lead_again()
-    if evicts:
-        leader.phase = "evict"
-        for first in range(count, 2 * count, batch):
-            leader.set_keys(first, first + batch, batch)
-            leader.wait()
-        assert leader.plane.status()["entries"] == count
-    leader.phase = "expire"
-    leader.wait(2 * _LIFE_MS / 1_000)
-    assert leader.plane.status()["entries"] == 0
-
-
-def expire_messages(count: int, step: Steps, *, priority: int = 0, batch: int = BATCH) -> None:
-    """Let messages expire behind older ones that stay, after a new epoch."""
-    leader = Leader(step, 1)
-    leader.call(commands.DECLARE, QUEUE, given_of())
-    leader.produce(count // 10, batch, (0, 0, priority))
-    leader.produce(count, batch, (0, _LIFE_MS, priority))
-    leader.lead_again()
-    leader.phase = "expire"
-    leader.wait(2 * _LIFE_MS / 1_000)
-    assert len(leader.plane.serving.leadership.queues[0].shards[QUEUE].messages) == count // 10
-
-
-def hold_messages(count: int, step: Steps, *, batch: int = BATCH) -> None:
-    """Deliver all messages, and begin a new epoch."""
-    leader = Leader(step, 1)
-    leader.call(commands.DECLARE, QUEUE, given_of())
-    leader.produce(count, batch, (0, 0, 0))
-    leader.phase = "deliver"
-    for request in range(1, count // batch + 1):
-        leader.call(commands.CONSUME, QUEUE, GROUP, (CLIENT, b"worker"), request, (batch, 0, 0, 0))
-    leader.lead_again()
-    assert len(leader.plane.serving.leadership.queues[0].shards[QUEUE].groups[GROUP].in_flight) == count
-
-
-def count_messages(count: int, step: Steps, *, per_key: int, batch: int = BATCH) -> None:
-    """Ask for the counts of a backlog with group keys, as the live page does each second."""
-    leader = Leader(step, 1)
-    leader.call(commands.DECLARE, QUEUE, given_of())
-    for start in range(0, count, batch):
-        rows = tuple((bytes(100), b"%d" % (number // per_key), b"") for number in range(start, start + batch))
-        leader.call(commands.PRODUCE, QUEUE, (0, 0, 0), rows)
-    leader.phase = "stats"
-    leader.call(commands.QUEUE_STATS, QUEUE, GROUP)
-
-
-def show_jobs(count: int, step: Steps, *, batch: int = BATCH) -> None:
-    """Answer the requests of a dashboard, for a backlog with a tenth as many dead letters."""
-    leader = Leader(step, 1)
-    leader.call(commands.DECLARE, QUEUE, given_of())
-    group = leader.plane.serving.leadership.queues[0].shards[QUEUE].groups[GROUP]
-    for _ in range(0, count + count // 10, batch):
-        leader.call(commands.PRODUCE, QUEUE, (0, 0, 0), ((bytes(100), b"", b""),) * batch)
-    for request in range(1, count // 10 + 1, batch):
-        leader.call(commands.CONSUME, QUEUE, GROUP, (CLIENT, b"worker"), request, (batch, 0, 0, 0))
-        held = tuple((number, delivery.token) for number, delivery in group.in_flight.items())
-        leader.call(commands.NACK, QUEUE, GROUP, CLIENT, held, (False, None), b"x" * 1_000)
-    leader.phase = "show"
-    leader.send(0, [(peek.LIST_HEALTH, b"")])
-    for state in range(peek.DEAD + 1):
-        leader.call(peek.LIST_MESSAGES, QUEUE, GROUP, state, batch)
-    leader.send(0, [(peek.INSPECT, QUEUE, GROUP, number) for number in group.oldest_dead(min(25, batch))])
-    leader.phase = "retry-all"
-    while group.dead:
-        leader.call(commands.REDRIVE, QUEUE, GROUP, batch)
-
-
-def close_sessions(count: int, step: Steps, *, batch: int = BATCH) -> None:
-    """Let all write sessions become idle at once, as after an outage."""
-    partitions = 1 if count <= SESSIONS_MAX else PARTITIONS_DEFAULT
-    leader = Leader(step, partitions)
-    for number in range(count // batch):
-        leader.send(number % partitions, [(OPEN_SESSION,)] * batch)
-    leader.phase = "close"
-    leader.wait(SESSION_IDLE_MS_MAX / 1_000 + 1)
-    while any(replica.engine.sessions.write_sessions for replica in leader.plane.serving.served.values()):
-        leader.wait(0.1)
-
-
-def commit_block(
-    count: int, step: Steps, *, write: Callable[[int], Command], steps_max: int, is_of_gateway: bool = True
-) -> None:
-    """Decode and commit one transaction. A single node does both in one turn, for which all other clients wait."""
-    leader = Leader(step, 1, MemoryLimits(max_memory_bytes=2**30))
-    writes = tuple(map(write, range(min(count, steps_max))))
-    leader.phase = "bystander"
-    leader.call_encoded((COMMIT, bytes(16), 0, (), (*writes, (REPORT, b"0")) if is_of_gateway else writes))
-    assert leader.plane.status()["entries"] == len(writes)
-
-
-def _setting(number: int) -> Command:
-    return kv.SET, b"%d" % number, bytes(100), 0, 0, None
-
-
-def _creating_sorted_set(number: int) -> Command:
-    return as_cache((members.PUT_MEMBERS, b"%d" % number, SORTED_SET, (bytes(100), pack_score(1)), _LIFE_MS, 0, None))
-
-
-OF_BLOCKS: dict[str, Callable[..., None]] = {
-    "block-25000-sets": partial(commit_block, write=_setting, steps_max=25_000),
-    "block-slowest": partial(commit_block, write=_creating_sorted_set, steps_max=TRANSACTION_STEPS_MAX - 1),
-    "transaction-slowest": partial(
-        commit_block, write=_creating_sorted_set, steps_max=TRANSACTION_STEPS_MAX, is_of_gateway=False
-    ),
-}
-
-OF_LEADERS: dict[str, Callable[..., None]] = {
-    "leader-ttl": partial(refresh_keys, partitions=PARTITIONS_DEFAULT),
-    "leader-ttl-one-partition": partial(refresh_keys, partitions=1),
-    "leader-lru": partial(refresh_keys, partitions=PARTITIONS_DEFAULT, evicts=True),
-    "leader-lru-one-partition": partial(refresh_keys, partitions=1, evicts=True),
-    "leader-expiring": expire_messages,
-    "leader-expiring-priority": partial(expire_messages, priority=1),
-    "leader-in-flight": hold_messages,
-    "leader-stats-key-pairs": partial(count_messages, per_key=2),
-    "leader-stats-long-keys": partial(count_messages, per_key=1_000),
-    "leader-dashboard": show_jobs,
-    "leader-sessions": close_sessions,
-}
+    build = "from source" if str(replica.__file__).endswith(".py") else "compiled"
+    note = (
+        f"One run with {item_count:,} keys or messages for each event, with gimmal {gimmal.__version__}, {build}. "
+        f"Clients and nodes shared one disk and {processors()}."
+    )
+    replace_section(DOCS / "explanation/performance.md", "pauses", table(HEAD, [row.cells() for row in rows]), note)
 
 
 def main() -> None:
-    """Print a line for each kind."""
-    count = int(sys.argv[1]) if sys.argv[1:] else 1_000_000
-    runs = {kind: partial(copy_state, kind) for kind in KINDS} | OF_LEADERS | OF_BLOCKS
-    gc.disable()  # as in a node
-    for kind in sys.argv[2:] or runs:
-        steps = Steps()
-        gc.collect()
-        runs[kind](count, steps)
-        print(f"{kind:24}", *(f"{name} {took_ms:3.0f} ms " for name, took_ms in steps.longest_ms.items()), flush=True)
+    """Print a row for each event."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.pauses", description=__doc__)
+    parser.add_argument("events", nargs="*", metavar="EVENT", help=f"by default all: {', '.join(EVENTS)}")
+    parser.add_argument("--count", type=int, default=200_000, help="the keys or messages of each event")
+    parser.add_argument("--write", action="store_true", help="write the table to the page on performance")
+    options = parser.parse_args()
+    if unknown := [name for name in options.events if name not in EVENTS]:
+        parser.error(f"unknown events: {', '.join(unknown)}")
+    if options.write and options.events:
+        parser.error("--write needs all events")
+    rows = []
+    print(table(HEAD, []))
+    for name in options.events or EVENTS:
+        with ExitStack() as stack:
+            scene = Scene(stack, options.count)
+            EVENTS[name](scene)
+        rows += scene.rows
+        for row in scene.rows:
+            print(f"| {' | '.join(row.cells())} |", flush=True)
+    if options.write:
+        write_page(rows, options.count)
 
 
 if __name__ == "__main__":

@@ -53,6 +53,7 @@ nav:
   - Explanation:
       - explanation/guarantees.md
       - explanation/comparison.md
+      - explanation/background-work.md
       - explanation/performance.md
       - explanation/benchmarks.md
       - explanation/placement.md

@@ -10,12 +10,16 @@ It does so when
 - the client has stopped reading.
 
 Only the writes of clients pause. The commands of leaders continue, because they have to finish transactions.
+
+Nothing rests during the pause. Afterwards the states are read at the pace of `gimmal.node.data.bulk_requests`, unless
+they have used up half of the memory that they may take.
 """
 
 import math
 from typing import Final
 
 from gimmal.node.clients import Caller
+from gimmal.node.data.bulk_requests import BulkRequests
 from gimmal.node.data.scans import READERS_MAX, TOO_MANY_BACKUPS, FrozenState
 from gimmal.node.leader.component import Component, Runs
 from gimmal.node.leader.leadership import Leadership, Resumed
@@ -62,9 +66,11 @@ class _Partition:
 class _Backup:
     """One backup on this node. It is given up if the spare memory falls below `spare_bytes_min`."""
 
-    def __init__(self, pause_until_s: float, spare_bytes_min: int) -> None:
+    def __init__(self, pause_until_s: float, spare_bytes: int) -> None:
         self.pause_until_s = pause_until_s
-        self.spare_bytes_min = spare_bytes_min
+        self.spare_bytes_min = min(0, spare_bytes - _ALLOWED_BYTES_MIN)
+        self.hurries_below_bytes = (spare_bytes + self.spare_bytes_min) // 2
+        self.hurries = False
         self.partitions: dict[int, _Partition] = {}
         self.paused_count = 0  # of these
         self.last_read: FrozenState | None = None
@@ -80,8 +86,9 @@ class _Backup:
 class Backups(Component):
     """The backups of one incarnation, by their numbers. While `is_pausing`, the handler passes writes to `delay`."""
 
-    def __init__(self, leadership: Leadership) -> None:
+    def __init__(self, leadership: Leadership, bulk_requests: BulkRequests) -> None:
         super().__init__(leadership)
+        self._bulk_requests = bulk_requests
         self.executes = {
             PAUSE_WRITES: Runs.AS_READ,
             FREEZE: Runs.AT_ONCE,
@@ -123,7 +130,8 @@ class Backups(Component):
             self.leadership.reply(caller, number, found.pause_id)
         elif code == READ_FROZEN:
             _, index = arguments
-            self.leadership.reply(caller, number, _read(backup, found, index))
+            if backup.hurries or not self._bulk_requests.delays(caller, operation):
+                self.leadership.reply(caller, number, _read(backup, found, index, self._bulk_requests))
         elif found.state is not None or not found.is_paused:  # a repeated request
             self.leadership.reply(caller, number, found.pause_id)
         elif code == FREEZE or found.waiter is None or found.waiter.operation[0] == number:  # else it is a late copy
@@ -137,8 +145,7 @@ class Backups(Component):
                 return False
             # Backups that overlap share the end of the pause, so that no write waits longer.
             until_s = self._pause_until_s if self.is_pausing else now_s + PAUSE_S
-            spare_bytes_min = min(0, self.leadership.spare_bytes() - _ALLOWED_BYTES_MIN)
-            backup = self._backups[backup_id] = _Backup(until_s, spare_bytes_min)
+            backup = self._backups[backup_id] = _Backup(until_s, self.leadership.spare_bytes())
         if replica.partition not in backup.partitions:
             backup.partitions[replica.partition] = _Partition(replica)
             backup.paused_count += 1
@@ -232,13 +239,19 @@ class Backups(Component):
         for backup_id, backup in list(self._backups.items()):
             if backup.ends_at_s() <= now_s:
                 self._give_up(backup_id)
-            elif checks_memory and self.leadership.spare_bytes() < backup.spare_bytes_min:
+            elif checks_memory and not self._has_memory_for(backup):
                 self._give_up_for_memory(backup_id)
             elif backup.paused_count:
                 self._answer_waiters(backup_id, backup)
         if self.is_pausing and not self._needs_pause():
             self.is_pausing = False
             self._resume_writes()
+
+    def _has_memory_for(self, backup: _Backup) -> bool:
+        """Return whether a backup may continue, and decide whether it hurries."""
+        spare_bytes = self.leadership.spare_bytes()
+        backup.hurries = spare_bytes < backup.hurries_below_bytes
+        return spare_bytes >= backup.spare_bytes_min
 
     def _resume_writes(self) -> None:
         """Resume the writes of each client by their numbers: an earlier one may first have waited for a lock."""
@@ -249,10 +262,10 @@ class Backups(Component):
         self.leadership.resume([writes[number] for writes in by_peer.values() for number in sorted(writes)])
 
 
-def _read(backup: _Backup, found: _Partition, index: int) -> object:
+def _read(backup: _Backup, found: _Partition, index: int, bulk_requests: BulkRequests) -> object:
     """Return the result of a READ_FROZEN, which has the shape of that of READ_CHUNK."""
     state, before = found.state, backup.last_read
-    result = None if state is None else state.chunk(index)
+    result = None if state is None else state.read(index, bulk_requests)
     if result is None:
         return None
     if before is not None and before is not state and before.is_read:

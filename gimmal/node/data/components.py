@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from gimmal.node.data.admission import Admission
 from gimmal.node.data.backups import Backups
+from gimmal.node.data.bulk_requests import BulkRequests
 from gimmal.node.data.digests import DigestResponder, MarkedDigests
 from gimmal.node.data.eviction import Eviction
 from gimmal.node.data.expiry import Expiry
@@ -55,10 +56,13 @@ class Components:
         self.receivers: Final[dict[type[PeerMessage], Component]] = {}
 
         memory_usage = leadership.replica_manager.memory_usage or MemoryUsage()
-        self.backups = self.add(Backups(leadership))  # first, so that the writes that it resumes are not overtaken
+        bulk_requests = BulkRequests(leadership)
+        # Backups come first, so that the writes that they resume are not overtaken.
+        self.backups = self.add(Backups(leadership, bulk_requests))
+        self.add(bulk_requests)
         expiry = self.add(Expiry(leadership))
         self.add(SessionKeeper(leadership, rng))
-        self.memory = self.add(MemoryLimiter(leadership, memory_limits, memory_usage))
+        self.memory = self.add(MemoryLimiter(leadership, memory_limits, memory_usage, expiry.is_behind))
         self.eviction = self.add(Eviction(leadership, self.memory, memory_usage))
         # Transactions come before the admission, so that one which cannot succeed does not count as work.
         self.transactions = self.add(TransactionLeader(leadership, expiry.on_unlocked))
@@ -76,7 +80,7 @@ class Components:
         self.add(Watches(leadership))
         self.scanner = self.add(Scanner(leadership))
         self.add(RangeReads(leadership, self.scanner, self.eviction))
-        self.add(StateReaders(leadership))
+        self.add(StateReaders(leadership, bulk_requests))
         self.marked_digests = self.add(MarkedDigests(leadership))
         self.digest_responder = self.add(DigestResponder(leadership))
         self.publisher = self.add(Publisher(leadership, broadcaster))

@@ -8,6 +8,9 @@ others share the rest. Evictions do not change the shares, so the leaders can ev
 
 Nodes with the same replicas and limits compute the same shares, and need no message. In a larger cluster one node may
 be fuller than the others, for example with a long queue. If its excess stays, it tells the leaders their shares.
+
+Eviction is background work that always hurries (`gimmal.timing.pace`). It pauses while the node has expired keys,
+because these go first.
 """
 
 import re
@@ -20,6 +23,7 @@ from gimmal.node.data.memory import MemoryLimiter
 from gimmal.node.data.use_order import UseOrder
 from gimmal.node.leader import background
 from gimmal.node.leader.component import Component, codes_of
+from gimmal.node.leader.leader_pace import LeaderPace
 from gimmal.node.leader.leadership import Leadership
 from gimmal.store import keys as kv
 from gimmal.store.cache import EVICT_CACHE
@@ -27,6 +31,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.keys import VERSION_BYTES, version_of
 from gimmal.store.memory.growth import is_pinned
 from gimmal.store.memory.usage import MemoryUsage
+from gimmal.timing.pace import ENTRY_ITEMS
 from gimmal.types import Command, Incarnation, PlacedCommand
 from gimmal.wire import commands
 from gimmal.wire.component_messages import CacheShare
@@ -37,6 +42,8 @@ _STEPS_PER_SHARE: Final = 2  # weights are rounded to halves of the mean, so tha
 
 _STEPS_PER_EVICTION: Final = 8
 """An eviction is an entry of the log, so it takes much longer than the other steps of `background`."""
+
+_CHECK_EXPIRY_AFTER_S: Final = 0.01
 
 _TELL_LEADERS_AFTER_S: Final = 0.2
 """How long an excess stays before a node sends the shares, and the interval at which it repeats them."""
@@ -102,7 +109,8 @@ class Eviction(Component):
         self._spared: list[tuple[int, bytes]] = []  # (partition, key)
         self._tell_leaders_at_s = inf
         self._steps = 0  # the work of this turn for keys that it has evicted or skipped
-        self._has_stopped = False  # whether the last turn had too many of them
+        self._pace = LeaderPace(leadership, is_awaited=True)
+        self._continues_at_s = inf  # infinity unless an excess was left
 
     # -- the order of use -----------------------------------------------------------------------------------------
 
@@ -135,6 +143,9 @@ class Eviction(Component):
             self.tracks_use = True
             self._count_shared_reads()
             self._order.on_used(partition, _keys_of(command))
+            spec = commands.COMMANDS[command[0]]
+            if spec.growth is not None:  # it displaces about one small key for each `ENTRY_BYTES`
+                self._pace.on_added(ENTRY_ITEMS * (spec.size(command) // commands.ENTRY_BYTES))
 
     # -- eviction -------------------------------------------------------------------------------------------------
 
@@ -145,32 +156,48 @@ class Eviction(Component):
     def tick(self) -> None:
         """Evict also without a commit here: the writes of other leaders fill this node too."""
         if self._memory.is_limited:
+            if self._excess_by_follower and self._memory.has_expired_keys():  # although expiry has had its `tick`
+                self._excess_by_follower.clear()  # followers that stay full ask again
             self._evict()
             self._tell_leaders()
 
     def next_deadline(self) -> float:
-        return -inf if self._has_stopped else self._tell_leaders_at_s
+        if self._continues_at_s == inf:
+            return self._tell_leaders_at_s
+        return min(self._tell_leaders_at_s, self._pace.deadline(self._continues_at_s))
 
     def end_turn(self) -> None:
-        self._has_stopped, self._steps = self._steps >= background.STEPS_PER_TURN, 0
+        self._steps = 0
 
     def _evict(self) -> None:
         if self.tracks_use:
             self._count_shared_reads()
             for partition, command in self.victims():
                 self.leadership.propose(partition, command)
+                self._pace.on_proposed(partition, ENTRY_ITEMS)
 
     def victims(self) -> Iterator[PlacedCommand]:
         """Yield (partition, command) that evict the least recently used keys, while this leader exceeds a share.
 
         The caller proposes each command before it takes the next. A key counts as evicted from then on. If there
-        are many keys, or the search for one takes long, the next turn continues.
+        are many keys, or the search for one takes long, a later turn continues.
         """
-        while self._steps < background.STEPS_PER_TURN and (self._excess_by_follower or self._exceeds_share(self._me)):
-            victim = self._next_victim()
-            if victim is None:
+        self._continues_at_s = -inf
+        while self._excess_by_follower or self._exceeds_share(self._me):
+            if self._memory.has_expired_keys():
+                self._continues_at_s = self.leadership.now.seconds + _CHECK_EXPIRY_AFTER_S
                 return
-            yield victim
+            if not self._pace.is_ready():
+                return
+            victim = self._next_victim()
+            if victim is not None:
+                yield victim
+            elif self._steps >= background.STEPS_PER_TURN:
+                return
+            else:
+                break
+        self._continues_at_s = inf
+        self._pace.on_caught_up()
 
     def _next_victim(self) -> PlacedCommand | None:
         while self._steps < background.STEPS_PER_TURN:
@@ -220,6 +247,8 @@ class Eviction(Component):
         limits, usage = self._memory.limits, self._memory_usage
         total, leaving = usage.total, usage.leaving
         kept_entries, kept_bytes = limits.kept(total)
+        expiring_entries, expiring_bytes = limits.kept(leaving)
+        kept_entries, kept_bytes = kept_entries - expiring_entries, kept_bytes - expiring_bytes
         entries_max = bytes_max = INTEGER_MAX
         if limits.max_entries is not None and total.entries - leaving.entries > limits.max_entries:
             sizes = {name: limits.cache(part)[0] for name, part in usage.by_leader.items()}
@@ -269,6 +298,7 @@ class Eviction(Component):
             shared.add(self._memory_usage.staying_in(partition))
         entries, size_bytes = self._memory.limits.cache(shared)
         excess = _Excess(partitions, entries - message.entries_max, size_bytes - message.bytes_max)
+        self._memory.on_follower_full()
         self._note(message.sender, excess)
         self._evict()
 

@@ -5,6 +5,9 @@ when it is due. The heap is rebuilt when such items outnumber the others, so its
 
 The keys of a new partition and those of a rebuild are added over several turns. Until a rebuild has added all, keys
 also expire by the heap that it replaces. A read never depends on either: it looks at the expiry time of its key.
+
+Expiry is background work (`gimmal.timing.pace`). So when many keys expire together, they stay in memory for a while.
+`gimmal.node.data.memory` sees to it that they displace no other data meanwhile.
 """
 
 import heapq
@@ -14,14 +17,15 @@ from typing import Any, Final, TypeAlias
 
 from gimmal.node.leader.background import BackgroundWork
 from gimmal.node.leader.component import Component, codes_of
+from gimmal.node.leader.leader_pace import LeaderPace
 from gimmal.node.leader.leadership import Leadership
 from gimmal.store import keys as kv
 from gimmal.store.keys import Keys, version_of
-from gimmal.types import Command, PlacedCommand
+from gimmal.timing import pace
+from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS
 
 _REBUILD_ABOVE: Final = 1_024
-_EXPIRIES_PER_TICK: Final = 512
 
 _STEPS_PER_KEY: Final = 4
 """The part of a rebuild that each written key causes. So the rebuild ends before the next one is due."""
@@ -30,7 +34,7 @@ _Heap: TypeAlias = list[tuple[Any, int, bytes]]
 
 
 class Expiry(Component):
-    """Proposes EXPIRE for expired keys."""
+    """Proposes EXPIRE_MANY for expired keys, or an EXPIRE for each one below the feature level of that command."""
 
     def __init__(self, leadership: Leadership) -> None:
         super().__init__(leadership)
@@ -41,6 +45,9 @@ class Expiry(Component):
         self._replaced: _Heap = []  # empty except during a rebuild
         self._live_count = 0  # the keys as of the last rebuild, corrected for the partitions that have changed since
         self._work = BackgroundWork()
+        self._unlisted_count = 0  # the new partitions whose keys `_work` has yet to add
+        self._pace = LeaderPace(leadership)
+        self._has_backlog = False  # whether the last `tick` has left keys that were due
 
     def __len__(self) -> int:
         return len(self._heap) + len(self._replaced)
@@ -48,7 +55,12 @@ class Expiry(Component):
     def on_led(self, partition: int) -> None:
         """Add the expiry times of a partition that this node leads from now on."""
         if self._led[partition].expires_at_ms:
-            self._work.add(self._add_all(partition))
+            self._unlisted_count += 1
+            self._work.add(self._list(partition))
+
+    def _list(self, partition: int) -> Iterator[None]:
+        yield from self._add_all(partition)
+        self._unlisted_count -= 1
 
     def on_not_led(self, partition: int) -> None:
         self._live_count = max(0, self._live_count - len(self._led[partition].expires_at_ms))
@@ -71,7 +83,9 @@ class Expiry(Component):
 
         A write that was in progress at the expiry time gives the key another version, and may keep the time.
         """
-        if self._led[partition].expires_at_ms:
+        if command[0] == kv.EXPIRE_MANY:
+            self.leadership.counters[COMMANDS[kv.EXPIRE].name] += result
+        elif self._led[partition].expires_at_ms:
             spec = COMMANDS[command[0]]
             if spec.code == kv.EXPIRE or spec.may_set_expiry(command):
                 self._add(partition, spec.keys(command))
@@ -83,11 +97,13 @@ class Expiry(Component):
             self._add(partition, spec.keys(step))
 
     def _add(self, partition: int, keys: tuple[bytes, ...]) -> None:
-        expires_at_ms = _times_of(self._led[partition])
+        expires_at_ms, length = _times_of(self._led[partition]), len(self._heap)
         for key in keys:
             at_ms = expires_at_ms.get(key)
             if at_ms is not None:
                 heapq.heappush(self._heap, (at_ms, partition, key))
+        if self._has_backlog:
+            self._pace.on_added((len(self._heap) - length) * self._items_per_key())
         if not self._work.is_done:
             self._work.run(_STEPS_PER_KEY * len(keys))
         self._rebuild_if_long()
@@ -104,22 +120,56 @@ class Expiry(Component):
             self._replaced.pop()  # to free all items at once would take as long as to add them
             yield
 
+    def is_behind(self) -> bool:
+        """Return whether the partitions of this leader may have expired keys that it has not proposed to remove."""
+        return self._unlisted_count > 0 or self.next_ms() <= self.leadership.now.unix_ms
+
     def next_deadline(self) -> float:
-        return min(self._work.next_deadline(), self.leadership.deadline_at(self.next_ms()))
+        if self._unlisted_count:
+            return -math.inf
+        return self._pace.deadline(min(self._work.next_deadline(), self.leadership.deadline_at(self.next_ms())))
 
     def tick(self) -> None:
-        if not self._work.is_done:
+        is_listing = self._unlisted_count > 0
+        if is_listing:  # a part of a failover, so it does not rest: a client may wait for a lock to expire
             self._work.run_turn()
             self._rebuild_if_long()
         now_ms = self.leadership.now.unix_ms
-        if self.next_ms() <= now_ms:
-            for partition, command in self.due(now_ms, _EXPIRIES_PER_TICK):
-                self.leadership.propose(partition, command)
+        while self.next_ms() <= now_ms:
+            if not self._pace.is_ready():
+                self._has_backlog = True
+                return
+            self._expire_some(now_ms)
+        if self._has_backlog:
+            self._has_backlog = False
+            self._pace.on_caught_up()
+        if not is_listing and not self._work.is_done and self._pace.is_ready():
+            self._work.run(pace.STEP_ITEMS)
+            self._pace.on_work(pace.STEP_ITEMS)
+            self._rebuild_if_long()
+
+    def _has_expire_many(self) -> bool:
+        return self.leadership.level >= COMMANDS[kv.EXPIRE_MANY].level
+
+    def _items_per_key(self) -> int:
+        return 1 if self._has_expire_many() else pace.ENTRY_ITEMS
+
+    def _expire_some(self, now_ms: int) -> None:
+        """Propose to remove as many expired keys as fit into a step."""
+        length, items_per_key = len(self), self._items_per_key()
+        for partition, keys in self.take_due(now_ms, max(1, pace.STEP_ITEMS // items_per_key)).items():
+            if self._has_expire_many():
+                self.leadership.propose(partition, (kv.EXPIRE_MANY, tuple(keys)))
+            else:
+                for key in keys:
+                    self.leadership.propose(partition, (kv.EXPIRE, key, version_of(self._led[partition].records[key])))
+            self._pace.wait_for(partition)
+        self._pace.on_work((length - len(self)) * items_per_key)
 
     def _next_heap(self) -> _Heap:
         """Return the heap that has the first item.
 
-        If both have it, that is the replaced one. `due` skips all equal items but the last, which must outlive it.
+        If both have it, that is the replaced one. `take_due` skips all equal items but the last, which must outlive it.
         """
         heap, replaced = self._heap, self._replaced
         return heap if not replaced or (heap and _is_before(heap[0], replaced[0])) else replaced
@@ -129,20 +179,21 @@ class Expiry(Component):
         heap = self._next_heap()
         return float(heap[0][0]) if heap else math.inf
 
-    def due(self, now_ms: int, count_max: int) -> Iterator[PlacedCommand]:
-        """Yield (partition, EXPIRE command) for expired keys, after examining at most `count_max` heap items."""
+    def take_due(self, now_ms: int, count_max: int) -> dict[int, list[bytes]]:
+        """Remove at most `count_max` items that are due, and return those of their keys that have expired."""
+        keys_by_partition: dict[int, dict[bytes, None]] = {}  # a key has an item for each time that it has had
         for _ in range(count_max):
             heap = self._next_heap()
             if not heap or heap[0][0] > now_ms:
-                return
+                break
             item = heapq.heappop(heap)
             if item in self._heap[:1] or item in self._replaced[:1]:
                 continue  # several writes have set the same time, and the last of their items stands for all
             _, partition, key = item
             keys = self._led.get(partition)
-            command = keys and expire_if_due(keys, key, now_ms)
-            if command:
-                yield partition, command
+            if keys is not None and keys.has_expired(key, now_ms):
+                keys_by_partition.setdefault(partition, {})[key] = None
+        return {partition: list(names) for partition, names in keys_by_partition.items()}
 
 
 def _is_before(item: Any, other: Any) -> bool:

@@ -28,10 +28,15 @@ The limits apply to all replicas on the node, also to those of other leaders. Pe
 decision depends on them, a write waits for their end. `docs/explanation/decisions.md#cache-and-eviction` has the
 reasons.
 
+Expired keys count until they are removed, which takes a while if there are many. They must not displace other data. So
+from 90 % on, cache included, expiry and all other background work of a leader hurries (`gimmal.timing.pace`). And while
+a node `has_expired_keys`, a write that does not fit waits instead of being refused, and nothing is evicted.
+
 In a larger cluster, nodes have different replicas. So a nearly full node reports its kept data to its leaders, which
 apply the ceilings to that too. If a node starts above all ceilings, its operator has to raise the limit.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from math import ceil, inf
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
@@ -39,6 +44,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from gimmal.node.clients import Caller
 from gimmal.node.leader.component import Component, Runs
 from gimmal.node.leader.leadership import Leadership
+from gimmal.node.leader.purgatory import FREE_MEMORY
 from gimmal.replication.replica import Replica
 from gimmal.store.cache import KEPT_PERCENT, MARK_AS_CACHE
 from gimmal.store.collection import SORTED_SET, STREAM
@@ -68,6 +74,7 @@ WORKER_MESSAGES_PERCENT: Final = 105
 WORKER_PERCENT: Final = 110
 _RESTORE_PERCENT: Final = 115
 _REPLICAS_PERCENT: Final = 90
+_SHORT_PERCENT: Final = MESSAGES_PERCENT  # the lowest ceiling
 _LONG_PERCENT: Final = 95
 _LONG_MEMBERS_MIN: Final = 1_000  # shorter sorted sets have the usual ceiling, because logins use them as rate limits
 
@@ -85,6 +92,9 @@ WAIT_S_MAX: Final = 0.5
 
 _SHARE_WAIT_S_MAX: Final = 5.0
 """Longest wait for a part of free memory, while the other leaders may use it. Only a very busy machine needs it."""
+
+_BACKLOG_FOR_S: Final = 0.25
+"""How long a late expiry shows that a leader has more expired keys. Its next step follows much sooner."""
 
 _REPORT_EVERY_S: Final = 1.0
 _REPORT_VALID_S: Final = 3.0
@@ -177,10 +187,20 @@ def _usual_percent(keys: Keys, command: Command) -> int:
 
 
 class MemoryLimiter(Component):
-    """Applies the rule to the writes of one leader."""
+    """Applies the rule to the writes of one leader. `is_expiry_behind` is `Expiry.is_behind` of that leader."""
 
-    def __init__(self, leadership: Leadership, limits: MemoryLimits, memory_usage: MemoryUsage) -> None:
+    def __init__(
+        self,
+        leadership: Leadership,
+        limits: MemoryLimits,
+        memory_usage: MemoryUsage,
+        is_expiry_behind: Callable[[], bool],
+    ) -> None:
         super().__init__(leadership)
+        self._is_expiry_behind = is_expiry_behind
+        self._lowest: tuple[int, int] | None = None  # the fewest keys and bytes that the replicas have had at a `tick`
+        self._has_backlog_until_s = -inf
+        self._is_follower_full_until_s = -inf
         self.receives = [KeptData]
         self.executes = {KEPT_PERCENT: Runs.AT_ONCE}
         self.limits = limits
@@ -242,6 +262,26 @@ class MemoryLimiter(Component):
         reported = [max(report.memory_percent, report.entries_percent) for report in self._reports()]
         self.leadership.reply(caller, number, max([ceil(100 * self.used), *reported]))
 
+    def has_expired_keys(self) -> bool:
+        """Return whether a replica on this node is known to have expired keys whose removal is not logged yet."""
+        has_backlog = self._memory_usage.has_late_expiry or self.leadership.now.seconds < self._has_backlog_until_s
+        return has_backlog or self._is_expiry_behind()
+
+    def on_follower_full(self) -> None:
+        """Record that a follower has more cache than it has room for."""
+        self._is_follower_full_until_s = self.leadership.now.seconds + _REPORT_VALID_S
+
+    def _is_short(self) -> bool:
+        """Return whether this node or a follower is near a limit, or a write waits for memory."""
+        limits, total = self.limits, self._memory_usage.total
+        return (
+            (limits.max_memory_bytes is not None and 100 * total.size_bytes > _SHORT_PERCENT * limits.max_memory_bytes)
+            or (limits.max_entries is not None and 100 * total.entries > _SHORT_PERCENT * limits.max_entries)
+            or self.leadership.now.seconds < self._is_follower_full_until_s
+            or FREE_MEMORY in self.leadership.purgatory.waiting
+            or (bool(self._report_by_follower) and bool(self._reports()))
+        )
+
     # -- the rule -------------------------------------------------------------------------------------------------
 
     def rejection_of(
@@ -270,7 +310,8 @@ class MemoryLimiter(Component):
             if rejection is not None and self._adds_no_kept_data(engine, command, added):
                 rejection = None
         if rejection is not None:
-            return Rejection(rejection.reason + _backlog(engine.queues, command), rejection.may_wait)
+            may_wait = rejection.may_wait or self.has_expired_keys()
+            return Rejection(rejection.reason + _backlog(engine.queues, command), may_wait)
         if waited_s < WAIT_S_MAX and self._is_eviction_behind():
             return Rejection("", may_wait=True)
         return None
@@ -328,18 +369,22 @@ class MemoryLimiter(Component):
         return Rejection(text, waited_s < wait_s)
 
     def _is_eviction_behind(self) -> bool:
-        """Return whether much cache is above the limits, because writes arrive faster than it is evicted."""
+        """Return whether much cache is above the limits, because writes arrive faster than it is evicted.
+
+        An excess with which the node has started, as after a limit was lowered, counts only as far as it grows again.
+        """
+        lowest_entries, lowest_bytes = self._lowest or (0, 0)
         limits, usage = self.limits, self._memory_usage
         total, upcoming, leaving = usage.total, usage.upcoming, usage.leaving
         kept_entries, kept_bytes = limits.kept(total)  # workers may have taken these above the limits
         return (
             limits.max_entries is not None
             and total.entries + upcoming.entries - leaving.entries
-            > max(limits.max_entries, kept_entries) + _EXCESS_ENTRIES_MAX
+            > max(limits.max_entries, kept_entries, lowest_entries) + _EXCESS_ENTRIES_MAX
         ) or (
             limits.max_memory_bytes is not None
             and total.size_bytes + upcoming.size_bytes - leaving.size_bytes
-            > max(limits.max_memory_bytes, kept_bytes) + _EXCESS_BYTES_MAX
+            > max(limits.max_memory_bytes, kept_bytes, lowest_bytes) + _EXCESS_BYTES_MAX
         )
 
     # -- nodes with different replicas ----------------------------------------------------------------------------
@@ -350,9 +395,20 @@ class MemoryLimiter(Component):
             self._report_at_s = self.leadership.now.seconds
 
     def tick(self) -> None:
+        leadership = self.leadership
+        disk = leadership.replica_manager.disk
+        leadership.is_short_of_space = (disk is not None and disk.is_short) or (self.is_limited and self._is_short())
+        if self.is_limited:
+            total = self._memory_usage.total
+            entries, size_bytes = self._lowest or (total.entries, total.size_bytes)
+            self._lowest = min(entries, total.entries), min(size_bytes, total.size_bytes)
+            if self._memory_usage.has_late_expiry:
+                self._memory_usage.has_late_expiry = False
+                self._has_backlog_until_s = leadership.now.seconds + _BACKLOG_FOR_S
+            self._report()
+
+    def _report(self) -> None:
         """Report to the leaders of this node's replicas while it is nearly full, and once more when that ends."""
-        if not self.is_limited:
-            return
         now_s, replica_manager, limits = self.leadership.now.seconds, self.leadership.replica_manager, self.limits
         entries, size_bytes = limits.kept(self._memory_usage.total)
         ceiling_bytes = _ceiling(limits.max_memory_bytes or size_bytes, WORKER_MESSAGES_PERCENT)

@@ -14,6 +14,7 @@ from typing import Any, Final
 from gimmal.cluster.table import Table
 from gimmal.hashing import prefix_slot
 from gimmal.node.clients import Caller
+from gimmal.node.data.bulk_requests import BulkRequests
 from gimmal.node.data.listings import Listings
 from gimmal.node.leader.component import Component, Runs, Write
 from gimmal.node.leader.leadership import Leadership
@@ -167,7 +168,7 @@ class FrozenState:
         """Whether the last chunk was sent."""
         return self.index >= 0 and self._upcoming is None
 
-    def chunk(self, index: int) -> tuple[int, bool, bytes] | None:
+    def read(self, index: int, bulk_requests: BulkRequests) -> tuple[int, bool, bytes] | None:
         """Return (number, is_last, packed chunk) for the next index or the last one; None for any other."""
         if index == self.index + 1:
             chunk = self._upcoming if index else next(self._chunks)
@@ -175,6 +176,9 @@ class FrozenState:
             self.result = None if chunk is None else (self._number, self._upcoming is None, pack_tree(chunk))
             if self._upcoming is None:
                 self._chunks = iter([])  # a compiled generator keeps its variables, and so the state, after its end
+            if self.result is not None:
+                _, _, packed = self.result
+                bulk_requests.on_chunk_read(packed)
         return self.result if index == self.index else None
 
 
@@ -197,14 +201,16 @@ class StateReaders(Component):
     Those that were read to their end make room for a new reader: their backup may have ended.
     """
 
-    def __init__(self, leadership: Leadership) -> None:
+    def __init__(self, leadership: Leadership, bulk_requests: BulkRequests) -> None:
         super().__init__(leadership)
         self.executes = {READ_CHUNK: Runs.AS_READ}
+        self._bulk_requests = bulk_requests
         self._states: dict[int, FrozenState] = {}
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         number, _, _, _, _, command = operation
-        self.leadership.reply(caller, number, self.read(replica, command, self.leadership.now.seconds))
+        if not self._bulk_requests.delays(caller, operation):
+            self.leadership.reply(caller, number, self.read(replica, command, self.leadership.now.seconds))
 
     def read(self, replica: Replica, command: Command, now_s: float) -> Any:
         """Return the result of a READ_CHUNK."""
@@ -229,7 +235,7 @@ class StateReaders(Component):
         if state is None or state.replica is not replica:
             return None
         state.read_at_s = now_s
-        return state.chunk(index)
+        return state.read(index, self._bulk_requests)
 
     def tick(self) -> None:
         """Free the states that were not read for `KEPT_S`."""

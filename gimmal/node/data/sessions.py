@@ -11,11 +11,13 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from gimmal.node.clients import Caller
-from gimmal.node.leader import background
+from gimmal.node.leader.background import BackgroundWork
 from gimmal.node.leader.component import Component, Runs, Write
+from gimmal.node.leader.leader_pace import LeaderPace
 from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
 from gimmal.store.sessions import CLOSE_SESSION, END_SESSION, OPEN_SESSION
+from gimmal.timing.pace import ENTRY_ITEMS
 from gimmal.types import Operation
 from gimmal.wire import limits
 
@@ -23,12 +25,6 @@ if TYPE_CHECKING:
     from random import Random
 
 CHECK_INTERVAL_MS: Final = 10_000
-
-_STEPS_PER_CLOSE: Final = 8
-"""A close is an entry of the log, so it takes much longer than the other steps of `background`."""
-
-_PAUSE_S: Final = 0.05
-"""Time between two batches of idle sessions. Without it, many batches could commit together, in one long turn."""
 
 
 class SessionKeeper(Component):
@@ -39,8 +35,8 @@ class SessionKeeper(Component):
         self.prepares = [OPEN_SESSION]
         self.executes = {END_SESSION: Runs.AT_ONCE}
         self._rng = rng
-        self._closing = background.BackgroundWork()
-        self._continue_at_s = -math.inf
+        self._closing = BackgroundWork()
+        self._pace = LeaderPace(leadership)
         self._check_at_ms = 0
 
     def prepare(self, write: Write) -> bool:
@@ -63,19 +59,18 @@ class SessionKeeper(Component):
         return partition in leadership.served and leadership.is_writable(partition) and not leadership.is_congested
 
     def next_deadline(self) -> float:
-        return math.inf if self._closing.is_done else self._continue_at_s
+        return math.inf if self._closing.is_done else self._pace.deadline()
 
     def tick(self) -> None:
         """Close a batch of idle sessions. Look for more if the last check was 10 s ago, or the clock was set back."""
-        now_s, now_ms = self.leadership.now
+        now_ms = self.leadership.now.unix_ms
         if self._closing.is_done:
             if now_ms < self._check_at_ms <= now_ms + CHECK_INTERVAL_MS:
                 return
             self._check_at_ms = now_ms + CHECK_INTERVAL_MS
             self._closing.add(self._close_idle(now_ms - limits.SESSION_IDLE_MS_MAX))
-        if self._continue_at_s <= now_s:
-            self._continue_at_s = now_s + _PAUSE_S
-            self._closing.run(max(1, background.STEPS_PER_TURN // _STEPS_PER_CLOSE))
+        while not self._closing.is_done and self._pace.is_ready():
+            self._closing.run(1)
 
     def _close_idle(self, since_ms: int) -> Iterator[None]:
         for partition, replica in list(self.leadership.served.items()):
@@ -83,4 +78,5 @@ class SessionKeeper(Component):
                 if not self._may_close(partition):
                     break
                 self.leadership.propose(partition, (CLOSE_SESSION, session, number))
+                self._pace.on_proposed(partition, ENTRY_ITEMS)
                 yield

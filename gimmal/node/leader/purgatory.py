@@ -9,6 +9,7 @@
     DECISION_WORK        expensive COMMITs whose participants hold locks    `GroupWork` has room for them
     (CATCH_UP, ...)      a client's writes that outrun a follower           `Throttle` lets them continue
     BACKUP_PAUSE         all writes, while a backup freezes the partitions  `Backups` ends the pause
+    REST                 requests of backups and of deletions in bulk       `BulkRequests` has rested
     NEXT_TURN            PUBLISH, once the limit of a turn is used up       a later turn has time for them
 
 Operations with the same condition leave in the order of their arrival. TO_TAKE is served after the other operations
@@ -31,6 +32,7 @@ DECISION_WORK: Final = "decision work"
 CATCH_UP: Final = "catch up"
 BACKUP_PAUSE: Final = "backup pause"
 NEXT_TURN: Final = "next turn"
+REST: Final = "rest"
 TO_TAKE: Final = "to take"
 
 OPERATION_BYTES_MIN: Final = 4_096

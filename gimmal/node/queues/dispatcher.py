@@ -9,6 +9,9 @@ suspected of that, `PoisonMessages` chooses GRANT_TOGETHER, which redelivers the
 
 The dispatcher also reacts to time: consume requests time out, message leases expire (LEASE_EXPIRED), delayed messages
 become due, and consumers are lost (CONSUMER_LOST).
+
+The expiry of leases, messages and idle queues is background work (`gimmal.timing.pace`). It keeps no consumer waiting:
+leases always hurry, and a GRANT never rests. It takes the messages that are due itself, and drops the expired ones.
 """
 
 import math
@@ -17,13 +20,14 @@ from typing import Any, Final
 
 from gimmal.node.clients import Caller
 from gimmal.node.leader.component import Component, Runs, Write, codes_of
+from gimmal.node.leader.leader_pace import LeaderPace
 from gimmal.node.leader.leadership import Leadership, Ticket, WriteTicket
 from gimmal.node.leader.timers import Timers
 from gimmal.node.queues.dates import date_of
 from gimmal.node.queues.death_notices import NoticeLimiter
 from gimmal.node.queues.liveness import ConsumerLiveness
 from gimmal.node.queues.poison import PoisonMessages
-from gimmal.node.queues.timers import IdleQueues, MessageLeases
+from gimmal.node.queues.timers import IdleQueues, MessageLeases, find_group
 from gimmal.node.queues.wait_queue import GroupRef, WaitingRequest, WaitQueue
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.replication.replica import Replica
@@ -57,6 +61,7 @@ from gimmal.store.queues.declaring import COLLECT_DEATHS
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.replay import TRIM, TRIM_DEDUP_IDS
 from gimmal.store.queues.shard import Shard
+from gimmal.timing.pace import ENTRY_ITEMS
 from gimmal.types import Command, Operation
 from gimmal.wire import limits
 from gimmal.wire.component_messages import ConsumersLastSeen
@@ -65,6 +70,7 @@ from gimmal.wire.peer_messages import BLANK, PeerMessage
 
 _RETRY_AFTER_S: Final = 0.2
 _DEFERRED_S: Final = 0.01
+_ITEMS_PER_LEASE: Final = 2  # the work of ending one
 _TOO_MANY_GRANTS: Final = "too many deliveries are in progress on this node; retry"
 _TOO_MANY_WAITING: Final = "cannot queue the consume request: too many requests of this client are waiting; retry"
 
@@ -124,6 +130,10 @@ class QueueDispatcher(Component):
         self._stalled: dict[GroupRef, None] = {}  # groups with ready or expired messages that have to wait
         self._deferred: dict[GroupRef, None] = {}  # groups that wait in line for `admit_grant`
         self._retry_stalled_at_s = math.inf  # of both
+        self._expiring: dict[GroupRef, None] = {}  # groups with expired messages, which take turns in `_expiry_pace`
+        self._expiry_pace = LeaderPace(leadership)
+        self._lease_pace = LeaderPace(leadership, is_awaited=True)
+        self._idle_pace = LeaderPace(leadership)
 
     @property
     def _now_s(self) -> float:
@@ -419,14 +429,23 @@ class QueueDispatcher(Component):
         next_ms = group.expiring.next_ms
         return next_ms is not None and next_ms <= self._now_ms
 
-    def _expire_messages(self, group_ref: GroupRef, group: Group, *, may_write: bool) -> None:
-        """Propose to drop messages that have expired. If there are many, others follow in the next turn."""
-        if self._has_expired(group):
-            count = min(group.expiring.due_count(self._now_ms), limits.DELIVERIES_MAX)
-            if may_write and self._admit(group_ref.partition, count):
+    def _expire_messages(self) -> None:
+        """Propose to drop messages that have expired. If a group has more, the commit of that schedules it again."""
+        while self._expiring and self._expiry_pace.is_ready():
+            group_ref = next(iter(self._expiring))
+            del self._expiring[group_ref]
+            group = find_group(self._led, group_ref)
+            left = 0 if group is None else group.expiring.due_count(self._now_ms)
+            while left and self._expiry_pace.is_ready():
+                count = min(left, limits.DELIVERIES_MAX)
+                if not (self.leadership.is_writable(group_ref.partition) and self._admit(group_ref.partition, count)):
+                    self._stall(group_ref)
+                    break
                 self._propose(group_ref, MESSAGES_EXPIRED)
-            else:
-                self._stall(group_ref)
+                self._expiry_pace.on_proposed(group_ref.partition, ENTRY_ITEMS + count)
+                left -= count
+            if not left and not self._expiring:
+                self._expiry_pace.on_caught_up()
 
     # -- commits ------------------------------------------------------------------------------------------------
 
@@ -453,6 +472,9 @@ class QueueDispatcher(Component):
             ]
             self._leases.start(group_ref, extended, self._now_s)
             return
+        if code == PRODUCE and (self._expiring or any(map(self._has_expired, shard.groups.values()))):
+            _, _, _, messages = command
+            self._expiry_pace.on_added(len(messages) * len(shard.groups))
         if code == CONSUMER_LOST and result == limits.DELIVERIES_MAX:  # the rest follows in another turn
             _, key, client, is_counted = command
             self.liveness.postpone(client, partition, key, self._now_s, is_counted=is_counted)
@@ -551,10 +573,14 @@ class QueueDispatcher(Component):
         # Each turn runs this twice. Only a `min` of two numbers is compiled to a comparison.
         at_s = min(self._retry_stalled_at_s, self.leadership.deadline_at(self._due.next_at))
         at_s = min(at_s, self._waiting.next_deadline())
-        at_s = min(at_s, self._leases.next_deadline())
+        if self._expiring:
+            at_s = min(at_s, self._expiry_pace.deadline())
+        if (leases_at_s := self._leases.next_deadline()) < at_s:
+            at_s = min(at_s, self._lease_pace.deadline(leases_at_s))
+        if (idle_at_s := self._idle_queues.next_deadline()) < at_s:
+            at_s = min(at_s, self._idle_pace.deadline(idle_at_s))
         at_s = min(at_s, self._poison.next_deadline())
-        at_s = min(at_s, self.liveness.next_deadline())
-        return min(at_s, self._idle_queues.next_deadline())
+        return min(at_s, self.liveness.next_deadline())
 
     def tick(self) -> None:
         if self.next_deadline() <= self._now_s:
@@ -580,9 +606,7 @@ class QueueDispatcher(Component):
                 shard, _ = found
                 partition, key, _ = waiter.group_ref
                 self._idle_queues.on_used(partition, key, shard, self.leadership.now)
-        for partition, command in self._idle_queues.due(self.leadership.now):
-            if self._may_log_timer(partition):
-                self.leadership.propose_once(partition, command)
+        self._check_idle_queues()
         self._end_leases()
         self._expire_consumers()
         for group_ref in self._take_due_groups():
@@ -590,14 +614,30 @@ class QueueDispatcher(Component):
             if not isinstance(found, Refused):
                 _, group = found
                 may_write = self.leadership.is_writable(group_ref.partition)
-                self._expire_messages(group_ref, group, may_write=may_write)
+                if self._has_expired(group):
+                    self._expiring[group_ref] = None
+                    self._expire_messages()  # before a GRANT, which would else find only expired messages
                 self._propose_grants(group_ref, group, may_write=may_write)
                 self._set_delay_timer(group_ref, group)
+        self._expire_messages()
+
+    def _check_idle_queues(self) -> None:
+        leadership, due = self.leadership, self._idle_queues.due(self.leadership.now)
+        # The operations of a store that was closed wait for all that is due in its first turn.
+        while (leadership.closed_store.catching_up or self._idle_pace.is_ready()) and (found := next(due, None)):
+            partition, command = found
+            if self._may_log_timer(partition):
+                leadership.propose_once(partition, command)
+                self._idle_pace.on_proposed(partition, ENTRY_ITEMS)
 
     def _end_leases(self) -> None:
+        if not self._lease_pace.is_ready():
+            return
         for partition, command in self._leases.due(self._now_s):
             if self.leadership.is_writable(partition):
+                _, _, _, deliveries = command
                 self.leadership.propose(partition, command)
+                self._lease_pace.on_proposed(partition, ENTRY_ITEMS + _ITEMS_PER_LEASE * len(deliveries))
             else:
                 self._leases.postpone(command, partition, self._now_s + _RETRY_AFTER_S)
 

@@ -14,11 +14,11 @@ yet, if that is earlier.
 
 import math
 from collections.abc import Callable
-from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from gimmal.errors import InvalidArgument
 from gimmal.node.leader.component import Component
+from gimmal.node.leader.leader_pace import LeaderPace
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.timers import Timers
 from gimmal.store.keys import Refused
@@ -29,8 +29,8 @@ from gimmal.timing.recurrence import Recurrence
 from gimmal.types import Command
 from gimmal.wire import limits
 
-_TIMERS_PER_TURN: Final = 16
-"""Most rules take 0.05 ms. Where the clocks change, one for each minute takes a few milliseconds."""
+_RULE_ITEMS: Final = 64
+"""The work of a timer. Most rules take 0.05 ms, but one for each minute takes milliseconds where the clocks change."""
 
 _RETRY_AFTER_MS: Final = 50
 _RETRY_RULE_AFTER_MS: Final = 60_000
@@ -71,6 +71,7 @@ class Scheduler(Component):
         self._has_room_for = has_room_for
         self._timers: Timers[_Planned] = Timers(self._is_current)  # by date, in Unix milliseconds
         self._calendar = leadership.calendar  # by which they were set
+        self._pace = LeaderPace(leadership, is_awaited=True)  # by the consumers of the messages
 
     def on_led(self, partition: int) -> None:
         for key, shard in self._led[partition].shards.items():
@@ -98,18 +99,20 @@ class Scheduler(Component):
     def next_deadline(self) -> float:
         if not self._timers:
             return math.inf
-        return self.leadership.deadline_at(self._timers.next_at - self.leadership.calendar.offset_ms)
+        at_s = self.leadership.deadline_at(self._timers.next_at - self.leadership.calendar.offset_ms)
+        return self._pace.deadline(at_s)
 
     def tick(self) -> None:
-        """Fire some schedules that are due or not planned. The others follow in the next turn."""
+        """Fire some schedules that are due or not planned. The others follow in the next step."""
         leadership = self.leadership
         if self._calendar.changes != leadership.calendar.changes:
             self._calendar = leadership.calendar
             for partition in self._led:
                 self.on_led(partition)
-        if self._timers and self._timers.next_at <= leadership.date_ms:
-            for planned, _ in islice(self._timers.take_due(leadership.date_ms), _TIMERS_PER_TURN):
-                self._fire(planned)
+        while self._timers and self._timers.next_at <= leadership.date_ms and self._pace.is_ready():
+            planned, _ = next(self._timers.take_due(leadership.date_ms))
+            self._fire(planned)
+            self._pace.on_work(_RULE_ITEMS)
 
     def _fire(self, planned: _Planned) -> None:
         leadership = self.leadership
@@ -133,6 +136,7 @@ class Scheduler(Component):
             due_ms = max(1, calendar.time_of(schedule.next_ms)) if is_due else 0
             fire = fire_command(key, name, version, due_ms=due_ms, next_ms=min(next_ms, limits.INTEGER_MAX))
             leadership.propose(partition, fire if self._has_room_for(partition, fire) else without_message(fire))
+            self._pace.wait_for(partition)
         else:
             self._timers.set(planned, date_ms + _RETRY_AFTER_MS)
 

@@ -3,8 +3,8 @@
 import asyncio
 import logging
 import os
-from collections import deque
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -14,13 +14,13 @@ from gimmal.node.storage.files import FileContent, LogError, LogFiles
 from gimmal.node.storage.journal import JournalFile
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.system.calls import bypass_cache
+from gimmal.timing.pace import STEP_ITEMS, Pace, items_of
 from gimmal.wire.segments import HEADER_BYTES, LogReader, read_header
 
 logger = logging.getLogger("gimmal.node")
 
 SCRUB_EVERY_S: Final = 24 * 3600.0
 _WATCH_EVERY_S: Final = 1.0
-_BYTES_PER_S: Final = 8 * 1024 * 1024
 _MISSING: Final = (
     "files are missing. Do not stop the node: its memory may be the last copy. Create the file `rewrite` in its data "
     "directory, and it writes them anew. See docs/how-to/recovery.md"
@@ -87,15 +87,35 @@ async def find_damage(segments: dict[int, Path]) -> tuple[int, str]:
         for first, path in segments.items():
             if first >= reader.oldest:
                 content = FileContent(partial(_read, path), (await asyncio.to_thread(path.stat)).st_size)
-                await asyncio.to_thread(deque, reader.payloads(first, content), 0)
+                await _read_all(reader.payloads(first, content))
                 if reader.damage:  # missing frames at the end of a segment show only in the next one
                     return max([one for one in segments if one <= reader.first_missing], default=first), reader.damage
-                await asyncio.sleep(len(content) / _BYTES_PER_S)
     except FileNotFoundError:
         pass  # a rewrite has replaced these segments
     except OSError as reason:
         return first, str(reason)
     return 0, ""
+
+
+async def _read_all(payloads: Iterator[bytes]) -> None:
+    """Read frames at the pace of background work. A thread is not enough, because it holds the interpreter's lock."""
+    pace = Pace(has_whole_steps=True)
+    while True:
+        began_at_s = time.monotonic()
+        items = await asyncio.to_thread(_read_step, payloads)
+        if not items:
+            return
+        pace.on_work(items, began_at_s)
+        pace.on_complete(time.monotonic())
+        await asyncio.sleep(max(0.0, pace.ready_at_s() - time.monotonic()))
+
+
+def _read_step(payloads: Iterator[bytes]) -> int:
+    """Read the frames of one step, and return their work in items."""
+    items = 0
+    while items < STEP_ITEMS and (payload := next(payloads, None)) is not None:
+        items += items_of(1, len(payload))
+    return items
 
 
 def _read(path: Path, start: int, size_bytes: int) -> bytes:

@@ -6,15 +6,18 @@ may add.
 """
 
 from collections import Counter, deque
-from typing import Protocol
+from typing import Final, Protocol
 
 from gimmal.store.cache import EVICT_CACHE
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import EVICT, Keys
+from gimmal.store.keys import EVICT, EXPIRE, EXPIRE_MANY, Keys
 from gimmal.store.memory.growth import added_by
 from gimmal.store.queues import Queues
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS
+
+_LATE_MS: Final = 100
+"""A leader that logs an expiry so long after its time has a backlog of expired keys."""
 
 
 class State(Protocol):
@@ -27,7 +30,7 @@ class State(Protocol):
 class _Entry:
     """An upcoming entry that may add or free memory. `is_own`: this node has proposed it.
 
-    `growth` is the most that it may add, and `leaving` what it evicts. Each is None if that is nothing.
+    `growth` is the most that it may add, and `leaving` what it evicts or expires. Each is None if that is nothing.
     """
 
     __slots__ = ("growth", "is_own", "leaving", "may_free", "seq")
@@ -63,12 +66,13 @@ class MemoryUsage:
     """The replicas of one node.
 
     - `total`: their applied state.
-    - `leaving`: the part of it that upcoming entries evict. So a leader evicts nothing in place of keys whose eviction
-      another leader has logged.
+    - `leaving`: the part of it that upcoming entries evict or expire. So a leader evicts nothing in place of keys whose
+      removal it or another leader has logged.
     - `by_leader`: the rest of it by the name of the leader, which is empty for partitions without one.
     - `partitions_by_leader`: the number of replicas in each part.
     - `upcoming`: the most that upcoming entries may add. `own_upcoming`: the part that this node has proposed.
     - `freeing`: the number of upcoming entries that may free kept data.
+    - `has_late_expiry`: set by an entry which shows that its leader has a backlog of expired keys. Its user clears it.
     """
 
     def __init__(self) -> None:
@@ -79,6 +83,7 @@ class MemoryUsage:
         self.upcoming = Footprint()
         self.own_upcoming = Footprint()
         self.freeing = 0
+        self.has_late_expiry = False
         self._replicas: dict[int, _Counted] = {}
 
     # -- applied state --------------------------------------------------------------------------------------------
@@ -102,7 +107,7 @@ class MemoryUsage:
             before.exchange(before, footprint)
 
     def staying_in(self, partition: int) -> Footprint:
-        """Return the footprint of one replica, without what its upcoming entries evict."""
+        """Return the footprint of one replica, without what its upcoming entries evict or expire."""
         counted, staying = self._replicas[partition], Footprint()
         staying.exchange(counted.leaving, counted.footprint)
         return staying
@@ -141,8 +146,8 @@ class MemoryUsage:
         """Return the number after the last entry of a replica that `expect` has counted."""
         return self._replicas[partition].last + 1
 
-    def expect(self, partition: int, seq: int, state: State, command: Command, *, is_own: bool) -> None:
-        """Count an entry that a replica has logged and not applied."""
+    def expect(self, partition: int, seq: int, state: State, command: Command, now_ms: int, *, is_own: bool) -> None:
+        """Count an entry that a replica has logged and not applied. `now_ms` is the time in the entry."""
         counted = self._replicas[partition]
         counted.last = seq
         spec = COMMANDS[command[0]]
@@ -153,6 +158,8 @@ class MemoryUsage:
                 self.own_upcoming.add(added)
         leaving = _evicted(state.keys, command[1]) if spec.code in (EVICT, EVICT_CACHE) else None
         may_free = spec.may_free and leaving is None
+        if spec.code in (EXPIRE, EXPIRE_MANY):
+            leaving = self._expired(state.keys, spec.keys(command), now_ms)
         if added is None and leaving is None and not may_free:
             return
         counted.upcoming.append(_Entry(seq, added, leaving, is_own=is_own, may_free=may_free))
@@ -162,6 +169,16 @@ class MemoryUsage:
             self.leaving.add(leaving)
             counted.leaving.add(leaving)
             counted.part.subtract(leaving)
+
+    def _expired(self, keys: Keys, names: tuple[bytes, ...], now_ms: int) -> Footprint:
+        """Return what an expiry removes, and note whether it is late."""
+        expired = Footprint()
+        for key in names:
+            if keys.has_expired(key, now_ms):
+                expired.count_key(key, 1, keys.size_of(key), is_cache=key in keys.cache)
+        if keys.has_expired(names[0], now_ms - _LATE_MS):  # the first key has the earliest time
+            self.has_late_expiry = True
+        return expired
 
     def settle(self, partition: int, commit: int, last: int) -> None:
         """Stop counting the entries that a replica has applied (up to `commit`) or truncated (after `last`)."""

@@ -117,12 +117,15 @@ class DataPlanes:
 
     # -- clients
 
-    def send(self, name: str, *wanted: Command, epoch: int = 0, milliseconds_left: int = 5_000) -> list[int]:
-        """Send operations in one request; return their numbers."""
+    def send(
+        self, name: str, *wanted: Command, epoch: int = 0, milliseconds_left: int = 5_000, partition: int = 0
+    ) -> list[int]:
+        """Send operations in one request; return their numbers. `partition` is that of commands without a key."""
         numbers = range(self.sent + 1, self.sent + len(wanted) + 1)
         self.sent += len(wanted)
         operations = tuple(
-            (number, home(command), epoch, 0, 0, command) for number, command in zip(numbers, wanted, strict=True)
+            (number, home(command) or partition, epoch, 0, 0, command)
+            for number, command in zip(numbers, wanted, strict=True)
         )
         self.planes[name].receive(b"peer", Request(CLUSTER, 0, 0, 1, 0, milliseconds_left, operations), self.instant())
         self.end_turn(name)

@@ -13,6 +13,7 @@ from tests.sim.cluster.calm.checks import CalmChecks, check_zone_loss
 from tests.sim.cluster.calm.quiet_clients import QuietClients
 from tests.sim.cluster.channel_workload import ChannelWorkload
 from tests.sim.cluster.checks import severity
+from tests.sim.cluster.checks.background_work import WORK_ENDS, unfinished_work
 from tests.sim.cluster.checks.history import DONE
 from tests.sim.cluster.checks.liveness import (
     copy_progress,
@@ -379,6 +380,8 @@ class Simulation:
             self._eventually(AGREED, _AGREED_IN_S, self.times.disagreements)
         with self._step():
             self._await_health(severity.STAYS_HEALTHY, _JOINS_IN_S)
+        with self._step():
+            self._eventually(WORK_ENDS, _ENDS_IN_S, lambda: unfinished_work(world), copies=True)
         if plan.batches:
             self._check_replicas()
         if not world.tolerated:

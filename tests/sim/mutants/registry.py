@@ -9,6 +9,7 @@ from tests.sim.cluster.leases import runner as leases
 from tests.sim.cluster.node_subject import start_node
 from tests.sim.cluster.plan import draw_common_plan
 from tests.sim.cluster.simulation import Simulation
+from tests.sim.mutants.background_work import BACKGROUND_WORK
 from tests.sim.mutants.backups import BACKUPS
 from tests.sim.mutants.channels import CHANNELS
 from tests.sim.mutants.cluster import CLUSTER
@@ -89,6 +90,7 @@ GROUPS: Final = (
     Group("Transactions", TRANSACTIONS, run_cluster),
     Group("Backups", BACKUPS, run_cluster),
     Group("Memory", MEMORY, run_cluster),
+    Group("Background work", BACKGROUND_WORK, run_cluster),
     Group("Enumerations", ENUMERATIONS, run_cluster),
 )
 MUTANTS: Final = {mutant.name: mutant for group in GROUPS for mutant in group.mutants}

@@ -5,12 +5,18 @@ from math import inf
 import pytest
 
 from gimmal.replication import snapshot_transfer
-from gimmal.replication.move_pace import ClientActivity, MovePace
 from gimmal.replication.snapshot_transfer import CHUNKS_AHEAD, TRANSFERS_MAX, SnapshotSender
+from gimmal.timing import pace
 from gimmal.wire.peer_messages import BLANK, SnapshotAck
 from tests.harness.replicas.replica_group import ReplicaGroup, first_incarnation, state_of
 
 RATE = 100.0
+
+
+@pytest.fixture(autouse=True)
+def _without_rests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let moves continue at once. `test_moves.py` has their rests."""
+    monkeypatch.setattr(pace, "ITEMS_PER_S_MIN", inf)
 
 
 @pytest.fixture
@@ -30,7 +36,7 @@ class Sender:
     def __init__(self, group: ReplicaGroup, copy_rate: float = inf) -> None:
         self.group = group
         self.now_s = 0.0
-        self.snapshots = SnapshotSender(MovePace(copy_rate, ClientActivity()), group["a"]._pipeline_to)
+        self.snapshots = SnapshotSender(copy_rate, group["a"]._pipeline_to)
 
     def add(self, partition: int, name: str) -> None:
         replica = self.group.replica("a", partition)
@@ -94,9 +100,7 @@ def test_partitions_with_the_fewest_replicas_in_sync_come_first(group: ReplicaGr
     for partition in (3, 1, 2):
         sender.add(partition, "c")
     under_replicated(group, 2)
-    assert sender.all() == [("c", 2), ("c", 3)]
-    sender.complete(2, "c")
-    assert sender.all() == [("c", 1)], "the one that has waited longest"
+    assert sender.all() == [("c", 2), ("c", 3), ("c", 1)], "then the one that has waited longest"
 
 
 def test_the_copy_rate_delays_the_next_snapshot_but_no_repair(group: ReplicaGroup) -> None:

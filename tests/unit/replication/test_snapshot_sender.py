@@ -58,7 +58,7 @@ def test_a_small_state_is_one_chunk() -> None:
 
 def test_an_empty_state_is_one_chunk_too() -> None:
     (chunk,) = sent(outgoing(Engine(Footprint())))
-    incoming = IncomingSnapshot(chunk)
+    incoming = IncomingSnapshot(chunk, 0.0)
     assert incoming.take(chunk)
     assert incoming.engine(Footprint()).digest() == Engine(Footprint()).digest()
 
@@ -111,7 +111,7 @@ def test_the_last_chunk_is_small_because_it_is_repeated_while_the_follower_store
     engine = engine_of(1, 2 * LARGE_BYTES)
     chunks = sent(outgoing(engine))
     assert len(encode(chunks[-1])) < 100
-    incoming = IncomingSnapshot(chunks[0])
+    incoming = IncomingSnapshot(chunks[0], 0.0)
     assert [incoming.take(chunk) for chunk in chunks] == [False, False, True]
     assert incoming.engine(Footprint()).digest() == engine.digest()
 
@@ -139,7 +139,7 @@ def test_later_writes_are_not_in_a_snapshot() -> None:
     chunks = [sending.next_chunk(0.0)]
     engine.apply(21, (4, 1_000, 0, 0, 0, kv.delete_command(b"k20")))
     chunks += sent(sending)
-    incoming = IncomingSnapshot(chunks[0])
+    incoming = IncomingSnapshot(chunks[0], 0.0)
     assert [incoming.take(chunk) for chunk in chunks] == [*[False] * (len(chunks) - 1), True]
     assert incoming.engine(Footprint()).digest() == before != engine.digest()
 
@@ -153,7 +153,7 @@ def chunks() -> list[SnapshotChunk]:
 
 
 def test_chunks_are_accepted_in_order_and_once(chunks: list[SnapshotChunk]) -> None:
-    incoming = IncomingSnapshot(chunks[0])
+    incoming = IncomingSnapshot(chunks[0], 0.0)
     assert not incoming.take(chunks[1])
     assert incoming.count == 0
     for chunk in (chunks[0], chunks[0], chunks[2], chunks[1]):
@@ -162,7 +162,7 @@ def test_chunks_are_accepted_in_order_and_once(chunks: list[SnapshotChunk]) -> N
 
 
 def test_a_damaged_chunk_is_refused(chunks: list[SnapshotChunk]) -> None:
-    incoming = IncomingSnapshot(chunks[0])
+    incoming = IncomingSnapshot(chunks[0], 0.0)
     assert not incoming.take(replace(chunks[0], checksum=chunks[0].checksum ^ 1))
     assert not incoming.take(replace(chunks[0], chunk=chunks[1].chunk))
     assert incoming.count == 0
@@ -170,7 +170,7 @@ def test_a_damaged_chunk_is_refused(chunks: list[SnapshotChunk]) -> None:
 
 @pytest.mark.parametrize("field", ["epoch", "base"])
 def test_a_chunk_of_another_snapshot_is_recognized(chunks: list[SnapshotChunk], field: str) -> None:
-    incoming = IncomingSnapshot(chunks[0])
+    incoming = IncomingSnapshot(chunks[0], 0.0)
     assert incoming.is_of(chunks[3])
     assert not incoming.is_of(replace(chunks[3], **{field: getattr(chunks[3], field) + 1}))
 
@@ -179,11 +179,11 @@ def test_chunks_with_malformed_content_are_reported(chunks: list[SnapshotChunk])
     for wrong in (chunks[1].chunk, ("no", "chunk"), (0, ((9, 9),)), (0, 5)):
         message = replace(chunks[0], chunk=wrong, checksum=checksum(wrong), is_last=True)
         with pytest.raises((ValueError, TypeError)):
-            IncomingSnapshot(message).take(message)
+            IncomingSnapshot(message, 0.0).take(message)
 
 
 def test_an_incomplete_snapshot_is_reported(chunks: list[SnapshotChunk]) -> None:
-    incoming, footprint = IncomingSnapshot(chunks[0]), Footprint()
+    incoming, footprint = IncomingSnapshot(chunks[0], 0.0), Footprint()
     assert incoming.take(replace(chunks[0], is_last=True))
     with pytest.raises(ValueError, match="records"):
         incoming.engine(footprint)

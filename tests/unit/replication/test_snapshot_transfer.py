@@ -16,7 +16,7 @@ def chunk(base: int, index: int, *, is_last: bool = False) -> SnapshotChunk:
 
 
 def test_a_late_chunk_of_an_earlier_snapshot_is_recognized() -> None:
-    incoming = IncomingSnapshot(chunk(6, 0))
+    incoming = IncomingSnapshot(chunk(6, 0), 0.0)
     assert not incoming.take(chunk(6, 0))
     assert not incoming.is_of(chunk(4, 1))
     assert not incoming.is_before(chunk(4, 1))
@@ -25,7 +25,7 @@ def test_a_late_chunk_of_an_earlier_snapshot_is_recognized() -> None:
 
 
 def test_a_snapshot_that_is_restarted_at_the_same_index_has_the_same_content() -> None:
-    incoming = IncomingSnapshot(chunk(6, 0))
+    incoming = IncomingSnapshot(chunk(6, 0), 0.0)
     again = chunk(6, 0)
     again.now_ms += 1  # written meanwhile, and not committed
     assert incoming.is_of(again)

@@ -24,7 +24,7 @@ def expecting(engine: Engine, *commands: Command) -> MemoryUsage:
     usage = MemoryUsage()
     usage.count(0, "n1", engine.keys.footprint)
     for seq, command in enumerate(commands, 2):
-        usage.expect(0, seq, engine, command, is_own=True)
+        usage.expect(0, seq, engine, command, 0, is_own=True)
     return usage
 
 

@@ -143,7 +143,7 @@ def test_two_replicas_stay_equal_though_one_is_restored(log: list[Entry], points
         if seq in points:
             restored = copy_of(copied, bytes_max, copied_footprint)
             copied.discard()
-            copied.deleted.free()
+            copied.deleted.free(10**6)
             copied = restored
         result = engine.apply(seq, entry)
         again = copied.apply(seq, entry)
@@ -155,11 +155,11 @@ def test_two_replicas_stay_equal_though_one_is_restored(log: list[Entry], points
             scan = scan_command(b"", token=token)
             assert copied.read(entry[1], scan) == engine.read(entry[1], scan)
     assert copied.keys.expires_at_ms == engine.keys.expires_at_ms
-    engine.deleted.free()
-    copied.deleted.free()
+    engine.deleted.free(10**6)
+    copied.deleted.free(10**6)
     assert copied_footprint == footprint
     copied.discard()
-    copied.deleted.free()
+    copied.deleted.free(10**6)
     assert copied_footprint == Footprint()
 
 
@@ -231,7 +231,7 @@ def test_damaged_chunks_are_refused_or_are_another_state(log: list[Entry], bytes
         assert copy.digest() == restored.digest()
         for each in (restored, copy):
             each.discard()
-            each.deleted.free()
+            each.deleted.free(10**6)
         assert footprint == Footprint()
 
 
@@ -276,5 +276,5 @@ def test_damaged_queues_are_refused_or_are_another_state(log: list[Entry], bytes
         assert copy.digest() == restored.digest()
         for each in (restored, copy):
             each.discard()
-            each.deleted.free()
+            each.deleted.free(10**6)
         assert footprint == Footprint()

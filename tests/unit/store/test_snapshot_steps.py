@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from benchmarks.pauses import CLIENT, GROUP, KINDS, QUEUE, Partition
 from gimmal.store.engine import Digest, Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands, snapshot as queue_snapshot
 from gimmal.store.snapshot import SnapshotReader, chunks
 from tests.harness.commands import nack_command
+from tests.harness.large_states import CLIENT, GROUP, KINDS, QUEUE, Partition
 
 COUNT = 1_000
 

@@ -80,6 +80,15 @@ def test_at_each_time_either_commit_or_resolve_decides(late_ms: int) -> None:
     assert first.count() == (1 if commits else None)
 
 
+def test_a_locked_key_does_not_expire_and_does_not_keep_the_others_of_its_entry(partition: Partition) -> None:
+    partition.apply(*set_many_command((b"k", b"1", b"free", b"1"), ttl_ms=100))
+    partition.prepare(kv.check_command(b"k", version=1))
+    partition.reload(snapshot.chunks(partition.engine.freeze(), 1_000))
+    partition.now_ms += 200
+    assert partition.apply(kv.EXPIRE_MANY, (b"k", b"free")) == 1
+    assert list(partition.engine.keys.records) == [b"k"]
+
+
 def test_a_decision_stays_until_all_participants_have_finished(partition: Partition) -> None:
     partition.commit(kv.check_command(b"k", version=0), deadline_ms=2_000, participants=(1, 2))
     partition.now_ms = 9_000
@@ -161,7 +170,7 @@ def test_a_failed_dry_run_leaves_a_collection_as_it_was(partition: Partition) ->
     added, removed = members.put_members_command(b"k", SET, (b"b", b"")), kv.delete_command(b"k")
     assert partition.commit(added, INCR)[1] == 1
     assert partition.commit(removed, added, INCR)[1] == 2
-    partition.engine.deleted.free()
+    partition.engine.deleted.free(10**6)
     assert partition.engine.digest() == before
     assert list(partition.engine.keys.collections[b"k"].members.items()) == [(b"a", b"")]
 
@@ -253,7 +262,7 @@ def test_a_prepare_reserves_the_memory_of_its_messages_in_all_groups(partition: 
     partition.apply(queue_commands.CREATE_GROUP, SHARD, b"b")
     partition.apply(ABORT, ID)
     partition.apply(queue_commands.DELETE_GROUP, SHARD, b"b")
-    partition.engine.deleted.free()
+    partition.engine.deleted.free(10**6)
     assert footprint.pinned_bytes == empty_bytes
     partition.prepare(*[PRODUCE] * 10)
     prepared_bytes = footprint.pinned_bytes

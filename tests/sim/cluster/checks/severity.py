@@ -6,6 +6,7 @@ each new check whose author has not thought about it.
 
 from typing import Final
 
+from tests.sim.cluster.checks.background_work import WORK_ENDS
 from tests.sim.cluster.limits.backlog_workload import DRAINS
 from tests.sim.cluster.limits.cache_workload import MAKES_ROOM
 from tests.sim.cluster.plan import Plan
@@ -29,7 +30,7 @@ PLACED: Final = "rebalancing ends"
 
 _OF_SERVICE: Final = (
     *(RECOVERY, STAYS_HEALTHY, CATCH_UP, CONNECTS, AVAILABLE, WRITABLE, UNLOCKED),
-    *(QUEUES_AVAILABLE, QUEUES_DRAIN, DRAINS, DELIVERS, MAKES_ROOM, SUCCEEDS, CHANGES_END),
+    *(QUEUES_AVAILABLE, QUEUES_DRAIN, DRAINS, DELIVERS, MAKES_ROOM, SUCCEEDS, CHANGES_END, WORK_ENDS),
 )
 """If one of these fails, the data is right, but the cluster may not serve it."""
 

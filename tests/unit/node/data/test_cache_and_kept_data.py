@@ -192,7 +192,7 @@ def test_each_key_counts_for_its_kind_until_it_is_freed(commands: list[Command])
         expected.count_key(key, 1, engine.keys.size_of(key), is_cache=key in engine.keys.cache)
     assert engine.keys.footprint == expected
     engine.discard()
-    engine.deleted.free()
+    engine.deleted.free(10**6)
     assert engine.keys.footprint == Footprint()
 
 

@@ -57,13 +57,6 @@ def core() -> DataPlane:
 # -- requests ----------------------------------------------------------------------------
 
 
-def test_a_request_makes_moves_give_way(core: DataPlane) -> None:
-    replica_manager = core.serving.replica_manager
-    assert (replica_manager.clients.is_recent(START.seconds), replica_manager.level) == (False, TABLE.level)
-    execute(core, get(b"a"))
-    assert replica_manager.clients.is_recent(START.seconds)
-
-
 def test_operations_are_executed_in_order(core: DataPlane) -> None:
     assert execute(core, incr(b"k"), get(b"k"), incr(b"k"), kv.delete_command(b"k"), get(b"k")) == [
         *(1, NEW + ONE, 2, True, None)

@@ -13,6 +13,7 @@ from gimmal.store import keys as kv
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.peek import PEEK
 from gimmal.store.sessions import OPEN_SESSION
+from gimmal.timing import pace
 from gimmal.types import Command, Instant
 from gimmal.wire import limits
 from gimmal.wire.messages import (
@@ -71,6 +72,7 @@ def test_wrong_clusters_and_unexpected_kinds_are_logged_too(core: DataPlane) -> 
 def test_scans_of_one_turn_have_a_budget(core: DataPlane, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
     execute(core, *(set_(b"{t}%d" % number) for number in range(500)))
     monkeypatch.setattr(limits, "SCAN_TURN_MAX", 2_000)
+    monkeypatch.setattr(pace, "STEP_ITEMS", 10**6)  # else the deletions wait for the end of a rest
     core.drain()
     prefix = b"{t}" if code == kv.DELETE_PREFIX else b"{t}x"
     scan = (1, home(set_(b"{t}")), 0, 0, 0, (code, prefix, 0, 0))

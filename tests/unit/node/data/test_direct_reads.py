@@ -13,7 +13,6 @@ from gimmal.client.transactions.read_versions import versioned
 from gimmal.errors import OperationTimeout, RemoteProtocolError
 from gimmal.node.core import NodeCore
 from gimmal.node.meter import Meter
-from gimmal.replication.move_pace import ClientActivity
 from gimmal.security.access import CLUSTER_CLIENT, Access
 from gimmal.store import keys as kv
 from gimmal.store.transactions.commands import COMMIT
@@ -177,13 +176,11 @@ def test_a_direct_read_counts_like_any_other_and_saves_its_key_from_eviction() -
     assert (db.get("a"), db.get("b")) == (1, None)
 
 
-def test_moves_give_way_to_direct_reads_and_top_counts_them() -> None:
+def test_top_counts_direct_reads() -> None:
     cluster, db, core = one_node()
     read = pack_tree(read_of(db, "hot"))
-    clients = core.data.serving.replica_manager.clients = ClientActivity()
     core.data.load_sampler.start(b"top", 1.0, cluster.now.seconds)
     core.answer_directly(read, CLUSTER_CLIENT, cluster.now)
-    assert clients.is_recent(cluster.now.seconds)
     assert [(name, count) for _, name, count in core.data.load_sampler.samples[b"top"].rows()] == [(b"hot", 1)]
 
 

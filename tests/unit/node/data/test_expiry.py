@@ -39,9 +39,9 @@ class Leader:
         """Run a tick. Every proposal has to succeed: the leader checks the state first."""
         self.now_ms = now_ms
         expired = []
-        for partition, command in self.expiry.due(now_ms, count_max):
-            assert self.write(partition, *command) is True
-            expired.append(command[1])
+        for partition, keys in self.expiry.take_due(now_ms, count_max).items():
+            assert self.write(partition, kv.EXPIRE_MANY, tuple(keys)) == len(keys)
+            expired += keys
         return expired
 
 
@@ -51,7 +51,7 @@ def test_keys_of_all_partitions_expire_in_the_order_of_their_times() -> None:
         leader.set(key, ttl, partition)
     assert leader.expiry.next_ms() == 1_010
     assert leader.expire(1_009) == []
-    assert leader.expire(1_030) == [b"a", b"b", b"c"]
+    assert leader.expire(1_030, count_max=1) + leader.expire(1_030) == [b"a", b"b", b"c"]
     assert leader.expiry.next_ms() == 1_040
     assert leader.expire(5_000) == [b"d"]
     assert leader.expiry.next_ms() == inf
@@ -98,7 +98,7 @@ def test_writes_that_set_the_same_time_cause_one_proposal() -> None:
     leader = Leader()
     for _ in range(50):
         leader.set(b"k", 10)
-    assert len(list(leader.expiry.due(2_000, 1_000))) == 1
+    assert leader.expiry.take_due(2_000, 1_000) == {0: [b"k"]}
 
 
 def test_a_shorter_time_applies_at_once() -> None:
@@ -162,7 +162,7 @@ def test_keys_expire_on_time_and_once_during_a_rebuild() -> None:
         leader.set(b"busy", 10**9)
     assert leader.expire(1_000 + 10**6 - 1_999) == names[-1:], "the rebuild has not reached it"
     leader.expiry._work.run(1_000)
-    assert [command[1] for _, command in leader.expiry.due(10**7, 10**6)] == names[-2::-1]
+    assert leader.expiry.take_due(10**7, 10**6) == {0: names[-2::-1]}
 
 
 def test_a_key_expires_if_a_rebuild_ends_between_two_ticks() -> None:
@@ -194,7 +194,7 @@ def test_a_partition_with_another_leader_is_skipped() -> None:
     engine.apply(1, (1, 0, 0, 0, 0, command))
     expiry.on_committed(0, command, True)
     del expiry.leadership.keys[0]
-    assert list(expiry.due(10_000, 10)) == []
+    assert expiry.take_due(10_000, 10) == {}
     assert len(expiry) == 0
 
 

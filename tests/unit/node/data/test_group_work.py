@@ -124,8 +124,17 @@ def test_a_turn_drops_a_limited_number_of_expired_entries(names: tuple[str, ...]
         planes.call("n1", produce(BATCH, expires_ms=1_000))
         planes.run(0.05)
     planes.now += 1.0
-    assert max(changes(planes, 14)) <= 2 * limits.GROUP_WORK_MAX
-    assert [entries(planes, name) for name in names] == [0] * len(names)
+    counts = [entries(planes, name) for name in names]
+    until_s = planes.now + 10
+    while any(counts) and planes.now < until_s:
+        for _ in range(5 if len(names) > 1 else 0):  # the leader gets no answer
+            planes.now += 0.01
+            planes.send("n1")
+        planes.now += 0.01
+        planes.deliver()
+        before, counts = counts, [entries(planes, name) for name in names]
+        assert max(old - new for old, new in zip(before, counts, strict=True)) <= 2 * limits.GROUP_WORK_MAX
+    assert counts == [0] * len(names)
 
 
 @pytest.mark.slow

@@ -37,7 +37,7 @@ class Leader:
         self.engines = {number: Engine(Footprint()) for number in range(partitions)}
         led = {number: engine.keys for number, engine in self.engines.items()}
         leadership = leadership_of(led)
-        self.memory = MemoryLimiter(leadership, limits, self.memory_usage)
+        self.memory = MemoryLimiter(leadership, limits, self.memory_usage, lambda: False)
         self.eviction = Eviction(leadership, self.memory, self.memory_usage)
         self.seq = 0
         self.evicted: list[bytes] = []
@@ -62,7 +62,7 @@ class Leader:
     def commit(self, partition: int, command: Any) -> Any:
         self.seq += 1
         result = self.engines[partition].apply(self.seq, (1, 1_000, 0, 0, 0, command))
-        self.engines[partition].deleted.free()
+        self.engines[partition].deleted.free(10**6)
         self.memory_usage.count(partition, "n1", self.engines[partition].keys.footprint)
         if command[0] in self.eviction.follows:
             self.eviction.on_committed(partition, command, result)
@@ -360,7 +360,7 @@ def test_a_new_leader_evicts_by_the_last_writes_and_by_its_own_uses(monkeypatch:
         leader.set(key)
     leader.eviction = Eviction(
         leader.eviction.leadership,
-        MemoryLimiter(leader.eviction.leadership, limits, leader.memory_usage),
+        MemoryLimiter(leader.eviction.leadership, limits, leader.memory_usage, lambda: False),
         leader.memory_usage,
     )
     leader.eviction.on_led(0)

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from gimmal.node.data import scans
+from gimmal.node.data.bulk_requests import BulkRequests
 from gimmal.node.data.scans import KEPT_S, READERS_MAX, StateReaders
 from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
@@ -22,6 +23,11 @@ def _small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scans, "CHUNK_ITEMS", 1)
 
 
+def new_readers() -> StateReaders:
+    leadership = leadership_of({})
+    return StateReaders(leadership, BulkRequests(leadership))
+
+
 def replica_of(keys: int) -> Replica:
     replica = Replica(0, Incarnation("n1", 1), Engine(Footprint()))
     for seq in range(1, keys + 1):
@@ -35,7 +41,7 @@ def read(readers: StateReaders, replica: Replica, index: int, reader: int = 1, n
 
 
 def test_a_state_is_read_as_it_was_at_the_first_chunk() -> None:
-    readers, replica = StateReaders(leadership_of({})), replica_of(2)
+    readers, replica = new_readers(), replica_of(2)
     first = read(readers, replica, 0)
     replica.engine.apply(3, (1, 5, 0, 0, 0, kv.delete_command(b"1")))
     replica.commit = 3
@@ -50,7 +56,7 @@ def test_a_state_is_read_as_it_was_at_the_first_chunk() -> None:
 
 
 def test_a_client_begins_again_where_its_state_is_not_known() -> None:
-    readers, replica, other = StateReaders(leadership_of({})), replica_of(3), replica_of(3)
+    readers, replica, other = new_readers(), replica_of(3), replica_of(3)
     assert read(readers, replica, 1) is None
     assert read(readers, replica, 0)
     assert read(readers, replica, 2) is None, "a chunk was left out"
@@ -60,7 +66,7 @@ def test_a_client_begins_again_where_its_state_is_not_known() -> None:
 
 
 def test_a_late_request_for_the_first_chunk_does_not_change_the_state_that_is_read() -> None:
-    readers, replica = StateReaders(leadership_of({})), replica_of(3)
+    readers, replica = new_readers(), replica_of(3)
     first = READ_CHUNK, 1, None, 0
     state_id, *_ = readers.read(replica, first, 0.0)
     second = READ_CHUNK, 1, state_id, 1
@@ -72,7 +78,7 @@ def test_a_late_request_for_the_first_chunk_does_not_change_the_state_that_is_re
 
 
 def test_states_are_limited_and_expire() -> None:
-    readers, replica = StateReaders(leadership_of({})), replica_of(3)
+    readers, replica = new_readers(), replica_of(3)
     for reader in range(1, READERS_MAX + 1):
         assert read(readers, replica, 0, reader)
     refused = read(readers, replica, 0, READERS_MAX + 1)
@@ -87,7 +93,7 @@ def test_states_are_limited_and_expire() -> None:
 
 
 def test_backups_that_have_ended_do_not_count() -> None:
-    readers, replica = StateReaders(leadership_of({})), replica_of(0)
+    readers, replica = new_readers(), replica_of(0)
     for reader in range(1, 2 * READERS_MAX):
         _, is_last, _ = read(readers, replica, 0, reader)
         assert is_last

@@ -7,14 +7,15 @@ from typing import Any
 
 import pytest
 
-from benchmarks.pauses import OF_LEADERS, Steps
 from gimmal.node.data import expiry, use_order
 from gimmal.node.leader import background
 from gimmal.node.leader.background import BackgroundWork
+from gimmal.timing import pace
 from gimmal.wire import limits
+from tests.harness.large_states import OF_LEADERS
 
 
-class CountedSteps(Steps):
+class CountedSteps:
     """Keeps the most lines that a step has run."""
 
     def __init__(self) -> None:
@@ -41,7 +42,7 @@ class CountedSteps(Steps):
 def test_the_longest_turns_do_not_grow_with_the_data(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(background, "STEPS_PER_TURN", 20)
     monkeypatch.setattr(use_order, "SORTED_AT_ONCE", 20)
-    monkeypatch.setattr(expiry, "_EXPIRIES_PER_TICK", 5)
+    monkeypatch.setattr(pace, "STEP_ITEMS", 5)
     monkeypatch.setattr(expiry, "_REBUILD_ABOVE", 10)
     monkeypatch.setattr(limits, "DELIVERIES_MAX", 10)
     small, large = CountedSteps(), CountedSteps()

@@ -10,6 +10,7 @@ from gimmal.store.queues import Settings, commands as queue_commands, loading
 from gimmal.store.queues.replay import TRIM_DEDUP_IDS
 from gimmal.store.queues.shard import message_bytes
 from gimmal.store.snapshot import SnapshotReader, chunks
+from gimmal.timing.pace import STEP_ITEMS
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.replicated_queue import ANNA, NOTHING, SHARD, ReplicatedQueue
@@ -191,7 +192,7 @@ def test_a_queue_with_an_idle_ttl_has_one_shard(queue: ReplicatedQueue) -> None:
 @pytest.mark.parametrize("code", [queue_commands.DELETE_QUEUE, queue_commands.DELETE_GROUP, queue_commands.PURGE])
 def test_deleted_messages_are_freed_over_several_turns(code: int) -> None:
     queue = ReplicatedQueue("n1")
-    for _ in range(7 * footprint.FREED_PER_TURN // 100):
+    for _ in range(7 * STEP_ITEMS // 100):
         queue.produce(*[b"x"] * 100)
     manager = queue.planes["n1"].serving.replica_manager
     full = manager.footprint.size_bytes
@@ -201,7 +202,7 @@ def test_deleted_messages_are_freed_over_several_turns(code: int) -> None:
         queue.planes.end_turn("n1")
         sizes.append(manager.footprint.size_bytes)
     assert len(sizes) > 6
-    turn_bytes = footprint.FREED_PER_TURN * (message_bytes(b"x", b"") + 80)
+    turn_bytes = STEP_ITEMS * (message_bytes(b"x", b"") + 80)
     assert all(0 <= before - after <= turn_bytes for before, after in itertools.pairwise(sizes))
     assert sizes[-1] < 5_000
     assert queue.got(queue.consume()) in (NOTHING, [], Refusal.NO_QUEUE, Refusal.NO_GROUP)

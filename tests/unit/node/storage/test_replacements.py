@@ -2,9 +2,10 @@
 
 import pytest
 
-from gimmal.replication import disk_stream
+from gimmal.replication import disk_stream, snapshot_transfer
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.replica_manager import ReplicaManager
+from gimmal.replication.snapshot_transfer import RESTART_AFTER_S
 from gimmal.replication.stored_replicas import StoredReplicas
 from gimmal.wire.limits import INTEGER_MAX
 from tests.harness.replicas.replica_group import ReplicaGroup
@@ -144,40 +145,86 @@ def test_a_rewrite_waits_for_a_snapshot_that_is_being_written(group: StoredFollo
     assert group.stored_keys() == KEYS + 1
 
 
-@pytest.mark.parametrize(
-    ("has_clients", "is_repair", "after_s", "is_small"),
-    [(True, False, 4.0, True), (True, False, 5.0, False), (True, True, 0.0, False), (False, False, 0.0, False)],
-)
-def test_a_moved_replica_is_written_in_single_small_parts_for_a_while(
-    group: StoredFollower, after_s: float, *, has_clients: bool, is_repair: bool, is_small: bool
-) -> None:
-    replica, disk = group.replica("n3"), DiskStream({})
-    assert replica.view is not None
-    replica.view = replica.view._replace(is_under_replicated=is_repair)
-    replica.reset(group.replica("n1").engine, KEYS, 1, 0)
-    disk.follow(replica)
-    assert disk.take({0: replica}, 0.0, has_clients=has_clients) is not None
-    list(disk.on_written(1, 0.0))
-    write = disk.take({0: replica}, after_s, has_clients=has_clients)
-    assert write is not None
-    assert (sum(map(len, write.frames)) < _CHUNK_BYTES) == is_small
+class MovedReplica:
+    """A disk that writes a replica which has moved to its node. Each write takes `WRITE_S`."""
+
+    WRITE_S = 0.001
+
+    def __init__(self, group: StoredFollower, *, is_repair: bool = False, received_in_s: float = 0.0) -> None:
+        self.replica, self.disk = group.replica("n3"), DiskStream({})
+        assert self.replica.view is not None
+        self.replica.view = self.replica.view._replace(is_under_replicated=is_repair)
+        self.replica.reset(group.replica("n1").engine, KEYS, 1, 0)
+        self.replica.received_in_s = received_in_s
+        self.disk.follow(self.replica)
+        assert self.write(0.0)
+
+    def write(self, now_s: float) -> int:
+        """Store the next write, and return its number of parts; 0 if there is none."""
+        self.disk.tick(now_s)
+        write = self.disk.take({0: self.replica}, now_s)
+        if write is None:
+            return 0
+        list(self.disk.on_written(write.number, now_s + self.WRITE_S))
+        return len(write.frames)
+
+
+def test_a_moved_replica_is_written_in_single_parts_with_rests(group: StoredFollower) -> None:
+    moved = MovedReplica(group)
+    assert moved.disk.next_deadline() == pytest.approx(4 * moved.WRITE_S)
+    assert moved.write(2 * moved.WRITE_S) == 0
+    assert moved.write(moved.disk.next_deadline()) == 1
+
+
+def test_a_repaired_replica_is_written_without_rests(group: StoredFollower) -> None:
+    moved = MovedReplica(group, is_repair=True)
+    assert moved.write(moved.WRITE_S) > 1
 
 
 @pytest.mark.parametrize("cause", ["a replica fails", "it is in sync", "a new leader sends entries"])
-def test_a_moved_replica_stops_giving_way(group: StoredFollower, cause: str) -> None:
-    replica, disk = group.replica("n3"), DiskStream({})
+def test_a_moved_replica_stops_resting(group: StoredFollower, cause: str) -> None:
+    moved = MovedReplica(group)
+    replica = moved.replica
     assert replica.view is not None
-    replica.view = replica.view._replace(is_under_replicated=False)
-    replica.reset(group.replica("n1").engine, KEYS, 1, 0)
-    disk.follow(replica)
-    assert disk.take({0: replica}, 0.0, has_clients=True) is not None
-    list(disk.on_written(1, 0.0))
     if cause == "a replica fails":
         replica.view = replica.view._replace(is_under_replicated=True)
     elif cause == "it is in sync":
         replica.view = replica.view._replace(in_sync=replica.view.assigned)
     else:  # the replies for all partitions wait from now on
-        disk.follow(replica, (0, 2, KEYS, 1, KEYS, ()))
-    write = disk.take({0: replica}, 0.0, has_clients=True)
-    assert write is not None
-    assert sum(map(len, write.frames)) > _CHUNK_BYTES
+        moved.disk.follow(replica, (0, 2, KEYS, 1, KEYS, ()))
+    assert moved.write(moved.WRITE_S) > 1
+
+
+@pytest.mark.source_only
+@pytest.mark.parametrize(
+    ("is_large", "received_in_s", "rests"), [(True, 60, True), (False, 60, False), (True, 1, False)]
+)
+def test_a_moved_replica_rests_only_as_long_as_its_leader_and_the_log_of_that_can_wait(
+    group: StoredFollower, monkeypatch: pytest.MonkeyPatch, received_in_s: float, *, is_large: bool, rests: bool
+) -> None:
+    if is_large:
+        monkeypatch.setattr(snapshot_transfer, "_STORED_PER_S_MIN", 1)  # the leader waits a second for each byte
+    assert (MovedReplica(group, received_in_s=received_in_s).write(RESTART_AFTER_S) == 1) == rests
+
+
+@pytest.mark.parametrize("cause", ["", "the log is damaged", "the disk is short", "writers outrun it"])
+def test_a_rewrite_rests_unless_it_has_a_reason_to_hurry(group: StoredFollower, cause: str) -> None:
+    group.store_all()
+    disk, replicas = group["n3"].disk, group["n3"].replicas
+    assert disk is not None
+    if cause == "the log is damaged":
+        disk.rewrite.repair()
+    for _ in range(10):
+        disk.on_space(INTEGER_MAX, INTEGER_MAX, 2**40, 0)
+    disk.is_short = cause == "the disk is short"
+    first = disk.take(replicas, 100.0)
+    assert first is not None
+    assert first.begins_rewrite
+    list(disk.on_written(first.number, 100.001))
+    if cause == "writers outrun it":
+        disk.rewrite.on_write([bytes(10 * _CHUNK_BYTES)], is_paused=False)
+        disk._changed[replicas[1]] = None
+    second = disk.take(replicas, 100.001)
+    assert (second is not None and len(second.frames) > 2) == bool(cause)
+    if not cause:
+        assert disk.next_deadline() == pytest.approx(100.004)

@@ -386,9 +386,9 @@ def test_a_slow_disk_gets_one_part_of_a_rewrite_at_a_time(monkeypatch: pytest.Mo
     monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 300)
     snapshots = list[int]()
 
-    def parts(partition: int, replica: StoredReplica, *, is_repeated: bool, steps: int = 1) -> Iterator[list[bytes]]:
+    def parts(partition: int, replica: StoredReplica, *, is_repeated: bool, is_small: bool) -> Iterator[list[bytes]]:
         snapshots.append(partition)
-        return state_parts(partition, replica, is_repeated=is_repeated, steps=steps)
+        return state_parts(partition, replica, is_repeated=is_repeated, is_small=is_small)
 
     monkeypatch.setattr(disk_stream, "state_parts", parts)
     node = StoredNode()

@@ -114,10 +114,10 @@ def test_deleting_a_group_settles_all_its_messages(queue: QueuePartition) -> Non
     queue.release(1, 4, token=token)
     queue.ack(4, token=token)
     queue.apply(queue_commands.DELETE_GROUP, QUEUE, b"audit")
-    queue.engine.deleted.free()
+    queue.engine.deleted.free(10**6)
     assert sorted(queue.shard.messages) == [2, 3, 4, 6, 7, 8]
     assert queue.apply(queue_commands.DELETE_GROUP, QUEUE, DEFAULT) is True
-    queue.engine.deleted.free()
+    queue.engine.deleted.free(10**6)
     assert queue.shard.messages == {}
     assert queue.used_bytes == 0
 
@@ -225,7 +225,7 @@ def test_each_shard_has_its_share_of_the_maximum_length() -> None:
 def test_discarded_messages_do_not_count(queue: QueuePartition) -> None:
     queue.produce(b"a", b"b", key=b"k", dedup_id=b"x")
     queue.engine.discard()
-    queue.engine.deleted.free()
+    queue.engine.deleted.free(10**6)
     assert queue.footprint == Footprint()
     assert queue.engine.queues.shards == {}
 

@@ -184,7 +184,7 @@ def test_valid_items_are_accepted() -> None:
     assert shard.longest() == (8, DEFAULT)
     assert shard.groups[DEFAULT].by_client == {ADA[0]: {1: [5]}}
     engine.discard()
-    engine.deleted.free()
+    engine.deleted.free(10**6)
     assert footprint == Footprint()
 
 

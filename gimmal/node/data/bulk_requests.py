@@ -1,0 +1,79 @@
+"""Lets the requests of a backup, a `delete_prefix` or a purge of dead letters follow the pace of background work.
+
+A client does such work as a long series of requests, and sends the next one as soon as it has a reply. So the leader
+takes the rests: a request that arrives too early waits in the `Purgatory`. A short series fits into one step, and does
+not wait at all.
+"""
+
+import math
+from collections.abc import Iterator
+from typing import Final
+
+from gimmal.node.clients import Caller
+from gimmal.node.leader.component import Component, Write
+from gimmal.node.leader.leader_pace import LeaderPace
+from gimmal.node.leader.leadership import Leadership, Resumed
+from gimmal.node.leader.purgatory import REST
+from gimmal.store.keys import DELETE_FOUND, DELETE_PREFIX
+from gimmal.store.queues.commands import PURGE_DEAD_LETTERS
+from gimmal.timing.pace import ENTRY_ITEMS
+from gimmal.types import Operation
+
+_PACKED_BYTES_PER_ITEM: Final = 128  # about the size of a small key in a chunk
+
+_TOO_MANY: Final = "too many requests of backups and deletions wait on this node; retry"
+
+
+class BulkRequests(Component):
+    """The pace that all such requests to one node share."""
+
+    def __init__(self, leadership: Leadership) -> None:
+        super().__init__(leadership)
+        self.prepares = [DELETE_PREFIX, PURGE_DEAD_LETTERS]
+        self._pace: Final = LeaderPace(leadership)
+        self._purgatory: Final = leadership.purgatory
+        self._has_worked = False  # recently; most turns need not ask the pace at all
+
+    def delays(self, caller: Caller, operation: Operation) -> bool:
+        """Return whether a request has to wait for the end of a rest. If so, it is delayed or refused."""
+        if self._pace.is_ready():
+            return False
+        if not self._purgatory.add_once(REST, caller, operation, self.leadership.now.seconds):
+            self.leadership.refuse.overloaded(caller, operation[0], _TOO_MANY)
+        return True
+
+    def on_chunk_read(self, packed: bytes) -> None:
+        """Record that a backup has got a chunk."""
+        self._has_worked = True
+        self._pace.on_work(1 + len(packed) // _PACKED_BYTES_PER_ITEM)
+
+    def prepare(self, write: Write) -> bool:
+        return not self.delays(write.caller, write.operation)
+
+    def on_proposed(self, write: Write) -> None:
+        if write.command[0] == DELETE_FOUND:  # what `Scanner` has made of a DELETE_PREFIX
+            _, keys, _, _ = write.command
+            count = len(keys)
+        else:
+            _, _, _, count = write.command
+        self._has_worked = True
+        self._pace.on_proposed(write.replica.partition, ENTRY_ITEMS + count)
+
+    def next_deadline(self) -> float:
+        # The end of a step is recorded even if no request waits, or the time of the client would count as work.
+        if REST in self._purgatory.waiting or (self._has_worked and self._pace.has_step_to_end):
+            return self._pace.deadline()
+        return math.inf
+
+    def tick(self) -> None:
+        if self._has_worked and self._pace.is_ready():
+            self._has_worked = self._pace.has_step_to_end
+        if REST in self._purgatory.waiting:
+            self.leadership.resume(self._ready())
+
+    def _ready(self) -> Iterator[Resumed]:
+        """Remove and yield the requests of the next step."""
+        while REST in self._purgatory.waiting and self._pace.is_ready():
+            caller, operation, _ = self._purgatory.pop(REST)
+            if self.leadership.now.seconds < caller.deadline_s:
+                yield Resumed(caller, operation)
