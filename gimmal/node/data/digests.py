@@ -22,6 +22,7 @@ from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
 from gimmal.store.engine import AwaitedDigest, Digest
 from gimmal.store.numbers import DIGEST_MARK
+from gimmal.timing.pace import Pace
 from gimmal.wire import limits
 from gimmal.wire.messages import MARKED_DIGESTS_LEVEL, FetchMarkedDigests
 
@@ -35,6 +36,7 @@ MARK_WAIT_S: Final = 2.0
 """Time after which a replica stops waiting for a mark that its leader should have logged."""
 
 _FROZEN_PER_STEP: Final = 16
+_STEPS_PER_ITEM: Final = 8  # `Digest.advance` counts so many for a small key, which is one item of the pace
 
 _Row: TypeAlias = tuple[int, int, int, bytes]
 """(partition, epoch, commit, digest)"""
@@ -57,6 +59,8 @@ class _Comparison:
 class MarkedDigests(Component):
     """Answers `FetchMarkedDigests`. The digests are computed in the background, while the client repeats its request.
 
+    Each chunk is one step of the pace of background work. That never hurries here, because no write waits for a digest.
+
     A replica that cannot expect the mark digests its present state instead. That is enough to compare a partition that
     commits nothing, for example because it has no leader. Otherwise the client learns which replica is behind.
     """
@@ -64,6 +68,7 @@ class MarkedDigests(Component):
     def __init__(self, leadership: Leadership) -> None:
         super().__init__(leadership)
         self._comparisons: dict[int, _Comparison] = {}  # by mark
+        self._pace = Pace(has_whole_steps=True)
 
     def answer(self, request: FetchMarkedDigests) -> _Reply:
         """Begin or continue a comparison, and return the reply. A comparison ends when its digests are returned."""
@@ -127,7 +132,9 @@ class MarkedDigests(Component):
         return replica.me in view.in_sync and len(view.in_sync) >= view.min_in_sync
 
     def next_deadline(self) -> float:
-        return math.inf if self._next_frozen() is None else -math.inf
+        if self._pace.is_in_progress:
+            return -math.inf
+        return math.inf if self._next_frozen() is None else self._pace.ready_at_s()
 
     def _next_frozen(self) -> tuple[_Comparison, int] | None:
         """Return the oldest comparison that has a frozen state to digest, and the partition of that state."""
@@ -138,14 +145,17 @@ class MarkedDigests(Component):
         return None
 
     def tick(self) -> None:
+        now_s = self.leadership.now.seconds
+        if self._pace.is_in_progress:  # a turn reads the clock only once, so the next turn shows how long a step took
+            self._pace.on_complete(now_s)
         if not self._comparisons:
             return
         for mark, comparison in list(self._comparisons.items()):
-            if comparison.asked_at_s + DIGEST_KEPT_S <= self.leadership.now.seconds:
+            if comparison.asked_at_s + DIGEST_KEPT_S <= now_s:
                 for awaited in self._comparisons.pop(mark).unfinished.values():
                     awaited.cancel()
         found = self._next_frozen()
-        if found is not None:
+        if found is not None and self._pace.ready_at_s() <= now_s:
             self._step(*found)
 
     def _step(self, comparison: _Comparison, partition: int) -> None:
@@ -156,7 +166,7 @@ class MarkedDigests(Component):
         awaited = comparison.unfinished[partition]
         digest = awaited.digest
         if digest is not None:
-            digest.advance()
+            self._pace.on_work(1 + digest.advance() // _STEPS_PER_ITEM, self.leadership.now.seconds)
             if digest.result:
                 comparison.rows.append((partition, replica.epoch, awaited.seq, digest.result))
                 del comparison.unfinished[partition]

@@ -1,5 +1,6 @@
 """Replicas are compared at the same log entry while clients write. The real tool talks to nodes in simulated time."""
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from types import SimpleNamespace
@@ -102,6 +103,25 @@ def test_large_partitions_are_frozen_one_at_a_time(cluster: Cluster, monkeypatch
     monkeypatch.setattr(comparison, "_FROZEN_BYTES", 100)
     assert cluster.compare() == ALL_EQUAL
     assert {request.partitions for request in cluster.requests} == {(number,) for number in range(PARTITIONS)}
+
+
+def test_a_node_rests_between_the_steps_of_a_digest(cluster: Cluster) -> None:
+    """Each turn takes a millisecond here, and begins when the node asks for it."""
+    planes, request = cluster.planes, FetchMarkedDigests(b"", 0, 0, 0, 1, (HOME,), may_log=True)
+    planes.call("n1", *[set_(b"{k}%d" % number, bytes(60_000)) for number in range(20)])
+    planes.change(leader=None)  # so the digest begins at once
+    planes.adopt()
+    cluster.ask("n1", request)
+    began_s, turns = planes.now, 0
+    while (due_s := planes["n1"].serving.components.marked_digests.next_deadline()) < math.inf:
+        planes.now, turns = max(planes.now, due_s), turns + 1
+        planes.end_turn("n1")
+        planes.now += 0.001
+    assert turns >= 20
+    assert 0.001 * turns < 0.7 * (planes.now - began_s)
+    reply = cluster.ask("n1", request)
+    assert isinstance(reply, Digests)
+    assert len(reply.digests) == 1
 
 
 def test_the_next_leader_logs_the_mark(cluster: Cluster) -> None:
