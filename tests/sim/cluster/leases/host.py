@@ -25,6 +25,7 @@ from tests.harness.cluster.single_node import config_of
 from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.leases.plan import NAMES
 
+_COUNTS_SLEEP = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # on macOS, the monotonic clock does
 _START_MS: Final = 1_700_000_000_000
 _MEMBERS: Final = tuple(registration(name) for name in NAMES)
 _VOTERS: Final = tuple(member.voter for member in _MEMBERS[:3])
@@ -99,7 +100,7 @@ class Host:
     def read(self) -> Instant:
         """Read the clocks that the product uses. One of them stops while the machine is suspended."""
         seconds = self.clock.seconds(self.time)
-        if clocks.CLOCK != time.CLOCK_BOOTTIME:
+        if clocks.CLOCK != _COUNTS_SLEEP:
             seconds -= self.suspended_s
         return Instant(seconds, _START_MS + int(self.time * 1000))
 
@@ -140,6 +141,6 @@ class Host:
     def wakes_at(self) -> float:
         """Return the virtual time of the node's next timer, if it is not paused."""
         seconds = self.core.next_deadline()
-        if clocks.CLOCK != time.CLOCK_BOOTTIME:
+        if clocks.CLOCK != _COUNTS_SLEEP:
             seconds += self.suspended_s
         return max(self.time, self.clock.time_of(seconds)) + 1e-6 if seconds < float("inf") else float("inf")

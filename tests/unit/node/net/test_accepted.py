@@ -3,6 +3,7 @@
 import os
 import socket
 import struct
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from unittest.mock import Mock
@@ -22,6 +23,7 @@ from gimmal.wire import limits
 from tests.harness.systems import has_address
 
 LONG_MS = 30_000
+TCP_QUICKACK = 12  # the imitation of macOS removes this name, but still has the kernel of Linux
 
 
 @contextmanager
@@ -113,8 +115,8 @@ def is_admitted(bound: BoundSocket, peer: zmq.Socket[bytes], authenticator: Auth
                 for source, target in ((inner, outer), (outer, inner)):
                     if zmq.select([source], [], [], 0)[0]:
                         target.sendall(source.recv(4_096))
-            if hasattr(socket, "TCP_QUICKACK"):  # only Linux has it, and counts sent bytes when they are acknowledged
-                inner.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+            if sys.platform == "linux":  # it counts sent bytes only when they are acknowledged
+                inner.setsockopt(socket.IPPROTO_TCP, TCP_QUICKACK, 1)
             traffic, result = connection.accepted.traffic(), connection.is_admitted
         peer.disable_monitor()
         os.close(kept)
