@@ -251,11 +251,12 @@ def leases(scene: Scene) -> None:
 def retention(scene: Scene) -> None:
     scene.start()
     queue = scene.db.queue("jobs", retention=TIMEOUT_S)
+    began_s = time.time()
     scene.produce()
     queue.purge()
-    time.sleep(3)
-    with scene.measuring("the retention of messages ends"):
-        queue.update(retention=1)
+    at_s = time.time() + 3 + scene.count / 100_000
+    queue.update(retention=at_s - began_s)
+    with scene.measuring("the retention of messages ends, as fast as they were produced", at_s):
         scene.wait_until_empty()
 
 
@@ -278,7 +279,7 @@ def deletion(scene: Scene) -> None:
 def rewrite(scene: Scene) -> None:
     scene.start()
     scene.set_keys()
-    for _ in range(2 * scene.count * _KEY_BYTES // 1_000_000):  # the log becomes more than twice as large as the data
+    for _ in range(20 + 2 * scene.count * _KEY_BYTES // 1_000_000):  # the log becomes far larger than the data
         scene.db.set("ballast", bytes(1_000_000))
     counts, size_bytes, began_s = scene.status("disk_rewrites"), sum(scene.status("disk_bytes")), time.time()
     while sum(scene.status("disk_bytes")) < size_bytes + 2_000_000 and scene.status("disk_rewrites") == counts:
