@@ -58,8 +58,9 @@ _F_FULLFSYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
 _F_NOCACHE: Final[int | None] = getattr(fcntl, "F_NOCACHE", None)
 _NOT_SUPPORTED: Final = (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY)
 _REFUSED: Final = (*_NOT_SUPPORTED, errno.ENOSYS, errno.EPERM, errno.EACCES)
-"""The errors with which a sandbox refuses a call. Unlike EIO or ENOSPC, they say nothing about the file."""
+"""The errors with which a sandbox refuses a call."""
 
+_NO_DESCRIPTOR: Final = 2**31 - 1
 _MFD_CLOEXEC: Final = 1
 _MFD_ALLOW_SEALING: Final = 2
 
@@ -110,11 +111,23 @@ def sync_data(descriptor: int) -> None:
         try:
             os.fdatasync(descriptor)
         except OSError as error:
-            if error.errno not in _REFUSED:  # after another error, `fsync` may succeed without the data
+            if error.errno not in _REFUSED or _has_fdatasync():  # `fsync` may succeed now, but without the data
                 raise
         else:
             return
     sync_file(descriptor)
+
+
+def _has_fdatasync() -> bool:
+    """Return whether the system allows the call itself.
+
+    The error of a file does not show that: a network file system also reports a lost write as EACCES, and only once.
+    """
+    try:
+        os.fdatasync(_NO_DESCRIPTOR)
+    except OSError as error:
+        return error.errno == errno.EBADF
+    return True
 
 
 def sync_path(path: Path) -> None:

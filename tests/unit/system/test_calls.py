@@ -52,3 +52,19 @@ def test_fsync_replaces_fdatasync_only_if_that_is_refused(
         patch.setattr(os, "fsync", synced.append)
         calls.sync_data(7)
     assert synced == ([] if is_raised else [7])
+
+
+@pytest.mark.skipif(not calls.IS_LINUX, reason="other systems have no fdatasync")
+def test_a_write_that_a_file_server_has_refused_does_not_count_as_synced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """NFS reports expired credentials with the error of a sandbox. The next sync succeeds, without the data."""
+    real = os.fdatasync
+
+    def fail_once(_descriptor: int) -> None:
+        monkeypatch.setattr(os, "fdatasync", real)
+        raise OSError(errno.EACCES, "failed")
+
+    monkeypatch.setattr(os, "fdatasync", fail_once)
+    with (tmp_path / "segment").open("wb") as file, pytest.raises(OSError, match="failed"):
+        calls.sync_data(file.fileno())
