@@ -38,8 +38,8 @@ def tcp_support() -> TcpSupport:
         with _connection() as (accepted, peer):
             trials = _has_counters, _reports_unsent, _can_pause, _can_close  # the last one ends the connection
             has_counters, reports_unsent, can_pause, can_close = (_passes(one, accepted, peer) for one in trials)
-    except OSError:  # without loopback nothing can be tried, so rely only on what POSIX requires
-        return TcpSupport(can_close=True, has_counters=False, reports_unsent=False, can_pause=False)
+    except OSError:  # there is no loopback, or a call that `_connection` needs is refused
+        return TcpSupport(can_close=_can_close_pair(), has_counters=False, reports_unsent=False, can_pause=False)
     return TcpSupport(can_close, has_counters, reports_unsent, can_pause)
 
 
@@ -99,6 +99,18 @@ def _can_close(accepted: socket.socket, peer: socket.socket) -> bool:
         return accepted.recv(1) == b""
     except ConnectionError:  # a system may reset a connection that is shut down with unsent data
         return True
+
+
+def _can_close_pair() -> bool:
+    """Try the calls of `_can_close` on a pair of local sockets, which needs no network."""
+    with suppress(OSError), ExitStack() as stack:
+        one, _ = map(stack.enter_context, socket.socketpair())
+        one.settimeout(_TIMEOUT_S)
+        one.getsockname()
+        one.getpeername()
+        one.shutdown(socket.SHUT_RDWR)
+        return one.recv(1) == b""
+    return False
 
 
 def weakened_promises(data_dir: Path | None) -> tuple[str, ...]:

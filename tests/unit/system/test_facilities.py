@@ -39,3 +39,15 @@ def test_without_loopback_a_node_relies_only_on_posix(monkeypatch: pytest.Monkey
     assert tcp_support.__wrapped__() == TcpSupport(
         can_close=True, has_counters=False, reports_unsent=False, can_pause=False
     )
+
+
+@pytest.mark.parametrize("has_loopback", [True, False])
+@pytest.mark.parametrize("call", ["shutdown", "getsockname", "getpeername"])
+def test_a_node_knows_that_it_cannot_close_connections_without_any_of_their_calls(
+    call: str, has_loopback: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise it would start with keys, and a withdrawn key would keep its access."""
+    if not has_loopback:
+        monkeypatch.setattr(socket, "create_server", Mock(side_effect=OSError))
+    monkeypatch.setattr(socket.socket, call, Mock(side_effect=PermissionError))
+    assert not tcp_support.__wrapped__().can_close
