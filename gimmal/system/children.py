@@ -29,18 +29,22 @@ def handle_of(source: socket.socket | BinaryIO) -> int:
 
 
 def inherited_socket(handle: int) -> int:
-    """Return the descriptor of a socket that this process has inherited."""
+    """Return the descriptor of a socket that this process has inherited. Its own children will not inherit it."""
     if sys.platform == "win32":
         os.set_handle_inheritable(handle, False)  # noqa: FBT003
         handle = socket.dup(handle)  # the socket library of this process has to learn of it
+    else:
+        os.set_inheritable(handle, False)  # noqa: FBT003
     return handle
 
 
 def inherited_file(handle: int) -> int:
-    """Return the descriptor of a file that this process has inherited."""
+    """Return the descriptor of a file that this process has inherited. Its own children will not inherit it."""
     if sys.platform == "win32":
         os.set_handle_inheritable(handle, False)  # noqa: FBT003
         handle = msvcrt.open_osfhandle(handle, os.O_RDWR)
+    else:
+        os.set_inheritable(handle, False)  # noqa: FBT003
     return handle
 
 

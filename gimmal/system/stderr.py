@@ -12,9 +12,9 @@ import stat
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from gimmal.system.posix import IS_POSIX
 
@@ -41,7 +41,15 @@ def unblock_stderr(dropped_notice: Callable[[int], str]) -> None:
     atexit.register(writer.wait_until_written, _EXIT_WAIT_S)
 
 
-def relay_output(dropped_notice: Callable[[int], str]) -> dict[int, int]:
+class Relay(NamedTuple):
+    """The descriptors of one pipe that `relay_output` has created."""
+
+    source: int  # the end from which the relay reads
+    original: int  # a duplicate of the output that the pipe has replaced
+    streams: list[int]  # standard output, standard error or both: they write to the pipe
+
+
+def relay_output(dropped_notice: Callable[[int], str]) -> list[Relay]:
     """Pass standard output and standard error through a `DroppingWriter`, also for the processes that inherit them.
 
     Unlike `unblock_stderr`, this covers whatever writes to the descriptors, such as C code and other programs, and
@@ -49,8 +57,8 @@ def relay_output(dropped_notice: Callable[[int], str]) -> dict[int, int]:
     no reader to wait for, and programs have to recognise a terminal.
 
     Returns:
-        For each descriptor that was replaced, a duplicate of the original. A child that outlives this process needs
-        them for `end_relay`.
+        The pipes. A child that may outlive this process inherits their `source` and `original` for `take_over`. That
+        also keeps each pipe open for reading, so that no write fails when this process is killed.
     """
     streams_by_file: dict[tuple[int, int], list[int]] = {}  # if both go to one reader, one pipe keeps their order
     for descriptor in (1, 2) if IS_POSIX else ():
@@ -58,19 +66,33 @@ def relay_output(dropped_notice: Callable[[int], str]) -> dict[int, int]:
             file = os.fstat(descriptor)
             if stat.S_ISFIFO(file.st_mode) or stat.S_ISSOCK(file.st_mode):
                 streams_by_file.setdefault((file.st_dev, file.st_ino), []).append(descriptor)
-    originals: dict[int, int] = {}
-    for descriptors in streams_by_file.values():
-        originals |= _start_relay(descriptors, dropped_notice)
-    return originals
+    return [_start_relay(streams, dropped_notice) for streams in streams_by_file.values()]
 
 
-def end_relay(originals: Mapping[int, int]) -> None:
-    """Let this process write directly again. `originals` is the result of `relay_output`, here or in the parent."""
-    for descriptor, original in originals.items():
-        os.dup2(original, descriptor)
+def take_over(relays: Iterable[Relay]) -> None:
+    """Replace the relays of a parent that has exited.
+
+    This process writes directly from now on. The programs that it has already started still write to the pipes, so a
+    thread passes their output on.
+    """
+
+    def copy(relay: Relay) -> None:
+        with suppress(OSError):  # the reader has closed its end
+            while chunk := os.read(relay.source, _CHUNK_BYTES):
+                _write_all(relay.original, chunk)
+
+    for relay in relays:
+        _write_directly(relay)
+        with suppress(RuntimeError):  # the system has no free thread
+            threading.Thread(target=copy, args=(relay,), name="gimmal-relay", daemon=True).start()
 
 
-def _start_relay(descriptors: list[int], dropped_notice: Callable[[int], str]) -> dict[int, int]:
+def _write_directly(relay: Relay) -> None:
+    for stream in relay.streams:
+        os.dup2(relay.original, stream)
+
+
+def _start_relay(streams: list[int], dropped_notice: Callable[[int], str]) -> Relay:
     def copy() -> None:
         while chunk := os.read(source, _CHUNK_BYTES):
             writer.wait_for_room(_SLOW_READER_S)
@@ -78,19 +100,19 @@ def _start_relay(descriptors: list[int], dropped_notice: Callable[[int], str]) -
         writer.wait_until_written(_EXIT_WAIT_S)
 
     def finish() -> None:
-        end_relay(originals)  # this closes the pipe, unless a stray process still has it
+        _write_directly(relay)  # this closes the pipe, unless a stray process still has it
         thread.join(_EXIT_WAIT_S)
 
-    original = os.dup(descriptors[0])
-    originals, writer = dict.fromkeys(descriptors, original), DroppingWriter(original, dropped_notice)
     source, sink = os.pipe()
+    relay = Relay(source, os.dup(streams[0]), streams)
+    writer = DroppingWriter(relay.original, dropped_notice)
     thread = threading.Thread(target=copy, name="gimmal-relay", daemon=True)
     thread.start()
-    for descriptor in descriptors:
-        os.dup2(sink, descriptor)
+    for stream in streams:
+        os.dup2(sink, stream)
     os.close(sink)
     atexit.register(finish)
-    return originals
+    return relay
 
 
 class DroppingWriter(io.RawIOBase):
@@ -149,7 +171,7 @@ class DroppingWriter(io.RawIOBase):
                 self._changed.wait_for(lambda: self._backlog)
                 lines = self._backlog[0]
             with suppress(OSError):  # the reader has closed its end, so there is nobody to tell
-                self._write_all(lines)
+                _write_all(self._descriptor, lines)
             with self._changed:
                 self._backlog_bytes -= len(self._backlog.popleft())
                 if self._dropped_lines and not self._backlog:
@@ -157,9 +179,10 @@ class DroppingWriter(io.RawIOBase):
                     self._dropped_lines = 0
                 self._changed.notify_all()
 
-    def _write_all(self, data: bytes) -> None:
-        while data:
-            try:
-                data = data[os.write(self._descriptor, data) :]
-            except BlockingIOError:  # another process has made the descriptor non-blocking
-                select.select((), (self._descriptor,), ())
+
+def _write_all(descriptor: int, data: bytes) -> None:
+    while data:
+        try:
+            data = data[os.write(descriptor, data) :]
+        except BlockingIOError:  # another process has made the descriptor non-blocking
+            select.select((), (descriptor,), ())

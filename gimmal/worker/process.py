@@ -39,7 +39,7 @@ from gimmal.errors import AuthenticationFailed, GimmalError, OperationTimeout, O
 from gimmal.system.children import inherited_file, inherited_socket
 from gimmal.system.files import use_utf8_output
 from gimmal.system.signals import call_after_fork, ignore_ctrl_break, terminate_self
-from gimmal.system.stderr import end_relay
+from gimmal.system.stderr import Relay, take_over
 from gimmal.worker import django
 from gimmal.worker.app import App, select_jobs
 from gimmal.worker.attempt import Attempt
@@ -415,21 +415,24 @@ def _refuse_greenlets() -> None:
         sys.exit("gimmal worker needs real threads: let only the web server call gevent's monkey.patch_all()")
 
 
-def _stop_with(supervisor: socket.socket, outputs: dict[int, int]) -> None:
+def _stop_with(supervisor: socket.socket, relays: list[Relay]) -> None:
     with suppress(ConnectionError):
         supervisor.recv(1)  # it sends nothing, so this returns when it has exited or wants this process to stop
-    end_relay(outputs)
+    take_over(relays)
     terminate_self()
 
 
 def _main() -> None:
-    _, socket_handle, file_handle, outputs, arguments = sys.argv
+    _, socket_handle, file_handle, relays_text, arguments = sys.argv
     supervisor, options = socket.socket(fileno=inherited_socket(int(socket_handle))), Options(*json.loads(arguments))
     file_descriptor = inherited_file(int(file_handle))
+    relays = [
+        Relay(inherited_file(source), inherited_file(original), streams)
+        for source, original, streams in json.loads(relays_text)
+    ]
     ignore_ctrl_break()
     use_utf8_output()
-    stop = partial(_stop_with, supervisor, dict(json.loads(outputs)))
-    threading.Thread(target=stop, name="gimmal-supervisor", daemon=True).start()
+    threading.Thread(target=_stop_with, args=(supervisor, relays), name="gimmal-supervisor", daemon=True).start()
     # A process that a job forks, as in a `multiprocessing.Pool`, has to exit on SIGTERM as usual.
     call_after_fork(lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     faulthandler.enable()

@@ -12,13 +12,13 @@ import logging
 import signal
 import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from typing import Final, NamedTuple
 
 from gimmal.system.calls import open_anonymous_file
 from gimmal.system.children import GroupLeader, handle_of, reap_orphans
-from gimmal.system.stderr import relay_output
+from gimmal.system.stderr import Relay, relay_output
 from gimmal.worker.running import jobs_in
 
 logger = logging.getLogger("gimmal.worker")
@@ -68,16 +68,16 @@ def _dropped_notice(count: int) -> str:
 class _Child:
     """A process in a group of its own, so that Ctrl-C does not interrupt the commands that its jobs run."""
 
-    def __init__(self, options: Options, outputs: Mapping[int, int]) -> None:
+    def __init__(self, options: Options, relays: Sequence[Relay]) -> None:
         self._socket, theirs = socket.socketpair()
         with theirs, ExitStack() as on_failure:
             on_failure.enter_context(self._socket).settimeout(0)
             self.running = on_failure.enter_context(open_anonymous_file())
             handles = [handle_of(theirs), handle_of(self.running)]
-            arguments = [*map(str, handles), json.dumps(list(outputs.items())), json.dumps(options)]
-            self._leader = GroupLeader(
-                ["-uP", "-m", "gimmal.worker.process", *arguments], [*handles, *outputs.values()]
-            )
+            arguments = [*map(str, handles), json.dumps(relays), json.dumps(options)]
+            for relay in relays:
+                handles += relay.source, relay.original
+            self._leader = GroupLeader(["-uP", "-m", "gimmal.worker.process", *arguments], handles)
             on_failure.pop_all()
         self.process = self._leader.process
         self.started_at = time.monotonic()
@@ -105,7 +105,7 @@ class Supervisor:
     def __init__(self, options: Options) -> None:
         self._options = options
         self._children: list[_Child] = []
-        self._outputs: dict[int, int] = {}  # the result of `relay_output`
+        self._relays: list[Relay] = []
         self._signal_times: list[float] = []
         self._starts_left = 1  # that may fail in a row, while no process works
         self._pause_s = 0.0
@@ -113,7 +113,7 @@ class Supervisor:
 
     def run(self, stop_signals: Sequence[int]) -> bool:
         """Run until one of the signals arrives. Return False if the start has failed, or processes had to be killed."""
-        self._outputs = relay_output(_dropped_notice)
+        self._relays = relay_output(_dropped_notice)
         configure_logging()
         for number in stop_signals:
             signal.signal(number, lambda *_: self._signal_times.append(time.monotonic()))
@@ -163,7 +163,7 @@ class Supervisor:
         stopping = sum(child.has_reported(STOPPING) for child in self._children)
         while len(self._children) < wanted + min(stopping, wanted) and time.monotonic() >= self._next_start_at:
             try:
-                self._children.append(_Child(self._options, self._outputs))
+                self._children.append(_Child(self._options, self._relays))
             except OSError as error:
                 logger.error("cannot start a process: %s", error)
                 self._starts_left -= 1

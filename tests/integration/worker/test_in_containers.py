@@ -14,7 +14,7 @@ import pytest
 
 import gimmal
 from gimmal.system.stderr import BACKLOG_BYTES_MAX
-from tests.integration.waiting import PATIENCE_S, wait_until
+from tests.integration.waiting import HAS_PROC, PATIENCE_S, wait_until
 from tests.integration.worker.workers import Worker, environment_for
 
 pytestmark = pytest.mark.slow
@@ -35,6 +35,16 @@ def wait() -> None:
     while not app.db.get("go"):
         time.sleep(0.02)
     print("last words")
+    app.db.incr("done")
+
+@app.job
+def run_command() -> None:
+    script = "touch begun; until [ -e go ]; do sleep 0.02; done; echo words of a command"
+    subprocess.run(script, shell=True, check=True)
+
+@app.job
+def list_descriptors() -> None:
+    os.system("ls -l /proc/self/fd >descriptors 2>&1")
     app.db.incr("done")
 
 @app.job
@@ -112,6 +122,28 @@ def test_a_job_can_print_after_the_supervisor_was_killed(db: gimmal.Client, url:
         assert any(b"process stopping" in line for line in worker.stdout)
         db.set("go", 1)
         assert b"last words" in worker.stdout.read()
+
+
+def test_a_command_can_print_after_the_supervisor_was_killed(db: gimmal.Client, url: str, tmp_path: Path) -> None:
+    db.queue("shop.run_command").produce({})
+    with running(url, tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as worker:
+        assert worker.stdout is not None
+        wait_until((tmp_path / "begun").exists, "the command runs")
+        worker.kill()
+        assert any(b"process stopping" in line for line in worker.stdout)
+        (tmp_path / "go").touch()
+        output = worker.stdout.read()
+    assert b"words of a command\n" in output
+    assert b"completed" in output
+
+
+@pytest.mark.skipif(not HAS_PROC, reason="it reads /proc")
+def test_a_command_inherits_no_descriptors_of_the_worker(db: gimmal.Client, url: str, tmp_path: Path) -> None:
+    """A daemon that has the worker's output would keep the reader of that output waiting for ever."""
+    db.queue("shop.list_descriptors").produce({})
+    with running(url, tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE):
+        wait_until(lambda: db.get("done"), "the job is done")
+    assert re.findall("pipe:|socket:|memfd:", (tmp_path / "descriptors").read_text()) == []
 
 
 def test_as_process_one_it_reaps_orphans_and_knows_how_its_own_processes_exit(
