@@ -64,7 +64,7 @@ class Keepalive:
 
     def __init__(self, key: ClientKey | None = None) -> None:
         self.on_close: Callable[[bytes], None] = lambda client: None
-        self._report_close: Callable[[], object] = lambda: None
+        self._report_close: Callable[[], object] | None = None
         self._key = key
         self._lock = threading.Lock()
         self._stopped = threading.Event()
@@ -76,21 +76,26 @@ class Keepalive:
         self._watched = weakref.ref(deliveries), weakref.ref(core)
 
     def start(self) -> None:
-        """Start the thread, unless it runs."""
+        """Start the thread, unless it runs. Raises RuntimeError if the system has no free thread."""
         if self._thread is None and self._watched is not None:
             with self._lock:
                 if self._thread is None:
                     _started.get().add(self)
                     _watch_end_of_process()
-                    if (deliveries := self._watched[0]()) is not None:
+                    if self._report_close is None and (deliveries := self._watched[0]()) is not None:
                         self._report_close = _on_end_of(deliveries, self.on_close)
                     arguments = self._stopped, self._key, *self._watched
                     self._thread = threading.Thread(target=_run, args=arguments, name="gimmal-keepalive", daemon=True)
-                    self._thread.start()
+                    try:
+                        self._thread.start()
+                    except RuntimeError:
+                        self._thread = None  # so that the next call tries again
+                        raise
 
     def stop(self) -> None:
         """Stop the thread. It ends before its next keepalive."""
-        self._report_close()
+        if self._report_close is not None:
+            self._report_close()
         self._stopped.set()
 
     def join(self, timeout: float) -> None:

@@ -11,6 +11,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import zmq
@@ -282,3 +283,18 @@ def test_a_client_starts_while_another_thread_imports_multiprocessing(monkeypatc
     monkeypatch.setitem(sys.modules, "multiprocessing.util", SimpleNamespace())  # as at the start of its import
     _watch_end_of_process()
     assert not watched
+
+
+def test_a_thread_that_could_not_start_is_started_for_the_next_delivery(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without keepalives, the nodes would deliver each long job of this client a second time."""
+    keepalive, closed, start = Keepalive(), list[bytes](), Mock(side_effect=[RuntimeError, None])
+    deliveries, core = Mock(client=CLIENT), Mock()
+    keepalive.on_close = closed.append
+    keepalive.watch(deliveries, core)
+    monkeypatch.setattr(threading.Thread, "start", start)
+    with pytest.raises(RuntimeError):
+        keepalive.start()
+    keepalive.start()
+    keepalive.start()
+    keepalive.stop()
+    assert (start.call_count, closed) == (2, [CLIENT])
