@@ -33,6 +33,7 @@ def _refuse_proc(event: str, arguments: tuple[Any, ...]) -> None:
 
 def _imitate() -> None:
     tcp_info = socket.TCP_INFO
+    vars(socket).update(TCP_KEEPALIVE=socket.TCP_KEEPIDLE)  # its name on macOS
     for module, names in (
         (os, ("fdatasync", "posix_fallocate", "posix_fadvise", "eventfd", "pipe2", "waitid", "sched_getaffinity")),
         (select, ("epoll",)),
