@@ -37,7 +37,8 @@ def test_all_ways_to_connect_have_the_same_parameters() -> None:
     ways = (gimmal.connect, gimmal.connect_async, Client, AsyncClient)
     first, *others = [parameters(way) for way in ways]
     assert others == [first] * 3
-    assert [parameter.name for parameter in first] == ["seeds", "timeout", "network", "serializer", "key_file"]
+    names = [parameter.name for parameter in first]
+    assert names == ["seeds", "timeout", "network", "serializer", "key_file", "cluster_id"]
     assert inspect.signature(gimmal.connect).return_annotation is Client
     assert inspect.signature(gimmal.connect_async).return_annotation is AsyncClient
 
