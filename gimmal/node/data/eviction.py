@@ -274,7 +274,7 @@ class Eviction(Component):
         above = [one for one in self._memory_usage.by_leader if one and one != self._me and self._exceeds_share(one)]
         is_due = self._tell_leaders_at_s <= now_s
         self._tell_leaders_at_s = now_s + _TELL_LEADERS_AFTER_S if above else inf
-        if not is_due:
+        if not is_due or self._memory.has_expired_keys():  # a leader may lack the partitions that have those keys
             return
         partitions_by_leader: dict[Incarnation, list[int]] = {}
         for partition, replica in replica_manager.replicas.items():

@@ -9,7 +9,7 @@ import pytest
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
 from gimmal.store import keys as kv
 from gimmal.store.engine import READ_CHUNK
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues import Settings, commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.timing import pace
 from gimmal.types import Command
@@ -157,6 +157,25 @@ def test_eviction_continues_when_the_expired_keys_are_gone() -> None:
     planes.send("n1", set_many(b"{b}", 3 * STEP))
     run_until(planes, lambda: planes["n1"].status()["evicted"] == 2 * STEP)
     assert entries(planes) == COUNT
+
+
+def test_a_follower_lets_no_leader_evict_because_of_expired_keys_that_this_leader_lacks() -> None:
+    planes = cluster(memory=MemoryLimits(20 * COUNT, None, "lru"))
+    expiring, before = planes.replica("n1", b"{a}").partition, planes.table.partitions
+    row = planes.change(leader="n2", replicas=("n2", "n3"), in_sync=planes.in_sync("n2", "n3")).partitions[expiring]
+    planes.table = replace(planes.table, partitions=(*before[:expiring], row, *before[expiring + 1 :]))
+    planes.adopt()
+    planes.run(0.2)
+    planes.call("n2", set_many(b"{a}", 6 * COUNT, ttl_ms=1_000))
+    planes.call("n1", set_many(b"{b}", 4 * COUNT))
+    planes.run(0.1)
+    planes["n2"].serving.components.memory.limits = MemoryLimits(5 * COUNT, None, "lru")
+    planes.now += 2
+    while entries(planes, "n2") > 4 * COUNT:  # over a slow link
+        planes.now += 0.05
+        planes.deliver()
+    planes.run(1.0)
+    assert (entries(planes, "n2"), planes["n1"].status()["evicted"]) == (4 * COUNT, 0)
 
 
 def test_a_leader_evicts_for_a_full_follower_although_a_key_has_just_expired() -> None:
