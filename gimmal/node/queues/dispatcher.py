@@ -474,7 +474,7 @@ class QueueDispatcher(Component):
             return
         if code == PRODUCE and (self._expiring or any(map(self._has_expired, shard.groups.values()))):
             _, _, _, messages = command
-            self._expiry_pace.on_added(len(messages) * len(shard.groups))
+            self._expiry_pace.on_added((ENTRY_ITEMS + len(messages)) * len(shard.groups))
         if code == CONSUMER_LOST and result == limits.DELIVERIES_MAX:  # the rest follows in another turn
             _, key, client, is_counted = command
             self.liveness.postpone(client, partition, key, self._now_s, is_counted=is_counted)

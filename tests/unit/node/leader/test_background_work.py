@@ -287,3 +287,16 @@ def test_the_expiry_of_messages_outruns_producers() -> None:
         queue.planes.call("n1", *[produce] * 4)
         queue.planes.now += 0.001_1
     assert len(queue.planes.replica("n1", SHARD).engine.queues.shards[SHARD].messages) <= 2 * 4 * STEP
+
+
+def test_the_expiry_of_messages_outruns_producers_that_send_one_message_to_each_of_many_queues() -> None:
+    planes = cluster()
+    shards = [b"{queue%d/0}" % number for number in range(20 * STEP)]
+    planes.call("n1", *[(queue_commands.DECLARE, shard, (None,) * len(Settings._fields)) for shard in shards])
+    produces = [queue_commands.produce_command(shard, ((b"x", b"", b""),), expires_ms=1) for shard in shards]
+    for first in range(0, len(shards), STEP):
+        planes.send("n1", *produces[first : first + STEP])
+        planes.now += 0.001_1
+        planes.deliver()
+    held = [shard for queues in planes["n1"].serving.leadership.queues.values() for shard in queues.shards.values()]
+    assert sum(len(shard.messages) for shard in held) <= 5 * STEP
