@@ -1,6 +1,6 @@
 """The leader's side of watches: holds a long-poll request until its key changes, it times out, or its client leaves.
 
-Nothing is logged.
+A watch is not logged.
 
 A watch begins as a linearizable read: `Reads` passes it on when it could answer a GET. The leader need not check its
 lease again for the reply, because every state that commits after that read was current at some time while the request
@@ -9,6 +9,9 @@ waited.
 While a partition has watches, its `Keys` report every record that is stored or removed (`Keys.on_change`). So a command
 wakes the watchers of all keys that it changes, whether it names them or not. The replies are made at the end of the
 turn, when no command is applied halfway.
+
+When many keys expire together, `Expiry` removes them slowly. A watched key does not wait for that, because it may be
+the lock of a client that has failed: if it still exists shortly after its expiry time, this component proposes EXPIRE.
 
 A watch is identified by its connection and a number that the client chooses. A request with the same number replaces
 it: that is a retry, or with a wait of 0 a cancellation.
@@ -24,12 +27,15 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from gimmal.node.clients import CONSUME_BYTES, Caller
+from gimmal.node.data.expiry import expire_if_due
 from gimmal.node.leader.component import Component, Runs
+from gimmal.node.leader.leader_pace import LeaderPace
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.timers import Timers
 from gimmal.replication.replica import Replica
 from gimmal.store.collection import LIST
 from gimmal.store.keys import UNCHANGED, WATCH, WATCH_LIST, Keys, version_of
+from gimmal.timing.pace import ENTRY_ITEMS
 from gimmal.types import Operation
 from gimmal.wire.messages import Refusal
 
@@ -40,6 +46,9 @@ _REPLY_BYTES_PER_TURN: Final = 4 * 1024 * 1024
 
 WAKES_ALL_AFTER_S: Final = 0.1
 """How long a list may have items while requests wait in its line."""
+
+_EXPIRE_AFTER_MS: Final = 50
+"""How long a watched key is left to `Expiry`, which usually removes it at once."""
 
 
 class Watch:
@@ -117,6 +126,8 @@ class Watches(Component):
         self._by_peer: dict[bytes, dict[int, Watch]] = {}
         self._ends: Timers[Watch] = Timers()  # when the wait ends
         self._wakes_all: Timers[bytes] = Timers()  # of the lines whose lists have items
+        self._expiries: Timers[Watch] = Timers()  # of those whose key has an expiry time, in Unix milliseconds
+        self._expiry_pace = LeaderPace(leadership, is_awaited=True)
         self._changed: dict[bytes, None] = {}
         self._woken: deque[Watch] = deque()  # their keys have changed; they may have ended since
 
@@ -204,7 +215,12 @@ class Watches(Component):
     # -- time -------------------------------------------------------------------------------------------------------
 
     def next_deadline(self) -> float:
-        return -math.inf if self._changed or self._woken else min(self._ends.next_at, self._wakes_all.next_at)
+        if self._changed or self._woken:
+            return -math.inf
+        at_s = min(self._ends.next_at, self._wakes_all.next_at)
+        if self._expiries:
+            at_s = min(at_s, self._expiry_pace.deadline(self.leadership.deadline_at(self._expiries.next_at)))
+        return at_s
 
     def tick(self) -> None:
         """Answer the watches whose wait has ended. A change that is not sent yet is found by the next request."""
@@ -216,6 +232,25 @@ class Watches(Component):
             for watch, _ in islice(self._ends.take_due(now_s), WATCHES_PER_TURN):
                 self._remove(watch)
                 self._replies.add(watch.peer, watch.number, UNCHANGED)
+        if self._expiries:
+            self._expire_watched_keys()
+
+    def _expire_watched_keys(self) -> None:
+        now_ms = self.leadership.now.unix_ms
+        while self._expiries.next_at <= now_ms and self._expiry_pace.is_ready():
+            watch, _ = next(self._expiries.take_due(now_ms))
+            command = expire_if_due(self._led[watch.partition], watch.key, now_ms)
+            if command is None:  # the key may have a later expiry time now
+                self._set_expiry_timer(watch)
+                self._expiry_pace.on_work(1)
+            else:
+                self.leadership.propose_once(watch.partition, command)
+                self._expiry_pace.on_proposed(watch.partition, ENTRY_ITEMS)
+
+    def _set_expiry_timer(self, watch: Watch) -> None:
+        at_ms = self._led[watch.partition].expires_at_ms.get(watch.key)
+        if at_ms is not None:
+            self._expiries.set(watch, at_ms + _EXPIRE_AFTER_MS)
 
     # -- the indexes ------------------------------------------------------------------------------------------------
 
@@ -233,6 +268,7 @@ class Watches(Component):
         self._by_peer.setdefault(watch.peer, {})[watch.watcher] = watch
         self._led[watch.partition].on_change = self._on_change
         self._ends.set(watch, until_s)
+        self._set_expiry_timer(watch)
 
     def _remove(self, watch: Watch) -> None:
         watch.is_waiting = False
@@ -252,6 +288,7 @@ class Watches(Component):
         if not self._by_peer[watch.peer]:
             del self._by_peer[watch.peer]
         self._ends.cancel(watch)
+        self._expiries.cancel(watch)
 
 
 def _discard(index: dict[_K, dict[Watch, None]], name: _K, watch: Watch) -> None:

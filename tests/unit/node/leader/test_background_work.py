@@ -103,6 +103,23 @@ def test_a_node_that_is_full_of_expired_keys_refuses_no_write(level: int) -> Non
     assert planes.replies[number] == COUNT
 
 
+@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize("is_renewed", [False, True])
+def test_a_watched_key_does_not_wait_behind_other_expired_keys(level: int, *, is_renewed: bool) -> None:
+    planes = cluster(level)
+    planes.call("n1", set_many(b"{a}", 4 * COUNT, ttl_ms=1_000), set_(b"lock", ttl_ms=500 if is_renewed else 1_001))
+    (number,) = planes.send("n1", (kv.WATCH, b"lock", None, 1, 10_000), milliseconds_left=15_000)
+    if is_renewed:
+        planes.call("n1", set_(b"lock", ttl_ms=1_001))
+    planes.run(0.99)
+    assert number not in planes.replies
+    while number not in planes.replies:  # over a slow link
+        planes.now += 0.02
+        planes.deliver()
+    assert planes.replies[number] is None
+    assert entries(planes) > 3 * COUNT
+
+
 def test_a_write_waits_for_the_expired_keys_of_another_leader() -> None:
     planes = cluster(memory=MemoryLimits(4 * COUNT))
     planes.call("n1", set_many(b"{a}", 4 * COUNT, ttl_ms=1_000))
