@@ -17,6 +17,7 @@ import pytest
 from gimmal import App, shared
 from gimmal.errors import ConfigError
 from gimmal.testing import cluster, local_cluster
+from tests.integration.node import test_node_process
 from tests.integration.worker.workers import store_in
 from tests.tiers import ROOT
 from tests.windows.linux_nodes import VARIABLE, Bridge
@@ -29,11 +30,8 @@ NEED_POSIX: Final = {
     "test_clients_that_come_and_go_leave_no_descriptors": "/proc",
     "test_gevent.py": "gevent, whose patches were not tried on Windows",
     "test_in_containers.py": "a container",
-    "test_the_setting_moves_the_port": "`gimmal node`",
-    "test_the_setting_switches_the_port_off": "`gimmal node`",
-    "test_a_node_serves_without_its_default_port": "`gimmal node`",
-    "test_a_subscriber_needs_only_the_client_port": "`gimmal node`",
-    "test_the_error_has_the_reason_for_each_seed": "`gimmal node`",
+    "test_routing.py": "a node in its own process",
+    "test_a_write_that_was_given_up_does_not_replace": "SIGUSR1",
     "test_the_keys_of_a_client_that_is_killed_after_prepare": "SIGKILL",
 }
 """What tests need, by a part of their id."""
@@ -94,6 +92,7 @@ def pytest_configure() -> None:
     bridge: Any = Bridge(("127.0.0.1", int(port)), key.encode())
     bridge.connect()
     linux = bridge.linux()
+    vars(test_node_process).update(Node=lambda *_, **__: pytest.skip("it needs the command `gimmal node`"))
     vars(local_cluster).update(
         require_posix=lambda _: None,
         signal=SimpleNamespace(SIGCONT=18, SIGSTOP=19),  # their numbers on Linux
