@@ -47,6 +47,11 @@ class BulkRequests(Component):
         self._has_worked = True
         self._pace.on_work(1 + len(packed) // _PACKED_BYTES_PER_ITEM)
 
+    def on_searched(self, items: int) -> None:
+        """Record the work of searching for the keys of a prefix. It counts even if no key is found."""
+        self._has_worked = True
+        self._pace.on_work(items)
+
     def prepare(self, write: Write) -> bool:
         return not self.delays(write.caller, write.operation)
 

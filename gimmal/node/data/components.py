@@ -78,7 +78,7 @@ class Components:
         )
         self.queue_health = self.add(QueueHealth(leadership, self.queue_dispatcher.liveness))
         self.add(Watches(leadership))
-        self.scanner = self.add(Scanner(leadership))
+        self.scanner = self.add(Scanner(leadership, bulk_requests))
         self.add(RangeReads(leadership, self.scanner, self.eviction))
         self.add(StateReaders(leadership, bulk_requests))
         self.marked_digests = self.add(MarkedDigests(leadership))

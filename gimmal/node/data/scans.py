@@ -43,9 +43,10 @@ _ITEMS_MAX: Final = 8_192
 class Scanner(Component):
     """The scans of one turn."""
 
-    def __init__(self, leadership: Leadership) -> None:
+    def __init__(self, leadership: Leadership, bulk_requests: BulkRequests) -> None:
         super().__init__(leadership)
         self.prepares = [DELETE_PREFIX]
+        self._bulk_requests = bulk_requests
         self._served = leadership.served
         self._steps_left = limits.SCAN_TURN_MAX
         self._listings = Listings()
@@ -130,11 +131,13 @@ class Scanner(Component):
 
     def prepare(self, write: Write) -> bool:
         """Replace a DELETE_PREFIX by a command with the keys that it finds, so that followers need not scan."""
+        steps_before = self._steps_left
         page = self._page(write.replica, (SCAN, *write.command[1:])) if self._steps_left > 0 else None
         if page is None:
             self.leadership.refuse.overloaded(write.caller, write.number, TOO_MANY_SCANS)
             return False
         position, token, keys = page
+        self._bulk_requests.on_searched((steps_before - self._steps_left) // _REMOVAL_STEPS)
         self._steps_left -= _REMOVAL_STEPS * len(keys)
         write.command = DELETE_FOUND, keys, position, token
         return True

@@ -260,6 +260,19 @@ def test_the_pages_of_a_deletion_have_rests_between_them() -> None:
     assert planes.now - began_s > 3 * (COUNT / STEP) * 2 * ONE_WAY_S
 
 
+def test_a_deletion_that_finds_no_keys_also_rests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "SCAN_EXAMINED_MAX", COUNT)
+    planes, cursor, idle_shares = cluster(), (0, 0), []
+    planes.call("n1", set_many(b"{a}", 4 * COUNT))
+    while cursor[0] >= 0:
+        (number,) = planes.send(
+            "n1", (kv.DELETE_PREFIX, b"{a}missing", *cursor), partition=planes.replica("n1", b"{a}").partition
+        )
+        idle_shares.append(run_until(planes, lambda: number in planes.replies))  # noqa: B023
+        cursor = planes.replies[number][:2]
+    assert min(idle_shares[1:]) > 0.5
+
+
 def test_a_backup_waits_for_a_multiple_of_the_time_that_its_last_chunk_took() -> None:
     planes = cluster()
     planes.call("n1", (kv.SET, b"{a}", bytes(100_000), 0, 0, None))
