@@ -361,7 +361,7 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
 
     All replicas of a partition compute a digest of their data at the same log entry, while they serve clients. That
     needs feature level 7. Below it, a partition can only be compared while no client writes to it. Exits with status 1
-    if replicas differ, or could not be compared, for example because one of them is still catching up.
+    if replicas differ, or could not be compared, for example because one of them is catching up or on a failed node.
     """
     from gimmal.admin.comparison import compare_replicas  # noqa: PLC0415
     from gimmal.admin.requests import ask_status_of  # noqa: PLC0415
@@ -373,21 +373,22 @@ def verify(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _VERIFY_TIMEOUT_S
     for name, address in address_by_name.items():
         ask_status_of(name, cluster.id, address, timeout)
     replicas = sum(node.partitions_held for node in cluster.nodes if node.name in address_by_name)
+    failed = [node.name for node in cluster.nodes if node.partitions_held and node.name not in address_by_name]
     with shown_progress() as progress:
         report = compare_replicas(address_by_name, timeout, progress=progress, replicas=replicas)
     if as_json:
         differing = {str(partition): digests for partition, digests in report.differing.items()}
         unsettled = {str(partition): commits for partition, commits in report.unsettled.items()}
-        print_json({"equal": report.equal, "differing": differing, "unsettled": unsettled})
+        print_json({"equal": report.equal, "differing": differing, "unsettled": unsettled, "failed_nodes": failed})
     else:
-        print_lines(_described(report, cluster.feature_level))
-    return DONE if report.is_good else FAILED
+        print_lines(_described(report, cluster.feature_level, failed))
+    return DONE if report.is_good and not failed else FAILED
 
 
-def _described(report: "ReplicasReport", feature_level: int) -> str:
+def _described(report: "ReplicasReport", feature_level: int, failed_nodes: list[str]) -> str:
     from gimmal.wire.messages import MARKED_DIGESTS_LEVEL  # noqa: PLC0415 - see gimmal.cli
 
-    lines = [f"{report.equal:,} partitions: all replicas are equal"]
+    lines = [f"{report.equal:,} partitions: all replicas {'on running nodes ' if failed_nodes else ''}are equal"]
     for partition, digests in list(report.differing.items())[:_SHOWN_MAX]:
         by_node = ", ".join(f"{escaped(name)} {digest}" for name, digest in digests.items())
         lines.append(f"partition {partition}: replicas DIFFER: {by_node}")
@@ -397,6 +398,7 @@ def _described(report: "ReplicasReport", feature_level: int) -> str:
     more = len(report.differing) + len(report.unsettled) - (len(lines) - 1)
     if more:
         lines.append(f"and {more} more partitions; --json lists all")
+    lines += [f"node {escaped(name)} has failed, so its replicas were not compared" for name in failed_nodes]
     if report.unsettled and feature_level < MARKED_DIGESTS_LEVEL:
         lines.append(not_enabled("a comparison while clients write", MARKED_DIGESTS_LEVEL, feature_level))
     return "\n".join(lines)

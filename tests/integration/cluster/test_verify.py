@@ -99,7 +99,7 @@ def test_replicas_are_compared_while_a_client_writes(full: bool, report: Callabl
             with writing(client, keys, report, "no comparison"):
                 time.sleep(10)
         with writing(client, keys, report, "equal replicas"):
-            assert verify(cluster) == (0, {"equal": PARTITIONS, "differing": {}, "unsettled": {}})
+            assert verify(cluster) == (0, {"equal": PARTITIONS, "differing": {}, "unsettled": {}, "failed_nodes": []})
 
         flip_a_bit(cluster.pids["n3"], value)
         with writing(client, keys, report, "one difference"):
