@@ -31,6 +31,7 @@ NEED_POSIX: Final = {
     "test_gevent.py": "gevent, whose patches were not tried on Windows",
     "test_in_containers.py": "a container",
     "test_routing.py": "a node in its own process",
+    "test_silent_loss.py::test_the_first_write_continues": "the command `gimmal node`, after it has started a tunnel",
     "test_a_write_that_was_given_up_does_not_replace": "SIGUSR1",
     "test_the_keys_of_a_client_that_is_killed_after_prepare": "SIGKILL",
 }
