@@ -50,7 +50,8 @@ class Pace:
     to one step, so work that only trickles never waits. With `has_whole_steps`, each piece is a step of its own.
     """
 
-    def __init__(self, *, has_whole_steps: bool = False) -> None:
+    def __init__(self, *, has_whole_steps: bool = False, slowdown: int = 1) -> None:
+        self._slowdown = slowdown  # divides the minimum speed
         self._has_whole_steps = has_whole_steps
         self._items = 0  # of the last step
         self._began_at_s = -inf
@@ -71,7 +72,7 @@ class Pace:
         return self._items > 0 if self._has_whole_steps else self._items >= steps * STEP_ITEMS
 
     def _latest_at_s(self) -> float:
-        return self._began_at_s + self._items / ITEMS_PER_S_MIN
+        return self._began_at_s + self._slowdown * self._items / ITEMS_PER_S_MIN
 
     def on_work(self, items: int, now_s: float) -> None:
         """Record a piece of work. It begins a new step if the last one is over."""

@@ -11,6 +11,9 @@ from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
 from gimmal.timing.pace import Pace
 
+_SLOWDOWN: Final = 4
+"""Each replica repeats the work of its leaders. At the usual minimum speed, a busy node would have no rest left."""
+
 
 class LeaderPace:
     """The pace of one kind of work. It hurries while memory or disk is short, and always if the work `is_awaited`."""
@@ -18,7 +21,7 @@ class LeaderPace:
     def __init__(self, leadership: Leadership, *, is_awaited: bool = False) -> None:
         self._is_awaited: Final = is_awaited
         self._leadership: Final = leadership
-        self._pace: Final = Pace()
+        self._pace: Final = Pace(slowdown=_SLOWDOWN)
         self._turn = 0  # in which the last work was done
         self._last_entries: Final[dict[Replica, int]] = {}  # sequence numbers, of the step in progress
 

@@ -125,7 +125,7 @@ def test_a_turn_drops_a_limited_number_of_expired_entries(names: tuple[str, ...]
         planes.run(0.05)
     planes.now += 1.0
     counts = [entries(planes, name) for name in names]
-    until_s = planes.now + 10
+    until_s = planes.now + 30  # the answers are so late that expiry has its minimum speed
     while any(counts) and planes.now < until_s:
         for _ in range(5 if len(names) > 1 else 0):  # the leader gets no answer
             planes.now += 0.01
