@@ -164,7 +164,7 @@ def test_it_begins_again_after_a_failover(cluster: LocalCluster, tmp_path: Path,
 
 
 @pytest.mark.on_request
-def test_it_fails_before_it_exhausts_the_memory(tmp_path: Path, report: Callable[[str], None]) -> None:
+def test_it_has_room_even_if_all_data_is_overwritten_meanwhile(tmp_path: Path, report: Callable[[str], None]) -> None:
     with LocalCluster(1, max_memory="128mb") as small, small.connect(timeout=5.0) as db:
 
         def overwrite() -> None:
@@ -172,7 +172,7 @@ def test_it_fails_before_it_exhausts_the_memory(tmp_path: Path, report: Callable
                 db.set(f"key:{number}", bytes(100_000))
 
         overwrite()
-        assert pipe_backup(small, tmp_path / "backup", overwrite) == 1
-        report(f"\nall data is overwritten during the stream; peak memory: {peaks_mib(small)} of 256 MiB")
-        assert max(peaks_mib(small)) < 256
-        assert main(["restore", str(tmp_path / "backup"), "--replace", "--seeds", small.seeds]) == 1
+        assert pipe_backup(small, tmp_path / "backup", overwrite) == 0
+        report(f"\nall data is overwritten during the stream; peak memory: {peaks_mib(small)} of 384 MiB")
+        assert max(peaks_mib(small)) < 3 * 128
+        assert main(["restore", str(tmp_path / "backup"), "--replace", "--seeds", small.seeds]) == 0
