@@ -10,7 +10,7 @@ from gimmal.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 
 PATIENCE_S = 30.0
-HAS_PROC = Path("/proc/self").exists()
+HAS_PROC = sys.platform != "win32" and Path("/proc/self").exists()  # Wine shows it, but has other process ids
 
 
 def wait_until(
