@@ -30,10 +30,13 @@ NEED_POSIX: Final = {
     "test_clients_that_come_and_go_leave_no_descriptors": "/proc",
     "test_gevent.py": "gevent, whose patches were not tried on Windows",
     "test_in_containers.py": "a container",
+    "test_reentry.py": "SIGUSR1",  # a later skip would leave its clients open, and fail whichever test collects them
     "test_routing.py": "a node in its own process",
     "test_silent_loss.py::test_the_first_write_continues": "the command `gimmal node`, after it has started a tunnel",
     "test_a_write_that_was_given_up_does_not_replace": "SIGUSR1",
     "test_the_keys_of_a_client_that_is_killed_after_prepare": "SIGKILL",
+    "test_backups_keep_members_and_ttl": "`gimmal backup --from-data-dir`",
+    "test_a_service_logs_that_it_waits_for_the_named_cluster[redis]": "the gateway",
 }
 """What tests need, by a part of their id."""
 

@@ -165,7 +165,9 @@ def test_each_command_refuses_another_cluster_than_its_url_names(
     assert {words: problem for words, problem in problems.items() if problem} == {}
 
 
-@pytest.mark.parametrize("words", [("redis", "--timeout=1"), ("worker", "shop", "--processes=1")])
+@pytest.mark.parametrize(
+    "words", [("redis", "--timeout=1"), ("worker", "shop", "--processes=1")], ids=["redis", "worker"]
+)
 def test_a_service_logs_that_it_waits_for_the_named_cluster(
     gimmal_cluster: LocalCluster, tmp_path: Path, words: tuple[str, ...]
 ) -> None:

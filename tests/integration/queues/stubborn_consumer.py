@@ -12,17 +12,24 @@ import gimmal
 from gimmal.errors import StaleLease
 
 
+def sleep_with_the_lock(seconds: int) -> None:
+    """Sleep in a function that is called through `PyDLL`, which keeps the global lock."""
+    if sys.platform == "win32":
+        ctypes.PyDLL("kernel32").Sleep(1_000 * seconds)
+    else:
+        ctypes.PyDLL(None).sleep(seconds)
+
+
 def main() -> None:
     """Handle one message."""
     seeds, name, seconds = sys.argv[1:]
-    interpreter = ctypes.PyDLL(None)  # what is called by way of it keeps the lock
 
     with gimmal.connect(seeds, timeout=30.0) as db:
         queue = db.queue(name)
 
         def handle(message: gimmal.Message) -> None:
             print("begun", message.token, flush=True)
-            interpreter.sleep(int(seconds))
+            sleep_with_the_lock(int(seconds))
             try:
                 queue.ack(message)
             except StaleLease:

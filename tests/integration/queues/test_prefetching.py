@@ -22,8 +22,9 @@ LONG_S = 60.0  # the longest timeout: for calls that are to succeed on a machine
 WORKER = """
 import os, sys, threading, gimmal
 
-seeds, name, path = sys.argv[1:]
-log = os.open(path, os.O_WRONLY | os.O_APPEND)
+seeds, name, folder = sys.argv[1:]
+# Each worker has its own file, because on Windows the appends of two processes can overwrite each other.
+log = os.open(os.path.join(folder, str(os.getpid())), os.O_WRONLY | os.O_CREAT)
 
 def handle(payload):
     os.write(log, f"{os.getpid()} {payload}\\n".encode())
@@ -82,9 +83,8 @@ def is_empty(queue: gimmal.Queue) -> bool:
     return not any(map(queue.stats().get, ("pending", "delayed", "in_progress")))
 
 
-def start_worker(stack: ExitStack, cluster: LocalCluster, name: str, log: Path) -> subprocess.Popen[bytes]:
-    log.touch()
-    worker = stack.enter_context(subprocess.Popen([sys.executable, "-c", WORKER, cluster.seeds, name, str(log)]))
+def start_worker(stack: ExitStack, cluster: LocalCluster, name: str, folder: Path) -> subprocess.Popen[bytes]:
+    worker = stack.enter_context(subprocess.Popen([sys.executable, "-c", WORKER, cluster.seeds, name, str(folder)]))
     stack.callback(worker.kill)
     return worker
 
@@ -146,21 +146,24 @@ def test_a_program_that_ends_without_close_sends_its_acks(
 def test_a_message_that_kills_its_workers_is_the_only_dead_letter(
     gimmal_cluster: LocalCluster, db: gimmal.Client, name: str, tmp_path: Path, shards: int, limit: int
 ) -> None:
-    queue, log = db.queue(name, shards=shards, backoff=0, max_lost_consumers=limit), tmp_path / "log"
+    queue = db.queue(name, shards=shards, backoff=0, max_lost_consumers=limit)
+
+    def logged() -> str:
+        return "".join(file.read_text() for file in tmp_path.iterdir())
 
     def are_all_warm() -> bool:
         queue.produce_many(["warm"] * 500)
         wait_until(lambda: is_empty(queue), "the messages are handled")
-        counts = Counter(log.read_text().splitlines())
+        counts = Counter(logged().splitlines())
         return len(counts) == limit + 1 and min(counts.values()) > PREFETCH
 
     with ExitStack() as stack:
         for _ in range(limit + 1):
-            start_worker(stack, gimmal_cluster, name, log)
+            start_worker(stack, gimmal_cluster, name, tmp_path)
         wait_until(are_all_warm, "each worker has earned its credit", LONG_S)
         queue.produce_many([*range(1_000), "poison", *range(1_000, 2_000)])
         wait_until(lambda: is_empty(queue), "all messages are settled", LONG_S)
-    runs = Counter(word for word in log.read_text().split()[1::2] if word.isdigit())
+    runs = Counter(word for word in logged().split()[1::2] if word.isdigit())
     dead = [letter.payload for letter in queue.dead_letters(1_000)]
     print(f"\n{shards} shards: dead letters {dead}, handled {len(runs)} of 2000, repeated {runs.total() - len(runs)}")
     assert (dead, len(runs)) == (["poison"], 2_000)
