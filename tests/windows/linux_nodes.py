@@ -16,7 +16,7 @@ import tempfile
 import threading
 from multiprocessing.managers import BaseManager
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 from gimmal.system.calls import wait_until_stopped
 from gimmal.system.ports import can_listen, free_places
@@ -24,6 +24,8 @@ from gimmal.testing.processes import ProcessGroup
 
 VARIABLE: Final = "LINUX_NODES"
 """Has the port of the server, the key with which the plugin authenticates, and a folder for temporary files."""
+
+_LAST_OUTPUT_S: Final = 2.0
 
 
 class Linux:
@@ -56,6 +58,11 @@ class Bridge(BaseManager):
     """Makes the one `Linux` available to the other side, as `linux()`."""
 
 
+def _copy_to_output(source: IO[bytes]) -> None:
+    with open(sys.stdout.fileno(), "wb", buffering=0, closefd=False) as output:
+        shutil.copyfileobj(source, output)
+
+
 def main(python: str, *options: str) -> int:
     """Run the tests, and return the exit status of pytest."""
     group, key = ProcessGroup(Path(tempfile.mkdtemp(prefix="gimmal-wine-"))), secrets.token_hex()
@@ -69,10 +76,11 @@ def main(python: str, *options: str) -> int:
     # Python does not start under Wine if a standard stream is a file of Linux, so all three are pipes.
     pipe = subprocess.PIPE
     try:
-        with subprocess.Popen(command, 0, env=environment, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT) as tests:
-            assert tests.stdout is not None
-            with open(sys.stdout.fileno(), "wb", buffering=0, closefd=False) as output:
-                shutil.copyfileobj(tests.stdout, output)
+        tests = subprocess.Popen(command, 0, env=environment, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT)
+        copying = threading.Thread(target=_copy_to_output, args=(tests.stdout,), daemon=True)
+        copying.start()
+        tests.wait()
+        copying.join(_LAST_OUTPUT_S)  # the pipe has no end, because the services of Wine have inherited it
     finally:
         group.close()
     return tests.returncode

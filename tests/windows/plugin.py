@@ -33,6 +33,7 @@ NEED_POSIX: Final = {
     "test_reentry.py": "SIGUSR1",  # a later skip would leave its clients open, and fail whichever test collects them
     "test_routing.py": "a node in its own process",
     "test_silent_loss.py::test_the_first_write_continues": "the command `gimmal node`, after it has started a tunnel",
+    "test_waits_of_windows.py": "POSIX, on which it imitates Windows",
     "test_a_write_that_was_given_up_does_not_replace": "SIGUSR1",
     "test_the_keys_of_a_client_that_is_killed_after_prepare": "SIGKILL",
     "test_backups_keep_members_and_ttl": "`gimmal backup --from-data-dir`",

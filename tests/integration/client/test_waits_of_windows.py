@@ -14,7 +14,7 @@ from gimmal.testing import LocalCluster
 
 @pytest.fixture(autouse=True)
 def _as_on_windows(gimmal_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(select, "poll", raising=False)
+    monkeypatch.delattr(select, "poll")
     monkeypatch.setattr(waiting, "IS_POSIX", False)
     monkeypatch.setattr(waiting, "WAIT_MAX_S", 0.001)
     monkeypatch.setattr(network, "WAIT_MAX_S", 0.001)
