@@ -53,6 +53,7 @@ _OPTIONS: Final = {
     zmq.HEARTBEAT_TTL: 3_000,  # after this time without a heartbeat, the node closes the connection
 }
 _LINGER_MS: Final = 100
+_BEGINS_WITHIN_S = 0.5
 _ENDS_WITHIN_S: Final = 0.5
 
 
@@ -76,7 +77,11 @@ class Keepalive:
         self._watched = weakref.ref(deliveries), weakref.ref(core)
 
     def start(self) -> None:
-        """Start the thread, unless it runs. Raises RuntimeError if the system has no free thread."""
+        """Start the thread, unless it runs. Raises RuntimeError if the system has no free thread.
+
+        This waits until ZeroMQ has the first keepalives, usually for a few milliseconds. Otherwise a handler that keeps
+        the global interpreter lock could stop the thread before any node knows of its connections.
+        """
         if self._thread is None and self._watched is not None:
             with self._lock:
                 if self._thread is None:
@@ -84,13 +89,15 @@ class Keepalive:
                     _watch_end_of_process()
                     if self._report_close is None and (deliveries := self._watched[0]()) is not None:
                         self._report_close = _on_end_of(deliveries, self.on_close)
-                    arguments = self._stopped, self._key, *self._watched
+                    has_begun = threading.Event()
+                    arguments = has_begun, self._stopped, self._key, *self._watched
                     self._thread = threading.Thread(target=_run, args=arguments, name="gimmal-keepalive", daemon=True)
                     try:
                         self._thread.start()
                     except RuntimeError:
                         self._thread = None  # so that the next call tries again
                         raise
+                    has_begun.wait(_BEGINS_WITHIN_S)
 
     def stop(self) -> None:
         """Stop the thread. It ends before its next keepalive."""
@@ -116,6 +123,7 @@ def _on_end_of(deliveries: Deliveries, on_close: Callable[[bytes], None]) -> Cal
 
 
 def _run(
+    has_begun: threading.Event,
     stopped: threading.Event,
     key: ClientKey | None,
     find_deliveries: "weakref.ref[Deliveries]",
@@ -139,12 +147,14 @@ def _run(
             if is_stopped:
                 break
             connections.send(outbox)
+            has_begun.set()
             connections.repair(now)
             # Not on the sockets: under gevent, ZeroMQ would block all greenlets.
             stopped.wait(keepalives.due_at - time.monotonic())
         connections.send(keepalives.disconnects(client))
         connections.sockets.linger(_LINGER_MS)
     finally:
+        has_begun.set()
         connections.sockets.close_all()
 
 

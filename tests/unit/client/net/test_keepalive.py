@@ -292,9 +292,31 @@ def test_a_thread_that_could_not_start_is_started_for_the_next_delivery(monkeypa
     keepalive.on_close = closed.append
     keepalive.watch(deliveries, core)
     monkeypatch.setattr(threading.Thread, "start", start)
+    monkeypatch.setattr("gimmal.client.net.keepalive._BEGINS_WITHIN_S", 0.0)
     with pytest.raises(RuntimeError):
         keepalive.start()
     keepalive.start()
     keepalive.start()
     keepalive.stop()
     assert (start.call_count, closed) == (2, [CLIENT])
+
+
+def test_the_first_keepalive_is_sent_before_the_first_consume(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Afterwards a handler may keep the global interpreter lock, so that the thread cannot run."""
+    keepalive, session, sent = Keepalive(), FakeSession(["127.0.0.1:1"]), list[object]()
+    has_returned = threading.Event()
+
+    def send_slowly(connections: object, outbox: list[object]) -> None:
+        has_returned.wait(0.02)
+        sent.extend(outbox)
+
+    monkeypatch.setattr("gimmal.client.net.keepalive._Connections.send", send_slowly)
+    monkeypatch.setattr("gimmal.client.net.keepalive._BEGINS_WITHIN_S", WAIT_S)
+    at = Deliveries(64, CLIENT, keepalive.start)
+    keepalive.watch(at, session)  # type: ignore[arg-type]
+    at.consume_started([3])
+    sent_before = list(sent)
+    has_returned.set()
+    keepalive.stop()
+    keepalive.join(WAIT_S)
+    assert sent_before == [("127.0.0.1:1", KeepAlive(CLUSTER, 0, 7, 9, CLIENT))]
