@@ -125,7 +125,7 @@ def test_a_consumer_may_have_a_lease_of_its_own(db: gimmal.Client, name: str) ->
     queue.produce("a")
     assert begun.wait(10.0)
     (renewal,) = consumer._core.renewals._due.values()
-    assert renewal - time.monotonic() <= 0.5 / 3
+    assert renewal <= time.monotonic() + 0.5 / 3 + 1e-6  # on Windows, the clock may not have advanced
     over.set()
     assert consumer.stop(10.0)
 
