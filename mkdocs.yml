@@ -1,6 +1,6 @@
 # The documentation site. `make docs` builds it with Zensical into build/site.
 site_name: gimmal
-site_description: "A clustered, peer-to-peer, replicated store for keys, queues and pub/sub: jobs and a cache for Python"
+site_description: "A clustered, peer-to-peer, replicated store for keys, queues and pub/sub, with jobs and a cache built on it"
 site_dir: build/site
 use_directory_urls: false # the pages can be read from the disk too
 
