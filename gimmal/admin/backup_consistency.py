@@ -12,7 +12,9 @@ def observed(reading: Flow[None], partitions: int) -> Flow[bool]:
     before = yield _decisions(partitions)
     yield from reading
     after = yield _decisions(partitions)
-    return bool(before == after) and not any(unfinished for _, unfinished in before)
+    # What is unfinished afterwards does not matter: a new leader counts a decision until it has repeated its FINISH.
+    has_new_decision = [last for last, _ in before] != [last for last, _ in after]
+    return not has_new_decision and not any(unfinished for _, unfinished in before)
 
 
 def _decisions(partitions: int) -> Call[list[Any]]:

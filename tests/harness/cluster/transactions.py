@@ -4,6 +4,7 @@ buffer = Steps(client).incr("a").produce("q", 1).ack(message)
 running = buffer.commit()                 a `RunningFlow`; `result()` is available after `world.run`
 """
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Self
@@ -14,8 +15,10 @@ from gimmal.client.queues import produce
 from gimmal.client.queues.settle import receipt_of
 from gimmal.client.transactions.buffer import TransactionBuffer
 from gimmal.client.transactions.read_versions import VersionedRead, versioned
+from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.store.engine import Engine
 from gimmal.store.transactions.commands import ID_BYTES
+from gimmal.types import Instant
 from gimmal.wire.messages import Message, Request
 from tests.harness.cluster.fake_network import DROP, Fate, World
 from tests.harness.cluster.queue_world import QueueClient, QueueWorld, RunningFlow
@@ -95,6 +98,11 @@ def engines(world: QueueWorld) -> list[Engine]:
 def is_settled(world: QueueWorld) -> bool:
     """Return whether no replica has a lock, a prepared transaction or a decision."""
     return not any(one.locks or one.transactions.prepared or one.transactions.decisions for one in engines(world))
+
+
+def without_checks(coordinator: Coordinator, now: Instant) -> None:
+    """Replaces `Coordinator.tick`, so that no decision is forgotten."""
+    coordinator.check_at_s = math.inf
 
 
 def led_apart(world: QueueWorld, count: int) -> list[int]:

@@ -8,6 +8,7 @@ import pytest
 from gimmal.admin.backup import Backup, BackupWriter, read_states
 from gimmal.admin.backup_consistency import observed
 from gimmal.client.flows import Flow
+from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.store.engine import READ_CHUNK
 from gimmal.store.keys import VERSION_BYTES
 from gimmal.wire.codec import decode, integer_of
@@ -15,7 +16,7 @@ from gimmal.wire.component_messages import TransactionCommands
 from tests.harness.cluster.fake_network import CLUSTER
 from tests.harness.cluster.queue_world import QueueWorld, RunningFlow
 from tests.harness.cluster.replicated_network import three_replicas
-from tests.harness.cluster.transactions import Steps, delaying, keys_in
+from tests.harness.cluster.transactions import Steps, delaying, is_settled, keys_in, without_checks
 
 pytestmark = pytest.mark.slow
 
@@ -75,6 +76,31 @@ def test_a_backup_is_consistent_after_a_transaction_and_during_one_on_a_single_p
     scene.world.run(0.15)
     scene.until_done(Steps(scene.user).incr(scene.keys[0]).commit())
     assert scene.until_done(backup).result() is True
+
+
+@pytest.mark.source_only
+def test_a_backup_is_consistent_if_it_begins_before_the_last_decision_is_forgotten(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Coordinator, "tick", without_checks)
+    scene.until_done(scene.transaction()).result()
+    assert scene.until_done(scene.back_up()).result() is True
+    assert scene.values_in_backup() == [1, 1]
+    assert not is_settled(scene.world)
+
+
+@pytest.mark.source_only
+def test_a_backup_is_consistent_if_a_new_leader_finds_a_finished_decision(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = scene.world
+    monkeypatch.setattr(Coordinator, "tick", without_checks)
+    scene.until_done(scene.transaction()).result()
+    backup = scene.back_up(step_s=0.1)
+    world.run(0.05)
+    world.become(world.with_leaders({7: "n2" if world.table.partitions[7].leader == "n1" else "n1"}))
+    assert scene.until_done(backup).result() is True
+    assert scene.values_in_backup() == [1, 1]
 
 
 def test_a_backup_reports_a_transaction_that_commits_meanwhile(scene: Scene) -> None:

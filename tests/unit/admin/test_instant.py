@@ -15,6 +15,7 @@ from gimmal.client.flows import Flow, as_flow, intercepted
 from gimmal.client.values import Values
 from gimmal.node.data import backups
 from gimmal.node.data.scans import READERS_MAX
+from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.store.backups import FREEZE, PAUSE_S, PAUSE_WRITES, READ_FROZEN, RESUME_WRITES
 from gimmal.store.keys import VERSION_BYTES
 from gimmal.wire.codec import decode, integer_of
@@ -22,7 +23,7 @@ from gimmal.wire.component_messages import TransactionCommands
 from tests.harness.cluster.fake_network import CLUSTER
 from tests.harness.cluster.queue_world import QueueWorld, RunningFlow
 from tests.harness.cluster.replicated_network import three_replicas
-from tests.harness.cluster.transactions import Steps, delaying, has, keys_in
+from tests.harness.cluster.transactions import Steps, delaying, has, is_settled, keys_in, without_checks
 
 pytestmark = pytest.mark.slow
 
@@ -136,6 +137,14 @@ def test_a_transaction_that_has_committed_is_finished_first() -> None:
     Steps(scene.user).incr(*scene.keys).commit()
     scene.world.run(0.1)
     assert scene.values_in(scene.back_up()) == [1] * PARTITIONS
+
+
+@pytest.mark.source_only
+def test_the_pause_does_not_wait_until_a_decision_is_forgotten(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Coordinator, "tick", without_checks)
+    scene.until_done(Steps(scene.user).incr(*scene.keys).commit()).result()
+    assert scene.values_in(scene.back_up()) == [1] * PARTITIONS
+    assert not is_settled(scene.world)
 
 
 def test_overlapping_pauses_end_by_themselves_before_the_default_timeout(scene: Scene) -> None:

@@ -68,6 +68,20 @@ def without_commits(world: QueueWorld, partition: int) -> AbstractContextManager
     return changed(((world, "_send_to_node", lambda _: without_acks),))
 
 
+def test_a_decision_is_forgotten_only_after_the_reply_and_without_a_further_call(
+    world: QueueWorld, client: QueueClient
+) -> None:
+    keys = keys_in(world, 0, 7)
+    running = Steps(client).incr(*keys).commit()
+    while not running.is_done:
+        world.run(0.001)
+    coordinator = world.cores[world.leader_address(keys[1])].serving.served[7]
+    assert coordinator.engine.transactions.decisions
+    assert coordinator.commit == coordinator.log.last, "no FORGET is on its way"
+    world.run(1.0)
+    assert is_settled(world)
+
+
 def test_keys_and_messages_are_in_place_when_the_commit_returns(world: QueueWorld, client: QueueClient) -> None:
     keys, tasks, receipts = keys_in(world, 0, 1, 2, 7), client.queue("tasks"), client.queue("receipts")
     tasks.now(tasks.produce("pay"))
