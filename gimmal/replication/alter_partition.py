@@ -1,9 +1,10 @@
 """Requests of leaders to the meta group: change the ISR or the leader of partitions, like Kafka's AlterPartition.
 
 A node has at most one request in flight, with all pending changes of one kind. Requests are numbered, and the meta
-group refuses a number that is lower than one it has decided. So a request that was answered, with any result, cannot
-take effect later. The answer carries the table version at which the request was decided. If a partition row is
-unchanged in that version, its change was refused.
+group refuses a number that is lower than the number of a request that it has already decided. A request that has got
+its reply therefore cannot take effect later, whatever the result was. The reply names the version of the cluster table
+at which the request was decided. If the row of a partition is unchanged in that version, the meta group has refused the
+change of that partition.
 """
 
 from typing import Any, NamedTuple
@@ -15,7 +16,7 @@ class AlterPartitionRequest(NamedTuple):
     """A numbered request with changes of several partitions.
 
     A change is (partition, epoch, version, ISR), or (partition, epoch, version, name of the new leader) if
-    `is_transfer`. Epoch and version are those of the partition row that the leader saw.
+    `is_transfer`. Epoch and version identify the partition's row in the cluster table, as the leader saw it.
     """
 
     number: int
@@ -24,7 +25,10 @@ class AlterPartitionRequest(NamedTuple):
 
 
 class AlterPartitionQueue:
-    """The requests of one incarnation of a node, numbered from 1."""
+    """Collects the changes that the leaders on this node want from the meta group, and makes requests of them.
+
+    Each incarnation of a node numbers its requests from 1.
+    """
 
     def __init__(self) -> None:
         self._in_sync_sets: dict[int, tuple[Any, ...]] = {}
@@ -35,12 +39,12 @@ class AlterPartitionQueue:
         self._number = 0
 
     def request_isr(self, partition: int, epoch: int, version: int, in_sync: tuple[Incarnation, ...]) -> None:
-        """Queue an ISR change of a partition whose row has this epoch and version."""
+        """Queue a request to make `in_sync` the ISR of a partition. `epoch` and `version` identify its table row."""
         members = tuple((name, number) for name, number in in_sync)
         self._in_sync_sets[partition] = (partition, epoch, version, members)
 
     def request_leader(self, partition: int, epoch: int, version: int, name: str) -> None:
-        """Queue a change of leader of a partition whose row has this epoch and version."""
+        """Queue a request to make node `name` the leader of a partition. `epoch` and `version` identify its row."""
         self._leaders[partition] = (partition, epoch, version, name)
 
     @property
@@ -49,7 +53,10 @@ class AlterPartitionQueue:
         return self._is_lost or (self._in_flight is None and bool(self._in_sync_sets or self._leaders))
 
     def take(self) -> AlterPartitionRequest | None:
-        """Return the request to send now, once; None if one is in flight or no change is queued."""
+        """Return the request to send now, and count it as sent. Return None if there is nothing to send.
+
+        A new request is made only when no earlier request is in flight.
+        """
         if not self.is_due:
             return None
         if self._is_lost:
@@ -64,20 +71,21 @@ class AlterPartitionQueue:
         return self._in_flight
 
     def on_lost(self) -> None:
-        """Make an unanswered request due again, under its number: the meta client has dropped it."""
+        """Record that the request in flight was dropped without a reply, so that `take` returns it again."""
         self._is_lost = self._in_flight is not None and self._answered_at_version is None
 
     def on_answer(self, number: int, version: int) -> None:
-        """Record that a request was decided at a version of the table."""
+        """Record that the meta group has decided request `number` at this version of the cluster table."""
         if self._in_flight is not None and self._in_flight.number == number:
             self._answered_at_version = version
             self._is_lost = False
 
     def settled(self, version: int) -> list[tuple[int, int]]:
-        """Return (partition, row version) of the ISR changes that are decided in this version of the table.
+        """Finish the request in flight if this node's table, which has `version`, already shows its outcome.
 
-        An accepted change has raised the row's version since. Changes of leader are not returned: the meta group raises
-        the version of their rows in any case, and the old leader waits for that.
+        Returns (partition, row version at the time of the request) for each ISR change in the request. If the row still
+        has that version, the change was refused. Leadership transfers are not returned, because the meta group raises
+        the version of their rows even if it refuses them, and the old leader waits for that new version.
         """
         if self._in_flight is None or self._answered_at_version is None or version < self._answered_at_version:
             return []

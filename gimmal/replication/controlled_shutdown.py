@@ -10,11 +10,14 @@ from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.types import Incarnation
 
 MayLead: TypeAlias = Callable[[int, Incarnation], bool]
-"""Says whether an in-sync replica may take over a partition now."""
+"""A function of (partition, in-sync replica) that returns whether the replica may become the leader now."""
 
 
 class LeadershipTransfer(NamedTuple):
-    """One leadership that moves to the node `target`, valid for one epoch and version of the partition's table row."""
+    """A planned transfer of a partition's leadership to the node `target`.
+
+    The plan is valid only while the partition's row in the cluster table has this epoch and version.
+    """
 
     partition: int
     epoch: int
@@ -23,7 +26,10 @@ class LeadershipTransfer(NamedTuple):
 
 
 def successors(replica_manager: ReplicaManager, may_lead: MayLead) -> Iterator[tuple[Replica, list[str]]]:
-    """Yield (replica, names of the nodes that can take over) for each replica that leads here and has any."""
+    """Yield (replica, names of the nodes that can take over) for each partition that this node leads.
+
+    Partitions that no other node can take over are left out.
+    """
     for replica in replica_manager.replicas.values():
         state = replica.view
         if replica.leader_state is not None and state is not None:
@@ -34,9 +40,10 @@ def successors(replica_manager: ReplicaManager, may_lead: MayLead) -> Iterator[t
 
 
 def successor(replica: Replica, row: tuple[int, int], name: str) -> Incarnation | None:
-    """Return the incarnation of a node that can take over a leadership, or None if it cannot.
+    """Return the incarnation of node `name` if that node can still take over the leadership, and otherwise None.
 
-    `row` is the (epoch, version) for which the node was chosen. The choice is void if the partition has another one.
+    `row` is the (epoch, version) of the partition at the time when the node was chosen. If the partition has changed
+    since then, the result is None.
     """
     state = replica.view
     if state is None or (state.epoch, state.version) != row:
@@ -51,7 +58,7 @@ def _others_in_sync(state: PartitionState, me: Incarnation) -> list[Incarnation]
 def has_left(replica_manager: ReplicaManager) -> bool:
     """Return whether this node leads no partition that has a replica on another node.
 
-    A replica that is not in sync counts too: it may catch up, and can take over then.
+    A replica outside the ISR counts too, because it may catch up and then take over.
     """
     for replica in replica_manager.replicas.values():
         state = replica.view

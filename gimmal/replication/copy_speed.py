@@ -3,18 +3,21 @@
 from math import inf
 from typing import Final
 
-_CATCH_UP_S: Final = 0.05  # timers are late, so a sender may make up for this much time that `copy_rate` has allowed
+_CATCH_UP_S: Final = 0.05  # timers fire late, so a sender may make up for this much unused time
 
 
 class CopyRate:
-    """Applies the setting `copy_rate`, in bytes per second. The next chunk of a move may be sent at `ready_at_s`."""
+    """Limits the bandwidth of replica moves to the setting `copy_rate`, in bytes per second.
+
+    The next snapshot chunk may be sent at `ready_at_s`.
+    """
 
     def __init__(self, bytes_per_s: float) -> None:
         self._bytes_per_s = bytes_per_s
         self.ready_at_s = -inf
 
     def on_sent(self, size_bytes: int, now_s: float) -> None:
-        """Record a new chunk of a move."""
+        """Record that a snapshot chunk was sent, and postpone `ready_at_s` according to its size."""
         self.ready_at_s = max(self.ready_at_s, now_s - _CATCH_UP_S) + size_bytes / self._bytes_per_s
 
 
@@ -26,8 +29,9 @@ _PAUSE_S: Final = 5.0
 class CopyMeter:
     """Measures how fast a node receives replicas, for the estimates of `gimmal status` and `gimmal doctor`.
 
-    `bytes_per_s` counts their memory, and includes the rests. It stays after the copying has ended, and is 0 until
-    some copying has lasted for `_MEASURED_S_MIN`.
+    `bytes_per_s` is the growth of the received replicas in memory, averaged over the whole time, including the sender's
+    pauses between chunks. It is 0 until a transfer has lasted for `_MEASURED_S_MIN`, and keeps its last value when the
+    transfer ends.
     """
 
     def __init__(self) -> None:
@@ -37,7 +41,7 @@ class CopyMeter:
         self._measured_s = 0.0
 
     def on_received(self, size_bytes: int, now_s: float) -> None:
-        """Record a chunk that has added so much memory."""
+        """Record that a snapshot chunk has arrived, and has added `size_bytes` of memory."""
         took_s, self._received_at_s = now_s - self._received_at_s, now_s
         if took_s > _PAUSE_S:
             self._size_bytes, self._measured_s = 0, 0.0

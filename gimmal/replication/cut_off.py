@@ -1,8 +1,8 @@
 """Decides when a leader gives up a partition, because it is cut off from the followers.
 
 A leader may reach the meta group, but too few followers to commit. The meta group does not fence it, because its
-heartbeats work, and the ISR cannot shrink below its minimal size. So the partition would stall unless the leader itself
-transfers the leadership. The fault may be on the followers' side, so the leader waits longer before each further
+heartbeats work, and the ISR cannot shrink below its minimal size. The partition would therefore stall unless the leader
+itself transfers the leadership. The fault may be on the followers' side, so the leader waits longer before each further
 transfer if nothing has committed in between. Rules and reasons: `docs/explanation/replication.md`.
 """
 
@@ -19,7 +19,7 @@ By then a node that has failed is mostly fenced."""
 
 
 class _Transfer(NamedTuple):
-    """The last transfer of a partition by this node: the commit position then, and the wait before the next one."""
+    """This node's last transfer of a partition: the commit position, the time, and the wait before another transfer."""
 
     commit: int
     at_s: float
@@ -27,17 +27,20 @@ class _Transfer(NamedTuple):
 
 
 class CutOffLeaders:
-    """The silent followers of one node, and the leaderships that it has given up because of them."""
+    """Tracks which followers of this node are silent, and which leaderships the node gives up because of them."""
 
     def __init__(self) -> None:
         self._silent: list[Incarnation] = []
-        self._silent_at_transfer: list[Incarnation] = []  # empty once any of them has replied or failed
+        self._silent_at_transfer: list[Incarnation] = []  # cleared when any of these followers replies or is removed
         self._is_due = False
         self._last_transfers: dict[int, _Transfer] = {}  # by partition
 
     @property
     def has_given_up(self) -> bool:
-        """Whether the reason for the last transfer still holds. The meta group then moves no leadership here."""
+        """Whether this node has given up a leadership, and the followers that caused this are all still silent.
+
+        While this is true, the meta group moves no leadership to this node.
+        """
         return bool(self._silent_at_transfer)
 
     def on_checked(self, silent: list[Incarnation]) -> None:
@@ -45,18 +48,21 @@ class CutOffLeaders:
         self._silent, self._is_due = silent, bool(silent)
 
     def on_heard(self, member: Incarnation) -> None:
-        """Record that a follower has replied, or is no follower any more."""
+        """Record that a follower has replied, or no longer follows this node."""
         self._silent = [other for other in self._silent if other != member]
         if member in self._silent_at_transfer:
             self._silent_at_transfer = []
 
     def is_stalled(self, replica: Replica) -> bool:
-        """Return whether a replica leads, and its commits need a silent follower."""
+        """Return whether a replica is the leader, and cannot commit because a follower in its ISR is silent."""
         leader_state = replica.leader_state
         return leader_state is not None and any(one.member in self._silent for one in leader_state.required_acks)
 
     def take(self, replicas: Iterable[Replica], now_s: float) -> list[tuple[Replica, str]]:
-        """Return (replica, next leader) for the transfers that are due, once after each check."""
+        """Return (replica, name of the next leader) for each leadership that should be transferred now.
+
+        Only the first call after each `on_checked` returns any transfers.
+        """
         found: list[tuple[Replica, str]] = []
         if not self._is_due:
             return found
@@ -66,7 +72,7 @@ class CutOffLeaders:
             if not target:
                 continue
             last, wait_s = self._last_transfers.get(replica.partition), 2 * SILENT_AFTER_S
-            if last is not None and last.commit >= replica.commit:  # the other leaders were no better
+            if last is not None and last.commit >= replica.commit:  # nothing has committed since the last transfer
                 if now_s < last.at_s + last.wait_s:
                     continue
                 wait_s = 2 * last.wait_s
@@ -76,7 +82,11 @@ class CutOffLeaders:
         return found
 
     def _successor(self, replica: Replica) -> str:
-        """Return an in-sync follower if this leader reaches too few replicas, and the others are enough; else ""."""
+        """Return the name of the in-sync follower that should take over, or "" if this node should remain the leader.
+
+        A transfer is useful only if this leader reaches too few replicas to commit, and the other replicas are enough
+        to commit without this node.
+        """
         leader_state = replica.leader_state
         if leader_state is None:
             return ""
@@ -85,7 +95,8 @@ class CutOffLeaders:
         silent = [member for member in live if member in self._silent]
         if 1 + len(live) - len(silent) >= view.min_in_sync or len(live) < view.min_in_sync:
             return ""
-        # In turn, so that each one gets a try. With four replicas or more, one that replies may reach all others.
+        # Choose the next name in alphabetical order, so that repeated transfers try each replica. With four replicas or
+        # more, a follower that replies to this node may be able to reach all the others.
         names = sorted([member.name for member in live if member in view.in_sync])
         later = [name for name in names if name > replica.me.name]
         return (later or names or [""])[0]

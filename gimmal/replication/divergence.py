@@ -1,17 +1,17 @@
 """Finds followers whose log has diverged: it has committed entries that the leader lacks.
 
-That is impossible while nodes keep their files. But if the journal of a voter is replaced by an older copy while
-another voter is away, the meta group may elect a replica that is not in sync, and may use epochs a second time. The log
-of a partition's only replica may also be truncated while a new one catches up. The follower may then have the only copy
-of acknowledged writes, so it keeps its log, and follows no leader.
+That is impossible while nodes keep their files intact. But if the journal of a voter is replaced by an older copy while
+another voter is down, the meta group may elect a replica that is not in sync, and may use epochs a second time. The log
+file of a partition's only in-sync replica may also be truncated while a new replica catches up. In both cases the
+follower may have the only copy of acknowledged writes, so it keeps its log, and follows no leader.
 
-Logs are compared by the starts of their epochs (`EpochStart`). The state of a partition has those of applied entries,
-so the comparison also works after compaction, snapshots and restarts. The time of a start distinguishes two uses of
-one epoch.
+Logs are compared by the starts of their epochs (`EpochStart`). The state of a partition remembers where the epochs of
+its applied entries began, so the comparison also works after compaction, snapshots and restarts. The time of a start
+distinguishes two uses of one epoch.
 
 The comparison has a blind spot, because a client gets its reply before the followers learn of the commit. If the leader
-lacks only entries that the follower does not yet know to be committed, they look like an ordinary uncommitted tail.
-That loss is noticed only if their epoch was used twice, or is later than the leader's.
+lacks only entries that the follower does not yet know to be committed, these look like ordinary uncommitted entries.
+That loss is noticed only if their epoch was used twice, or is later than the leader's epoch.
 """
 
 from collections.abc import Sequence
@@ -24,26 +24,33 @@ from gimmal.store.numbers import EpochStart
 
 
 class LogPosition(NamedTuple):
-    """How far a log is committed. `starts_ms` has (epoch, time of its first entry) from that of `commit` on."""
+    """The commit position of a log, and the times at which its latest epochs began.
+
+    `starts_ms` has (epoch, time of its first entry) for the epoch of entry `commit` and for all later epochs.
+    """
 
     commit: int
     starts_ms: tuple[tuple[int, int], ...]
 
 
 def position_of(replica: Replica) -> LogPosition:
-    """Return what the leader needs, besides the history, to compare a follower's log with its own."""
+    """Return the position that a follower reports to its leader, so that the leader can compare their logs."""
     applied = replica.engine.numbers.epoch_starts[-1:]
     starts = [*applied, *_unapplied_starts(replica)]
     return LogPosition(replica.commit, tuple([(epoch, now_ms) for epoch, _, now_ms in starts]))
 
 
 def has_diverged(history: History, position: LogPosition, leader: Replica) -> bool:
-    """Return whether the log of a follower is known to have entries that the leader should have, and lacks."""
+    """Return whether a follower's log provably has entries that the leader should have, but lacks.
+
+    `history` and `position` are what the follower has reported about its log.
+    """
     assert leader.view is not None, "a leader has a partition state"
     reset_epoch = leader.view.reset_epoch  # the loss of earlier entries was accepted
     starts = [*leader.engine.numbers.epoch_starts, *_unapplied_starts(leader)]
     own_ms = {epoch: now_ms for epoch, _, now_ms in starts}
-    # The meta group has forgotten these epochs. Any of their entries may be committed.
+    # An epoch that is later than the leader's, or began at another time, is an epoch that the meta group has forgotten.
+    # Any of its entries may be committed.
     for epoch, now_ms in position.starts_ms:
         if epoch > leader.epoch or (epoch >= reset_epoch and own_ms.get(epoch, now_ms) != now_ms):
             return True
@@ -57,11 +64,14 @@ def has_diverged(history: History, position: LogPosition, leader: Replica) -> bo
 
 
 def has_other_entry(starts: Sequence[EpochStart], seq: int, epoch: int) -> bool:
-    """Return whether the applied entry `seq` of a log with these starts is known to be of another epoch."""
+    """Return whether the applied entry `seq` of a log provably belongs to another epoch than `epoch`.
+
+    `starts` says where the epochs of that log began, as far as the log remembers.
+    """
     earlier = [known for known, first, _ in starts if first <= seq]
     if earlier:
         return earlier[-1] != epoch
-    # The start of its epoch is forgotten. The known epochs began after the entry.
+    # The log no longer remembers where the entry's epoch began. All epochs that it remembers began after the entry.
     return any(known <= epoch for known, _, _ in starts)
 
 

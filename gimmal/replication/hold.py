@@ -1,18 +1,18 @@
-"""Batching for replication: holds a leader's new entries while its last batch is in flight, so they leave together.
+"""Batching for replication: a leader's new entries *linger* while its previous batch is in flight, and leave together.
 
-Each batch costs every replica a message, a turn and a sync, however few entries it has. Under load, the writes that
-arrive during one round trip therefore wait, and form the next batch. Kafka has the same effect with one fetch in
-flight, and TCP with Nagle's algorithm. Reasons: `docs/explanation/decisions.md#replication-batches`.
+Each batch costs every replica a message, a turn and a disk sync, however few entries it has. Under load, the writes
+that arrive during one round trip therefore wait, and form the next batch. Kafka calls such a wait *linger*, and TCP has
+the same effect with Nagle's algorithm. `docs/explanation/decisions.md#replication-batches` gives the reasons.
 
-A batch is in flight until the writes in it for which a caller waits have committed. So a call waits only for other
-calls that are in progress, and never for entries that the leader has added, such as evictions.
+A batch counts as in flight until all its writes for which a caller waits have committed. A call therefore waits only
+for other calls, and never for entries that the leader has added itself, such as evictions.
 
-A hold only delays. No rule of replication depends on it, and it may end at any time. It ends
+Lingering only delays entries. No rule of replication depends on it, so it may end at any time. It ends
 
-- when the last batch has committed, or `HOLD_S` after that batch has left;
+- when the previous batch has committed, or `HOLD_S` after that batch was sent;
 - when the new entries fill a message;
-- after `TURNS_MAX` turns with entries or acknowledgements, so that few writes collect if the clock stands still;
-- with `end`, for example when the table has changed.
+- after `TURNS_MAX` turns with entries or acknowledgements, so that few writes pile up if the clock stands still;
+- when `end` is called, for example because the cluster table has changed.
 """
 
 from math import inf
@@ -22,17 +22,21 @@ from gimmal.replication import append_pipeline
 from gimmal.replication.replica import Replica
 
 HOLD_S: Final = 0.01
-TURNS_MAX: Final = 100  # they take about as long as `HOLD_S`
+TURNS_MAX: Final = 100  # this many turns take about as long as `HOLD_S`
 
 
 class Hold:
-    """The hold of one node, for all partitions that it leads. `is_holding` is the decision of the last `releases`."""
+    """Decides when the next batch of a node is sent. A batch has the new entries of all partitions that it leads.
+
+    `is_holding` says whether the last call of `releases` has decided to wait.
+    """
 
     __slots__ = ("_ends_at_s", "_held", "_held_bytes", "_in_flight", "_turns", "is_holding")
 
     def __init__(self) -> None:
         self.is_holding = False
-        # The last entry of each replica for which a caller waits, in the last batch and in the next one.
+        # For each replica, the last entry for which a caller waits: in the batch that is in flight, and in the next
+        # batch.
         self._in_flight: dict[Replica, int] = {}
         self._held: dict[Replica, int] = {}
         self._held_bytes = 0
@@ -40,17 +44,23 @@ class Hold:
         self._ends_at_s = -inf
 
     def on_proposed(self, replica: Replica, size_bytes: int, *, is_awaited: bool) -> None:
-        """Add the last entry of a replica to the next batch. `is_awaited`: a caller waits until followers have it."""
+        """Add the newest entry of a replica to the next batch.
+
+        `is_awaited` says whether a caller waits until the followers have acknowledged the entry.
+        """
         self._held_bytes += size_bytes
         if is_awaited:
             self._held[replica] = replica.log.last
 
     def end(self) -> None:
-        """Let the next batch leave at the end of this turn."""
+        """Stop lingering, so that the next batch is sent at the end of this turn."""
         self._ends_at_s = -inf
 
     def releases(self, now_s: float) -> bool:
-        """Return whether the next batch leaves now, and count it as sent then. Call it in each turn that has one."""
+        """Return whether the next batch should be sent now. If so, count the batch as sent.
+
+        Call it once in each turn in which there are unsent entries.
+        """
         self.is_holding = (
             now_s < self._ends_at_s
             and self._held_bytes < append_pipeline.BATCH_BYTES

@@ -4,10 +4,13 @@
   commits with fewer than `min_in_sync` replicas in the ISR, or before the no-op that starts the epoch. If the leader
   stores its replicas, its disk has to acknowledge the entry too.
 - **Maximal ISR** (Kafka): the ISR of the table, plus the replicas that a pending ISR change would add. The meta group
-  may have accepted that change already, so the leader counts on both until the table or a refusal decides.
-- **Expand.** A follower joins when it has acknowledged the no-op and all committed entries in this epoch.
-- **Shrink.** Never below `min_in_sync`: nothing could commit, and only the meta group decides that a replica is lost.
-- **Transfer.** With a `transferee`, the leader serves nothing until a newer row: the transferee may lead already.
+  may have accepted that change already, so the leader waits for the replicas of both sets until a new table or a
+  refusal arrives.
+- **Expand.** A follower joins the ISR when it has acknowledged the no-op and all committed entries in this epoch.
+- **Shrink.** The leader never asks for an ISR below `min_in_sync`, because nothing could commit then, and only the meta
+  group decides that a replica is lost.
+- **Transfer.** Once the leader has chosen a successor (`transferee`), it serves no requests until the partition's row
+  in the table changes, because the successor may already be the leader.
 """
 
 from typing import NamedTuple
@@ -25,10 +28,10 @@ class Progress:
             aligning --acknowledged--> streaming
             aligning, streaming --next entry compacted--> installing --complete--> streaming
 
-    A follower with `has_diverged` gets nothing: `gimmal.replication.divergence`.
+    The leader sends nothing to a follower with `has_diverged`: see `gimmal.replication.divergence`.
 
-    The leader also sends entries while it aligns: its first guess, the end of the log when the epoch began, is mostly
-    right. A new epoch starts with a new `Progress`.
+    The leader already sends entries while it aligns the follower, because its first guess of the last common entry is
+    usually right. That guess is the end of its own log when the epoch began. A new epoch starts with a new `Progress`.
     """
 
     __slots__ = ("aligns_at", "has_diverged", "is_away", "is_installing", "match", "member", "next", "sent_commit")
@@ -42,14 +45,14 @@ class Progress:
         self.aligns_at: int | None = guess
         # The next entry to send. `match < next`, and the entries between the two are not acknowledged yet.
         self.next = guess + 1
-        # The commit position in the last Append. It is reset when that may be lost, so that it is sent again.
+        # The commit position in the last Append. It is reset if that Append may be lost, so that it is sent again.
         self.sent_commit = 0
         self.is_installing = False  # from when a snapshot is queued until the follower has installed it
         self.has_diverged = False
-        self.is_away = False  # it was fenced while it caught up, and continues if it returns soon
+        self.is_away = False  # the follower was fenced while it caught up, and continues if it returns soon
 
     def align(self, common: int) -> None:
-        """Truncate the follower's log to the entry `common`, and send the entries after it."""
+        """Record that the follower has to truncate its log after entry `common`, and continue to send from there."""
         self.aligns_at = common
         self.next = common + 1
         self.sent_commit = 0
@@ -74,7 +77,7 @@ class Progress:
             self.next = self.match + 1
 
     def on_installed(self, seq: int) -> None:
-        """Record that the follower has installed the snapshot taken at `seq`."""
+        """Record that the follower has installed a snapshot of the state after entry `seq`."""
         self.is_installing = False
         self.aligns_at = None
         self.match = max(self.match, seq)
@@ -88,12 +91,13 @@ class PartitionState(NamedTuple):
     - `version`: increases with each change of the row (Kafka's partition epoch).
     - `assigned`: the nodes that are assigned a replica and are not fenced, in their registered incarnation.
     - `in_sync`: the in-sync replicas (ISR). Nothing commits while there are fewer than `min_in_sync`.
-    - `reset_epoch`: entries of lower epochs are void, because an operator or the configuration accepted data loss.
-      Only the log of node `survivor` still counts; if that is empty, the partition has started empty.
-    - `is_under_replicated`: fewer replicas are in sync than the partition has, without those that are being added.
-    - `first_number`: that of the table. The numbers of the partition's state begin above it.
-    - `awaited`: the nodes that a reassignment may need in sync: the new ones, or all that stay if they become fewer
-      or are only two.
+    - `reset_epoch`: entries of lower epochs are void, because an operator or the configuration accepted data loss. Only
+      the log of node `survivor` still counts. If `survivor` is "", the partition has started again without data.
+    - `is_under_replicated`: fewer replicas are in sync than the partition should have. Replicas that a move is adding
+      do not count as missing.
+    - `first_number`: `Table.first_number`. The versions and ids that the partition creates begin above this number.
+    - `awaited`: the nodes that may have to be in sync before a reassignment can complete. These are the new replicas,
+      or all remaining replicas if their number decreases or is only two.
     """
 
     epoch: int
@@ -110,19 +114,22 @@ class PartitionState(NamedTuple):
 
 
 def are_all_in_sync(view: PartitionState) -> bool:
-    """Return whether no replica of a partition is fenced, lags, or is being added."""
+    """Return whether all replicas of a partition are in sync, so that none is fenced, lagging or being added."""
     return not view.is_under_replicated and len(view.in_sync) >= len(view.assigned)
 
 
 class PendingIsr(NamedTuple):
-    """An ISR change that was requested under `version` of the partition row."""
+    """An ISR that the leader has requested from the meta group, when the partition's table row had `version`."""
 
     version: int
     in_sync: tuple[Incarnation, ...]
 
 
 class LeaderState:
-    """The state of leader `me` in the leader epoch of `view`."""
+    """What the leader `me` of a partition knows during one leader epoch: its followers, and what a commit needs.
+
+    `view` is the partition's row in the cluster table.
+    """
 
     __slots__ = (
         "_me",
@@ -152,7 +159,7 @@ class LeaderState:
         self._me = me
         self.disk = disk  # the progress of the leader's disk; None if it does not store its replicas
         self.epoch_start = epoch_start  # the last entry before this epoch; the no-op is the next one
-        self.inherited_ms = inherited_ms  # the time of the log then: no earlier entry has a later one
+        self.inherited_ms = inherited_ms  # the log's time when this epoch began; no earlier entry has a later time
         self.first_version = view.version  # the first version of the row in this epoch that this node has seen
         self.view = view
         # At most one ISR change is undecided. It ends with a newer row or a final refusal, never with a timeout: the
@@ -164,11 +171,11 @@ class LeaderState:
         self.followers: tuple[Progress, ...] = ()
         self.required_acks: tuple[Progress, ...] = ()  # the followers in the maximal ISR
         self.can_commit = False  # whether the ISR of the table has `min_in_sync` replicas
-        self.awaits_follower = False  # nothing commits for a moment, so that a follower can reach the commit position
+        self.awaits_follower = False  # commits are paused briefly, so that a follower can reach the commit position
         self.snapshot_cut = (-1, False)  # the base of the latest snapshot, and whether it has small chunks
 
     def apply_partition_state(self, view: PartitionState) -> None:
-        """Apply a newer row of the same leader epoch."""
+        """Apply a newer version of the partition's table row, which has the same leader epoch."""
         # The meta group raises the version also if it refuses a transfer. A request under the old version cannot
         # succeed any more, so this leader may serve again.
         if self.transferee and view.version > self.view.version:
@@ -187,7 +194,7 @@ class LeaderState:
         self._update_required_acks()
 
     def replace(self, progress: Progress) -> None:
-        """Use another `Progress` for one of the followers."""
+        """Replace the `Progress` of the follower `progress.member` by this object."""
         assert progress.member in self.followers_by_member, "only a row adds followers"
         self.followers_by_member[progress.member] = progress
         self.followers = tuple(self.followers_by_member.values())
@@ -199,11 +206,14 @@ class LeaderState:
         max_isr = dict.fromkeys((*self.view.in_sync, *proposed))
         self.required_acks = tuple(self.followers_by_member[member] for member in max_isr if member != self._me)
         # Proposed replicas do not count here. While the ISR of the table is too small, the meta group may elect an
-        # eligible replica, and that must not miss a commit.
+        # eligible replica from outside the ISR, and that replica must not miss a commit.
         self.can_commit = len(self.view.in_sync) >= self.view.min_in_sync
 
     def committed(self, last: int) -> int:
-        """Return the commit position of a log that ends at `last`; 0 while this epoch has committed nothing."""
+        """Return the last entry that enough replicas have acknowledged to commit it, in a log that ends at `last`.
+
+        Returns 0 if nothing may commit now, for example before the no-op of this epoch is acknowledged.
+        """
         if not self.can_commit or self.awaits_follower:
             return 0
         for progress in self.required_acks:
@@ -215,7 +225,7 @@ class LeaderState:
         return last if last > self.epoch_start else 0
 
     def is_replicated(self, last: int) -> bool:
-        """Return whether the followers that a commit needs have the log up to `last`. The leader's disk may not."""
+        """Return whether all followers in the maximal ISR have the log up to `last`. The leader's disk is ignored."""
         return all(progress.match >= last for progress in self.required_acks)
 
     # -- ISR changes ------------------------------------------------------------------------------------------------
@@ -236,12 +246,12 @@ class LeaderState:
         return self.pending_isr is None and member in in_sync and len(in_sync) > self.view.min_in_sync
 
     def propose(self, in_sync: tuple[Incarnation, ...]) -> None:
-        """Record a requested ISR. Commits need the replicas of both sets until the request is decided."""
+        """Record that the leader has requested this ISR. Until the decision, commits wait for the old and new ISR."""
         self.pending_isr = PendingIsr(self.view.version, in_sync)
         self._update_required_acks()
 
     def on_refused(self, version: int) -> None:
-        """Drop the ISR change that was requested under `version`: the meta group has refused it for good."""
+        """Forget the ISR change that was requested at row `version`, because the meta group has refused it."""
         if self.pending_isr is not None and self.pending_isr.version == version == self.view.version:
             self.pending_isr = None
             self._update_required_acks()

@@ -1,14 +1,14 @@
 """Rebuilds the replicas of a restarted node by replaying its write-ahead log (`gimmal.replication.disk_stream`).
 
-A stored replica is what a follower has after these messages: the state after the last entry that was known to be
-committed, and the entries after it. An Append continues the log of its partitions, or replaces the end of one that the
-replica had truncated. A snapshot has the state after one entry, in chunks; the entries after it follow the first chunk.
-After a rewrite has deleted old segments, the log may begin with entries whose preceding state is gone. They are not
-needed, because a snapshot of their partition follows, unless the replica was deleted. A snapshot that is incomplete
-when the messages of the next process begin does not count.
+The log consists of the same messages that a leader sends to a follower. The result for each partition is the state
+after the last entry that was known to be committed, and the entries after it. An Append continues the logs of its
+partitions, or replaces the end of a log that the replica had truncated. A snapshot has the state after one entry, in
+chunks; the entries after it follow the first chunk. After a rewrite has deleted old segments, the log may begin with
+entries whose preceding state is gone. They are not needed, because a snapshot of their partition follows, unless the
+replica was deleted. A snapshot that is incomplete when the messages of the next process begin does not count.
 
-Messages are missing if the log was damaged. Then a replica has the entries before the first missing one, or those after
-a later snapshot. A malformed message counts as missing. It is checked as a follower checks the messages of its leader.
+Messages are missing if the log was damaged. A replica then ends before the first missing entry, unless a later snapshot
+restores it. Each message is checked as a follower would check it, and a malformed message counts as missing.
 """
 
 from typing import Final
@@ -26,17 +26,21 @@ from gimmal.wire.peer_messages import Append, SnapshotChunk
 
 REPEATED: Final = 0
 REPLACED: Final = 1
-"""The epoch of a snapshot on the disk: whether it repeats what the log has already, or replaces an earlier replica."""
+"""The two kinds of snapshot on the disk, which are stored in the field `epoch` of their chunks.
+
+A `REPEATED` snapshot comes from a rewrite, and only repeats what earlier messages have. A `REPLACED` snapshot
+supersedes the earlier messages of its partition.
+"""
 
 NEXT_PROCESS: Final = 1
-"""The number of the Append with which a process continues the log of an earlier one. All others have 0."""
+"""The `number` of the first Append that a restarted node adds to an existing log. All other Appends have 0."""
 
 
 class StoredReplica:
-    """The state of a partition after entry `commit`, and the entries after it.
+    """A replica as the disk stores it: the state after entry `commit`, and the uncommitted entries after it.
 
-    `commit_epoch` is the epoch of entry `commit`, and `now_ms` the log's timestamp there. `replayed` counts the
-    entries that were applied after the snapshot on the disk.
+    `commit_epoch` is the epoch of entry `commit`, and `now_ms` is the time of the log at that entry. `replayed` counts
+    the entries that had to be applied to the stored snapshot to reach this state.
     """
 
     __slots__ = ("commit", "commit_epoch", "engine", "entries", "now_ms", "replayed")
@@ -72,7 +76,10 @@ class StoredReplica:
         return log
 
     def append(self, prev: int, prev_epoch: int, entries: tuple[Entry, ...], commit: int) -> bool:
-        """Replace all entries after `prev`, and apply those up to `commit`. Return False without the entry `prev`."""
+        """Replace all entries after entry `prev` by `entries`, and apply the log up to `commit`.
+
+        Returns False, and changes nothing, if the log has no entry `prev` of the epoch `prev_epoch`.
+        """
         kept = prev - self.commit
         if kept >= 0:
             if self._epoch_at(prev) != prev_epoch:
@@ -105,18 +112,20 @@ class StoredReplica:
 
 
 class StoredReplicas:
-    """The replicas of a node by partition, after the messages that `receive` was called with.
+    """Rebuilds the replicas of a node from the messages of its write-ahead log, which are passed to `receive`.
 
-    `lacks_messages`: whether some messages were malformed, or did not continue the earlier ones.
+    `replicas` has the result, by partition. `lacks_messages` says whether any message was malformed, or did not
+    continue the earlier messages.
     """
 
     def __init__(self) -> None:
         self.lacks_messages = False
         self.replicas: Final[dict[int, StoredReplica]] = {}
-        self._incoming: dict[int, tuple[SnapshotReader, StoredReplica]] = {}  # without its state, which is not complete
+        # Incomplete snapshots; their replicas have no state yet.
+        self._incoming: dict[int, tuple[SnapshotReader, StoredReplica]] = {}
 
     def receive(self, frame: bytes) -> None:
-        """Apply the next message."""
+        """Apply the next message of the write-ahead log."""
         try:
             message = decode_stored(frame)
         except RemoteProtocolError:
@@ -144,7 +153,7 @@ class StoredReplicas:
     def _add_chunk(self, message: SnapshotChunk) -> None:
         partition = message.partition
         if message.epoch == REPEATED and partition in self.replicas:
-            self._incoming.pop(partition, None)  # a process ended before it had replaced the replica
+            self._incoming.pop(partition, None)  # the node exited before it had written the whole replacement
             return
         if message.index == 0:  # an earlier snapshot may be incomplete
             replica = StoredReplica(Engine(Footprint()), message.base, message.base_epoch, message.now_ms)
@@ -162,7 +171,7 @@ class StoredReplicas:
 
 
 def _is_append(message: Append) -> bool:
-    """Check the sections of an Append. On the disk, they need not have the epoch of a leader."""
+    """Return whether the sections of a stored Append are well-formed. Their leader epoch is not checked."""
     try:
         return are_sections(tuple([(partition, limits.INTEGER_MAX, *rest) for partition, _, *rest in message.sections]))
     except (LookupError, ValueError, TypeError):

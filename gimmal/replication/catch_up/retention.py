@@ -1,11 +1,11 @@
 """Limits the committed entries that the logs of a node keep for followers that are behind.
 
-The logs keep up to `bytes_max` in total. Above that, the longest one loses the older half of its committed entries, so
+The logs keep up to `bytes_max` in total. Above that, the longest log loses the older half of its committed entries, so
 that one busy partition does not cost the others their logs. A follower that is further behind needs a snapshot.
 
 A log from which a follower is catching up keeps all that the follower needs. Such logs may use another `bytes_max`,
 plus half the size of their partitions, because throttled writers can add that much while a snapshot is sent. If they
-exceed this limit too, the longest one is compacted anyway, and its followers start again with a new snapshot.
+exceed this limit too, the longest of them is compacted anyway, and its followers start again with a new snapshot.
 """
 
 from collections.abc import Collection
@@ -16,14 +16,14 @@ from gimmal.replication.replica import Replica
 
 
 class LogRetention:
-    """The limits of all logs of a node, which count their entries in `memory`."""
+    """Keeps the total size of a node's logs within the limits. The logs count their entries in `memory`."""
 
     def __init__(self, bytes_max: int) -> None:
         self.memory = LogMemory()
         self._bytes_max = bytes_max
 
     def is_exceeded(self, uncommitted_bytes: int) -> bool:
-        """Return whether the logs may be too long. `shorten` then counts exactly."""
+        """Return whether the committed entries of all logs exceed `bytes_max`, so that `shorten` should be called."""
         return self.memory.size_bytes - uncommitted_bytes > self._bytes_max
 
     def shorten(self, replicas: Collection[Replica], catch_ups: Collection[CatchUp], uncommitted_bytes: int) -> None:
@@ -44,7 +44,7 @@ class LogRetention:
                 del needed[longest]
 
     def _halve_longest(self, replicas: Collection[Replica], spared: Collection[Replica], bytes_max: int) -> None:
-        """Halve the longest log that is not spared, until all logs together have at most `bytes_max`."""
+        """Repeatedly halve the longest log outside `spared`, until all logs together have at most `bytes_max`."""
         while self.memory.size_bytes > bytes_max:
             candidates = [one for one in replicas if one.commit > one.log.base and one not in spared]
             if not candidates:
@@ -54,7 +54,10 @@ class LogRetention:
 
 
 def _furthest_behind(catch_ups: Collection[CatchUp]) -> dict[Replica, CatchUp]:
-    """Return the follower that needs most of each log, of those for which it still reaches back far enough."""
+    """Return, for each replica, the catch-up of the follower that is furthest behind.
+
+    A follower is ignored if the log has already lost entries that it needs.
+    """
     found: dict[Replica, CatchUp] = {}
     for catch_up in catch_ups:
         replica = catch_up.replica

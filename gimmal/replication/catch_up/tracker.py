@@ -1,15 +1,15 @@
 """Tracks the followers that catch up with this leader, from their first progress until they have all commits.
 
-One partition may have most of the data and most of the writes, because a queue lives in one. These rules let a follower
-catch up nevertheless:
+One partition may have most of the data and most of the writes, for example if it stores a busy queue. These rules let a
+follower catch up nevertheless:
 
 - **The log keeps what the follower needs**, within the limits of `gimmal.replication.catch_up.retention`.
-- **Writers get half of the follower's speed.** After a head start, the log may grow by one byte for every two that the
-  follower has received. `gimmal.node.leader.throttle` delays the writes beyond that. Nobody waits for a follower that
-  makes no progress, or that answers too slowly to stay in the ISR.
+- **Writers get half of the follower's speed.** After a head start, the log may grow by one byte for every two bytes
+  that the follower has received. `gimmal.node.leader.throttle` delays the writes beyond that. Writers do not wait for a
+  follower that makes no progress, or that replies too slowly to stay in the ISR.
 - **Commits wait for the last round trip.** A follower joins the ISR when it has all commits. Under constant writes, a
-  follower with a longer round trip than the others would always lack the latest ones. So the leader pauses its commits
-  briefly once all that the follower lacks is on its way.
+  follower with a longer round trip than the others would always lack the latest commits. The leader therefore pauses
+  its commits briefly, once it has sent all committed entries to the follower.
 - **A follower that is fenced briefly continues where it was.** The leader keeps its `Progress` for `AWAY_S_MAX`.
 - **A follower that keeps refusing entries is aligned again**, because the leader's view of its log must be wrong.
 """
@@ -31,7 +31,10 @@ _AWAIT_AFTER_MAX_S: Final = 30.0
 
 
 class CatchUp:
-    """A follower of `replica` that is behind. It begins with `snapshot`, or with the log if that is None."""
+    """The leader's record of one follower that is catching up with `replica`.
+
+    The follower first receives `snapshot`, or only log entries if `snapshot` is None.
+    """
 
     def __init__(self, replica: Replica, progress: Progress, snapshot: OutgoingSnapshot | None, now_s: float) -> None:
         assert replica.leader_state is not None, "only a leader has followers"
@@ -51,12 +54,12 @@ class CatchUp:
 
     @property
     def excess_bytes(self) -> int:
-        """How much more the log has grown than the follower's progress allows."""
+        """By how many bytes the writers are ahead: the growth of the log beyond what the follower's progress allows."""
         return self.replica.log.appended_bytes - self._allowed_bytes
 
     @property
     def is_over(self) -> bool:
-        """Whether the epoch has ended, the follower has joined the ISR, or it needs a new snapshot."""
+        """Whether this catch-up is over: the epoch has ended, or the follower is in sync or needs a new snapshot."""
         if self.leader_state is not self.replica.leader_state:
             return True
         if self.snapshot is not None:
@@ -64,23 +67,25 @@ class CatchUp:
         return self.progress.is_installing or self.progress in self.leader_state.required_acks
 
     def is_moving(self, now_s: float) -> bool:
-        """Return whether the follower makes progress, so that it is worth waiting for."""
+        """Return whether the follower has made progress recently. Writers are throttled only for such a follower."""
         storing_s = self.snapshot.storing_s if self.snapshot is not None else 0.0
         return now_s - self._moved_at_s < IDLE_AFTER_S + storing_s
 
     def on_received(self, size_bytes: int, head_start_bytes: int, now_s: float) -> None:
         """Record that the follower has acknowledged more of the snapshot or the log."""
         if not self.is_moving(now_s):
-            # Writers would stand still for long if they had to make up for what they wrote during its pause.
+            # Forgive what was written while the follower made no progress. Otherwise the writers would now be stopped
+            # for a long time.
             self._allowed_bytes += max(0, self.excess_bytes - head_start_bytes)
         self._allowed_bytes += size_bytes // RECEIVED_PER_WRITTEN
         self._moved_at_s = now_s
 
 
 class CatchUpTracker:
-    """The followers that catch up with the leaders of one node: `active`. They share `head_start_bytes`.
+    """Tracks the followers that are catching up in the partitions that this node leads. They are in `active`.
 
-    `on_changed` is called with a replica and the time if it may have something to commit or to send.
+    Writers may get ahead of these followers by `head_start_bytes` in total before they are throttled.
+    `on_changed(replica, now_s)` is called when a replica may have entries to commit or to send.
     """
 
     def __init__(self, head_start_bytes: int, setbacks: Setbacks, on_changed: Callable[[Replica, float], None]) -> None:
@@ -106,14 +111,18 @@ class CatchUpTracker:
     def on_snapshot_started(
         self, replica: Replica, progress: Progress, snapshot: OutgoingSnapshot, now_s: float
     ) -> None:
-        """Begin anew with a follower that gets a snapshot."""
+        """Start to track a follower whose snapshot has begun. This replaces an earlier catch-up of that follower."""
         before = self.active.get(progress)
         catch_up = self.active[progress] = CatchUp(replica, progress, snapshot, now_s)
         if before is not None:
-            catch_up.awaited_since_s = before.awaited_since_s  # `check` ends that: the end of a turn cannot commit
+            # `check` resumes the commits later, because nothing may commit at the end of a turn.
+            catch_up.awaited_since_s = before.awaited_since_s
 
     def on_chunks_received(self, progress: Progress, now_s: float, *, is_prompt: bool) -> None:
-        """Process an acknowledgement of chunks. `is_prompt` says whether the follower is fast enough for the ISR."""
+        """Record that a follower has acknowledged snapshot chunks.
+
+        `is_prompt` says whether the follower replies fast enough for the ISR. Only then does it count as progress.
+        """
         catch_up = self.active.get(progress)
         if catch_up is None or catch_up.snapshot is None:
             return
@@ -124,7 +133,11 @@ class CatchUpTracker:
             catch_up.snapshot = None
 
     def on_entries_received(self, replica: Replica, progress: Progress, now_s: float, *, is_prompt: bool) -> None:
-        """Process that `match` of a follower outside the ISR has increased, after it had its chance to join."""
+        """Record that a follower outside the ISR has acknowledged more entries.
+
+        The caller first checks whether the follower may join the ISR. `is_prompt` says whether the follower replies
+        fast enough for the ISR.
+        """
         if progress.match >= replica.commit:
             self._end(progress, now_s)
             return
@@ -135,11 +148,11 @@ class CatchUpTracker:
         if is_prompt:
             size_bytes = replica.log.bytes_between(max(before, replica.log.base), progress.match)
             catch_up.on_received(size_bytes, self._head_start_bytes, now_s)
-            if progress.next > replica.commit and now_s >= catch_up.await_at_s:  # the rest is on its way
+            if progress.next > replica.commit and now_s >= catch_up.await_at_s:  # all committed entries have been sent
                 self._await(catch_up, now_s)
 
     def on_refused(self, replica: Replica, progress: Progress, now_s: float) -> None:
-        """Process that a follower has refused entries."""
+        """Record that a follower has refused entries. If it does so for `RESTART_AFTER_S`, align its log again."""
         catch_up = self._from_log(replica, progress, now_s)
         if catch_up is None:
             return
@@ -151,7 +164,10 @@ class CatchUpTracker:
             self._on_changed(replica, now_s)
 
     def on_partition_state(self, replica: Replica, now_s: float) -> None:
-        """Process a newer row of a partition that is led here: followers may be fenced, or back."""
+        """Handle a newer table row of a partition that this node leads: pause or resume the catch-ups of followers.
+
+        A catch-up pauses when its follower is fenced, and resumes when the follower is back.
+        """
         for progress, catch_up in self.active.items():
             if catch_up.replica is not replica or catch_up.is_over:
                 continue
@@ -182,7 +198,10 @@ class CatchUpTracker:
             self._stop_awaiting(catch_up, now_s)
 
     def _from_log(self, replica: Replica, progress: Progress, now_s: float) -> CatchUp | None:
-        """Track a follower that is outside the ISR and can catch up from the log. Return None for any other."""
+        """Return the catch-up of a follower that can catch up from the log, and create it if needed.
+
+        Returns None if the follower is in the ISR, needs a snapshot, or no longer follows this replica.
+        """
         leader_state = replica.leader_state
         if leader_state is None or progress not in leader_state.followers or progress in leader_state.required_acks:
             return None
@@ -193,7 +212,10 @@ class CatchUpTracker:
         return self.active[progress]
 
     def _await(self, catch_up: CatchUp, now_s: float) -> None:
-        """Stop the commits until a follower has them all. Attempts become rarer, because each one delays clients."""
+        """Pause the commits of a partition, so that a follower can reach the commit position and join the ISR.
+
+        The interval between such attempts grows, because each pause delays clients.
+        """
         leader_state = catch_up.leader_state
         if leader_state.pending_isr is None and not leader_state.awaits_follower:
             leader_state.awaits_follower = True
