@@ -1,1 +1,5 @@
-"""Cluster management: membership, consensus, bootstrap and the cluster table. Clients import only `table`."""
+"""Cluster management: membership, consensus, bootstrap and the cluster table. Clients import only `table`.
+
+`docs/explanation/failures.md` describes how a cluster handles failures, and `docs/explanation/consensus.md` gives the
+reasons for its rules.
+"""

@@ -3,6 +3,8 @@
 `slots` maps keys to partitions. `ring` gives the order of preference of the nodes for each partition. `placement`
 computes a balanced assignment from it, and the next assignment after a change. `leaders` balances leaders alone.
 `copysets`, `replicas` and `flow` are internal to this package.
+
+`docs/explanation/placement.md` explains the algorithm, and gives the reasons for it.
 """
 
 from gimmal.hashing.placement import Assignment, Plans, has_choice_of_followers, plan, planning

@@ -1,8 +1,8 @@
-"""Lets the requests of a backup, a `delete_prefix` or a purge of dead letters follow the pace of background work.
+"""Throttles the requests of backups, of `delete_prefix` and of purges of dead letters, as background work.
 
-A client does such work as a long series of requests, and sends the next one as soon as it has a reply. So the leader
-takes the rests: a request that arrives too early waits in the `Purgatory`. A short series fits into one step, and does
-not wait at all.
+A client does such work as a long series of requests, and sends the next request as soon as it has a reply. The leader
+therefore inserts the pauses of `gimmal.timing.pace`: a request that arrives too early waits in the `Purgatory`. A short
+series fits into one step of work, and does not wait at all.
 """
 
 import math
@@ -25,17 +25,17 @@ _TOO_MANY: Final = "too many requests of backups and deletions wait on this node
 
 
 class BulkRequests(Component):
-    """The pace that all such requests to one node share."""
+    """Throttles the requests of all backups, prefix deletions and purges on a node, with one shared pace."""
 
     def __init__(self, leadership: Leadership) -> None:
         super().__init__(leadership)
         self.prepares = [DELETE_PREFIX, PURGE_DEAD_LETTERS]
         self._pace: Final = LeaderPace(leadership)
         self._purgatory: Final = leadership.purgatory
-        self._has_worked = False  # recently; most turns need not ask the pace at all
+        self._has_worked = False  # whether there were bulk requests recently; if not, a turn can skip the pace
 
     def delays(self, caller: Caller, operation: Operation) -> bool:
-        """Return whether a request has to wait for the end of a rest. If so, it is delayed or refused."""
+        """Return whether a bulk request has to wait for the pace. If so, this method delays or refuses the request."""
         if self._pace.is_ready():
             return False
         if not self._purgatory.add_once(REST, caller, operation, self.leadership.now.seconds):
@@ -43,7 +43,7 @@ class BulkRequests(Component):
         return True
 
     def on_chunk_read(self, packed: bytes) -> None:
-        """Record that a backup has got a chunk."""
+        """Count the work of a chunk that a backup has read."""
         self._has_worked = True
         self._pace.on_work(1 + len(packed) // _PACKED_BYTES_PER_ITEM)
 
@@ -56,7 +56,7 @@ class BulkRequests(Component):
         return not self.delays(write.caller, write.operation)
 
     def on_proposed(self, write: Write) -> None:
-        if write.command[0] == DELETE_FOUND:  # what `Scanner` has made of a DELETE_PREFIX
+        if write.command[0] == DELETE_FOUND:  # `Scanner` has replaced a DELETE_PREFIX by this command
             _, keys, _, _ = write.command
             count = len(keys)
         else:
@@ -65,7 +65,8 @@ class BulkRequests(Component):
         self._pace.on_proposed(write.replica.partition, ENTRY_ITEMS + count)
 
     def next_deadline(self) -> float:
-        # The end of a step is recorded even if no request waits, or the time of the client would count as work.
+        # The end of a step is recorded even if no request waits. Otherwise the time until the client's next request
+        # would count as work.
         if REST in self._purgatory.waiting or (self._has_worked and self._pace.has_step_to_end):
             return self._pace.deadline()
         return math.inf
@@ -77,7 +78,7 @@ class BulkRequests(Component):
             self.leadership.resume(self._ready())
 
     def _ready(self) -> Iterator[Resumed]:
-        """Remove and yield the requests of the next step."""
+        """Remove and yield the waiting requests, for as long as the pace allows more work."""
         while REST in self._purgatory.waiting and self._pace.is_ready():
             caller, operation, _ = self._purgatory.pop(REST)
             if self.leadership.now.seconds < caller.deadline_s:

@@ -1,15 +1,15 @@
 """Computes digests of a node's replicas, with which `gimmal verify` finds out whether all replicas have the same data.
 
 Two digests can only be compared if they are of the same log entry, and while clients write, two replicas are hardly
-ever at the same entry. So the leader logs an entry for this purpose, the *mark*, and each replica freezes its state
-when it applies that entry. CockroachDB checks its replicas in the same way.
+ever at the same entry. The leader therefore logs an entry for this purpose, the *mark*, and each replica freezes its
+state when it applies that entry. CockroachDB checks its replicas in the same way.
 
-- `MarkedDigests` does that. `gimmal.admin.comparison` is the other side of its protocol.
+- `MarkedDigests` computes the digests at a mark. `gimmal.admin.comparison` is the client's side of its protocol.
 - `DigestResponder` digests whichever state a replica has at the moment. It serves the tools of 0.7.0, and clusters that
   have not enabled the feature level of the mark.
 
-Each digest is reported with the entry that it is of. So a mark that is lost, late or logged twice can only leave a
-partition uncompared. It cannot make equal replicas look different.
+Each digest is reported together with the log entry at which it was taken. A mark that is lost, late or logged twice can
+therefore only prevent the comparison of a partition. It cannot make equal replicas look different.
 
 A replica that is not assigned to the node any more has no digest, because it gets no entries.
 """
@@ -27,7 +27,7 @@ from gimmal.wire import limits
 from gimmal.wire.messages import MARKED_DIGESTS_LEVEL, FetchMarkedDigests
 
 DIGESTS_MAX: Final = 4
-"""Requests that a node works on at the same time, of each of the two kinds."""
+"""The maximum number of digest requests in progress on a node, for marked and for unmarked digests each."""
 
 DIGEST_KEPT_S: Final = 5.0
 """Time after which a node drops a request that the client has not repeated."""
@@ -36,33 +36,38 @@ MARK_WAIT_S: Final = 2.0
 """Time after which a replica stops waiting for a mark that its leader should have logged."""
 
 _FROZEN_PER_STEP: Final = 16
-_STEPS_PER_ITEM: Final = 8  # `Digest.advance` counts so many for a small key, which is one item of the pace
+_STEPS_PER_ITEM: Final = 8  # `Digest.advance` counts this many steps for a small key, which is one item of the pace
 
 _Row: TypeAlias = tuple[int, int, int, bytes]
-"""(partition, epoch, commit, digest)"""
+"""The digest of one replica: (partition, leader epoch, log entry at which it was taken, digest)."""
 
 _Reply: TypeAlias = tuple[int, tuple[_Row, ...], bool]
-"""The fields of a `Digests`."""
+"""The fields of a `Digests` message: (next partition to request or -1, digests, whether work is in progress)."""
 
 
 class _Comparison:
-    """The part of one `FetchMarkedDigests` on this node. Each of its replicas is in `unfinished` or in `rows`."""
+    """The progress of one `FetchMarkedDigests` request on this node.
+
+    Each requested replica is in `unfinished` until its digest is complete, and then in `rows`.
+    """
 
     def __init__(self, mark: int) -> None:
         self.mark = mark
         self.unfinished: dict[int, AwaitedDigest] = {}  # by partition
         self.rows: list[_Row] = []
         self.asked_at_s = 0.0
-        self.waits_until_s = math.inf  # for the mark; finite from the first request that lets the leaders log it
+        self.waits_until_s = math.inf  # when to stop waiting for the mark; set by the first request with `may_log`
 
 
 class MarkedDigests(Component):
-    """Answers `FetchMarkedDigests`. The digests are computed in the background, while the client repeats its request.
+    """Handles `FetchMarkedDigests`. The digests are computed in the background, while the client repeats its request.
 
-    Each chunk is one step of the pace of background work. That never hurries here, because no write waits for a digest.
+    Each chunk is one step of background work (`gimmal.timing.pace`). The work is never urgent, because no write waits
+    for a digest.
 
-    A replica that cannot expect the mark digests its present state instead. That is enough to compare a partition that
-    commits nothing, for example because it has no leader. Otherwise the client learns which replica is behind.
+    A replica that is unlikely to receive the mark digests its current state instead. That is enough to compare a
+    partition that commits nothing, for example because it has no leader. In other cases, the client at least learns
+    which replica is behind.
     """
 
     def __init__(self, leadership: Leadership) -> None:
@@ -100,7 +105,7 @@ class MarkedDigests(Component):
         return None if partition in replica_manager.unassigned else replica_manager.replicas.get(partition)
 
     def _follow_replica(self, comparison: _Comparison, partition: int, *, may_log: bool) -> None:
-        """Log the mark of a partition that this node leads, or stop waiting for a mark that will not come."""
+        """Propose the mark if this node leads the partition. If the mark will not come, digest the current state."""
         replica = self._checked_replica(comparison, partition)
         if replica is None or not may_log or comparison.unfinished[partition].digest is not None:
             return
@@ -125,7 +130,7 @@ class MarkedDigests(Component):
         return replica
 
     def _expects_mark(self, replica: Replica) -> bool:
-        """Return whether the partition can commit a mark, and only together with this replica."""
+        """Return whether a replica can expect the mark, because it is in sync and its partition can commit."""
         view = replica.view
         if view is None or view.leader is None or self.leadership.level < MARKED_DIGESTS_LEVEL:
             return False
@@ -173,7 +178,7 @@ class MarkedDigests(Component):
 
 
 class _UnfinishedDigest(NamedTuple):
-    """The digest of a replica after entry `commit`. A client has requested it last at `asked_at_s`."""
+    """A digest in progress, of a replica's state after entry `commit`. `asked_at_s` is the time of the last request."""
 
     epoch: int
     commit: int
@@ -182,10 +187,10 @@ class _UnfinishedDigest(NamedTuple):
 
 
 class DigestResponder(Component):
-    """Answers `FetchDigests`: digests of the present states, with a limited number of steps per turn.
+    """Handles `FetchDigests`, which asks for digests of the replicas' current states, with limited work per turn.
 
-    A large replica takes several requests, each of which continues its digest. At most `DIGESTS_MAX` are unfinished,
-    and they are dropped after `DIGEST_KEPT_S` without a request.
+    A large replica takes several requests, each of which continues its digest. At most `DIGESTS_MAX` digests are in
+    progress, and each is dropped after `DIGEST_KEPT_S` without a request.
     """
 
     def __init__(self, leadership: Leadership) -> None:
@@ -198,7 +203,7 @@ class DigestResponder(Component):
         self._budget = limits.DIGEST_TURN_MAX
 
     def tick(self) -> None:
-        """Free the digests that no client waits for."""
+        """Drop the unfinished digests that no client has requested for `DIGEST_KEPT_S`."""
         if not self._unfinished:
             return
         now_s = self.leadership.now.seconds
@@ -206,7 +211,7 @@ class DigestResponder(Component):
             del self._unfinished[partition]
 
     def digests(self, first: int, now_s: float) -> _Reply:
-        """Return the fields of a `Digests` for the partitions from `first` on."""
+        """Digest the replicas from partition `first` on, as far as this turn allows. Return the fields of the reply."""
         found: list[_Row] = []
         replicas, unassigned = self._replica_manager.replicas, self._replica_manager.unassigned
         for partition in sorted(number for number in replicas if number >= first and number not in unassigned):

@@ -1,13 +1,14 @@
-"""Tells a client which of its unanswered operations this node is still working on, so that it repeats only the others.
+"""Tells a client which of its pending operations this node is still working on, so that it resends only the others.
 
 An operation is *in progress* while it waits for a commit, in the `Purgatory`, or for the participants of its
 transaction. It must also have come over the connection that asks, because its reply will go there.
 
-It is always safe to call an operation missing: the client then sends it again, and it takes effect once. So waits
-that a repetition merely replaces, such as those of consume requests and watches, are not looked up. Nor is anything in
-progress in a partition that accepts no writes, because the repetition gets a refusal that tells the client why.
+It is always safe to report an operation as missing, because the client then sends it again, and it still takes effect
+only once. Consume requests and watches are therefore not looked up: a resent request simply replaces the waiting
+request. All operations of a partition that accepts no writes are reported as missing too, so that the resent operation
+gets a refusal that tells the client why.
 
-The other side is `gimmal.client.core.inquiries`.
+The client's side is `gimmal.client.core.inquiries`.
 """
 
 from collections import OrderedDict
@@ -19,14 +20,14 @@ from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.replication.replica import Replica
 
 _Key: TypeAlias = tuple[bytes, int]
-"""The connection and the number of an operation."""
+"""Identifies an operation: (the client's connection, the number of the operation)."""
 
 
 class _LogIndex:
-    """The operations that wait for the uncommitted entries of one leader in one epoch.
+    """An index of the client operations that wait for uncommitted entries of one partition, in one leader epoch.
 
-    It is brought up to date by inquiries, so a write that nobody asks about costs nothing. Each entry is read once,
-    so a busy node does not get busier with the number of clients that ask.
+    The index is updated only when a client asks, so it adds no cost to ordinary writes. Each log entry is read only
+    once, however many clients ask.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -37,11 +38,11 @@ class _LogIndex:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether all entries that it knows have committed, or were left to another leader."""
+        """Whether the index can be dropped, because all its entries have committed or the leader epoch has ended."""
         return self.replica.leader_state is not self.leader_state or self._last <= self.replica.commit
 
     def has(self, key: _Key) -> bool:
-        """Return whether an operation waits for a commit."""
+        """Update the index, and return whether an operation waits for the commit of a log entry."""
         replica, seq_by_key = self.replica, self._seq_by_key
         while seq_by_key and next(iter(seq_by_key.values())) <= replica.commit:
             seq_by_key.popitem(last=False)
@@ -55,7 +56,7 @@ class _LogIndex:
 
 
 class OperationsInProgress:
-    """Finds the operations that one incarnation has received and not answered."""
+    """Looks up whether this node has received an operation, and has not replied to it yet."""
 
     def __init__(self, leadership: Leadership, coordinator: Coordinator) -> None:
         self.index_by_partition: Final[dict[int, _LogIndex]] = {}  # empty unless clients have asked lately
@@ -76,6 +77,6 @@ class OperationsInProgress:
         return index.has((peer, number))
 
     def drop_outdated(self) -> None:
-        """Free the indexes that have no further use."""
+        """Drop the indexes whose entries have all committed, or whose leader epoch has ended."""
         for partition in [partition for partition, index in self.index_by_partition.items() if index.is_outdated]:
             del self.index_by_partition[partition]

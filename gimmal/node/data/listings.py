@@ -3,9 +3,9 @@
 Such a *listing* also lets a page begin at any position, whereas a dict must be iterated up to it. It copies only
 references. Scans share a listing if no key was removed between their starts (`gimmal.store.scan_cursors`).
 
-The memory for listings is limited, so the node may drop one. A SCAN still finishes without it, but may repeat keys. A
-COUNT would count these twice, so its client starts the partition again. To keep that from repeating forever, a COUNT
-may evict the listing of a SCAN, but waits rather than evict one that another COUNT is using.
+The memory for listings is limited, so the node may drop a listing. A SCAN still finishes without its listing, but may
+repeat keys. A COUNT would count these keys twice, so its client starts the partition again. To keep that from repeating
+forever, a COUNT may evict the listing of a SCAN, but waits rather than evict a listing that another COUNT is using.
 """
 
 from typing import Any, Final, TypeAlias
@@ -20,21 +20,21 @@ KEPT_S: Final = 60.0
 """Time without a request after which a listing is dropped."""
 
 IDLE_S: Final = 2.0
-"""Time without a request after which any other listing may displace it."""
+"""Time without a request after which a listing may be dropped to make room for any new listing."""
 
 KEPT_BYTES_MAX = 32 * 1024 * 1024
-"""A new listing needs the others to hold less than this. They do not count for `max_memory`."""
+"""No listing is added while the existing listings take this much memory. They do not count for `max_memory`."""
 
 _REFERENCE_BYTES: Final = 8
 _OBJECT_BYTES: Final = 41
 _SAMPLES: Final = 64
 
 _Name: TypeAlias = tuple[int, int]
-"""Partition and stamp."""
+"""Identifies a listing: (partition, stamp). The stamp changes whenever a key is removed from the partition."""
 
 
 class _Kept:
-    """The listing of the present keys of a partition, and its use."""
+    """A cached listing of a partition's keys, with the number of its readers and the time of its last use."""
 
     def __init__(self, keys: Keys) -> None:
         names = list(keys.records)
@@ -48,13 +48,13 @@ class _Kept:
         self._name_bytes = _OBJECT_BYTES + sum(map(len, sample)) // len(sample)
 
     def size_bytes(self) -> int:
-        """Estimate the memory that only this listing holds: its references, and the names of removed keys."""
+        """Estimate the memory that dropping this listing would free: its references, and the names of removed keys."""
         count = len(self.listing.names)
         return count * _REFERENCE_BYTES + min(count, abs(self.keys.removals - self._removals)) * self._name_bytes
 
 
 class Listings:
-    """The listings of one node. `steps` adds up the keys that it has listed or examined."""
+    """Caches the listings of one node. `steps` counts the keys that were listed or examined, as a measure of work."""
 
     def __init__(self) -> None:
         self.steps = 0
@@ -62,7 +62,10 @@ class Listings:
         self._kept: dict[_Name, _Kept] = {}
 
     def read(self, replica: Replica, command: Command, now: Instant) -> tuple[int, int, Any] | None:
-        """Return the result of a SCAN or COUNT for one partition; None if a COUNT has to wait for room."""
+        """Return one page of a SCAN or COUNT in a partition, as (next position, token, keys or their number).
+
+        Returns None if a COUNT has to be retried later, because there is no room for its listing.
+        """
         code, _, position, token = command
         keys = replica.engine.keys
         kept = self._find(replica, stamp_of(token), unread_of(position, token))
@@ -86,14 +89,17 @@ class Listings:
         return position, token, found
 
     def _find(self, replica: Replica, stamp: int, length: int) -> _Kept | None:
-        """Return the listing with a stamp, if it has at least so many keys."""
+        """Return the cached listing of a replica that has this stamp and at least `length` keys, or None."""
         kept = self._kept.get((replica.partition, stamp))
         if kept is None or kept.keys is not replica.engine.keys or len(kept.listing.names) < length:
             return None
         return kept
 
     def _join(self, replica: Replica, now_s: float, *, is_count: bool) -> _Kept | None:
-        """Add a reader to the listing of the present keys. Return None if there is no room for it."""
+        """Return a listing of the replica's current keys, and count one more reader of it.
+
+        The listing is created if necessary. Returns None if there is no room for a new listing.
+        """
         keys = replica.engine.keys
         stamp = stamp_after(keys.removals)
         kept = self._find(replica, stamp, len(keys.records))
@@ -103,13 +109,16 @@ class Listings:
                 return None
             kept = self._kept[replica.partition, stamp] = _Kept(keys)
             self.steps += len(keys.records)
-            if shorter is not None:  # keys were only added since, so its readers can continue in the new one
+            if shorter is not None:  # keys were only added since, so its readers can continue in the new listing
                 kept.reader_count, kept.is_counted = shorter.reader_count, shorter.is_counted
         kept.reader_count += 1
         return kept
 
     def _make_room(self, now_s: float, *, is_count: bool) -> bool:
-        """Drop listings, the oldest first, until another one may be kept. Return whether that was possible."""
+        """Drop idle listings, the oldest first, until there is room for a new listing. Return whether there is room.
+
+        For a COUNT, listings that only SCANs use are dropped even if they are not idle.
+        """
         self.steps += len(self._kept)
         size_bytes = sum([kept.size_bytes() for kept in self._kept.values()])
         for name, kept in list(self._kept.items()):
@@ -130,7 +139,7 @@ class Listings:
             self._drop(name)
 
     def drop_one_abandoned(self, now_s: float) -> None:
-        """Drop a listing whose readers have stopped. Only one, because that may free all its names."""
+        """Drop one listing that was not read for `KEPT_S`. Freeing several listings at once could take too long."""
         for name, _ in self.timers.take_due(now_s):
             del self._kept[name]
             return

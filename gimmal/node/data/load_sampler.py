@@ -1,7 +1,7 @@
 """Finds the busiest keys, queues, channels and hash tags of a node, for `gimmal top`.
 
-A `FetchLoad` starts a sample, and the node replies when its time is over. Each connection has a sample of its own,
-which ends with it. Without a sample, nothing is counted and nothing is stored.
+A `FetchLoad` starts a sample, and the node replies when its time is over. Each connection has its own sample, which
+ends when the connection closes. Without a sample, nothing is counted and nothing is stored.
 
 The unit is one key, member or message, so a batch counts as much as the single calls that it replaces.
 """
@@ -19,16 +19,18 @@ from gimmal.wire.commands import COMMANDS, steps_of
 from gimmal.wire.messages import NameKind
 
 _KIND_BY_PART: Final = {queues.PART: NameKind.QUEUE, channels.PART: NameKind.CHANNEL}
-_BOOKKEEPING: Final = (ORDER, REPORT)  # steps that a client adds to those of the application
+# Steps that the client library adds to a transaction, and the application has not asked for.
+_BOOKKEEPING: Final = (ORDER, REPORT)
 
 
 class LoadSample:
-    """The operations of one period, and the counts of their most frequent names in bounded memory.
+    """Counts the operations during one period, and finds their most frequent names in bounded memory.
 
-    When a kind has too many names, each count is lowered by the median, and those that reach zero are `dropped`. This
-    is the summary of Misra and Gries ("Finding repeated elements", 1982). A count is never too high, and too low by at
-    most 2 / `limits.SAMPLED_NAMES_MAX` of the operations. The kinds are kept apart, because the small errors that many
-    keys cause would add up over the shards of a queue.
+    When there are too many names of one kind, such as keys, each count is lowered by the median, and the names that
+    reach zero are removed and counted in `dropped`. This is the algorithm of Misra and Gries ("Finding repeated
+    elements", 1982). A count is never too high, and too low by at most 2 / `limits.SAMPLED_NAMES_MAX` of the
+    operations. Each kind is counted separately, because the small errors that many keys cause would otherwise add up
+    over the shards of a queue.
     """
 
     def __init__(self, starts_at_s: float, ends_at_s: float) -> None:
@@ -39,7 +41,7 @@ class LoadSample:
         self._counts: dict[NameKind, dict[bytes, int]] = {kind: {} for kind in NameKind}
 
     def rows(self) -> tuple[tuple[int, bytes, int], ...]:
-        """Return (kind, name, count) of the names that are left."""
+        """Return (kind, name, count) for each name that has not been dropped."""
         return tuple((int(kind), *row) for kind, counts in self._counts.items() for row in counts.items())
 
     def add_command(self, command: Command) -> None:
@@ -74,13 +76,13 @@ class LoadSample:
 
 
 class LoadSampler:
-    """The running `samples`, by the connection that has asked for each. Times are those of `Instant.seconds`."""
+    """Manages the running `samples`, one for each connection that has asked. Times are seconds of a monotonic clock."""
 
     def __init__(self) -> None:
         self.samples: Final[dict[bytes, LoadSample]] = {}
 
     def start(self, peer: bytes, duration_s: float, now_s: float) -> bool:
-        """Start a sample unless the connection has one. Return False if too many others are running."""
+        """Start a sample for a connection, unless it already has a sample. Return False if too many are running."""
         if peer not in self.samples and len(self.samples) < limits.SAMPLES_MAX:
             self.samples[peer] = LoadSample(now_s, now_s + duration_s)
         return peer in self.samples

@@ -1,7 +1,8 @@
-"""Decides whether a leader can execute an operation at once, and if not, names what is in its way.
+"""Decides whether a leader can execute an operation at once, and if not, returns the reason.
 
-Both ways into a node ask `first_obstacle`. On the ordinary way, the handler refuses or delays the operation according
-to the answer. A direct read (`gimmal.wire.direct_reads`) gets "not now" for any obstacle. Nothing here changes state.
+Ordinary requests and direct reads both call `first_obstacle`, so that they follow the same rules. For an ordinary
+request, the handler refuses or delays the operation, depending on the obstacle. A direct read
+(`gimmal.wire.direct_reads`) gets "not now" for any obstacle. Nothing here changes state.
 """
 
 from enum import Enum
@@ -20,18 +21,19 @@ class Obstacle(Enum):
     """Why an operation cannot be executed at once."""
 
     NOT_SERVED = "not served"  # this node does not lead the partition in this epoch, or is not ready
-    WRONG_PARTITION = "wrong partition"  # a key belongs to another one
+    WRONG_PARTITION = "wrong partition"  # a key belongs to another partition
     NOT_ENABLED = "not enabled"  # the cluster has a lower feature level than the command
     NO_LEASE = "no lease"  # another node may lead by now
     LOCKED = "locked"  # by a transaction, which may have committed at its coordinator already
-    EXPIRED = "expired"  # a key's time is over, but its EXPIRE has not committed
+    EXPIRED = "expired"  # a key has expired, but its EXPIRE has not committed
     UNTRACKED = "untracked"  # the read is versioned, and the partition does not record its changes yet
 
 
 def first_obstacle(leadership: Leadership, partition: int, epoch: int, command: Command, spec: Spec) -> Obstacle | None:
-    """Return the first obstacle to an operation, or None. A read under epoch 0 accepts stale data.
+    """Return the first reason why an operation cannot be executed now, or None if there is no such reason.
 
-    For a point read, None means that the committed state has its result. Other operations have further conditions.
+    A read with `epoch` 0 accepts stale data. For a read of single keys (`Spec.is_point_read`), None means that it can
+    be served from the committed state at once. For other operations, the caller has further checks.
     """
     replica = leadership.served.get(partition)
     if replica is None or (epoch and epoch != replica.epoch) or leadership.closed_store.catching_up:
@@ -48,7 +50,7 @@ def first_obstacle(leadership: Leadership, partition: int, epoch: int, command: 
 
 
 def obstacle_at_keys(leadership: Leadership, replica: Replica, epoch: int, command: Command) -> Obstacle | None:
-    """Return what a read has to wait for when its leader is beyond doubt, or None."""
+    """Return why the keys of a read cannot be read yet, or None. The caller has verified the leadership."""
     engine = replica.engine
     if engine.locks and blocking_lock(replica, epoch, command) is not None:
         return Obstacle.LOCKED
@@ -68,7 +70,7 @@ def keys_belong_to(leadership: Leadership, partition: int, command: Command, spe
 
 
 def blocking_lock(replica: Replica, epoch: int, command: Command) -> Lock | None:
-    """Return the first lock for which a read waits. One that accepts stale data waits for none."""
+    """Return the first transaction lock that blocks a read, or None. A read with `epoch` 0 ignores locks."""
     return first_locked(replica.engine.locks, command) if epoch else None
 
 
@@ -80,5 +82,5 @@ def due_expiries(leadership: Leadership, replica: Replica, command: Command) -> 
 
 
 def is_untracked(replica: Replica) -> bool:
-    """Return whether a partition has yet to commit TRACK_CHANGES."""
+    """Return whether a partition does not record changes for transactions yet, because TRACK_CHANGES is missing."""
     return replica.engine.keys.changes is None

@@ -12,8 +12,8 @@ def partition_states(
 ) -> Iterator[tuple[int, PartitionState | None]]:
     """Yield (partition, state) for each partition of a node that has changed since the table `before`.
 
-    The state is None if the partition is not assigned to the node any more. A row has changed if it was written since,
-    or names a node whose own row was.
+    The state is None if the partition is not assigned to the node any more. A partition counts as changed if its own
+    row has changed, or the row of a node that is assigned to it.
     """
     since = before.version if before is not None else 0
     alive = _alive(table)
@@ -28,7 +28,7 @@ def partition_states(
 
 
 def unassigned_states(table: Table, me: Incarnation, partitions: Iterable[int]) -> Iterator[tuple[int, PartitionState]]:
-    """Yield (partition, state) for those of some partitions that are not assigned to a node."""
+    """Yield (partition, state) for each of `partitions` that the table does not assign to the node `me`."""
     alive = _alive(table)
     for number in partitions:
         if number < len(table.partitions) and me.name not in table.partitions[number].assigned:
@@ -40,7 +40,7 @@ def _alive(table: Table) -> dict[str, Incarnation]:
 
 
 def partition_state(row: PartitionRow, alive: dict[str, Incarnation], first_number: int = 0) -> PartitionState:
-    """Return the state for a row. `alive` has the incarnations of all nodes that are not fenced, by name."""
+    """Convert a partition's table row to a `PartitionState`. `alive` has the nodes that are not fenced, by name."""
     assigned = tuple(alive[name] for name in row.assigned if name in alive)
     leader = next((member for member in row.in_sync if member.name == row.leader), None)
     needs_whole_target = len(row.removing) > len(row.adding) or (row.is_moving and len(row.target) <= 2)

@@ -2,14 +2,15 @@
 
 The request for each later page names the version that the key had at the first page. As long as the key has that
 version, any leader can answer from the collection itself. But the read of a key that changes often would never finish.
-So with the first page, the leader keeps the members of a range that has at most `limits.SNAPSHOT_MEMBERS_MAX`. That
-copies references only.
+With the first page, the leader therefore takes a *read snapshot* of the range, if that has at most
+`limits.SNAPSHOT_MEMBERS_MAX` members. The snapshot copies only references.
 
-A read snapshot is no part of the partition's state. If it is missing, and the key has changed, the client begins again.
+A read snapshot is not part of the partition's state. If it is missing, and the key has changed, the client begins
+again.
 
-Read snapshots do not count for `max_memory`, so that a full node serves them too. Instead, the node refuses a new one
-while the existing ones hold `KEPT_BYTES_MAX` that they do not share with the stored collections. Later writes can raise
-their memory above that limit, but at most by one copy of the data that was stored at that moment.
+Read snapshots do not count for `max_memory`, so that a full node serves them too. Instead, the node refuses a new
+snapshot while the existing snapshots retain `KEPT_BYTES_MAX` that they do not share with the stored collections. Later
+writes can raise their memory above that limit, but at most by one copy of the data that was stored at that moment.
 """
 
 from dataclasses import dataclass
@@ -33,21 +34,24 @@ KEPT_S: Final = 10.0
 
 KEPT_MAX = 1_024
 KEPT_BYTES_MAX = 256 * 1024 * 1024
-"""A node keeps no further snapshot at this number, or these bytes. Members count when their key has changed."""
+"""The limits for the number and the memory of a node's read snapshots.
+
+The members of a snapshot count only once their key has changed, because until then the collection shares them.
+"""
 
 _REFERENCE_BYTES: Final = 8
 _OBJECT_BYTES: Final = 41
-_KEPT_PER_STEP: Final = 8  # members that are kept in the time in which a scan examines a key
+_KEPT_PER_STEP: Final = 8  # copying this many members takes as long as one step of a scan
 
 _TOO_MANY: Final = Refused(Refusal.OVERLOADED, "too many long reads of collections are in progress on this node")
 
 _Name: TypeAlias = tuple[bytes, int, Command, int]
-"""Key, kind, range and version."""
+"""Identifies a read snapshot: (key, kind of collection, range, version of the key)."""
 
 
 @dataclass
 class _ReadSnapshot:
-    """The members of a range. All clients that read it with the same version share them."""
+    """A copy of the members in one range of a collection. Clients that read the same version share the copy."""
 
     keys: Keys
     sort_keys: list[bytes]
@@ -56,7 +60,7 @@ class _ReadSnapshot:
     reader_count: int = 0
 
     def size_bytes(self, name: _Name) -> int:
-        """Return the most memory that only this read snapshot holds."""
+        """Estimate the maximum memory that dropping this read snapshot would free."""
         key, _, _, version = name
         count = len(self.sort_keys) + len(self.values)
         is_shared = version_of(self.keys.records.get(key, b"")) == version
@@ -64,7 +68,7 @@ class _ReadSnapshot:
 
 
 class ReadSnapshots:
-    """The read snapshots that clients are reading. `steps` adds up the work of keeping them, in the unit of scans."""
+    """Stores the read snapshots of a node. `steps` counts the work of creating them, in the steps of `Scanner`."""
 
     def __init__(self) -> None:
         self.steps = 0
@@ -72,7 +76,7 @@ class ReadSnapshots:
         self._snapshots: dict[_Name, _ReadSnapshot] = {}
 
     def read(self, keys: Keys, command: Command, now_s: float) -> object:
-        """Return the result of a READ_RANGE."""
+        """Return one page of a READ_RANGE, or None if the key has changed and the client has to begin again."""
         _, key, kind, member_range, version, offset = command
         name = key, kind, member_range, version
         if offset and name in self._snapshots:
@@ -91,7 +95,7 @@ class ReadSnapshots:
         return current, total, *page
 
     def _keep(self, keys: Keys, command: Command, version: int, now_s: float) -> bool:
-        """Add a reader to a read snapshot. Return False if there is no room for it."""
+        """Count one more reader of a read snapshot, which is created if necessary. Return False if there is no room."""
         _, key, kind, member_range, _, _ = command
         name = key, kind, member_range, version
         if name not in self._snapshots:
@@ -123,14 +127,14 @@ class ReadSnapshots:
         return name[-1], total, *page
 
     def drop_one_idle(self, now_s: float) -> None:
-        """Drop a read snapshot whose readers have stopped. Only one, because that may free all its members."""
+        """Drop one read snapshot that was not read for `KEPT_S`. Freeing several at once could take too long."""
         for name, _ in self.timers.take_due(now_s):
             del self._snapshots[name]
             return
 
 
 class RangeReads(Component):
-    """The reads of ranges on one incarnation."""
+    """Executes READ_RANGE, which reads a range of a collection page by page, and drops unused read snapshots."""
 
     def __init__(self, leadership: Leadership, scanner: Scanner, eviction: Eviction) -> None:
         super().__init__(leadership)
@@ -145,7 +149,8 @@ class RangeReads(Component):
             self._eviction.on_read(replica.partition, command)
         steps_before = self._kept.steps
         result = self._kept.read(replica.engine.keys, command, self.leadership.now.seconds)
-        self._scanner.may_examine(self._kept.steps - steps_before)  # the next scans of this turn wait for it
+        # This work counts against the turn's budget for scans.
+        self._scanner.may_examine(self._kept.steps - steps_before)
         self.leadership.replies.add_read(caller.peer, number, READ_RANGE, result)
 
     def next_deadline(self) -> float:

@@ -1,6 +1,6 @@
 """The leader's side of write sessions, which deduplicate retried writes: it assigns their ids, and closes them.
 
-A session is closed when its client asks, or after ten minutes without an entry.
+A session is closed when its client asks, or after ten minutes without a write.
 
 CLOSE_SESSION names the session's highest operation number, and does nothing if the session was used since. Clients
 retry an operation for at most one minute, so differences between the clocks of two leaders do no harm.
@@ -28,7 +28,10 @@ CHECK_INTERVAL_MS: Final = 10_000
 
 
 class SessionKeeper(Component):
-    """Completes OPEN_SESSION, and proposes CLOSE_SESSION. The search for idle sessions asks for no turn of its own."""
+    """Gives new write sessions their ids, and closes sessions that are idle or that their client has ended.
+
+    The search for idle sessions sets no timer, and runs when the node is awake anyway.
+    """
 
     def __init__(self, leadership: Leadership, rng: "Random") -> None:
         super().__init__(leadership)
@@ -40,12 +43,12 @@ class SessionKeeper(Component):
         self._check_at_ms = 0
 
     def prepare(self, write: Write) -> bool:
-        """Add the id of the session. The leader draws it, because all replicas must get the same one."""
+        """Add a random session id to an OPEN_SESSION. The leader chooses it, because all replicas need the same id."""
         write.command = OPEN_SESSION, self._rng.getrandbits(62) or 1
         return True
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
-        """Propose to close the session of an END_SESSION. If that is not possible now, it is closed as an idle one."""
+        """Handle END_SESSION by proposing CLOSE_SESSION. If that is not possible now, the session later times out."""
         number, partition, _, _, _, command = operation
         _, session = command
         reply_cache = replica.engine.sessions.write_sessions.get(session)
@@ -54,7 +57,7 @@ class SessionKeeper(Component):
         self.leadership.reply(caller, number, None)
 
     def _may_close(self, partition: int) -> bool:
-        """Return whether a close can commit soon. If not, each check would log the same ones again."""
+        """Return whether a CLOSE_SESSION could commit soon. If not, each search would log the same commands again."""
         leadership = self.leadership
         return partition in leadership.served and leadership.is_writable(partition) and not leadership.is_congested
 

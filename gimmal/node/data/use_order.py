@@ -2,10 +2,10 @@
 
 No step may take long, also with millions of keys:
 
-- One `OrderedDict` of a million keys takes a quarter of a second to grow. So the keys are spread over several tables,
-  and each use has a number by which the tables are merged.
-- A new leader does not list the keys of a partition. They all count as used when it began to lead. Only when they are
-  the next to be evicted, it sorts them by their last writes, over several turns.
+- One `OrderedDict` of a million keys takes a quarter of a second to grow. The keys are therefore spread over several
+  tables, and each use has a number that orders the keys across the tables.
+- A new leader does not list the keys of a partition. They all count as used when it began to lead. The leader sorts
+  them by their last writes only when they are next to be evicted, and spreads that over several turns.
 """
 
 import heapq
@@ -26,9 +26,12 @@ NO_KEY: Final = b""
 
 
 class UseOrder:
-    """The cache keys of the partitions in `led`, and some of partitions that have left it.
+    """The cache keys of the partitions in `led`, ordered by their last use.
 
-    A *use* is one integer: a number that increases, times `PARTITIONS_MAX`, plus the partition.
+    Keys of partitions that the node no longer leads stay in the order until `take` reaches them.
+
+    Each *use* of a key is stored as one integer, `counter * PARTITIONS_MAX + partition`, so that a later use is larger
+    and also names the partition.
     """
 
     def __init__(self, led: Mapping[int, Keys], limits: MemoryLimits) -> None:
@@ -36,13 +39,14 @@ class UseOrder:
         self._led = led
         self._next_use = 0
         self._tables: list[OrderedDict[bytes, int]] = [OrderedDict() for _ in range(_TABLES)]  # the oldest use first
-        # A heap with an item for each table: a use that is not above the first one of the table, and its position.
+        # A heap of (lower bound for the oldest use in a table, index of the table), with one item for each table.
         self._firsts: list[tuple[int, int]] = [(0, position) for position in range(_TABLES)]
-        # By partition, the oldest first: the use at which it began to be led, and its keys of that time or later.
+        # The keys that each partition had when this node became its leader, in the order in which that happened: (the
+        # use that all these keys count as, an iterator over the keys).
         self._inherited: dict[int, tuple[int, Iterator[bytes]]] = {}
 
     def on_led(self, partition: int) -> None:
-        """Count all keys of a partition as used now."""
+        """Count all cache keys of a partition as used now, because this node has become its leader."""
         self.on_not_led(partition)
         keys = self._led[partition]
         candidates: Mapping[bytes, object] = keys.records if self._limits.policy == "lru" else keys.cache
@@ -50,11 +54,14 @@ class UseOrder:
             self._inherited[partition] = self._new_use(partition), _by_last_write(keys, candidates)
 
     def on_not_led(self, partition: int) -> None:
-        """Forget the keys that were not used under this leader. `take` drops the others."""
+        """Forget the inherited keys of a partition that this node no longer leads.
+
+        `take` later removes its other keys.
+        """
         self._inherited.pop(partition, None)
 
     def on_used(self, partition: int, keys: Iterable[bytes]) -> None:
-        """Make the keys that are cache the most recently used ones, and forget the others."""
+        """Mark keys as the most recently used. Keys that are deleted or are not cache are removed from the order."""
         state = self._led[partition]
         for key in keys:
             table = self._tables[crc32(key) % _TABLES]
@@ -70,10 +77,10 @@ class UseOrder:
         return use
 
     def take(self) -> tuple[int, bytes] | None:
-        """Remove and return the least recently used (partition, key); None if there is none.
+        """Remove and return the least recently used (partition, key), or return None if there are no keys.
 
-        The key may have been deleted, or its partition may have another leader. It is `NO_KEY` after a step of work
-        that has found none.
+        The key may have been deleted meanwhile, or its partition may have another leader. The key is `NO_KEY` if this
+        call has done a step of work without finding a key, and the caller should call again.
         """
         first_use, table = self._first_table()
         for partition, (use, keys) in self._inherited.items():
@@ -91,7 +98,7 @@ class UseOrder:
         return first_use % PARTITIONS_MAX, key
 
     def _first_table(self) -> tuple[int, OrderedDict[bytes, int]]:
-        """Return the oldest use, and its table. If all tables are empty, return the next use."""
+        """Return the oldest use in any table, and that table. If all are empty, return a use later than all others."""
         while True:
             least_use, position = self._firsts[0]
             table = self._tables[position]
@@ -102,13 +109,17 @@ class UseOrder:
 
 
 def _by_last_write(keys: Keys, candidates: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield keys of a partition in the order of their versions. Before, yield `NO_KEY` for each that is sorted."""
+    """Yield the `candidates` in the order of their last writes, the oldest first.
+
+    The sorting is spread over many calls: the generator first yields `NO_KEY` once for each candidate, so that the
+    caller can count the work and pause.
+    """
     names = list(candidates)
     runs: list[Any] = []
     for first in range(0, len(names), SORTED_AT_ONCE):
         present = [name for name in names[first : first + SORTED_AT_ONCE] if name in keys.records]
         run = sorted([(version_of(keys.records[name]), name) for name in present])
-        # An object for each key would have to be freed in one step if the leadership ends.
+        # An array, because a tuple for each key would have to be freed in one step if the leadership ends.
         runs.append(zip(array("Q", [version for version, _ in run]), [name for _, name in run], strict=True))
         for _ in range(min(SORTED_AT_ONCE, len(names) - first)):
             yield NO_KEY

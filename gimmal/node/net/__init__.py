@@ -1,1 +1,4 @@
-"""The sockets of a node: connections, their limits, authentication and authorization."""
+"""The sockets of a node: connections, their limits, authentication and authorization.
+
+`docs/explanation/decisions.md#the-network` gives the reasons for their design.
+"""

@@ -1,1 +1,4 @@
-"""The leader's side of message queues: dispatch to consumers, leases, lost consumers and schedules. No I/O."""
+"""The leader's side of message queues: dispatch to consumers, leases, lost consumers and schedules. No I/O.
+
+`docs/explanation/decisions.md#queues-and-jobs` gives the reasons for their design.
+"""
