@@ -10,13 +10,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 import zmq
 
 from gimmal.client.net.sockets import NodeSockets, Socket
 from gimmal.client.options import KeySource, find_key
 from gimmal.errors import NoRoute, OperationTimeout, PermissionDenied, RemoteProtocolError
+from gimmal.timing.backoff import QUICK_RETRY_S
 from gimmal.types import Command, NodeStatus
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
@@ -37,9 +38,6 @@ from gimmal.wire.messages import (
     Message,
     Status,
 )
-
-_RETRY_AFTER_S: Final = 0.02
-
 
 ReplicaDigests: TypeAlias = dict[int, tuple[int, bytes]]
 """The log position and the digest of each replica of a node, by partition."""
@@ -98,7 +96,7 @@ def ask_digests(
         elif message.upcoming >= 0:  # the node has too many digest requests
             if time.monotonic() > give_up_at:
                 raise NoRoute(f"digest request to {address}: the node was busy for {timeout:g} s; retry")
-            time.sleep(_RETRY_AFTER_S)
+            time.sleep(QUICK_RETRY_S)
         upcoming = message.upcoming
     return found
 

@@ -24,6 +24,7 @@ from gimmal.client.net.direct_reads import DirectReads
 from gimmal.errors import GimmalError, OperationTimeout, OutOfDisk, OutOfMemory, PermissionDenied, QueueFull
 from gimmal.system.children import inherited_socket
 from gimmal.system.signals import ignore_ctrl_break
+from gimmal.timing.backoff import QUICK_RETRY_S
 
 Order: TypeAlias = Literal["start", "sample", "stop", "finish"]
 
@@ -32,7 +33,6 @@ _CHECK_S: Final = 30.0
 _REMOVE_S: Final = 10.0
 _REMOVING_MAX: Final = 64
 """Callers that remove their data at a time. Each deletes all its keys at once, so thousands would overload nodes."""
-_PAUSE_AFTER_ERROR_S: Final = 0.05
 _SLEEP_MAX_S: Final = 0.5  # at a low rate, a caller still notices the end soon
 _FULL: Final = (OutOfMemory, OutOfDisk, QueueFull)  # receiving makes room
 _NOT_ARRIVED: Final = "messages have not arrived"
@@ -83,7 +83,7 @@ class Callers:
     async def _call_at_once(self, caller: Caller) -> None:
         while (now := perf_counter()) < self._stopped_at:
             if not await self._call(caller, now, now):
-                await asyncio.sleep(_PAUSE_AFTER_ERROR_S)
+                await asyncio.sleep(QUICK_RETRY_S)
 
     async def _call_on_schedule(self, caller: Caller, planned_at: float, period_s: float) -> None:
         """Keep the schedule after a stall, so that each call that was due meanwhile counts its wait as latency."""
@@ -169,7 +169,7 @@ async def _insist(step: Callable[[], Awaitable[bool | None]], has_patience: Call
             problem = f"{type(error).__name__}: {error}"
         if not problem or not has_patience():
             return problem
-        await asyncio.sleep(_PAUSE_AFTER_ERROR_S)
+        await asyncio.sleep(QUICK_RETRY_S)
 
 
 class _TimedSelector(selectors.DefaultSelector):

@@ -8,6 +8,7 @@ from functools import wraps
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from gimmal.errors import CLUSTER_ERRORS
+from gimmal.timing.backoff import SLOW_RETRY_S
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -16,7 +17,6 @@ logger = logging.getLogger("gimmal.contrib")
 
 RESULT_RETRY_S: Final = 60.0
 """How long a worker retries to store a result. Afterwards it gives up, and the task is redelivered."""
-_RETRY_AFTER_S: Final = 1.0
 _WARN_EVERY_S: Final = 60.0
 
 
@@ -24,7 +24,7 @@ def result_pauses() -> Iterator[float]:
     """Yield the seconds to pause after each failed attempt to store a result, until `RESULT_RETRY_S` have passed."""
     give_up_at = time.monotonic() + RESULT_RETRY_S
     while time.monotonic() < give_up_at:
-        yield _RETRY_AFTER_S
+        yield SLOW_RETRY_S
 
 
 class _IgnoredErrors:

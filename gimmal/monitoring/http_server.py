@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, TypeAlias
 from gimmal.errors import ConfigError
 from gimmal.system.endpoints import listen_on
 from gimmal.system.readers import readers_of
+from gimmal.timing.backoff import STANDARD_RETRY_S
 
 logger = logging.getLogger("gimmal.node")
 
@@ -27,7 +28,6 @@ CONNECTION_S: Final = 15.0
 HEAD_BYTES_MAX: Final = 16_384
 HEADERS_MAX: Final = 100  # one turn of a node may have to parse those of all connections
 BODY_BYTES_MAX: Final = 4_096
-_ACCEPT_AGAIN_S: Final = 0.1
 
 _REQUEST_LINE: Final = re.compile(r"([A-Z]+) (/[!-~]*) HTTP/1\.[01]")
 _HEADERS: Final = (
@@ -92,7 +92,7 @@ async def serve(listener: socket.socket, handler: Handler) -> None:
             try:
                 connection, _ = listener.accept()
             except OSError:  # the process has no descriptor left, or the peer has aborted
-                await asyncio.sleep(_ACCEPT_AGAIN_S)
+                await asyncio.sleep(STANDARD_RETRY_S)
                 continue
             connection.settimeout(0)
             if len(tasks) >= CONNECTIONS_MAX:

@@ -40,6 +40,7 @@ from gimmal.system.children import inherited_file, inherited_socket
 from gimmal.system.files import use_utf8_output
 from gimmal.system.signals import call_after_fork, ignore_ctrl_break, terminate_self
 from gimmal.system.stderr import Relay, take_over
+from gimmal.timing.backoff import SLOW_RETRY_S
 from gimmal.worker import django
 from gimmal.worker.app import App, select_jobs
 from gimmal.worker.attempt import Attempt
@@ -53,7 +54,6 @@ from gimmal.worker.supervisor import EXIT_WITHIN_S, POLL_S, STARTED, STOPPING, O
 
 T = TypeVar("T")
 
-_RETRY_EVERY_S: Final = 2.0
 _DECLARE_EVERY_S: Final = 10.0  # settings count as abandoned after twice this time
 _BLOCKED_WARNING_S: Final = 5.0
 _ISOLATED_MAX_S: Final = 5.0
@@ -185,7 +185,7 @@ class _Process:
                 raise
             except (Unavailable, OperationTimeout) as error:
                 logger.warning("waiting for the store: %s", error)
-                await asyncio.sleep(_RETRY_EVERY_S)
+                await asyncio.sleep(SLOW_RETRY_S)
         return None
 
     async def _connect(self) -> None:
@@ -222,7 +222,7 @@ class _Process:
                 return await asyncio.wrap_future(loop.submit(self._retry(partial(self._start_consumer, job, loop))))
             except (OutOfMemory, OutOfDisk) as error:
                 logger.warning("job %s not started, retrying: %s", job.name, error)
-                await asyncio.sleep(_RETRY_EVERY_S)
+                await asyncio.sleep(SLOW_RETRY_S)
 
     async def _renew_settings(self, job: Definition) -> None:
         with suppress(GimmalError):  # the consumers log an outage

@@ -30,6 +30,7 @@ EXIT_WITHIN_S: Final = 10.0
 """How long a process may take to exit, after it has stopped waiting for its jobs."""
 
 _PAUSE_MAX_S: Final = 5.0
+"""Longer than the usual pauses, because each attempt starts a process that imports the application."""
 _FAILED_STARTS_MAX: Final = 5  # for each process; an exit then shows the problem to systemd or Kubernetes
 _STABLE_AFTER_S: Final = 30.0
 _SAME_SIGNAL_WITHIN_S: Final = 0.5  # a wrapper such as `timeout` sends its signal to the process and to its group

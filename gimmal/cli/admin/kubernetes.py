@@ -18,9 +18,9 @@ from gimmal.errors import ConfigError, GimmalError, InvalidArgument
 from gimmal.security.access import Access
 from gimmal.security.key_files import client_key_text, cluster_key_text, parse_cluster_key
 from gimmal.security.key_pairs import ClientKey, ClusterKey
+from gimmal.timing.backoff import SLOW_RETRY_S
 
 _KUBECTL_TIMEOUT_S: Final = 60.0
-_RETRY_AFTER_S: Final = 1.0
 _SECRET_NAME: Final = re.compile(r"[a-z0-9]+((-+|\.)[a-z0-9]+)*")
 
 
@@ -106,7 +106,7 @@ class Release:
                         f"{pod} has not loaded its Secret within {self.wait_s:g} s: {problem}. "
                         "Repair or delete the pod, and push again"
                     )
-                time.sleep(_RETRY_AFTER_S)
+                time.sleep(SLOW_RETRY_S)
         return pods
 
     def _refresh(self, pod: str, status: Mapping[str, str]) -> str:

@@ -11,9 +11,9 @@ from gimmal.cli.admin.report import ClusterReport, NodeReport, fetch_report, is_
 from gimmal.cli.app import DEFAULT_SEEDS, Json, Seeds, Timeout, app
 from gimmal.errors import InvalidArgument, NoRoute, OperationTimeout
 from gimmal.monitoring.readiness import is_serving, risk_of_stopping
+from gimmal.timing.backoff import SLOW_RETRY_S
 
 _TIMEOUT_S: Final = 2.0
-_RETRY_AFTER_S: Final = 1.0
 
 
 @app.command()
@@ -50,7 +50,7 @@ def preflight(
         if not found or time.monotonic() >= give_up_at:
             text = f"the change must not begin: {'; '.join(found)}" if found else "the change may begin"
             return print_result(text, is_done=not found, as_json=as_json, safe=not found, obstacles=found)
-        time.sleep(_RETRY_AFTER_S)
+        time.sleep(SLOW_RETRY_S)
 
 
 def obstacles(report: ClusterReport, keep: Collection[str], *, only_removals: bool = False) -> list[str]:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from gimmal.client.core.calls import Call
 from gimmal.errors import GimmalError
-from gimmal.timing.backoff import backoff_s
+from gimmal.timing.backoff import QUICK_RETRY_S, backoff_s
 
 if TYPE_CHECKING:
     from random import Random
@@ -27,7 +27,6 @@ _JITTER_S: Final = 0.05
 _REPLY_TIMEOUT_S: Final = 0.3
 _REPLY_TIMEOUT_LEARNT_MAX_S: Final = 2.0
 _REPLY_TIMEOUT_MAX_S: Final = 10.0
-_PAUSE_FIRST_S: Final = 0.05
 _PAUSE_MAX_S: Final = 0.5
 _DISTRUST_FIRST_S: Final = 0.3
 _DISTRUST_MAX_S: Final = 30.0
@@ -186,7 +185,7 @@ class TableRefresh:
             self._asked, self._request_at = _NONE, math.inf
         elif address == self._asked:
             self._useless_count += 1
-            self._pause_until = now + backoff_s(self._useless_count, _PAUSE_FIRST_S, _PAUSE_MAX_S, self._rng)
+            self._pause_until = now + backoff_s(self._useless_count, QUICK_RETRY_S, _PAUSE_MAX_S, self._rng)
             self._asked, self._request_at = _NONE, math.inf if version else self._pause_until
         self._set_time()
         return asked_at
@@ -201,7 +200,7 @@ class TableRefresh:
             self._invalid_count += 1
             self._request_at = now
             if self._invalid_count > 1:
-                self._request_at += backoff_s(self._invalid_count, _PAUSE_FIRST_S, _DISTRUST_MAX_S, self._rng)
+                self._request_at += backoff_s(self._invalid_count, QUICK_RETRY_S, _DISTRUST_MAX_S, self._rng)
             self._set_time()
 
     def retain(self, addresses: Collection[str]) -> None:

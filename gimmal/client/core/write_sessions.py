@@ -18,7 +18,7 @@ from collections.abc import Container, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from gimmal.errors import GimmalError
-from gimmal.timing.backoff import backoff_s
+from gimmal.timing.backoff import STANDARD_BACKOFF, backoff_s
 from gimmal.types import LowWatermark
 from gimmal.wire import limits
 
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
 
 _LATE_AFTER_S: Final = 1.0
 _LATE_AFTER_MAX_S: Final = 2.0
-_PAUSE_FIRST_S: Final = 0.02
-_PAUSE_MAX_S: Final = 1.0
 _OPENINGS_FROM: Final = 2**62
 """Operations that open sessions have numbers from here on. The numbers of calls never reach it."""
 
@@ -210,7 +208,7 @@ class WriteSessions:
     def on_opening_refused(self, session: WriteSession, kind: type[GimmalError], text: str, now: float) -> None:
         """Schedule the next attempt after a refusal."""
         session.refusal, session.is_opening_sent = (kind, text), False
-        self._schedule(session, now + backoff_s(session.attempts, _PAUSE_FIRST_S, _PAUSE_MAX_S, self._rng))
+        self._schedule(session, now + STANDARD_BACKOFF.pause_s(session.attempts, self._rng))
 
     def _schedule(self, session: WriteSession, at: float) -> None:
         session.attempts += 1

@@ -23,6 +23,7 @@ from gimmal.errors import RemoteProtocolError
 from gimmal.security import tls
 from gimmal.system.endpoints import Endpoint
 from gimmal.system.waiting import poll_of
+from gimmal.timing.backoff import SLOW_RETRY_S
 from gimmal.version import not_enabled
 from gimmal.wire.codec import unpack_tree
 from gimmal.wire.direct_reads import (
@@ -46,7 +47,6 @@ _TIMEOUT_MIN_S: Final = 0.25
 """A call with less time is not read directly: after a wait in vain, too little would be left for the ordinary call."""
 
 _CONNECTS_WITHIN_S: Final = 2.0
-_PAUSE_S: Final = 1.0
 _PAUSE_MAX_S: Final = 60.0
 _PROVEN_AFTER_READS: Final = 1_000
 """So many direct reads save about as much time as one wait in vain costs. Only then does the pause begin anew."""
@@ -67,7 +67,7 @@ class Port:
         self.asks_at = -math.inf  # the earliest time to fetch a ticket
         self.awaits_ticket = False
         self.replies = 0  # since the last pause began
-        self._pause_s = _PAUSE_S  # the length of the next pause
+        self._pause_s = SLOW_RETRY_S  # the length of the next pause
         self._paused_until = -math.inf
 
     def connect(self, client_port: Endpoint, ticket: Ticket, *, has_keys: bool) -> None:
@@ -88,7 +88,7 @@ class Port:
         """Record that an attempt to connect or a read has failed, and begin a pause before the next attempt."""
         now = time.monotonic()
         if now >= self._paused_until:  # the reads of several threads fail together, and count once
-            pause_s = _PAUSE_S if self.replies >= _PROVEN_AFTER_READS else self._pause_s
+            pause_s = SLOW_RETRY_S if self.replies >= _PROVEN_AFTER_READS else self._pause_s
             self.replies, self._paused_until, self._pause_s = 0, now + pause_s, min(2 * pause_s, _PAUSE_MAX_S)
         self.problem, self.asks_at = problem, self._paused_until
 
@@ -231,7 +231,7 @@ class DirectReads:
 
     def _ask(self, address: str, port: Port, now: float) -> None:
         if now >= port.asks_at:
-            port.misses, port.asks_at, port.awaits_ticket = 0, now + _PAUSE_S, True
+            port.misses, port.asks_at, port.awaits_ticket = 0, now + SLOW_RETRY_S, True
             self.wanted.append(address)
 
     def on_ticket(self, address: str, endpoint: Endpoint | None, ticket: Ticket) -> None:

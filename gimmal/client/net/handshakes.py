@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
+from gimmal.timing.backoff import SLOW_RETRY_S
 from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
 
 RETRY_AFTER_S: Final = 2.0
 """The pause after a refusal, and the least one between two examinations of an address."""
-_SEARCH_PAUSE_MIN_S: Final = 1.0
 
 
 class Event(Enum):
@@ -98,7 +98,7 @@ class Handshakes:
             if now >= (max(outage.searches_from, outage.replaces_at) if outage.is_under_way else outage.searches_from)
         }
         for outage in due.values():
-            outage.searches_from = now + min(max(_SEARCH_PAUSE_MIN_S, now - outage.began_at), HANDSHAKE_TIMEOUT_S)
+            outage.searches_from = now + min(max(SLOW_RETRY_S, now - outage.began_at), HANDSHAKE_TIMEOUT_S)
         return list(due)
 
 

@@ -23,13 +23,13 @@ from gimmal.client.net.sockets import NodeSockets
 from gimmal.errors import NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.system.endpoints import NO_ADDRESS, look_up
+from gimmal.timing.backoff import STANDARD_RETRY_S
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import TO_CLIENTS, FetchTable, TableRows
 
 HANGS_AFTER_S = 3.0
 """A seed that is silent for so long may hang. This leaves time for another process within the default timeout."""
-_PAUSE_FIRST_S: Final = 0.2
 _PAUSE_MAX_S: Final = 5.0
 _PAUSE_GROWTH: Final = 0.15
 """Seconds that a pause gains for each second of the search, so that clients do not keep starting nodes busy."""
@@ -47,7 +47,7 @@ class SeedSearch:
         self._key = key
         self._on_table = on_table
         self._began_at = now
-        self._next_at = now + _PAUSE_FIRST_S
+        self._next_at = now + STANDARD_RETRY_S
         self._attempts: Counter[str] = Counter()
         self._first_choice = SystemRandom().getrandbits(16)  # clients begin with different addresses of a name
         self._is_running = self._is_stopped = False
@@ -60,7 +60,7 @@ class SeedSearch:
             return
         seed = min(due, key=self._attempts.__getitem__)
         self._attempts[seed] += 1
-        self._next_at = now + min(_PAUSE_FIRST_S + lasted_s * _PAUSE_GROWTH, _PAUSE_MAX_S)
+        self._next_at = now + min(STANDARD_RETRY_S + lasted_s * _PAUSE_GROWTH, _PAUSE_MAX_S)
         timeout = min(max(lasted_s, HANGS_AFTER_S), limits.HANDSHAKE_TIMEOUT_S)
         self._is_running = True
         if not start_without_waiting(partial(self._attempt, seed, timeout)):

@@ -37,6 +37,7 @@ from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey
 from gimmal.system.calls import descriptor_limit
 from gimmal.system.endpoints import Endpoint, lookup_pause_s, numeric
+from gimmal.timing.backoff import STANDARD_RETRY_S
 from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
 
 Socket: TypeAlias = "zmq.Socket[bytes]"
@@ -52,7 +53,6 @@ _OPTIONS: Final = {
 _SOCKETS_MAX: Final = 16_384
 _CONTEXT_DESCRIPTORS: Final = 8
 _CHECK_EVERY_S: Final = 0.005
-_SEARCH_PAUSE_S: Final = (0.2, 0.4)
 
 
 def check_descriptors(count: int, purpose: str) -> None:
@@ -403,7 +403,7 @@ def _search(
         if sockets is None or sockets.end_search(address, found, reasons.get(None, "")):
             return
         del sockets
-        time.sleep(SystemRandom().uniform(*_SEARCH_PAUSE_S))  # many clients shall not come at once
+        time.sleep(STANDARD_RETRY_S * SystemRandom().uniform(1, 2))  # jitter, so that clients do not retry together
 
 
 def _find_key(endpoint: Endpoint, kind: int, key: ClientKey) -> Found | None:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from gimmal.cluster.lease import ANSWERED_WITHIN_S, Lease
 from gimmal.cluster.meta.commands import Outcome, Result
+from gimmal.timing.backoff import SLOW_RETRY_S
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import BLANK, Heartbeat, HeartbeatReply, MetaReply, MetaRequest, PeerMessage, ToPeer
 
@@ -30,7 +31,6 @@ HEARTBEAT_EVERY_S: Final = 0.25
 _REPORT_EVERY_S: Final = 1.0
 _LOST_AFTER_S: Final = 1.2
 _REPEAT_AFTER_S: Final = 0.4
-_REFUSED_PAUSE_S: Final = 1.0
 _FOLLOW_AFTER_S: Final = 0.02  # limits the rate if two nodes name each other as leader
 _UNDECIDED: Final = (Outcome.NOT_LEADER, Outcome.UNDECIDED)
 
@@ -160,7 +160,7 @@ class MetaClient:
         if message.outcome == Outcome.DONE or not request.persists:
             del self._request_by_number[message.number]
         else:
-            request.send_at = now + self._rng.uniform(_REFUSED_PAUSE_S / 2, _REFUSED_PAUSE_S)
+            request.send_at = now + self._rng.uniform(SLOW_RETRY_S / 2, SLOW_RETRY_S)
         return [completed]
 
     def _on_heartbeat_reply(self, message: HeartbeatReply, source: str, now: float) -> None:

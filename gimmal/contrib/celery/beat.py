@@ -21,11 +21,11 @@ import gimmal
 from gimmal.contrib.celery import deduplication
 from gimmal.contrib.prefetch import TRANSIENT_ERRORS
 from gimmal.errors import GimmalError, StaleLease
+from gimmal.timing.backoff import SLOW_RETRY_S
 
 logger = logging.getLogger(__name__)
 
 _LEASE_S: Final = 10.0
-_RETRY_AFTER_S: Final = 1.0
 
 
 class Scheduler(beat.Scheduler):
@@ -50,7 +50,7 @@ class Scheduler(beat.Scheduler):
         try:
             if self._is_active:
                 self._lock.extend()
-            elif self._lock.acquire(timeout=_RETRY_AFTER_S):
+            elif self._lock.acquire(timeout=SLOW_RETRY_S):
                 self._is_active = True  # first, so that the lock is released after an error
                 self._take_over()
             else:
@@ -59,7 +59,7 @@ class Scheduler(beat.Scheduler):
         except (StaleLease, *TRANSIENT_ERRORS) as error:
             logger.warning("beat: waiting for the lock again: %s", error)
             self._release()
-            return _RETRY_AFTER_S
+            return SLOW_RETRY_S
 
     def _take_over(self) -> None:
         """Continue after the stored runs. A new entry counts from now, in all processes."""

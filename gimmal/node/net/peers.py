@@ -48,7 +48,7 @@ from gimmal.system.endpoints import (
     lookup_pause_s,
     numeric,
 )
-from gimmal.timing.backoff import backoff_s
+from gimmal.timing.backoff import QUICK_RETRY_S, STANDARD_RETRY_S, backoff_s
 from gimmal.wire import limits
 from gimmal.wire.codec import UnsupportedVersion, is_error_of_other_version
 from gimmal.wire.messages import KINDS
@@ -143,8 +143,6 @@ WAITING_BYTES_MAX: Final = 32 * 1024 * 1024
 _BULK_KINDS: Final = frozenset(bytes([number]) for number, kind in KINDS.items() if kind.message_class in BULK)
 _SOCKETS_PER_LINK: Final = 3  # its own, and both ends of its monitor
 _OTHER_SOCKETS: Final = 64
-_OUTAGE_MIN_S: Final = 0.05
-_OUTAGE_MAX_S: Final = 0.2
 _REFUSAL_EVERY_S: Final = 0.25
 _SWEEP_EVERY_S: Final = 60.0
 _CONNECT_TIMEOUT_MS: Final = 2_000
@@ -438,7 +436,7 @@ class PeerLinks:
         self._close_link(peer)
         peer.waiting_bytes, peer.is_connected = 0, False
         now_s = asyncio.get_running_loop().time()
-        peer.opens_at_s = now_s + backoff_s(peer.failures, _OUTAGE_MIN_S, _OUTAGE_MAX_S, self._rng)
+        peer.opens_at_s = now_s + backoff_s(peer.failures, QUICK_RETRY_S, STANDARD_RETRY_S, self._rng)
         peer.failures += 1
 
     def _forget(self, peer: Peer) -> None:

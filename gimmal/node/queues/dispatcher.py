@@ -61,6 +61,7 @@ from gimmal.store.queues.declaring import COLLECT_DEATHS
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.replay import TRIM, TRIM_DEDUP_IDS
 from gimmal.store.queues.shard import Shard
+from gimmal.timing.backoff import STANDARD_RETRY_S
 from gimmal.timing.pace import ENTRY_ITEMS
 from gimmal.types import Command, Operation
 from gimmal.wire import limits
@@ -68,7 +69,6 @@ from gimmal.wire.component_messages import ConsumersLastSeen
 from gimmal.wire.messages import Refusal
 from gimmal.wire.peer_messages import BLANK, PeerMessage
 
-_RETRY_AFTER_S: Final = 0.2
 _DEFERRED_S: Final = 0.01
 _ITEMS_PER_LEASE: Final = 2  # the work of ending one
 _TOO_MANY_GRANTS: Final = "too many deliveries are in progress on this node; retry"
@@ -386,7 +386,7 @@ class QueueDispatcher(Component):
         return self._admit(group_ref.partition, min(self._shard_of(group_ref).backlog(group), limits.REPLAYED_MAX))
 
     def _stall(self, group_ref: GroupRef) -> None:
-        self._retry_stalled_at_s = min(self._retry_stalled_at_s, self._now_s + _RETRY_AFTER_S)
+        self._retry_stalled_at_s = min(self._retry_stalled_at_s, self._now_s + STANDARD_RETRY_S)
         self._stalled[group_ref] = None
 
     def _ready_count(self, group: Group) -> int:
@@ -639,7 +639,7 @@ class QueueDispatcher(Component):
                 self.leadership.propose(partition, command)
                 self._lease_pace.on_proposed(partition, ENTRY_ITEMS + _ITEMS_PER_LEASE * len(deliveries))
             else:
-                self._leases.postpone(command, partition, self._now_s + _RETRY_AFTER_S)
+                self._leases.postpone(command, partition, self._now_s + STANDARD_RETRY_S)
 
     def _expire_consumers(self) -> None:
         lost = self.liveness.take_expired(self._now_s)
@@ -655,7 +655,7 @@ class QueueDispatcher(Component):
                         self._poison.on_losing(partition, shard, client)
                     self.leadership.propose(partition, (CONSUMER_LOST, shard, client, is_counted))
                 else:
-                    again_at_s = self._now_s + _RETRY_AFTER_S
+                    again_at_s = self._now_s + STANDARD_RETRY_S
                     self.liveness.postpone(client, partition, shard, again_at_s, is_counted=is_counted)
 
     def _take_due_groups(self) -> Iterable[GroupRef]:

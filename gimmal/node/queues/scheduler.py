@@ -25,6 +25,7 @@ from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import queue_of
 from gimmal.store.queues.message import Schedule
 from gimmal.store.queues.schedules import PLANNING, Fired, fire_command, without_message
+from gimmal.timing.backoff import QUICK_RETRY_S
 from gimmal.timing.recurrence import Recurrence
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -32,8 +33,8 @@ from gimmal.wire import limits
 _RULE_ITEMS: Final = 64
 """The work of a timer. Most rules take 0.05 ms, but one for each minute takes milliseconds where the clocks change."""
 
-_RETRY_AFTER_MS: Final = 50
 _RETRY_RULE_AFTER_MS: Final = 60_000
+"""Longer than the usual pauses, because a rule that cannot be evaluated stays so until an operator acts."""
 
 _KNOWN_AFTER_MS: Final = 60_000
 """For some time after a correction of the date, a leader with an older table may still plan by the old date."""
@@ -138,7 +139,7 @@ class Scheduler(Component):
             leadership.propose(partition, fire if self._has_room_for(partition, fire) else without_message(fire))
             self._pace.wait_for(partition)
         else:
-            self._timers.set(planned, date_ms + _RETRY_AFTER_MS)
+            self._timers.set(planned, date_ms + round(1000 * QUICK_RETRY_S))
 
     def _is_current(self, planned: _Planned) -> bool:
         schedule = self._find(planned.partition, planned.key, planned.name)

@@ -22,6 +22,7 @@ from gimmal.store.queues import Queues, commands as queue_commands
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.message import Delivery
 from gimmal.store.queues.shard import Shard
+from gimmal.timing.backoff import SLOW_RETRY_S
 from gimmal.types import Command, Instant, PlacedCommand
 from gimmal.wire import limits
 
@@ -146,8 +147,6 @@ class MessageLeases:
         self._ends.set_by(_Leases(group_ref, self._terms.get(group_ref.partition, 0), lease, numbers), at_s)
 
 
-_RETRY_AFTER_S: Final = 1.0
-
 _MARKS_PER_TTL: Final = 8
 _MARK_MS_MIN: Final = 1_000
 """A MARK_USED covers this part of the `idle_ttl`, or this time. So much later may a new leader delete the queue."""
@@ -216,7 +215,7 @@ class IdleQueues:
         use.ends_at_s, use.last_ms = now.seconds + shard.settings.idle_ttl_ms / 1000, now.unix_ms
         # The use may last, as that of a consumer that waits. So the queue is checked when its mark ends.
         marked_for_s = max(0, shard.used_until_ms - now.unix_ms) / 1000
-        mark_at_s = max(now.seconds + marked_for_s, use.marked_at_s + _RETRY_AFTER_S)
+        mark_at_s = max(now.seconds + marked_for_s, use.marked_at_s + SLOW_RETRY_S)
         self._checks.set_by((partition, key), min(use.ends_at_s, mark_at_s))
 
     def _is_in_use(self, partition: int, key: bytes, shard: Shard) -> bool:
@@ -242,11 +241,11 @@ class IdleQueues:
             if reserved_ms := _reserved_for_restore_ms(shard, now):
                 use.ends_at_s = max(use.ends_at_s, now.seconds + reserved_ms / 1000)
             if use.ends_at_s <= now.seconds:
-                self._checks.set(place, now.seconds + _RETRY_AFTER_S)
+                self._checks.set(place, now.seconds + SLOW_RETRY_S)
                 yield partition, (queue_commands.DELETE_IDLE, key, shard.last)
             elif use.last_ms >= shard.used_until_ms:
                 use.marked_at_s = now.seconds
-                self._checks.set(place, min(use.ends_at_s, now.seconds + _RETRY_AFTER_S))
+                self._checks.set(place, min(use.ends_at_s, now.seconds + SLOW_RETRY_S))
                 yield partition, (queue_commands.MARK_USED, key, _mark_ms(shard))
             else:
                 self._checks.set_by(place, use.ends_at_s)

@@ -10,8 +10,8 @@ from typing import Final
 
 from gimmal.node.core import NodeCore
 from gimmal.node.storage.files import DiskFull
-from gimmal.node.storage.flusher import RETRY_AFTER_S
 from gimmal.replication.disk_stream import DiskWrite
+from gimmal.timing.backoff import SLOW_RETRY_S
 from gimmal.types import Instant
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.host import Host
@@ -60,7 +60,7 @@ class LateWrites:
                 host.stored_log.write(core.control.cluster, write)
         except DiskFull:
             world.counts["writes_without_space"] += 1
-            world.plan_in(RETRY_AFTER_S, lambda: self._begin_sync(host, writes) if host.core is core else None)
+            world.plan_in(SLOW_RETRY_S, lambda: self._begin_sync(host, writes) if host.core is core else None)
             return
         world.counts["late_writes"] += len(writes)
         end_sync = partial(self._end_sync, host, takes_s)

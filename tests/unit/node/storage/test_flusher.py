@@ -133,7 +133,7 @@ class Files(LogFiles):
 
 def test_a_thread_creates_files_and_syncs_at_an_interval(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flusher, "SYNC_AFTER_S", 0.0)
-    monkeypatch.setattr(flusher, "RETRY_AFTER_S", 0.0)
+    monkeypatch.setattr(flusher, "SLOW_RETRY_S", 0.0)
     files, stored = Files(tmp_path), list[tuple[int, int]]()
     is_reported, sync = threading.Event(), files.sync
 
@@ -163,7 +163,7 @@ def test_a_thread_creates_files_and_syncs_at_an_interval(tmp_path: Path, monkeyp
 
 
 def test_writes_are_repeated_after_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flusher, "RETRY_AFTER_S", 0.0)
+    monkeypatch.setattr(flusher, "SLOW_RETRY_S", 0.0)
     monkeypatch.setattr(flusher, "SLOW_WRITE_S", 60.0)
     files = Files(tmp_path)
 
@@ -182,7 +182,7 @@ def test_writes_are_repeated_after_a_full_disk(tmp_path: Path, monkeypatch: pyte
 
 
 def test_the_creation_of_a_file_does_not_count_as_a_slow_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flusher, "RETRY_AFTER_S", 0.0)
+    monkeypatch.setattr(flusher, "SLOW_RETRY_S", 0.0)
     monkeypatch.setattr(flusher, "SLOW_WRITE_S", 0.0)
     files = Files(tmp_path)
 
@@ -204,7 +204,7 @@ def test_the_creation_of_a_file_does_not_count_as_a_slow_write(tmp_path: Path, m
 
 def test_an_error_in_the_thread_reaches_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(flusher, "SYNC_AFTER_S", 0.0)
-    monkeypatch.setattr(flusher, "RETRY_AFTER_S", 0.0)
+    monkeypatch.setattr(flusher, "SLOW_RETRY_S", 0.0)
     files = Files(tmp_path)
     files.fails = True
 
