@@ -3,11 +3,12 @@
 import contextlib
 import signal
 import time
+from itertools import count
 from typing import Any
 
 import pytest
 
-from gimmal.errors import ClientClosed, LocalProtocolError
+from gimmal.errors import ClientClosed, LocalProtocolError, OperationTimeout
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import wait_until
 
@@ -32,6 +33,31 @@ def test_a_signal_handler_that_uses_the_client_it_interrupted_gets_a_clear_error
             gimmal_cluster.resume(name)
         assert time.monotonic() - started_at_s < 15.0  # well before the deadline: it did not wait for itself
         assert db.set("key", 1)
+
+
+def test_frequent_signals_are_handled_during_a_call_and_do_not_put_off_its_timeout(
+    gimmal_cluster: LocalCluster,
+) -> None:
+    """A sampling profiler sends such signals. This one gives up after many of them, and thereby fails the test."""
+    signals = count()
+
+    def on_alarm(number: int, frame: object) -> None:
+        assert next(signals) < 2_000, "the call does not end"
+
+    with gimmal_cluster.connect() as db:
+        name = gimmal_cluster.leader_of("key")
+        db.set("key", 1)
+        previous = signal.signal(signal.SIGALRM, on_alarm)
+        gimmal_cluster.pause(name)
+        try:
+            signal.setitimer(signal.ITIMER_REAL, 0.003, 0.003)
+            with pytest.raises(OperationTimeout):
+                db.set("key", 2, timeout=0.1)
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            signal.signal(signal.SIGALRM, previous)
+            gimmal_cluster.resume(name)
+    assert next(signals) > 0
 
 
 @pytest.mark.source_only
