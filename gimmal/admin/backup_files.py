@@ -13,7 +13,7 @@ from typing import BinaryIO, Final
 
 from gimmal.errors import GimmalError
 from gimmal.system.calls import sync_file, sync_path
-from gimmal.system.files import create_private
+from gimmal.system.files import create_private, is_terminal
 
 STANDARD_INPUT: Final = Path("/dev/stdin")
 STANDARD_OUTPUT: Final = Path("/dev/stdout")
@@ -48,7 +48,7 @@ def destination(path: Path) -> Iterator[Callable[[bytes], object]]:
     """
     try:
         with _opened_for_writing(path) as file:
-            if file.isatty():
+            if is_terminal(file):
                 raise BackupError(f"cannot write backup {path}: it is a terminal. Redirect the output to a file")
             yield file.write
             _sync(file)
@@ -106,7 +106,7 @@ def _mapped(path: Path, stack: ExitStack) -> bytes:
     try:
         is_input = path == STANDARD_INPUT  # a socket cannot be opened by its name
         file: BinaryIO = stack.enter_context(open(0 if is_input else path, "rb", closefd=not is_input))  # noqa: SIM115
-        if file.isatty():
+        if is_terminal(file):
             raise BackupError("it is a terminal. Redirect the input from a file")
         if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
             file = _copy_of(file, stack)

@@ -5,7 +5,7 @@ import os
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from functools import update_wrapper
+from functools import partial, update_wrapper
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -21,12 +21,14 @@ from gimmal.cli.app import (
     Timeout,
     app,
     connected,
+    counted,
     print_json,
     print_lines,
     print_problem,
     print_text,
     print_value,
 )
+from gimmal.cli.confirmation import Yes, cluster_of, confirm, should_ask
 from gimmal.errors import InvalidArgument, WrongType
 
 if TYPE_CHECKING:
@@ -185,20 +187,34 @@ def set_(
 @with_client
 def delete(
     client: "Client",
+    context: typer.Context,
     keys: Annotated[list[str], typer.Argument(metavar="KEY")],
     *,
     prefix: Annotated[bool, typer.Option("--prefix", help="Delete all keys that start with KEY.")] = False,
+    yes: Yes = False,
     as_json: Json = False,
 ) -> None:
-    """Delete keys and print the number of keys that existed."""
+    """Delete keys and print the number of keys that existed.
+
+    With --prefix, the command first asks for confirmation if it runs in a terminal.
+    """
     names = [given(key) for key in keys]
     if prefix and not all(names):  # an unset variable of a shell must not delete everything
         raise InvalidArgument("del --prefix: the prefix is empty, which would delete all keys; name a prefix")
+    if prefix and should_ask(yes=yes):
+        effect = f"This deletes all keys that start with {' or '.join(map(repr, names))}."
+        confirm(context, cluster_of(client), effect, *[partial(count_keys, client, name) for name in names])
     deleted = sum(map(client.delete_prefix, names)) if prefix else client.delete_many(names)
     if as_json:
         print_json({"deleted": deleted})
     else:
         print_text(str(deleted))
+
+
+def count_keys(client: "Client", prefix: str | bytes, timeout: float) -> str:
+    """Return how many keys have a prefix, as a text for `confirm`."""
+    found = counted(client.count(prefix, timeout=timeout), "key")
+    return f"{found} with the prefix {prefix!r}" if prefix else found
 
 
 @app.command(cls=TakesNegativeNumbers)

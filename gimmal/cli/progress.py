@@ -57,6 +57,9 @@ class CommandProgress(Progress):
         """Print a line to standard error, which stays there."""
         print_problem(text)
 
+    def erase(self) -> None:
+        """Erase the line until the next stage begins, for example to ask a question."""
+
 
 class _ProgressLine(CommandProgress):
     """A thread of rich draws the line. It only reads `_stage`, which is replaced as a whole."""
@@ -67,7 +70,7 @@ class _ProgressLine(CommandProgress):
         self._stage = Stage("", BYTES, 0.0)
         self._console = Console(stderr=True)
         # Standard output may carry data, which rich must not touch.
-        self.live = Live(
+        self._live = Live(
             console=self._console,
             get_renderable=self._rendered,
             transient=True,
@@ -77,15 +80,18 @@ class _ProgressLine(CommandProgress):
 
     def begin(self, stage: str, unit: str) -> None:
         self._stage = Stage(escaped(stage), unit, time.monotonic())
-        self.live.start()
+        self._live.start()
         self._console.show_cursor()  # rich hides it, and cannot show it again after a signal
-        self.live.refresh()
+        self._live.refresh()
 
     def update(self, count: int, share: float | None) -> None:
         self._stage = self._stage._replace(done=count, share=None if share is None else min(1.0, share))
 
     def print_problem(self, text: str) -> None:
         self._console.print(Text(escaped(text)), soft_wrap=True)
+
+    def erase(self) -> None:
+        self._live.stop()
 
     def _rendered(self) -> Table:
         stage = self._stage
@@ -107,4 +113,4 @@ def shown_progress(*, is_wanted: bool = True) -> Iterator[CommandProgress]:
     try:
         yield line
     finally:
-        line.live.stop()
+        line.erase()

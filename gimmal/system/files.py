@@ -6,6 +6,7 @@ import os
 import sys
 from contextlib import suppress
 from pathlib import Path
+from typing import IO, Any
 
 from gimmal.system.posix import IS_POSIX
 
@@ -45,6 +46,21 @@ def use_utf8_output() -> None:
         for stream in (sys.stdout, sys.stderr):
             if isinstance(stream, io.TextIOWrapper):
                 stream.reconfigure(encoding=encoding, errors=stream.errors, newline="\n")
+
+
+def is_terminal(stream: IO[Any] | None) -> bool:
+    """Return whether a stream is a terminal. On Windows, `isatty` alone is also true for the null device.
+
+    A standard stream is None if the process was started without it.
+    """
+    if stream is None or not stream.isatty():
+        return False
+    if sys.platform == "win32":
+        from gimmal.system.windows import is_console  # noqa: PLC0415 - clients do not need it
+
+        return is_console(stream.fileno())
+    else:
+        return True
 
 
 def is_broken_pipe(error: OSError) -> bool:

@@ -74,6 +74,11 @@ if sys.platform == "win32":
             _free(descriptor)
         return msvcrt.open_osfhandle(handle.value or 0, os.O_WRONLY | os.O_NOINHERIT)
 
+    def is_console(descriptor: int) -> bool:
+        """Return whether a file descriptor belongs to a console."""
+        handle, mode = wintypes.HANDLE(msvcrt.get_osfhandle(descriptor)), wintypes.DWORD()
+        return bool(_function("kernel32", "GetConsoleMode", wintypes.BOOL)(handle, ctypes.byref(mode)))
+
     class JobObject:
         """A process, and all processes that it starts from now on. Raises OSError."""
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+import subprocess
 import sys
 from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
@@ -57,6 +58,13 @@ def test_text_and_bytes_pass_pipes_unchanged(db: gimmal.Client, gimmal_prefix: s
     db.set(gimmal_prefix, b"\n\r\n\x1a\xff")
     assert run("get", gimmal_prefix) == b"\n\r\n\x1a\xff\n"
     assert "中文" in run("get", "key", "--seeds", "中文:x", status=2).decode()
+
+
+def test_the_null_device_is_no_terminal_that_could_confirm(db: gimmal.Client, gimmal_prefix: str) -> None:
+    db.set(f"{gimmal_prefix}key", 1)
+    command, null = [sys.executable, "-m", "gimmal", "del", "--prefix", gimmal_prefix], subprocess.DEVNULL
+    assert subprocess.run(command, stdin=null, stdout=null, stderr=null, check=False).returncode == 0
+    assert db.count(gimmal_prefix) == 0
 
 
 def test_a_command_is_silent_when_its_reader_has_exited(db: gimmal.Client, gimmal_prefix: str) -> None:

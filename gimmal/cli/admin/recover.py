@@ -2,14 +2,14 @@
 
 Both can lose acknowledged writes, so both need an explicit decision. `recover` changes something only with
 `--accept-loss`, and only partitions that have not changed since it compared their replicas. `unsafe-elect` needs the
-name of the new leader.
+name of the new leader. In a terminal, both also ask for confirmation.
 """
 
 from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeAlias
 
 import typer
 
-from gimmal.cli.admin.meta_group import TIMEOUT_S, print_result, send_command
+from gimmal.cli.admin.meta_group import TIMEOUT_S, fetch_cluster, print_result, send_command
 from gimmal.cli.admin.redundancy import partitions_on_failed_nodes, shown_numbers
 from gimmal.cli.admin.report import ClusterReport, fetch_for_decision
 from gimmal.cli.app import (
@@ -25,6 +25,7 @@ from gimmal.cli.app import (
     print_problem,
     print_text,
 )
+from gimmal.cli.confirmation import Yes, confirm, should_ask
 from gimmal.cluster.table import FENCED
 from gimmal.errors import NoRoute
 
@@ -34,10 +35,12 @@ if TYPE_CHECKING:
 
 @app.command()
 def recover(
+    context: typer.Context,
     *,
     accept_loss: Annotated[
         bool, typer.Option("--accept-loss", help="Make the listed partitions available. Writes may be lost.")
     ] = False,
+    yes: Yes = False,
     seeds: Seeds = DEFAULT_SEEDS,
     timeout: Timeout = TIMEOUT_S,
     as_json: Json = False,
@@ -46,7 +49,7 @@ def recover(
 
     A partition is listed if the nodes with its in-sync replicas have restarted without data or were removed with
     `gimmal forget`, or if only some of them are back after a failure. With --accept-loss, each partition continues from
-    the live replica that has the most writes, which may be empty.
+    the live replica that has the most writes, which may be empty. In a terminal, that needs your confirmation.
 
     Exits with status 0 if nothing is left to do: no partition waits for a failed node or for your decision, no replica
     has diverged, and no node is shut out.
@@ -66,6 +69,12 @@ def recover(
     texts += [situation.described(numbers) for situation, numbers in situations.items()]
     started = 0
     if accept_loss and ends:
+        if should_ask(yes=yes):
+            for text in texts:
+                print_problem(text)
+            effect = "This continues with the best live replicas. Writes that they lack are lost."
+            affected = f"{len(ends)} of {counted(len(report.cluster.partitions), 'partition')} without a leader"
+            confirm(context, report.cluster, effect, lambda _timeout: affected)
         started = _elect_best(ends, report.cluster.table_version, seeds, timeout)
         texts.append(f"{started} of {counted(len(ends), 'partition')} continued with the best live replica")
         texts += ["the others have no live node, or have changed: run gimmal recover again"] * (started < len(ends))
@@ -89,11 +98,13 @@ def recover(
 
 @app.command("unsafe-elect")
 def unsafe_elect(
+    context: typer.Context,
     partition: Annotated[
         int, typer.Argument(metavar="PARTITION", min=0, help="Number of a partition without a leader.")
     ],
     node: Annotated[str, typer.Argument(metavar="NODE", help="Name of a node with a replica of it.")],
     *,
+    yes: Yes = False,
     seeds: Seeds = DEFAULT_SEEDS,
     timeout: Timeout = TIMEOUT_S,
     as_json: Json = False,
@@ -101,11 +112,14 @@ def unsafe_elect(
     """Elect a leader with an incomplete replica.
 
     Use it for a partition without a leader whose in-sync replicas have failed permanently. Acknowledged writes that are
-    missing in the new leader's replica are lost, even if a complete replica returns later. Exits with status 1 if the
-    election is refused.
+    missing in the new leader's replica are lost, even if a complete replica returns later. In a terminal, the command
+    first asks for confirmation. Exits with status 1 if the election is refused.
     """
     from gimmal.cluster.meta.commands import UNSAFE_ELECT, Outcome  # noqa: PLC0415 - see gimmal.cli
 
+    if should_ask(yes=yes):
+        effect = f"This makes {node} the leader of partition {partition}. Writes that its replica lacks are lost."
+        confirm(context, fetch_cluster(seeds, timeout), effect)
     reply = send_command(seeds, (UNSAFE_ELECT, partition, node), timeout)
     is_done = reply.outcome == Outcome.DONE
     return print_result(reply.text, is_done=is_done, as_json=as_json, partition=partition, node=node, elected=is_done)

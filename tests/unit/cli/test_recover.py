@@ -1,6 +1,7 @@
 """`gimmal recover`, with the state machine of the meta group and given ends of the logs."""
 
 import random
+import sys
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ from gimmal.wire.messages import AdminReply, FetchLogEnds, LogEnds, TableRows
 from tests.harness.cluster.data_planes import execute, home, new_core, reply_to, set_
 from tests.harness.cluster.meta_states import CLUSTER, Meta
 from tests.integration.shell import Shell
+from tests.terminal import QUESTION, run_in_terminal
 
 pytestmark = pytest.mark.slow
 
@@ -95,6 +97,23 @@ def test_a_replica_that_was_out_of_sync_is_kept_if_it_has_the_most_writes(
     assert gimmal("recover", "--accept-loss")[0] == 0
     assert nodes.survivors() == {"c"}
     assert gimmal("recover") == (0, "no partition is lost\n", "")
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs a pseudo-terminal")
+@pytest.mark.parametrize("line", ["recover --accept-loss", "unsafe-elect 0 c"])
+@pytest.mark.parametrize(("option", "answer"), [("", "y\n"), ("--yes", "n\n")])
+def test_in_a_terminal_a_loss_needs_confirmation(
+    nodes: Nodes, line: str, option: str, answer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(recover, "fetch_cluster", lambda seeds, timeout: nodes.report(seeds, timeout).cluster)
+    nodes.start("c", (1, 1_000))
+    for name in "ab":
+        nodes.start(name, (1, 5), state=DAMAGED)
+    status, screen = run_in_terminal(f"{line} --seeds a:7700", answer="n\n")
+    assert (status, nodes.survivors()) == (1, {""})
+    assert f"cluster: {CLUSTER.hex()} (a, b, c) at a:7700" in screen.partition(QUESTION)[0]
+    assert run_in_terminal(f"{line} --seeds a:7700 {option}", answer=answer)[0] == 0
+    assert "c" in nodes.survivors()
 
 
 def test_a_later_epoch_counts_more_and_equal_replicas_share_the_leaderships(nodes: Nodes, gimmal: Shell) -> None:
