@@ -28,6 +28,7 @@ PAGES += sorted([*(ROOT / "docs").rglob("*.md"), *(ROOT / "compose").rglob("*.md
 ARCHITECTURE = ROOT / "ARCHITECTURE.md"
 """It shows shapes, which are Python, but no examples that run."""
 EXAMPLES = [path for path in PAGES if re.search(r"^ *(```|~~~)\s*(python|console)", path.read_text(), re.MULTILINE)]
+EXAMPLES.remove(ROOT / "docs/how-to/recovery.md")  # each section needs its disaster: see test_disaster_recovery.py
 EXPORTED = {
     "gimmal.testing",
     *(f"{package.__name__}.{name}" for package in (gimmal, gimmal.testing) for name in vars(package)["__all__"]),

@@ -37,11 +37,22 @@ def export(
 
 
 @app.command("import")
-def import_(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_json: Json = False) -> None:
+def import_(
+    *,
+    keep_existing: Annotated[
+        bool, typer.Option("--keep-existing", help="Load only the keys that do not exist.")
+    ] = False,
+    seeds: Seeds = DEFAULT_SEEDS,
+    timeout: Timeout = _TIMEOUT_S,
+    as_json: Json = False,
+) -> None:
     """Load keys from standard input, in the format that `gimmal export` prints.
 
     Existing keys are replaced; for a collection this takes several writes. If the command fails, it may already have
     set some of the keys. Run it again with the whole input.
+
+    With --keep-existing, a key that exists stays as it is, even if a client creates it during the import. If the
+    command then fails in the middle of a large collection, it names that key. Delete it before you run it again.
     """
     import asyncio  # noqa: PLC0415 - see gimmal.cli
 
@@ -49,8 +60,12 @@ def import_(*, seeds: Seeds = DEFAULT_SEEDS, timeout: Timeout = _TIMEOUT_S, as_j
     from gimmal.cli.progress import shown_progress  # noqa: PLC0415
 
     with shown_progress(is_wanted=not sys.stdin.isatty()) as progress:
-        count = asyncio.run(import_keys(sys.stdin.buffer, seeds, timeout, progress))
+        imported, kept = asyncio.run(
+            import_keys(sys.stdin.buffer, seeds, timeout, progress, keep_existing=keep_existing)
+        )
     if as_json:
-        print_json({"imported": count})
+        print_json({"imported": imported, "kept": kept})
     else:
-        print_text(f"imported {counted(count, 'key')}")
+        print_text(
+            f"imported {counted(imported, 'key')}" + (f", and kept {counted(kept, 'existing key')}" if kept else "")
+        )

@@ -15,17 +15,19 @@ from collections.abc import AsyncIterable, AsyncIterator
 from itertools import islice
 from typing import Any, BinaryIO, Final
 
-from gimmal.admin.progress import Progress
 from gimmal.cli.app import print_text, to_json
 from gimmal.cli.json_values import is_pair, value_of_object
 from gimmal.cli.progress import CommandProgress
 from gimmal.client.aio.client import AsyncClient, connect_async
+from gimmal.client.arguments import key_text
 from gimmal.client.collections import reads, writes
 from gimmal.client.commands import Commands, encode_key, new_ttl_to_ms
 from gimmal.client.low_level import AsyncLowLevelClient
 from gimmal.client.numbers import score
+from gimmal.client.transactions.advisory_locks import random_id
+from gimmal.client.transactions.commit import commit
 from gimmal.client.values import Values
-from gimmal.errors import CommandError, GimmalError, InvalidArgument, RemoteProtocolError, TooLarge, WrongType
+from gimmal.errors import CommandError, Conflict, GimmalError, InvalidArgument, RemoteProtocolError, TooLarge, WrongType
 from gimmal.store import keys as kv
 from gimmal.store.cache import as_cache
 from gimmal.store.collection import HASH, LIST, SET, SORTED_SET, STREAM, pack_score
@@ -94,19 +96,52 @@ async def _batches(keys: AsyncIterable[str | bytes]) -> AsyncIterator[list[str |
     yield batch
 
 
-async def import_keys(lines: BinaryIO, seeds: str, timeout: float, progress: Progress) -> int:
-    """Set the keys of the lines, and return the number of lines. Raises InvalidArgument for a malformed line."""
-    count = 0
+async def import_keys(
+    lines: BinaryIO, seeds: str, timeout: float, progress: CommandProgress, *, keep_existing: bool
+) -> tuple[int, int]:
+    """Set the keys of the lines. Return how many lines were imported, and how many existing keys were kept instead.
+
+    Raises:
+        InvalidArgument: a line is malformed.
+    """
+    count = kept = 0
     found = (writes_of(number, line) for number, line in enumerate(lines, 1) if line.strip())
     async with connect_async(seeds, timeout=timeout) as client:
         progress.begin("import", "key")
         size_bytes = os.fstat(lines.fileno()).st_size if progress.is_shown and lines.seekable() else 0
         while batch := list(islice(found, _KEYS_AT_ONCE)):
             last_by_key = {commands[0][1]: commands for commands in batch}
-            await asyncio.gather(*[_write(client, commands) for commands in last_by_key.values()])
+            if keep_existing:
+                are_new = await asyncio.gather(
+                    *[_create(client, commands, progress) for commands in last_by_key.values()]
+                )
+                kept += are_new.count(False)
+            else:
+                await asyncio.gather(*[_write(client, commands) for commands in last_by_key.values()])
             count += len(batch)
             progress.update(count, lines.tell() / size_bytes if size_bytes else None)
-    return count
+    return count - kept, kept
+
+
+async def _create(client: AsyncClient, commands: list[Command], progress: CommandProgress) -> bool:
+    """Apply the writes of a line unless its key exists. Return whether they were applied.
+
+    The first write is a transaction with a check, because not every kind of write has a condition of its own.
+    """
+    low_level = AsyncLowLevelClient(client)
+    first, *others = [command for command in commands if command[0] != kv.DELETE]
+    key = first[1]
+    steps = [*low_level.commands.check(key, 0).parts, *low_level.commands.one(first).parts]
+    try:
+        await low_level.run_flow(commit(steps, random_id), None)
+        await _write(client, others)
+    except Conflict:
+        return False
+    except BaseException:  # also a cancellation, after the error of another key
+        if others:  # the next import would keep the key as it is
+            progress.print_problem(f"import: key {key_text(key)!r} may be incomplete. Check it before you import again")
+        raise
+    return True
 
 
 async def _write(client: AsyncClient, commands: list[Command]) -> None:

@@ -3,9 +3,14 @@
 import io
 import json
 import sys
+from collections.abc import Callable
+from itertools import product
+from unittest.mock import AsyncMock
 
 import pytest
 
+from gimmal.cli.json_lines import transfer
+from gimmal.errors import OutOfMemory
 from gimmal.store import keys as kv
 from gimmal.testing import LocalCluster
 from tests.integration.keys.contents import contents_of
@@ -42,12 +47,54 @@ def test_exported_keys_are_imported(
         client.delete_prefix(gimmal_prefix)
 
         monkeypatch.setattr(sys, "stdin", input_of(lines))
-        assert gimmal.json("import") == (0, {"imported": len(VALUES) + 1 + 500})
+        assert gimmal.json("import") == (0, {"imported": len(VALUES) + 1 + 500, "kept": 0})
         assert {name: client.get(gimmal_prefix + name) for name in VALUES} == VALUES
         assert client.get(gimmal_prefix.encode() + b"\xff") == "a key that is no text"
         assert 0 < client.ttl(gimmal_prefix + "text") <= 100
         assert client.ttl(gimmal_prefix + "bytes") == -1
         assert client.count(gimmal_prefix) == len(VALUES) + 501
+
+
+@pytest.mark.parametrize("is_cache", [False, True])
+def test_an_import_can_keep_existing_keys_of_each_kind(
+    gimmal: Shell, gimmal_cluster: LocalCluster, gimmal_prefix: str, monkeypatch: pytest.MonkeyPatch, is_cache: bool
+) -> None:
+    monkeypatch.setattr(transfer, "_COMMAND_BYTES", 1)  # a collection takes several writes
+    with gimmal_cluster.connect() as client:
+        writers: list[Callable[[str, str], object]] = [
+            client.set,
+            lambda key, text: client.hset(key, mapping={text: 1, f"{text}2": 2}),
+            lambda key, text: client.sadd(key, text, f"{text}2"),
+            lambda key, text: client.zadd(key, {text: 1, f"{text}2": 2}),
+            lambda key, text: client.rpush(key, text, f"{text}2"),
+        ]
+        lost, newer = f"{gimmal_prefix}lost:", f"{gimmal_prefix}newer:"
+        for old, write in enumerate(writers):
+            for key in (f"{lost}{old}", *(f"{newer}{old}:{new}" for new in range(len(writers)))):
+                write(key, "old")
+                assert not is_cache or client.mark_as_cache(key)
+        _, lines, _ = gimmal("export", gimmal_prefix)
+        expected = contents_of(client, lost)
+        client.delete_prefix(gimmal_prefix)
+        for old, (new, write) in product(range(len(writers)), enumerate(writers)):
+            write(f"{newer}{old}:{new}", "new")
+        expected |= contents_of(client, newer)
+
+        monkeypatch.setattr(sys, "stdin", input_of(lines))
+        assert gimmal("import", "--keep-existing") == (0, "imported 5 keys, and kept 25 existing keys\n", "")
+        assert contents_of(client, gimmal_prefix) == expected
+        assert {client.is_cache(key) for key in client.scan(lost)} == {is_cache}
+
+
+def test_an_import_that_keeps_existing_keys_names_a_collection_that_it_leaves_incomplete(
+    gimmal: Shell, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transfer, "_COMMAND_BYTES", 1)
+    monkeypatch.setattr(transfer, "_write", AsyncMock(side_effect=OutOfMemory("full")))
+    monkeypatch.setattr(sys, "stdin", input_of(json.dumps({"key": key, "type": "list", "value": [1, 2]})))
+    status, _, errors = gimmal("import", "--keep-existing")
+    assert status == 1
+    assert f"key {key!r} may be incomplete" in errors
 
 
 def test_exported_keys_keep_their_mark_as_cache(
@@ -63,7 +110,7 @@ def test_exported_keys_keep_their_mark_as_cache(
         _, lines, _ = gimmal("export", gimmal_prefix)
         client.delete_many(keys)
         monkeypatch.setattr(sys, "stdin", input_of(lines))
-        assert gimmal.json("import") == (0, {"imported": 4})
+        assert gimmal.json("import") == (0, {"imported": 4, "kept": 0})
         assert list(filter(client.is_cache, keys)) == [page, tags, items]
 
 
@@ -86,7 +133,7 @@ def test_exported_collections_replace_their_keys(
         client.persist(board)
 
         monkeypatch.setattr(sys, "stdin", input_of(lines))
-        assert gimmal.json("import") == (0, {"imported": 4})
+        assert gimmal.json("import") == (0, {"imported": 4, "kept": 0})
         assert contents_of(client, gimmal_prefix) == before
         assert (client.type(fields), client.ttl(tags), 0 < client.ttl(board) <= 100) == ("hash", -1, True)
 

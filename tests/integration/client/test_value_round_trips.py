@@ -57,7 +57,7 @@ def test_values_return_unchanged(
 
         db.delete_many(list(db.scan("")))
         monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(lines.encode())))
-        assert shell.json("import") == (0, {"imported": len(values) + 1})
+        assert shell.json("import") == (0, {"imported": len(values) + 1, "kept": 0})
         assert_stored(db, values)
 
         db.delete_many(list(db.scan("")))

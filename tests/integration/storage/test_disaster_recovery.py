@@ -116,6 +116,40 @@ def test_the_page_brings_back_all_acknowledged_writes(directories: Path, fault: 
     assert not load.settled & found
 
 
+@pytest.mark.slow
+def test_the_page_brings_back_deleted_keys_and_a_queue_and_keeps_newer_data(directories: Path) -> None:
+    text = "".join(map(section, ("Data was deleted by mistake", "Get back some keys", "Get back one queue")))
+    (script,) = [block for block in doc_pages.blocks_of(text) if block.file]
+    (directories / script.file).write_text(script.text, encoding="utf-8")
+    users = {f"user:{number}": number for number in range(100)}
+    reminded = []
+    with LocalCluster(1) as cluster, cluster.connect(timeout=30.0) as db, Reader(text, directories) as reader:
+        app = gimmal.App("shop", url=cluster.seeds)
+
+        @app.job
+        def remind(user: int) -> None:
+            reminded.append(user)
+
+        db.set_many(users | {"orders": 1})
+        remind.enqueue(1)
+        remind.using(priority=5).enqueue(2)
+        remind.using(delay=86_400).enqueue(3)
+        seeds = cluster.seeds.replace("127.0.0.1", "localhost")  # the reader would replace that address
+        assert reader.run(f"export GIMMAL_URL={seeds}; gimmal backup night.gimmal")[0] == 0
+        db.delete_prefix("user:")
+        db.queue("shop.remind").delete()
+        db.set_many({"user:1": "newer", "orders": 2})
+        remind.enqueue(4)
+
+        follow(text, reader)
+        assert db.get_many([*users, "orders"]) == users | {"user:1": "newer", "orders": 2}
+        app.drain()
+        assert reminded == [2, 4, 1]
+        app.drain(delayed=True)
+        assert reminded == [2, 4, 1, 3]
+        app.db.close()
+
+
 def swap_directory(cluster: LocalCluster, root: Path) -> None:
     """Restart n1 with its other data directory, which is empty at first."""
     (directory,) = root.glob("*/n1.data")
