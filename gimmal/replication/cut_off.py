@@ -7,15 +7,11 @@ transfer if nothing has committed in between. Rules and reasons: `docs/explanati
 """
 
 from collections.abc import Iterable
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
+from gimmal.replication.parameters import TRANSFER_AGAIN_AFTER_S
 from gimmal.replication.replica import Replica
 from gimmal.types import Incarnation
-
-SILENT_AFTER_S: Final = 2.0
-"""A follower is silent if it owes an acknowledgement, and shows no progress for this long.
-
-By then a node that has failed is mostly fenced."""
 
 
 class _Transfer(NamedTuple):
@@ -71,7 +67,7 @@ class CutOffLeaders:
             target = self._successor(replica)
             if not target:
                 continue
-            last, wait_s = self._last_transfers.get(replica.partition), 2 * SILENT_AFTER_S
+            last, wait_s = self._last_transfers.get(replica.partition), TRANSFER_AGAIN_AFTER_S
             if last is not None and last.commit >= replica.commit:  # nothing has committed since the last transfer
                 if now_s < last.at_s + last.wait_s:
                     continue

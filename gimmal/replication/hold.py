@@ -9,7 +9,7 @@ for other calls, and never for entries that the leader has added itself, such as
 
 Lingering only delays entries. No rule of replication depends on it, so it may end at any time. It ends
 
-- when the previous batch has committed, or `HOLD_S` after that batch was sent;
+- when the previous batch has committed, or `LINGER_S` after that batch was sent;
 - when the new entries fill a message;
 - after `TURNS_MAX` turns with entries or acknowledgements, so that few writes pile up if the clock stands still;
 - when `end` is called, for example because the cluster table has changed.
@@ -19,10 +19,10 @@ from math import inf
 from typing import Final
 
 from gimmal.replication import append_pipeline
+from gimmal.replication.parameters import LINGER_S
 from gimmal.replication.replica import Replica
 
-HOLD_S: Final = 0.01
-TURNS_MAX: Final = 100  # this many turns take about as long as `HOLD_S`
+TURNS_MAX: Final = 100  # this many turns take about as long as `LINGER_S`
 
 
 class Hold:
@@ -72,7 +72,7 @@ class Hold:
             return False
         self._in_flight, self._held = self._held, {}
         self._held_bytes = self._turns = 0
-        self._ends_at_s = now_s + HOLD_S
+        self._ends_at_s = now_s + LINGER_S
         return True
 
     def _is_in_flight(self) -> bool:

@@ -10,8 +10,9 @@ exceed this limit too, the longest of them is compacted anyway, and its follower
 
 from collections.abc import Collection
 
-from gimmal.replication.catch_up.tracker import RECEIVED_PER_WRITTEN, CatchUp
+from gimmal.replication.catch_up.tracker import CatchUp
 from gimmal.replication.log import LogMemory
+from gimmal.replication.parameters import RECEIVED_PER_WRITTEN
 from gimmal.replication.replica import Replica
 
 

@@ -10,7 +10,8 @@ follower catch up nevertheless:
 - **Commits wait for the last round trip.** A follower joins the ISR when it has all commits. Under constant writes, a
   follower with a longer round trip than the others would always lack the latest commits. The leader therefore pauses
   its commits briefly, once it has sent all committed entries to the follower.
-- **A follower that is fenced briefly continues where it was.** The leader keeps its `Progress` for `AWAY_S_MAX`.
+- **A follower that is fenced briefly continues where it was.** The leader keeps its `Progress` for
+  `FENCED_CATCH_UP_KEPT_S`.
 - **A follower that keeps refusing entries is aligned again**, because the leader's view of its log must be wrong.
 """
 
@@ -18,16 +19,18 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from gimmal.replication.append_pipeline import SLOW_AFTER_S
 from gimmal.replication.leader_state import LeaderState, Progress
+from gimmal.replication.parameters import (
+    COMMIT_PAUSE_MAX_S,
+    FENCED_CATCH_UP_KEPT_S,
+    PAUSE_COMMITS_AFTER_S,
+    PAUSE_COMMITS_INTERVAL_MAX_S,
+    RECEIVED_PER_WRITTEN,
+    RESTART_AFTER_S,
+    THROTTLE_WITHOUT_PROGRESS_S,
+)
 from gimmal.replication.replica import Replica
-from gimmal.replication.snapshot_transfer import RESTART_AFTER_S, OutgoingSnapshot, Setbacks
-
-RECEIVED_PER_WRITTEN: Final = 2
-IDLE_AFTER_S: Final = 1.0  # without progress; then writers do not wait for the follower
-AWAY_S_MAX: Final = 15.0
-_AWAIT_AFTER_S: Final = 1.0  # most followers join sooner, in a pause of the writes
-_AWAIT_AFTER_MAX_S: Final = 30.0
+from gimmal.replication.snapshot_transfer import OutgoingSnapshot, Setbacks
 
 
 class CatchUp:
@@ -48,7 +51,7 @@ class CatchUp:
         self.refuses_since_s = inf
         self.away_since_s = inf
         self.awaited_since_s = inf
-        self.await_at_s = now_s + _AWAIT_AFTER_S
+        self.await_at_s = now_s + PAUSE_COMMITS_AFTER_S
         self._moved_at_s = -inf
         self._allowed_bytes = replica.log.appended_bytes
 
@@ -69,7 +72,7 @@ class CatchUp:
     def is_moving(self, now_s: float) -> bool:
         """Return whether the follower has made progress recently. Writers are throttled only for such a follower."""
         storing_s = self.snapshot.storing_s if self.snapshot is not None else 0.0
-        return now_s - self._moved_at_s < IDLE_AFTER_S + storing_s
+        return now_s - self._moved_at_s < THROTTLE_WITHOUT_PROGRESS_S + storing_s
 
     def on_received(self, size_bytes: int, head_start_bytes: int, now_s: float) -> None:
         """Record that the follower has acknowledged more of the snapshot or the log."""
@@ -185,9 +188,9 @@ class CatchUpTracker:
     def check(self, now_s: float) -> None:
         """Handle the timeouts. Call it several times a second while a follower is `active`."""
         for progress, catch_up in list(self.active.items()):
-            if catch_up.is_over or now_s - catch_up.away_since_s >= AWAY_S_MAX:
+            if catch_up.is_over or now_s - catch_up.away_since_s >= FENCED_CATCH_UP_KEPT_S:
                 self._end(progress, now_s)
-            elif now_s - catch_up.awaited_since_s >= SLOW_AFTER_S:
+            elif now_s - catch_up.awaited_since_s >= COMMIT_PAUSE_MAX_S:
                 self._stop_awaiting(catch_up, now_s)
 
     def _end(self, progress: Progress, now_s: float) -> None:
@@ -220,7 +223,7 @@ class CatchUpTracker:
         if leader_state.pending_isr is None and not leader_state.awaits_follower:
             leader_state.awaits_follower = True
             catch_up.awaited_since_s = now_s
-            catch_up.await_at_s = now_s + min(now_s - catch_up.began_at_s, _AWAIT_AFTER_MAX_S)
+            catch_up.await_at_s = now_s + min(now_s - catch_up.began_at_s, PAUSE_COMMITS_INTERVAL_MAX_S)
 
     def _stop_awaiting(self, catch_up: CatchUp, now_s: float) -> None:
         if catch_up.awaited_since_s < inf:

@@ -7,18 +7,20 @@ import pytest
 
 from gimmal.replication.append_pipeline import (
     BATCH_BYTES,
-    BYTES_PER_S_MIN,
     CREDIT_BYTES,
     LAGGING_CREDIT_BYTES,
     LARGE_BYTES,
-    PROBE_AFTER_S,
-    RETRY_AFTER_S,
-    SLOW_AFTER_MAX_S,
-    SLOW_AFTER_S,
     AppendPipeline,
 )
-from gimmal.replication.cut_off import SILENT_AFTER_S
 from gimmal.replication.leader_state import PartitionState, Progress
+from gimmal.replication.parameters import (
+    BYTES_PER_S_MIN,
+    PROBE_AFTER_S,
+    RETRY_REFUSED_AFTER_S,
+    SILENT_AFTER_S,
+    SLOW_AFTER_MAX_S,
+    SLOW_AFTER_S,
+)
 from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
@@ -290,9 +292,9 @@ def test_a_refused_append_is_retried_after_a_pause() -> None:
     (append,) = line.send(1.0)
     assert line.ack(append, 1.0, refused=(1,)) == [(0, 2)]
     assert line.send(1.0) == []
-    assert line.stream.next_deadline() == 1.0 + RETRY_AFTER_S
-    line.stream.tick(1.0 + RETRY_AFTER_S)
-    (again,) = line.send(1.0 + RETRY_AFTER_S)
+    assert line.stream.next_deadline() == 1.0 + RETRY_REFUSED_AFTER_S
+    line.stream.tick(1.0 + RETRY_REFUSED_AFTER_S)
+    (again,) = line.send(1.0 + RETRY_REFUSED_AFTER_S)
     assert again.sections == append.sections[1:]
     assert line.ack(again, 1.1) == [(1, 2)]
     assert line.stream.next_deadline() == inf
@@ -305,8 +307,8 @@ def test_a_refused_append_is_not_retried_with_each_write() -> None:
     line.ack(append, 1.0, refused=(0,))
     line.write()
     assert line.send(1.01) == []
-    line.stream.tick(1.0 + RETRY_AFTER_S)
-    assert spans(line.send(1.0 + RETRY_AFTER_S)) == [(1, 2)]
+    line.stream.tick(1.0 + RETRY_REFUSED_AFTER_S)
+    assert spans(line.send(1.0 + RETRY_REFUSED_AFTER_S)) == [(1, 2)]
 
 
 def test_refusals_of_appends_after_the_first_refused_one_are_ignored() -> None:
@@ -317,8 +319,8 @@ def test_refusals_of_appends_after_the_first_refused_one_are_ignored() -> None:
     (second,) = line.send()
     line.ack(first, refused=(0,))
     line.ack(second, refused=(0,))
-    line.stream.tick(RETRY_AFTER_S)
-    (again,) = line.send(RETRY_AFTER_S)
+    line.stream.tick(RETRY_REFUSED_AFTER_S)
+    (again,) = line.send(RETRY_REFUSED_AFTER_S)
     assert spans([again]) == [(1, 2)]
     assert line.ack(again) == [(0, 3)]
 

@@ -3,8 +3,8 @@
 import pytest
 
 from gimmal.replication.leader_state import PartitionState
+from gimmal.replication.parameters import COMMIT_AFTER_S
 from gimmal.replication.replica import FREE_FROM_BYTES
-from gimmal.replication.replica_manager import COMMIT_AFTER_S
 from gimmal.wire.commands import ENTRY_BYTES
 from tests.harness.replicas.replica_group import ReplicaGroup, state_of
 from tests.harness.replicas.stored_replica_group import StoredReplicaGroup

@@ -4,8 +4,9 @@ import pytest
 
 from gimmal.replication.append_pipeline import BATCH_BYTES
 from gimmal.replication.disk_stream import DiskStream
-from gimmal.replication.hold import HOLD_S, TURNS_MAX
-from gimmal.replication.replica_manager import COMMIT_AFTER_S, ReplicaManager
+from gimmal.replication.hold import TURNS_MAX
+from gimmal.replication.parameters import COMMIT_AFTER_S, LINGER_S
+from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.wire.peer_messages import Append
 from tests.harness.replicas.replica_group import ReplicaGroup, set_
 
@@ -85,20 +86,20 @@ def test_a_follower_outside_the_isr_holds_no_write(group: ReplicaGroup) -> None:
 
 
 def test_a_hold_ends_at_its_deadline(group: ReplicaGroup) -> None:
-    ends_at_s = group.now + HOLD_S
+    ends_at_s = group.now + LINGER_S
     hold_one(group)
-    group.now += HOLD_S / 2
+    group.now += LINGER_S / 2
     group.write("n1", "c")
     assert (sent(group), group["n1"].next_deadline()) == ([], ends_at_s)
     group.now = ends_at_s
     assert sent(group) == [2]
-    assert group["n1"].next_deadline() > group.now + HOLD_S
+    assert group["n1"].next_deadline() > group.now + LINGER_S
 
 
 def test_a_partition_that_does_not_commit_holds_the_others_only_once(group: ReplicaGroup) -> None:
     group.write("n1", "a")
     group.drop()
-    group.now += HOLD_S
+    group.now += LINGER_S
     group.write("n1", "b", partition=1)
     assert sent(group) == [1]
     acknowledge(group, "n2")

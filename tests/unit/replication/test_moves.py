@@ -7,8 +7,8 @@ import pytest
 
 from gimmal.replication import snapshot_transfer
 from gimmal.replication.copy_speed import CopyMeter
-from gimmal.replication.follower import RESEND_AFTER_S
 from gimmal.replication.leader_state import PartitionState, Progress
+from gimmal.replication.parameters import RESEND_HISTORY_AFTER_S
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.replication.snapshot_transfer import CHUNKS_AHEAD
 from gimmal.timing.pace import HURRIED_STEPS, STEP_ITEMS
@@ -117,7 +117,7 @@ def test_a_new_replica_does_not_repeat_the_histories_of_the_others() -> None:
     for partition, name in enumerate("ab"):
         move.apply_state(row(2, name, name + "c"), "c", partition)
         assert [packet.target for packet in move.turn("c")] == [name]
-    move.now += RESEND_AFTER_S
+    move.now += RESEND_HISTORY_AFTER_S
     assert [packet.target for packet in move.turn("c")] == ["a", "b"]
 
 

@@ -5,15 +5,10 @@ from math import inf
 
 import pytest
 
-from gimmal.replication.append_pipeline import LARGE_BYTES, PROBE_AFTER_S
+from gimmal.replication.append_pipeline import LARGE_BYTES
 from gimmal.replication.leader_state import Progress
-from gimmal.replication.snapshot_transfer import (
-    CHUNK_ITEMS,
-    RESTART_AFTER_S,
-    IncomingSnapshot,
-    OutgoingSnapshot,
-    checksum,
-)
+from gimmal.replication.parameters import PROBE_AFTER_S, RESTART_AFTER_S
+from gimmal.replication.snapshot_transfer import CHUNK_ITEMS, IncomingSnapshot, OutgoingSnapshot, checksum
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint

@@ -7,8 +7,8 @@ import pytest
 
 from gimmal.client.core.calls import Call
 from gimmal.cluster.table import ALIVE, Table
-from gimmal.replication.append_pipeline import BYTES_PER_S_MIN, SLOW_AFTER_MAX_S
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
+from gimmal.replication.parameters import BYTES_PER_S_MIN, SLOW_AFTER_MAX_S
 from gimmal.store.keys import set_command
 from gimmal.wire.codec import pack_value
 from tests.sim.cluster.faults import both_ways

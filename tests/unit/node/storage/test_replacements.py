@@ -4,8 +4,8 @@ import pytest
 
 from gimmal.replication import disk_stream, snapshot_transfer
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
+from gimmal.replication.parameters import RESTART_AFTER_S
 from gimmal.replication.replica_manager import ReplicaManager
-from gimmal.replication.snapshot_transfer import RESTART_AFTER_S
 from gimmal.replication.stored_replicas import StoredReplicas
 from gimmal.wire.limits import INTEGER_MAX
 from tests.harness.replicas.replica_group import ReplicaGroup

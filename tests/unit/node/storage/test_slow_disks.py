@@ -3,8 +3,8 @@
 import pytest
 
 from gimmal.replication import disk_stream
-from gimmal.replication.append_pipeline import SLOW_AFTER_S
 from gimmal.replication.disk_stream import DiskStream
+from gimmal.replication.parameters import SLOW_AFTER_S
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.store import keys as kv
 from gimmal.wire.limits import PARTITIONS_MAX
