@@ -1,4 +1,4 @@
-"""Warns operators of nodes that hold data of this cluster, but that the meta group refuses to register.
+"""Warns operators of nodes that store data of this cluster, but that the meta group refuses to register.
 
 Such a node is *shut out*, usually because another process has taken its name. The cluster sends everything for that
 name to the other process. So no leader compares the logs of the node with its own, and none can notice that it lacks

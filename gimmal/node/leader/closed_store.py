@@ -25,8 +25,8 @@ class ClosedStore:
     ) -> None:
         self.is_local = has_ended is not None
         # The partitions whose timers catch up with the time for which the store was closed. Operations wait meanwhile,
-        # or the first ones would see a queue that is long idle, or a message that an ended user holds. Each partition
-        # has the last entry that its timers have proposed; 0 until they have run.
+        # or the first ones would see a queue that is long idle, or a message in flight to a process that has exited.
+        # Each partition has the last entry that its timers have proposed; 0 until they have run.
         self.catching_up: dict[int, int] = {}
         self._has_ended = has_ended
         self._closed = closed

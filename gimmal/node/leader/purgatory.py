@@ -1,4 +1,4 @@
-"""Holds the operations that a leader cannot execute yet, by what they wait for. The name is Kafka's.
+"""Keeps the operations that a leader cannot execute yet, by what they wait for. The name is Kafka's.
 
     condition            operations                                         until
     a partition number   all that are for this partition                    its new leader knows what is committed

@@ -23,7 +23,7 @@ _IPV6_NETWORK_BYTES: Final = 8
 
 
 class DescriptorView:
-    """Holds a socket of libzmq open while it is changed. Its descriptor is fixed, because none may be left."""
+    """Keeps a socket of libzmq open while it is changed. Its descriptor is fixed, because none may be left."""
 
     def __init__(self) -> None:
         # Python truncates addresses to the size of this family. The descriptor also exists on machines without IPv6.

@@ -72,7 +72,7 @@ class FaultFilter:
         self._isolated: set[str] = set()
         self._cut: set[tuple[str, str]] = set()
         self._delay_by_pair_s: dict[tuple[str, str], float] = {}
-        self._held: dict[str, deque[tuple[float, bytes]]] = {}  # by address: (time of sending, frame)
+        self._delayed_frames: dict[str, deque[tuple[float, bytes]]] = {}  # by address: (time of sending, frame)
         self.loses_clients = False
         self.sync_delay_s = 0.0
         self.on_forgive: Callable[[], None] = lambda: None
@@ -104,8 +104,8 @@ class FaultFilter:
                 self.loses_clients, self.sync_delay_s = False, 0.0
             case _:
                 raise ValueError(f"not a fault: {line!r}")
-        for address in [address for address in self._held if self.loses_to(address)]:
-            del self._held[address]
+        for address in [address for address in self._delayed_frames if self.loses_to(address)]:
+            del self._delayed_frames[address]
 
     # -- cuts -----------------------------------------------------------------------------------------------------
 
@@ -130,25 +130,28 @@ class FaultFilter:
         """Return whether to send a frame to a peer address now. If not, it is dropped, or delayed until it is `due`."""
         if self.loses_to(address):
             return False
-        if address not in self._held and not self._delay_s(address):
+        if address not in self._delayed_frames and not self._delay_s(address):
             return True
-        self._held.setdefault(address, deque()).append((now_s, frame))
+        self._delayed_frames.setdefault(address, deque()).append((now_s, frame))
         return False
 
     def due(self, now_s: float) -> list[tuple[str, bytes]]:
         """Remove and return the delayed (address, frame) pairs whose delay has passed."""
         found = []
-        for address, held in list(self._held.items()):
+        for address, frames in list(self._delayed_frames.items()):
             delay_s = self._delay_s(address)
-            while held and held[0][0] + delay_s <= now_s:
-                found.append((address, held.popleft()[1]))
-            if not held:
-                del self._held[address]
+            while frames and frames[0][0] + delay_s <= now_s:
+                found.append((address, frames.popleft()[1]))
+            if not frames:
+                del self._delayed_frames[address]
         return found
 
     def next_due(self) -> float:
         """Return when the next frame will be `due`; infinity if none is delayed."""
-        return min((held[0][0] + self._delay_s(address) for address, held in self._held.items()), default=math.inf)
+        return min(
+            (frames[0][0] + self._delay_s(address) for address, frames in self._delayed_frames.items()),
+            default=math.inf,
+        )
 
     def _delay_s(self, address: str) -> float:
         return self._delay_by_pair_s.get((self._name, self._name_by_address.get(address, "")), 0.0)

@@ -258,7 +258,7 @@ class Link:
 class Peer:
     """The state of the link to one address. `bulk` is that of the second link. Times are those of the loop.
 
-    `waiting` holds frames while the name is resolved. `waiting_bytes` counts them and those in the link, until it
+    `waiting` buffers frames while the name is resolved. `waiting_bytes` counts them and those in the link, until it
     `is_connected`. After `failures` failed connections in a row, no link opens before `opens_at_s`. `refusals` counts
     those in which the cluster key was refused. The address is not probed again before `probes_at_s`.
     """

@@ -45,7 +45,7 @@ _TICKET_BYTES: Final = TICKET_NAME_BYTES + TICKET_SECRET_BYTES
 _RECEIVED_BYTES_MAX: Final = LENGTH_BYTES + REQUEST_BYTES_MAX + 1  # one more shows that there is too much
 
 
-class _Holder:
+class _IssuedTicket:
     """The ticket of one ZeroMQ connection, and the connections that use it. `key` is its public key, if any."""
 
     def __init__(self, key: str) -> None:
@@ -57,11 +57,11 @@ class _Holder:
 
 
 class _Connection:
-    """One accepted socket. `holder` is None while it is new."""
+    """One accepted socket. `issued` is None while it is new."""
 
     def __init__(self, accepted: socket.socket | tls.AcceptedSocket) -> None:
         self.socket = accepted
-        self.holder: _Holder | None = None
+        self.issued: _IssuedTicket | None = None
         self.received = b""
         self.reads_while_new = 0
         self.idle_sweeps = 0  # since it was accepted, or since its last read
@@ -93,8 +93,8 @@ class ReadPort:
         self._answer = answer
         self._room = room
         self._is_cut_off = is_cut_off
-        self._holder_by_peer: dict[bytes, _Holder] = {}
-        self._holder_by_name: dict[str, _Holder] = {}  # in hex
+        self._issued_by_peer: dict[bytes, _IssuedTicket] = {}
+        self._issued_by_name: dict[str, _IssuedTicket] = {}  # in hex
         self._new: dict[_Connection, None] = {}  # the oldest first
         self._new_cpu_s = 0.0  # what new connections have taken since the last sweep
         self._admitted: dict[_Connection, None] = {}
@@ -160,38 +160,38 @@ class ReadPort:
         """Return the ticket of an open ZeroMQ connection. Report the end of that to `withdraw`."""
         if self.problem:
             return Ticket(*header, 0, b"", b"", b"", self.problem)
-        holder = self._holder_by_peer.get(peer)
-        if holder is None:
-            holder = self._holder_by_peer[peer] = _Holder(key)
-            self._holder_by_name[holder.name.hex()] = holder
-        return Ticket(*header, self._distance, holder.name, holder.secret, holder.proof, "")
+        issued = self._issued_by_peer.get(peer)
+        if issued is None:
+            issued = self._issued_by_peer[peer] = _IssuedTicket(key)
+            self._issued_by_name[issued.name.hex()] = issued
+        return Ticket(*header, self._distance, issued.name, issued.secret, issued.proof, "")
 
     def withdraw(self, peer: bytes) -> None:
         """End the ticket of a ZeroMQ connection, if it has one, and the connections that use it."""
-        holder = self._holder_by_peer.pop(peer, None)
-        if holder is not None:
-            del self._holder_by_name[holder.name.hex()]
-            for connection in list(holder.connections):
+        issued = self._issued_by_peer.pop(peer, None)
+        if issued is not None:
+            del self._issued_by_name[issued.name.hex()]
+            for connection in list(issued.connections):
                 self._end(connection)
 
     def _secret_of(self, name: str) -> bytes:
-        holder = self._holder_by_name.get(name)
-        return holder.secret if holder is not None else b""
+        issued = self._issued_by_name.get(name)
+        return issued.secret if issued is not None else b""
 
     def _admit(self, connection: _Connection, body: bytes) -> bytes:
         """Check the first frame of a connection, and return the reply."""
-        holder = self._holder_by_name.get(body[:TICKET_NAME_BYTES].hex())
-        if holder is None or not secrets.compare_digest(holder.secret, body[TICKET_NAME_BYTES:]):
+        issued = self._issued_by_name.get(body[:TICKET_NAME_BYTES].hex())
+        if issued is None or not secrets.compare_digest(issued.secret, body[TICKET_NAME_BYTES:]):
             raise RemoteProtocolError("the ticket is unknown")
         if len(self._admitted) >= self._room():
             raise RemoteProtocolError("the node has too many connections")
-        if len(holder.connections) >= CONNECTIONS_MAX:  # the client has given one up, and its end has not arrived
-            self._end(max(holder.connections, key=lambda other: other.idle_sweeps))
+        if len(issued.connections) >= CONNECTIONS_MAX:  # the client has given one up, and its end has not arrived
+            self._end(max(issued.connections, key=lambda other: other.idle_sweeps))
         del self._new[connection]
         self._admitted[connection] = None
-        holder.connections.add(connection)
-        connection.holder = holder
-        return framed(holder.proof)
+        issued.connections.add(connection)
+        connection.issued = issued
+        return framed(issued.proof)
 
     # -- connections ----------------------------------------------------------------------------------------------
 
@@ -229,7 +229,7 @@ class ReadPort:
         self._loop.add_reader(accepted.fileno(), self._on_readable, connection)
 
     def _on_readable(self, connection: _Connection) -> None:
-        if connection.holder is not None:
+        if connection.issued is not None:
             if self._turn_s < TURN_S:
                 self._read_admitted(connection)
             else:
@@ -278,22 +278,22 @@ class ReadPort:
                 self._end(connection)
 
     def _on_data(self, connection: _Connection, received: bytes) -> None:
-        holder = connection.holder
-        body = body_of(received, _TICKET_BYTES if holder is None else REQUEST_BYTES_MAX)
+        issued = connection.issued
+        body = body_of(received, _TICKET_BYTES if issued is None else REQUEST_BYTES_MAX)
         if body is None:
             connection.received = received
             return
-        reply = self._admit(connection, body) if holder is None else self._answer(holder.key, body)
+        reply = self._admit(connection, body) if issued is None else self._answer(issued.key, body)
         connection.received, connection.idle_sweeps = b"", 0
         connection.socket.sendall(reply)
 
     def _end(self, connection: _Connection) -> None:
-        if connection.holder is None:
+        if connection.issued is None:
             del self._new[connection]
         else:
             del self._admitted[connection]
             self._postponed.pop(connection, None)
-            connection.holder.connections.remove(connection)
+            connection.issued.connections.remove(connection)
         self._loop.remove_reader(connection.socket.fileno())
         connection.socket.close()
 

@@ -5,7 +5,7 @@ connection would not help: `docs/explanation/decisions.md#floods`. So a thread
 attaches a socket filter that drops its data, and TCP sends the data again later. Data to the subscriber is not
 affected.
 
-libzmq holds back a message of several frames until its last one has arrived, and then processes all in one call too.
+libzmq buffers a message of several frames until its last one has arrived, and then processes all in one call too.
 The socket looks empty meanwhile. So a connection that has sent much without any event stays paused until it has one.
 
 A system without such filters ends the connection, at a higher limit. The subscriber then connects again.
@@ -34,13 +34,14 @@ class _Subscriber:
     """What one connection has sent until the check at `checked_at_s`: its `received_bytes`.
 
     - `waiting_bytes` of them have arrived since the socket was empty for the `times_empty`-th time.
-    - `held_bytes` of them have arrived since its events were first seen to number `event_count`, besides heartbeats.
+    - `buffered_bytes` of them have arrived since its events were first seen to number `event_count`, besides
+      heartbeats.
     """
 
     def __init__(self, accepted: AcceptedConnection) -> None:
         self.accepted = accepted
         self.received_bytes = self.waiting_bytes = self.times_empty = self.event_count = 0
-        self.held_bytes = 0.0
+        self.buffered_bytes = 0.0
         self.checked_at_s = time.monotonic()
 
 
@@ -84,17 +85,19 @@ class SubscriberPacing:
     def _resume(self) -> None:
         """Resume the connections whose subscriptions the node has read."""
         for subscriber in list(self._paused):
-            if subscriber.times_empty != self._socket.times_empty and not self._is_held_back(subscriber):
+            if subscriber.times_empty != self._socket.times_empty and not self._has_unfinished_message(subscriber):
                 self._paused.remove(subscriber)
                 subscriber.accepted.change(resume_input)
 
     def _event_count_of(self, subscriber: _Subscriber) -> int:
         return self._socket.event_count_by_descriptor.get(subscriber.accepted.descriptor, 0)
 
-    def _is_held_back(self, subscriber: _Subscriber) -> bool:
+    def _has_unfinished_message(self, subscriber: _Subscriber) -> bool:
         """Return whether a connection is open, and has had no event since it has sent too much without one."""
         has_no_event = subscriber.event_count == self._event_count_of(subscriber)
-        return has_no_event and subscriber.held_bytes > WAITING_BYTES_MAX and subscriber.accepted.traffic() is not None
+        return (
+            has_no_event and subscriber.buffered_bytes > WAITING_BYTES_MAX and subscriber.accepted.traffic() is not None
+        )
 
     def _check(self, subscriber: _Subscriber) -> None:
         # The counts come first, so that the events of bytes that arrive later change them.
@@ -108,11 +111,11 @@ class SubscriberPacing:
         subscriber.waiting_bytes += new_bytes
         if subscriber.event_count == event_count:
             heartbeat_bytes = HEARTBEAT_BYTES_PER_S * (now_s - subscriber.checked_at_s)
-            subscriber.held_bytes = max(0.0, subscriber.held_bytes + new_bytes - heartbeat_bytes)
+            subscriber.buffered_bytes = max(0.0, subscriber.buffered_bytes + new_bytes - heartbeat_bytes)
         else:
-            subscriber.event_count, subscriber.held_bytes = event_count, 0.0
+            subscriber.event_count, subscriber.buffered_bytes = event_count, 0.0
         subscriber.received_bytes, subscriber.checked_at_s = traffic.received_bytes, now_s
-        unread_bytes = max(subscriber.waiting_bytes, subscriber.held_bytes)
+        unread_bytes = max(subscriber.waiting_bytes, subscriber.buffered_bytes)
         if not self._can_pause:
             if unread_bytes > UNPAUSED_BYTES_MAX:
                 subscriber.accepted.reset()

@@ -330,7 +330,7 @@ class QueueDispatcher(Component):
                 waiter.max_messages = waiter.free_slots  # the settings have changed while it waited
             allowed = self._notices.deliveries_max(waiter, len(group.in_flight) + self._waiting.reserved[group_ref])
             if not waiter.free_slots and min(waiter.max_messages, allowed) <= 0:
-                # It may not prefetch. If it waited, it would hold up the requests for free slots, also its consumer's.
+                # It may not prefetch. If it waited, it would block the requests for free slots, also its consumer's.
                 self._waiting.remove(waiter)
                 self._replies.add(waiter.caller.peer, waiter.operation_number, ())
                 continue
@@ -527,7 +527,7 @@ class QueueDispatcher(Component):
                 if group.got(waiter.client, waiter.request_number):  # else they are requeued already
                     self._propose(group_ref, CANCEL_GRANT, waiter.client, waiter.request_number)
                 return
-            numbers = [number for number, token in deliveries if group.holds(number, token, waiter.client)]
+            numbers = [number for number, token in deliveries if group.is_in_flight(number, token, waiter.client)]
             self._reply(waiter.caller.peer, waiter.operation_number, shard, group, numbers)
         elif waiter.is_cancelled or self._now_s >= waiter.until_s:
             self._waiting.remove(waiter)

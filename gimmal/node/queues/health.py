@@ -1,7 +1,8 @@
 """Adds two figures to the counts of a consumer group: its messages that wait for a retry, and its consumers.
 
-A consumer is a client that is alive, and holds messages of the group or has asked this node for some. It need not have
-a request open, because a busy worker asks again only when it has a free thread. Nothing about that is replicated.
+A consumer is a client that is alive, and has messages of the group in flight or has asked this node for some. It need
+not have a request open, because a busy worker asks again only when it has a free thread. Nothing about that is
+replicated.
 """
 
 from collections.abc import Callable

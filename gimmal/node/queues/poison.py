@@ -1,8 +1,8 @@
 """Isolates poison messages, which crash their consumer: decides whether messages are redelivered together or alone.
 
-Most consumers are lost for other reasons than a message, and may hold hundreds. GRANT_TOGETHER redelivers them in a few
-requests. A GRANT delivers each of them alone. That takes one request for each, so a leader proposes it for them only
-while their group has a poison message (`Shard.is_poison`).
+Most consumers are lost for other reasons than a message, and may have hundreds in flight. GRANT_TOGETHER redelivers
+them in a few requests. A GRANT delivers each of them alone. That takes one request for each, so a leader proposes it
+for them only while their group has a poison message (`Shard.is_poison`).
 
 The decision is in the log, so nothing here is replicated.
 """

@@ -130,7 +130,7 @@ class Scheduler(Component):
             leadership.event_log.log_limited("error", f"rule {key!r}", text, leadership.now.seconds)
             self._timers.set(planned, date_ms + _RETRY_RULE_AFTER_MS)
             return
-        if date_ms < schedule.next_ms <= next_ms:  # the plan holds by the present date
+        if date_ms < schedule.next_ms <= next_ms:  # the plan is still valid by the present date
             self._timers.set(planned, schedule.next_ms)
         elif leadership.is_writable(partition) and self._admit(partition, self._led[partition].receiver_count(key)):
             is_due = 0 < schedule.next_ms <= date_ms

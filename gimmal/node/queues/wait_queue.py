@@ -1,4 +1,4 @@
-"""Holds the consume requests that wait for messages on a leader, first in, first out, for each consumer group.
+"""Keeps the consume requests that wait for messages on a leader, first in, first out, for each consumer group.
 
 When messages are ready, the leader proposes a GRANT, the command that leases messages, for the first requests.
 `reserved` counts the messages of GRANTs that are not applied yet, so that one new message causes one GRANT.

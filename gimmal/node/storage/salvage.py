@@ -310,7 +310,7 @@ def _compare_moments(
 ) -> tuple[tuple[str, ...], bool]:
     """Return `Salvage.behind` and `Salvage.is_comparable`, by the partitions that have no doubt."""
     behind: set[str] = set()
-    is_final_by_holders: dict[frozenset[str], bool] = {}  # the nodes with a complete replica of some partition
+    is_final_by_nodes: dict[frozenset[str], bool] = {}  # the nodes with a complete replica of some partition
     for partition, row in enumerate(table.partitions):
         if partition in doubts:
             continue
@@ -324,9 +324,9 @@ def _compare_moments(
                 last_by_name[member.name] = max(last, last_by_name.get(member.name, 0))
                 is_final = is_final or member.has_stopped
         behind.update(name for name, last in last_by_name.items() if last < commit)
-        is_final_by_holders[frozenset(last_by_name)] = is_final
-    uncertain = [holders for holders, is_final in is_final_by_holders.items() if not is_final]
-    is_comparable = not any(holders.isdisjoint(others) for holders in uncertain for others in is_final_by_holders)
+        is_final_by_nodes[frozenset(last_by_name)] = is_final
+    uncertain = [nodes for nodes, is_final in is_final_by_nodes.items() if not is_final]
+    is_comparable = not any(nodes.isdisjoint(others) for nodes in uncertain for others in is_final_by_nodes)
     return tuple(sorted(behind)), is_comparable
 
 

@@ -40,10 +40,10 @@ class AdvisoryLocks:
     """The advisory locks in the served partitions."""
 
     def __init__(self, leadership: Leadership) -> None:
-        self.tokens: Final[dict[tuple[int, Lock], bytes]] = {}  # by partition and key; exactly those of `_held`
+        self.tokens: Final[dict[tuple[int, Lock], bytes]] = {}  # by partition and key; exactly those of `_held_locks`
         self.check_at_s = math.inf  # no advisory lock expires earlier
-        self._held: Final[dict[_Place, _AdvisoryLock]] = {}
-        self._unanswered: Final[dict[_Place, _AdvisoryLock]] = {}  # those of `_held` that have `waiting`
+        self._held_locks: Final[dict[_Place, _AdvisoryLock]] = {}
+        self._unanswered: Final[dict[_Place, _AdvisoryLock]] = {}  # those of `_held_locks` that have `waiting`
         self._retired: Final[OrderedDict[_Place, None]] = OrderedDict()
         self._leadership: Final = leadership
 
@@ -66,14 +66,14 @@ class AdvisoryLocks:
         if place in self._unanswered:  # a resend, perhaps on another connection
             self._unanswered[place].peer = caller.peer
             self._unanswered[place].waiting = caller, number
-        elif place in self._held or not 0 < len(keys) <= limits.RESERVED_KEYS_MAX - len(self.tokens):
-            self._leadership.reply(caller, number, place in self._held)
+        elif place in self._held_locks or not 0 < len(keys) <= limits.RESERVED_KEYS_MAX - len(self.tokens):
+            self._leadership.reply(caller, number, place in self._held_locks)
         else:
             until_s = self._leadership.now.seconds + hold_ms / 1000
             advisory_lock = _AdvisoryLock(
                 caller.peer, list(dict.fromkeys(keys)), until_s, replica.log.last, (caller, number)
             )
-            self._held[place] = self._unanswered[place] = advisory_lock
+            self._held_locks[place] = self._unanswered[place] = advisory_lock
             self.tokens.update([((partition, key), token) for key in advisory_lock.keys])
             self.check_at_s = min(self.check_at_s, until_s)
             if replica.commit >= advisory_lock.after_seq:  # `answer_ready` would take quadratic time in a burst
@@ -94,7 +94,7 @@ class AdvisoryLocks:
 
     def end(self, partition: int, token: bytes) -> list[Lock]:
         """End an advisory lock, if there is one. Return its keys."""
-        advisory_lock = self._held.pop((partition, token), None)
+        advisory_lock = self._held_locks.pop((partition, token), None)
         if advisory_lock is None:
             return []
         self.retire(partition, token)
@@ -116,17 +116,19 @@ class AdvisoryLocks:
     def take_expired(self) -> list[_Place]:
         """Return the advisory locks whose time is over. The caller ends them."""
         now_s = self._leadership.now.seconds
-        self.check_at_s = min([one.until_s for one in self._held.values() if one.until_s > now_s], default=math.inf)
-        return [place for place, one in self._held.items() if one.until_s <= now_s]
+        self.check_at_s = min(
+            [one.until_s for one in self._held_locks.values() if one.until_s > now_s], default=math.inf
+        )
+        return [place for place, one in self._held_locks.items() if one.until_s <= now_s]
 
     def on_connection_ended(self, peer: bytes) -> None:
         """Let the advisory locks of a client expire now, because it has probably crashed."""
-        for advisory_lock in self._held.values():
+        for advisory_lock in self._held_locks.values():
             if advisory_lock.peer == peer:
                 advisory_lock.until_s = self.check_at_s = self._leadership.now.seconds
 
     def on_not_led(self, partition: int) -> None:
         """End the advisory locks of a partition."""
-        for its_partition, token in list(self._held):
+        for its_partition, token in list(self._held_locks):
             if its_partition == partition:
                 self.end(partition, token)

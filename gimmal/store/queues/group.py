@@ -339,7 +339,7 @@ class Group:
         """Remove the messages of one grant from the ready ones.
 
         A message that has to be alone waits for older ones, but not for a higher priority that leaves room in the
-        grant. A steady flow of those would else hold up that message, and all behind it.
+        grant. A steady flow of such messages would otherwise block that message, and all messages behind it.
         """
         messages, requeued, ready = self._messages, self.requeued, self.ready
         numbers: list[int] = []
@@ -468,7 +468,7 @@ class Group:
 
     # -- messages in flight ---------------------------------------------------------------------------------------
 
-    def holds(self, number: int, token: int, client: bytes) -> bool:
+    def is_in_flight(self, number: int, token: int, client: bytes) -> bool:
         """Return whether the client's delivery with this token is in flight."""
         delivery = self.in_flight.get(number)
         return delivery is not None and delivery.token == token and delivery.client == client

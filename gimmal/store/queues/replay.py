@@ -1,6 +1,6 @@
 """The commands that replay a queue's retained messages, directly or to a new consumer group, and that expire them.
 
-Retention holds a message as one more consumer group does (`Shard.trim`). A group with a cursor takes its messages from
+Retention keeps a message as one more consumer group does (`Shard.trim`). A group with a cursor takes its messages from
 the retained ones, a batch in each GRANT that lacks messages (`Shard.replay`). Why:
 `docs/explanation/decisions.md#retention`.
 """

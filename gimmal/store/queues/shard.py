@@ -107,7 +107,7 @@ class Shard:
 
     @property
     def allows_prefetch(self) -> bool:
-        """Whether a consumer may hold messages that it does not start at once.
+        """Whether a consumer may prefetch messages that it does not start at once.
 
         Not with a limit, which counts deliveries and not starts. And not if one lost consumer makes a dead letter: a
         crash would make one of each prefetched message.

@@ -215,8 +215,8 @@ def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
     for dedup_id, (number, until_ms) in chain.from_iterable(block.items() for block in shard.dedup):
         yield (DEDUP, dedup_id, number, until_ms), _ITEM_BYTES + len(dedup_id)
     retained = list(starmap(range, shard.retained))
-    holders: list[Iterable[int]] = [*retained, *map(_numbers, shard.groups)] if shard.has_unfreed else []
-    needed, numbers = set[int](), chain.from_iterable(holders)
+    sources: list[Iterable[int]] = [*retained, *map(_numbers, shard.groups)] if shard.has_unfreed else []
+    needed, numbers = set[int](), chain.from_iterable(sources)
     for _ in range((sum(map(len, retained)) + sum(group.size for group in shard.groups)) // NUMBERS_PER_PAUSE):
         needed.update(islice(numbers, 2 * NUMBERS_PER_PAUSE))
         yield PAUSE
@@ -604,6 +604,6 @@ def _read_delivery(counts: Wire, identity: Wire, failures: Wire) -> Delivery:
 
 
 def require(is_right: bool, otherwise: str) -> None:  # noqa: FBT001
-    """Refuse a snapshot unless a condition holds."""
+    """Refuse a snapshot unless a condition is true."""
     if not is_right:
         raise ValueError(f"invalid snapshot: {otherwise}")

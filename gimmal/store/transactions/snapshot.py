@@ -69,7 +69,7 @@ class FrozenTransactions:
     def load_into(self, state: Transactions) -> None:
         """Add the transactions to a state that has none."""
         for transaction, prepared in self.prepared.items():
-            state.hold(transaction, prepared)
+            state.add_prepared(transaction, prepared)
         for transaction, participants in self.decisions.items():
             state.set_decision(transaction, participants)
         state.decided_last, state.pauses = self.decided_last, self.pauses
