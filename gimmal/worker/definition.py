@@ -26,6 +26,7 @@ from gimmal.errors import InvalidArgument
 from gimmal.system.signatures import evaluate, signature_of
 from gimmal.wire.limits import RETRIES_MAX, TTL_MS_MAX
 from gimmal.worker.advice import advice_for
+from gimmal.worker.origins import origin_of
 
 T = TypeVar("T")
 Q = TypeVar("Q", bound=Queue[Any] | AsyncQueue[Any])
@@ -90,6 +91,7 @@ class Definition:
         self.app = app
         self.hooks = hooks  # the app's own list, to which it may still add
         self.function = function
+        self.origin = origin_of(function)
         self.schedule = schedule
         self.settings = settings = dict(options)  # what remains are those of the queue
         self.name: str = settings.pop("name", None) or function.__name__

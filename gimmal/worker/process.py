@@ -132,7 +132,7 @@ class _Process:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # no job runs yet, so there is nothing to wait for
         self._pool_loop.run(self._retry(self._connect))
         db = self._app.db
-        lifespans = self._loop.run(Lifespans.enter(self._app._lifespans))
+        lifespans = self._loop.run(Lifespans.enter(self._app._lifespans.items))
         _enable_loggers()
         signal.signal(signal.SIGTERM, self._on_sigterm)
         # A job can block the event loop before the next consumer has started, so the main thread must not wait here.
@@ -359,7 +359,7 @@ class _Process:
         """End the lifespans, and close the clients, which returns the unfinished jobs to their queues."""
         _exit_after(EXIT_WITHIN_S)
         # A job that still runs would fail without its connection pool, and that must not count as one of its attempts.
-        if self._app._lifespans and not self._attempts:
+        if self._app._lifespans.items and not self._attempts:
             try:
                 self._loop.submit(lifespans.leave()).result(_CLOSE_WITHIN_S)
             except Exception:  # noqa: BLE001 - the application's code may raise anything
@@ -415,6 +415,14 @@ def _refuse_greenlets() -> None:
         sys.exit("gimmal worker needs real threads: let only the web server call gevent's monkey.patch_all()")
 
 
+def _refuse_breakpoint(*_arguments: object, **_options: object) -> None:
+    """Explain why pdb cannot work here. It would read the end of its input, and fail the job with `BdbQuit`."""
+    raise RuntimeError(
+        "breakpoint() needs a terminal, which the processes of a worker do not have. Run the job with app.drain(): "
+        "see docs/how-to/jobs.md#debug-a-job"
+    )
+
+
 def _stop_with(supervisor: socket.socket, relays: list[Relay]) -> None:
     with suppress(ConnectionError):
         supervisor.recv(1)  # it sends nothing, so this returns when it has exited or wants this process to stop
@@ -431,6 +439,8 @@ def _main() -> None:
         for source, original, streams in json.loads(relays_text)
     ]
     ignore_ctrl_break()
+    if sys.breakpointhook is sys.__breakpointhook__ and not os.environ.get("PYTHONBREAKPOINT"):  # no other debugger
+        sys.breakpointhook = _refuse_breakpoint
     use_utf8_output()
     threading.Thread(target=_stop_with, args=(supervisor, relays), name="gimmal-supervisor", daemon=True).start()
     # A process that a job forks, as in a `multiprocessing.Pool`, has to exit on SIGTERM as usual.

@@ -1,8 +1,12 @@
 """The decorators of `gimmal.App` need no store, and refuse mistakes at import."""
 
+import asyncio
+import importlib
 import re
+import sys
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -69,6 +73,70 @@ def test_a_periodic_job_needs_defaults_and_a_valid_rule(app: gimmal.App) -> None
         app.periodic(every=1)(lambda strict: 0)
     with pytest.raises(gimmal.InvalidArgument, match="cron"):
         app.periodic(cron="0 3 * * someday")
+
+
+DEFINITIONS = """
+@app.job
+def work() -> int:
+    return {0}
+
+@app.around
+def hook(message):
+    return {0}
+
+@app.lifespan
+def lifespan():
+    return {0}
+"""
+
+
+def results_of_all_functions(app: gimmal.App) -> list[object]:
+    hooks: list[Any] = app._hooks.items
+    return [
+        *(job() for job in app._jobs.values()),
+        *(hook(None) for hook in hooks),
+        *(one() for one in app._lifespans.items),
+    ]
+
+
+def test_a_cell_that_runs_again_replaces_its_functions(app: gimmal.App) -> None:
+    notebook = {"__name__": "__main__", "app": app}
+    for number in (1, 1, 2):
+        exec(compile(DEFINITIONS.format(number), f"/cells/{number}.py", "exec"), notebook)
+        assert results_of_all_functions(app) == [number] * 3
+    with pytest.raises(gimmal.InvalidArgument, match="second job 'work'"):
+        exec("@app.job(name='work')\ndef other() -> None: ...", notebook)
+
+
+def test_a_module_that_is_reloaded_replaces_its_functions(
+    app: gimmal.App, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    (file := tmp_path / "reloaded_jobs.py").touch()
+    module = importlib.import_module(file.stem)
+    try:
+        vars(module)["app"] = app
+        for number in (1, 22):  # with another size, Python notices the change
+            file.write_text(DEFINITIONS.format(number))
+            importlib.reload(module)
+            assert results_of_all_functions(app) == [number] * 3
+    finally:
+        del sys.modules[file.stem]
+
+
+@pytest.mark.parametrize("module", ["__main__", "jobs"])
+def test_one_run_of_a_file_cannot_define_a_job_twice(app: gimmal.App, module: str) -> None:
+    code = compile(DEFINITIONS.format(1) + DEFINITIONS.format(2), "/jobs.py", "exec")
+    with pytest.raises(gimmal.InvalidArgument, match="second job 'work'"):
+        exec(code, {"__name__": module, "__file__": "/jobs.py", "app": app})
+
+
+def test_inside_an_event_loop_drain_names_the_call_that_works(app: gimmal.App) -> None:
+    async def cell() -> None:
+        app.drain()
+
+    with pytest.raises(RuntimeError, match=re.escape("await app.drain_async()")):
+        asyncio.run(cell())
 
 
 def test_two_jobs_cannot_share_a_name(app: gimmal.App) -> None:
