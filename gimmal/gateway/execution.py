@@ -49,7 +49,12 @@ async def execute_plain(connection: Connection, request: Request) -> Reply:
 
 
 async def execute_get(connection: Connection, name: bytes, *, is_mget: bool) -> Reply:
-    """As `execute_plain`, for GET or MGET of one key. Caches send little else, and one read needs no attempts."""
+    """As `execute_plain`, for GET or MGET of one key.
+
+    This repeats the two rules of the handlers `get` and `mget` on purpose. Caches send little else, and beside a direct
+    read, the `CommandContext` and the attempts that a handler needs take a large part of the time. A test in
+    `tests/contrib/gateway/test_gateway.py` checks that both ways give the same replies.
+    """
     low_level = connection.shared.low_level
     database = await connection.shared.layouts.database(connection.database_number)
     try:

@@ -164,6 +164,18 @@ def test_a_malformed_request_ends_the_connection(port: int, data: bytes, reason:
     assert re.fullmatch(rf"\+PONG\|-ERR Protocol error[^|]*{reason}[^|]*", replies)
 
 
+@pytest.mark.parametrize("command", ["GET", "MGET"])
+def test_the_short_way_for_one_key_replies_as_the_handlers_do(cluster: LocalCluster, client: Any, command: str) -> None:
+    values = {"bytes": b"\xff", "text": "ä", "number": 7, "float": 0.5, "none": None, "list": [1], "flag": True}
+    with cluster.connect(timeout=30) as db:
+        db.set_many(values)
+        db.sadd("set", "member")
+    for key in (*values, "set", "missing"):
+        (alone,) = client.pipeline(transaction=False).execute_command(command, key).execute(raise_on_error=False)
+        (in_block,) = client.pipeline().execute_command(command, key).execute(raise_on_error=False)
+        assert repr(alone) == repr(in_block), key
+
+
 def test_python_clients_share_values_and_channels(cluster: LocalCluster, client: Any) -> None:
     words = [b"7", b"007", b"-0", b"+OK\r\n", b"", b"\xff", b"9" * 19]
     client.mset({b"k" + word: word for word in words})
