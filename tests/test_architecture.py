@@ -208,12 +208,12 @@ def client_beyond_the_table(root: Path) -> list[str]:
 
 
 def private_members_of_the_client(root: Path) -> list[str]:
-    """Places where a tool uses a private member of `Client` or `AsyncClient`, not `gimmal.client.low_level`."""
+    """Places where a tool uses a private member of a client, a queue or the like, not `gimmal.client.low_level`."""
     modules = read_modules(root)
     members = {
         node.name if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) else node.attr
         for name, module in modules.items()
-        if re.fullmatch(r"gimmal\.client\.(aio|sync)\.(client|operations|collections|keys)", name)
+        if re.fullmatch(r"gimmal\.client\.(aio|sync)\.\w+", name)
         for node in ast.walk(module.tree)
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         or (isinstance(node, ast.Attribute) and _name(node.value) == "self")

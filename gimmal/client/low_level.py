@@ -23,6 +23,7 @@ from gimmal.security.key_pairs import ClientKey
 if TYPE_CHECKING:  # a user of one form does not have to load the other
     from gimmal.client.aio.client import AsyncClient
     from gimmal.client.sync.client import Client
+    from gimmal.client.sync.queue import Queue
 
 
 class _Parts:
@@ -108,3 +109,16 @@ class AsyncLowLevelClient(_Parts):
     def commit_slot(self, step_count: int) -> Awaitable[AbstractContextManager[float]]:
         """Wait until a commit may start, as `AsyncLargeCommits.slot` does, within the client's timeout."""
         return self._client._large_commits.slot(step_count, self._client._timeout)
+
+
+class LowLevelQueue:
+    """Runs flows on a `Queue`. A timeout of None stands for that of its client.
+
+    Attributes:
+        shards: the shards of the queue, which the flows of `gimmal.client.queues` take.
+        run_flow: the client's `FlowRunner`.
+    """
+
+    def __init__(self, queue: "Queue") -> None:
+        self.shards = queue._shards
+        self.run_flow = queue._client.run

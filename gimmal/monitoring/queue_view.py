@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from gimmal.admin.requests import ask_status
 from gimmal.client.arguments import count_of, name_bytes
 from gimmal.client.deliveries import QueueSummary
+from gimmal.client.low_level import LowLevelQueue
 from gimmal.client.options import KeySource
 from gimmal.client.queues import peek
 from gimmal.client.queues.headers import split_or_stored
@@ -117,7 +118,8 @@ class ClientThreads:
 
 def jobs(queue: Queue, wanted: Selection) -> dict[str, Any]:
     """Return the selected jobs. In a list, they have only the start of their payloads and checkpoints."""
-    shards, run = queue._shards, queue._client.run
+    low_level = LowLevelQueue(queue)
+    shards, run = low_level.shards, low_level.run_flow
     ids = [wanted.id]
     if not wanted.id:
         end = wanted.page * _PAGE_SIZE

@@ -80,14 +80,13 @@ def drain(
     from gimmal.cluster.meta.commands import Outcome, drain_command  # noqa: PLC0415
 
     names = list(dict.fromkeys(nodes))
-    subject: dict[str, object] = {"node": names[0]} if len(names) == 1 else {"nodes": names}
     report = fetch_report(seeds, timeout)
     command = drain_command(names, accepts_fewer_replicas=fewer_replicas)
     if refusal := _why_refused(names, command, report, accepts_fewer_replicas=fewer_replicas):
-        return print_result(refusal, is_done=False, as_json=as_json, **subject, drained=False)
+        return print_result(refusal, is_done=False, as_json=as_json, nodes=names, drained=False)
     reply = send_command(seeds, command, timeout)
     if reply.outcome != Outcome.DONE:
-        return print_result(reply.text, is_done=False, as_json=as_json, **subject, drained=False)
+        return print_result(reply.text, is_done=False, as_json=as_json, nodes=names, drained=False)
     with _note_on_interrupt("drain", names):
         _warn_of_lone_voter(names, report.cluster)
         rows, problem = _wait_for_move(names, seeds, timeout, wait, is_quiet=as_json)
@@ -96,18 +95,21 @@ def drain(
     else:
         text = f"{names[0]} is drained: stop it" if len(names) == 1 else f"{', '.join(names)} are drained: stop them"
     is_done = not rows or (wait == 0 and not problem)
-    return print_result(problem or text, is_done=is_done, as_json=as_json, **subject, drained=not rows)
+    return print_result(problem or text, is_done=is_done, as_json=as_json, nodes=names, drained=not rows)
 
 
 def _why_refused(names: list[str], command: Command, report: ClusterReport, *, accepts_fewer_replicas: bool) -> str:
     """Return why a drain must not be sent to the meta group, or an empty text."""
     from gimmal.cluster.meta.commands import COMMANDS  # noqa: PLC0415 - see gimmal.cli
 
+    known = [] if report.cluster is None else [row.name for row in report.cluster.nodes]
+    if known and (unknown := [name for name in names if name not in known]):
+        return f"there is no node {' or '.join(map(repr, unknown))}; nodes: {', '.join(sorted(known))}"
     level = COMMANDS[command[0]].level
     if report.cluster is not None and level > max(report.cluster.feature_level, OLDEST_LEVEL):
         # A node of the earlier release would only reply that the command is malformed.
         return not_enabled("a drain of several nodes", level, report.cluster.feature_level)
-    problem = "" if accepts_fewer_replicas else why_not_drained(names, report)
+    problem = "" if accepts_fewer_replicas else why_not_drained(set(names), report)
     return problem and f"cannot drain {', '.join(names)}: {problem}. Add a node, or raise max_memory"
 
 

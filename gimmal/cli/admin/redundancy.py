@@ -120,7 +120,7 @@ def zone_advice(found: list[ZoneLoss], cluster: "Cluster") -> list[str]:
         remedy = "the cluster spreads replicas and votes by itself once all zones are up and steady"
     else:
         remedy = "start each node with a zone, the same for all nodes of a host"
-    return [f"{names} must not fail: {remedy}"]
+    return [f"{names} must not fail as a whole: {remedy}"]
 
 
 def _has_replied(node: NodeReport) -> bool:
@@ -193,7 +193,7 @@ def _lack_of_room(nodes: list[NodeReport], copy_bytes: int) -> str:
     return f"the other nodes have room for {shown_bytes(room)} of {shown_bytes(copy_bytes)}"
 
 
-def why_not_drained(names: Container[str], report: ClusterReport) -> str:
+def why_not_drained(names: Set[str], report: ClusterReport) -> str:
     """Return why the other nodes have no room for the replicas of these nodes, or an empty text."""
     others = [node for node in report.nodes if node.name not in names and node.row is not None and node.row.weight]
     held = sum(_kept_bytes(node) for node in report.nodes if node.name in names)

@@ -265,7 +265,8 @@ def doctor(
     is_safe = nodes_may_fail and not any(loss.is_needless_risk for loss in zones)
     clocks = report.clock_faults
     # Advice about the layout must not distract from a greater danger.
-    layout = zone_advice(zones, report.cluster) + too_few_partitions(report.cluster) if nodes_may_fail else []
+    layout = too_few_partitions(report.cluster) if nodes_may_fail else []
+    about_zones = zone_advice(zones, report.cluster) if nodes_may_fail else []
     url = context.meta.get("store_url", seeds)  # only a client that opens a local store has its shared memory
     problems = {} if _needs_recovery(report) else _fetch_read_problems(report, url, timeout)
     if as_json:
@@ -273,7 +274,9 @@ def doctor(
         fields = {"safe": is_safe, "outage": report.outage, "nodes": nodes, "zones": list(map(asdict, zones))}
         fields["read_problems"] = problems
         fields["system_warnings"] = _system_warnings(report)
-        print_json({**fields, "clocks": clocks, "shut_out": report.shut_out, "notes": layout + notes(report)})
+        print_json(
+            {**fields, "clocks": clocks, "shut_out": report.shut_out, "notes": about_zones + layout + notes(report)}
+        )
     else:
         if report.outage:
             print_text(report.outage)
@@ -285,7 +288,8 @@ def doctor(
             print_table([("",) * len(_ZONE_HEADINGS), _ZONE_HEADINGS, *map(_zone_row, zones)])
         for text, names in _system_warnings(report).items():
             print_text(f"the system of {', '.join(names)} has {text}")
-        for text in process_sizes(report) + read_ports.described(problems) + layout + _advice(found, zones, report):
+        advice = _advice(found, zones, about_zones, report)
+        for text in process_sizes(report) + read_ports.described(problems) + layout + advice:
             print_text(text)
         for text in clocks:
             print_text(f"{text}. Check the time synchronisation (NTP) and the connections of the nodes")
@@ -331,7 +335,7 @@ def _partitions(count: int) -> str:
     return counted(count, "partition") if count else "no"
 
 
-def _advice(found: list[Loss], zones: list[ZoneLoss], report: ClusterReport) -> list[str]:
+def _advice(found: list[Loss], zones: list[ZoneLoss], about_zones: list[str], report: ClusterReport) -> list[str]:
     texts = [
         f"{node.name} {'is not registered' if node.status else 'does not reply'}, and counts as lost"
         for node in absent_nodes(report)
@@ -345,9 +349,9 @@ def _advice(found: list[Loss], zones: list[ZoneLoss], report: ClusterReport) -> 
     needed = [loss.node for loss in found if not loss.is_harmless]
     if needed:
         return [*texts, f"do not stop {', '.join(needed)}"]
-    if risks := [f"{loss.kind} {loss.name}" for loss in zones if loss.is_needless_risk]:
-        return [*texts, f"each node may fail, one at a time, but do not stop all of {', or of '.join(risks)}"]
-    kinds = sorted({loss.kind for loss in zones}) if all(loss.is_harmless for loss in zones) else []
+    if about_zones:
+        return [*texts, f"each node may fail, one at a time, but {'; '.join(about_zones)}"]
+    kinds = sorted({loss.kind for loss in zones})
     return [*texts, f"each {' or '.join(['node', *kinds])} may fail, one at a time"]
 
 

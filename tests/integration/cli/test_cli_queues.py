@@ -94,9 +94,10 @@ def test_dead_letters_are_shown_redriven_and_purged(gimmal: Shell, gimmal_cluste
             queue.nack(message, requeue=False, reason="no good")
     status, output, _ = gimmal("queue", "dead-letters", key)
     assert status == 0
-    assert [line.split("  ", 1)[1] for line in output.splitlines()] == [
-        "1  rejected  'no good'  \"a\"",
-        "1  rejected  'no good'  \"b\"",
+    assert [line.split(maxsplit=1)[1] for line in output.splitlines()] == [
+        "attempts  reason    error      payload",
+        "1         rejected  'no good'  \"a\"",
+        "1         rejected  'no good'  \"b\"",
     ]
     (letter,) = gimmal.json("queue", "dead-letters", key, "--limit", "1")[1]["dead_letters"]
     assert (letter["payload"], letter["error"], len(letter["history"])) == ("a", "no good", 1)
@@ -114,7 +115,11 @@ def test_dead_letters_are_shown_redriven_and_purged(gimmal: Shell, gimmal_cluste
 def test_peek_shows_messages_and_leaves_them(gimmal: Shell, key: str) -> None:
     later = gimmal("queue", "produce", key, "later", "--delay", "600")[1].strip()
     now = gimmal("queue", "produce", key, "now")[1].strip()
-    assert gimmal("queue", "peek", key) == (0, f'{now}  waiting  0  "now"\n{later}  delayed  0  "later"\n', "")
+    assert [line.split() for line in gimmal("queue", "peek", key)[1].splitlines()] == [
+        ["id", "status", "attempts", "error", "payload"],
+        [now, "waiting", "0", "-", '"now"'],
+        [later, "delayed", "0", "-", '"later"'],
+    ]
     assert gimmal("queue", "get", key, later) == (0, "delayed  0\n", "")
     assert gimmal("queue", "get", key, "0-1") == (1, "unknown\n", "")
     assert gimmal.json("queue", "get", key, now)[1]["state"] == "waiting"

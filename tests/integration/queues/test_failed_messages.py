@@ -92,7 +92,7 @@ def test_each_state_has_one_word(
     for state, message_id in ids.items():
         assert queue.get(message_id).state == state
         assert [(one.id, one.status) for one in queue.peek(status=state)] == [(message_id, state)]
-    assert {state: message_id for message_id, state, *_ in table("queue", "peek", queue.name)} == ids
+    assert {state: message_id for message_id, state, *_ in table("queue", "peek", queue.name)[1:]} == ids
     heading, *rows = table("queues")
     (row,) = (row for row in rows if queue.name in row)
     for counts in dict(zip(heading, row, strict=True)), dict(table("queue", "stats", queue.name)):

@@ -117,7 +117,7 @@ def test_the_command_line_reads_and_replays(gimmal: Shell, key: str) -> None:
     assert gimmal.json("queue", "read", key)[1]["error"] == "InvalidArgument"
     assert gimmal("queue", "update", key, "--retention", "600", "--retention-length", "2")[0] == 0
     _, b, c = gimmal("queue", "produce", key, "a", "b", "c")[1].split()
-    assert gimmal("queue", "read", key) == (0, f'{b}  "b"\n{c}  "c"\n', "")
+    assert gimmal("queue", "read", key)[1].split() == ["id", "payload", b, '"b"', c, '"c"']
     assert [one["payload"] for one in gimmal.json("queue", "read", key, "--after", b)[1]["messages"]] == ["c"]
     assert [line.split()[-2:] for line in gimmal("queues")[1].splitlines() if key in line] == [["2", "no"]]
     assert [one["retained"] for one in gimmal.json("queues")[1]["queues"] if one["queue"] == key] == [2]

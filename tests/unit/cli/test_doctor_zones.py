@@ -91,13 +91,18 @@ def test_only_a_loss_that_could_be_survived_is_a_fault(
     ("layout", "text"),
     [
         (Layout(zones=THREE), "each node or zone may fail, one at a time"),
-        (Layout(zones=THREE, voters="abcde"), "zone x must not fail: the cluster spreads replicas and votes by itself"),
-        (Layout(hosts=THREE, voters="abcde"), "host x must not fail: start each node with a zone"),
-        (Layout(hosts="h" * 9), "host h must not fail: to survive such a loss, a cluster needs three zones"),
+        (
+            Layout(zones=THREE, voters="abcde"),
+            "one at a time, but zone x must not fail as a whole: the cluster spreads",
+        ),
+        (Layout(hosts=THREE, voters="abcde"), "one at a time, but host x must not fail as a whole: start each node"),
+        (Layout(hosts="h" * 9), "one at a time, but host h must not fail as a whole: to survive such a loss"),
     ],
 )
 def test_the_advice_fits_the_layout(doctor: Doctor, layout: Layout, text: str) -> None:
-    assert text in " ".join(doctor(layout)[1])
+    *others, verdict = doctor(layout)[1]
+    assert text in verdict
+    assert "not fail" not in " ".join(others), "a verdict in two lines would seem to contradict itself"
 
 
 def test_nodes_with_hosts_of_their_own_need_no_second_table(doctor: Doctor) -> None:

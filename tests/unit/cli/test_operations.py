@@ -51,6 +51,7 @@ def partition(*names: str, **changes: Any) -> PartitionInfo:
 
 
 THREE = cluster_of(*map(node, ("n1", "n2", "n3")), partitions=[partition("n1", "n2", "n3")] * 4)
+WITH_EMPTY_NODES = replace(THREE, nodes=(*THREE.nodes, node("n4", weight=0, role=""), node("n5", weight=0, role="")))
 
 
 class Meta:
@@ -104,7 +105,7 @@ def meta(monkeypatch: pytest.MonkeyPatch) -> Meta:
     now = [0.0]
     monkeypatch.setenv("GIMMAL_URL", "n1:1")
     monkeypatch.setattr(requests, "send_admin_command", found.send)
-    monkeypatch.setattr(nodes, "fetch_report", lambda addresses, timeout: reported(THREE, **found.status))
+    monkeypatch.setattr(nodes, "fetch_report", lambda addresses, timeout: reported(WITH_EMPTY_NODES, **found.status))
     monkeypatch.setattr(nodes, "fetch_for_decision", lambda seeds, timeout: ClusterReport(None, ()))
     monkeypatch.setattr("gimmal.client.sync.client.connect", lambda seeds, timeout: found)
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
@@ -153,7 +154,7 @@ def test_a_refused_drain_shows_the_reason(meta: Meta, capsys: pytest.CaptureFixt
     assert run(capsys, "drain", "n3", "--fewer-replicas") == (1, [], "add a node\n")
     assert meta.sent == [commands.set_weight_command("n3", 0, accepts_fewer_replicas=True)]
     status, (line,), _ = run(capsys, "drain", "n3", "--json")
-    assert (status, json.loads(line)) == (1, {"node": "n3", "drained": False, "message": "add a node"})
+    assert (status, json.loads(line)) == (1, {"nodes": ["n3"], "drained": False, "message": "add a node"})
 
 
 def test_a_drain_needs_room_on_the_other_nodes(meta: Meta, capsys: pytest.CaptureFixture[str]) -> None:
@@ -161,6 +162,16 @@ def test_a_drain_needs_room_on_the_other_nodes(meta: Meta, capsys: pytest.Captur
     text = "cannot drain n3: the other nodes have room for 1.0 MiB of 4.0 MiB. Add a node, or raise max_memory"
     assert run(capsys, "drain", "n3") == (1, [], f"{text}\n")
     assert meta.sent == []
+
+
+@pytest.mark.parametrize("names", [["nx"], ["n3", "nx"]])
+def test_an_unknown_node_is_reported_before_any_other_reason(
+    meta: Meta, capsys: pytest.CaptureFixture[str], names: list[str]
+) -> None:
+    meta.status = {"max_memory_bytes": 5 * MIB}  # too little for the replicas of n3
+    status, (line,), _ = run(capsys, "drain", *names, "--json")
+    message = "there is no node 'nx'; nodes: n1, n2, n3, n4, n5"
+    assert (status, json.loads(line), meta.sent) == (1, {"nodes": names, "drained": False, "message": message}, [])
 
 
 def test_cache_needs_no_room_in_a_drain(meta: Meta, capsys: pytest.CaptureFixture[str]) -> None:
@@ -218,7 +229,9 @@ def test_several_nodes_are_drained_by_one_command(
 ) -> None:
     status, _, error = run(capsys, "drain", "n4", "n5")
     assert (status, meta.sent, "gimmal features --enable 6" in error) == (1, [], True)
-    monkeypatch.setattr(nodes, "fetch_report", lambda addresses, timeout: reported(replace(THREE, feature_level=6)))
+    monkeypatch.setattr(
+        nodes, "fetch_report", lambda addresses, timeout: reported(replace(WITH_EMPTY_NODES, feature_level=6))
+    )
     one_left = replace(DRAINING, nodes=(*DRAINING.nodes, node("n5", weight=0, role="")))
     meta.clusters = [one_left]
     text = "n4 has 1 replica and a vote left; the drain continues"
