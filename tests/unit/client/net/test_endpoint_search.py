@@ -92,7 +92,7 @@ def test_a_search_waits_longer_for_a_node_that_greets_late(stack: ExitStack, mon
         return SearchResult(endpoint, {}) if timeout > 5 else SearchResult(None, {endpoint: SILENT})
 
     monkeypatch.setattr("gimmal.client.net.sockets.find_endpoint", greet_after_5_s)
-    monkeypatch.setattr("gimmal.client.net.sockets._SEARCH_PAUSE_S", (0, 0))
+    monkeypatch.setattr("gimmal.client.net.sockets.STANDARD_RETRY_S", 0.0)
     sockets = NodeSockets(zmq.DEALER, {}, found.set)
     stack.callback(sockets.close_all)
     sockets.open("node:1")
