@@ -16,6 +16,7 @@ from urllib.parse import quote, unquote
 from gimmal.client.core.cluster_id import checked_cluster_id
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.numbers import Duration
+from gimmal.client.parameters import DEFAULT_TIMEOUT_S
 from gimmal.errors import ConfigError, InvalidArgument
 from gimmal.security.key_files import parse_client_key, read_text
 from gimmal.security.key_pairs import SECRET_PREFIX, ClientKey, hide_secrets
@@ -242,9 +243,6 @@ def find_own_key(seeds: Seeds) -> ClientKey | None:
     return find_key(None, seeds, {name: os.environ.get(name, "") for name in (_FILES[0], _CONTENTS[0])})
 
 
-_TIMEOUT_S: Final = 5.0
-
-
 class Options(NamedTuple):
     """The addresses of the seeds, the default timeout in seconds, the address set, the key and the `cluster_id`."""
 
@@ -270,7 +268,7 @@ def options_of(
     addresses, in_url = () if is_local else parse_seeds(seeds), options_in(seeds)
     if timeout is None:
         try:
-            timeout = float(in_url.get("timeout", _TIMEOUT_S))
+            timeout = float(in_url.get("timeout", DEFAULT_TIMEOUT_S))
         except ValueError:
             raise InvalidArgument("the timeout in the URL is not a number: use seconds, such as ?timeout=2.5") from None
     network = in_url.get("network") if network is None else network

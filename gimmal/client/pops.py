@@ -100,7 +100,7 @@ class _Pop:
         self._interrupt: BaseException | None = None
 
     def run(self, count: int, decode: Callable[[bytes], Any]) -> Flow[list[Any]]:
-        with self._commands.open_pops.one():
+        with self._commands.open_pops.track():
             try:
                 has_more = True
                 while has_more and len(self._items) < count:
@@ -249,7 +249,7 @@ def _move(
                 yield from advisory_lock.take()
         return list(items)
 
-    with commands.open_pops.one():
+    with commands.open_pops.track():
         if single.parts[0][0] != commands.part((lists.MOVE, to_key))[0] or (moved := (yield single)) is None:
             moved = yield from advisory_lock.released_after(in_a_transaction())
         return [decode(source, item) for item in moved]

@@ -8,8 +8,8 @@ import asyncio
 from functools import partial
 from typing import Any, NamedTuple
 
+from gimmal.client import parameters
 from gimmal.client.core.calls import Call
-from gimmal.client.net import direct_reads
 from gimmal.client.net.direct_reads import Connection
 from gimmal.system.readers import readers_of
 
@@ -38,7 +38,7 @@ class DirectWaits:
     async def wait(self, connection: Connection, call: Call[Any]) -> None:
         """Return when the direct read of a call is over, with or without a result."""
         loop = self._loop
-        read = _Read(call, loop.create_future(), loop.time() + direct_reads.WAIT_S)
+        read = _Read(call, loop.create_future(), loop.time() + parameters.DIRECT_READ_WAIT_S)
         if connection not in self._read_by_connection:
             self._readers.add_reader(connection.descriptor, partial(self._on_readable, connection))
         self._read_by_connection[connection] = read

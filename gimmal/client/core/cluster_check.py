@@ -5,7 +5,7 @@ A client takes its first table from any seed, and then asks the other seeds for 
 - A seed that has never belonged to the client's cluster, and names another one, is a *conflict*. The client cannot know
   which of both its user means, so it sends no operations until the seeds agree, or the dissenting minority has stopped.
 - A node that has belonged to the client's cluster, and now names another one or none, has lost its data or its address.
-  The client stays while it is connected to a node of its cluster, and for `_ENDED_AFTER_S` afterwards.
+  The client stays while it is connected to a node of its cluster, and for `CLUSTER_GONE_AFTER_S` afterwards.
 - After that, the client follows its seeds to another cluster, because a new client would go there too.
 
 A client with a `cluster_id` (`gimmal.client.core.cluster_id`) knows which cluster is meant. So it has no conflicts,
@@ -18,11 +18,10 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
+from gimmal.client.parameters import CLUSTER_GONE_AFTER_S
 from gimmal.cluster.table import Table
 
 _ASK_EVERY_S: Final = 1.0
-_ENDED_AFTER_S: Final = 15.0
-"""One lost connection does not show that a node has ended: the next attempt to connect may succeed."""
 
 
 class ClusterCheck:
@@ -41,7 +40,7 @@ class ClusterCheck:
         self.ask_at = math.inf
         self._seeds = seeds
         self._other_cluster_by_seed: dict[str, bytes] = {}
-        self._disconnected_at: dict[str, float] = {}  # by address; the last `_ENDED_AFTER_S` at least
+        self._disconnected_at: dict[str, float] = {}  # by address; the last `CLUSTER_GONE_AFTER_S` at least
 
     def on_message(self, address: str, cluster: bytes, ours: bytes) -> bool:
         """Record the cluster that a node has named; return whether it has just been found not to be `ours`."""
@@ -97,7 +96,7 @@ class ClusterCheck:
         self._disconnected_at = {**self._recently_connected(now), address: now}
 
     def _recently_connected(self, now: float) -> dict[str, float]:
-        return {address: at for address, at in self._disconnected_at.items() if now < at + _ENDED_AFTER_S}
+        return {address: at for address, at in self._disconnected_at.items() if now < at + CLUSTER_GONE_AFTER_S}
 
     def has_ended(self, address: str, connected: Iterable[str], now: float) -> bool:
         """Return whether a seed at `address` may lead to another cluster, because no node of this one is left."""

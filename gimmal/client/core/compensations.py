@@ -61,7 +61,7 @@ class OpenPops:
         self.is_closing = False
 
     @contextmanager
-    def one(self) -> Iterator[None]:
+    def track(self) -> Iterator[None]:
         """Count a pop within the block.
 
         Raises:

@@ -18,18 +18,16 @@ seconds. Details: `docs/explanation/client.md#keepalives`.
 
 import math
 from collections.abc import Callable, Collection, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from gimmal.client.core.machine import ClientCore
+from gimmal.client.parameters import KEEPALIVE_INTERVAL_S, KEEPALIVE_REPLY_WAIT_S
 from gimmal.cluster.table import ALIVE, Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.wire.messages import Disconnect, FetchTable, KeepAlive, Message, TableRows
 
 if TYPE_CHECKING:
     from random import Random
-
-EVERY_S: Final = 1.0
-_REPLIES_WITHIN_S: Final = 0.2
 
 
 class Keepalives:
@@ -43,7 +41,7 @@ class Keepalives:
     to the core, so that a client can be garbage-collected.
     """
 
-    def __init__(self, rng: "Random", every_s: float = EVERY_S) -> None:
+    def __init__(self, rng: "Random", every_s: float = KEEPALIVE_INTERVAL_S) -> None:
         self.table: Table | None = None
         self.addresses: list[str] = []
         self.due_at = -math.inf
@@ -111,7 +109,7 @@ class Keepalives:
         for address in (*asked, *self._take_announcer(table)):
             outbox.append((address, FetchTable(table.cluster, 0, 0, 0 if self._needs_whole_table else table.version)))
         expects_replies = bool(outbox) or self._has_asked
-        self.due_at = min(self._round_at, now + _REPLIES_WITHIN_S) if expects_replies else self._round_at
+        self.due_at = min(self._round_at, now + KEEPALIVE_REPLY_WAIT_S) if expects_replies else self._round_at
         return outbox
 
     def disconnects(self, client: bytes) -> list[tuple[str, Message]]:

@@ -15,7 +15,7 @@ from gimmal.types import Operation
 class Link:
     """The connection to one node, since `opened_at`. Operations wait in `queue` until the socket is writable.
 
-    `holds_until` is when writes stop waiting for the node's reply to earlier ones: see `gimmal.client.core.hold`.
+    `holds_until` is when writes stop waiting for the node's reply to earlier ones: see `gimmal.client.core.linger`.
     `other_cluster` has the id of another cluster while that replies at the address; else it is empty.
     `name_error` says why the host name of the address does not resolve; else it is empty.
     """

@@ -17,20 +17,22 @@ from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING, Final
 
 from gimmal.client.core.calls import Call
+from gimmal.client.parameters import (
+    TABLE_BACKOFF_MAX_S,
+    TABLE_BACKOFF_RESET_S,
+    TABLE_JITTER_S,
+    TABLE_TIMEOUT_ADAPTED_MAX_S,
+    TABLE_TIMEOUT_MAX_S,
+    TABLE_TIMEOUT_S,
+)
 from gimmal.errors import GimmalError
 from gimmal.timing.backoff import QUICK_RETRY_S, backoff_s
 
 if TYPE_CHECKING:
     from random import Random
 
-_JITTER_S: Final = 0.05
-_REPLY_TIMEOUT_S: Final = 0.3
-_REPLY_TIMEOUT_LEARNT_MAX_S: Final = 2.0
-_REPLY_TIMEOUT_MAX_S: Final = 10.0
-_PAUSE_MAX_S: Final = 0.5
 _DISTRUST_FIRST_S: Final = 0.3
 _DISTRUST_MAX_S: Final = 30.0
-_PAUSES_RESET_AFTER_S: Final = 2.0
 _NONE: Final = ""
 
 
@@ -60,7 +62,7 @@ class TableRefresh:
         self._avoided = _NONE  # until the next newer table
         self._asked_at: dict[str, float] = {}  # requests that may still get a reply, timed out or not
         self._give_up_at = math.inf
-        self._reply_timeout_s = _REPLY_TIMEOUT_S
+        self._reply_timeout_s = TABLE_TIMEOUT_S
         self._timeout_count = 0
         self._useless_count = 0
         self._invalid_count = 0
@@ -72,7 +74,7 @@ class TableRefresh:
     def request(self, now: float) -> None:
         """Request a newer table from any node."""
         if self._request_at == math.inf:
-            if now > self._pause_until + _PAUSES_RESET_AFTER_S:
+            if now > self._pause_until + TABLE_BACKOFF_RESET_S:
                 self._useless_count = 0
             self._request_at = max(now, self._pause_until)
             self._set_time()
@@ -94,7 +96,7 @@ class TableRefresh:
             announced = self._announced[address] = _Announcement()
         if version > announced.version:
             announced.version = version
-            announced.ask_at = max(now + self._rng.uniform(0, _JITTER_S), announced.trusted_from)
+            announced.ask_at = max(now + self._rng.uniform(0, TABLE_JITTER_S), announced.trusted_from)
             self._set_time()
 
     # -- requests ---------------------------------------------------------------------------------------------
@@ -106,12 +108,12 @@ class TableRefresh:
         addresses = list(ready)
         self._has_no_node = not addresses
         if self._has_no_node:
-            self.at = now + _REPLY_TIMEOUT_S
+            self.at = now + TABLE_TIMEOUT_S
             return None
         address = self._newest_node(addresses, now) or self._any_node(addresses)
         self._asked = self._last_asked = address
         self._asked_at[address] = now
-        self._give_up_at = now + backoff_s(self._timeout_count, self._reply_timeout_s, _REPLY_TIMEOUT_MAX_S)
+        self._give_up_at = now + backoff_s(self._timeout_count, self._reply_timeout_s, TABLE_TIMEOUT_MAX_S)
         self._set_time()
         return address
 
@@ -154,7 +156,7 @@ class TableRefresh:
         """
         if address == self._asked:
             self._asked = _NONE
-            self._request_at = now + self._rng.uniform(0, _JITTER_S)
+            self._request_at = now + self._rng.uniform(0, TABLE_JITTER_S)
             self._set_time()
 
     def on_blocked(self, address: str, now: float) -> None:
@@ -162,7 +164,7 @@ class TableRefresh:
         self._asked_at.pop(address, None)
         if address == self._asked:
             self._asked = _NONE
-            self._request_at = now + _JITTER_S
+            self._request_at = now + TABLE_JITTER_S
             self._set_time()
 
     # -- replies ----------------------------------------------------------------------------------------------
@@ -174,7 +176,7 @@ class TableRefresh:
         """
         asked_at = self._asked_at.pop(address, None)
         if asked_at is not None:
-            self._reply_timeout_s = min(_REPLY_TIMEOUT_LEARNT_MAX_S, max(_REPLY_TIMEOUT_S, 2 * (now - asked_at)))
+            self._reply_timeout_s = min(TABLE_TIMEOUT_ADAPTED_MAX_S, max(TABLE_TIMEOUT_S, 2 * (now - asked_at)))
             self._timeout_count = 0
         is_newer, self._version = version > self._version, version
         if asked_at is not None:
@@ -185,7 +187,7 @@ class TableRefresh:
             self._asked, self._request_at = _NONE, math.inf
         elif address == self._asked:
             self._useless_count += 1
-            self._pause_until = now + backoff_s(self._useless_count, QUICK_RETRY_S, _PAUSE_MAX_S, self._rng)
+            self._pause_until = now + backoff_s(self._useless_count, QUICK_RETRY_S, TABLE_BACKOFF_MAX_S, self._rng)
             self._asked, self._request_at = _NONE, math.inf if version else self._pause_until
         self._set_time()
         return asked_at

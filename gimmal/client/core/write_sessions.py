@@ -17,6 +17,7 @@ from bisect import bisect_left, insort
 from collections.abc import Container, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
+from gimmal.client.parameters import LATE_AFTER_S, SESSION_LATE_AFTER_MAX_S
 from gimmal.errors import GimmalError
 from gimmal.timing.backoff import STANDARD_BACKOFF, backoff_s
 from gimmal.types import LowWatermark
@@ -25,8 +26,6 @@ from gimmal.wire import limits
 if TYPE_CHECKING:
     from random import Random
 
-_LATE_AFTER_S: Final = 1.0
-_LATE_AFTER_MAX_S: Final = 2.0
 _OPENINGS_FROM: Final = 2**62
 """Operations that open sessions have numbers from here on. The numbers of calls never reach it."""
 
@@ -203,7 +202,7 @@ class WriteSessions:
 
     def await_opening(self, session: WriteSession, now: float) -> None:
         """Schedule the time at which the reply to an opening is late."""
-        self._schedule(session, now + backoff_s(session.attempts, _LATE_AFTER_S, _LATE_AFTER_MAX_S))
+        self._schedule(session, now + backoff_s(session.attempts, LATE_AFTER_S, SESSION_LATE_AFTER_MAX_S))
 
     def on_opening_refused(self, session: WriteSession, kind: type[GimmalError], text: str, now: float) -> None:
         """Schedule the next attempt after a refusal."""

@@ -15,10 +15,11 @@ from typing import Final
 
 import zmq
 
-from gimmal.client.core.machine import FORGETS_OUTAGE_AFTER_S, ClientCore
+from gimmal.client.core.machine import ClientCore
 from gimmal.client.net.handshakes import Handshakes
 from gimmal.client.net.resolver import SIGNATURE, SILENT, find_endpoint, start_without_waiting
 from gimmal.client.net.sockets import NodeSockets
+from gimmal.client.parameters import OUTAGE_RESET_AFTER_S
 from gimmal.errors import AuthenticationFailed, NoRoute
 from gimmal.security.key_pairs import ClientKey, encode, shown
 from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up, numeric
@@ -335,7 +336,7 @@ class FailedConnects:
     def on_attempt(self, now: float) -> None:
         """Note the start of an attempt."""
         self._began_at = now
-        if now > self._ended_at + FORGETS_OUTAGE_AFTER_S:
+        if now > self._ended_at + OUTAGE_RESET_AFTER_S:
             self._failing_since = math.inf
 
     def on_end(self, error: BaseException | None, now: float) -> None:

@@ -16,6 +16,7 @@ from collections.abc import Container
 from functools import partial
 from typing import Any, Final
 
+from gimmal.client import parameters
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.net.resolver import start_without_waiting
@@ -40,13 +41,7 @@ from gimmal.wire.messages import TICKET_LEVEL, Ticket
 MISSES_PER_CONNECTION = 32
 """A connection costs about as much as it saves in so many reads."""
 
-WAIT_S = 0.1
-"""How long a read waits for its reply. It is less than an ordinary call waits before it looks for a new leader."""
 
-_TIMEOUT_MIN_S: Final = 0.25
-"""A call with less time is not read directly: after a wait in vain, too little would be left for the ordinary call."""
-
-_CONNECTS_WITHIN_S: Final = 2.0
 _PAUSE_MAX_S: Final = 60.0
 _PROVEN_AFTER_READS: Final = 1_000
 """So many direct reads save about as much time as one wait in vain costs. Only then does the pause begin anew."""
@@ -112,7 +107,7 @@ class Connection:
     def greet(self, ticket: Ticket, *, has_keys: bool) -> None:
         """Connect and show the ticket. Raises OSError or RemoteProtocolError unless the node replies in time."""
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._socket.settimeout(_CONNECTS_WITHIN_S)
+        self._socket.settimeout(parameters.CONNECT_TIMEOUT_S)
         self._socket.connect(self._endpoint.address)
         if has_keys:
             self._socket = tls.shake_hands(self._socket, ticket.name, ticket.secret)
@@ -121,8 +116,9 @@ class Connection:
         self._socket.sendall(framed(ticket.name + ticket.secret))
         poll, proof = poll_of(self.descriptor), None
         while proof is None:
-            if not poll.poll(1000 * WAIT_S):  # on a slower link, each read would wait in vain
-                raise TimeoutError(f"no reply within {WAIT_S:g} s")
+            # on a slower link, each read would wait in vain
+            if not poll.poll(1000 * parameters.DIRECT_READ_WAIT_S):
+                raise TimeoutError(f"no reply within {parameters.DIRECT_READ_WAIT_S:g} s")
             proof = self._receive(len(ticket.proof))
         if proof != ticket.proof:
             raise RemoteProtocolError("another program replies there")
@@ -167,8 +163,8 @@ class Connection:
 
     def wait(self, call: Call[Any]) -> None:
         """Block until the direct read is over."""
-        until = time.monotonic() + WAIT_S
-        left_s = WAIT_S
+        until = time.monotonic() + parameters.DIRECT_READ_WAIT_S
+        left_s = parameters.DIRECT_READ_WAIT_S
         poll = poll_of(self.descriptor)  # not kept, because that of gevent works only in the thread that has created it
         while left_s > 0 and poll.poll(1000 * left_s):
             if self.receive(call):
@@ -180,7 +176,8 @@ class Connection:
         """Stop waiting for a reply. The node or the network hangs."""
         self._close()
         if (port := self._port()) is not None:
-            port.on_silence(f"the read port at {self._endpoint} has not replied within {WAIT_S:g} s")
+            wait_s = parameters.DIRECT_READ_WAIT_S
+            port.on_silence(f"the read port at {self._endpoint} has not replied within {wait_s:g} s")
 
     def _on_error(self, error: Exception) -> None:
         """End this connection alone. That has delayed nothing, and is usual: the node closes idle ones."""
@@ -204,7 +201,8 @@ class DirectReads:
 
     def start(self, call: Call[Any], timeout: float, now: float) -> Connection | None:
         """Send a call as a direct read, and return its connection; None if that is not possible now."""
-        route = self._core.route_directly(call, now) if self._is_possible and timeout >= _TIMEOUT_MIN_S else None
+        has_time = timeout >= parameters.DIRECT_READ_TIMEOUT_MIN_S
+        route = self._core.route_directly(call, now) if self._is_possible and has_time else None
         if route is None:
             return None
         address, read = route
@@ -224,7 +222,8 @@ class DirectReads:
     def finish(self, call: Call[Any], began_at: float) -> bool:
         """Account for a direct read that is over, and return whether it has completed its call."""
         if call.open_count:
-            call.spent_s = min(time.monotonic() - began_at, WAIT_S)  # any more was a pause of this process
+            # any more was a pause of this process
+            call.spent_s = min(time.monotonic() - began_at, parameters.DIRECT_READ_WAIT_S)
             return False
         self.answered += 1
         return True

@@ -10,13 +10,10 @@ import math
 from collections.abc import Collection
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final
 
+from gimmal.client.parameters import HANDSHAKE_OVERDUE_S, HANDSHAKE_RETRY_S
 from gimmal.timing.backoff import SLOW_RETRY_S
 from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
-
-RETRY_AFTER_S: Final = 2.0
-"""The pause after a refusal, and the least one between two examinations of an address."""
 
 
 class Event(Enum):
@@ -68,7 +65,7 @@ class Handshakes:
         outage.last_event = event
         if not outage.is_refused:
             outage.is_refused = event is Event.REFUSED
-            outage.replaces_at = now + RETRY_AFTER_S if outage.is_refused else _overdue_at(now)
+            outage.replaces_at = now + HANDSHAKE_RETRY_S if outage.is_refused else _overdue_at(now)
 
     def is_under_way(self, address: str) -> bool:
         """Return whether a handshake is known to have begun, and its connection not to have closed."""
@@ -87,7 +84,7 @@ class Handshakes:
         """Return the addresses at which to find out now why a handshake has failed."""
         due = {address: one for address, one in self._outages.items() if one.has_failed and now >= one.examines_from}
         for outage in due.values():
-            outage.has_failed, outage.examines_from = False, now + RETRY_AFTER_S
+            outage.has_failed, outage.examines_from = False, now + HANDSHAKE_RETRY_S
         return list(due)
 
     def take_to_search(self, now: float) -> list[str]:
@@ -104,4 +101,4 @@ class Handshakes:
 
 def _overdue_at(now: float) -> float:
     """Return by when a socket that still tries has ended a handshake that begins now, and has begun the next one."""
-    return now + HANDSHAKE_TIMEOUT_S + RETRY_AFTER_S
+    return now + HANDSHAKE_OVERDUE_S

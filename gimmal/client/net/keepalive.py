@@ -27,11 +27,19 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
-from gimmal.client.core.keepalives import EVERY_S, Keepalives
+from gimmal.client.core.keepalives import Keepalives
 from gimmal.client.deliveries import Deliveries
 from gimmal.client.net.handshakes import Handshakes
 from gimmal.client.net.monitor import HANDSHAKES
 from gimmal.client.net.sockets import NodeSockets
+from gimmal.client.parameters import (
+    CLOSE_FLUSH_S,
+    HEARTBEAT_TIMEOUT_S,
+    KEEPALIVE_EXIT_WAIT_S,
+    KEEPALIVE_HEARTBEAT_INTERVAL_S,
+    KEEPALIVE_INTERVAL_S,
+    KEY_ROTATION_KEEPALIVE_INTERVAL_S,
+)
 from gimmal.client.per_process import PerProcess
 from gimmal.cluster.table import SHARED_INCARNATION
 from gimmal.errors import NoRoute, RemoteProtocolError
@@ -48,13 +56,11 @@ _OPTIONS: Final = {
     zmq.SNDHWM: FRAMES_KEPT,
     zmq.RCVHWM: 0,  # replies are bounded by the keepalives; a full queue would stop the heartbeats
     zmq.MAXMSGSIZE: limits.MESSAGE_BYTES_MAX + limits.ENCRYPTION_BYTES,
-    zmq.HEARTBEAT_IVL: 500,  # each costs the node CPU time; with fewer, a shorter pause would close the connection
-    zmq.HEARTBEAT_TIMEOUT: 3_000,
-    zmq.HEARTBEAT_TTL: 3_000,  # after this time without a heartbeat, the node closes the connection
+    zmq.HEARTBEAT_IVL: round(1000 * KEEPALIVE_HEARTBEAT_INTERVAL_S),
+    zmq.HEARTBEAT_TIMEOUT: round(1000 * HEARTBEAT_TIMEOUT_S),
+    zmq.HEARTBEAT_TTL: round(1000 * HEARTBEAT_TIMEOUT_S),  # tells the node when to close a silent connection
 }
-_LINGER_MS: Final = 100
 _BEGINS_WITHIN_S = 0.5
-_ENDS_WITHIN_S: Final = 0.5
 
 
 class Keepalive:
@@ -131,7 +137,8 @@ def _run(
 ) -> None:
     # When a node changes its key, the next connection must exist before the node reports this client as lost.
     has_two_keys = key is not None and len(key.cluster) > 1
-    keepalives, client = Keepalives(SystemRandom(), EVERY_S / 5 if has_two_keys else EVERY_S), b""
+    interval_s = KEY_ROTATION_KEEPALIVE_INTERVAL_S if has_two_keys else KEEPALIVE_INTERVAL_S
+    keepalives, client = Keepalives(SystemRandom(), interval_s), b""
     connections = _Connections(keepalives, key, keeps_frames=not has_two_keys)
     try:
         while True:
@@ -152,7 +159,7 @@ def _run(
             # Not on the sockets: under gevent, ZeroMQ would block all greenlets.
             stopped.wait(keepalives.due_at - time.monotonic())
         connections.send(keepalives.disconnects(client))
-        connections.sockets.linger(_LINGER_MS)
+        connections.sockets.flush_on_close(CLOSE_FLUSH_S)
     finally:
         has_begun.set()
         connections.sockets.close_all()
@@ -255,6 +262,6 @@ def _end_all() -> None:
     keepalives = list(_started.get())
     for keepalive in keepalives:
         keepalive.stop()
-    give_up_at = time.monotonic() + _ENDS_WITHIN_S
+    give_up_at = time.monotonic() + KEEPALIVE_EXIT_WAIT_S
     for keepalive in keepalives:
         keepalive.join(max(0.0, give_up_at - time.monotonic()))

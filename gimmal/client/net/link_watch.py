@@ -10,9 +10,10 @@ from typing import Final
 
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.net.diagnosis import Diagnosis, WrongKey
-from gimmal.client.net.handshakes import RETRY_AFTER_S, Handshakes
+from gimmal.client.net.handshakes import Handshakes
 from gimmal.client.net.monitor import HANDSHAKES, NOTHING, REFUSALS
 from gimmal.client.net.sockets import NodeSockets
+from gimmal.client.parameters import HANDSHAKE_RETRY_S
 from gimmal.security.key_pairs import ClientKey
 
 
@@ -53,7 +54,7 @@ class LinkWatch:
         # A client that was idle has not read its sockets yet, so a link may have connected long ago. It waits for one
         # more check, however late that comes: a client with rare and short calls needs new sockets too.
         was_idle = now > self._is_idle_from
-        self._is_idle_from = math.inf if was_idle else now + RETRY_AFTER_S
+        self._is_idle_from = math.inf if was_idle else now + HANDSHAKE_RETRY_S
         if was_idle or sockets.watched_events == NOTHING:
             return []
         to_replace = handshakes.take_to_replace(now)

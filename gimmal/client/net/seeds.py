@@ -20,6 +20,7 @@ import zmq
 from gimmal.client.net.monitor import wait_for_frame
 from gimmal.client.net.resolver import start_without_waiting
 from gimmal.client.net.sockets import NodeSockets
+from gimmal.client.parameters import SEED_HANGS_AFTER_S
 from gimmal.errors import NoRoute, RemoteProtocolError
 from gimmal.security.key_pairs import ClientKey
 from gimmal.system.endpoints import NO_ADDRESS, look_up
@@ -28,8 +29,6 @@ from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import TO_CLIENTS, FetchTable, TableRows
 
-HANGS_AFTER_S = 3.0
-"""A seed that is silent for so long may hang. This leaves time for another process within the default timeout."""
 _PAUSE_MAX_S: Final = 5.0
 _PAUSE_GROWTH: Final = 0.15
 """Seconds that a pause gains for each second of the search, so that clients do not keep starting nodes busy."""
@@ -55,13 +54,13 @@ class SeedSearch:
     def advance(self, seeds: Iterable[str], refusing: Container[str], now: float) -> None:
         """Start an attempt if one is due. `refusing` has the seeds that have replied without the client's table."""
         lasted_s = now - self._began_at
-        due = [seed for seed in seeds if seed in refusing or lasted_s >= HANGS_AFTER_S]
+        due = [seed for seed in seeds if seed in refusing or lasted_s >= SEED_HANGS_AFTER_S]
         if self._is_running or now < self._next_at or not due:
             return
         seed = min(due, key=self._attempts.__getitem__)
         self._attempts[seed] += 1
         self._next_at = now + min(STANDARD_RETRY_S + lasted_s * _PAUSE_GROWTH, _PAUSE_MAX_S)
-        timeout = min(max(lasted_s, HANGS_AFTER_S), limits.HANDSHAKE_TIMEOUT_S)
+        timeout = min(max(lasted_s, SEED_HANGS_AFTER_S), limits.HANDSHAKE_TIMEOUT_S)
         self._is_running = True
         if not start_without_waiting(partial(self._attempt, seed, timeout)):
             self._is_running = False

@@ -31,6 +31,7 @@ import zmq
 from gimmal.client.net.handshakes import Event
 from gimmal.client.net.monitor import NOTHING, OUTCOMES, Monitor
 from gimmal.client.net.resolver import GREETS_WITHIN_S, SILENT, find_endpoint, has_moved, start_without_waiting
+from gimmal.client.parameters import CONNECT_TIMEOUT_S, RECONNECT_AFTER_S
 from gimmal.client.per_process import PerProcess
 from gimmal.errors import NoRoute
 from gimmal.security.curve import connecting_options
@@ -45,9 +46,9 @@ Socket: TypeAlias = "zmq.Socket[bytes]"
 _OPTIONS: Final = {
     zmq.LINGER: 0,
     zmq.IPV6: 1,
-    zmq.CONNECT_TIMEOUT: 2_000,
+    zmq.CONNECT_TIMEOUT: round(1000 * CONNECT_TIMEOUT_S),
     zmq.HANDSHAKE_IVL: HANDSHAKE_TIMEOUT_S * 1_000,
-    zmq.RECONNECT_IVL: 200,
+    zmq.RECONNECT_IVL: round(1000 * RECONNECT_AFTER_S),
     zmq.TCP_KEEPALIVE: 1,
 }
 _SOCKETS_MAX: Final = 16_384
@@ -257,11 +258,11 @@ class NodeSockets:
             if socket is not None:
                 socket.close()
 
-    def linger(self, milliseconds: int) -> None:
+    def flush_on_close(self, seconds: float) -> None:
         """Let the sockets send their last messages for some time after they are closed."""
         for socket in self.by_address.values():
-            socket.setsockopt(zmq.LINGER, milliseconds)
-        _shared_context.get().sends_until_s = time.monotonic() + milliseconds / 1000
+            socket.setsockopt(zmq.LINGER, round(1000 * seconds))
+        _shared_context.get().sends_until_s = time.monotonic() + seconds
 
     def close_all(self) -> None:
         """Close all sockets."""

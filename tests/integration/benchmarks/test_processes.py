@@ -18,7 +18,7 @@ from benchmarks.keys.loads import Calls
 from benchmarks.keys.processes import Processes
 from benchmarks.scale.cgroups import Share, why_no_limits
 from benchmarks.servers import Gimmal, Servers
-from gimmal.client.net import direct_reads
+from gimmal.client import parameters
 from gimmal.testing import LocalCluster
 from tests.integration.read_ports import reads_of
 from tests.integration.waiting import PATIENCE_S, wait_until
@@ -53,7 +53,9 @@ def test_each_process_writes_keys_of_its_own(tasks: int) -> None:
 
 
 def test_reads_are_direct_before_the_first_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(direct_reads, "WAIT_S", PATIENCE_S)  # a node without CPU time must not pass for one that hangs
+    monkeypatch.setattr(
+        parameters, "DIRECT_READ_WAIT_S", PATIENCE_S
+    )  # a node without CPU time must not pass for one that hangs
     with LocalCluster(network_faults=False) as cluster, cluster.connect(timeout=2 * PATIENCE_S) as client:
         monkeypatch.setattr("benchmarks.keys.clients.connect_gimmal", AsyncMock(return_value=client))
         session = Session("row", System("gimmal", Gimmal(), gimmal_keys), Servers([]), AsyncExitStack(), True)

@@ -8,7 +8,7 @@ import pytest
 
 import gimmal
 from gimmal.cli import main
-from gimmal.client.net import direct_reads
+from gimmal.client import parameters
 from gimmal.client.options import url_of
 from gimmal.security.tls import HAS_PSK
 from gimmal.system.shared_memory import CAN_SHARE_MEMORY
@@ -24,7 +24,7 @@ def test_doctor_names_the_node_without_a_read_port(
         main(["doctor", f"--seeds={cluster.seeds}", f"--timeout={PATIENCE_S}", *flags])
         return capsys.readouterr().out
 
-    monkeypatch.setattr(direct_reads, "WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(parameters, "DIRECT_READ_WAIT_S", PATIENCE_S)
     with LocalCluster(1, partitions=4, data_dir=True) as cluster:
         wait_until(lambda: json.loads(doctor("--json"))["read_problems"] == {"n1": ""}, "reads are direct")
         cluster.stop("n1")

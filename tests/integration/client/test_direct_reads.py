@@ -16,6 +16,7 @@ import pytest
 import gimmal
 from gimmal import AsyncClient, Client
 from gimmal.admin.requests import ask_status
+from gimmal.client import parameters
 from gimmal.client.net import direct_reads
 from gimmal.errors import NoRoute, OperationTimeout
 from gimmal.node.config import READ_PORT_OFFSET
@@ -51,7 +52,7 @@ def cluster() -> Iterator[LocalCluster]:
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node without CPU time must not pass for one that hangs."""
-    monkeypatch.setattr(direct_reads, "WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(parameters, "DIRECT_READ_WAIT_S", PATIENCE_S)
 
 
 @pytest.fixture
@@ -210,7 +211,7 @@ def _with_a_wrong_proof(connection: socket.socket) -> None:
 def test_a_stranger_at_the_port_gets_no_read(
     db: Client, monkeypatch: pytest.MonkeyPatch, stranger: Callable[[socket.socket], object]
 ) -> None:
-    monkeypatch.setattr(direct_reads, "WAIT_S", 0.1)
+    monkeypatch.setattr(parameters, "DIRECT_READ_WAIT_S", 0.1)
     with serving(stranger) as port:
         record_tickets(db, port)
         assert f"cannot use the read port at 127.0.0.1:{port}" in problem_of(db)
@@ -224,7 +225,7 @@ def test_an_injected_fault_cuts_the_port(monkeypatch: pytest.MonkeyPatch) -> Non
             while not db._current_network_client().direct_reads.answered:
                 await db.get("key")
             own.isolate("n1", clients=True)
-            monkeypatch.setattr(direct_reads, "WAIT_S", 0.1)
+            monkeypatch.setattr(parameters, "DIRECT_READ_WAIT_S", 0.1)
             with pytest.raises((OperationTimeout, NoRoute)):
                 await db.get("key", timeout=0.3)
 
@@ -233,7 +234,7 @@ def test_an_injected_fault_cuts_the_port(monkeypatch: pytest.MonkeyPatch) -> Non
         asyncio.run(read_in_vain())
         with pytest.raises((OperationTimeout, NoRoute)):
             db.get("key", timeout=0.3)
-        monkeypatch.setattr(direct_reads, "WAIT_S", PATIENCE_S)
+        monkeypatch.setattr(parameters, "DIRECT_READ_WAIT_S", PATIENCE_S)
         own.heal()
         read_until_direct(db, "key")
 

@@ -77,7 +77,7 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, int]]:
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(seeds, "HANGS_AFTER_S", 0.3)
+    monkeypatch.setattr(seeds, "SEED_HANGS_AFTER_S", 0.3)
 
 
 def test_a_client_tries_the_processes_behind_a_load_balancer(ports: dict[str, int]) -> None:

@@ -17,7 +17,7 @@ SLOW_S = 3.5
 
 
 def test_clients_wait_for_their_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(seeds, "HANGS_AFTER_S", PATIENCE_S)  # a search for another process has tests of its own
+    monkeypatch.setattr(seeds, "SEED_HANGS_AFTER_S", PATIENCE_S)  # a search for another process has tests of its own
     opened: list[int] = []
     with LocalCluster(nodes=1, partitions=4, auth=True) as cluster:
         options: dict[str, Any] = {"key_file": cluster._key, "timeout": PATIENCE_S}

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, Self
 
 import gimmal
 from gimmal import Client, GimmalError, Transaction
-from gimmal.client.net import direct_reads
+from gimmal.client import parameters
 from tests.checkers.history import Ending, History, Kind, Operation, Row
 from tests.checkers.linearizability import check_linearizability
 from tests.integration.faults.record import now
@@ -95,7 +95,7 @@ class _Reader:
 
 
 def _read_until_input_ends(seeds: str, number: int, seed: int) -> None:
-    direct_reads.WAIT_S = 1.0  # so reads stay direct on a busy machine, and late replies are checked too
+    parameters.DIRECT_READ_WAIT_S = 1.0  # so reads stay direct on a busy machine, and late replies are checked too
     with gimmal.connect(seeds, timeout=_TIMEOUT_S) as db:
         reader = _Reader(db, number, seed)
         print("connected", flush=True)

@@ -20,6 +20,7 @@ from typing import Any, Final
 import pytest
 
 from gimmal.admin.requests import ask_status
+from gimmal.client import parameters
 from gimmal.client.net import direct_reads
 from gimmal.errors import GimmalError, PermissionDenied
 from gimmal.node.net.read_port import IDLE_FOR_S, NEW_MAX, NEW_READS_MAX
@@ -58,7 +59,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(direct_reads, "WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(parameters, "DIRECT_READ_WAIT_S", PATIENCE_S)
 
 
 @pytest.fixture

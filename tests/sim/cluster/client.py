@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import BACKGROUND_TIMEOUT_S, BackgroundStep, Flow
-from gimmal.client.net.direct_reads import WAIT_S
+from gimmal.client.parameters import DIRECT_READ_WAIT_S
 from gimmal.cluster.table import Table
 from gimmal.errors import GimmalError, RemoteProtocolError
 from gimmal.security.access import CLUSTER_CLIENT
@@ -110,7 +110,7 @@ def resume(flow: Generator[object, Any, None], done: Call[Any] | None) -> object
 
 
 class _DirectRead:
-    """One direct read. Without a result after `WAIT_S`, its call starts in the ordinary way."""
+    """One direct read. Without a result after `DIRECT_READ_WAIT_S`, its call starts in the ordinary way."""
 
     def __init__(
         self, clients: "Clients", world: "World", machine: ClientMachine, call: Call[Any], timeout_s: float
@@ -121,7 +121,7 @@ class _DirectRead:
         self._is_over = False
 
     def send(self, address: str, read: DirectRead) -> None:
-        self._world.plan_in(WAIT_S, lambda: self._end(NOT_NOW))
+        self._world.plan_in(DIRECT_READ_WAIT_S, lambda: self._end(NOT_NOW))
         connection = self._machine.connections.get(address)
         if connection is not None and (arrival := self._clients.arrival(self._machine, connection.host.address)):
             self._world.plan(arrival, lambda: self._answer(connection, frame_of(read)[LENGTH_BYTES:]))

@@ -10,8 +10,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from gimmal.client import parameters
 from gimmal.client.aio.direct_waits import DirectWaits
-from gimmal.client.net import direct_reads
 from gimmal.client.net.direct_reads import Connection
 
 _WAIT_S = 1_000.0
@@ -43,7 +43,7 @@ class _Connection:
 
 @pytest.fixture
 def connect(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], _Connection]]:
-    monkeypatch.setattr(direct_reads, "WAIT_S", _WAIT_S)
+    monkeypatch.setattr(parameters, "DIRECT_READ_WAIT_S", _WAIT_S)
     with ExitStack() as stack:
         yield lambda: _Connection(*map(stack.enter_context, socketpair()))
 

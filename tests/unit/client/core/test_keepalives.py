@@ -5,8 +5,9 @@ from random import Random
 
 import pytest
 
-from gimmal.client.core.keepalives import EVERY_S, Keepalives
+from gimmal.client.core.keepalives import Keepalives
 from gimmal.client.core.machine import ClientCore
+from gimmal.client.parameters import KEEPALIVE_INTERVAL_S
 from gimmal.cluster.table import FENCED, Addresses, Table
 from gimmal.node.data.plane import DataPlane
 from gimmal.wire.messages import Disconnect, FetchTable, KeepAlive, Message, TableRows
@@ -52,7 +53,7 @@ class Scene:
 
     def round(self) -> set[str]:
         """Run a round with all replies. Return the addresses to which it has sent keepalives."""
-        self.now += EVERY_S
+        self.now += KEEPALIVE_INTERVAL_S
         self.traffic, receivers = [], set()
         while outbox := self.tick():
             for address, message in outbox:
@@ -88,7 +89,7 @@ def test_keepalives_follow_a_move_within_one_round() -> None:
 
 def test_replies_are_read_soon_after_a_round_and_until_a_requested_table_has_come() -> None:
     def ticks_in_a_round() -> int:
-        count, ends_at = 0, scene.keepalives.due_at + 0.99 * EVERY_S
+        count, ends_at = 0, scene.keepalives.due_at + 0.99 * KEEPALIVE_INTERVAL_S
         while scene.keepalives.due_at < ends_at:
             scene.now, count = scene.keepalives.due_at, count + 1
             scene.tick()
@@ -157,7 +158,7 @@ def test_a_table_is_requested_once_in_a_round_and_only_after_an_announcement() -
     assert [announce("n1:1"), announce("n2:1")] == [1, 0]
     found = []
     for _ in range(3):
-        scene.now += EVERY_S
+        scene.now += KEEPALIVE_INTERVAL_S
         found.append(requests())
     assert found == [1, 0, 0], "slow nodes send no further announcements"
     assert announce("n1:1") == 1, "the reply may have been lost"

@@ -6,8 +6,9 @@ from itertools import pairwise
 import pytest
 
 from gimmal.client.net import seeds
-from gimmal.client.net.handshakes import RETRY_AFTER_S, Event, Handshakes
-from gimmal.client.net.seeds import HANGS_AFTER_S, SeedSearch
+from gimmal.client.net.handshakes import Event, Handshakes
+from gimmal.client.net.seeds import SeedSearch
+from gimmal.client.parameters import HANDSHAKE_RETRY_S, SEED_HANGS_AFTER_S
 from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
 
 NODE = "node:7700"
@@ -54,13 +55,13 @@ def test_failures_in_quick_succession_are_examined_with_pauses_and_need_no_new_s
         handshakes.on_event(NODE, Event.FAILED, now)
         assert not handshakes.take_to_replace(now)
         examined_at += [now for _ in handshakes.take_to_examine(now)]
-    assert {later - earlier for earlier, later in pairwise(examined_at)} == {RETRY_AFTER_S}
+    assert {later - earlier for earlier, later in pairwise(examined_at)} == {HANDSHAKE_RETRY_S}
 
 
 def test_a_refused_socket_is_replaced_and_the_new_one_gets_its_full_time() -> None:
     handshakes = after(Event.BEGAN, Event.REFUSED, Event.FAILED)
-    replaced_at = [now for now in times(RETRY_AFTER_S + HANDSHAKE_TIMEOUT_S) if handshakes.take_to_replace(now)]
-    assert replaced_at == [RETRY_AFTER_S]
+    replaced_at = [now for now in times(HANDSHAKE_RETRY_S + HANDSHAKE_TIMEOUT_S) if handshakes.take_to_replace(now)]
+    assert replaced_at == [HANDSHAKE_RETRY_S]
 
 
 def test_a_socket_without_events_is_replaced_and_examined_after_the_time_for_a_handshake() -> None:
@@ -95,12 +96,12 @@ def test_silent_seeds_get_one_further_connection_at_a_time(attempts: list[Callab
     search = SeedSearch(None, lambda *_: None, 0.0)
     for now in times(60):
         search.advance(["a:1", "b:1", "c:1"], (), now)
-        assert len(attempts) == (now >= HANGS_AFTER_S)
+        assert len(attempts) == (now >= SEED_HANGS_AFTER_S)
     attempts[0]()
     search.advance(["a:1", "b:1", "c:1"], (), 61.0)
     assert len(attempts) == 2
 
 
 def test_a_seed_that_replies_without_a_table_is_asked_again_soon(attempts: list[Callable[[], None]]) -> None:
-    SeedSearch(None, lambda *_: None, 0.0).advance(["a:1"], ["a:1"], HANGS_AFTER_S / 4)
+    SeedSearch(None, lambda *_: None, 0.0).advance(["a:1"], ["a:1"], SEED_HANGS_AFTER_S / 4)
     assert attempts

@@ -17,9 +17,9 @@ import pytest
 import zmq
 
 from gimmal.client.core.address_book import AddressBook
-from gimmal.client.core.keepalives import EVERY_S
 from gimmal.client.deliveries import Deliveries, Receipt
 from gimmal.client.net.keepalive import Keepalive, _watch_end_of_process
+from gimmal.client.parameters import KEEPALIVE_INTERVAL_S
 from gimmal.cluster.table import SHARED_INCARNATION, Table
 from gimmal.security.key_pairs import ClientKey, KeyPair
 from gimmal.wire.codec import decode, encode
@@ -75,7 +75,7 @@ def threads() -> list[threading.Thread]:
 
 
 def ends(thread: threading.Thread) -> bool:
-    thread.join(3 * EVERY_S)
+    thread.join(3 * KEEPALIVE_INTERVAL_S)
     return not thread.is_alive()
 
 
@@ -110,7 +110,7 @@ def test_an_idle_client_keeps_its_connection_while_the_node_is_in_the_cluster(ro
                 at.consume_ended([3])
         assert len(peers) == 1
         session.have_replicas_at(["127.0.0.1:1"])
-        assert any(received(socket, 1.5 * EVERY_S) is None for _ in range(20))
+        assert any(received(socket, 1.5 * KEEPALIVE_INTERVAL_S) is None for _ in range(20))
     finally:
         keepalive.stop()
     assert ends(thread)
@@ -126,8 +126,8 @@ def test_a_missing_node_does_not_stop_keepalives_to_the_others(router: tuple[Any
     (thread,) = threads()
     assert received(socket, 3.0) is not None
     session.have_replicas_at(["127.0.0.1:1"])
-    received(socket, 1.2 * EVERY_S)
-    assert received(socket, 1.5 * EVERY_S) is None
+    received(socket, 1.2 * KEEPALIVE_INTERVAL_S)
+    assert received(socket, 1.5 * KEEPALIVE_INTERVAL_S) is None
     keepalive.stop()
     assert ends(thread)
 
@@ -151,7 +151,7 @@ def test_a_client_without_free_sockets_sends_keepalives_later(
     keepalive.watch(at, session)  # type: ignore[arg-type]
     at.consume_started([3])
     (thread,) = threads()
-    assert received(socket, 5.0 * EVERY_S) is not None
+    assert received(socket, 5.0 * KEEPALIVE_INTERVAL_S) is not None
     assert failures == []
     keepalive.stop()
     assert ends(thread)
@@ -199,7 +199,7 @@ def test_a_client_that_never_consumes_has_no_thread() -> None:
 def test_keepalives_leave_the_wrong_node(incarnation: int, monkeypatch: pytest.MonkeyPatch) -> None:
     names = Names()
     monkeypatch.setattr("socket.getaddrinfo", names.look_up)
-    monkeypatch.setattr("gimmal.client.net.keepalive.EVERY_S", 0.02)
+    monkeypatch.setattr("gimmal.client.net.keepalive.KEEPALIVE_INTERVAL_S", 0.02)
     monkeypatch.setattr("gimmal.client.net.sockets.lookup_pause_s", lambda _: 0.0)
     with ExitStack() as stack:
         (wrong_port, wrong), (right_port, right) = listening(stack), listening(stack)
@@ -241,7 +241,7 @@ def accept_all(stack: ExitStack, server: tcp.socket) -> int:
 
 @pytest.mark.slow
 def test_a_slow_handshake_causes_no_further_connections(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gimmal.client.net.keepalive.EVERY_S", 0.1)
+    monkeypatch.setattr("gimmal.client.net.keepalive.KEEPALIVE_INTERVAL_S", 0.1)
     rounds = threading.Semaphore(0)
 
     def partitions() -> list[int]:
@@ -264,8 +264,8 @@ def test_a_slow_handshake_causes_no_further_connections(monkeypatch: pytest.Monk
 @pytest.mark.slow
 def test_a_refused_socket_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     """ZeroMQ does not connect it again, but the node may accept the key later."""
-    monkeypatch.setattr("gimmal.client.net.keepalive.EVERY_S", 0.02)
-    monkeypatch.setattr("gimmal.client.net.handshakes.RETRY_AFTER_S", 0.02)
+    monkeypatch.setattr("gimmal.client.net.keepalive.KEEPALIVE_INTERVAL_S", 0.02)
+    monkeypatch.setattr("gimmal.client.net.handshakes.HANDSHAKE_RETRY_S", 0.02)
     greeting_without_keys = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(52, b"\0")
     with ExitStack() as stack:
         server = stack.enter_context(tcp.create_server(("127.0.0.1", 0)))

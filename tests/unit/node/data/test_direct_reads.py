@@ -8,7 +8,7 @@ import pytest
 
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
-from gimmal.client.core.pending import SLOW_AFTER_S
+from gimmal.client.parameters import SLOW_AFTER_S
 from gimmal.client.transactions.read_versions import versioned
 from gimmal.errors import OperationTimeout, RemoteProtocolError
 from gimmal.node.core import NodeCore

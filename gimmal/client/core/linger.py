@@ -10,11 +10,9 @@ Reasons and figures: `docs/explanation/decisions.md#client-batches`.
 from typing import Any, Final
 
 from gimmal.client.core.calls import Call
+from gimmal.client.parameters import LINGER_TIMEOUT_MIN_S
 from gimmal.types import Operation
 from gimmal.wire.commands import COMMANDS
-
-HOLD_MAX_S: Final = 0.1
-"""How long after the earlier writes the hold ends without a reply. Those may wait for a lock, or be lost."""
 
 BUSY_OPERATIONS: Final = 50
 """With fewer open operations, a client holds nothing back: its batches would stay small, and only leave later."""
@@ -22,10 +20,8 @@ BUSY_OPERATIONS: Final = 50
 FULL_BATCH: Final = 200
 """A larger request makes a write hardly cheaper."""
 
-_TIMEOUT_MIN_S: Final = 10 * HOLD_MAX_S
 
-
-def may_hold(queue: list[Operation], call_by_number: dict[int, Call[Any]]) -> bool:
+def may_linger(queue: list[Operation], call_by_number: dict[int, Call[Any]]) -> bool:
     """Return whether the operations for a node may wait, given all open operations of the client.
 
     One that may not wait takes all others along, so that the operations for a node keep their order. That is a read, a
@@ -36,7 +32,7 @@ def may_hold(queue: list[Operation], call_by_number: dict[int, Call[Any]]) -> bo
         return False
     for operation in queue:
         call = call_by_number.get(operation[0])
-        if call is None or not (call.is_write and call.may_be_held and call.timeout >= _TIMEOUT_MIN_S):
+        if call is None or not (call.is_write and call.may_be_held and call.timeout >= LINGER_TIMEOUT_MIN_S):
             return False
         if COMMANDS[operation[5][0]].has_steps:
             return False

@@ -3,7 +3,8 @@
 import pytest
 
 from gimmal.client.core.calls import GatherCall
-from gimmal.client.core.hold import BUSY_OPERATIONS, FULL_BATCH, HOLD_MAX_S
+from gimmal.client.core.linger import BUSY_OPERATIONS, FULL_BATCH
+from gimmal.client.parameters import LINGER_MAX_S
 from gimmal.store.transactions.commands import commit_command, prepare_command
 from gimmal.wire.messages import Reply, Request
 from tests.harness.cluster.data_planes import incr
@@ -42,7 +43,7 @@ def test_the_writes_of_several_turns_leave_together_with_the_next_reply() -> Non
     for _ in range(3):
         outcomes += writer.write(2)
         assert writer.send() == []
-    assert writer.send(run_s=HOLD_MAX_S / 2) == [6]
+    assert writer.send(run_s=LINGER_MAX_S / 2) == [6]
     assert all(outcome.is_done for outcome in outcomes)
 
 
@@ -50,8 +51,8 @@ def test_a_hold_ends_without_a_reply() -> None:
     writer = Writer()
     writer.world.fate = only_towards(Reply, DROP)
     writer.write()
-    assert writer.send(run_s=0.9 * HOLD_MAX_S) == []
-    assert writer.send(run_s=0.2 * HOLD_MAX_S) == [1]
+    assert writer.send(run_s=0.9 * LINGER_MAX_S) == []
+    assert writer.send(run_s=0.2 * LINGER_MAX_S) == [1]
 
 
 def test_a_client_with_few_calls_holds_nothing_back() -> None:
@@ -90,7 +91,7 @@ def test_an_operation_that_may_not_wait_takes_the_held_writes_along(reason: str)
     if reason == "a read":
         writer.client.get(key).call.may_be_held = True
     elif reason == "a short timeout":
-        writer.write(timeout=HOLD_MAX_S)
+        writer.write(timeout=LINGER_MAX_S)
     else:
         writer.client.incr(key)
     assert writer.send() == [3]
@@ -104,14 +105,14 @@ def test_a_commit_does_not_wait_behind_writes_that_wait_for_its_lock() -> None:
     coordinator = world.partition(other_key)
     prepare = prepare_command(transaction, (incr(key.encode()),), coordinator=coordinator, hold_ms=2_000)
     prepared = client.call(lambda _: GatherCall([(locked, prepare)]))
-    world.run(HOLD_MAX_S)
+    world.run(LINGER_MAX_S)
     ((_, deadline_ms, _),) = prepared.result()
     writes = [client.incr(key) for _ in range(BUSY_OPERATIONS)]
-    world.run(HOLD_MAX_S / 10)
+    world.run(LINGER_MAX_S / 10)
     assert not any(write.is_done for write in writes)
     commit = commit_command(transaction, (incr(other_key.encode()),), deadline_ms=deadline_ms, participants=(locked,))
     client.call(lambda _: GatherCall([(coordinator, commit)])).call.may_be_held = True
-    world.run(HOLD_MAX_S / 2)
+    world.run(LINGER_MAX_S / 2)
     assert all(write.is_done for write in writes)
 
 
