@@ -92,7 +92,7 @@ def test_what_threads_of_a_client_read_without_a_lock_is_plain_data() -> None:
     db.set("key", 1)
     db.get("key", max_age=1)
     core, seen = db._core, set()
-    left = [core.table, core.cluster_check, core.problem_by_address, core._routes, core.read_cache._young]
+    left = [core.table, core.cluster_check, core.problem_by_address, core._routes, core.read_cache._young_generation]
     while left:
         one = left.pop()
         if id(one) not in seen and not isinstance(one, type):

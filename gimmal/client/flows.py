@@ -74,7 +74,7 @@ def with_role(flow: Flow[T], *, is_worker: bool) -> Flow[T]:
 
     def run_step(step: Any) -> Flow[Any]:
         if isinstance(step, Call):
-            step.is_of_worker = is_worker
+            step.is_from_worker = is_worker
         return (yield step)
 
     return intercepted(flow, run_step)

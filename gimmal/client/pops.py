@@ -157,7 +157,7 @@ class _Pop:
         call = self._commands.one(command)
         no_effect = lists.TAKE, self._key, 1, self._is_right, bytes(DIGEST_BYTES)  # no item has this digest
         call.follow_up = FollowUp(command if command[0] == lists.PUT_BACK else no_effect, self._follow_up)
-        call.outlasts_interrupts = True
+        call.survives_interrupts = True
         started_at = time.monotonic()
         while True:
             try:

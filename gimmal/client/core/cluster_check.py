@@ -1,15 +1,18 @@
 """Keeps a client from mixing up two clusters, and decides when it switches to a cluster that was recreated.
 
-A client takes its first table from any seed, and then asks the other seeds for their cluster.
+A client takes its first table from any seed, and then asks the other seeds which cluster they belong to.
 
-- A seed that has never belonged to the client's cluster, and names another one, is a *conflict*. The client cannot know
-  which of both its user means, so it sends no operations until the seeds agree, or the dissenting minority has stopped.
-- A node that has belonged to the client's cluster, and now names another one or none, has lost its data or its address.
-  The client stays while it is connected to a node of its cluster, and for `CLUSTER_GONE_AFTER_S` afterwards.
-- After that, the client follows its seeds to another cluster, because a new client would go there too.
+- If a seed reports another cluster, and has never belonged to the client's cluster, there is a *conflict*. The client
+  cannot know which cluster the user means. It sends no operations until the seeds agree, or until the other seeds have
+  stopped and a majority of all seeds has confirmed the client's cluster.
+- If a node used to belong to the client's cluster and now reports another cluster or no cluster, it has lost its data
+  or its address. That is no conflict. The client stays in its cluster while it is connected to any node of that
+  cluster, and for `CLUSTER_GONE_AFTER_S` afterwards.
+- After that time, the client switches to the cluster that its seeds report, because a new client would use that cluster
+  too.
 
-A client with a `cluster_id` (`gimmal.client.core.cluster_id`) knows which cluster is meant. So it has no conflicts,
-and it follows its seeds to no other cluster.
+A client with a `cluster_id` (`gimmal.client.core.cluster_id`) knows which cluster is meant. It has no conflicts, and
+never switches to a cluster with another id.
 
 Reasons: `docs/explanation/client.md`. Times are monotonic seconds.
 """
@@ -21,16 +24,17 @@ from typing import Final
 from gimmal.client.parameters import CLUSTER_GONE_AFTER_S
 from gimmal.cluster.table import Table
 
-_ASK_EVERY_S: Final = 1.0
+_CHECK_INTERVAL_S: Final = 1.0
 
 
 class ClusterCheck:
-    """What a client knows of the clusters of its nodes. A client that changes its cluster needs a new one.
+    """Records which cluster each node reports. A client creates a new `ClusterCheck` when it switches clusters.
 
-    - `foreign`: the addresses of nodes whose last message named another cluster, or none.
-    - `unchecked`: the seeds that have not named the client's cluster yet. A client with a `cluster_id` checks none.
-    - `conflict`: why the client sends no operations, as the text of an error; else empty.
-    - `ask_at`: when to call `to_ask` next.
+    - `foreign`: the addresses of the nodes whose last message reported another cluster, or no cluster.
+    - `unchecked`: the seeds that have not confirmed the client's cluster yet. It is empty for a client with a
+      `cluster_id`.
+    - `conflict`: an error message while the seeds belong to different clusters; otherwise empty.
+    - `ask_at`: when to call `addresses_to_ask` next.
     """
 
     def __init__(self, seeds: tuple[str, ...], *, has_cluster_id: bool) -> None:
@@ -40,10 +44,13 @@ class ClusterCheck:
         self.ask_at = math.inf
         self._seeds = seeds
         self._other_cluster_by_seed: dict[str, bytes] = {}
-        self._disconnected_at: dict[str, float] = {}  # by address; the last `CLUSTER_GONE_AFTER_S` at least
+        self._disconnect_time_by_address: dict[str, float] = {}  # old entries are removed lazily
 
     def on_message(self, address: str, cluster: bytes, ours: bytes) -> bool:
-        """Record the cluster that a node has named; return whether it has just been found not to be `ours`."""
+        """Record which cluster the node at `address` has reported. `ours` is the id of the client's cluster.
+
+        Returns True if the node is in another cluster, and that was not known before.
+        """
         is_new = cluster != ours and address not in self.foreign
         if cluster == ours:
             self.foreign.discard(address)
@@ -65,39 +72,54 @@ class ClusterCheck:
         )
 
     def ask_soon(self, now: float) -> None:
-        """Ask the unchecked seeds with the next tick: the client has a first table, or a new connection."""
+        """Let the next tick ask the unchecked seeds for their cluster. Call it after the first table or a reconnect."""
         if self.unchecked:
             self.ask_at = now
 
     def forget_stopped_seeds(self, connected: Iterable[str], now: float) -> None:
-        """End a conflict with seeds that are gone, if a majority of all seeds has confirmed this cluster.
+        """End a conflict if the seeds of other clusters are gone, and most seeds have confirmed the client's cluster.
 
-        Otherwise the client may be the one that has reached a stray node, while the right cluster is only unreachable.
+        The majority is required because the client itself may be in the wrong cluster, while the right cluster is only
+        unreachable for the moment.
         """
         others = self._other_cluster_by_seed
         confirmed = set(self._seeds) - self.unchecked - self.foreign
-        are_gone = others.keys().isdisjoint([*connected, *self._recently_connected(now)])
+        are_gone = others.keys().isdisjoint([*connected, *self._recent_disconnects(now)])
         if are_gone and 2 * len(confirmed) > len(self._seeds):
             others.clear()
             self.conflict = ""
 
-    def to_ask(self, connected: list[str], now: float) -> list[str]:
-        """Return the nodes to ask for their cluster now. In a conflict these are all: either side may have ended."""
+    def addresses_to_ask(self, connected: list[str], now: float) -> list[str]:
+        """Return the addresses of the nodes to ask for their cluster now, and schedule the next check.
+
+        Normally these are the connected seeds that are unchecked. During a conflict they are all connected nodes,
+        because either of the two clusters may have been shut down.
+        """
         addresses = [address for address in connected if self.conflict or address in self.unchecked]
-        self.ask_at = now + _ASK_EVERY_S if addresses else math.inf
+        self.ask_at = now + _CHECK_INTERVAL_S if addresses else math.inf
         return addresses
 
-    def awaited(self, table: Table) -> list[str]:
-        """Return the seeds whose reply is worth a wait: those without one, if the table is too small to have all."""
+    def seeds_to_wait_for(self, table: Table) -> list[str]:
+        """Return the seeds whose reply `connect` should wait for, before it trusts the first table.
+
+        A table with fewer nodes than there are seeds may belong to a second cluster. In that case these are all seeds
+        that have not replied yet. Otherwise the list is empty.
+        """
         return sorted(self.unchecked - self.foreign) if len(table.nodes) < len(self._seeds) else []
 
     def on_disconnected(self, address: str, now: float) -> None:
-        """Record that the connection to a node has ended."""
-        self._disconnected_at = {**self._recently_connected(now), address: now}
+        """Record the time at which the connection to a node was lost."""
+        self._disconnect_time_by_address = {**self._recent_disconnects(now), address: now}
 
-    def _recently_connected(self, now: float) -> dict[str, float]:
-        return {address: at for address, at in self._disconnected_at.items() if now < at + CLUSTER_GONE_AFTER_S}
+    def _recent_disconnects(self, now: float) -> dict[str, float]:
+        return {
+            address: at for address, at in self._disconnect_time_by_address.items() if now < at + CLUSTER_GONE_AFTER_S
+        }
 
-    def has_ended(self, address: str, connected: Iterable[str], now: float) -> bool:
-        """Return whether a seed at `address` may lead to another cluster, because no node of this one is left."""
-        return address in self._seeds and self.foreign.issuperset([*connected, *self._recently_connected(now)])
+    def may_switch_cluster(self, address: str, connected: Iterable[str], now: float) -> bool:
+        """Return whether the client may switch to the other cluster that `address` has reported.
+
+        That requires that `address` is a seed, and that all nodes to which the client is connected, or was connected
+        recently, have reported that they are not in the client's cluster.
+        """
+        return address in self._seeds and self.foreign.issuperset([*connected, *self._recent_disconnects(now)])

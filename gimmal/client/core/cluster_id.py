@@ -1,6 +1,6 @@
 """The option `cluster_id`, with which an application names the only cluster that its client may use.
 
-A `cluster_id` is a cluster's id in hexadecimal digits, or the beginning of that id. An empty one admits any cluster.
+A `cluster_id` is a cluster's id in hexadecimal digits, or a prefix of that id. An empty string allows any cluster.
 """
 
 import re
@@ -9,12 +9,12 @@ from typing import Final
 
 from gimmal.errors import InvalidArgument
 
-_FORM: Final = re.compile(r"[0-9a-fA-F]{8,32}")
-"""Ids are random, so two clusters share their first eight digits once in four billion cases."""
+_CLUSTER_ID_PATTERN: Final = re.compile(r"[0-9a-fA-F]{8,32}")
+"""Eight digits are enough: ids are random, so two clusters share that prefix only once in four billion cases."""
 
 
 def checked_cluster_id(given: object) -> str:
-    """Return a `cluster_id` in lower case.
+    """Validate a `cluster_id` that the user has given, and return it in lower case.
 
     Raises:
         TypeError: it is not a str.
@@ -22,18 +22,21 @@ def checked_cluster_id(given: object) -> str:
     """
     if not isinstance(given, str):
         raise TypeError(f"cluster_id must be a str, not {type(given).__name__}")
-    if not _FORM.fullmatch(given):
+    if not _CLUSTER_ID_PATTERN.fullmatch(given):
         raise InvalidArgument("cluster_id must be the id that `gimmal status` shows, or at least its first 8 digits")
     return given.lower()
 
 
 def admits(cluster_id: str, cluster: str) -> bool:
-    """Return whether a client with this `cluster_id` may use a cluster, whose whole id is given in hexadecimal."""
+    """Return whether a client with this `cluster_id` may use `cluster`, which is a full id in hexadecimal digits."""
     return cluster.startswith(cluster_id)
 
 
 def describe_wrong_cluster(cluster_id: str, cluster_by_address: Mapping[str, str]) -> str:
-    """Return the text of an error about addresses at which other clusters reply. Their ids are in hexadecimal."""
+    """Return the error message for a client that expects `cluster_id`, but reaches only other clusters.
+
+    `cluster_by_address` has the hexadecimal id of the cluster that has replied at each address.
+    """
     found = ", ".join(f"{address} belongs to cluster {cluster}" for address, cluster in cluster_by_address.items())
     return (
         f"this client may use only cluster {cluster_id}, but {found}. If the cluster was rebuilt, update cluster_id "

@@ -1,8 +1,8 @@
-"""Compensation for list pops that time out: puts the popped items back, so that they are not lost.
+"""Puts back the items of a list pop that has timed out, so that they are not lost.
 
-Only the reply to a pop shows which items it has removed. So a pop that times out with an unknown outcome is not given
-up. A *compensation* takes over its operation: a call without a caller, which asks for the reply for another
-`TIMEOUT_MAX_S`, and then puts the items back. The `FollowUp` of the pop has the commands for both.
+Only the reply to a pop shows which items it has removed. If a pop times out with an unknown outcome, its caller gets
+the error, but a *compensation* continues the operation. That is a background call which keeps asking for the reply for
+up to `TIMEOUT_MAX_S`, and then pushes the items back. The `FollowUp` of the pop provides the commands for both steps.
 """
 
 from collections.abc import Iterator
@@ -15,16 +15,16 @@ from gimmal.wire import limits
 
 
 class Compensations:
-    """The compensations of one client. Times are monotonic seconds."""
+    """The compensations that are in progress in one client. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self.calls: dict[Call[Any], None] = {}
 
     def take_over(self, call: Call[Any], now: float) -> Call[Any]:
-        """Return the compensation of a call with one write, whose operation keeps its number."""
+        """Create and return the compensation for a single write that has timed out. It reuses the operation number."""
         assert call.follow_up is not None, "only such a call has a compensation"
         compensation: Call[Any] = Call(((call.parts[0][0], call.follow_up.command),), call.decode)
-        compensation.first, compensation.follow_up, compensation.outlasts_interrupts = call.first, call.follow_up, True
+        compensation.first, compensation.follow_up, compensation.survives_interrupts = call.first, call.follow_up, True
         compensation.timeout, compensation.deadline = limits.TIMEOUT_MAX_S, now + limits.TIMEOUT_MAX_S
         compensation.resend_at, compensation.late_count = now, 1
         call.compensation = compensation
@@ -32,13 +32,13 @@ class Compensations:
         return compensation
 
     def follow_up(self) -> Calls:
-        """Return the compensations that are done and now have a further command. The caller starts them.
+        """Give each finished compensation its next command, if any. Return the compensations to start again.
 
-        They remain the same objects, so that a thread that waits for one also waits for its further command.
+        The same `Call` object is reused, so a thread that waits for a compensation also waits for its next command.
         """
         again: Calls = []
         for compensation in [one for one in self.calls if one.is_done]:
-            del self.calls[compensation]  # first: after an interrupt, no items are put back twice
+            del self.calls[compensation]  # removed first, so that an interrupt cannot push items back twice
             command = compensation.follow_up.then(compensation) if compensation.follow_up is not None else None
             if command is not None:
                 compensation.parts = ((compensation.parts[0][0], command),)
@@ -54,7 +54,7 @@ class Compensations:
 
 
 class OpenPops:
-    """The pops and moves of one client that may have removed items, and have not ended. `close` waits for them."""
+    """Tracks the list pops and moves that are in progress, so that `close` can wait for them and lose no items."""
 
     def __init__(self) -> None:
         self.running: set[object] = set()
@@ -62,14 +62,15 @@ class OpenPops:
 
     @contextmanager
     def track(self) -> Iterator[None]:
-        """Count a pop within the block.
+        """Register a pop as in progress for the duration of the `with` block.
 
         Raises:
-            ClientClosed: The client begins no more pops.
+            ClientClosed: the client is closing, and starts no more pops.
         """
         token = object()
         try:
-            self.running.add(token)  # first: a thread that closes the client sets the flag, and then looks here
+            # Added before the flag is tested, because a closing thread sets the flag and then reads `running`.
+            self.running.add(token)
             if self.is_closing:
                 raise ClientClosed("this client was closed: connect a new one")
             yield

@@ -1,12 +1,13 @@
-"""Finds out whether an operation without a reply is lost or only slow, so that the client sends no needless copy.
+"""Finds out whether an unanswered operation is lost or only slow, so that the client does not resend it needlessly.
 
-A copy of a slow operation would queue behind the first one, and give the link, the leader and the followers the same
-work again. So the client sends an `Inquiry` with its number instead. A connection keeps its order in both directions:
-the inquiry follows the operation, and the node's reply to it follows the replies that it has sent before. If the node
-then reports the operation as `Missing`, it is neither on its way, nor in progress, nor answered.
+If the client resent a slow operation, the duplicate would queue behind the original, and would double the work of the
+network, the leader and the followers. Instead, the client sends an `Inquiry`, which contains only the number and the
+partition of the operation. A connection delivers messages in order. The inquiry therefore reaches the node after the
+operation, and the reply to the inquiry arrives after any earlier reply. If the node reports the operation as `Missing`,
+it is certainly lost: it is not in transit, not in progress, and not answered.
 
-Silence means nothing: the inquiry may wait behind the same bytes. `gimmal.client.core.pending` repeats it with growing
-pauses, and at once on a new connection. The other side is `gimmal.node.data.inquiries`.
+An unanswered inquiry proves nothing, because it may be queued behind the slow operation. `gimmal.client.core.pending`
+repeats it with growing pauses, and immediately after a reconnect. `gimmal.node.data.inquiries` answers inquiries.
 """
 
 from collections.abc import Container, Iterator
@@ -18,29 +19,30 @@ from gimmal.wire.messages import Missing
 
 
 class Inquiries:
-    """The inquiries of one client. Each has a serial number, from 1 up."""
+    """Tracks which operations a client is asking about. Each inquiry has a serial number, starting at 1."""
 
     def __init__(self) -> None:
         self.unsent: dict[Link, dict[int, int]] = {}  # the partition of each operation to ask about, by its number
-        # The first inquiry after the latest attempt of an operation. An earlier one says nothing about that attempt.
-        self._first_serial_by_number: dict[int, int] = {}
+        # For each operation, the serial number of the first inquiry after its latest attempt. Replies to earlier
+        # inquiries say nothing about that attempt.
+        self._first_serial_by_operation: dict[int, int] = {}
         self._next_serial = 1
 
     def add(self, link: Link, number: int, partition: int) -> None:
-        """Ask about an operation in flight as soon as its link is writable."""
-        self._first_serial_by_number.setdefault(number, self._next_serial)
+        """Queue an inquiry about an operation in flight. It is sent as soon as the link is writable."""
+        self._first_serial_by_operation.setdefault(number, self._next_serial)
         self.unsent.setdefault(link, {})[number] = partition
 
     def on_attempt_over(self, number: int) -> None:
-        """Ignore the replies to the inquiries so far: the operation was refused, or is sent again."""
-        self._first_serial_by_number.pop(number, None)
+        """Ignore replies to earlier inquiries about an operation, because it was refused or is being sent again."""
+        self._first_serial_by_operation.pop(number, None)
 
     def is_open(self, number: int) -> bool:
-        """Return whether the client wants to know what became of the latest attempt of an operation."""
-        return number in self._first_serial_by_number
+        """Return whether an inquiry about the latest attempt of an operation is queued or has been sent."""
+        return number in self._first_serial_by_operation
 
     def take(self) -> Iterator[tuple[Link, int, tuple[tuple[int, int], ...]]]:
-        """Remove and yield the link, the serial number and the operations of each inquiry that can be sent now."""
+        """Remove the queued inquiries of all writable links, and yield each as (link, serial number, operations)."""
         for link in [link for link in self.unsent if link.is_ready]:
             operations = (operation for operation in self.unsent.pop(link).items() if self.is_open(operation[0]))
             while batch := tuple(islice(operations, limits.INQUIRY_OPERATIONS_MAX)):
@@ -48,16 +50,22 @@ class Inquiries:
                 yield link, self._next_serial - 1, batch
 
     def lost(self, reply: Missing) -> list[int]:
-        """Return the operations of a reply that the client has not sent again since that inquiry."""
-        firsts = self._first_serial_by_number
+        """Return the numbers of the operations that a `Missing` reply proves to be lost.
+
+        An operation that was sent again after the inquiry is left out, because the reply is about its earlier attempt.
+        """
+        firsts = self._first_serial_by_operation
         return [
             number for number in dict.fromkeys(reply.numbers) if self.is_open(number) and firsts[number] <= reply.serial
         ]
 
     def forget_finished(self, *pending: Container[int]) -> None:
-        """Drop the operations that have ended, which are those in none of `pending`."""
-        firsts = self._first_serial_by_number.items()
-        self._first_serial_by_number = {
+        """Drop the inquiries about finished operations.
+
+        An operation is finished if no container in `pending` has it.
+        """
+        firsts = self._first_serial_by_operation.items()
+        self._first_serial_by_operation = {
             number: serial for number, serial in firsts if any(number in one for one in pending)
         }
         self.unsent = {

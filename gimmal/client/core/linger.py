@@ -1,8 +1,9 @@
-"""Decides whether a busy client holds its writes for a node back, so that they leave as one larger request.
+"""Decides whether the writes for a node *linger*: whether a busy client delays them to send a larger request.
 
-Each request costs a node a turn, messages to its followers and a sync, however few writes it has. While earlier writes
-are in flight to a node, later ones would wait there anyway, behind the leader's batch (`gimmal.replication.hold`). So
-they may as well collect in the client until the node's next reply, as in Nagle's algorithm (RFC 896).
+Each request costs a node a turn of its event loop, messages to its followers and a disk sync, however few writes it
+contains. While earlier writes are in flight to a node, later writes would wait at that node anyway, until the leader's
+current batch is replicated. They can just as well collect in the client until the node's next reply, as in Nagle's
+algorithm (RFC 896). The term comes from Kafka's `linger.ms`.
 
 Reasons and figures: `docs/explanation/decisions.md#client-batches`.
 """
@@ -15,24 +16,28 @@ from gimmal.types import Operation
 from gimmal.wire.commands import COMMANDS
 
 BUSY_OPERATIONS: Final = 50
-"""With fewer open operations, a client holds nothing back: its batches would stay small, and only leave later."""
+"""Writes linger only if the client has more unanswered operations than this. With fewer, batches would stay small."""
 
 FULL_BATCH: Final = 200
-"""A larger request makes a write hardly cheaper."""
+"""A batch with this many operations is sent at once, because a larger batch would hardly reduce the cost per write."""
 
 
 def may_linger(queue: list[Operation], call_by_number: dict[int, Call[Any]]) -> bool:
-    """Return whether the operations for a node may wait, given all open operations of the client.
+    """Return whether the operations in a node's send queue may wait for a larger batch.
 
-    One that may not wait takes all others along, so that the operations for a node keep their order. That is a read, a
-    write that no caller waits for, or one with so short a timeout that the hold would take much of it. Nor may a
-    transaction wait: the writes in flight may be waiting for its locks, and then no reply ends the hold.
+    `call_by_number` has all unanswered operations of the client. Operations must keep their order, so the whole queue
+    is sent at once if it contains any of these:
+
+    - a read;
+    - an operation whose call does not have `may_linger` set, or has already ended;
+    - a write with such a short timeout that lingering would use up much of it;
+    - a transaction, because the writes in flight may be waiting for its locks, and then no reply would arrive.
     """
     if len(call_by_number) <= BUSY_OPERATIONS or len(queue) >= FULL_BATCH:
         return False
     for operation in queue:
         call = call_by_number.get(operation[0])
-        if call is None or not (call.is_write and call.may_be_held and call.timeout >= LINGER_TIMEOUT_MIN_S):
+        if call is None or not (call.is_write and call.may_linger and call.timeout >= LINGER_TIMEOUT_MIN_S):
             return False
         if COMMANDS[operation[5][0]].has_steps:
             return False

@@ -1,11 +1,12 @@
 """The client-side read cache behind `get(key, max_age=...)`, which answers repeated reads without a round trip.
 
-A read gets a `CacheEntry` when it starts, and fills it with its reply. A write of this client removes the entries of
-its keys when it starts, so the reply to an earlier read fills an entry outside the cache. While a write has no reply,
-reads of its keys get no entry: they could overtake it.
+A read gets a `CacheEntry` when it starts, and stores its reply in that entry. When this client starts a write, it
+removes the entries of the written keys from the cache. A late reply to an earlier read then fills an entry that is no
+longer in the cache, and does no harm. While a write is unanswered, reads of its keys are not cached, because they could
+overtake the write and return the old value.
 
-The entries are in two generations. When the young one is full, the old one is dropped. Unlike in an LRU list, a hit
-therefore does not modify the cache, and any thread may call `find` and `store`. Times are monotonic seconds.
+The cache has a young and an old generation. When the young generation is full, it replaces the old generation. Unlike
+in an LRU list, a hit does not modify the cache, so any thread may call `find` and `store`. Times are monotonic seconds.
 """
 
 import math
@@ -20,11 +21,15 @@ from gimmal.wire.commands import COMMANDS, keys_of
 
 GENERATION_BYTES = 16 * 1024 * 1024
 
-_ENTRY_BYTES: Final = 256
+_ENTRY_OVERHEAD_BYTES: Final = 256
 
 
 class CacheEntry:
-    """`state` is (time before the request, record or None). It is one field, so that threads see both or neither."""
+    """The cached value of one key.
+
+    `state` is (time at which the read was started, record or None if the key is missing). Both are in one tuple, so
+    that another thread never sees a new time with an old record.
+    """
 
     __slots__ = ("state",)
 
@@ -33,7 +38,7 @@ class CacheEntry:
 
 
 class CachedRead(Call[Any]):
-    """A GET whose result is the record, for the cache. `entry` is None if the record must not be stored."""
+    """A GET that returns the undecoded record, so that it can be cached. `entry` is None if it must not be cached."""
 
     __slots__ = ("entry",)
 
@@ -43,42 +48,43 @@ class CachedRead(Call[Any]):
 
 
 class ReadCache:
-    """The cache of one client. It sees no call until `is_used` is set."""
+    """The read cache of one client. The core calls `on_start` only after `is_used` has been set, to save time."""
 
     def __init__(self, call_by_number: Mapping[int, Call[Any]], write_sessions: WriteSessions) -> None:
         self.is_used = False
         self._call_by_number = call_by_number
         self._write_sessions = write_sessions
-        self._young: dict[bytes, CacheEntry] = {}
-        self._old: dict[bytes, CacheEntry] = {}
-        self._young_bytes = 0  # removals do not reduce it
+        self._young_generation: dict[bytes, CacheEntry] = {}
+        self._old_generation: dict[bytes, CacheEntry] = {}
+        self._young_generation_bytes = 0  # removals do not reduce it
 
     def find(self, key: bytes, since: float) -> CacheEntry | None:
-        """Return the entry of a key, if its record was requested after `since`."""
-        for entry in (self._young.get(key), self._old.get(key)):
+        """Return the cache entry of a key if its value was requested after the time `since`; otherwise None."""
+        for entry in (self._young_generation.get(key), self._old_generation.get(key)):
             if entry is not None and entry.state[0] > since:
                 return entry
         return None
 
     def store(self, read: CachedRead, asked_at: float, record: bytes | None) -> None:
-        """Store the reply to a read, unless a later read was faster, or concurrent reads have filled the cache."""
+        """Store the reply to a read in its cache entry, unless the entry has a newer value or the cache is full."""
         entry = read.entry
-        if entry is not None and entry.state[0] < asked_at and self._young_bytes <= GENERATION_BYTES:
-            self._young_bytes += max(0, len(record or b"") - len(entry.state[1] or b""))
+        if entry is not None and entry.state[0] < asked_at and self._young_generation_bytes <= GENERATION_BYTES:
+            self._young_generation_bytes += max(0, len(record or b"") - len(entry.state[1] or b""))
             entry.state = asked_at, record
 
     def on_start(self, call: Call[Any]) -> None:
-        """Process a call that is about to be sent."""
+        """Give a starting `CachedRead` its cache entry, or invalidate the keys that a starting write changes."""
         if isinstance(call, CachedRead):
             partition, command = call.parts[0]
-            call.entry = None if self._is_being_written(partition, command[1]) else self._entry_of(command[1])
+            key = command[1]
+            call.entry = None if self._has_pending_write(partition, key) else self._get_or_create_entry(key)
         elif call.is_write:
             prefixes: dict[bytes, None] = {}
             for _, command in call.parts:
                 for key in keys_of(command):
-                    self._young.pop(key, None)
-                    self._old.pop(key, None)
-                prefix = _prefix_of(command)
+                    self._young_generation.pop(key, None)
+                    self._old_generation.pop(key, None)
+                prefix = _affected_prefix(command)
                 if prefix is not None:
                     prefixes[prefix] = None
             for prefix in prefixes:
@@ -86,38 +92,42 @@ class ReadCache:
 
     def drop_prefix(self, prefix: bytes) -> None:
         """Drop the keys that start with a prefix. Any thread may call this."""
-        for entries in (self._young, self._old):
+        for entries in (self._young_generation, self._old_generation):
             for key in list(entries):
                 if key.startswith(prefix):
                     entries.pop(key, None)
 
-    def _entry_of(self, key: bytes) -> CacheEntry:
-        """Return the entry that all reads of a key share. With one for each, overlapping reads would never fill it."""
-        if self._young_bytes > GENERATION_BYTES:
-            self._old, self._young, self._young_bytes = self._young, {}, 0
-        entry = self._young.get(key)
+    def _get_or_create_entry(self, key: bytes) -> CacheEntry:
+        """Return the entry of a key in the young generation, and create it if necessary.
+
+        Concurrent reads share this entry. If each read replaced it, a key that is read constantly would never be
+        cached.
+        """
+        if self._young_generation_bytes > GENERATION_BYTES:
+            self._old_generation, self._young_generation, self._young_generation_bytes = self._young_generation, {}, 0
+        entry = self._young_generation.get(key)
         if entry is None:
-            entry = self._young[key] = CacheEntry()
-            self._young_bytes += _ENTRY_BYTES + len(key)
+            entry = self._young_generation[key] = CacheEntry()
+            self._young_generation_bytes += _ENTRY_OVERHEAD_BYTES + len(key)
         return entry
 
-    def _is_being_written(self, partition: int, key: bytes) -> bool:
+    def _has_pending_write(self, partition: int, key: bytes) -> bool:
         session = self._write_sessions.by_partition.get(partition)
         if session is None:
             return False
         for number in session.numbers + session.waiting:
             call = self._call_by_number.get(number)
-            if call is not None and _may_change(call.parts[number - call.first][1], key):
+            if call is not None and _may_change_key(call.parts[number - call.first][1], key):
                 return True
         return False
 
 
-def _prefix_of(command: Command) -> bytes | None:
-    """Return the prefix of the keys that a write may change without naming them, or None."""
+def _affected_prefix(command: Command) -> bytes | None:
+    """Return the key prefix of a write that changes all keys with that prefix; None for other commands."""
     spec = COMMANDS[command[0]]
     return spec.prefix(command) if spec.part is kv.PART else None
 
 
-def _may_change(command: Command, key: bytes) -> bool:
-    prefix = _prefix_of(command)
+def _may_change_key(command: Command, key: bytes) -> bool:
+    prefix = _affected_prefix(command)
     return key in keys_of(command) if prefix is None else key.startswith(prefix)

@@ -1,6 +1,7 @@
 """The client's routing table: the connection (`Link`) to each node, and the leader and epoch of each partition.
 
-Operations go to the partition's leader. Reads with `consistency="any"` take turns among its replicas (`any_link`).
+Operations go to the partition's leader. Reads with `consistency="any"` go to its replicas in round-robin order
+(`any_link`).
 """
 
 from collections.abc import Collection
@@ -13,20 +14,21 @@ from gimmal.types import Operation
 
 
 class Link:
-    """The connection to one node, since `opened_at`. Operations wait in `queue` until the socket is writable.
+    """The core's state for the connection to one node. Operations wait in `queue` until the socket is writable.
 
-    `holds_until` is when writes stop waiting for the node's reply to earlier ones: see `gimmal.client.core.linger`.
-    `other_cluster` has the id of another cluster while that replies at the address; else it is empty.
-    `name_error` says why the host name of the address does not resolve; else it is empty.
+    - `opened_at`: when the socket was opened.
+    - `lingers_until`: until when writes may wait for a larger batch; see `gimmal.client.core.linger`.
+    - `other_cluster`: the id of the cluster that replies at this address, if it is not the client's; otherwise empty.
+    - `name_error`: why the host name of the address cannot be resolved; otherwise empty.
     """
 
     __slots__ = (
         "address",
         "deadline",
         "flow_token",
-        "holds_until",
         "incarnation",
         "is_ready",
+        "lingers_until",
         "name_error",
         "opened_at",
         "other_cluster",
@@ -42,30 +44,30 @@ class Link:
         self.name_error = ""
         self.queue: list[Operation] = []
         self.flow_token = 0
-        self.holds_until = 0.0
-        self.deadline = 0.0  # the latest of those in `queue`
+        self.lingers_until = 0.0
+        self.deadline = 0.0  # the latest deadline of the operations in `queue`
 
 
 NOWHERE: Final = ""
-"""The address of the link for partitions without a leader. It has no socket."""
+"""The address of a placeholder link without a socket. Operations wait there while their partition has no leader."""
 
 
 class Routes:
-    """All links, and the route of each partition. Seeds always have a link: they can be asked for a table.
+    """The links to all nodes, and the link to use for each partition. Seeds always have a link, for table requests.
 
-    `links` is replaced, never changed. The owner of the sockets compares its identity to notice a change.
+    The dict `links` is replaced, never modified, so the transport can detect a change by comparing it with `is`.
     """
 
     def __init__(self, address_book: AddressBook, now: float, *, has_cluster_id: bool = False) -> None:
         self._has_cluster_id = has_cluster_id
         self._address_book = address_book
-        self._nowhere = Link(NOWHERE, now)
+        self._leaderless_link = Link(NOWHERE, now)
         self.links: dict[str, Link] = {address: Link(address, now) for address in address_book.seeds}
         self.by_partition: list[tuple[Link, int]] = []  # the link to its leader, and its epoch
         self._node_name_by_address: dict[str, str] = {}
         self._table: Table | None = None
         self._link_by_name: dict[str, Link] = {}  # of alive nodes
-        self._links_by_partition: dict[int, tuple[Link, ...]] = {}  # to its replicas, filled on demand
+        self._replica_links_by_partition: dict[int, tuple[Link, ...]] = {}  # filled on demand
 
     def add_seed(self, address: str, now: float) -> None:
         """Add a seed, and a link to it."""
@@ -74,17 +76,20 @@ class Routes:
             self.links = {address: Link(address, now), **self.links}
 
     def all_links(self) -> list[Link]:
-        """Return every link with a queue, including the one for partitions without a leader."""
-        return [*self.links.values(), self._nowhere]
+        """Return all links, including the placeholder link for partitions without a leader."""
+        return [*self.links.values(), self._leaderless_link]
 
     def leader_link(self, partition: int) -> Link:
-        """Return the link to the leader of a partition; that to `NOWHERE` if it has none."""
+        """Return the link to the leader of a partition, or the placeholder link `NOWHERE` if it has no leader."""
         link, _ = self.by_partition[partition]
         return link
 
     def any_link(self, partition: int, turn: int) -> Link:
-        """Return the link to a replica of a partition: another one each turn, if possible one that is writable."""
-        links = self._replicas(partition)
+        """Return the link to a replica of a partition. Consecutive values of `turn` select the replicas in rotation.
+
+        Replicas whose socket is not writable are skipped. If no socket is writable, this returns the leader's link.
+        """
+        links = self._replica_links(partition)
         for offset in range(len(links)):
             link = links[(turn + offset) % len(links)]
             if link.is_ready:
@@ -92,20 +97,23 @@ class Routes:
         return self.leader_link(partition)
 
     def replicas(self, partition: int) -> int:
-        """Return the number of replicas that this client can reach."""
-        return len(self._replicas(partition))
+        """Return how many replicas of a partition are on live nodes for which this client has an address."""
+        return len(self._replica_links(partition))
 
-    def _replicas(self, partition: int) -> tuple[Link, ...]:
-        links = self._links_by_partition.get(partition)
+    def _replica_links(self, partition: int) -> tuple[Link, ...]:
+        links = self._replica_links_by_partition.get(partition)
         if links is None:
             assert self._table is not None, "partitions come with a table"
             names = self._table.partitions[partition].replicas
             links = tuple(self._link_by_name[name] for name in names if name in self._link_by_name)
-            self._links_by_partition[partition] = links
+            self._replica_links_by_partition[partition] = links
         return links
 
     def unreachable_nodes(self) -> list[str]:
-        """Return the names of the alive nodes without a connection of their own, if the client has any connection."""
+        """Return the names of the live nodes that this client cannot reach.
+
+        The list is empty if it reaches no node at all.
+        """
         if not any(link.is_ready for link in self.links.values()):
             return []
         return [
@@ -115,7 +123,7 @@ class Routes:
         ]
 
     def describe_lost_cluster(self) -> str:
-        """Return the advice for a client that reaches no node of its cluster at any address; else an empty text.
+        """Return advice for an error message if the client reaches no node of its cluster; otherwise an empty string.
 
         The client cannot tell nodes that were replaced from nodes that are down. Any thread may call this.
         """
@@ -133,7 +141,10 @@ class Routes:
         )
 
     def describe_missing_majority(self) -> str:
-        """Return how many voters are reachable, if some node is and most voters are not; else an empty text."""
+        """Return a text such as "this client reaches only 1 of 3 voters", for an error message.
+
+        It is empty if the client reaches a majority of the voters, or no node at all.
+        """
         table = self._table
         if table is None or not any(link.is_ready for link in self.links.values()):
             return ""
@@ -142,31 +153,34 @@ class Routes:
         return "" if reachable > voters // 2 else f"this client reaches only {reachable} of {voters} voters"
 
     def describe_node(self, address: str) -> str:
-        """Return the name, if known, and the address of a node, for error texts."""
+        """Return a text such as "node n1 at db1:7700" for error messages; only the address if the name is unknown."""
         name = self._node_name_by_address.get(address)
         return f"node {name} at {address}" if name else address
 
     def describe_leader(self, partition: int) -> str:
-        """Return a partition's leader or why it has none, and the failed nodes that it needs, for error texts."""
+        """Return a text for error messages that names the leader of a partition, or says why it has no leader.
+
+        If too few replicas are in sync, the text also names the failed nodes.
+        """
         link, _ = self.by_partition[partition]
-        if link is self._nowhere:
-            return self._why_no_leader(partition)
-        leader, row = self.describe_node(link.address), self._row_of(partition)
-        failed = self._failed(row.replicas) if len(row.in_sync) <= len(row.replicas) // 2 else ""
+        if link is self._leaderless_link:
+            return self._describe_missing_leader(partition)
+        leader, row = self.describe_node(link.address), self._partition_row(partition)
+        failed = self._describe_failed_nodes(row.replicas) if len(row.in_sync) <= len(row.replicas) // 2 else ""
         return f"{leader}, which lacks the replicas on {failed}" if failed else leader
 
-    def _row_of(self, partition: int) -> PartitionRow:
+    def _partition_row(self, partition: int) -> PartitionRow:
         assert self._table is not None, "partitions come with a table"
         return self._table.partitions[partition]
 
-    def _failed(self, names: Collection[str]) -> str:
-        """Return a text with those of the nodes that have failed; empty if none has."""
+    def _describe_failed_nodes(self, names: Collection[str]) -> str:
+        """Return a text such as "failed nodes n1, n2" for the failed nodes among `names`; empty if all are alive."""
         rows = self._table.nodes if self._table is not None else ()
         failed = [row.name for row in rows if row.name in names and row.status != ALIVE]
         return f"failed node{'s' if len(failed) > 1 else ''} {', '.join(failed)}" if failed else ""
 
-    def _why_no_leader(self, partition: int) -> str:
-        row = self._row_of(partition)
+    def _describe_missing_leader(self, partition: int) -> str:
+        row = self._partition_row(partition)
         if row.leader is not None:
             return f"its leader {row.leader} has no address in network {self._address_book.network!r}"
         candidates = [member.name for member in (*row.in_sync, *row.eligible)]
@@ -177,7 +191,8 @@ class Routes:
                     f"no leader: the log on {names} is damaged or cut. To continue with the writes that are left, run "
                     "`gimmal recover --accept-loss`"
                 )
-            awaited = self._failed([*candidates, *[replica.name for replica in row.returned]]) or "other nodes"
+            replicas = [*candidates, *[replica.name for replica in row.returned]]
+            awaited = self._describe_failed_nodes(replicas) or "other nodes"
             return f"no leader: its replicas on {names} wait for those on {awaited}. `gimmal recover` says more"
         if not candidates:
             return f"no leader: its data was lost with nodes {', '.join(row.replicas)}"
@@ -186,7 +201,7 @@ class Routes:
         return f"no leader: its replicas are on failed nodes {', '.join(candidates)}"
 
     def adopt(self, table: Table, now: float) -> list[Operation]:
-        """Route by a new table or new addresses; return the operations that were queued, to be routed again.
+        """Rebuild the links and routes from a table. Empty all send queues, and return their operations for rerouting.
 
         Raises:
             ConfigError: no node has an address in the client's network.
@@ -194,10 +209,13 @@ class Routes:
         book = self._address_book
         book.adopt(table, now)
         self._table = table
-        links = {address: self.links.get(address) or Link(address, now) for address in (*book.seeds, *book.on_trial)}
+        links = {
+            address: self.links.get(address) or Link(address, now) for address in (*book.seeds, *book.probed_addresses)
+        }
         link_by_name: dict[str | None, Link] = {}
-        self._node_name_by_address, self._link_by_name, self._links_by_partition = {}, {}, {}
-        # Of several nodes with one address, the last one counts: an alive one, and that which has replied there.
+        self._node_name_by_address, self._link_by_name, self._replica_links_by_partition = {}, {}, {}
+        # If several nodes share an address, the last in this order wins: live nodes come after failed nodes, and a
+        # forwarded node, which has replied at the address, comes last.
         for row in sorted(table.nodes, key=lambda row: (row.status == ALIVE, row.name in book.forwarded)):
             address = book.address_of(row)
             if not address or (row.status != ALIVE and address not in self.links):
@@ -217,13 +235,17 @@ class Routes:
         if links.keys() != self.links.keys():
             self.links = links
         self.by_partition = [
-            (link_by_name.get(_node_to_ask(row, link_by_name), self._nowhere), row.epoch) for row in table.partitions
+            (link_by_name.get(_leader_or_fallback_node(row, link_by_name), self._leaderless_link), row.epoch)
+            for row in table.partitions
         ]
         return queued
 
 
-def _node_to_ask(row: PartitionRow, known: Collection[str | None]) -> str | None:
-    """Return the leader of a partition; if its data is lost, any of its nodes, which refuses with DATA_LOST."""
+def _leader_or_fallback_node(row: PartitionRow, known: Collection[str | None]) -> str | None:
+    """Return the name of the node that gets the operations of a partition, which is normally its leader.
+
+    If the partition's data is lost, it is any of the replicas. That node then refuses the operations with DATA_LOST.
+    """
     if row.leader is None and row.is_lost:
         return next((name for name in row.replicas if name in known), None)
     return row.leader

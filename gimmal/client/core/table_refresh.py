@@ -1,15 +1,18 @@
-"""Decides when a client fetches the cluster table, and from which node. `machine` sends and receives.
+"""Decides when a client fetches the cluster table, and from which node. `machine` sends and receives the messages.
 
-There are two reasons to fetch it. If the header of a message *announces* a newer table version, the client asks the
-sender. After a refusal, or if operations cannot be sent, the client only suspects that its table is old. It then
-*requests* one from any node, and chooses a different node each time.
+There are two reasons to fetch the table. If the header of a message *announces* a newer table version, the client asks
+the sender. After a refusal, or if operations cannot be sent, the client only suspects that its table is outdated. It
+then asks a random node, and prefers nodes that owe it no reply.
 
-- One request at a time, after a random delay of up to 50 ms, so that many clients do not ask at once.
-- The client asks another node after a timeout, which doubles each time. It adapts to the last reply time, so that a
-  large table is not requested again while it is in transit. A lost connection ends the request at once.
-- If a reply has nothing newer, the next request waits longer, up to 0.5 s (`request_now` does not wait).
-- A leader that lacks replicas may be cut off, and then has no newer table. The client asks the other nodes.
-- If a node does not deliver the table that it announced, the client waits longer for it each time, up to 30 s.
+- Only one request is in flight at a time. After an announcement, it has a random delay of up to 50 ms, so that many
+  clients do not ask at once.
+- After a timeout, the client asks another node, and doubles the timeout. The timeout also adapts to the last response
+  time, so that a large table is not requested again while it is in transit. A lost connection ends the request at once.
+- If a reply has no newer table, the next request waits longer, up to 0.5 s (`request_now` does not wait).
+- A leader that reports too few replicas may be cut off from the cluster, and then has no newer table. The client asks
+  the other nodes instead.
+- If a node does not deliver the table that it announced, the client ignores its announcements for a *penalty* time,
+  which doubles up to 30 s.
 """
 
 import math
@@ -31,244 +34,272 @@ from gimmal.timing.backoff import QUICK_RETRY_S, backoff_s
 if TYPE_CHECKING:
     from random import Random
 
-_DISTRUST_FIRST_S: Final = 0.3
-_DISTRUST_MAX_S: Final = 30.0
-_NONE: Final = ""
+_PENALTY_FIRST_S: Final = 0.3
+_PENALTY_MAX_S: Final = 30.0
+_NO_ADDRESS: Final = ""
 
 
-class _Announcement:
-    """The newest version that one node has announced, when to ask for it, and how often it was not delivered."""
+class _AnnouncedVersion:
+    """The newest table version that one node has announced, and when the client will ask that node for the table.
 
-    __slots__ = ("ask_at", "broken_count", "trusted_from", "version")
+    `failure_count` is how often in a row the node has not delivered an announced table. The client does not act on its
+    announcements before `penalty_ends_at`.
+    """
+
+    __slots__ = ("ask_at", "failure_count", "penalty_ends_at", "version")
 
     def __init__(self) -> None:
         self.version = 0
         self.ask_at = math.inf
-        self.broken_count = 0
-        self.trusted_from = -math.inf
+        self.failure_count = 0
+        self.penalty_ends_at = -math.inf
 
 
 class TableRefresh:
-    """The table requests of one client. `at` is when to call `pick_node` next; infinity if there is no reason."""
+    """Schedules the table requests of one client. Call `pick_node` at the time `at`, which is infinity when idle."""
 
     def __init__(self, rng: "Random", now: float) -> None:
         self.at = now
         self._rng = rng
-        self._version = 0
-        self._request_at = now  # infinity: no request
-        self._announced: dict[str, _Announcement] = {}
-        self._asked = _NONE
-        self._last_asked = _NONE
-        self._avoided = _NONE  # until the next newer table
-        self._asked_at: dict[str, float] = {}  # requests that may still get a reply, timed out or not
-        self._give_up_at = math.inf
+        self._table_version = 0
+        self._next_request_at = now  # infinity if no request is scheduled
+        self._announced_version_by_address: dict[str, _AnnouncedVersion] = {}
+        self._awaited_address = _NO_ADDRESS  # the node that has the current request
+        self._last_asked_address = _NO_ADDRESS
+        self._avoided_address = _NO_ADDRESS  # see `request_elsewhere`; reset by a newer table
+        self._request_time_by_address: dict[str, float] = {}  # unanswered requests, even after their timeout
+        self._reply_deadline = math.inf
         self._reply_timeout_s = TABLE_TIMEOUT_S
         self._timeout_count = 0
-        self._useless_count = 0
-        self._invalid_count = 0
-        self._pause_until = -math.inf
-        self._has_no_node = False
+        self._unchanged_reply_count = 0
+        self._invalid_reply_count = 0
+        self._backoff_until = -math.inf
+        self._has_no_reachable_node = False
 
     # -- reasons ----------------------------------------------------------------------------------------------
 
     def request(self, now: float) -> None:
-        """Request a newer table from any node."""
-        if self._request_at == math.inf:
-            if now > self._pause_until + TABLE_BACKOFF_RESET_S:
-                self._useless_count = 0
-            self._request_at = max(now, self._pause_until)
-            self._set_time()
+        """Schedule a table request to any node. It waits for the current backoff to end."""
+        if self._next_request_at == math.inf:
+            if now > self._backoff_until + TABLE_BACKOFF_RESET_S:
+                self._unchanged_reply_count = 0
+            self._next_request_at = max(now, self._backoff_until)
+            self._reschedule()
 
     def request_elsewhere(self, address: str, now: float) -> None:
-        """Request a newer table from another node than this one, which may be cut off from the others."""
-        self._avoided = address
+        """Schedule a table request, and avoid the node at `address`, because it may be cut off from the cluster."""
+        self._avoided_address = address
         self.request(now)
 
     def request_now(self, now: float) -> None:
-        """Request a table without a pause; if a request is in flight, wait for its reply first."""
-        self._request_at = now
-        self._set_time()
+        """Schedule a table request that ignores the backoff. It still waits for a request that is in flight."""
+        self._next_request_at = now
+        self._reschedule()
 
     def on_newer_version(self, address: str, version: int, now: float) -> None:
-        """Note that a node has announced a newer table."""
-        announced = self._announced.get(address)
+        """Record that a node has announced a newer table version, and schedule a request to that node."""
+        announced = self._announced_version_by_address.get(address)
         if announced is None:
-            announced = self._announced[address] = _Announcement()
+            announced = self._announced_version_by_address[address] = _AnnouncedVersion()
         if version > announced.version:
             announced.version = version
-            announced.ask_at = max(now + self._rng.uniform(0, TABLE_JITTER_S), announced.trusted_from)
-            self._set_time()
+            announced.ask_at = max(now + self._rng.uniform(0, TABLE_JITTER_S), announced.penalty_ends_at)
+            self._reschedule()
 
     # -- requests ---------------------------------------------------------------------------------------------
 
     def pick_node(self, ready: Iterable[str], now: float) -> str | None:
-        """Return the node to ask now, one of the reachable ones; None if there is none."""
-        if self._asked:
-            self._give_up(now)
+        """Choose the address in `ready` to ask for the table, and record the request.
+
+        Return None if `ready` is empty.
+        """
+        if self._awaited_address:
+            self._on_request_timeout(now)
         addresses = list(ready)
-        self._has_no_node = not addresses
-        if self._has_no_node:
+        self._has_no_reachable_node = not addresses
+        if self._has_no_reachable_node:
             self.at = now + TABLE_TIMEOUT_S
             return None
-        address = self._newest_node(addresses, now) or self._any_node(addresses)
-        self._asked = self._last_asked = address
-        self._asked_at[address] = now
-        self._give_up_at = now + backoff_s(self._timeout_count, self._reply_timeout_s, TABLE_TIMEOUT_MAX_S)
-        self._set_time()
+        address = self._pick_node_with_newest_table(addresses, now) or self._pick_random_node(addresses)
+        self._awaited_address = self._last_asked_address = address
+        self._request_time_by_address[address] = now
+        self._reply_deadline = now + backoff_s(self._timeout_count, self._reply_timeout_s, TABLE_TIMEOUT_MAX_S)
+        self._reschedule()
         return address
 
     def awaits(self, address: str) -> bool:
-        """Return whether the last request to an address has no reply yet."""
-        return address in self._asked_at
+        """Return whether the last table request to an address is still unanswered."""
+        return address in self._request_time_by_address
 
-    def _newest_node(self, addresses: Collection[str], now: float) -> str | None:
-        """Return the node that has announced the newest table, if it is trusted."""
+    def _pick_node_with_newest_table(self, addresses: Collection[str], now: float) -> str | None:
+        """Return the address of the node that has announced the newest table, or None.
+
+        Nodes with a penalty are skipped.
+        """
         newer = [
             (announced.version, address)
-            for address, announced in self._announced.items()
-            if announced.version > self._version and announced.trusted_from <= now and address in addresses
+            for address, announced in self._announced_version_by_address.items()
+            if announced.version > self._table_version and announced.penalty_ends_at <= now and address in addresses
         ]
         return max(newer)[1] if newer else None
 
-    def _any_node(self, addresses: list[str]) -> str:
-        others = [address for address in addresses if address not in self._asked_at]
-        others = [address for address in others if address != self._avoided] or others
-        others = others or [address for address in addresses if address != self._last_asked]
+    def _pick_random_node(self, addresses: list[str]) -> str:
+        others = [address for address in addresses if address not in self._request_time_by_address]
+        others = [address for address in others if address != self._avoided_address] or others
+        others = others or [address for address in addresses if address != self._last_asked_address]
         return self._rng.choice(others or addresses)
 
-    def _give_up(self, now: float) -> None:
-        """End the request in flight: another node is asked."""
+    def _on_request_timeout(self, now: float) -> None:
+        """Give up the request in flight after its timeout, so that the client can ask another node."""
         self._timeout_count += 1
-        self._update_trust(self._asked, now)
-        self._asked = _NONE
-        self._request_at = now
+        self._update_penalty(self._awaited_address, now)
+        self._awaited_address = _NO_ADDRESS
+        self._next_request_at = now
 
     def on_ready(self, now: float) -> None:
-        """Ask the node that has become reachable, if none was."""
-        if self._has_no_node:
-            self._has_no_node = False
+        """Handle a new connection. If a table request was waiting for a reachable node, it is due now."""
+        if self._has_no_reachable_node:
+            self._has_no_reachable_node = False
             self.at = now
 
     def on_unready(self, address: str, now: float) -> None:
-        """End a request over a lost connection, and ask another node within 50 ms.
+        """Handle a lost connection. If it had the current table request, ask another node within 50 ms.
 
-        The timeout does not grow: the loss says nothing about how long replies take.
+        The timeout is not doubled, because a lost connection says nothing about how long replies take.
         """
-        if address == self._asked:
-            self._asked = _NONE
-            self._request_at = now + self._rng.uniform(0, TABLE_JITTER_S)
-            self._set_time()
+        if address == self._awaited_address:
+            self._awaited_address = _NO_ADDRESS
+            self._next_request_at = now + self._rng.uniform(0, TABLE_JITTER_S)
+            self._reschedule()
 
     def on_blocked(self, address: str, now: float) -> None:
-        """Take back a request that the socket did not accept."""
-        self._asked_at.pop(address, None)
-        if address == self._asked:
-            self._asked = _NONE
-            self._request_at = now + TABLE_JITTER_S
-            self._set_time()
+        """Reschedule a table request that could not be sent, because the socket did not accept it."""
+        self._request_time_by_address.pop(address, None)
+        if address == self._awaited_address:
+            self._awaited_address = _NO_ADDRESS
+            self._next_request_at = now + TABLE_JITTER_S
+            self._reschedule()
 
     # -- replies ----------------------------------------------------------------------------------------------
 
     def on_reply(self, address: str, version: int, now: float) -> float | None:
-        """Handle a node's reply. `version` is that of the client's newest table now (0: it has none).
+        """Handle a node's reply to a table request. Return when the request was sent; None if the node was not asked.
 
-        Returns the time at which this node was asked; None if it was not.
+        `version` is the client's table version after it has applied the reply, or 0 if it still has no table.
         """
-        asked_at = self._asked_at.pop(address, None)
+        asked_at = self._request_time_by_address.pop(address, None)
         if asked_at is not None:
             self._reply_timeout_s = min(TABLE_TIMEOUT_ADAPTED_MAX_S, max(TABLE_TIMEOUT_S, 2 * (now - asked_at)))
             self._timeout_count = 0
-        is_newer, self._version = version > self._version, version
+        is_newer, self._table_version = version > self._table_version, version
         if asked_at is not None:
-            self._update_trust(address, now)
+            self._update_penalty(address, now)
         if is_newer:
-            self._useless_count = self._invalid_count = 0
-            self._pause_until, self._avoided = -math.inf, _NONE
-            self._asked, self._request_at = _NONE, math.inf
-        elif address == self._asked:
-            self._useless_count += 1
-            self._pause_until = now + backoff_s(self._useless_count, QUICK_RETRY_S, TABLE_BACKOFF_MAX_S, self._rng)
-            self._asked, self._request_at = _NONE, math.inf if version else self._pause_until
-        self._set_time()
+            self._unchanged_reply_count = self._invalid_reply_count = 0
+            self._backoff_until, self._avoided_address = -math.inf, _NO_ADDRESS
+            self._awaited_address, self._next_request_at = _NO_ADDRESS, math.inf
+        elif address == self._awaited_address:
+            self._unchanged_reply_count += 1
+            self._backoff_until = now + backoff_s(
+                self._unchanged_reply_count, QUICK_RETRY_S, TABLE_BACKOFF_MAX_S, self._rng
+            )
+            self._awaited_address, self._next_request_at = _NO_ADDRESS, math.inf if version else self._backoff_until
+        self._reschedule()
         return asked_at
 
     def on_invalid_table(self, address: str, now: float) -> None:
-        """Handle a reply that could not be applied: the client needs the whole table, from any node."""
-        if self._asked_at.pop(address, None) is None:
+        """Handle a reply whose table could not be applied: schedule another request, with backoff if this repeats."""
+        if self._request_time_by_address.pop(address, None) is None:
             return  # it was not asked
-        self._update_trust(address, now)
-        if address == self._asked:
-            self._asked = _NONE
-            self._invalid_count += 1
-            self._request_at = now
-            if self._invalid_count > 1:
-                self._request_at += backoff_s(self._invalid_count, QUICK_RETRY_S, _DISTRUST_MAX_S, self._rng)
-            self._set_time()
+        self._update_penalty(address, now)
+        if address == self._awaited_address:
+            self._awaited_address = _NO_ADDRESS
+            self._invalid_reply_count += 1
+            self._next_request_at = now
+            if self._invalid_reply_count > 1:
+                self._next_request_at += backoff_s(self._invalid_reply_count, QUICK_RETRY_S, _PENALTY_MAX_S, self._rng)
+            self._reschedule()
 
     def retain(self, addresses: Collection[str]) -> None:
-        """Forget all nodes except these."""
-        self._announced = {address: announced for address, announced in self._announced.items() if address in addresses}
-        self._asked_at = {address: at for address, at in self._asked_at.items() if address in addresses}
-        self._set_time()
+        """Drop the announcements and unanswered requests of all nodes that are not in `addresses`."""
+        self._announced_version_by_address = {
+            address: announced
+            for address, announced in self._announced_version_by_address.items()
+            if address in addresses
+        }
+        self._request_time_by_address = {
+            address: at for address, at in self._request_time_by_address.items() if address in addresses
+        }
+        self._reschedule()
 
-    def _update_trust(self, address: str, now: float) -> None:
-        """Compare a node's announcement with the table that it has delivered, or should have."""
-        announced = self._announced.get(address)
+    def _update_penalty(self, address: str, now: float) -> None:
+        """Give a node a longer penalty if it has not delivered the table that it announced.
+
+        Otherwise end its penalty.
+        """
+        announced = self._announced_version_by_address.get(address)
         if announced is None:
             return
-        if announced.version > self._version:
-            announced.broken_count += 1
-            announced.trusted_from = now + backoff_s(
-                announced.broken_count, _DISTRUST_FIRST_S, _DISTRUST_MAX_S, self._rng
+        if announced.version > self._table_version:
+            announced.failure_count += 1
+            announced.penalty_ends_at = now + backoff_s(
+                announced.failure_count, _PENALTY_FIRST_S, _PENALTY_MAX_S, self._rng
             )
-            announced.ask_at = announced.trusted_from
+            announced.ask_at = announced.penalty_ends_at
         elif announced.version:
-            announced.broken_count, announced.trusted_from = 0, -math.inf
-        if address not in self._asked_at:  # it has replied: the announcement is settled
+            announced.failure_count, announced.penalty_ends_at = 0, -math.inf
+        if address not in self._request_time_by_address:  # the node has replied, so its announcement is used up
             announced.version = 0
 
     # -- time -------------------------------------------------------------------------------------------------
 
-    def _set_time(self) -> None:
-        if self._asked:
-            self.at = self._give_up_at
+    def _reschedule(self) -> None:
+        if self._awaited_address:
+            self.at = self._reply_deadline
             return
-        newer = [announced.ask_at for announced in self._announced.values() if announced.version > self._version]
-        self.at = min([self._request_at, *newer])
+        newer = [
+            announced.ask_at
+            for announced in self._announced_version_by_address.values()
+            if announced.version > self._table_version
+        ]
+        self.at = min([self._next_request_at, *newer])
 
 
 class RefreshWaiters:
-    """Calls that wait for the next table refresh (`db.cluster()`). Times are monotonic seconds.
+    """The calls that wait for the next table refresh, such as `db.cluster()`. Times are monotonic seconds.
 
-    A call is done with the reply to any request that was sent after the call began. Replies to earlier requests may be
-    older than what the user has observed.
+    A call is completed by the reply to any request that was sent after the call began. Replies to earlier requests do
+    not count, because they may describe an older state than the user has already seen.
     """
 
     def __init__(self) -> None:
-        self._waiting: list[tuple[float, Call[None]]] = []  # (began at, call), in this order
+        self._waiting_calls: list[tuple[float, Call[None]]] = []  # (start time, call), oldest first
 
     def __bool__(self) -> bool:
-        return bool(self._waiting)
+        return bool(self._waiting_calls)
 
     def add(self, call: Call[None], now: float) -> None:
         """Add a call that began at `now`."""
-        self._waiting.append((now, call))
+        self._waiting_calls.append((now, call))
 
     def next_deadline(self) -> float:
         """Return the earliest deadline of all waiting calls; infinity if there is none."""
-        return min((call.deadline for _, call in self._waiting), default=math.inf)
+        return min((call.deadline for _, call in self._waiting_calls), default=math.inf)
 
     def on_reply(self, asked_at: float) -> list[Call[None]]:
         """Handle the reply to a request sent at `asked_at`; return the calls that are done."""
-        done = [call for since, call in self._waiting if since <= asked_at]
+        done = [call for since, call in self._waiting_calls if since <= asked_at]
         for call in done:
             call.results[0] = None
             call.open_count = 0
-        self._waiting = self._waiting[len(done) :]
+        self._waiting_calls = self._waiting_calls[len(done) :]
         return done
 
     def fail(self, why: Callable[[Call[None]], GimmalError], now: float = math.inf) -> list[Call[None]]:
-        """End the calls whose deadline is not after `now`, by default all; return them."""
-        late = [call for _, call in self._waiting if call.deadline <= now]
-        self._waiting = [(since, call) for since, call in self._waiting if call.deadline > now]
+        """Fail the calls whose deadline has passed at `now`, by default all calls, and return them.
+
+        `why` builds the error for a call.
+        """
+        late = [call for _, call in self._waiting_calls if call.deadline <= now]
+        self._waiting_calls = [(since, call) for since, call in self._waiting_calls if call.deadline > now]
         return [call for call in late if call.fail(call.first, why(call))]

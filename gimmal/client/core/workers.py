@@ -1,8 +1,9 @@
 """Marks a thread or task that is handling a job as a *worker*, so that a full node still accepts its writes.
 
-A job frees its memory only when it ends, and often has to write first. So a full node keeps headroom for the writes of
-workers. The role belongs to the thread or task, and not to a client: a handler may write through any client, and may
-share it with a producer that would use up the headroom. Each `Call` notes the role when it is created.
+A job frees its memory only when it finishes, and it often has to write before it can finish. A full node therefore
+reserves some memory for the writes of workers. The mark belongs to the thread or task, not to a client: a handler may
+write through any client, and may share that client with a producer that would use up the reserve. Each `Call` records
+at its creation whether it comes from a worker.
 """
 
 from collections.abc import Callable, Iterator
@@ -10,7 +11,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
-_EARLIER_JOBS_MAX: Final = 8
+_OLDER_JOBS_TRACKED_MAX: Final = 8
 
 JOBS: Final[ContextVar[tuple[Callable[[], bool], ...]]] = ContextVar("gimmal_jobs", default=())
 """For each job of this thread or task, a function that returns whether it is still being handled."""
@@ -26,17 +27,18 @@ def is_worker() -> bool:
 
 
 def work_while(is_handled: Callable[[], bool]) -> None:
-    """Make the current thread or task a worker until a function returns False.
+    """Mark the current thread or task as a worker for as long as `is_handled` returns True.
 
-    Of many jobs at a time, only the oldest ones and the newest are kept, so that each further one costs the same.
+    If it handles many jobs at once, only the oldest few and the newest job are tracked, so that this call takes
+    constant time.
     """
     earlier = [job for job in JOBS.get() if job()]
-    JOBS.set((*earlier[:_EARLIER_JOBS_MAX], is_handled))
+    JOBS.set((*earlier[:_OLDER_JOBS_TRACKED_MAX], is_handled))
 
 
 def become_worker() -> None:
-    """Make the current thread or task a worker for good, because it does nothing but handle jobs."""
-    JOBS.set((_always,))
+    """Mark the current thread or task as a worker permanently. Use it in threads that only handle jobs."""
+    JOBS.set((_always_true,))
 
 
 @contextmanager
@@ -54,12 +56,12 @@ def as_worker() -> Iterator[None]:
             db.set("result:7", "done", ttl=3600)
         ```
     """
-    token = JOBS.set((_always,))
+    token = JOBS.set((_always_true,))
     try:
         yield
     finally:
         JOBS.reset(token)
 
 
-def _always() -> bool:
+def _always_true() -> bool:
     return True

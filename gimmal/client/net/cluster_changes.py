@@ -13,7 +13,11 @@ def log_changes(before: Table | None, table: Table) -> None:
     """Log one line if nodes or leaders differ between two tables of a cluster."""
     if before is None or before.cluster != table.cluster or not logger.isEnabledFor(logging.INFO):
         return
-    changes = [f"node {node.name} {event}" for node in table.nodes if (event := _event(before.node(node.name), node))]
+    changes = [
+        f"node {node.name} {event}"
+        for node in table.nodes
+        if (event := _describe_node_change(before.node(node.name), node))
+    ]
     rows = zip(before.partitions, table.partitions, strict=True)
     counts = Counter(new.leader or "" for old, new in rows if old.leader != new.leader)
     for leader, count in sorted(counts.items()):
@@ -23,7 +27,7 @@ def log_changes(before: Table | None, table: Table) -> None:
         logger.info("cluster changed: %s", escaped("; ".join(changes)))
 
 
-def _event(before: NodeRow | None, node: NodeRow) -> str:
+def _describe_node_change(before: NodeRow | None, node: NodeRow) -> str:
     if node.status != ALIVE:
         return "is down" if before is not None and before.status == ALIVE else ""
     if before is None:

@@ -16,49 +16,51 @@ T = TypeVar("T")
 
 
 class Connector(Generic[T]):
-    """Runs one attempt at a time. If each thread had its own, it would wait for the timeouts of all others.
+    """Runs one connection attempt at a time, and gives its result to all threads that are waiting.
 
-    After an attempt has found no cluster, the next ones run in the background: see `FailedConnects`.
+    If each thread made its own attempt in turn, the last thread would wait for the timeouts of all others. After an
+    attempt has found no cluster, further attempts run in the background: see `FailedConnects`.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._attempt: Future[T] | None = None
-        self._failures = FailedConnects()
+        self._current_attempt: Future[T] | None = None
+        self._failed_connects = FailedConnects()
 
     def connect(self, connect: Callable[[], T], timeout: float = 0.0) -> T:
-        """Return the result of `connect`, or that of the attempt in progress.
+        """Call `connect` and return its result. If an attempt is already in progress, wait for its result instead.
 
-        `connect` has to store its connection: it may return when no thread waits any more. `timeout` is the least time
-        in seconds for which attempts must have failed, before this call fails fast.
+        `connect` has to store its connection itself, because it may finish when no thread is waiting any more. Once
+        attempts have been failing for `timeout` seconds, this method fails fast instead of waiting for the whole
+        attempt.
         """
         own = Future[T]()
         with self._lock:
-            if self._attempt is None or self._attempt.done():
-                self._attempt = own
-                self._failures.on_attempt(time.monotonic())
-            attempt = self._attempt
-            wait_s = self._failures.wait_s(timeout, time.monotonic())
-            error = self._failures.error()
+            if self._current_attempt is None or self._current_attempt.done():
+                self._current_attempt = own
+                self._failed_connects.on_attempt(time.monotonic())
+            attempt = self._current_attempt
+            wait_s = self._failed_connects.wait_s(timeout, time.monotonic())
+            error = self._failed_connects.error()
         if attempt is own:
-            run = partial(self._run, own, connect)
+            run = partial(self._run_attempt, own, connect)
             if wait_s == math.inf or not start_thread(run, "gimmal-connect"):
                 run()
         if wait_s < math.inf and not wait([attempt], wait_s).done:
             raise error
         return attempt.result()
 
-    def _run(self, attempt: Future[T], connect: Callable[[], T]) -> None:
+    def _run_attempt(self, attempt: Future[T], connect: Callable[[], T]) -> None:
         try:
             connection = connect()
         except Exception as error:  # noqa: BLE001 - the threads that wait raise it
             with self._lock:
-                self._failures.on_end(error, time.monotonic())
+                self._failed_connects.on_end(error, time.monotonic())
                 attempt.set_exception(error)
         except BaseException:
             attempt.set_exception(NoRoute("cannot connect: interrupted; retry"))
             raise
         else:
             with self._lock:
-                self._failures.on_end(None, time.monotonic())
+                self._failed_connects.on_end(None, time.monotonic())
                 attempt.set_result(connection)

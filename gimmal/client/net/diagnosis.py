@@ -1,7 +1,7 @@
 """Diagnoses why a client gets no reply from a node, to give a useful error and to detect rejected credentials.
 
-An examination opens several connections. So it takes place only after a handshake has failed, or when `connect` is
-about to fail.
+Examining an address opens several connections, so the client does it only after a handshake has failed, or when
+`connect` is about to fail.
 """
 
 import math
@@ -24,126 +24,152 @@ from gimmal.errors import AuthenticationFailed, NoRoute
 from gimmal.security.key_pairs import ClientKey, encode, shown
 from gimmal.system.endpoints import NO_ADDRESS, Endpoint, look_up, numeric
 
-_TIMEOUT_S: Final = 0.3
-_RECEIVED_MAX: Final = 4_096
-_GREETING: Final = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(52, b"\0")
-"""The beginning of a ZeroMQ connection: https://rfc.zeromq.org/spec/23. The reply names the type of the socket."""
-_VERSION: Final = _GREETING[:12]
-"""The part after which the other side sends the name of its security mechanism."""
+_PROBE_TIMEOUT_S: Final = 0.3
+_RECEIVED_BYTES_MAX: Final = 4_096
+_ZMQ_GREETING: Final = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(52, b"\0")
+"""The first bytes of a ZeroMQ connection (https://rfc.zeromq.org/spec/23). The peer replies with its socket type."""
 
-_MECHANISM: Final = re.compile(rb"NULL|PLAIN|CURVE|GSSAPI")
-_SOCKET_TYPE: Final = re.compile(rb"Socket-Type")
-_ANYTHING: Final = re.compile(b"")
-_CURVE: Final = b"CURVE"
-_NULL: Final = b"NULL"
-_NEEDS_KEY: Final = 'it requires credentials: gimmal.connect(..., key_file="NAME.key"), or GIMMAL_KEY_FILE'
-_ATTEMPTS: Final = 2
-_ATTEMPTS_IF_CLOSED: Final = 8
-_VISIBLE_S: Final = 0.05
-_NO_REPLY: Final = "it accepts connections, but did not reply"
-_SERVERS: Final = (("an HTTP server", rb"HTTP/|\s*<(!doctype|html)"), ("a Redis server", rb"-[A-Z]+ "))
+_ZMQ_GREETING_UP_TO_VERSION: Final = _ZMQ_GREETING[:12]
+"""The greeting up to the protocol version. After these bytes, the peer sends the name of its security mechanism."""
+
+_MECHANISM_PATTERN: Final = re.compile(rb"NULL|PLAIN|CURVE|GSSAPI")
+_SOCKET_TYPE_PATTERN: Final = re.compile(rb"Socket-Type")
+_MATCH_ANYTHING: Final = re.compile(b"")
+_CURVE_MECHANISM: Final = b"CURVE"
+_NULL_MECHANISM: Final = b"NULL"
+_NEEDS_CREDENTIALS_REASON: Final = (
+    'it requires credentials: gimmal.connect(..., key_file="NAME.key"), or GIMMAL_KEY_FILE'
+)
+_HANDSHAKE_ATTEMPTS: Final = 2
+_HANDSHAKE_ATTEMPTS_MAX: Final = 8
+_GREETING_DELAY_S: Final = 0.05
+_NO_REPLY_REASON: Final = "it accepts connections, but did not reply"
+_KNOWN_SERVER_PATTERNS: Final = (("an HTTP server", rb"HTTP/|\s*<(!doctype|html)"), ("a Redis server", rb"-[A-Z]+ "))
 
 
 class WrongKey(str):
-    """The reason of a node that would serve this client with another key, or without one."""
+    """An explanation which says that the credentials are the problem: they are wrong, missing, or not expected."""
 
     __slots__ = ()
 
 
 class Diagnosis:
-    """Examines addresses in the background: each takes up to 1 s, and longer for names."""
+    """Finds out in background threads why addresses do not reply. That takes up to 1 s, plus any name lookup."""
 
     def __init__(self, key: ClientKey | None = None) -> None:
         self._key = key
-        self._running: set[str] = set()
+        self._addresses_in_progress: set[str] = set()
         self._reason_by_address: dict[str, str] = {}
 
     def examine(self, address: str) -> None:
-        """Begin to find out why there is no connection to an address, unless that is in progress."""
-        self._start(address, partial(explain, address, self._key))
+        """Start to find out why the client cannot connect to an address, unless that is already in progress."""
+        self._start_in_background(address, partial(explain, address, self._key))
 
     def identify(self, address: str) -> None:
-        """Begin to find out what has accepted a connection without a reply. That costs a node no handshake."""
-        endpoint = numeric(address)  # a name is connected only after the greeting of a node
-        self._start(address, lambda: _server_at(endpoint) if endpoint is not None else _NO_REPLY)
+        """Start to find out what kind of server has accepted a connection, but does not reply.
 
-    def _start(self, address: str, find_reason: Callable[[], str]) -> None:
+        Unlike `examine`, this performs no ZeroMQ handshake, which would add to the load of a busy node.
+        """
+        # None for a host name, to which the client connects only after a node has greeted it there.
+        endpoint = numeric(address)
+        self._start_in_background(
+            address, lambda: _identify_server(endpoint) if endpoint is not None else _NO_REPLY_REASON
+        )
+
+    def _start_in_background(self, address: str, find_reason: Callable[[], str]) -> None:
         def run() -> None:
             self._reason_by_address[address] = find_reason()
-            self._running.discard(address)
+            self._addresses_in_progress.discard(address)
 
-        if address not in self._running:
-            self._running.add(address)
+        if address not in self._addresses_in_progress:
+            self._addresses_in_progress.add(address)
             if not start_without_waiting(run):
-                self._running.discard(address)
+                self._addresses_in_progress.discard(address)
 
     def may_accept(self, address: str) -> bool:
-        """Return whether an address is being examined, or has a node that was not found to refuse the key."""
-        return address in self._running or self.reason(address) == _NO_REPLY
+        """Return whether a node at this address may still accept the client's credentials.
+
+        That is the case while the address is being examined, and if a node was found there that has not refused them.
+        """
+        return address in self._addresses_in_progress or self.reason(address) == _NO_REPLY_REASON
 
     def reason(self, address: str) -> str:
         """Return why there is no reply from an address, as far as it is known."""
         return self._reason_by_address.get(address, "no reply")
 
     def forget(self, address: str) -> str | None:
-        """Remove and return the reason for an address."""
+        """Remove and return the stored explanation of why an address does not reply, or None."""
         return self._reason_by_address.pop(address, None)
 
 
 def summary(reasons: Mapping[str, str]) -> str:
-    """Return the reasons for all addresses in one line; only the reason if it is the same for all."""
+    """Join the explanations for several addresses into one line. If they are all equal, return that explanation."""
     if len(set(reasons.values())) == 1:
         return next(iter(reasons.values()))
     return "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
 
 
 def explain(address: str, key: ClientKey | None = None) -> str:
-    """Return why there is no reply from an address to a client with this key; a `WrongKey` if that is the reason."""
-    endpoint, reasons = find_endpoint(address, timeout=_TIMEOUT_S)
+    """Connect to an address, and return an explanation of why it does not serve a client with this key.
+
+    The result is a `WrongKey` if the credentials are the problem. This function blocks.
+    """
+    endpoint, reasons = find_endpoint(address, timeout=_PROBE_TIMEOUT_S)
     if endpoint is not None:
-        reason = _explain_node(endpoint, key)
-        if isinstance(reason, WrongKey) and key is not None and _has_other_node_for(key, address, endpoint):
-            return _NO_REPLY
+        reason = _diagnose_zeromq_socket(endpoint, key)
+        if isinstance(reason, WrongKey) and key is not None and _other_endpoint_accepts_key(key, address, endpoint):
+            return _NO_REPLY_REASON
         return reason
-    return summary({str(end): _server_at(end) if end and why == SILENT else why for end, why in reasons.items()})
+    return summary({str(end): _identify_server(end) if end and why == SILENT else why for end, why in reasons.items()})
 
 
-def _explain_node(endpoint: Endpoint, key: ClientKey | None) -> str:
-    """Return what a ZeroMQ socket shows of itself. Silence shows nothing: each connection may reach another process."""
+def _diagnose_zeromq_socket(endpoint: Endpoint, key: ClientKey | None) -> str:
+    """Return why a ZeroMQ socket does not serve this client, judging by its greeting and by test handshakes.
+
+    No conclusion is drawn from a missing reply, because behind a load balancer each connection may reach another
+    process.
+    """
     with suppress(OSError):
-        greeting = _exchange(endpoint, _VERSION, until=_MECHANISM)
-        if _CURVE in greeting:
-            return _refusal_of(endpoint, key) if key is not None else _refusal_without_key(endpoint)
-        if b"XPUB" in _exchange(endpoint, _GREETING, until=_SOCKET_TYPE):
+        greeting = _send_and_receive(endpoint, _ZMQ_GREETING_UP_TO_VERSION, until=_MECHANISM_PATTERN)
+        if _CURVE_MECHANISM in greeting:
+            return _explain_refused_key(endpoint, key) if key is not None else _explain_missing_key(endpoint)
+        if b"XPUB" in _send_and_receive(endpoint, _ZMQ_GREETING, until=_SOCKET_TYPE_PATTERN):
             return "this is the pub/sub address of a node, not its client address"
-        if key is not None and _NULL in greeting:
+        if key is not None and _NULL_MECHANISM in greeting:
             return WrongKey(
                 f"it uses no authentication, but the key file of client {key.name!r} was given: connect without it"
             )
-    return _NO_REPLY
+    return _NO_REPLY_REASON
 
 
-def _has_other_node_for(key: ClientKey, address: str, refusing: Endpoint) -> bool:
-    """Return whether another endpoint of a name accepts a key. Nodes get a new access file at different times."""
+def _other_endpoint_accepts_key(key: ClientKey, address: str, refusing: Endpoint) -> bool:
+    """Return whether a node at another IP address of the same host name accepts the key that `refusing` has refused.
+
+    That can happen because the nodes do not all get a new access file at the same time.
+    """
     with suppress(*NO_ADDRESS, NoRoute):
-        others = (find_endpoint(str(one), timeout=_TIMEOUT_S).endpoint for one in look_up(address) if one != refusing)
-        return any(zmq.EVENT_HANDSHAKE_SUCCEEDED in _handshakes(one, key) for one in others if one is not None)
+        others = (
+            find_endpoint(str(one), timeout=_PROBE_TIMEOUT_S).endpoint for one in look_up(address) if one != refusing
+        )
+        return any(zmq.EVENT_HANDSHAKE_SUCCEEDED in _try_handshakes(one, key) for one in others if one is not None)
     return False
 
 
-def _handshakes(endpoint: Endpoint, key: ClientKey) -> set[int]:
-    """Return the events with which some handshakes end. Raises NoRoute if no descriptor is left.
+def _try_handshakes(endpoint: Endpoint, key: ClientKey) -> set[int]:
+    """Try several handshakes with an endpoint, and return the set of ZeroMQ events with which they have ended.
 
-    A node with another key just closes the connection. So does a load balancer that has chosen a failed process, but
-    not every time.
+    A node with an unexpected public key simply closes the connection. A load balancer does the same if it has chosen a
+    failed process, but not every time, so this makes more attempts while all connections are closed. Raises NoRoute if
+    the process has no free file descriptor.
     """
     sockets = NodeSockets(zmq.DEALER, {}, lambda: None, key)
     events: set[int] = set()
     try:
-        for number in range(_ATTEMPTS_IF_CLOSED):
-            if number >= max(_ATTEMPTS, len(key.cluster)) and events != {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL}:
+        for number in range(_HANDSHAKE_ATTEMPTS_MAX):
+            were_all_closed = events == {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL}
+            if number >= max(_HANDSHAKE_ATTEMPTS, len(key.cluster)) and not were_all_closed:
                 break
-            events.add(sockets.try_handshake(endpoint, number, _TIMEOUT_S))
+            events.add(sockets.try_handshake(endpoint, number, _PROBE_TIMEOUT_S))
             if zmq.EVENT_HANDSHAKE_SUCCEEDED in events:
                 break
     finally:
@@ -151,17 +177,20 @@ def _handshakes(endpoint: Endpoint, key: ClientKey) -> set[int]:
     return events
 
 
-def _refusal_without_key(endpoint: Endpoint) -> str:
-    """Return the reason of a node that uses keys, after a handshake that is slow enough for it to log the address."""
+def _explain_missing_key(endpoint: Endpoint) -> str:
+    """Return the explanation for a node that requires credentials, if the client has no credentials.
+
+    It first makes a deliberately slow handshake, which gives the node time to log the client's address.
+    """
     with suppress(OSError):
-        _exchange(endpoint, _GREETING, until=_MECHANISM, after_s=_VISIBLE_S)
-    return WrongKey(_NEEDS_KEY)
+        _send_and_receive(endpoint, _ZMQ_GREETING, until=_MECHANISM_PATTERN, after_s=_GREETING_DELAY_S)
+    return WrongKey(_NEEDS_CREDENTIALS_REASON)
 
 
-def _refusal_of(endpoint: Endpoint, key: ClientKey) -> str:
-    """Return why a node that uses keys refuses this one."""
+def _explain_refused_key(endpoint: Endpoint, key: ClientKey) -> str:
+    """Try handshakes with a node that requires credentials, and return why it does not accept `key`."""
     try:
-        events = _handshakes(endpoint, key)
+        events = _try_handshakes(endpoint, key)
     except NoRoute as error:
         return str(error)
     if zmq.EVENT_HANDSHAKE_FAILED_AUTH in events and zmq.EVENT_HANDSHAKE_SUCCEEDED not in events:
@@ -175,20 +204,23 @@ def _refusal_of(endpoint: Endpoint, key: ClientKey) -> str:
             f"it does not have the public key that the key file of {key.name!r} expects ({expected}), or it has "
             "exited or has too many connections: check that this is the right cluster"
         )
-    return _NO_REPLY
+    return _NO_REPLY_REASON
 
 
-def _server_at(endpoint: Endpoint) -> str:
-    """Return which server accepts connections and waits for a request."""
+def _identify_server(endpoint: Endpoint) -> str:
+    """Return a description of the server at an endpoint that accepts connections, but sends nothing by itself.
+
+    It sends an HTTP request, and recognises HTTP, Redis and TLS servers by their reaction.
+    """
     received = b""
     with suppress(OSError):
         try:
-            received = _exchange(endpoint, b"GET / HTTP/1.0\r\n\r\n")
+            received = _send_and_receive(endpoint, b"GET / HTTP/1.0\r\n\r\n")
         except TimeoutError:  # a TLS server would have closed the connection
             return SILENT
     if received.startswith(SIGNATURE):  # a busy node, whose greeting was late
-        return _NO_REPLY
-    for server, pattern in _SERVERS:
+        return _NO_REPLY_REASON
+    for server, pattern in _KNOWN_SERVER_PATTERNS:
         if re.match(pattern, received, re.IGNORECASE):
             return f"{server} listens there, not a node"
     if received:
@@ -196,19 +228,24 @@ def _server_at(endpoint: Endpoint) -> str:
     return "a TLS server listens there, not a node" if _speaks_tls(endpoint) else SILENT
 
 
-def _exchange(endpoint: Endpoint, request: bytes, until: re.Pattern[bytes] = _ANYTHING, after_s: float = 0.0) -> bytes:
-    """Send a request; return what arrives in time, until it matches `until`. Raises OSError if nothing does."""
-    give_up_at = time.monotonic() + _TIMEOUT_S
+def _send_and_receive(
+    endpoint: Endpoint, request: bytes, until: re.Pattern[bytes] = _MATCH_ANYTHING, after_s: float = 0.0
+) -> bytes:
+    """Connect to an endpoint, wait for `after_s`, send `request`, and return the bytes that arrive.
+
+    Reading stops when the bytes match `until`, or after a short timeout. Raises OSError if nothing arrives.
+    """
+    give_up_at = time.monotonic() + _PROBE_TIMEOUT_S
     with socket.socket(endpoint.family) as one:
-        one.settimeout(_TIMEOUT_S)
+        one.settimeout(_PROBE_TIMEOUT_S)
         one.connect(endpoint.address)
         time.sleep(after_s)
         one.sendall(request)
-        received = one.recv(_RECEIVED_MAX)
+        received = one.recv(_RECEIVED_BYTES_MAX)
         with suppress(OSError):
-            while received and not until.search(received) and len(received) < _RECEIVED_MAX:
+            while received and not until.search(received) and len(received) < _RECEIVED_BYTES_MAX:
                 one.settimeout(max(0.0, give_up_at - time.monotonic()))
-                if not (part := one.recv(_RECEIVED_MAX)):
+                if not (part := one.recv(_RECEIVED_BYTES_MAX)):
                     break
                 received += part
     return received
@@ -224,7 +261,7 @@ def _speaks_tls(endpoint: Endpoint) -> bool:
     context.verify_mode = ssl.CERT_NONE  # nothing is sent
     try:
         with socket.socket(endpoint.family) as one:
-            one.settimeout(_TIMEOUT_S)
+            one.settimeout(_PROBE_TIMEOUT_S)
             one.connect(endpoint.address)
             with context.wrap_socket(one):
                 return True
@@ -234,21 +271,22 @@ def _speaks_tls(endpoint: Endpoint) -> bool:
         return False
 
 
-_CHECK_EVERY_S: Final = 0.2
-_DIAGNOSIS_S: Final = 1.0
-_SEED_CONNECTS_WITHIN_S: Final = 0.1
-_SEED_REPLIES_WITHIN_S: Final = 1.0
+_CHECK_TABLE_EVERY_S: Final = 0.2
+_DIAGNOSIS_DURATION_S: Final = 1.0
+_SEED_CONNECT_WAIT_S: Final = 0.1
+_SEED_REPLY_WAIT_S: Final = 1.0
 _CHECK_SEEDS_EVERY_S: Final = 0.005
 
 
 class FirstTable:
-    """Decides how long a client waits for its first cluster table, and which error it raises.
+    """Decides how long `connect` waits for the first cluster table, and which error it raises if no table arrives.
 
-    It raises `AuthenticationFailed` as soon as a seed has refused the key, and no other one may still accept it. In the
-    last second of the `timeout`, it finds out what listens at the other seeds, to give a reason for each.
+    It raises `AuthenticationFailed` as soon as one seed has refused the credentials and no other seed may still accept
+    them. During the last second of the `timeout`, it examines the other seeds, so that the error can give a reason for
+    each seed.
 
-    A table with fewer nodes than there are seeds may be that of a second cluster. The client then waits briefly for the
-    other seeds.
+    A table with fewer nodes than there are seeds may belong to a second cluster. The client then waits briefly for the
+    replies of the other seeds.
     """
 
     def __init__(
@@ -257,11 +295,11 @@ class FirstTable:
         self._core = core
         self._seeds = seeds
         self._timeout = timeout
-        self._handshakes = handshakes
+        self._try_handshakes = handshakes
         self._diagnosis = diagnosis
         self._began_at = time.monotonic()
-        self._table_at = math.inf
-        self._examines_at = self._began_at + max(timeout / 3, timeout - _DIAGNOSIS_S)
+        self._table_received_at = math.inf
+        self._start_diagnosis_at = self._began_at + max(timeout / 3, timeout - _DIAGNOSIS_DURATION_S)
 
     def is_done(self) -> bool:
         """Return whether the client has a table that it can use. Raises NoRoute if its seeds name two clusters."""
@@ -270,87 +308,99 @@ class FirstTable:
             return False
         if core.cluster_check.conflict:
             raise NoRoute(f"cannot connect: {core.cluster_check.conflict}")
-        self._table_at = min(self._table_at, now)
-        awaited = core.cluster_check.awaited(core.table)
+        self._table_received_at = min(self._table_received_at, now)
+        awaited = core.cluster_check.seeds_to_wait_for(core.table)
         is_connected = any(core.links[seed].is_ready for seed in awaited)
-        until = self._table_at + (_SEED_REPLIES_WITHIN_S if is_connected else _SEED_CONNECTS_WITHIN_S)
+        until = self._table_received_at + (_SEED_REPLY_WAIT_S if is_connected else _SEED_CONNECT_WAIT_S)
         return not awaited or now >= min(until, self._began_at + self._timeout)
 
     def check(self) -> float:
-        """Return until when to wait for the table, by `time.monotonic`. Then call this again.
+        """Check whether the wait for the first table has failed. Return the `time.monotonic` at which to check again.
 
         Raises:
-            AuthenticationFailed: the nodes do not accept the key of this client, or its lack of one.
+            AuthenticationFailed: the client's credentials are refused, or are missing.
             NoRoute: no seed returned a table within the timeout.
         """
         now = time.monotonic()
         if self._core.table is not None:
             return now + _CHECK_SEEDS_EVERY_S
         others = [seed for seed in self._seeds if not isinstance(self._diagnosis.reason(seed), WrongKey)]
-        if len(others) < len(self._seeds) and not any(map(self._may_accept, others)):
-            reasons = _reasons(self._core, self._seeds, self._diagnosis)
+        if len(others) < len(self._seeds) and not any(map(self._may_accept_key, others)):
+            reasons = _describe_seed_failures(self._core, self._seeds, self._diagnosis)
             raise AuthenticationFailed(f"cannot connect to {', '.join(self._seeds)}: {reasons}")
-        if now >= self._examines_at:
-            self._examines_at = math.inf
+        if now >= self._start_diagnosis_at:
+            self._start_diagnosis_at = math.inf
             for seed in others:
-                (self._diagnosis.identify if self._is_reached(seed) else self._diagnosis.examine)(seed)
+                if self._is_connected_or_in_handshake(seed):
+                    self._diagnosis.identify(seed)
+                else:
+                    self._diagnosis.examine(seed)
         elif now >= self._began_at + self._timeout:
             raise no_table(self._core, self._seeds, self._timeout, self._diagnosis)
-        return min(now + _CHECK_EVERY_S, self._examines_at, self._began_at + self._timeout)
+        return min(now + _CHECK_TABLE_EVERY_S, self._start_diagnosis_at, self._began_at + self._timeout)
 
-    def _may_accept(self, seed: str) -> bool:
-        return self._is_reached(seed) or self._diagnosis.may_accept(seed)
+    def _may_accept_key(self, seed: str) -> bool:
+        return self._is_connected_or_in_handshake(seed) or self._diagnosis.may_accept(seed)
 
-    def _is_reached(self, seed: str) -> bool:
-        return self._core.links[seed].is_ready or self._handshakes.is_under_way(seed)
+    def _is_connected_or_in_handshake(self, seed: str) -> bool:
+        return self._core.links[seed].is_ready or self._try_handshakes.is_under_way(seed)
 
 
 def no_table(core: ClientCore, seeds: tuple[str, ...], timeout: float, diagnosis: Diagnosis) -> NoRoute:
     """Return the error of a client that found no cluster, with the reason for each seed."""
-    reasons = _reasons(core, seeds, diagnosis)
+    reasons = _describe_seed_failures(core, seeds, diagnosis)
     may_be_busy = any(diagnosis.may_accept(seed) or diagnosis.reason(seed) == SILENT for seed in seeds)
     if not core.problem_by_address and not may_be_busy:
         reasons += ". Check that the nodes run. If they were replaced, use the present nodes as seeds"
     return NoRoute(f"no cluster table from {', '.join(seeds)} within {timeout:g} s: {reasons}")
 
 
-def _reasons(core: ClientCore, seeds: tuple[str, ...], diagnosis: Diagnosis) -> str:
+def _describe_seed_failures(core: ClientCore, seeds: tuple[str, ...], diagnosis: Diagnosis) -> str:
     return summary({seed: core.problem_by_address.get(seed) or diagnosis.reason(seed) for seed in seeds})
 
 
-_CONNECTS_WITHIN_S: Final = 0.25
+_FAIL_FAST_CONNECT_WAIT_S: Final = 0.25
 
 
 class FailedConnects:
-    """Decides how long a caller waits for an attempt to connect. Times are monotonic seconds.
+    """Decides how long a caller waits for a connection attempt, so that calls fail fast during an outage.
 
-    After an attempt has found no cluster, callers wait only for the first 0.25 s of each further one, which continues
-    without them. So they fail fast during an outage. After a long pause without attempts, they wait again.
+    After an attempt has found no cluster, callers wait only for the first 0.25 s of each further attempt, which then
+    continues in the background. After a long time without attempts, callers wait for a whole attempt again. Times are
+    monotonic seconds.
     """
 
     def __init__(self) -> None:
         self._began_at = self._ended_at = -math.inf
         self._failing_since = math.inf
-        self._why = ""
+        self._last_error_text = ""
 
     def on_attempt(self, now: float) -> None:
-        """Note the start of an attempt."""
+        """Record that a connection attempt has started."""
         self._began_at = now
         if now > self._ended_at + OUTAGE_RESET_AFTER_S:
             self._failing_since = math.inf
 
     def on_end(self, error: BaseException | None, now: float) -> None:
-        """Note the end of an attempt. Other errors than `NoRoute`, such as a refused key, take no timeout."""
+        """Record that a connection attempt has ended, with `error` or successfully.
+
+        Only `NoRoute` counts as an outage. Other errors, such as refused credentials, are raised quickly anyway.
+        """
         self._failing_since = min(self._failing_since, self._began_at) if type(error) is NoRoute else math.inf
         self._ended_at = now
-        self._why = str(error)
+        self._last_error_text = str(error)
 
     def wait_s(self, timeout: float, now: float) -> float:
-        """Return how long to wait for the attempt in progress: infinity, unless attempts have failed for `timeout`."""
+        """Return how many seconds a caller should wait for the attempt in progress.
+
+        The result is infinity unless attempts have been failing for at least `timeout` seconds.
+        """
         if now < self._failing_since + timeout:
             return math.inf
-        return max(0.0, self._began_at + _CONNECTS_WITHIN_S - now)
+        return max(0.0, self._began_at + _FAIL_FAST_CONNECT_WAIT_S - now)
 
     def error(self) -> NoRoute:
         """Return the error for a caller that does not wait for the end of the attempt."""
-        return NoRoute(f"not connected, nothing was sent; the client keeps trying (last error: {self._why})")
+        return NoRoute(
+            f"not connected, nothing was sent; the client keeps trying (last error: {self._last_error_text})"
+        )

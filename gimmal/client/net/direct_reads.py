@@ -1,11 +1,13 @@
 """The client's connections to the read ports of nodes. `gimmal.wire.direct_reads` has the protocol.
 
-A caller takes a connection for one read, and puts it back only when it has the whole reply. So threads need no lock,
-and after an exception or a cancellation no other call can get that reply: the connection is gone.
+A caller takes a connection from a pool for one read, and returns it only after it has received the whole reply. Threads
+therefore need no lock. After an exception or a cancellation, the connection is not returned but closed, so no other
+call can receive the leftover reply.
 
-No call waits for a connection. Reads that find none take the ordinary way. After `MISSES_PER_CONNECTION` of them, the
-next request also fetches a ticket, and a thread connects with it. After a failure or a late reply, the client leaves
-the port alone for a pause, which doubles each time. Times are monotonic seconds.
+No call waits for a connection. If the pool is empty, the read is sent over ZeroMQ as usual, which counts as a *miss*.
+After `MISSES_PER_CONNECTION` misses, the client fetches a ticket from the node, and a background thread connects with
+that ticket. After a failure or a late reply, the client does not connect to that port for a pause, which doubles each
+time. Times are monotonic seconds.
 """
 
 import math
@@ -39,34 +41,46 @@ from gimmal.wire.direct_reads import (
 from gimmal.wire.messages import TICKET_LEVEL, Ticket
 
 MISSES_PER_CONNECTION = 32
-"""A connection costs about as much as it saves in so many reads."""
+"""How many reads must find no free connection before the client opens a further connection.
+
+Opening a connection costs about as much time as this many direct reads save.
+"""
 
 
-_PAUSE_MAX_S: Final = 60.0
-_PROVEN_AFTER_READS: Final = 1_000
-"""So many direct reads save about as much time as one wait in vain costs. Only then does the pause begin anew."""
-_RECEIVED_BYTES_MAX: Final = 32 * 1024  # above the size of a TLS record, of which `poll` would not show a remainder
+_RETRY_PAUSE_MAX_S: Final = 60.0
+_READS_TO_RESET_BACKOFF: Final = 1_000
+"""After this many direct reads, the next failure gets the shortest pause again.
+
+That many reads save about as much time as one unanswered direct read costs.
+"""
+
+# Larger than a TLS record, because `poll` does not report the unread rest of a record.
+_RECEIVED_BYTES_MAX: Final = 32 * 1024
 
 NOT_TRIED: Final = "the client has not connected to the read port yet"
 NOT_REACHED: Final = "the client does not reach the node"
 
 
 class Port:
-    """What a client has of the read port of one node. `problem` says why the last attempt has failed, or is empty."""
+    """The client's connection pool for the read port of one node.
+
+    `problem` says why the last connection attempt or read has failed; it is empty after a successful connection
+    attempt.
+    """
 
     def __init__(self) -> None:
         self.free: list[Connection] = []
-        self.open: weakref.WeakSet[Connection] = weakref.WeakSet()  # also those in use
+        self.open: weakref.WeakSet[Connection] = weakref.WeakSet()  # all connections, including those in use
         self.problem = NOT_TRIED
         self.misses = 0
         self.asks_at = -math.inf  # the earliest time to fetch a ticket
         self.awaits_ticket = False
         self.replies = 0  # since the last pause began
-        self._pause_s = SLOW_RETRY_S  # the length of the next pause
+        self._next_pause_s = SLOW_RETRY_S  # the length of the next pause
         self._paused_until = -math.inf
 
     def connect(self, client_port: Endpoint, ticket: Ticket, *, has_keys: bool) -> None:
-        """Add a connection, or record why that has failed. This blocks."""
+        """Open a connection and add it to the pool, or record why that has failed. This method blocks."""
         host, port, *others = client_port.address
         endpoint = Endpoint(client_port.family, (host, port + ticket.distance, *others))
         try:
@@ -83,40 +97,44 @@ class Port:
         """Record that an attempt to connect or a read has failed, and begin a pause before the next attempt."""
         now = time.monotonic()
         if now >= self._paused_until:  # the reads of several threads fail together, and count once
-            pause_s = SLOW_RETRY_S if self.replies >= _PROVEN_AFTER_READS else self._pause_s
-            self.replies, self._paused_until, self._pause_s = 0, now + pause_s, min(2 * pause_s, _PAUSE_MAX_S)
+            pause_s = SLOW_RETRY_S if self.replies >= _READS_TO_RESET_BACKOFF else self._next_pause_s
+            self.replies, self._paused_until = 0, now + pause_s
+            self._next_pause_s = min(2 * pause_s, _RETRY_PAUSE_MAX_S)
         self.problem, self.asks_at = problem, self._paused_until
 
     def on_silence(self, problem: str) -> None:
-        """Close the free connections, because each of them could delay another call."""
+        """Handle a read that got no reply: close the idle connections too, because each could delay another call."""
         self.free.clear()
         self.fail(problem)
 
 
 class Connection:
-    """One connection to a read port. It closes with its last reference, so an interrupted call cannot leak it."""
+    """One connection to a read port. It closes when it is garbage-collected, so an interrupted call cannot leak it."""
 
     def __init__(self, port: Port, endpoint: Endpoint) -> None:
         self._port = weakref.ref(port)
         self._endpoint = endpoint
         self._socket = socket.socket(endpoint.family)
-        self._close = weakref.finalize(self, self._socket.close)
+        self._close_socket = weakref.finalize(self, self._socket.close)
         self.descriptor = self._socket.fileno()
-        self._received = b""
+        self._partial_reply = b""
 
     def greet(self, ticket: Ticket, *, has_keys: bool) -> None:
-        """Connect and show the ticket. Raises OSError or RemoteProtocolError unless the node replies in time."""
+        """Connect, and authenticate with the ticket.
+
+        Raises OSError or RemoteProtocolError if that fails or times out.
+        """
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket.settimeout(parameters.CONNECT_TIMEOUT_S)
         self._socket.connect(self._endpoint.address)
         if has_keys:
             self._socket = tls.shake_hands(self._socket, ticket.name, ticket.secret)
-            self._close = weakref.finalize(self, self._socket.close)
+            self._close_socket = weakref.finalize(self, self._socket.close)
         self._socket.settimeout(0.0)
         self._socket.sendall(framed(ticket.name + ticket.secret))
         poll, proof = poll_of(self.descriptor), None
         while proof is None:
-            # on a slower link, each read would wait in vain
+            # On a slower link, every direct read would time out.
             if not poll.poll(1000 * parameters.DIRECT_READ_WAIT_S):
                 raise TimeoutError(f"no reply within {parameters.DIRECT_READ_WAIT_S:g} s")
             proof = self._receive(len(ticket.proof))
@@ -131,13 +149,13 @@ class Connection:
             return None
         if not data:
             raise RemoteProtocolError("the connection was closed")
-        received = self._received + data
+        received = self._partial_reply + data
         body = body_of(received, max_bytes)
-        self._received = received if body is None else b""
+        self._partial_reply = received if body is None else b""
         return body
 
     def send(self, request: bytes) -> bool:
-        """Send a read; return False if the connection has ended."""
+        """Send the request of a direct read. Return False if the connection is broken."""
         try:
             self._socket.sendall(request)
         except OSError as error:
@@ -146,7 +164,10 @@ class Connection:
         return True
 
     def receive(self, call: Call[Any]) -> bool:
-        """Read from the socket; return whether the direct read is over. `call` is then done if there was a result."""
+        """Read from the socket, and return whether the direct read has ended, with or without a result.
+
+        If the node has sent a result, `call` is completed with it.
+        """
         try:
             body = self._receive(RESULT_BYTES_MAX)
             if body is None:
@@ -162,10 +183,11 @@ class Connection:
         return True
 
     def wait(self, call: Call[Any]) -> None:
-        """Block until the direct read is over."""
+        """Block until the reply to a direct read has arrived, or its time is up. A result is stored in `call`."""
         until = time.monotonic() + parameters.DIRECT_READ_WAIT_S
         left_s = parameters.DIRECT_READ_WAIT_S
-        poll = poll_of(self.descriptor)  # not kept, because that of gevent works only in the thread that has created it
+        # Created for each wait, because a poll object of gevent works only in the thread that has created it.
+        poll = poll_of(self.descriptor)
         while left_s > 0 and poll.poll(1000 * left_s):
             if self.receive(call):
                 return
@@ -173,22 +195,25 @@ class Connection:
         self.give_up()
 
     def give_up(self) -> None:
-        """Stop waiting for a reply. The node or the network hangs."""
-        self._close()
+        """Close the connection because its reply is late, and pause the use of this read port."""
+        self._close_socket()
         if (port := self._port()) is not None:
             wait_s = parameters.DIRECT_READ_WAIT_S
             port.on_silence(f"the read port at {self._endpoint} has not replied within {wait_s:g} s")
 
     def _on_error(self, error: Exception) -> None:
-        """End this connection alone. That has delayed nothing, and is usual: the node closes idle ones."""
+        """Ignore a socket error, but re-raise an exception that came from a signal handler.
+
+        The caller drops only this connection. The port is not paused, because nodes routinely close idle connections.
+        """
         if isinstance(error, OSError) and error.errno is None:
             raise error  # not from the socket: a signal handler has raised TimeoutError, for example
 
 
 class DirectReads:
-    """The read ports of one client, by the address of their node. Any thread may call `start` and `problems`.
+    """The connections of one client to the read ports of all nodes. Any thread may call `start` and `problems`.
 
-    `answered` counts the calls that were completed directly. Threads may miss a few.
+    `answered` counts the calls that a direct read has completed. It has no lock, so threads may lose a few increments.
     """
 
     def __init__(self, core: ClientCore, *, has_keys: bool) -> None:
@@ -196,46 +221,52 @@ class DirectReads:
         self.wanted: list[str] = []  # the nodes from which the transport has to fetch a ticket
         self._core = core
         self._has_keys = has_keys
-        self._is_possible = tls.HAS_PSK or not has_keys
-        self._ports: dict[str, Port] = {}
+        self._is_supported = tls.HAS_PSK or not has_keys
+        self._port_by_address: dict[str, Port] = {}
 
     def start(self, call: Call[Any], timeout: float, now: float) -> Connection | None:
         """Send a call as a direct read, and return its connection; None if that is not possible now."""
         has_time = timeout >= parameters.DIRECT_READ_TIMEOUT_MIN_S
-        route = self._core.route_directly(call, now) if self._is_possible and has_time else None
+        route = self._core.route_directly(call, now) if self._is_supported and has_time else None
         if route is None:
             return None
         address, read = route
         request = frame_of(read)
         if len(request) > LENGTH_BYTES + REQUEST_BYTES_MAX:
             return None
-        port = self._ports.get(address) or self._ports.setdefault(address, Port())
+        port = self._port_by_address.get(address) or self._port_by_address.setdefault(address, Port())
         try:
             connection = port.free.pop()
         except IndexError:
             port.misses += 1
             if port.misses >= MISSES_PER_CONNECTION and len(port.open) < CONNECTIONS_MAX:
-                self._ask(address, port, now)
+                self._request_ticket(address, port, now)
             return None
         return connection if connection.send(request) else None
 
     def finish(self, call: Call[Any], began_at: float) -> bool:
-        """Account for a direct read that is over, and return whether it has completed its call."""
+        """Update the statistics after a direct read has ended, and return whether it has completed its call.
+
+        If it has not, the time that it took is stored in the call, and is deducted from the call's timeout.
+        """
         if call.open_count:
-            # any more was a pause of this process
+            # A longer time means that this process was paused, which should not count against the call.
             call.spent_s = min(time.monotonic() - began_at, parameters.DIRECT_READ_WAIT_S)
             return False
         self.answered += 1
         return True
 
-    def _ask(self, address: str, port: Port, now: float) -> None:
+    def _request_ticket(self, address: str, port: Port, now: float) -> None:
         if now >= port.asks_at:
             port.misses, port.asks_at, port.awaits_ticket = 0, now + SLOW_RETRY_S, True
             self.wanted.append(address)
 
     def on_ticket(self, address: str, endpoint: Endpoint | None, ticket: Ticket) -> None:
-        """Connect in the background. `endpoint` is that of the ZeroMQ connection to the node."""
-        port, table = self._ports.get(address), self._core.table
+        """Handle a ticket from a node: connect to its read port in a background thread.
+
+        `endpoint` is the IP address and port of the ZeroMQ connection to that node.
+        """
+        port, table = self._port_by_address.get(address), self._core.table
         is_ours = table is not None and ticket.cluster == table.cluster
         if port is None or not port.awaits_ticket or endpoint is None or not is_ours:
             return
@@ -243,37 +274,40 @@ class DirectReads:
         if ticket.problem:
             port.fail(f"the node says that {ticket.problem}")
             return
-        port.asks_at = time.monotonic() + _PAUSE_MAX_S  # until the thread sets it
+        port.asks_at = time.monotonic() + _RETRY_PAUSE_MAX_S  # until the thread sets it
         if not start_without_waiting(partial(port.connect, endpoint, ticket, has_keys=self._has_keys)):
             port.fail("the client cannot start a thread to connect")
 
     def retain(self, addresses: Container[str]) -> None:
-        """Close the connections to all other nodes. Those in use close when their read is over."""
-        for address in list(self._ports):
+        """Close the connections to all nodes that are not in `addresses`. A connection in use closes after its read."""
+        for address in list(self._port_by_address):
             if address not in addresses:
-                del self._ports[address]
+                del self._port_by_address[address]
 
     def connect_all(self) -> None:
-        """Try the ports that this client has not tried yet, without waiting for reads. Its next request begins that."""
+        """Request a ticket for each read port that this client has not tried yet, without waiting for misses.
+
+        The requests are sent together with the client's next request.
+        """
         for address, problem in self.problems().items():
             if problem == NOT_TRIED:
-                self._ask(address, self._ports.setdefault(address, Port()), time.monotonic())
+                self._request_ticket(address, self._port_by_address.setdefault(address, Port()), time.monotonic())
 
     def problems(self) -> dict[str, str]:
-        """Return why reads from each node are not direct, by its address. The text is empty if they are."""
+        """Return, for each node's address, why direct reads from it are not possible; an empty string if they are."""
         links, table = self._core.links, self._core.table
         return {
-            address: self._problem_of(address, table.level) if link.is_ready else NOT_REACHED
+            address: self._describe_problem(address, table.level) if link.is_ready else NOT_REACHED
             for address, link in links.items()
             if link.incarnation and table is not None
         }
 
-    def _problem_of(self, address: str, level: int) -> str:
-        if not self._is_possible:
+    def _describe_problem(self, address: str, level: int) -> str:
+        if not self._is_supported:
             return f"{tls.NEEDS_PSK} in the client"
         if level < TICKET_LEVEL:
             return not_enabled("a direct read", TICKET_LEVEL, level)
-        port = self._ports.get(address)
+        port = self._port_by_address.get(address)
         if port is None:
             return NOT_TRIED
         return "" if port.free else port.problem

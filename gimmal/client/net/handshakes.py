@@ -1,7 +1,8 @@
-"""Decides what a client does about a socket that has no connection: wait, examine the address, or replace it. No I/O.
+"""Decides what a client does about an unconnected socket: wait, diagnose the address, or replace the socket. No I/O.
 
-With credentials, a handshake costs a node much more than a request. When many clients connect at once, each further
-connection delays all of them. So a client waits for a handshake that is under way, and acts only after one has failed.
+With credentials, a handshake costs a node much more than a request. When many clients connect at once, each additional
+connection delays all of them. A client therefore waits for a handshake that is in progress, and acts only after a
+handshake has failed.
 
 Reasons: `docs/explanation/client.md#handshakes`. Times are monotonic seconds.
 """
@@ -17,25 +18,25 @@ from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
 
 
 class Event(Enum):
-    """What has happened to a handshake."""
+    """An event in the handshake of a socket, as its monitor reports it."""
 
     BEGAN = auto()
     SUCCEEDED = auto()
-    FAILED = auto()  # the connection has closed, also after a success; ZeroMQ usually tries again
-    REFUSED = auto()  # for its key or its mechanism; ZeroMQ never connects this socket again
+    FAILED = auto()  # the connection has closed, perhaps after a successful handshake; ZeroMQ usually reconnects
+    REFUSED = auto()  # the key or the security mechanism was refused; ZeroMQ never reconnects this socket
 
 
 @dataclass(slots=True)
 class _Outage:
-    """The time for which one address has had no connection."""
+    """The state of one address while the client has no connection to it."""
 
     began_at: float
-    replaces_at: float
+    replace_socket_at: float
     last_event: Event | None = None
-    is_refused: bool = False  # the present socket was
-    has_failed: bool = False  # a handshake has, since the last examination began
-    examines_from: float = -math.inf
-    searches_from: float = -math.inf
+    is_refused: bool = False  # whether the handshake of the current socket was refused
+    has_failed: bool = False  # whether a handshake has failed since the last diagnosis began
+    next_diagnosis_at: float = -math.inf
+    next_search_at: float = -math.inf
 
     @property
     def is_under_way(self) -> bool:
@@ -43,62 +44,85 @@ class _Outage:
 
 
 class Handshakes:
-    """The addresses to which one client has no connection.
+    """Tracks the handshakes with the addresses to which a client has no connection.
 
-    Events may be missing: ZeroMQ gives up on some servers without a refusal, and a monitor may report only refusals.
-    So a socket also counts as failed if it has been silent for longer than a handshake may take.
+    Not every failure causes an event: ZeroMQ gives up on some servers without reporting it, and a monitor may be set to
+    report only refusals. A socket therefore also counts as failed if it has had no event for longer than a handshake
+    may take.
     """
 
     def __init__(self) -> None:
-        self._outages: dict[str, _Outage] = {}
+        self._outage_by_address: dict[str, _Outage] = {}
 
     def update(self, unconnected: Collection[str], now: float) -> list[str]:
-        """Set the addresses without a connection. Return the previous ones that are not among them."""
-        before = self._outages
-        self._outages = {address: before.get(address) or _Outage(now, _overdue_at(now)) for address in unconnected}
-        return [address for address in before if address not in self._outages]
+        """Set which addresses have no connection.
+
+        Return the addresses that were unconnected before, and no longer are.
+        """
+        before = self._outage_by_address
+        self._outage_by_address = {
+            address: before.get(address) or _Outage(now, _handshake_overdue_at(now)) for address in unconnected
+        }
+        return [address for address in before if address not in self._outage_by_address]
 
     def on_event(self, address: str, event: Event, now: float) -> None:
-        """Record an event of an address without a connection."""
-        outage = self._outages[address]
+        """Record a handshake event for an address that has no connection."""
+        outage = self._outage_by_address[address]
         outage.has_failed |= event in (Event.FAILED, Event.REFUSED) and outage.last_event is not Event.SUCCEEDED
         outage.last_event = event
         if not outage.is_refused:
             outage.is_refused = event is Event.REFUSED
-            outage.replaces_at = now + HANDSHAKE_RETRY_S if outage.is_refused else _overdue_at(now)
+            outage.replace_socket_at = now + HANDSHAKE_RETRY_S if outage.is_refused else _handshake_overdue_at(now)
 
     def is_under_way(self, address: str) -> bool:
-        """Return whether a handshake is known to have begun, and its connection not to have closed."""
-        return address in self._outages and self._outages[address].is_under_way
+        """Return whether a handshake with this address has begun, and its connection has not closed since."""
+        return address in self._outage_by_address and self._outage_by_address[address].is_under_way
 
     def take_to_replace(self, now: float) -> list[str]:
-        """Return the addresses that need a new socket now, so that the client continues once its key is accepted."""
-        due = {address: outage for address, outage in self._outages.items() if now >= outage.replaces_at}
+        """Return the addresses whose socket should be replaced now, and restart their timers.
+
+        ZeroMQ does not reconnect a refused socket, so only a new socket lets the client continue once its key is
+        accepted.
+        """
+        due = {
+            address: outage for address, outage in self._outage_by_address.items() if now >= outage.replace_socket_at
+        }
         for outage in due.values():
             outage.has_failed |= not outage.is_refused
             outage.is_refused, outage.last_event = False, None
-            outage.replaces_at = _overdue_at(now)
+            outage.replace_socket_at = _handshake_overdue_at(now)
         return list(due)
 
     def take_to_examine(self, now: float) -> list[str]:
-        """Return the addresses at which to find out now why a handshake has failed."""
-        due = {address: one for address, one in self._outages.items() if one.has_failed and now >= one.examines_from}
+        """Return the addresses whose failed handshake should be diagnosed now, and restart their timers."""
+        due = {
+            address: one
+            for address, one in self._outage_by_address.items()
+            if one.has_failed and now >= one.next_diagnosis_at
+        }
         for outage in due.values():
-            outage.has_failed, outage.examines_from = False, now + HANDSHAKE_RETRY_S
+            outage.has_failed, outage.next_diagnosis_at = False, now + HANDSHAKE_RETRY_S
         return list(due)
 
     def take_to_search(self, now: float) -> list[str]:
-        """Return the addresses to look up again now. Such a search costs a connection, so the pauses double."""
+        """Return the addresses whose host name should be resolved again now, and restart their timers.
+
+        Each search opens a connection, so the pauses between searches double.
+        """
         due = {
             address: outage
-            for address, outage in self._outages.items()
-            if now >= (max(outage.searches_from, outage.replaces_at) if outage.is_under_way else outage.searches_from)
+            for address, outage in self._outage_by_address.items()
+            if now
+            >= (max(outage.next_search_at, outage.replace_socket_at) if outage.is_under_way else outage.next_search_at)
         }
         for outage in due.values():
-            outage.searches_from = now + min(max(SLOW_RETRY_S, now - outage.began_at), HANDSHAKE_TIMEOUT_S)
+            outage.next_search_at = now + min(max(SLOW_RETRY_S, now - outage.began_at), HANDSHAKE_TIMEOUT_S)
         return list(due)
 
 
-def _overdue_at(now: float) -> float:
-    """Return by when a socket that still tries has ended a handshake that begins now, and has begun the next one."""
+def _handshake_overdue_at(now: float) -> float:
+    """Return the time at which a socket counts as failed, if it has no event after `now`.
+
+    By then, a working socket would have finished or aborted its current handshake, and begun the next handshake.
+    """
     return now + HANDSHAKE_OVERDUE_S

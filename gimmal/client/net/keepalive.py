@@ -1,16 +1,17 @@
 """Consumer heartbeats: tells nodes that this client is alive, so that they do not redeliver its queue messages.
 
-A client sends a keepalive once a second, from the time at which it holds messages or waits for some. It names the
-client to which the connection belongs. While the connection is open, the client is alive. ZeroMQ's own heartbeats keep
-it open, also if no thread of the program can run. A thread with its own sockets sends the keepalives, and
-`gimmal.client.core.keepalives` decides to which nodes. Details: `docs/explanation/client.md#keepalives`.
+Once a client has received queue messages or has begun to wait for messages, it sends a keepalive every second. The
+keepalive tells the node which client the connection belongs to. The node considers the client alive while that
+connection is open. ZeroMQ's own heartbeats keep it open, even if no Python thread can run. A background thread with its
+own sockets sends the keepalives, and `gimmal.client.core.keepalives` decides to which nodes. Details:
+`docs/explanation/client.md#keepalives`.
 
-After a change of IP addresses, keepalives may reach the wrong node, and the right one would consider this client lost.
-So a keepalive names the incarnation for which it is meant, and a different one replies. After such a reply, the thread
-resolves the host name again.
+After a change of IP addresses, keepalives may reach the wrong node, and the right node would consider this client lost.
+Each keepalive therefore contains the incarnation of the node that it is meant for, and any other node replies to it.
+After such a reply, the thread resolves the host name again.
 
-When the client or the program ends, the thread sends a `Disconnect` instead. Then nodes redeliver the messages of the
-client at once, without counting a failure.
+When the client is closed or the application exits, the thread sends a `Disconnect`. Nodes then redeliver the client's
+messages at once, without counting a failure.
 """
 
 import atexit
@@ -51,64 +52,67 @@ from gimmal.wire.messages import TO_CLIENTS, KeepAlive, Message
 if TYPE_CHECKING:
     from gimmal.client.core.machine import ClientCore
 
-FRAMES_KEPT: Final = 2
-_OPTIONS: Final = {
-    zmq.SNDHWM: FRAMES_KEPT,
+QUEUED_FRAMES_MAX: Final = 2
+_SOCKET_OPTIONS: Final = {
+    zmq.SNDHWM: QUEUED_FRAMES_MAX,
     zmq.RCVHWM: 0,  # replies are bounded by the keepalives; a full queue would stop the heartbeats
     zmq.MAXMSGSIZE: limits.MESSAGE_BYTES_MAX + limits.ENCRYPTION_BYTES,
     zmq.HEARTBEAT_IVL: round(1000 * KEEPALIVE_HEARTBEAT_INTERVAL_S),
     zmq.HEARTBEAT_TIMEOUT: round(1000 * HEARTBEAT_TIMEOUT_S),
     zmq.HEARTBEAT_TTL: round(1000 * HEARTBEAT_TIMEOUT_S),  # tells the node when to close a silent connection
 }
-_BEGINS_WITHIN_S = 0.5
+_THREAD_START_WAIT_S = 0.5
 
 
 class Keepalive:
-    """The keepalives of one client. The thread ends with `stop`, or when the client is garbage-collected.
+    """Runs the keepalive thread of one client. The thread ends after `stop`, or when the client is garbage-collected.
 
-    Either of them calls `on_close` with the id of the client, if that has ever consumed.
+    In both cases, `on_close` is called with the client's id, provided that the thread was ever started.
     """
 
     def __init__(self, key: ClientKey | None = None) -> None:
         self.on_close: Callable[[bytes], None] = lambda client: None
-        self._report_close: Callable[[], object] | None = None
+        self._call_on_close: Callable[[], object] | None = None
         self._key = key
         self._lock = threading.Lock()
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
-        self._watched: tuple[weakref.ref[Deliveries], weakref.ref[ClientCore]] | None = None
+        self._deliveries_and_core: tuple[weakref.ref[Deliveries], weakref.ref[ClientCore]] | None = None
 
     def watch(self, deliveries: Deliveries, core: "ClientCore") -> None:
-        """Set the sources: the deliveries of the client, and its core for addresses."""
-        self._watched = weakref.ref(deliveries), weakref.ref(core)
+        """Set the objects from which the thread learns the client's partitions and the addresses of the nodes."""
+        self._deliveries_and_core = weakref.ref(deliveries), weakref.ref(core)
 
     def start(self) -> None:
-        """Start the thread, unless it runs. Raises RuntimeError if the system has no free thread.
+        """Start the thread, unless it is running. Raises RuntimeError if the system cannot start another thread.
 
-        This waits until ZeroMQ has the first keepalives, usually for a few milliseconds. Otherwise a handler that keeps
-        the global interpreter lock could stop the thread before any node knows of its connections.
+        This waits until the thread has passed its first keepalives to ZeroMQ, which usually takes a few milliseconds.
+        Otherwise a handler that holds the global interpreter lock could block the thread before any node has got a
+        keepalive.
         """
-        if self._thread is None and self._watched is not None:
+        if self._thread is None and self._deliveries_and_core is not None:
             with self._lock:
                 if self._thread is None:
-                    _started.get().add(self)
-                    _watch_end_of_process()
-                    if self._report_close is None and (deliveries := self._watched[0]()) is not None:
-                        self._report_close = _on_end_of(deliveries, self.on_close)
+                    _started_keepalives.get().add(self)
+                    _register_multiprocessing_exit_hook()
+                    if self._call_on_close is None and (deliveries := self._deliveries_and_core[0]()) is not None:
+                        self._call_on_close = _call_when_collected(deliveries, self.on_close)
                     has_begun = threading.Event()
-                    arguments = has_begun, self._stopped, self._key, *self._watched
-                    self._thread = threading.Thread(target=_run, args=arguments, name="gimmal-keepalive", daemon=True)
+                    arguments = has_begun, self._stopped, self._key, *self._deliveries_and_core
+                    self._thread = threading.Thread(
+                        target=_run_keepalive_thread, args=arguments, name="gimmal-keepalive", daemon=True
+                    )
                     try:
                         self._thread.start()
                     except RuntimeError:
                         self._thread = None  # so that the next call tries again
                         raise
-                    has_begun.wait(_BEGINS_WITHIN_S)
+                    has_begun.wait(_THREAD_START_WAIT_S)
 
     def stop(self) -> None:
-        """Stop the thread. It ends before its next keepalive."""
-        if self._report_close is not None:
-            self._report_close()
+        """Tell the thread to send a `Disconnect` to the nodes, and to end. This does not wait for the thread."""
+        if self._call_on_close is not None:
+            self._call_on_close()
         self._stopped.set()
 
     def join(self, timeout: float) -> None:
@@ -117,8 +121,11 @@ class Keepalive:
             self._thread.join(timeout)
 
 
-def _on_end_of(deliveries: Deliveries, on_close: Callable[[bytes], None]) -> Callable[[], object]:
-    """Call `on_close` once: when the deliveries are garbage-collected, or when the result is called."""
+def _call_when_collected(deliveries: Deliveries, on_close: Callable[[bytes], None]) -> Callable[[], object]:
+    """Arrange for `on_close` to be called once, when `deliveries` is garbage-collected.
+
+    Returns a function that triggers this call earlier.
+    """
     client, pid = deliveries.client, os.getpid()
 
     def report() -> None:
@@ -128,7 +135,7 @@ def _on_end_of(deliveries: Deliveries, on_close: Callable[[bytes], None]) -> Cal
     return weakref.finalize(deliveries, report)
 
 
-def _run(
+def _run_keepalive_thread(
     has_begun: threading.Event,
     stopped: threading.Event,
     key: ClientKey | None,
@@ -139,7 +146,7 @@ def _run(
     has_two_keys = key is not None and len(key.cluster) > 1
     interval_s = KEY_ROTATION_KEEPALIVE_INTERVAL_S if has_two_keys else KEEPALIVE_INTERVAL_S
     keepalives, client = Keepalives(SystemRandom(), interval_s), b""
-    connections = _Connections(keepalives, key, keeps_frames=not has_two_keys)
+    connections = _KeepaliveConnections(keepalives, key, queues_before_connect=not has_two_keys)
     try:
         while True:
             deliveries, core = find_deliveries(), find_core()
@@ -165,26 +172,29 @@ def _run(
         connections.sockets.close_all()
 
 
-class _Connections:
-    """The sockets of the thread.
+class _KeepaliveConnections:
+    """The sockets of the keepalive thread.
 
-    With `keeps_frames`, a socket takes `FRAMES_KEPT` messages before it is connected. ZeroMQ then sends them even if no
-    thread of the program can run. So an address counts as unconnected only when its socket refuses a message.
+    With `queues_before_connect`, a socket accepts `QUEUED_FRAMES_MAX` messages before it is connected. ZeroMQ sends
+    them later, even if no Python thread can run then. An address therefore counts as unconnected only when its socket
+    refuses a message.
     """
 
-    def __init__(self, keepalives: Keepalives, key: ClientKey | None, *, keeps_frames: bool) -> None:
-        self.sockets = NodeSockets(zmq.DEALER, {**_OPTIONS, zmq.IMMEDIATE: int(not keeps_frames)}, lambda: None, key)
+    def __init__(self, keepalives: Keepalives, key: ClientKey | None, *, queues_before_connect: bool) -> None:
+        self.sockets = NodeSockets(
+            zmq.DEALER, {**_SOCKET_OPTIONS, zmq.IMMEDIATE: int(not queues_before_connect)}, lambda: None, key
+        )
         self._keepalives = keepalives
         self._has_key = key is not None
         self._handshakes = Handshakes()
-        self._unconnected: set[str] = set()
+        self._unconnected_addresses: set[str] = set()
         if self._has_key:  # otherwise a handshake costs little, and no node refuses it
             self.sockets.watch(HANDSHAKES)
 
     def update_sockets(self) -> None:
-        """Open and close sockets so that there is one for each address of the keepalives."""
+        """Open and close sockets, so that exactly the addresses in `Keepalives.addresses` have a socket."""
         sockets, addresses = self.sockets, self._keepalives.addresses
-        self._unconnected.intersection_update(addresses)
+        self._unconnected_addresses.intersection_update(addresses)
         for address in [address for address in sockets.by_address if address not in addresses]:
             sockets.close(address)
         for address in addresses:
@@ -194,7 +204,7 @@ class _Connections:
         sockets.connect_found()
 
     def receive(self) -> None:
-        """Pass on all replies, and check the name of each node that is not the expected one."""
+        """Pass all received replies to `Keepalives`. If an unexpected node has replied, resolve its host name again."""
         for address, socket in self.sockets.by_address.items():
             with contextlib.suppress(zmq.Again, RemoteProtocolError):
                 while True:
@@ -204,7 +214,7 @@ class _Connections:
                     self._keepalives.receive(address, reply)
 
     def send(self, outbox: list[tuple[str, Message]]) -> None:
-        """Send messages, and drop those that their socket does not take."""
+        """Send each message to its address without blocking. A message that its socket does not accept is dropped."""
         for address, message in outbox:
             if (socket := self.sockets.by_address.get(address)) is None:
                 continue
@@ -214,15 +224,18 @@ class _Connections:
             try:
                 socket.send(encode(message), zmq.NOBLOCK)
             except zmq.Again:
-                self._unconnected.add(address)
+                self._unconnected_addresses.add(address)
             else:
-                self._unconnected.discard(address)
+                self._unconnected_addresses.discard(address)
 
     def repair(self, now: float) -> None:
-        """Try other ways to the unconnected addresses, except those whose handshake is under way."""
+        """Try to restore the lost connections: resolve their host names again, and replace sockets that were refused.
+
+        A handshake that is in progress is not disturbed.
+        """
         sockets, handshakes = self.sockets, self._handshakes
-        handshakes.update(self._unconnected, now)
-        for address in self._unconnected:
+        handshakes.update(self._unconnected_addresses, now)
+        for address in self._unconnected_addresses:
             for event in sockets.take_events(address):
                 handshakes.on_event(address, event, now)
             if not handshakes.is_under_way(address):
@@ -234,32 +247,32 @@ class _Connections:
             sockets.close(address)  # the next turn opens it again
 
 
-_watched_processes: Final[set[int]] = set()
-_started: Final = PerProcess(weakref.WeakSet[Keepalive])
+_pids_with_exit_hook: Final[set[int]] = set()
+_started_keepalives: Final = PerProcess(weakref.WeakSet[Keepalive])
 _exit_handlers: Final[dict[Callable[[], None], None]] = {}
 
 
 def call_at_exit(handler: Callable[[], None]) -> None:
-    """Call a function once at the end of this process, while its clients are still connected."""
+    """Register a function to be called once when this process exits, while its clients are still connected."""
     _exit_handlers[handler] = None
-    _watch_end_of_process()
+    _register_multiprocessing_exit_hook()
 
 
-def _watch_end_of_process() -> None:
-    """Call `_end_all` also at the end of a process of `multiprocessing`, which does not run `atexit`."""
-    # Such a process has imported the module. In any other, a thread may be in the middle of that import.
+def _register_multiprocessing_exit_hook() -> None:
+    """Make a child process of `multiprocessing` call `_disconnect_all_at_exit`, because it does not run `atexit`."""
+    # Such a child has already imported the module. Do not import it here: another thread may be importing it.
     finalize = getattr(sys.modules.get("multiprocessing.util"), "Finalize", None)
-    if finalize is not None and os.getpid() not in _watched_processes:
-        _watched_processes.add(os.getpid())
-        finalize(None, _end_all, exitpriority=0)
+    if finalize is not None and os.getpid() not in _pids_with_exit_hook:
+        _pids_with_exit_hook.add(os.getpid())
+        finalize(None, _disconnect_all_at_exit, exitpriority=0)
 
 
 @atexit.register
-def _end_all() -> None:
-    """Send a `Disconnect` for all clients of this process, after their last writes."""
+def _disconnect_all_at_exit() -> None:
+    """Run the exit handlers, which send the last writes. Then send a `Disconnect` for each client of this process."""
     for handler in list(_exit_handlers):
         handler()
-    keepalives = list(_started.get())
+    keepalives = list(_started_keepalives.get())
     for keepalive in keepalives:
         keepalive.stop()
     give_up_at = time.monotonic() + KEEPALIVE_EXIT_WAIT_S

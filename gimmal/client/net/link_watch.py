@@ -1,7 +1,8 @@
-"""Watches the links of a client that have no connection, and carries out what `Handshakes` decides about them.
+"""Watches a client's unconnected links, and carries out what `Handshakes` decides about them.
 
-Until the client has its first table, its caller waits, and the monitors report all handshakes. Afterwards, a client
-with credentials keeps monitors for refusals, and one without has none: see `gimmal.client.net.monitor`.
+Until the client has its first table, the socket monitors report all handshake events. Afterwards, a client with
+credentials monitors only refusals, and a client without credentials has no monitors. `gimmal.client.net.monitor`
+explains why.
 """
 
 import math
@@ -18,24 +19,30 @@ from gimmal.security.key_pairs import ClientKey
 
 
 class LinkWatch:
-    """The watch of one client. Create it before the first socket is opened. Times are monotonic seconds."""
+    """Diagnoses and repairs the unconnected links of one client. Times are monotonic seconds.
+
+    Create it before the first socket is opened, so that no handshake event is missed.
+    """
 
     def __init__(self, core: ClientCore, sockets: NodeSockets, key: ClientKey | None) -> None:
         self.handshakes: Final = Handshakes()
         self.diagnosis: Final = Diagnosis(key)
         self._core = core
         self._sockets = sockets
-        self._lasting_events = REFUSALS if key is not None else NOTHING
-        self._is_idle_from = math.inf
+        self._events_after_first_table = REFUSALS if key is not None else NOTHING
+        self._counts_as_idle_at = math.inf
         sockets.watch(HANDSHAKES)
 
     @property
     def is_connecting(self) -> bool:
-        """Whether the monitors still report all handshakes. Then each turn of the client needs a `check`."""
+        """Whether the client is still making its first connection. Until then, `check` must be called in every turn."""
         return self._sockets.watched_events == HANDSHAKES
 
     def check(self, blocked: Container[str], now: float) -> list[str]:
-        """Return the addresses whose sockets have to be replaced now. `blocked` links only wait for flow control."""
+        """Process handshake events, and start diagnoses that are due. Return the addresses that need a new socket.
+
+        `blocked` has the addresses that are connected, but are not writable because of flow control.
+        """
         core, sockets, handshakes = self._core, self._sockets, self.handshakes
         unconnected = [address for address, link in core.links.items() if not link.is_ready and address not in blocked]
         for address in handshakes.update(unconnected, now):
@@ -50,11 +57,12 @@ class LinkWatch:
             if address in sockets.found_by_address:
                 sockets.search(address)
         if core.table is not None:
-            sockets.watch(self._lasting_events)
-        # A client that was idle has not read its sockets yet, so a link may have connected long ago. It waits for one
-        # more check, however late that comes: a client with rare and short calls needs new sockets too.
-        was_idle = now > self._is_idle_from
-        self._is_idle_from = math.inf if was_idle else now + HANDSHAKE_RETRY_S
+            sockets.watch(self._events_after_first_table)
+        # A client that was idle has not read its sockets yet, so a link may have connected long ago. Skip this check,
+        # but.
+        # not the next check, however late it comes: a client with rare and short calls needs new sockets too.
+        was_idle = now > self._counts_as_idle_at
+        self._counts_as_idle_at = math.inf if was_idle else now + HANDSHAKE_RETRY_S
         if was_idle or sockets.watched_events == NOTHING:
             return []
         to_replace = handshakes.take_to_replace(now)

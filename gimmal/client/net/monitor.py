@@ -1,7 +1,7 @@
-"""Reads what ZeroMQ reports about the handshakes of a client's socket.
+"""Reads the handshake events that ZeroMQ's socket monitor reports for a client's socket.
 
-A monitor takes two descriptors. Its events pile up while nobody reads them, and a client for threads reads nothing
-between its calls. So its lasting monitors may watch only `REFUSALS`, of which a socket has one at most.
+A monitor uses two file descriptors. Its events accumulate until they are read, and the blocking client reads nothing
+between calls. Its permanent monitors may therefore watch only `REFUSALS`, because a socket is refused at most once.
 """
 
 import os
@@ -37,65 +37,72 @@ OUTCOMES: Final = REFUSALS | int(
     | zmq.EVENT_DISCONNECTED
     | zmq.EVENT_CONNECT_RETRIED
 )
-"""The events with which an attempt to connect ends."""
+"""The ZeroMQ events that end a connection attempt, successfully or not."""
 
-_CHECK_EVERY_S: Final = 0.1
-_numbers: Final = count()
+_CHECK_STOP_EVERY_S: Final = 0.1
+_monitor_numbers: Final = count()
 
 
 class Monitor:
-    """Some `events` of a socket, from now on. Close it before the socket. Raises ZMQError without descriptors.
+    """Receives the given `events` of a socket. Close the monitor before the socket.
 
-    If the reader of a monitor is closed first, the next event blocks the thread of ZeroMQ, and so all clients of the
-    process. A finalizer therefore holds both sockets until it has ended the reports, also if the client is dropped.
+    Creating it raises ZMQError if the process has no free file descriptors.
+
+    If the socket that receives the events were closed while monitoring is active, the next event would block ZeroMQ's
+    I/O thread, and with it all clients of the process. A finalizer therefore keeps both sockets alive until it has
+    stopped the monitoring, even if the client is garbage-collected.
     """
 
     def __init__(self, socket: Socket, events: int) -> None:
-        self._reader: Socket = socket.context.socket(zmq.PAIR, socket_class=type(socket))
-        self._stop = partial(_stop_reports, socket, self._reader, os.getpid())
-        self._finalizer = weakref.finalize(self, self._stop)
-        endpoint = f"inproc://handshakes-{next(_numbers)}"
+        self._event_socket: Socket = socket.context.socket(zmq.PAIR, socket_class=type(socket))
+        self._stop_monitoring = partial(_stop_socket_monitor, socket, self._event_socket, os.getpid())
+        self._finalizer = weakref.finalize(self, self._stop_monitoring)
+        endpoint = f"inproc://handshakes-{next(_monitor_numbers)}"
         try:
-            self._reader.setsockopt(zmq.LINGER, 0)
-            self._reader.setsockopt(zmq.RCVHWM, 0)  # a full queue would block that thread too
+            self._event_socket.setsockopt(zmq.LINGER, 0)
+            self._event_socket.setsockopt(zmq.RCVHWM, 0)  # no limit, because a full queue would block the I/O thread
             socket.monitor(endpoint, events)
-            self._reader.connect(endpoint)
+            self._event_socket.connect(endpoint)
         except BaseException:
             self.close()
             raise
 
     def take_events(self) -> list[Event]:
-        """Return the events of `HANDSHAKES` since the last call."""
+        """Return the handshake events that have arrived since the last call."""
         events = []
-        while _is_readable(self._reader):
-            if (event := _EVENT_BY_NUMBER.get(self._receive())) is not None:
+        while _is_readable(self._event_socket):
+            if (event := _EVENT_BY_NUMBER.get(self._receive_event())) is not None:
                 events.append(event)
         return events
 
     def wait(self, timeout: float, is_stopped: Callable[[], bool] = bool) -> int:
-        """Return the ZeroMQ number of the next event; 0 if there is none in time."""
-        return self._receive() if wait_for_frame(self._reader, timeout, is_stopped) else 0
+        """Wait for the next event, and return its ZeroMQ event number; 0 after the timeout, or once `is_stopped()`."""
+        return self._receive_event() if wait_for_frame(self._event_socket, timeout, is_stopped) else 0
 
-    def _receive(self) -> int:
-        event, *_ = self._reader.recv_multipart(zmq.NOBLOCK)
+    def _receive_event(self) -> int:
+        event, *_ = self._event_socket.recv_multipart(zmq.NOBLOCK)
         return int.from_bytes(event[:2], sys.byteorder)
 
     def close(self) -> None:
-        """End the reports, and free the descriptors."""
+        """Stop monitoring the socket, and free the monitor's file descriptors."""
         if self._finalizer.alive:
-            self._stop()  # not through the finalizer, which does nothing in the last exit handlers of a program
+            # Not through the finalizer, which does nothing during the last exit handlers of a process.
+            self._stop_monitoring()
             self._finalizer.detach()
-        self._reader.close()
+        self._event_socket.close()
 
 
-def _stop_reports(socket: Socket, reader: Socket, pid: int) -> None:
+def _stop_socket_monitor(socket: Socket, reader: Socket, pid: int) -> None:
     if os.getpid() == pid and not socket.closed:  # after a fork, the socket belongs to the parent
         with suppress(zmq.ZMQError):  # the context has ended
             socket.monitor(None, 0)
 
 
 def wait_for_frame(socket: Socket, timeout: float, is_stopped: Callable[[], bool]) -> bool:
-    """Return whether a socket has a frame in time. Unlike `Socket.poll`, this lets other greenlets run."""
+    """Wait until a socket is readable. Return False after the timeout, or once `is_stopped` returns True.
+
+    Unlike `Socket.poll`, this lets other greenlets run under gevent.
+    """
     give_up_at, pid = time.monotonic() + timeout, os.getpid()
     poll = poll_of(int(socket.getsockopt(zmq.FD)))
     while os.getpid() == pid and not is_stopped():  # unlike a thread, a greenlet continues after a fork
@@ -103,7 +110,7 @@ def wait_for_frame(socket: Socket, timeout: float, is_stopped: Callable[[], bool
             return True
         if (left_s := give_up_at - time.monotonic()) <= 0:
             break
-        poll.poll(min(left_s, _CHECK_EVERY_S) * 1000)
+        poll.poll(min(left_s, _CHECK_STOP_EVERY_S) * 1000)
     return False
 
 

@@ -1,8 +1,8 @@
-"""Resolves the host name of a node to an IP address at which a ZeroMQ socket really listens.
+"""Resolves the host name of a node to an *endpoint*, an IP address and port, at which a ZeroMQ socket really listens.
 
-Names often have several addresses: `localhost` is ::1 and 127.0.0.1, but a node listens on one of them. All are tried
-at the same time. The first that sends the ZeroMQ greeting is used, because a proxy may accept connections although no
-node runs.
+A name often has several addresses. For example, `localhost` is both ::1 and 127.0.0.1, but a node may listen on only
+one of them. The resolver connects to all addresses at the same time, and uses the first that sends the ZeroMQ greeting.
+An accepted connection is not enough, because a proxy may accept connections although no node is running.
 """
 
 import _thread
@@ -20,22 +20,25 @@ SIGNATURE: Final = b"\xff"
 """The first byte that every ZeroMQ socket sends."""
 
 SILENT: Final = "it accepts connections, but sends nothing"
-"""The reason for an endpoint with a node that hangs, or with another server that waits for a request."""
+"""The explanation for an endpoint that sends no greeting: a node that hangs, or a server that waits for a request."""
 
 _ENDPOINTS_MAX: Final = 16
-GREETS_WITHIN_S: Final = 2.0
-_PREFERRED_WITHIN_S: Final = 0.3
+GREETING_TIMEOUT_S: Final = 2.0
+_PREFERRED_ENDPOINT_TIMEOUT_S: Final = 0.3
 
 
 class SearchResult(NamedTuple):
-    """The endpoint that was found, or the reason why there is none for each endpoint of the name."""
+    """The result of `find_endpoint`: the endpoint that was found or None, and why each failed endpoint has failed.
+
+    In `reasons`, the key None means that the name could not be resolved.
+    """
 
     endpoint: Endpoint | None
     reasons: dict[Endpoint | None, str]
 
 
-def find_endpoint(address: str, preferred: Endpoint | None = None, timeout: float = GREETS_WITHIN_S) -> SearchResult:
-    """Return an endpoint of a `host:port` at which a ZeroMQ socket listens; `preferred` if it is one.
+def find_endpoint(address: str, preferred: Endpoint | None = None, timeout: float = GREETING_TIMEOUT_S) -> SearchResult:
+    """Resolve a `host:port`, and find an endpoint at which a ZeroMQ socket listens. `preferred` is tried first.
 
     `timeout` applies to the connections, not to the name lookup.
     """
@@ -45,14 +48,14 @@ def find_endpoint(address: str, preferred: Endpoint | None = None, timeout: floa
         host = address.rpartition(":")[0]
         return SearchResult(None, {None: f"cannot resolve {host!r}: {getattr(error, 'strerror', None) or error}"})
     if preferred in endpoints and len(endpoints) > 1:
-        result = _try_endpoints([preferred], min(timeout, _PREFERRED_WITHIN_S))
+        result = _try_endpoints([preferred], min(timeout, _PREFERRED_ENDPOINT_TIMEOUT_S))
         if result.endpoint is not None:
             return result
     return _try_endpoints(endpoints, timeout)
 
 
 def has_moved(address: str, endpoint: Endpoint) -> bool:
-    """Return whether a name has other endpoints now, instead of this one. A failed lookup does not show that."""
+    """Return whether the host name in `address` no longer resolves to `endpoint`. Returns False if the lookup fails."""
     try:
         return endpoint not in look_up(address)
     except NO_ADDRESS:
@@ -60,7 +63,7 @@ def has_moved(address: str, endpoint: Endpoint) -> bool:
 
 
 def _try_endpoints(endpoints: Iterable[Endpoint], timeout: float) -> SearchResult:
-    """Connect to all endpoints at once; return the first that sends the signature."""
+    """Connect to all endpoints at once, and return the first endpoint that sends a ZeroMQ greeting."""
     give_up_at = time.monotonic() + timeout
     reasons: dict[Endpoint | None, str] = {}
     poll = poll_of()
@@ -79,7 +82,7 @@ def _try_endpoints(endpoints: Iterable[Endpoint], timeout: float) -> SearchResul
             for descriptor, _ in poll.poll(left_s * 1000):
                 endpoint, one = waiting.pop(descriptor)
                 poll.unregister(descriptor)
-                reason = _why_not(one)
+                reason = _why_not_zeromq(one)
                 if reason is None:
                     return SearchResult(endpoint, reasons)
                 reasons[endpoint] = reason
@@ -88,8 +91,8 @@ def _try_endpoints(endpoints: Iterable[Endpoint], timeout: float) -> SearchResul
     return SearchResult(None, reasons)
 
 
-def _why_not(one: socket.socket) -> str | None:
-    """Return why a connection with a result is not one to a ZeroMQ socket; None if it is."""
+def _why_not_zeromq(one: socket.socket) -> str | None:
+    """Read from a socket that `poll` has reported. Return None if the peer is a ZeroMQ socket; otherwise a reason."""
     try:
         check_connection(one)
         received = one.recv(16)
@@ -109,7 +112,7 @@ def _is_connected(one: socket.socket) -> bool:
 
 
 def start_thread(work: Callable[[], None], name: str) -> bool:
-    """Run a function in a thread that does not delay the end of the program; return False if none can start."""
+    """Run a function in a daemon thread. Return False if no thread can be started."""
     try:
         threading.Thread(target=work, name=name, daemon=True).start()
     except RuntimeError:  # the system has too many threads, or the interpreter ends
@@ -118,10 +121,11 @@ def start_thread(work: Callable[[], None], name: str) -> bool:
 
 
 def start_without_waiting(work: Callable[[], None]) -> bool:
-    """Like `start_thread`, but for a caller that may hold the client's lock. The thread has no name.
+    """Run a function in a background thread, without waiting for it to start. Return False if it cannot be started.
 
-    `Thread.start` waits until the thread runs. Under gevent, other greenlets run meanwhile, and without gevent that
-    wait can lose the exception of a signal handler.
+    Use this instead of `start_thread` if the caller may hold the client's lock. `Thread.start` waits until the thread
+    runs. Under gevent, other greenlets would run during that wait, and without gevent the wait can lose an exception
+    from a signal handler.
     """
     try:
         _thread.start_new_thread(work, ())

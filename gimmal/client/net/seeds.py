@@ -1,10 +1,11 @@
-"""Cluster discovery for a client that no node serves: asks the seed addresses for the table over new connections.
+"""Finds the cluster while no node serves the client, by asking the seeds for the table over new connections.
 
-One seed may be several processes: a name with several addresses, or a load balancer. The client's socket reaches one of
-them, which may hang or have no cluster. Only a new connection can reach another one. The socket stays open meanwhile,
-because its node may just be slow or far away.
+One seed address may lead to several processes, if it is a name with several IP addresses or a load balancer. The
+client's regular socket reaches only one of these processes, which may hang or may have no cluster. Only a new
+connection can reach another process. The regular socket stays open meanwhile, because its node may just be slow or far
+away.
 
-A table from any process is enough, because it has the address of each node.
+A table from any process is enough, because it contains the address of each node.
 """
 
 from collections import Counter
@@ -29,60 +30,67 @@ from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import TO_CLIENTS, FetchTable, TableRows
 
-_PAUSE_MAX_S: Final = 5.0
-_PAUSE_GROWTH: Final = 0.15
-"""Seconds that a pause gains for each second of the search, so that clients do not keep starting nodes busy."""
-_OPTIONS: Final = {zmq.MAXMSGSIZE: limits.MESSAGE_BYTES_MAX + limits.ENCRYPTION_BYTES}
+_RETRY_PAUSE_MAX_S: Final = 5.0
+_PAUSE_GROWTH_RATE: Final = 0.15
+"""The pause between attempts grows by this fraction of the search's duration, to spare nodes that are starting."""
+
+_SOCKET_OPTIONS: Final = {zmq.MAXMSGSIZE: limits.MESSAGE_BYTES_MAX + limits.ENCRYPTION_BYTES}
 
 
 class SeedSearch:
-    """One search, from `now` until `stop`. It has one attempt at a time, so slow nodes make it slower.
+    """One search for a seed that returns the cluster table. It lasts from its creation until `stop`.
 
-    The thread of an attempt calls `on_table` with the seed and the frame of its table. Only `advance` starts attempts,
-    so the search rests while a client for threads has no call. Times are monotonic seconds.
+    Attempts run one at a time in a background thread, which calls `on_table` with the seed and the encoded table. Only
+    `advance` starts attempts, so the search pauses while a blocking client makes no call. Times are monotonic seconds.
     """
 
     def __init__(self, key: ClientKey | None, on_table: Callable[[str, bytes], None], now: float) -> None:
         self._key = key
         self._on_table = on_table
         self._began_at = now
-        self._next_at = now + STANDARD_RETRY_S
-        self._attempts: Counter[str] = Counter()
-        self._first_choice = SystemRandom().getrandbits(16)  # clients begin with different addresses of a name
+        self._next_attempt_at = now + STANDARD_RETRY_S
+        self._attempt_count_by_seed: Counter[str] = Counter()
+        self._random_start_index = SystemRandom().getrandbits(16)  # clients begin with different addresses of a name
         self._is_running = self._is_stopped = False
 
     def advance(self, seeds: Iterable[str], refusing: Container[str], now: float) -> None:
-        """Start an attempt if one is due. `refusing` has the seeds that have replied without the client's table."""
+        """Start the next attempt if it is due.
+
+        `refusing` has the seeds that have replied, but without a usable table.
+        """
         lasted_s = now - self._began_at
         due = [seed for seed in seeds if seed in refusing or lasted_s >= SEED_HANGS_AFTER_S]
-        if self._is_running or now < self._next_at or not due:
+        if self._is_running or now < self._next_attempt_at or not due:
             return
-        seed = min(due, key=self._attempts.__getitem__)
-        self._attempts[seed] += 1
-        self._next_at = now + min(STANDARD_RETRY_S + lasted_s * _PAUSE_GROWTH, _PAUSE_MAX_S)
+        seed = min(due, key=self._attempt_count_by_seed.__getitem__)
+        self._attempt_count_by_seed[seed] += 1
+        self._next_attempt_at = now + min(STANDARD_RETRY_S + lasted_s * _PAUSE_GROWTH_RATE, _RETRY_PAUSE_MAX_S)
         timeout = min(max(lasted_s, SEED_HANGS_AFTER_S), limits.HANDSHAKE_TIMEOUT_S)
         self._is_running = True
-        if not start_without_waiting(partial(self._attempt, seed, timeout)):
+        if not start_without_waiting(partial(self._run_attempt, seed, timeout)):
             self._is_running = False
 
     def stop(self) -> None:
-        """Let the attempt close its connection, without waiting for that."""
+        """Stop the search. A running attempt closes its connection soon, but this method does not wait for that."""
         self._is_stopped = True
 
-    def _attempt(self, seed: str, timeout: float) -> None:
+    def _run_attempt(self, seed: str, timeout: float) -> None:
         # The client's own socket meets the same problems, and reports them.
         with suppress(*NO_ADDRESS, NoRoute, zmq.ZMQError, RemoteProtocolError):
-            frame = self._ask(seed, timeout)
+            frame = self._fetch_table(seed, timeout)
             if frame and isinstance(decode(frame, TO_CLIENTS), TableRows):
                 self._on_table(seed, frame)
         self._is_running = False
 
-    def _ask(self, seed: str, timeout: float) -> bytes:
-        """Return the reply to a table request; empty without one. Addresses and keys of the cluster take turns."""
+    def _fetch_table(self, seed: str, timeout: float) -> bytes:
+        """Request the table from a seed over a new connection. Return the reply, or empty bytes if there is no reply.
+
+        Successive attempts rotate through the IP addresses of the seed, and through the public keys of the cluster.
+        """
         key_numbers = range(len(self._key.cluster) if self._key is not None else 1)
         choices = list(product(sorted(look_up(seed)), key_numbers))
-        endpoint, key_number = choices[(self._first_choice + self._attempts[seed]) % len(choices)]
-        sockets = NodeSockets(zmq.DEALER, _OPTIONS, lambda: None, self._key)
+        endpoint, key_number = choices[(self._random_start_index + self._attempt_count_by_seed[seed]) % len(choices)]
+        sockets = NodeSockets(zmq.DEALER, _SOCKET_OPTIONS, lambda: None, self._key)
         try:
             with sockets.connect_once(endpoint, key_number) as (socket, monitor):
                 if monitor.wait(timeout, lambda: self._is_stopped) != zmq.EVENT_HANDSHAKE_SUCCEEDED:

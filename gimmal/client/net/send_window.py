@@ -1,10 +1,12 @@
-"""Flow control for requests: limits the bytes that a client has sent to a node and that it has not read. No I/O.
+"""Flow control for requests: limits how many bytes a client has sent to a node that the node has not read yet. No I/O.
 
-libzmq reads a connection as fast as it can, so TCP does not slow a client down. A node ends a connection that is too
-far ahead (`limits.INPUT_BYTES_MAX`). Replies do not show how far the node has read: some come late, and some belong to
-an earlier attempt. So the client puts a `Mark` between its frames, and the node returns it.
+libzmq reads from a connection as fast as it can, so TCP does not slow a client down. A node closes a connection that
+has too much unread input (`limits.INPUT_BYTES_MAX`). Replies do not show how far the node has read, because some
+replies come late, and some belong to an earlier attempt. The client therefore inserts a `Mark` message with its byte
+position between its frames, and the node sends the mark back when it reads it.
 
-A returned mark also covers the frames that were lost with an earlier connection. A lost mark is repeated.
+A returned mark acknowledges all earlier bytes, even if they were lost with a previous connection. If a mark is lost,
+the client sends another mark.
 """
 
 import math
@@ -15,49 +17,49 @@ from gimmal.wire import limits
 
 MARK_EVERY_BYTES: Final = limits.SEND_WINDOW_BYTES // 4
 REPEAT_AFTER_S: Final = 0.25
-_OPERATION_BYTES: Final = 192
-"""What an operation counts besides its size: more than its refusal takes.
+_OPERATION_OVERHEAD_BYTES: Final = 192
+"""The bytes that each operation counts in the window in addition to its size. This is more than a refusal takes.
 
-A flow-control token waits behind the requests in the window. Their refusals must stay below
-`limits.UNREAD_REFUSAL_BYTES_MAX`.
+A node may refuse every operation in the window before it sees, from a later request's flow-control token, that the
+client reads its replies. These refusals must stay below `limits.UNREAD_REFUSAL_BYTES_MAX`.
 """
 
 
 class SendWindow:
-    """The window of one socket. `waiting` has the frames that did not fit, with their deadlines and operation counts.
+    """The flow-control window of one socket. Times are monotonic seconds.
 
-    Times are monotonic seconds.
+    `waiting` has the frames that did not fit into the window, each as (frame, deadline, number of operations).
     """
 
-    __slots__ = ("_marked_at", "_marked_bytes", "_read_bytes", "_sent_bytes", "waiting")
+    __slots__ = ("_acknowledged_bytes", "_last_mark_position", "_last_mark_sent_at", "_sent_bytes", "waiting")
 
     def __init__(self) -> None:
         self.waiting: deque[tuple[bytes, float, int]] = deque()
         self._sent_bytes = 0
-        self._read_bytes = 0
-        self._marked_bytes = 0
-        self._marked_at = -math.inf
+        self._acknowledged_bytes = 0
+        self._last_mark_position = 0
+        self._last_mark_sent_at = -math.inf
 
     @property
     def is_full(self) -> bool:
-        """Whether the next frame has to wait. The last one may have exceeded the window."""
-        return self._sent_bytes - self._read_bytes >= limits.SEND_WINDOW_BYTES
+        """Whether the window is used up, so that the next frame has to wait. The last frame may have exceeded it."""
+        return self._sent_bytes - self._acknowledged_bytes >= limits.SEND_WINDOW_BYTES
 
     def on_sent(self, frame: bytes, operation_count: int) -> bool:
-        """Count a frame; return whether a mark has to follow it."""
-        self._sent_bytes += len(frame) + limits.FRAMING_BYTES_MAX + operation_count * _OPERATION_BYTES
-        return self._sent_bytes - self._marked_bytes >= MARK_EVERY_BYTES
+        """Count a frame that was sent. Return whether the caller has to send a mark after it."""
+        self._sent_bytes += len(frame) + limits.FRAMING_BYTES_MAX + operation_count * _OPERATION_OVERHEAD_BYTES
+        return self._sent_bytes - self._last_mark_position >= MARK_EVERY_BYTES
 
     def is_mark_late(self, now: float) -> bool:
-        """Return whether to send another mark, because frames wait and the last one may be lost."""
-        return bool(self.waiting) and now >= self._marked_at + REPEAT_AFTER_S
+        """Return whether to send another mark, because frames are waiting and the previous mark may have been lost."""
+        return bool(self.waiting) and now >= self._last_mark_sent_at + REPEAT_AFTER_S
 
     def mark(self, now: float) -> int:
-        """Return the position for a mark that is sent now."""
-        self._marked_bytes, self._marked_at = self._sent_bytes, now
+        """Record that a mark is being sent, and return its position: the number of bytes sent so far."""
+        self._last_mark_position, self._last_mark_sent_at = self._sent_bytes, now
         return self._sent_bytes
 
     def on_mark_returned(self, position: int) -> None:
-        """Process that the node has read everything before a mark. Ignore a position that was not sent."""
-        if self._read_bytes < position <= self._marked_bytes:
-            self._read_bytes = position
+        """Record that the node has read all bytes up to `position`. An outdated or invalid position is ignored."""
+        if self._acknowledged_bytes < position <= self._last_mark_position:
+            self._acknowledged_bytes = position

@@ -1,15 +1,16 @@
-"""The sockets of clients, which connect and reconnect by themselves.
+"""The ZeroMQ sockets of a client, which connect and reconnect by themselves.
 
-All clients of a process share one ZeroMQ context, because a context takes several descriptors and threads.
+All clients of a process share one ZeroMQ context, because a context uses several file descriptors and threads.
 
-libzmq gets numeric addresses only. For a name, a thread searches an endpoint that accepts connections, and the owner of
-the sockets connects it in its next turn. So a slow name server delays no other connection. If a connection is lost, the
-owner calls `search` again: the name may have another address now. But libzmq may already have reconnected to another
-node, which has got the old address. So the owner also calls `check_name` when a message may be from the wrong node.
-Reasons: `docs/explanation/client.md`.
+libzmq is given only numeric addresses. For a host name, a background thread runs a *search*: it resolves the name, and
+finds an IP address at which a node replies. The owner of the sockets then connects to that address in its next turn, so
+a slow name server delays no other connection. If a connection is lost, the owner calls `search` again, because the name
+may have another address now. However, libzmq may already have reconnected to another node that has taken over the old
+address. The owner therefore also calls `check_name` when a message may be from the wrong node. Reasons:
+`docs/explanation/client.md`.
 
-While the cluster's credentials are rotated, a key file may have two public keys. The thread then probes every address,
-also a numeric one, to find out which of the two its node uses.
+While the cluster's credentials are being rotated, a key file may have two public keys. Every address then needs a
+search, even a numeric address, to find out which of the two keys its node uses.
 """
 
 import atexit
@@ -30,7 +31,7 @@ import zmq
 
 from gimmal.client.net.handshakes import Event
 from gimmal.client.net.monitor import NOTHING, OUTCOMES, Monitor
-from gimmal.client.net.resolver import GREETS_WITHIN_S, SILENT, find_endpoint, has_moved, start_without_waiting
+from gimmal.client.net.resolver import GREETING_TIMEOUT_S, SILENT, find_endpoint, has_moved, start_without_waiting
 from gimmal.client.parameters import CONNECT_TIMEOUT_S, RECONNECT_AFTER_S
 from gimmal.client.per_process import PerProcess
 from gimmal.errors import NoRoute
@@ -43,7 +44,7 @@ from gimmal.wire.limits import HANDSHAKE_TIMEOUT_S
 
 Socket: TypeAlias = "zmq.Socket[bytes]"
 
-_OPTIONS: Final = {
+_SOCKET_OPTIONS: Final = {
     zmq.LINGER: 0,
     zmq.IPV6: 1,
     zmq.CONNECT_TIMEOUT: round(1000 * CONNECT_TIMEOUT_S),
@@ -52,12 +53,12 @@ _OPTIONS: Final = {
     zmq.TCP_KEEPALIVE: 1,
 }
 _SOCKETS_MAX: Final = 16_384
-_CONTEXT_DESCRIPTORS: Final = 8
-_CHECK_EVERY_S: Final = 0.005
+_DESCRIPTORS_PER_CONTEXT: Final = 8
+_EXIT_POLL_INTERVAL_S: Final = 0.005
 
 
 def check_descriptors(count: int, purpose: str) -> None:
-    """Raise NoRoute if the process cannot open `count` more descriptors."""
+    """Raise NoRoute if the process cannot open `count` more file descriptors. `purpose` begins the error message."""
     found: list[int] = []
     try:
         for _ in range(count):
@@ -74,9 +75,10 @@ def check_descriptors(count: int, purpose: str) -> None:
 
 
 class _ClosingSocket(zmq.Socket[bytes]):
-    """A socket that is closed when it is collected, also if warnings are errors.
+    """A socket that is closed when it is garbage-collected, even if warnings are turned into errors.
 
-    pyzmq warns before it closes such a socket. If the warning raises, `Context.term` waits for the socket for ever.
+    pyzmq issues a warning before it closes a collected socket. If that warning raised an exception, the socket would
+    stay open, and `Context.term` would wait for it forever.
     """
 
     def __del__(self) -> None:
@@ -87,19 +89,20 @@ class _ClosingSocket(zmq.Socket[bytes]):
 
 
 class _SharedContext:
-    """The ZeroMQ context of one process. It ends when its last user has released it."""
+    """The ZeroMQ context that all clients of a process share. It is terminated when its last user releases it."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()  # reentrant: a signal handler may close a client
         self._context: zmq.Context[Socket] | None = None
         self._users: WeakSet[object] = WeakSet()
-        self.sends_until_s = -math.inf  # when the last messages of closed sockets have been sent or dropped
+        self.flushing_until = -math.inf  # when the last messages of closed sockets have been sent or dropped
 
     def socket(self, kind: int, user: object) -> Socket:
         """Return a new socket. Raises NoRoute or ZMQError if too few descriptors are left."""
         with self._lock:
             if self._context is None:
-                check_descriptors(_CONTEXT_DESCRIPTORS, "cannot open a connection")  # libzmq would abort the process
+                # Checked first, because libzmq would abort the process.
+                check_descriptors(_DESCRIPTORS_PER_CONTEXT, "cannot open a connection")
                 self._context = zmq.Context()
                 limit = int(self._context.get(zmq.SOCKET_LIMIT))  # it is lower on Windows
                 self._context.set(zmq.MAX_SOCKETS, min(_SOCKETS_MAX, limit))
@@ -107,7 +110,7 @@ class _SharedContext:
             return self._context.socket(kind, socket_class=_ClosingSocket)
 
     def release(self, user: object) -> None:
-        """End the use of the context. The last user waits until the last messages are sent."""
+        """Unregister a user. The last user terminates the context, which waits until closed sockets are flushed."""
         with self._lock:
             self._users.discard(user)
             if self._users:
@@ -115,28 +118,28 @@ class _SharedContext:
             context, self._context = self._context, None
         if context is not None:
             context.term()
-            self.sends_until_s = -math.inf
+            self.flushing_until = -math.inf
 
 
 _shared_context: Final = PerProcess(_SharedContext)
 
 
 @atexit.register
-def _finish() -> None:
-    """Wait at the end of the program until the last messages are sent."""
-    while time.monotonic() < _shared_context.get().sends_until_s:
-        time.sleep(_CHECK_EVERY_S)
+def _wait_for_flush_at_exit() -> None:
+    """Delay the exit of the process until closed sockets have had time to send their last messages."""
+    while time.monotonic() < _shared_context.get().flushing_until:
+        time.sleep(_EXIT_POLL_INTERVAL_S)
 
 
 class Found(NamedTuple):
-    """An endpoint that accepts connections, and the position of its key among those of the cluster."""
+    """The result of a search: an endpoint at which a node replies, and the index of the public key that it uses."""
 
     endpoint: Endpoint
     key_number: int = 0
 
 
 class _NameCheck(NamedTuple):
-    """The process that replies at a name, since when, and when to look the name up again."""
+    """Which process replies at a host name, since when it has done so, and when to resolve the name again."""
 
     cluster: bytes
     incarnation: int
@@ -145,11 +148,12 @@ class _NameCheck(NamedTuple):
 
 
 class NodeSockets:
-    """The sockets of one owner, `by_address`. They are not thread-safe.
+    """A set of ZeroMQ sockets, one for each node address (`by_address`). It is not thread-safe.
 
-    `on_found` is called from another thread when `connect_found` has to be called. With a `key`, all connections are
-    encrypted. `found_by_address` has the addresses that need a search, with the result of the last one.
-    `name_errors` says, by address, why the last search could not resolve the name.
+    - `on_found` is called from a search thread to tell the owner to call `connect_found`.
+    - With a `key`, all connections are encrypted.
+    - `found_by_address` has an entry for each address that needs a search, with the latest result or None.
+    - `name_errors` says, by address, why the latest search could not resolve the host name.
     """
 
     def __init__(
@@ -159,21 +163,21 @@ class NodeSockets:
         on_found: Callable[[], None],
         key: ClientKey | None = None,
     ) -> None:
-        self._kind = kind
+        self._socket_type = kind
         self._key = key
         self.searches_keys = key is not None and len(key.cluster) > 1
-        self._options = {**_OPTIONS, **options}
+        self._options = {**_SOCKET_OPTIONS, **options}
         self.by_address: dict[str, Socket] = {}
         self.found_by_address: dict[str, Found | None] = {}
         self.name_errors: dict[str, str] = {}
         self.is_closed = False
         self._on_found = on_found
-        self._searched: set[str] = set()
-        self._found: SimpleQueue[tuple[str, Found]] = SimpleQueue()
+        self._addresses_being_searched: set[str] = set()
+        self._search_results: SimpleQueue[tuple[str, Found]] = SimpleQueue()
         self._name_checks: dict[str, _NameCheck] = {}
         self.watched_events = NOTHING
         self._monitors: dict[str, Monitor] = {}
-        self._search_events: dict[str, deque[Event]] = {}  # of the last handshakes with which a search tried keys
+        self._search_events: dict[str, deque[Event]] = {}  # the last handshake events of each search for a key
 
     def open(self, address: str) -> Socket:
         """Return a socket that connects to `host:port` and stays connected until it is closed.
@@ -182,7 +186,7 @@ class NodeSockets:
             NoRoute: no descriptor is left.
         """
         endpoint = None if self.searches_keys else numeric(address)
-        socket = self._create(address)
+        socket = self._create_socket(address)
         self._start_monitor(address, socket)
         if endpoint is not None:
             socket.connect(endpoint.url)
@@ -198,42 +202,45 @@ class NodeSockets:
         found = self.found_by_address.get(address)
         return found.endpoint if found is not None else numeric(address)
 
-    def _create(self, address: str) -> Socket:
+    def _create_socket(self, address: str) -> Socket:
         try:
-            socket = _shared_context.get().socket(self._kind, self)
+            socket = _shared_context.get().socket(self._socket_type, self)
         except zmq.ZMQError as error:
             raise NoRoute(f"cannot connect to {address}: {error.strerror}") from None
         for option, value in self._options.items():
             socket.setsockopt(option, value)
-        self._expect(socket, 0)
+        self._set_expected_server_key(socket, 0)
         return socket
 
-    def _expect(self, socket: Socket, key_number: int) -> None:
-        """Let the next connection of a socket expect one of the keys of the cluster."""
+    def _set_expected_server_key(self, socket: Socket, key_number: int) -> None:
+        """Set which of the cluster's public keys the socket expects from the node in its next handshake."""
         if self._key is not None:
             for option, content in connecting_options(self._key, key_number).items():
                 socket.setsockopt(option, content)
 
     @contextmanager
     def connect_once(self, endpoint: Endpoint, key_number: int) -> Iterator[tuple[Socket, Monitor]]:
-        """Provide a socket to an endpoint, and a monitor of its `OUTCOMES`. Raises NoRoute if no descriptor is left."""
-        with self._create(str(endpoint)) as socket:
+        """Connect a temporary socket to an endpoint, and yield it with a monitor for the `OUTCOMES` of the attempt.
+
+        Raises NoRoute if the process has no free file descriptor.
+        """
+        with self._create_socket(str(endpoint)) as socket:
             try:
                 monitor = Monitor(socket, OUTCOMES)
             except zmq.ZMQError as error:
                 raise NoRoute(f"cannot connect to {endpoint}: {error.strerror}") from None
             with closing(monitor):
-                self._expect(socket, key_number)
+                self._set_expected_server_key(socket, key_number)
                 socket.connect(endpoint.url)
                 yield socket, monitor
 
     def try_handshake(self, endpoint: Endpoint, key_number: int, timeout: float) -> int:
-        """Connect once; return the ZeroMQ event with which the attempt ends, or 0 if there is none in time."""
+        """Try one handshake with an endpoint. Return the ZeroMQ event with which it ends, or 0 after the timeout."""
         with self.connect_once(endpoint, key_number) as (_, monitor):
             return monitor.wait(timeout)
 
     def close(self, address: str) -> None:
-        """Close a socket, if there is one for this address."""
+        """Close the socket of an address, and forget the address. This does nothing if the address has no socket."""
         self.stop_monitor(address)
         self._search_events.pop(address, None)
         self.name_errors.pop(address, None)
@@ -244,7 +251,9 @@ class NodeSockets:
             socket.close()
 
     def replace(self, address: str) -> None:
-        """Replace the socket for an address by a new one. The old one is closed last, so that their descriptors differ.
+        """Replace the socket of an address with a new socket.
+
+        The old socket is closed last, so that the new socket gets a different file descriptor.
 
         Raises:
             NoRoute: no descriptor is left. Then the address has no socket.
@@ -259,10 +268,10 @@ class NodeSockets:
                 socket.close()
 
     def flush_on_close(self, seconds: float) -> None:
-        """Let the sockets send their last messages for some time after they are closed."""
+        """Let the open sockets keep sending their queued messages for up to `seconds` after they are closed."""
         for socket in self.by_address.values():
             socket.setsockopt(zmq.LINGER, round(1000 * seconds))
-        _shared_context.get().sends_until_s = time.monotonic() + seconds
+        _shared_context.get().flushing_until = time.monotonic() + seconds
 
     def close_all(self) -> None:
         """Close all sockets."""
@@ -274,7 +283,7 @@ class NodeSockets:
     # -- monitors -------------------------------------------------------------------------------------------------
 
     def watch(self, events: int) -> None:
-        """Let all sockets, also later ones, report these events of `gimmal.client.net.monitor` and no others."""
+        """Monitor exactly these `events` on all current and future sockets. See `gimmal.client.net.monitor`."""
         if events != self.watched_events:
             self.watched_events = events
             for address, socket in self.by_address.items():
@@ -287,12 +296,12 @@ class NodeSockets:
                 self._monitors[address] = Monitor(socket, self.watched_events)
 
     def stop_monitor(self, address: str) -> None:
-        """Stop watching the present socket of an address."""
+        """Stop monitoring the current socket of an address."""
         if (monitor := self._monitors.pop(address, None)) is not None:
             monitor.close()
 
     def take_events(self, address: str) -> list[Event]:
-        """Return what has happened to the handshakes with an address since the last call, also to those of a search."""
+        """Return the new handshake events for an address, both of its socket and of the connections of its search."""
         of_search, monitor = self._search_events.get(address, deque()), self._monitors.get(address)
         events = [of_search.popleft() for _ in range(len(of_search))]
         return events + monitor.take_events() if monitor is not None else events
@@ -300,14 +309,15 @@ class NodeSockets:
     # -- searches -------------------------------------------------------------------------------------------------
 
     def search(self, address: str) -> None:
-        """Search an endpoint for an address until one accepts connections, unless a search is running."""
+        """Start a background search for a working endpoint of an address, unless a search is already running."""
         self._start_search(address, is_connected=False)
 
     def check_name(self, address: str, cluster: bytes, incarnation: int, now: float) -> None:
-        """Search again if a name has moved, because its connection leads to a process that may be the wrong one.
+        """Resolve a host name again in the background, because its connection may lead to the wrong node.
 
-        Otherwise the connection stays: the right node may have restarted. The lookups for one process become rarer, so
-        the owner may call this for each message. `now` is `time.monotonic`.
+        If the name now has another IP address, a search follows. Otherwise the connection stays, because the right node
+        may just have restarted. Lookups become rarer while the same process keeps replying, so the owner may call this
+        for every message. `now` is `time.monotonic`.
         """
         if self.found_by_address.get(address) is None:
             return  # only a newer table can correct a numeric address
@@ -319,52 +329,60 @@ class NodeSockets:
             self._start_search(address, is_connected=True)
 
     def _start_search(self, address: str, *, is_connected: bool) -> None:
-        if address not in self._searched:
-            self._searched.add(address)
+        if address not in self._addresses_being_searched:
+            self._addresses_being_searched.add(address)
             before = self.found_by_address.get(address)
-            search = partial(_search, ref(self), address, before, self._kind, self._key, is_connected=is_connected)
+            search = partial(
+                _run_search, ref(self), address, before, self._socket_type, self._key, is_connected=is_connected
+            )
             if not start_without_waiting(search):
-                self._searched.discard(address)
+                self._addresses_being_searched.discard(address)
 
     @property
     def has_found(self) -> bool:
         """Whether a search has reached a node since the last `connect_found`."""
-        return not self._found.empty()
+        return not self._search_results.empty()
 
     def connect_found(self) -> list[str]:
-        """Connect the sockets for which a search has ended. Return the addresses whose connection was replaced."""
+        """Connect sockets to the endpoints that searches have found.
+
+        Return the addresses whose connection was replaced.
+        """
         replaced = []
-        while self._searched:
+        while self._addresses_being_searched:
             try:
-                address, found = self._found.get_nowait()
+                address, found = self._search_results.get_nowait()
             except Empty:
                 break
-            self._searched.discard(address)
+            self._addresses_being_searched.discard(address)
             before, socket = self.found_by_address.get(address), self.by_address.get(address)
             if socket is not None and found != before:
                 if before is not None:
                     socket.disconnect(before.endpoint.url)
                     replaced.append(address)
-                self._expect(socket, found.key_number)
+                self._set_expected_server_key(socket, found.key_number)
                 socket.connect(found.endpoint.url)
                 self.found_by_address[address] = found
         return replaced
 
     def on_search_event(self, address: str, event: Event) -> None:
-        """Note in the thread of a search what has happened to its handshakes."""
+        """Record a handshake event of a search. The search thread calls this."""
         self._search_events.get(address, deque()).append(event)
 
     def cancel_search(self, address: str) -> None:
-        """Note in the thread of a search that it ends without a result."""
-        self._searched.discard(address)
+        """Record that a search has ended without a result. The search thread calls this."""
+        self._addresses_being_searched.discard(address)
 
     def end_search(self, address: str, found: Found | None, name_error: str) -> bool:
-        """Handle the result of an attempt in the thread of a search; return whether the search ends with it."""
+        """Handle the result of one attempt of a search, and return whether to stop. The search thread calls this.
+
+        A search continues until it has found an endpoint, or the socket of its address has been closed.
+        """
         if address in self.by_address and name_error != self.name_errors.get(address, ""):
             self.name_errors[address] = name_error
             self._on_found()
         if found is not None:
-            self._found.put((address, found))
+            self._search_results.put((address, found))
             self._on_found()
         elif address in self.by_address:
             return False
@@ -373,7 +391,7 @@ class NodeSockets:
         return True
 
 
-def _search(
+def _run_search(
     find_sockets: "ReferenceType[NodeSockets]",
     address: str,
     preferred: Found | None,
@@ -390,15 +408,15 @@ def _search(
         if (sockets := find_sockets()) is not None:
             sockets.cancel_search(address)
         return
-    timeout = GREETS_WITHIN_S
+    timeout = GREETING_TIMEOUT_S
     while True:
         endpoint, reasons = find_endpoint(address, preferred.endpoint if preferred is not None else None, timeout)
-        # A busy node greets late, and a new connection waits behind all others again.
-        timeout = min(2 * timeout, HANDSHAKE_TIMEOUT_S) if SILENT in reasons.values() else GREETS_WITHIN_S
+        # A busy node sends its greeting late, and each new connection queues behind all others, so wait longer.
+        timeout = min(2 * timeout, HANDSHAKE_TIMEOUT_S) if SILENT in reasons.values() else GREETING_TIMEOUT_S
         found = Found(endpoint) if endpoint is not None else None
         if endpoint is not None and key is not None and len(key.cluster) > 1:
             report(Event.BEGAN)
-            if (found := _find_key(endpoint, kind, key)) is None:
+            if (found := _find_server_key(endpoint, kind, key)) is None:
                 report(Event.FAILED)
         sockets = find_sockets()
         if sockets is None or sockets.end_search(address, found, reasons.get(None, "")):
@@ -407,8 +425,11 @@ def _search(
         time.sleep(STANDARD_RETRY_S * SystemRandom().uniform(1, 2))  # jitter, so that clients do not retry together
 
 
-def _find_key(endpoint: Endpoint, kind: int, key: ClientKey) -> Found | None:
-    """Return which key of the cluster an endpoint uses; None if that is unknown. The newest one is tried first."""
+def _find_server_key(endpoint: Endpoint, kind: int, key: ClientKey) -> Found | None:
+    """Find out by handshakes which of the cluster's public keys a node uses. Return None if all handshakes fail.
+
+    The newest key is tried first.
+    """
     sockets = NodeSockets(kind, {}, lambda: None, key)
     try:
         for number in reversed(range(len(key.cluster))):

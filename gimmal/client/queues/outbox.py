@@ -35,7 +35,7 @@ class Submitted(NamedTuple, Generic[F]):
     options: DeliveryOptions
     message: EncodedMessage
     future: F
-    is_of_worker: bool
+    is_from_worker: bool
 
 
 class Outbox(Generic[F]):
@@ -146,13 +146,15 @@ def _produce(batch: list[Submitted[F]]) -> Flow[list[str]]:
     Workers and producers share a batch, which would be tiny if it ended wherever they take turns. If a full node
     refuses it, the messages of the workers are sent again by themselves.
     """
-    is_of_workers = all(submitted.is_of_worker for submitted in batch)
+    is_of_workers = all(submitted.is_from_worker for submitted in batch)
     flow = produce_many(batch[0].shards, batch[0].options, [submitted.message for submitted in batch], fills_up=True)
     try:
         return (yield from with_role(flow, is_worker=is_of_workers))
     except GimmalError as error:
         results = _results_of(error, len(batch))
-        again = [at for at, result in enumerate(results) if batch[at].is_of_worker and isinstance(result, OutOfMemory)]
+        again = [
+            at for at, result in enumerate(results) if batch[at].is_from_worker and isinstance(result, OutOfMemory)
+        ]
         if is_of_workers or not again:
             raise
     outcome: BatchOutcome

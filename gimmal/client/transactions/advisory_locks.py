@@ -121,7 +121,7 @@ class AdvisoryLock:
                 return False
             self._releases[partition] = self._command(steps[:1], 0)
             call = Call([(partition, self._command(steps, hold_ms))], all)
-            call.spare_share, call.max_timeout_s = _SPARE_SHARE, left_s
+            call.reserved_timeout_fraction, call.max_timeout_s = _SPARE_SHARE, left_s
             if self._clock is not None and self._first_wait is None:
                 self._first_wait = self._clock(), call
             if not (yield call):

@@ -91,7 +91,7 @@ def test_a_write_that_was_given_up_does_not_replace_a_later_one(trio: LocalClust
 
     def when_refused(db: Any, give_up: Callable[[], None]) -> None:
         pending = db._network_client.core._pending_operations
-        wait_until(lambda: pending._delayed, "the write waits for another attempt")
+        wait_until(lambda: pending._retry_heap, "the write waits for another attempt")
         for name in followers:
             trio.resume(name)
         give_up()

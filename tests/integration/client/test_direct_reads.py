@@ -99,7 +99,7 @@ def test_threads_get_their_own_replies_on_a_bounded_number_of_connections(cluste
     with ThreadPoolExecutor(len(VALUES)) as pool:
         found = pool.map(lambda key: {db.get(key) for _ in range(50)}, VALUES)
         assert list(found) == [{value} for value in VALUES.values()]
-    assert len(reads_of(db)._ports[cluster.addresses["n1"]].open) <= CONNECTIONS_MAX
+    assert len(reads_of(db)._port_by_address[cluster.addresses["n1"]].open) <= CONNECTIONS_MAX
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, TimeoutError])
@@ -137,7 +137,7 @@ def test_an_interrupt_at_the_start_of_a_connection_reaches_the_caller(cluster: L
             raise TimeoutError
 
     for step in count(1):  # a profiler runs where signal handlers do: around each call of a function
-        reads._ports[address].awaits_ticket, steps_left = True, step
+        reads._port_by_address[address].awaits_ticket, steps_left = True, step
         with suppress(TimeoutError):
             sys.setprofile(interrupt)
             try:

@@ -42,4 +42,4 @@ def port_of(directory: Path) -> int:
 def operations_sent(db: gimmal.Client | gimmal.AsyncClient) -> int:
     """Return how many operations a client has sent to nodes, with its direct reads, and without retries."""
     network_client = db._current_network_client()
-    return network_client.core._next_number - 1 + network_client.direct_reads.answered
+    return network_client.core._next_operation_number - 1 + network_client.direct_reads.answered

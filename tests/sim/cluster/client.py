@@ -244,7 +244,7 @@ class Clients:
         """Start calls of a client in one turn."""
         for call in calls:
             least_s = min(call.max_timeout_s, self.timeout_min_s + call.waits_s) if self.timeout_min_s else 0.0
-            call.may_be_held = True
+            call.may_linger = True
             machine.core.start(call, max(timeout_s, least_s), self._world.now)
         self._flush(machine)
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from gimmal.client.core.calls import Calls
 from gimmal.client.core.keepalives import Keepalives
 from gimmal.client.deliveries import Deliveries
-from gimmal.client.net.keepalive import FRAMES_KEPT
+from gimmal.client.net.keepalive import QUEUED_FRAMES_MAX
 from gimmal.wire.messages import Message
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class KeepaliveThread:
             self.links = {address: self.links.get(address, []) for address in keepalives.addresses}
             self._connected.intersection_update(self.links)
         for address, message in outbox:
-            if len(self.links[address]) < FRAMES_KEPT:
+            if len(self.links[address]) < QUEUED_FRAMES_MAX:
                 self.links[address].append(message)
             else:
                 keepalives.on_unreachable(address)

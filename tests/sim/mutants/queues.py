@@ -132,14 +132,14 @@ QUEUES: Final = (
     ),
     Mutant(
         "keepalives do not fetch an announced table",
-        ((Keepalives, "_take_announcer", always([])),),
+        ((Keepalives, "_pick_node_with_newest_table", always([])),),
         test=test_keepalives.test_keepalives_follow_a_move_within_one_round,
         detected_by=(FOLLOW,),
         workload=_late_joins,
     ),
     of_test(
         "keepalives ask only the replicas for the table",
-        (Keepalives, "_informants", always([])),
+        (Keepalives, "_fallback_table_sources", always([])),
         test_keepalives.test_other_nodes_are_asked_if_the_replicas_have_stopped_without_an_announcement,
         is_address_reused=False,
     ),

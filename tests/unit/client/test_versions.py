@@ -47,8 +47,8 @@ def test_the_status_of_a_node_with_another_version_names_it(
 def test_the_error_of_a_client_names_the_version_of_the_nodes() -> None:
     transport = Transport([NODE], None)
     problem = encode(ErrorReply(b"", 0, 0, 0, int(ErrorCode.MALFORMED), "unsupported protocol version"))
-    transport._received_by_address = {NODE: deque([bytes([VERSION - 1]) + problem[1:]])}
-    assert transport._take(NODE) == []
+    transport._received_frames_by_address = {NODE: deque([bytes([VERSION - 1]) + problem[1:]])}
+    assert transport._process_received_frames(NODE) == []
     text = str(no_table(transport.core, (NODE,), 5, Diagnosis()))
     assert f"{NODE}: unsupported protocol version {VERSION - 1}: this process supports version {VERSION}" in text
     transport.close()

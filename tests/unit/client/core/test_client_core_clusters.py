@@ -252,7 +252,7 @@ def test_a_client_waits_for_seeds_only_if_its_table_is_too_small_to_have_them() 
         world.disconnected = dead
         core = world.connect(SEEDS).core
         assert core.table is not None
-        assert core.cluster_check.awaited(core.table) == awaited
+        assert core.cluster_check.seeds_to_wait_for(core.table) == awaited
 
 
 def test_a_client_that_reaches_only_the_split_off_node_does_not_follow_it_at_once() -> None:

@@ -319,7 +319,7 @@ def test_writes_that_overflow_the_reply_cache_take_a_round_trip_each(
     assert client.core.counters["overloaded"]
     assert all(outcome.is_done and type(outcome.error()) is NotAnInteger for outcome in outcomes)
     world.run(10.0)
-    assert not client.core._write_sessions.refused_behind
+    assert not client.core._write_sessions.refused_out_of_order
 
 
 def test_a_write_is_known_as_not_applied_if_each_attempt_was_refused(world: World) -> None:

@@ -1,4 +1,4 @@
-"""When a busy client holds its writes back for a larger request."""
+"""When the writes of a busy client linger for a larger request."""
 
 import pytest
 
@@ -25,7 +25,7 @@ class Writer:
     def write(self, count: int = 1, node: str = NODE, timeout: float = 5.0) -> list[Outcome]:
         outcomes = [self.client.incr(key, timeout) for key in self.world.keys_of(node, count)]
         for outcome in outcomes:
-            outcome.call.may_be_held = True
+            outcome.call.may_linger = True
         return outcomes
 
     def send(self, run_s: float | None = None) -> list[int]:
@@ -47,7 +47,7 @@ def test_the_writes_of_several_turns_leave_together_with_the_next_reply() -> Non
     assert all(outcome.is_done for outcome in outcomes)
 
 
-def test_a_hold_ends_without_a_reply() -> None:
+def test_lingering_ends_without_a_reply() -> None:
     writer = Writer()
     writer.world.fate = only_towards(Reply, DROP)
     writer.write()
@@ -55,7 +55,7 @@ def test_a_hold_ends_without_a_reply() -> None:
     assert writer.send(run_s=0.2 * LINGER_MAX_S) == [1]
 
 
-def test_a_client_with_few_calls_holds_nothing_back() -> None:
+def test_a_client_with_few_calls_does_not_linger() -> None:
     writer = Writer(count=BUSY_OPERATIONS - 1)
     writer.write()
     assert writer.send() == [1]
@@ -83,13 +83,13 @@ def test_a_full_batch_does_not_wait() -> None:
 
 
 @pytest.mark.parametrize("reason", ["a read", "a short timeout", "a write without a caller"])
-def test_an_operation_that_may_not_wait_takes_the_held_writes_along(reason: str) -> None:
+def test_an_operation_that_may_not_wait_takes_the_lingering_writes_along(reason: str) -> None:
     writer = Writer()
     writer.write(2)
     assert writer.send() == []
     (key,) = writer.world.keys_of(NODE, 1)
     if reason == "a read":
-        writer.client.get(key).call.may_be_held = True
+        writer.client.get(key).call.may_linger = True
     elif reason == "a short timeout":
         writer.write(timeout=LINGER_MAX_S)
     else:
@@ -111,13 +111,13 @@ def test_a_commit_does_not_wait_behind_writes_that_wait_for_its_lock() -> None:
     world.run(LINGER_MAX_S / 10)
     assert not any(write.is_done for write in writes)
     commit = commit_command(transaction, (incr(other_key.encode()),), deadline_ms=deadline_ms, participants=(locked,))
-    client.call(lambda _: GatherCall([(coordinator, commit)])).call.may_be_held = True
+    client.call(lambda _: GatherCall([(coordinator, commit)])).call.may_linger = True
     world.run(LINGER_MAX_S / 2)
     assert all(write.is_done for write in writes)
 
 
-def test_a_client_that_closes_holds_nothing_back() -> None:
+def test_a_client_that_closes_does_not_linger() -> None:
     writer = Writer()
     writer.write()
-    writer.client.core.end_holds()
+    writer.client.core.stop_lingering()
     assert writer.send() == [1]

@@ -44,7 +44,7 @@ class LateSocket:
 def test_a_frame_that_arrives_while_the_state_is_read_is_received(*, is_ready: bool) -> None:
     pump, socket = Transport([NODE], None), LateSocket()
     sockets: dict[str, Any] = {NODE: socket}
-    pump._socket_by_address, pump._received_by_address = sockets, {NODE: deque()}
+    pump._socket_by_address, pump._received_frames_by_address = sockets, {NODE: deque()}
     link = pump.core.links[NODE]
     link.is_ready = is_ready
     assert pump.receive(NODE) == ([], False)

@@ -88,7 +88,7 @@ def attempts(monkeypatch: pytest.MonkeyPatch) -> list[Callable[[], None]]:
         return True
 
     monkeypatch.setattr(seeds, "start_without_waiting", start)
-    monkeypatch.setattr(SeedSearch, "_ask", lambda *_: b"")
+    monkeypatch.setattr(SeedSearch, "_fetch_table", lambda *_: b"")
     return started
 
 

@@ -18,7 +18,7 @@ import zmq
 
 from gimmal.client.core.address_book import AddressBook
 from gimmal.client.deliveries import Deliveries, Receipt
-from gimmal.client.net.keepalive import Keepalive, _watch_end_of_process
+from gimmal.client.net.keepalive import Keepalive, _register_multiprocessing_exit_hook
 from gimmal.client.parameters import KEEPALIVE_INTERVAL_S
 from gimmal.cluster.table import SHARED_INCARNATION, Table
 from gimmal.security.key_pairs import ClientKey, KeyPair
@@ -279,9 +279,9 @@ def test_a_refused_socket_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_client_starts_while_another_thread_imports_multiprocessing(monkeypatch: pytest.MonkeyPatch) -> None:
     watched: set[int] = set()
-    monkeypatch.setattr("gimmal.client.net.keepalive._watched_processes", watched)
+    monkeypatch.setattr("gimmal.client.net.keepalive._pids_with_exit_hook", watched)
     monkeypatch.setitem(sys.modules, "multiprocessing.util", SimpleNamespace())  # as at the start of its import
-    _watch_end_of_process()
+    _register_multiprocessing_exit_hook()
     assert not watched
 
 
@@ -292,7 +292,7 @@ def test_a_thread_that_could_not_start_is_started_for_the_next_delivery(monkeypa
     keepalive.on_close = closed.append
     keepalive.watch(deliveries, core)
     monkeypatch.setattr(threading.Thread, "start", start)
-    monkeypatch.setattr("gimmal.client.net.keepalive._BEGINS_WITHIN_S", 0.0)
+    monkeypatch.setattr("gimmal.client.net.keepalive._THREAD_START_WAIT_S", 0.0)
     with pytest.raises(RuntimeError):
         keepalive.start()
     keepalive.start()
@@ -310,8 +310,8 @@ def test_the_first_keepalive_is_sent_before_the_first_consume(monkeypatch: pytes
         has_returned.wait(0.02)
         sent.extend(outbox)
 
-    monkeypatch.setattr("gimmal.client.net.keepalive._Connections.send", send_slowly)
-    monkeypatch.setattr("gimmal.client.net.keepalive._BEGINS_WITHIN_S", WAIT_S)
+    monkeypatch.setattr("gimmal.client.net.keepalive._KeepaliveConnections.send", send_slowly)
+    monkeypatch.setattr("gimmal.client.net.keepalive._THREAD_START_WAIT_S", WAIT_S)
     at = Deliveries(64, CLIENT, keepalive.start)
     keepalive.watch(at, session)  # type: ignore[arg-type]
     at.consume_started([3])

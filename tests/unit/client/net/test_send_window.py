@@ -30,7 +30,7 @@ class Node:
         self.numbers: list[int] = []
         self.transport = Transport([NODE], None)
         sockets: dict[str, Any] = {NODE: self}
-        self.transport._socket_by_address, self.transport._received_by_address = sockets, {NODE: deque()}
+        self.transport._socket_by_address, self.transport._received_frames_by_address = sockets, {NODE: deque()}
 
     def send(self, frame: bytes, flags: int) -> None:
         if not self.is_connected:
