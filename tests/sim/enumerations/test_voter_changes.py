@@ -55,7 +55,6 @@ class _Node(NamedTuple):
         row = NodeRow(
             self.name, 1, b"", self.voter, zone=self.zone, weight=1, status=status, peer="", networks=(), changed_at=1
         )
-        row = row._replace(max_level=FEATURE_LEVEL)
         return row._replace(assigned_weight=0) if self.is_drained else row
 
 
