@@ -20,9 +20,13 @@ from tests.integration.faults.week.application import BANK_DECLINES, BANK_IS_DOW
 from tests.integration.faults.week.checks import violations_of_backup, violations_of_order
 from tests.integration.faults.week.journal import FULL, OK, select
 from tests.integration.faults.week.plan import Event, Kind
-from tests.integration.faults.week.production import NEWSLETTERS, Production, Site, wait_for
+from tests.integration.faults.week.production import NEWSLETTERS, Production, Site, result_of, wait_for
 
 BANK_OUTAGE_S = 45.0
+COUPONS = 8_000
+"""They take about a sixth of a node's memory, which must fire no alert."""
+COUPON_TTL_S = 20.0
+EXPIRY_TOLERANCE_S = 1.0  # between the clock of the cluster and that of this process
 NUMBERED_WRITE_EVERY_S = 0.01
 SLOW_SYNC_S = 0.1
 SUPERVISOR_DELAY_S = 10.0
@@ -34,6 +38,27 @@ def fill_the_cache(production: Production, _event: Event) -> None:
     production.db.set("{first-page}", "", cache=True)
     with production.during(CRAWLER):
         wait_for(lambda: not production.db.count("{first-page}"), "the page is evicted")  # a read would keep it
+
+
+def let_keys_expire_together(production: Production, _event: Event) -> None:
+    """A campaign issues coupons with one time to live. No client writes them again, so the nodes must remove them."""
+    db, prefix = production.db, "coupon:"
+    entries_before = production.largest_entry_count()
+    began_s = time.monotonic()
+    coupons = {f"{prefix}{number}": "" for number in range(COUPONS)}
+    wait_for(lambda: db.set_many(coupons, ttl=COUPON_TTL_S), "the coupons are written")
+    gone_s = time.monotonic() + COUPON_TTL_S + EXPIRY_TOLERANCE_S
+    while True:
+        asked_s = time.monotonic()
+        count = result_of(lambda: db.count(prefix), "the coupons are counted")
+        if time.monotonic() < began_s + COUPON_TTL_S - EXPIRY_TOLERANCE_S:
+            assert count == COUPONS, f"only {count} coupons are left before their expiry"
+        if not count:
+            break
+        assert asked_s < gone_s, f"{count} coupons are left after their expiry"
+        time.sleep(2)
+    # Meanwhile the shop adds far fewer keys than that.
+    wait_for(lambda: production.largest_entry_count() < entries_before + COUPONS // 2, "the nodes have removed them")
 
 
 def send_the_workers_away(production: Production, event: Event) -> None:
@@ -126,6 +151,7 @@ def restore_a_backup_elsewhere(production: Production, _event: Event) -> None:
     with ExitStack() as stack:
         elsewhere = Site(stack, directory, nodes=1)
         elsewhere.run("restore", str(file))
+        wait_for(lambda: elsewhere.refuses_clients_of(production), "a client that names its cluster refuses the copy")
         elsewhere.retry_dead_charges()
         before += select(elsewhere.journal.read(), "dead")
         elsewhere.let_the_long_job_end()
@@ -184,4 +210,5 @@ ACTION_BY_KIND: dict[Kind, Callable[[Production, Event], None]] = {
     plan.CRASH: kill_a_node,
     plan.LONG_CRASH: kill_a_node,
     plan.BACKUP: restore_a_backup_elsewhere,
+    plan.EXPIRY: let_keys_expire_together,
 }

@@ -30,6 +30,7 @@ JOIN = Kind("a node joins", 30, 1)
 CRASH = Kind("a node is killed and comes back", 30, 1)
 LONG_CRASH = Kind("a node is killed and stays down", 340, 1, ("GimmalNodeDown",))
 BACKUP = Kind("a backup is restored elsewhere", 25, 3)
+EXPIRY = Kind("many keys expire together", 30, 3)
 KINDS = (
     CACHE_FILLS,
     WORKERS_AWAY,
@@ -42,10 +43,12 @@ KINDS = (
     CRASH,
     LONG_CRASH,
     BACKUP,
+    EXPIRY,
 )
 
 # Three replicas tolerate one missing node, and the guide for operators says to stop no node while another is slow.
-_NEVER_TOGETHER = ({RESTARTS, CRASH, LONG_CRASH}, {RESTARTS, SLOW_DISK})
+# A backlog of jobs leaves no room for the keys that expire together.
+_NEVER_TOGETHER = ({RESTARTS, CRASH, LONG_CRASH}, {RESTARTS, SLOW_DISK}, {WORKERS_AWAY, EXPIRY})
 
 
 class Event(NamedTuple):

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import redis
 import rq
@@ -39,6 +39,8 @@ from tests.integration.monitoring.prometheus import prometheus, query, write_tar
 from tests.integration.waiting import PATIENCE_S, wait_until
 from tests.integration.worker.workers import Worker
 
+T = TypeVar("T")
+
 MAX_MEMORY_BYTES = 16 * MIB
 LONG_PATIENCE_S = 480.0
 """The alert for a slow disk may have to wait until a killed node is back: two nodes cannot tell who is slow."""
@@ -63,6 +65,18 @@ def wait_for(condition: Callable[[], object], what: str) -> None:
     wait_until(holds, what, LONG_PATIENCE_S, every_s=1.0)
 
 
+def result_of(call: Callable[[], T], what: str) -> T:
+    """Repeat a call as `wait_for` does until it succeeds, and return its result."""
+    results: list[T] = []
+
+    def has_succeeded() -> bool:
+        results.append(call())
+        return True
+
+    wait_for(has_succeeded, what)
+    return results[0]
+
+
 def _processes_of(worker: Worker) -> list[int]:
     """Return the ids of the processes that have become ready, the oldest first."""
     return [int(pid) for pid in re.findall(r"\[(\d+)\] process ready", worker.log)]
@@ -79,7 +93,10 @@ class Site:
         stack.callback(self.cluster.close)
         stack.callback(self._keep_logs)
         self.db = stack.enter_context(self.cluster.connect(timeout=PATIENCE_S))
-        self.shop_url = self.url_for("shop", **PERMISSIONS)
+        self.cluster_id = self.db.cluster().id
+        self._shop_url_without_id = self.url_for("shop", **PERMISSIONS)
+        self.shop_url = f"{self._shop_url_without_id}&cluster_id={self.cluster_id}"
+        """The shop names its cluster. The gateway, the quiet consumer and the operator do not, so both kinds run."""
         self._operator_url = self.url_for("operator", admin=True)
         self.journal = Journal(directory)
         self.version = 1
@@ -99,6 +116,23 @@ class Site:
         command = [sys.executable, "-m", "gimmal", *words, f"--seeds={self._operator_url}"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=LONG_PATIENCE_S, check=False)
         assert done.returncode == 0, f"gimmal {' '.join(words)}: {done.stdout}{done.stderr}"
+
+    def refuses_clients_of(self, other: "Site") -> bool:
+        """Point a client that names another cluster at this one. Return whether its error says so; it must get one."""
+        try:
+            with gimmal.connect(self._shop_url_without_id, cluster_id=other.cluster_id) as db:
+                db.set("shop.stray", "")
+        except gimmal.NoRoute as error:
+            return self.cluster_id in str(error)
+        raise AssertionError("a client that names its cluster has written to another one")
+
+    def largest_entry_count(self) -> int:
+        """Return the number of keys on the fullest running node, with those that have expired and are still stored."""
+
+        def largest() -> int:
+            return max(int(status_of(self.cluster, name)["entries"]) for name in self.cluster.pids)
+
+        return result_of(largest, "the running nodes reply")
 
     def retry_dead_charges(self) -> None:
         """Note the dead letters, and retry exactly those."""
