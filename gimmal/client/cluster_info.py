@@ -127,7 +127,7 @@ def cluster_info(core: ClientCore) -> Cluster:
     table = core.table
     assert table is not None, "a connected client has a table"
     led = Counter(row.leader for row in table.partitions)
-    held = Counter(name for row in table.partitions for name in row.assigned)
+    replica_counts = Counter(name for row in table.partitions for name in row.assigned)
     in_sync = Counter(member.name for row in table.partitions for member in row.in_sync)
     return Cluster(
         id=table.cluster.hex(),
@@ -143,7 +143,7 @@ def cluster_info(core: ClientCore) -> Cluster:
                 zone=row.zone,
                 weight=row.effective_weight,
                 partitions_led=led[row.name],
-                partitions_held=held[row.name],
+                partitions_held=replica_counts[row.name],
                 partitions_in_sync=in_sync[row.name],
                 max_feature_level=row.max_level,
                 address=core.address_book.address_of(row),

@@ -53,7 +53,7 @@ class _Parts:
 
     @property
     def deliveries(self) -> Deliveries:
-        """The client's id in queues, and the messages that it holds."""
+        """The client's id in queues, and its unsettled messages."""
         return self._client._current_network_client().deliveries
 
     @property

@@ -1,4 +1,4 @@
-"""Fork safety: holds state, such as connections, that a child process must create anew instead of inheriting it.
+"""Fork safety: keeps state, such as connections, that a child process must create anew instead of inheriting it.
 
 The process id decides. A hook of `os.register_at_fork` is not enough: uWSGI forks in C, and runs none.
 """

@@ -30,8 +30,12 @@ _FULL: Final = 0.9
 
 
 @dataclass(frozen=True, slots=True)
-class Harm:
-    """What a failure costs: partitions that refuse writes, partitions that lose data, and the voters' majority."""
+class FailureImpact:
+    """The effect of a failure on the cluster.
+
+    It has the number of partitions that would refuse writes, the number that would lose data, and whether the voters
+    would lose their majority.
+    """
 
     writes_refused: int
     data_lost: int
@@ -44,7 +48,7 @@ class Harm:
 
 
 @dataclass(frozen=True, slots=True)
-class Loss(Harm):
+class Loss(FailureImpact):
     """The cost of losing one node, and what follows.
 
     `copy_bytes` is the size of its replicas, and `copy_s` the estimated time to replace them. `obstacle` says why other
@@ -58,7 +62,7 @@ class Loss(Harm):
 
 
 @dataclass(frozen=True, slots=True)
-class ZoneLoss(Harm):
+class ZoneLoss(FailureImpact):
     """The cost of losing all `nodes` of a zone at once, or of a host whose nodes have no zone. `kind` says which.
 
     `is_survivable` says whether the cluster has enough zones or hosts, and replicas, to survive the loss of any one.
@@ -70,8 +74,8 @@ class ZoneLoss(Harm):
     is_survivable: bool
 
     @property
-    def is_needless_risk(self) -> bool:
-        """Whether this loss would harm the cluster, although it could survive it."""
+    def is_harmful_but_avoidable(self) -> bool:
+        """Whether this loss would harm the cluster, although a better placement could prevent that."""
         return self.is_survivable and not self.is_harmless
 
 
@@ -97,7 +101,7 @@ def zone_losses(report: ClusterReport) -> list[ZoneLoss]:
     is_survivable = could_survive(domains, usable, cluster.replication_factor)
     return [
         ZoneLoss(
-            **asdict(_harm_without(nodes, report)),
+            **asdict(_impact_of_losing(nodes, report)),
             kind=kind,
             name=name,
             nodes=tuple(sorted(nodes)),
@@ -143,8 +147,8 @@ def voters_without_log(report: ClusterReport) -> list[str]:
     ]
 
 
-def _harm_without(names: Set[str], report: ClusterReport) -> Harm:
-    """Return what it costs if these nodes fail together, beside those that do not reply."""
+def _impact_of_losing(names: Set[str], report: ClusterReport) -> FailureImpact:
+    """Return the effect if these nodes fail together, in addition to the nodes that already do not reply."""
     cluster = report.cluster
     assert cluster is not None, "only a cluster has partitions"
     refused = lost = 0
@@ -155,7 +159,7 @@ def _harm_without(names: Set[str], report: ClusterReport) -> Harm:
             lost += {*partition.in_sync, *partition.eligible} <= names
     voters = {node.name for node in report.nodes if node.row is not None and node.row.role}
     voters_left = len((left & voters).difference(voters_without_log(report)))
-    return Harm(refused, lost, majority_lost=voters_left < len(cluster.voters) // 2 + 1)
+    return FailureImpact(refused, lost, majority_lost=voters_left < len(cluster.voters) // 2 + 1)
 
 
 def _loss_of(row: "NodeInfo", report: ClusterReport) -> Loss:
@@ -166,7 +170,7 @@ def _loss_of(row: "NodeInfo", report: ClusterReport) -> Loss:
     others = [other for other in report.nodes if _has_replied(other) and other.name != row.name]
     receivers = [other for other in others if other.row is not None and other.row.weight]
     return Loss(
-        **asdict(_harm_without({row.name}, report)),
+        **asdict(_impact_of_losing({row.name}, report)),
         node=row.name,
         copy_bytes=copy_bytes,
         copy_s=_copy_s(copy_bytes, _sharing(len(receivers), cluster), repair_pace(report).bytes_per_s),

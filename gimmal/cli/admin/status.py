@@ -262,7 +262,7 @@ def doctor(
     found = losses(report)
     zones = zone_losses(report)
     nodes_may_fail = not _needs_recovery(report) and bool(found) and all(loss.is_harmless for loss in found)
-    is_safe = nodes_may_fail and not any(loss.is_needless_risk for loss in zones)
+    is_safe = nodes_may_fail and not any(loss.is_harmful_but_avoidable for loss in zones)
     clocks = report.clock_faults
     # Advice about the layout must not distract from a greater danger.
     layout = too_few_partitions(report.cluster) if nodes_may_fail else []

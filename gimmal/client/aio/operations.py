@@ -171,7 +171,7 @@ class AsyncOperations(AsyncCollections):
     ) -> Message | None:
         """Return the next message from any of several queues, given as objects or names. It works like `Queue.consume`.
 
-        Queues earlier in the list are served first, so a busy queue can hold up those behind it. A queue object with a
+        Queues earlier in the list are served first, so a busy queue can delay those behind it. A queue object with a
         `type` delivers objects of that type.
 
         `Message.queue` tells you where a message came from. Acknowledge it there:

@@ -55,7 +55,7 @@ ALL: Final = MemberRange()
 
 
 class Contents(NamedTuple):
-    """What a key holds. For a collection, `value` is a dict of fields, a set, a dict of scores, or a list."""
+    """What a key contains. For a collection, `value` is a dict of fields, a set, a dict of scores, or a list."""
 
     kind: int
     value: Any
@@ -222,7 +222,7 @@ def lrange(commands: Commands, values: Values, key: object, member_range: Member
 
 
 def contents(commands: Commands, values: Values, key: object) -> Flow[Contents | None]:
-    """Return all that a key of any kind holds, or None. The version is that before the members were read."""
+    """Return all that a key of any kind contains, or None. The version is that before the members were read."""
     found: Contents | None = yield header(commands, key)
     if found is None or not found.kind:
         return found

@@ -45,7 +45,7 @@ def become_worker() -> None:
 def as_worker() -> Iterator[None]:
     """Let the writes in a `with` block use the memory that a full node reserves for workers.
 
-    The handler of a consumer has this role already, and so has a thread or task that holds a message from `consume`.
+    The handler of a consumer has this role already, and so has a thread or task that is handling a consumed message.
     Use the block where gimmal cannot see that you handle a job: in a thread pool to which you pass messages, or for
     jobs that you pop from a list. It applies to all clients in the current thread or task. Do not use it in producers,
     because they would leave no room for the workers.

@@ -1,4 +1,4 @@
-"""The bounded buffer of a pub/sub subscription: holds messages in order until the application takes them.
+"""The bounded buffer of a pub/sub subscription: keeps messages in order until the application takes them.
 
 A `Gap` takes the place of dropped messages.
 

@@ -1,7 +1,7 @@
 """Prefetching and ack batching: decides when a consumer fetches, starts and settles messages. No I/O, no locks.
 
     request ──> ahead ── a slot is free ──> ready ──> running ──> ended ──> sending ──> answered
-                  └────── no slot within `HOLD_S` ─────────────────┘
+                  └──── no slot within `SLOT_WAIT_S` ──────────────┘
 
 A consumer has one consume request and one batch of settlements in progress at a time. A *settlement* is an ack, a nack
 or a release; those that arise meanwhile go into the next batch. A *slot* is the capacity to run one handler. A request
@@ -12,8 +12,8 @@ With one slot and one shard, messages start in the order of the queue. When the 
 got no slot in time, later messages must not overtake them. So it also releases the messages of the request in progress,
 and requests no more until all of them are back in the queue.
 
-The leader marks a message as a *poison message* if so many consumers were lost while holding it that it may crash this
-process too. The feed limits the harm of such a crash: it prefetches nothing while it holds a poison message, and starts
+The leader marks a message as a *poison message* if so many consumers were lost while handling it that it may crash this
+process too. The feed limits the harm of such a crash: it prefetches nothing while it has a poison message, and starts
 it only when all earlier settlements are answered. So a crash affects only the messages in the other slots. Why:
 `docs/explanation/decisions.md#prefetching`. Times are monotonic seconds.
 """
@@ -29,8 +29,9 @@ from gimmal.store.queues import commands as queue_commands
 PREFETCH: Final = 256
 """The default limit of the credit. A larger one gains little, and a crash repeats more messages."""
 AHEAD_S: Final = 0.02
-HOLD_S: Final = 0.05
-POISON_HOLD_S: Final = 1.0
+SLOT_WAIT_S: Final = 0.05
+"""How long a prefetched message may wait for a free slot. After that, it is released to other consumers."""
+POISON_WAIT_S: Final = 1.0
 """How long a poison message may wait for earlier settlements. After a longer pause, another consumer may have it."""
 
 ACK: Final[Settlement] = (queue_commands.ACK,)
@@ -51,7 +52,7 @@ class Wanted(NamedTuple):
 class Feed:
     """The messages of one consumer. Up to `slots` run at a time, and up to `prefetch` wait for a slot.
 
-    It holds at most twice their sum, including the messages whose settlements are not answered.
+    It has at most twice their sum, including the messages whose settlements are not answered.
     """
 
     def __init__(self, slots: int, prefetch: int) -> None:
@@ -119,8 +120,8 @@ class Feed:
         free, credit = max(0, self._free_slots() - ahead), self._credit()
         if not free and not (self.has_backlog and credit > 2 * ahead):
             return None
-        held = ahead + len(self._ready) + len(self._running) + self._unanswered
-        room = 2 * (self._slots + self._prefetch) - held
+        unsettled = ahead + len(self._ready) + len(self._running) + self._unanswered
+        room = 2 * (self._slots + self._prefetch) - unsettled
         if room <= 0 or (self._may_overtake() and self._is_returning()):
             return None
         free = min(free, room)
@@ -137,11 +138,11 @@ class Feed:
         """Add the messages of the request; none if it has failed."""
         assert self._request is not None, "a request is in progress"
         self.has_backlog, self._request = len(messages) == sum(self._request), None
-        self._ahead += [(message, now + HOLD_S + 3 * self.stall_s) for message in messages]
+        self._ahead += [(message, now + SLOT_WAIT_S + 3 * self.stall_s) for message in messages]
         if self._may_overtake():
             self._return_ahead()
             return
-        self._poison.update({receipt_in(one): now + POISON_HOLD_S for one in messages if one._is_poison})
+        self._poison.update({receipt_in(one): now + POISON_WAIT_S for one in messages if one._is_poison})
         self._fill_slots(now)
         if self._poison or self.is_stopped:
             self._return_ahead()

@@ -1,4 +1,4 @@
-"""The producer's send buffer: holds the messages of `submit` until each has its id or its error. No I/O, no locks.
+"""The producer's send buffer: keeps the messages of `submit` until each has its id or its error. No I/O, no locks.
 
 One batch is in progress at a time, so messages keep their order. What is submitted meanwhile leaves with the next
 batch. No failure is silent: it is in the future of its message, it is logged, and the next `flush` raises it.

@@ -1,6 +1,6 @@
 """Decides how long a consumer polls a shard of a queue before it goes on to the others.
 
-A shard whose leader is down must not hold up the rest. So one that does not reply in time is *silent*, and polls skip
+A shard whose leader is down must not delay the rest. So one that does not reply in time is *silent*, and polls skip
 it for a while. But it may only be slow, for example with large messages on a narrow link. Each poll that is given up
 then makes it grant and send messages in vain. So the timeouts of silent shards double when one of them delivers after
 all, and then follow the time that their replies take.

@@ -50,7 +50,7 @@ class Attempt:
         "started_at",
         "task",
         "thread",
-        "was_held_up",
+        "was_starved",
     )
 
     def __init__(self, message: Message, task: "asyncio.Task[None] | None") -> None:
@@ -61,7 +61,7 @@ class Attempt:
         self.started_at = time.monotonic()
         self.is_overdue = False
         self.is_tentative = False  # it sees writes that may never commit, so its time limit counts no failure
-        self.was_held_up = False
+        self.was_starved = False
         self.has_returned = False  # only set once it is overdue
 
     @property
@@ -69,7 +69,7 @@ class Attempt:
         """The coroutine in which the handler runs; None if it has a thread for itself."""
         return None if self.task is None or self.call is not None else self.task.get_coro()
 
-    def is_held_up(self) -> bool:
+    def is_starved(self) -> bool:
         """Return whether the event loop is running code other than the handler and the tasks that it has created.
 
         The context of the current callback tells. Python 3.11 shows it to another thread only on the stack.
@@ -113,7 +113,7 @@ class Watchdog:
         self._interrupt = interrupt
         self._lock = threading.Lock()  # an attempt either ends in time or is interrupted
         self._attempts: dict[Attempt, None] = {}  # oldest first
-        self._held_up: set[Attempt] = set()  # at their limit, and waiting for the event loop
+        self._starved: set[Attempt] = set()  # at their limit, and waiting for the event loop
         self._unreported: list[Callable[[], None]] = []  # calls of `_report` that still need a thread
         self._is_closed = threading.Event()
         reason = f"the handler exceeded its time limit of {self._limit_s:g} s"
@@ -171,13 +171,13 @@ class Watchdog:
                 del self._attempts[attempt]
                 if not self._has_limit:
                     self._warn(attempt, "has no time_limit, and is still running after")
-                elif attempt.task is not None and not attempt.was_held_up and attempt.is_held_up():
-                    attempt.was_held_up = True
-                    self._held_up.add(attempt)
+                elif attempt.task is not None and not attempt.was_starved and attempt.is_starved():
+                    attempt.was_starved = True
+                    self._starved.add(attempt)
                     self._restart(attempt)
                     with suppress(RuntimeError):  # the event loop is closed
                         attempt.task.get_loop().call_soon_threadsafe(self._resume, attempt, time.monotonic())
-                elif attempt in self._held_up and attempt.is_held_up():
+                elif attempt in self._starved and attempt.is_starved():
                     self._restart(attempt)
                 else:
                     self._fail(attempt)
@@ -187,17 +187,17 @@ class Watchdog:
         attempt.started_at = time.monotonic()
         self._attempts[attempt] = None
 
-    def _resume(self, attempt: Attempt, held_up_at: float) -> None:
+    def _resume(self, attempt: Attempt, starved_at: float) -> None:
         """Decide in the event loop whether it was blocked, or has only been busy at the limit of an attempt."""
         with self._lock:
-            self._held_up.discard(attempt)
+            self._starved.discard(attempt)
             if attempt not in self._attempts:  # it has ended or failed meanwhile
                 return
             del self._attempts[attempt]
-            if time.monotonic() - held_up_at < _BLOCKED_FROM_S:
+            if time.monotonic() - starved_at < _BLOCKED_FROM_S:
                 self._fail(attempt)
             else:
-                self._warn(attempt, "was held up by a blocked event loop, and gets another")
+                self._warn(attempt, "was delayed by a blocked event loop, and gets another")
                 self._restart(attempt)
 
     def _fail(self, attempt: Attempt) -> None:

@@ -26,7 +26,7 @@ class Collections(Keys):
     """The part of an `Client` with the calls on hashes, sets, sorted sets and lists.
 
     As in Redis, each collection is stored under one key. A missing key counts as an empty collection, and removing the
-    last member deletes the key. A call on a key that holds another kind of data raises `WrongType`.
+    last member deletes the key. A call on a key that contains another kind of data raises `WrongType`.
 
     Set members and hash fields are str or bytes, up to 8 MiB long. They are returned as str, or as bytes if they
     are not UTF-8. Hash values and list items can be anything that `set` accepts, and the calls that return them take a
@@ -69,7 +69,7 @@ class Collections(Keys):
         return None if found is None else (found[0], found[1][0])
 
     def type(self, key: Key, *, timeout: Duration | None = None) -> KeyType:
-        """Return what a key holds, with Redis's names: "hash", "set", "zset", "list", "string" or "none".
+        """Return what a key contains, with Redis's names: "hash", "set", "zset", "list", "string" or "none".
 
         Every plain value counts as a "string", even a number or a dict. The result is "unknown" for a kind of key that
         only a later release of gimmal has.
@@ -96,7 +96,7 @@ class Collections(Keys):
         15 MiB.
 
         Raises:
-            WrongType: the key holds something other than a hash.
+            WrongType: the key contains something other than a hash.
 
         Example:
             ```python
@@ -180,7 +180,7 @@ class Collections(Keys):
         A member is a str or bytes, up to 8 MiB long.
 
         Raises:
-            WrongType: the key holds something other than a set.
+            WrongType: the key contains something other than a set.
 
         Example:
             ```python
@@ -252,7 +252,7 @@ class Collections(Keys):
             timeout: seconds to wait for the reply.
 
         Raises:
-            WrongType: the key holds something other than a sorted set.
+            WrongType: the key contains something other than a sorted set.
 
         Example:
             ```python
@@ -372,7 +372,7 @@ class Collections(Keys):
         missing list is not created, and the result is 0. `ttl` works as in `hset`.
 
         Raises:
-            WrongType: the key holds something other than a list.
+            WrongType: the key contains something other than a list.
 
         Example:
             ```python

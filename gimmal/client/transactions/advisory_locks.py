@@ -30,9 +30,12 @@ T = TypeVar("T")
 
 _FIRST_HOLD_MS: Final = 1_000
 
-_SPARE_SHARE: Final = 0.2
-"""The part of its remaining time with which an operation leaves the line. Otherwise, under overload, each turn would go
-to the one that has waited longest, and has no time left to commit."""
+_RESERVED_TIMEOUT_FRACTION: Final = 0.2
+"""A transaction stops waiting for an advisory lock when only this fraction of its remaining time is left.
+
+Otherwise, under overload, the lock would always go to the transaction that has waited longest, and that transaction
+would have no time left to commit.
+"""
 
 _WAITS_MAX: Final = 4
 """How often it queues before it tries without a turn. A node without room for advisory locks would never give one."""
@@ -121,7 +124,7 @@ class AdvisoryLock:
                 return False
             self._releases[partition] = self._command(steps[:1], 0)
             call = Call([(partition, self._command(steps, hold_ms))], all)
-            call.reserved_timeout_fraction, call.max_timeout_s = _SPARE_SHARE, left_s
+            call.reserved_timeout_fraction, call.max_timeout_s = _RESERVED_TIMEOUT_FRACTION, left_s
             if self._clock is not None and self._first_wait is None:
                 self._first_wait = self._clock(), call
             if not (yield call):

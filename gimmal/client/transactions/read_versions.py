@@ -55,7 +55,7 @@ def versioned(read: Call[T]) -> Call[VersionedRead[T]]:
 
 
 def validation(checks: Iterable[PlacedCommand]) -> Call[bool]:
-    """Return the call for whether `VersionedRead.checks` still hold. It locks nothing, and takes no entry of a log.
+    """Return the call for whether `VersionedRead.checks` still pass. It locks nothing, and takes no entry of a log.
 
     If they do, each key was unchanged from its read until this call. So all reads were right when the call began.
     """
@@ -66,7 +66,7 @@ def validation(checks: Iterable[PlacedCommand]) -> Call[bool]:
 
 
 def validate(checks: Sequence[PlacedCommand], read_versions: Mapping[tuple[bytes, int], PlacedCommand]) -> Flow[None]:
-    """Raise Conflict unless all checks hold at one moment.
+    """Raise Conflict unless all checks pass at one moment.
 
     `read_versions` has the exact checks of reads, by key and version.
     Usually all read versions are still valid. But a CHECK asks only for a version, so it can outlast the read version

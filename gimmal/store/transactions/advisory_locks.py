@@ -31,7 +31,10 @@ the wait for it.
 """
 
 RESERVE_STEPS: Final = commands.PART.on_leader(199, "reserve steps", _TOKEN, _HOLD_MS, STEPS, permission=ANY_WRITE)
-"""As RESERVE, for the locks that steps need. Those of messages are no keys. The steps are not executed."""
+"""Like RESERVE, but takes the steps of a transaction, and reserves the locks that they need without executing them.
+
+A list of keys cannot name all locks. For example, a step that produces a message locks the message's group key.
+"""
 
 
 RESERVING: Final = RESERVE, RESERVE_STEPS

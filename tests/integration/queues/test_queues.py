@@ -195,7 +195,7 @@ def test_a_cancelled_task_gives_back_what_it_was_given(gimmal_cluster: LocalClus
             stats = await queue.stats()
             exchange = db._network_client
             assert exchange is not None
-            held = len(exchange.deliveries._held)
+            held = len(exchange.deliveries._unsettled)
             assert len(ids) + held == 20, "a message is either consumed, or this client knows that it holds it"
             assert (stats["pending"], stats["in_progress"]) == (0, held)
 

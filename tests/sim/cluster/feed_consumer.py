@@ -7,7 +7,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final, Protocol
 
 from gimmal.client.deliveries import Message, Receipt
-from gimmal.client.queues.feed import ACK, HOLD_S, Feed, Wanted
+from gimmal.client.queues.feed import ACK, SLOT_WAIT_S, Feed, Wanted
 from gimmal.client.queues.settle import Settlement, Settlements
 from gimmal.store.queues import commands as queue_commands
 from tests.sim.violation import Violation
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster.world import World
 
 _NACK: Final[Settlement] = (queue_commands.NACK, (True, None), b"test error")
-_HANDLER_S: Final = (0.0005, 0.0005, 0.0005, 0.0005, 0.005, 4 * HOLD_S)
+_HANDLER_S: Final = (0.0005, 0.0005, 0.0005, 0.0005, 0.005, 4 * SLOT_WAIT_S)
 _RETRY_AFTER_S: Final = 0.3
 _NACK_RATE: Final = 0.1
 

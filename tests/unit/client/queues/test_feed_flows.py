@@ -6,7 +6,7 @@ import pytest
 
 from gimmal.client.deliveries import Message
 from gimmal.client.queues.consumer_core import ConsumerCore, ConsumerOptions
-from gimmal.client.queues.feed import ACK, HOLD_S, receipt_in
+from gimmal.client.queues.feed import ACK, SLOT_WAIT_S, receipt_in
 from gimmal.client.queues.settle import Settlement, nack_settlement, settle_one
 from gimmal.errors import OperationTimeout
 from gimmal.store.queues import commands as queue_commands
@@ -83,7 +83,7 @@ def test_one_worker_keeps_the_order_when_it_returns_messages() -> None:
 
     def handle(message: Message) -> Settlement:
         if message.payload % 20 == 19:
-            queue.client.world.run(2 * HOLD_S)
+            queue.client.world.run(2 * SLOT_WAIT_S)
         return ACK
 
     driver.handler = handle

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from gimmal.client.deliveries import Message, Receipt
-from gimmal.client.queues.feed import ACK, HOLD_S, POISON_HOLD_S, PREFETCH, RELEASE, UNSTARTED, Feed, Wanted
+from gimmal.client.queues.feed import ACK, POISON_WAIT_S, PREFETCH, RELEASE, SLOT_WAIT_S, UNSTARTED, Feed, Wanted
 from gimmal.client.queues.settle import Settlement
 
 
@@ -92,8 +92,8 @@ def test_messages_behind_a_long_handler_are_returned_and_the_credit_starts_again
     stage.warm_up()
     stage.request("mmm")
     long = stage.take()
-    assert (stage.feed.next_deadline(), stage.settle()) == (stage.now + HOLD_S, {})
-    stage.now += HOLD_S
+    assert (stage.feed.next_deadline(), stage.settle()) == (stage.now + SLOT_WAIT_S, {})
+    stage.now += SLOT_WAIT_S
     assert (stage.settle(), stage.feed.wanted()) == ({UNSTARTED: 2}, None)
     stage.feed.end(long, ACK, stage.now + 10.0)
     assert stage.feed.wanted() == Wanted(1, 0)
@@ -108,7 +108,7 @@ def test_only_a_feed_with_an_order_waits_until_returned_messages_are_back(
     feed.has_one_shard = has_one_shard
     stage.warm_up()
     stage.request("mmmm")
-    stage.handle(2 * HOLD_S)
+    stage.handle(2 * SLOT_WAIT_S)
     assert (feed.start_request() is None) is waits
     batch = feed.start_settling(stage.now)
     assert feed.wanted() is None
@@ -125,7 +125,7 @@ def test_an_open_request_does_not_overtake_returned_messages() -> None:
     stage.request()
     stage.handle(1e-5, 200)
     assert feed.start_request() is not None
-    stage.handle(2 * HOLD_S)
+    stage.handle(2 * SLOT_WAIT_S)
     assert UNSTARTED in stage.settle()
     feed.end_request(stage.messages("mm"), stage.now)
     assert (feed.take(stage.now), stage.settle()) == (None, {UNSTARTED: 2})
@@ -215,7 +215,7 @@ def test_a_poison_message_that_has_waited_too_long_for_a_settlement_is_returned(
     stage = Stage()
     stage.warm_up()
     stage.request("smm")
-    stage.now += POISON_HOLD_S
+    stage.now += POISON_WAIT_S
     stage.feed.start_settling(stage.now)
     stage.feed.end_settling({}, 0.0, stage.now)
     assert stage.feed.take(stage.now) is None
@@ -276,9 +276,9 @@ def test_each_message_is_settled_once_and_few_are_held(slots: int, prefetch: int
                 held.remove(receipt.message_id)
             feed.end_settling({}, 0.0, stage.now)
         elif step == "fail" and feed.sending:
-            feed.end_settling(feed.sending, stage.now + HOLD_S, stage.now)
+            feed.end_settling(feed.sending, stage.now + SLOT_WAIT_S, stage.now)
         elif step == "wait":
-            stage.now += HOLD_S
+            stage.now += SLOT_WAIT_S
         elif step == "stop":
             feed.stop()
         assert len(running) <= slots

@@ -231,13 +231,13 @@ def test_an_id_is_valid_while_this_client_has_the_message(world: QueueWorld, cli
     queue, other = client.queue("q"), world.client().queue("q")
     message_id = queue.now(queue.produce("a"))
     for held in (queue, other):
-        with pytest.raises(InvalidArgument, match="holds no message"):
+        with pytest.raises(InvalidArgument, match="has no unsettled message"):
             held.now(held.ack(message_id))
     queue.now(queue.consume())
-    with pytest.raises(InvalidArgument, match="holds no message"):
+    with pytest.raises(InvalidArgument, match="has no unsettled message"):
         other.now(other.ack(message_id))
     queue.now(queue.nack(message_id))
-    with pytest.raises(InvalidArgument, match="holds no message"):
+    with pytest.raises(InvalidArgument, match="has no unsettled message"):
         queue.now(queue.nack(message_id))
     no_message: Any = 7
     with pytest.raises(TypeError, match="int"):
