@@ -271,7 +271,8 @@ class AddressBook:
             address = choose_address(name, advertised, [seed, *self._seeds_to_check], name_by_address)
             if address != advertised:
                 forwarded[name] = address
-        if forwarded and not self.forwarded:  # the addresses of the other nodes may lead to another cluster too
+        # With the first forwarded node, check all advertised addresses, because they may lead to another cluster.
+        if forwarded and not self.forwarded:
             asked = {*self._node_name_by_address, *self._request_time_by_address}
             self._addresses_to_ask.update(set(self._advertised_address_by_name.values()) - asked)
         if forwarded != self.forwarded:

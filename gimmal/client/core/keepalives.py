@@ -70,7 +70,7 @@ class Keepalives:
         elif isinstance(message, TableRows) and message.table is not None:
             try:
                 self.table, self._needs_whole_table = table.updated(message.table), False
-            except RemoteProtocolError:  # changes may not fit after the meta group has lost decisions
+            except RemoteProtocolError:  # the changes may not apply if the meta group has lost decisions
                 self._needs_whole_table = True
             self._is_table_new = self._is_table_new or self.table is not table
         else:
@@ -130,7 +130,7 @@ class Keepalives:
     def _update_keepalive_receivers(self, core: ClientCore, table: Table, partitions: Collection[int]) -> None:
         """Update which nodes get keepalives: add the replicas of `partitions`, and drop nodes that left the cluster."""
         book = core.address_book
-        rows = sorted(table.nodes, key=lambda row: row.incarnation)  # the latest node at an address counts
+        rows = sorted(table.nodes, key=lambda row: row.incarnation)  # so that the newest incarnation at an address wins
         known = dict.fromkeys((*book.seeds, *book.probed_addresses), 0)
         known.update({book.address_of(row): row.incarnation for row in rows})
         addresses = [address for address in self._incarnation_by_address if address in known]

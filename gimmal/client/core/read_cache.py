@@ -56,7 +56,7 @@ class ReadCache:
         self._write_sessions = write_sessions
         self._young_generation: dict[bytes, CacheEntry] = {}
         self._old_generation: dict[bytes, CacheEntry] = {}
-        self._young_generation_bytes = 0  # removals do not reduce it
+        self._young_generation_bytes = 0  # not reduced when entries are removed
 
     def find(self, key: bytes, since: float) -> CacheEntry | None:
         """Return the cache entry of a key if its value was requested after the time `since`; otherwise None."""

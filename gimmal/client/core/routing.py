@@ -63,10 +63,10 @@ class Routes:
         self._address_book = address_book
         self._leaderless_link = Link(NOWHERE, now)
         self.links: dict[str, Link] = {address: Link(address, now) for address in address_book.seeds}
-        self.by_partition: list[tuple[Link, int]] = []  # the link to its leader, and its epoch
+        self.by_partition: list[tuple[Link, int]] = []  # (link to the leader, epoch) for each partition
         self._node_name_by_address: dict[str, str] = {}
         self._table: Table | None = None
-        self._link_by_name: dict[str, Link] = {}  # of alive nodes
+        self._link_by_name: dict[str, Link] = {}  # only live nodes
         self._replica_links_by_partition: dict[int, tuple[Link, ...]] = {}  # filled on demand
 
     def add_seed(self, address: str, now: float) -> None:

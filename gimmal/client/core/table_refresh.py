@@ -210,7 +210,7 @@ class TableRefresh:
     def on_invalid_table(self, address: str, now: float) -> None:
         """Handle a reply whose table could not be applied: schedule another request, with backoff if this repeats."""
         if self._request_time_by_address.pop(address, None) is None:
-            return  # it was not asked
+            return  # the client has not asked this node
         self._update_penalty(address, now)
         if address == self._awaited_address:
             self._awaited_address = _NO_ADDRESS

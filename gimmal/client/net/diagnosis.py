@@ -258,7 +258,7 @@ def _speaks_tls(endpoint: Endpoint) -> bool:
         return False
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE  # nothing is sent
+    context.verify_mode = ssl.CERT_NONE  # safe, because no data is sent over this connection
     try:
         with socket.socket(endpoint.family) as one:
             one.settimeout(_PROBE_TIMEOUT_S)
@@ -266,7 +266,7 @@ def _speaks_tls(endpoint: Endpoint) -> bool:
             with context.wrap_socket(one):
                 return True
     except ssl.SSLError as error:
-        return "ALERT" in (error.reason or "")  # it refuses this client
+        return "ALERT" in (error.reason or "")  # a TLS server that refuses this client
     except OSError:
         return False
 

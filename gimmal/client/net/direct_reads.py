@@ -75,7 +75,7 @@ class Port:
         self.misses = 0
         self.asks_at = -math.inf  # the earliest time to fetch a ticket
         self.awaits_ticket = False
-        self.replies = 0  # since the last pause began
+        self.replies = 0  # the number of replies since the last pause began
         self._next_pause_s = SLOW_RETRY_S  # the length of the next pause
         self._paused_until = -math.inf
 
@@ -274,7 +274,7 @@ class DirectReads:
         if ticket.problem:
             port.fail(f"the node says that {ticket.problem}")
             return
-        port.asks_at = time.monotonic() + _RETRY_PAUSE_MAX_S  # until the thread sets it
+        port.asks_at = time.monotonic() + _RETRY_PAUSE_MAX_S  # `Port.connect` sets the real time
         if not start_without_waiting(partial(port.connect, endpoint, ticket, has_keys=self._has_keys)):
             port.fail("the client cannot start a thread to connect")
 

@@ -154,7 +154,8 @@ def _run_keepalive_thread(
                 break
             connections.receive()
             client, is_stopped = deliveries.client, stopped.is_set()
-            now = math.inf if is_stopped else time.monotonic()  # a last round adds the nodes of the latest deliveries
+            # When stopping, force a last round, so that the nodes of the latest deliveries get a `Disconnect` too.
+            now = math.inf if is_stopped else time.monotonic()
             outbox = keepalives.tick(core, client, deliveries.partitions, now)
             del deliveries, core
             connections.update_sockets()
@@ -163,7 +164,7 @@ def _run_keepalive_thread(
             connections.send(outbox)
             has_begun.set()
             connections.repair(now)
-            # Not on the sockets: under gevent, ZeroMQ would block all greenlets.
+            # Wait on the event rather than on the sockets, because under gevent ZeroMQ would block all greenlets.
             stopped.wait(keepalives.due_at - time.monotonic())
         connections.send(keepalives.disconnects(client))
         connections.sockets.flush_on_close(CLOSE_FLUSH_S)
@@ -219,7 +220,7 @@ class _KeepaliveConnections:
             if (socket := self.sockets.by_address.get(address)) is None:
                 continue
             if isinstance(message, KeepAlive) and message.destination == SHARED_INCARNATION:
-                # A wrong node would not reply, because it has the same incarnation.
+                # Check the name regularly: a wrong node would not reply, because it has the same incarnation.
                 self.sockets.check_name(address, message.cluster, message.destination, time.monotonic())
             try:
                 socket.send(encode(message), zmq.NOBLOCK)

@@ -58,9 +58,8 @@ class LinkWatch:
                 sockets.search(address)
         if core.table is not None:
             sockets.watch(self._events_after_first_table)
-        # A client that was idle has not read its sockets yet, so a link may have connected long ago. Skip this check,
-        # but.
-        # not the next check, however late it comes: a client with rare and short calls needs new sockets too.
+        # A client that was idle has not read its sockets yet, so a link may have connected long ago. Skip this check.
+        # Never skip two checks in a row, because a client that makes rare and short calls needs new sockets too.
         was_idle = now > self._counts_as_idle_at
         self._counts_as_idle_at = math.inf if was_idle else now + HANDSHAKE_RETRY_S
         if was_idle or sockets.watched_events == NOTHING:

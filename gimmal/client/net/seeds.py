@@ -75,7 +75,7 @@ class SeedSearch:
         self._is_stopped = True
 
     def _run_attempt(self, seed: str, timeout: float) -> None:
-        # The client's own socket meets the same problems, and reports them.
+        # Errors are ignored, because the client's regular socket has the same problems, and reports them.
         with suppress(*NO_ADDRESS, NoRoute, zmq.ZMQError, RemoteProtocolError):
             frame = self._fetch_table(seed, timeout)
             if frame and isinstance(decode(frame, TO_CLIENTS), TableRows):
