@@ -148,8 +148,11 @@ class Scene:
     def wait(self, is_over: Callable[[], object]) -> None:
         wait_until(is_over, "the event is over", TIMEOUT_S, _POLL_S)
 
+    def is_empty(self) -> bool:
+        return bool(max(self.status("memory_bytes")) < _EMPTY_BYTES)
+
     def wait_until_empty(self) -> None:
-        self.wait(lambda: max(self.status("memory_bytes")) < _EMPTY_BYTES)
+        self.wait(self.is_empty)
 
     @contextmanager
     def measuring(self, title: str, at_s: float = 0.0) -> Iterator[None]:
@@ -180,9 +183,9 @@ class Scene:
             keys = {f"item:{number:011}": _VALUE for number in range(first, min(self.count, first + 5 * _BATCH))}
             self.db.set_many(keys, ttl=expire_at_s - time.time() if expire_at_s else None)
 
-    def produce(self, option: str = "", at_s: float = 0.0) -> gimmal.Queue[Any]:
+    def produce(self, option: str = "", at_s: float = 0.0, **settings: Any) -> gimmal.Queue[Any]:
         """Fill a queue. An `option` such as `delay` is set so that it ends at one Unix time for all messages."""
-        queue = self.db.queue("jobs")
+        queue = self.db.queue("jobs", **settings)
         for _ in range(self.count // _BATCH):
             options: dict[str, Any] = {option: at_s - time.time()} if option else {}
             queue.produce_many([_VALUE] * _BATCH, **options)
@@ -250,12 +253,12 @@ def leases(scene: Scene) -> None:
 
 def retention(scene: Scene) -> None:
     scene.start()
-    queue = scene.db.queue("jobs", retention=TIMEOUT_S)
     began_s = time.time()
-    scene.produce()
+    queue = scene.produce(retention=TIMEOUT_S)
     queue.purge()
     at_s = time.time() + 3 + scene.count / 100_000
     queue.update(retention=at_s - began_s)
+    assert scene.count * len(_VALUE) < _EMPTY_BYTES or not scene.is_empty(), "the queue retains the purged messages"
     with scene.measuring("the retention of messages ends, as fast as they were produced", at_s):
         scene.wait_until_empty()
 
@@ -332,6 +335,7 @@ def repair(scene: Scene) -> None:
     scene.cluster.start("n3")
     with scene.measuring("a node without a disk returns empty (a repair, which does not rest)"):
         scene.cluster.wait_healthy(TIMEOUT_S)
+    assert min(scene.status("memory_bytes")) > scene.count * len(_VALUE), "the node has all keys again"
 
 
 class _EndOfPause(Progress):
