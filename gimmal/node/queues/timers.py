@@ -26,6 +26,9 @@ from gimmal.timing.backoff import SLOW_RETRY_S
 from gimmal.types import Command, Instant, PlacedCommand
 from gimmal.wire import limits
 
+_ENDED_AT_ONCE: Final = 64
+"""The leases that one turn ends. Each replica needs about a millisecond for so many, as for a step of the pace."""
+
 
 def find_group(led: Mapping[int, Queues], group_ref: GroupRef) -> Group | None:
     """Return a consumer group, or None if it was deleted or this node no longer leads its partition."""
@@ -106,20 +109,20 @@ class MessageLeases:
         return min(self._ends.next_at, self._work.next_deadline())
 
     def due(self, now_s: float) -> Iterator[PlacedCommand]:
-        """Yield (partition, LEASE_EXPIRED command) for expired leases, about 1,000 messages per call."""
+        """Yield (partition, LEASE_EXPIRED command) for expired leases, at most `_ENDED_AT_ONCE` messages per call."""
         self._work.run_turn()
         ended: dict[GroupRef, list[tuple[int, int]]] = {}
-        taken = 0
-        for leases, _ in self._ends.take_due(now_s):
-            if running := self._running(leases):
+        left = min(_ENDED_AT_ONCE, limits.DELIVERIES_MAX)
+        for leases, at_s in self._ends.take_due(now_s):
+            if later := leases.numbers[left:]:
+                self._push(at_s, leases.group_ref, leases.lease, later)
+            if running := self._running(leases._replace(numbers=leases.numbers[:left])):
                 ended.setdefault(leases.group_ref, []).extend([(number, leases.lease) for number in running])
-            taken += len(leases.numbers)
-            if taken >= limits.DELIVERIES_MAX:
+            left -= len(leases.numbers)
+            if left <= 0:
                 break
-        for group_ref, deliveries in ended.items():
-            for first in range(0, len(deliveries), limits.DELIVERIES_MAX):
-                batch = tuple(deliveries[first : first + limits.DELIVERIES_MAX])
-                yield group_ref.partition, (queue_commands.LEASE_EXPIRED, group_ref.shard, group_ref.group, batch)
+        for (partition, shard, group), deliveries in ended.items():
+            yield partition, (queue_commands.LEASE_EXPIRED, shard, group, tuple(deliveries))
 
     def postpone(self, command: Command, partition: int, until_s: float) -> None:
         """Propose LEASE_EXPIRED again at `until_s`: the partition takes no writes now."""

@@ -125,6 +125,16 @@ def test_many_leases_expire_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     assert queue.stats()["pending"] == 7
 
 
+def test_the_leases_of_one_large_batch_expire_in_several_steps() -> None:
+    queue = ReplicatedQueue(backoff_ms=0, lease_ms=1_000)
+    queue.produce(*[b"x"] * 200)
+    queue.consume(most=200)
+    counters = queue.planes[queue.leader].counters
+    queue.wait(2.0, ANNA)
+    assert queue.stats()["pending"] == 200
+    assert counters[COMMANDS[queue_commands.LEASE_EXPIRED].name] > 1
+
+
 def test_settled_and_delivered_messages_leave_the_timers_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timers, "SWEEP_FROM", 8)
     queue = ReplicatedQueue(lease_ms=limits.LEASE_MS_MAX)
