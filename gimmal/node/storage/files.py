@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import ClassVar, Final, TypeVar
 
 from gimmal.errors import GimmalError, with_advice
+from gimmal.node.storage import trash
 from gimmal.system import posix
 from gimmal.system.calls import allocate, sync_data, sync_file, sync_path
 from gimmal.wire.segments import Content, Tail
@@ -220,8 +221,9 @@ class LogFiles(DurableFiles):
         return sorted(int(name) for name in names if _NAME.fullmatch(name))
 
     def expect_segments(self) -> None:
-        """Note the present segments for `missing`. Raises LogError if they cannot be read."""
+        """Note the present segments for `missing`, and empty the trash. Raises LogError if that fails."""
         with self._fatal("read"):
+            trash.empty_trash(self.directory)
             self._expected = {first: path.stat() for first, path in self.paths().items()}
 
     def missing(self) -> set[int]:
@@ -353,6 +355,17 @@ class LogFiles(DurableFiles):
             for first in segments:
                 self._expected.pop(first, None)
                 self._path(first).unlink(missing_ok=True)
+
+    def delete_gradually(self, segments: list[int]) -> None:
+        """Remove segments from the log, and free their space in the background (`gimmal.node.storage.trash`).
+
+        Raises:
+            LogError: a file cannot be deleted.
+        """
+        with self._fatal("delete"):
+            for first in segments:
+                self._expected.pop(first, None)
+            trash.throw_away([self._path(first) for first in segments])
 
     def set_aside(self, segments: Iterable[int], reason: str = UNREADABLE) -> Path:
         """Give segments a second name in a new folder of the data directory, and return it. `delete` leaves those.

@@ -67,6 +67,9 @@ class SegmentStorage(Protocol):
     def delete(self, segments: Iterable[int]) -> None:
         """Delete segments."""
 
+    def delete_gradually(self, segments: list[int]) -> None:
+        """Delete segments. Their space may become free only later."""
+
     def set_aside(self, segments: Iterable[int], reason: str = UNREADABLE) -> Path:
         """Keep segments in a new folder, also after `delete`, and return the folder."""
 
@@ -239,7 +242,7 @@ class WriteAheadLog:
         self._write(cluster, self._first_frames + write.frames)
         self._appended, self._first_frames = write.number, []
         if write.ends_rewrite:
-            self._drop_earlier(cluster)
+            self._drop_earlier(cluster, gradually=True)  # the writes of clients wait for this call
 
     def sync(self) -> None:
         """Return when all messages are on the disk.
@@ -301,7 +304,7 @@ class WriteAheadLog:
         self._writer.continue_segment(tail)
         self._first_frames = [append_frame([], NEXT_PROCESS)]
 
-    def _drop_earlier(self, cluster: bytes) -> None:
+    def _drop_earlier(self, cluster: bytes, *, gradually: bool = False) -> None:
         """Write a header which says that the segments before `_rewritten_from` are not needed, and delete them."""
         self._must_drop = True
         writer = self._writer.copy()
@@ -309,7 +312,8 @@ class WriteAheadLog:
         writer.on_synced()  # `create` syncs the last segment first
         self._files.create(writer.next, writer.start_segment(cluster, secrets.token_bytes(MARK_BYTES)))
         self._writer, self._must_drop = writer, False
-        self._files.delete([first for first in self._files.segments() if first < writer.oldest])
+        delete = self._files.delete_gradually if gradually else self._files.delete
+        delete([first for first in self._files.segments() if first < writer.oldest])
         self._files.clear_failure()
 
     def _set_aside_unreadable(self) -> None:

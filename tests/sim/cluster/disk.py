@@ -199,6 +199,9 @@ class SegmentDisk:
                 raise Killed
             self._deleted[first] = self._files.pop(first)
 
+    def delete_gradually(self, segments: list[int]) -> None:
+        self.delete(segments)
+
     def set_aside(self, segments: Iterable[int], reason: str = UNREADABLE) -> Path:
         if reason == VOID:
             self.void.append(self.copy())
