@@ -48,6 +48,8 @@ Opening a connection costs about as much time as this many direct reads save.
 
 
 _RETRY_PAUSE_MAX_S: Final = 60.0
+"""Longer than the usual pauses, because reads work without the read port, and a firewall may block it for good."""
+
 _READS_TO_RESET_BACKOFF: Final = 1_000
 """After this many direct reads, the next failure gets the shortest pause again.
 

@@ -31,6 +31,8 @@ from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import TO_CLIENTS, FetchTable, TableRows
 
 _RETRY_PAUSE_MAX_S: Final = 5.0
+"""Longer than the usual pauses, because each attempt costs a node a handshake, and the regular socket also retries."""
+
 _PAUSE_GROWTH_RATE: Final = 0.15
 """The pause between attempts grows by this fraction of the search's duration, to spare nodes that are starting."""
 
