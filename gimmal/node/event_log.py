@@ -45,14 +45,14 @@ class EventLog:
 
     def __init__(self) -> None:
         self.counters: Counter[str] = Counter()
-        self._lines: list[LogLine] = []
+        self.lines: list[LogLine] = []  # since the last `drain`
         self._left_out = 0
         self._rate_limit = RateLimit()
 
     def log(self, level: Level, text: str) -> None:
         """Log a line, for events that are rare by nature."""
-        if len(self._lines) < _LINES_MAX:
-            self._lines.append((level, text))
+        if len(self.lines) < _LINES_MAX:
+            self.lines.append((level, text))
         else:
             self._left_out += 1
 
@@ -67,7 +67,7 @@ class EventLog:
 
     def drain(self) -> list[LogLine]:
         """Return and clear the lines."""
-        lines, self._lines = self._lines, []
+        lines, self.lines = self.lines, []
         if self._left_out:
             lines.append(("warning", f"{self._left_out} more lines of this turn were not logged"))
             self._left_out = 0

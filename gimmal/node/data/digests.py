@@ -17,6 +17,7 @@ A replica that is not assigned to the node any more has no digest, because it ge
 import math
 from typing import Final, NamedTuple, TypeAlias
 
+from gimmal.node.leader.background import TurnBudget
 from gimmal.node.leader.component import Component
 from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
@@ -141,6 +142,10 @@ class MarkedDigests(Component):
             return -math.inf
         return math.inf if self._next_frozen() is None else self._pace.ready_at_s()
 
+    def is_polling(self) -> bool:
+        """A replica freezes its state when it applies the mark, also as a follower."""
+        return bool(self._comparisons)
+
     def _next_frozen(self) -> tuple[_Comparison, int] | None:
         """Return the oldest comparison that has a frozen state to digest, and the partition of that state."""
         for comparison in self._comparisons.values():
@@ -196,11 +201,8 @@ class DigestResponder(Component):
     def __init__(self, leadership: Leadership) -> None:
         super().__init__(leadership)
         self._replica_manager = leadership.replica_manager
-        self._budget = limits.DIGEST_TURN_MAX
+        self._steps = TurnBudget(leadership, limits.DIGEST_TURN_MAX)
         self._unfinished: dict[int, _UnfinishedDigest] = {}  # by partition
-
-    def end_turn(self) -> None:
-        self._budget = limits.DIGEST_TURN_MAX
 
     def tick(self) -> None:
         """Drop the unfinished digests that no client has requested for `DIGEST_KEPT_S`."""
@@ -215,13 +217,13 @@ class DigestResponder(Component):
         found: list[_Row] = []
         replicas, unassigned = self._replica_manager.replicas, self._replica_manager.unassigned
         for partition in sorted(number for number in replicas if number >= first and number not in unassigned):
-            if self._budget <= 0 or (partition not in self._unfinished and len(self._unfinished) >= DIGESTS_MAX):
+            if self._steps.left <= 0 or (partition not in self._unfinished and len(self._unfinished) >= DIGESTS_MAX):
                 return partition if found else first, tuple(found), False
             if partition not in self._unfinished:
                 self._unfinished[partition] = self._begin(replicas[partition], now_s)
             epoch, commit, digest, _ = self._unfinished.pop(partition)
-            while self._budget > 0 and not digest.result:
-                self._budget -= digest.advance()
+            while self._steps.left > 0 and not digest.result:
+                self._steps.spend(digest.advance())
             if not digest.result:
                 self._unfinished[partition] = _UnfinishedDigest(epoch, commit, digest, now_s)
                 return partition, tuple(found), True
@@ -229,5 +231,5 @@ class DigestResponder(Component):
         return -1, tuple(found), False
 
     def _begin(self, replica: Replica, now_s: float) -> _UnfinishedDigest:
-        self._budget -= 1 + replica.engine.item_count // _FROZEN_PER_STEP
+        self._steps.spend(1 + replica.engine.item_count // _FROZEN_PER_STEP)
         return _UnfinishedDigest(replica.epoch, replica.commit, Digest(replica.engine), now_s)

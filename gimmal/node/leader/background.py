@@ -5,8 +5,31 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import islice
 
+from gimmal.node.leader.leadership import Leadership
+
 STEPS_PER_TURN = 4_096
 """A step handles one key or message, in a microsecond or a few."""
+
+
+class TurnBudget:
+    """A limit on the steps of one turn. It renews itself, so it also works for a component that sleeps."""
+
+    def __init__(self, leadership: Leadership, steps_max: int) -> None:
+        self._leadership = leadership
+        self._steps_max = steps_max
+        self._turn = 0  # in which `_left` was changed last
+        self._left = steps_max
+
+    @property
+    def left(self) -> int:
+        """How many more steps this turn may take; negative if the last piece of work has exceeded the limit."""
+        return self._left if self._turn == self._leadership.turn else self._steps_max
+
+    def spend(self, steps: int) -> None:
+        """Count steps of this turn."""
+        if self._turn != self._leadership.turn:
+            self._turn, self._left = self._leadership.turn, self._steps_max
+        self._left -= steps
 
 
 class BackgroundWork:

@@ -30,7 +30,7 @@ _TOO_MANY: Final = "too many writes wait for a replica that is catching up; retr
 
 
 class Throttle(Component):
-    """Delays writes for followers that catch up, and logs what holds these followers back."""
+    """Delays writes for followers that catch up."""
 
     def __init__(self, leadership: Leadership) -> None:
         super().__init__(leadership)
@@ -91,10 +91,6 @@ class Throttle(Component):
         if self._due_at_s and self._check_at_s <= now_s:
             self._check_at_s = now_s + _CHECK_EVERY_S
             leadership.resume(self._ready())
-        lines = leadership.replica_manager.setbacks.lines
-        while lines:
-            subject, text = lines.popitem()
-            leadership.event_log.log_limited("warning", subject, text, now_s)
 
     def status(self) -> dict[str, int]:
         return {"writes_slowed": self._slowed_count}

@@ -500,7 +500,8 @@ class Broadcaster:
 
     def drain(self, header: Callable[[], tuple[bytes, int, int, int]]) -> list[ToClient]:
         """Remove and return the (topic, message) pairs to send."""
-        self._send_busy()
+        if self._busy:
+            self._send_busy()
         if not self._outbox and not self._refused:
             return []
         cluster, source, destination, version = header()

@@ -11,7 +11,7 @@ from typing import Any
 from gimmal.node.clients import Caller
 from gimmal.node.leader.component import Component, Runs
 from gimmal.node.leader.leadership import Leadership
-from gimmal.node.queues.liveness import ConsumerLiveness
+from gimmal.node.queues.dispatcher import QueueDispatcher
 from gimmal.replication.replica import Replica
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import QUEUE_STATS, list_shards, queue_of
@@ -22,10 +22,10 @@ from gimmal.types import Operation
 class QueueHealth(Component):
     """Answers QUEUE_HEALTH and LIST_HEALTH."""
 
-    def __init__(self, leadership: Leadership, liveness: ConsumerLiveness) -> None:
+    def __init__(self, leadership: Leadership, dispatcher: QueueDispatcher) -> None:
         super().__init__(leadership)
         self.executes = {QUEUE_HEALTH: Runs.AS_READ, LIST_HEALTH: Runs.AS_READ}
-        self._liveness = liveness
+        self._liveness = dispatcher.liveness
         self._listings = 0
 
     def status(self) -> dict[str, int]:

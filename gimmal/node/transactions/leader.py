@@ -118,6 +118,10 @@ class TransactionLeader(Component):
         locks_at_s = min(self.lock_waits.check_at_s, self.lock_waits.advisory_locks.check_at_s)
         return min(self.coordinator.check_at_s, locks_at_s)
 
+    def is_polling(self) -> bool:
+        """The reply to a RESERVE waits for the commit of all earlier writes."""
+        return bool(self.lock_waits.advisory_locks.tokens)
+
     def tick(self) -> None:
         if self.coordinator.check_at_s <= self.leadership.now.seconds:
             self.coordinator.tick(self.leadership.now)

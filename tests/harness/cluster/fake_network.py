@@ -262,7 +262,7 @@ class World:
     def settle(self, address: str, core: DataPlane) -> None:
         """End the turn of a node, and send its messages."""
         outgoing = end_turn(core, self.instant())
-        core.take_request()  # there is no meta group
+        core.take_requests()  # there is no meta group
         for identity, reply in outgoing.for_clients:
             if identity == UNANSWERED_PEER:
                 continue

@@ -16,6 +16,7 @@ from gimmal.types import Incarnation, Instant
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Message
 from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
+from tests.harness.cluster.sleepers import overslept
 
 
 class Outgoing(NamedTuple):
@@ -35,13 +36,15 @@ def new_plane(
 
 
 def end_turn(plane: DataPlane, now: Instant) -> Outgoing:
-    """Run what is due, and return what the node sends."""
+    """Run what is due, and return what the node sends. Fail if a component sleeps although it has work."""
     plane.tick(now)
     outgoing = Outgoing(plane.drain(), [])
     for member, message in plane.drain_for_nodes(now):
         assert plane.table is not None
         message.cluster, message.source, message.sender = plane.table.cluster, plane.incarnation, plane.name
         outgoing.for_nodes.append((member, encode(message)))
+    sleepers = overslept(plane)
+    assert not sleepers, sleepers
     return outgoing
 
 

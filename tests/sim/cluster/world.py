@@ -30,6 +30,7 @@ from gimmal.replication.disk_stream import DiskWrite
 from gimmal.types import Instant
 from gimmal.wire.messages import Message
 from gimmal.wire.peer_messages import PeerMessage
+from tests.harness.cluster.sleepers import overslept
 from tests.sim.cluster.checks.safety import Checks
 from tests.sim.cluster.client import FromClient
 from tests.sim.cluster.disk import Disk
@@ -44,6 +45,7 @@ Event = tuple[float, int, "Host | None", Any, "Machine | None"]
 
 TIMER_GRAIN_S: Final = 0.001
 BATCH_S: Final = 0.0005
+NO_WORK_WHILE_ASLEEP: Final = "no component sleeps with work"
 TURNS_MAX: Final = 2_000_000
 
 BEFORE_WRITE: Final = "before the write"
@@ -342,6 +344,8 @@ class World:
         except _Crashed:
             return
         self._set_deadline(host, core.next_deadline(), io.time)
+        if sleepers := overslept(core.data):
+            raise Violation(NO_WORK_WHILE_ASLEEP, f"{host.name} at {time:.4f}: {'; '.join(sleepers)}")
 
     def _send(self, host: Host, outgoing: list[tuple[str, Any]], time: float) -> None:
         checks, send = self.checks, self.network.send

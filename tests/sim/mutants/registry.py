@@ -28,6 +28,7 @@ from tests.sim.mutants.sessions import SESSIONS
 from tests.sim.mutants.storage import STORAGE
 from tests.sim.mutants.times import TIMES
 from tests.sim.mutants.transactions import TRANSACTIONS
+from tests.sim.mutants.turns import TURNS
 from tests.sim.replication import runner as replication
 from tests.sim.schedules import Outcome
 from tests.sim.violation import Violation
@@ -91,6 +92,7 @@ GROUPS: Final = (
     Group("Backups", BACKUPS, run_cluster),
     Group("Memory", MEMORY, run_cluster),
     Group("Background work", BACKGROUND_WORK, run_cluster),
+    Group("Turns", TURNS, run_cluster),
     Group("Enumerations", ENUMERATIONS, run_cluster),
 )
 MUTANTS: Final = {mutant.name: mutant for group in GROUPS for mutant in group.mutants}

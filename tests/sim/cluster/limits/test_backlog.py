@@ -27,6 +27,7 @@ def test_a_node_above_its_limit_drains(monkeypatch: pytest.MonkeyPatch) -> None:
         for host in simulation.world.hosts:
             assert host.core is not None
             host.core.data.serving.components.memory.limits = limits
+            host.core.data.wake_all()
 
     simulation.world.plan(3.0, lambda: set_limits(1.15))
     simulation.world.plan(0.45 * plan.heal_at, lambda: set_limits(1.0))

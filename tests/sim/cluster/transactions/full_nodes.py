@@ -41,5 +41,6 @@ class FullNodes:
                     limit_bytes = 1 + int(serving.replica_manager.footprint.size_bytes * rng.choice(_FILLED))
                     world.note(f"{host.name} has a memory limit of {limit_bytes} bytes")
                 serving.components.memory.limits = replace(self._plan.limits, max_memory_bytes=limit_bytes)
+                host.core.data.wake_all()  # a real node never gets other limits while it runs
         if left_s > 0:
             world.plan_in(min(left_s + 0.001, rng.expovariate(1 / _CHANGE_EVERY_S)), self._change)

@@ -69,11 +69,11 @@ def test_wrong_clusters_and_unexpected_kinds_are_logged_too(core: DataPlane) -> 
 
 
 @pytest.mark.parametrize("code", [kv.SCAN, kv.COUNT, kv.DELETE_PREFIX])
-def test_scans_of_one_turn_have_a_budget(core: DataPlane, monkeypatch: pytest.MonkeyPatch, code: int) -> None:
-    execute(core, *(set_(b"{t}%d" % number) for number in range(500)))
+def test_scans_of_one_turn_have_a_budget(monkeypatch: pytest.MonkeyPatch, code: int) -> None:
     monkeypatch.setattr(limits, "SCAN_TURN_MAX", 2_000)
+    core = new_core()
+    execute(core, *(set_(b"{t}%d" % number) for number in range(500)))
     monkeypatch.setattr(pace, "STEP_ITEMS", 10**6)  # else the deletions wait for the end of a rest
-    core.drain()
     prefix = b"{t}" if code == kv.DELETE_PREFIX else b"{t}x"
     scan = (1, home(set_(b"{t}")), 0, 0, 0, (code, prefix, 0, 0))
     core.receive(b"peer", request(operations=tuple((number, *scan[1:]) for number in range(1, 101))), START)
@@ -86,9 +86,9 @@ def test_scans_of_one_turn_have_a_budget(core: DataPlane, monkeypatch: pytest.Mo
     assert not reply.refusals
 
 
-def test_reads_of_queues_share_the_budget_of_scans(core: DataPlane, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_of_queues_share_the_budget_of_scans(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SCAN_TURN_MAX", 100)
-    core.drain()
+    core = new_core()
     messages = tuple((b"x", b"one by one", b"") for _ in range(31))
     execute(core, (queue_commands.DECLARE, b"q", (None,) * 9), queue_commands.produce_command(b"q", messages))
     peek = PEEK, b"q", b"default", None, 0, 30
@@ -100,10 +100,10 @@ def test_reads_of_queues_share_the_budget_of_scans(core: DataPlane, monkeypatch:
     assert engine.item_count >= 2 * 31, "the digest has several steps"
 
 
-def test_digests_of_one_turn_have_a_budget(core: DataPlane, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_digests_of_one_turn_have_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise many digest requests would delay heartbeats for too long."""
     monkeypatch.setattr(limits, "DIGEST_TURN_MAX", 10)
-    core.drain()
+    core = new_core()
     execute(core, *[set_(b"%d" % number) for number in range(100)])
     question = FetchDigests(CLUSTER, 0, 0, 0, 0)
     for number in range(200):
@@ -123,10 +123,9 @@ def test_digests_of_one_turn_have_a_budget(core: DataPlane, monkeypatch: pytest.
     assert found == sorted(core.serving.replica_manager.replicas)
 
 
-def test_a_large_digest_takes_several_turns_and_is_of_one_entry(
-    core: DataPlane, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_large_digest_takes_several_turns_and_is_of_one_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DIGEST_TURN_MAX", 10)
+    core = new_core()
     execute(core, *[kv.set_command(b"{a}%d" % number, bytes(70_000)) for number in range(5)])
     replica = core.serving.replica_manager.replicas[home(get(b"{a}"))]
     expected = replica.partition, replica.epoch, replica.commit, replica.engine.digest()

@@ -4,6 +4,7 @@ import pytest
 
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.leader.purgatory import OPERATION_BYTES_MIN
+from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.store import keys as kv
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.wire import commands, limits
@@ -23,6 +24,12 @@ def planes() -> DataPlanes:
 
 
 # -- a leader that is new
+
+
+def take_changes(planes: DataPlanes) -> AlterPartitionRequest | None:
+    """Return the request of n1 for other in-sync sets or leaders, if one is due."""
+    requests = planes["n1"].take_requests()
+    return None if requests is None else requests.changes
 
 
 def test_requests_wait_until_the_no_op_of_the_leader_is_committed() -> None:
@@ -247,10 +254,10 @@ def test_a_replica_refuses_keys_of_other_partitions(planes: DataPlanes) -> None:
         planes.replies.clear()
 
 
-def test_scans_of_followers_have_a_budget(planes: DataPlanes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scans_of_followers_have_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SCAN_TURN_MAX", 500)
-    scan = scan_command(b"")
-    planes.call("n2", scan)  # the next turn has the new limit
+    planes, scan = DataPlanes(), scan_command(b"")
+    planes.settle()
     results = planes.call("n2", *[scan] * 100)
     assert 0 < results.count(Refusal.OVERLOADED) < 100
     assert planes.call("n2", scan) == [((0,), ())], "the budget is new in each turn"
@@ -263,13 +270,13 @@ def test_a_node_repeats_its_isr_request_after_it_has_registered_again(planes: Da
     planes.cuts = {"n3"}
     planes.send("n1", set_(b"k"))
     planes.run(0.5)
-    request = planes["n1"].take_request()
+    request = take_changes(planes)
     assert request is not None
     planes["n1"].adopt(planes.table, 0, planes.instant())
-    assert planes["n1"].take_request() is None
+    assert take_changes(planes) is None
     planes.adopt("n1")
-    assert planes["n1"].take_request() == request
-    assert planes["n1"].take_request() is None
+    assert take_changes(planes) == request
+    assert take_changes(planes) is None
 
 
 def test_an_isolated_leader_does_not_expire_sessions() -> None:
@@ -312,7 +319,7 @@ def test_the_only_in_sync_replica_shuts_down_after_others_have_caught_up(planes:
     assert not planes["n1"].has_left, "its data would be lost"
     planes.cuts.clear()
     planes.run(1.0)
-    request = planes["n1"].take_request()
+    request = take_changes(planes)
     assert request is not None
     assert not request.is_transfer, "the first request is for the ISR"
     planes.change(in_sync=planes.in_sync("n1", "n2", "n3"), eligible=())
@@ -320,7 +327,7 @@ def test_the_only_in_sync_replica_shuts_down_after_others_have_caught_up(planes:
     planes.adopt()
     planes.run(0.2)
     assert not planes["n1"].has_left
-    request = planes["n1"].take_request()
+    request = take_changes(planes)
     assert request is not None
     assert {change[3] for change in request.changes} == {"n2", "n3"}
     planes.change(leader="n2")

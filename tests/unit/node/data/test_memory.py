@@ -504,6 +504,6 @@ def test_many_evictions_are_spread_over_turns() -> None:
     counts: list[int] = []
     while not counts or leader.eviction.next_deadline() < 0:
         counts.append(sum(leader.commit(partition, evict) for partition, evict in leader.eviction.victims()))
-        leader.eviction.end_turn()
+        leader.eviction.leadership.turn += 1
     assert max(counts) <= STEPS_PER_TURN // 8
     assert len(leader.held()) == 10

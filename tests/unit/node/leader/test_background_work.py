@@ -214,7 +214,7 @@ def test_a_node_far_above_its_limit_evicts_one_step_at_a_time_without_rests() ->
     last = log.last
     planes["n1"].serving.components.memory.limits = MemoryLimits(STEP, None, "lru")
     for _ in range(5):
-        planes["n1"].has_work = True
+        planes["n1"].wake_all()
         planes.end_turn("n1")
     assert 0 < log.last - last <= STEP
     assert run_until(planes, lambda: entries(planes) == STEP) == 0

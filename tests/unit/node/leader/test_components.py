@@ -76,7 +76,7 @@ def ready(*names: str) -> DataPlanes:
 
 def recording(planes: DataPlanes) -> Recording:
     serving = planes["n1"].serving
-    return serving.components.add(Recording(serving.leadership))
+    return serving.components.add(Recording)
 
 
 def counter(planes: DataPlanes) -> int:
@@ -89,7 +89,7 @@ def counter(planes: DataPlanes) -> int:
 def test_a_component_with_a_timer_takes_one_class_and_one_line(names: tuple[str, ...]) -> None:
     planes = ready(*names)
     serving = planes["n1"].serving
-    serving.components.add(Counting(serving.leadership))
+    serving.components.add(Counting)
     planes.call("n1", set_(b"k"))
     due_s = planes.now + 0.5
     planes.run(0.4)
@@ -151,7 +151,7 @@ def test_an_idle_component_asks_for_no_turn() -> None:
 def test_two_components_cannot_execute_one_command() -> None:
     serving = ready()["n1"].serving
     with pytest.raises(AssertionError, match="two components execute 'watch'"):
-        serving.components.add(Watches(serving.leadership))
+        serving.components.add(Watches)
 
 
 def test_a_node_does_not_start_if_no_component_executes_a_command(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,6 +17,10 @@ VALUE = pack_value(bytes(2_000))
 
 @pytest.fixture
 def planes(monkeypatch: pytest.MonkeyPatch) -> DataPlanes:
+    return catching_up(monkeypatch)
+
+
+def catching_up(monkeypatch: pytest.MonkeyPatch) -> DataPlanes:
     """Return nodes of which n3 has begun to receive `KEYS`, at most two in each `step`."""
     monkeypatch.setattr(snapshot_transfer, "CHUNK_ITEMS", 1)
     monkeypatch.setattr(snapshot_transfer, "CHUNKS_AHEAD", 1)
@@ -93,7 +97,7 @@ def test_a_removal_waits_only_behind_a_write_of_its_client(planes: DataPlanes) -
 def test_a_write_continues_before_it_times_out(planes: DataPlanes) -> None:
     number = delayed_write(planes, milliseconds_left=400)
     step(planes, 12)
-    assert planes.replies[number] is True
+    assert planes.replies.get(number) is True
 
 
 @pytest.mark.slow
