@@ -31,26 +31,28 @@ class AlterPartitionQueue:
     """
 
     def __init__(self) -> None:
-        self._in_sync_sets: dict[int, tuple[Any, ...]] = {}
-        self._leaders: dict[int, tuple[Any, ...]] = {}
+        self._queued_isr_changes: dict[int, tuple[Any, ...]] = {}
+        self._queued_transfers: dict[int, tuple[Any, ...]] = {}
         self._in_flight: AlterPartitionRequest | None = None
-        self._answered_at_version: int | None = None
-        self._is_lost = False
-        self._number = 0
+        self._decided_at_table_version: int | None = None
+        self._needs_resend = False
+        self._last_request_number = 0
 
     def request_isr(self, partition: int, epoch: int, version: int, in_sync: tuple[Incarnation, ...]) -> None:
         """Queue a request to make `in_sync` the ISR of a partition. `epoch` and `version` identify its table row."""
         members = tuple((name, number) for name, number in in_sync)
-        self._in_sync_sets[partition] = (partition, epoch, version, members)
+        self._queued_isr_changes[partition] = (partition, epoch, version, members)
 
     def request_leader(self, partition: int, epoch: int, version: int, name: str) -> None:
         """Queue a request to make node `name` the leader of a partition. `epoch` and `version` identify its row."""
-        self._leaders[partition] = (partition, epoch, version, name)
+        self._queued_transfers[partition] = (partition, epoch, version, name)
 
     @property
     def is_due(self) -> bool:
         """Whether `take` would return a request."""
-        return self._is_lost or (self._in_flight is None and bool(self._in_sync_sets or self._leaders))
+        return self._needs_resend or (
+            self._in_flight is None and bool(self._queued_isr_changes or self._queued_transfers)
+        )
 
     def take(self) -> AlterPartitionRequest | None:
         """Return the request to send now, and count it as sent. Return None if there is nothing to send.
@@ -59,26 +61,26 @@ class AlterPartitionQueue:
         """
         if not self.is_due:
             return None
-        if self._is_lost:
-            self._is_lost = False
+        if self._needs_resend:
+            self._needs_resend = False
             return self._in_flight
-        is_transfer = bool(self._leaders)
-        changes = self._leaders if is_transfer else self._in_sync_sets
-        self._number += 1
-        self._in_flight = AlterPartitionRequest(self._number, is_transfer, tuple(changes.values()))
-        self._answered_at_version = None
+        is_transfer = bool(self._queued_transfers)
+        changes = self._queued_transfers if is_transfer else self._queued_isr_changes
+        self._last_request_number += 1
+        self._in_flight = AlterPartitionRequest(self._last_request_number, is_transfer, tuple(changes.values()))
+        self._decided_at_table_version = None
         changes.clear()
         return self._in_flight
 
     def on_lost(self) -> None:
         """Record that the request in flight was dropped without a reply, so that `take` returns it again."""
-        self._is_lost = self._in_flight is not None and self._answered_at_version is None
+        self._needs_resend = self._in_flight is not None and self._decided_at_table_version is None
 
     def on_answer(self, number: int, version: int) -> None:
         """Record that the meta group has decided request `number` at this version of the cluster table."""
         if self._in_flight is not None and self._in_flight.number == number:
-            self._answered_at_version = version
-            self._is_lost = False
+            self._decided_at_table_version = version
+            self._needs_resend = False
 
     def settled(self, version: int) -> list[tuple[int, int]]:
         """Finish the request in flight if this node's table, which has `version`, already shows its outcome.
@@ -87,7 +89,11 @@ class AlterPartitionQueue:
         has that version, the change was refused. Leadership transfers are not returned, because the meta group raises
         the version of their rows even if it refuses them, and the old leader waits for that new version.
         """
-        if self._in_flight is None or self._answered_at_version is None or version < self._answered_at_version:
+        if (
+            self._in_flight is None
+            or self._decided_at_table_version is None
+            or version < self._decided_at_table_version
+        ):
             return []
         decided, self._in_flight = self._in_flight, None
         if decided.is_transfer:

@@ -72,7 +72,7 @@ def has_left(replica_manager: ReplicaManager) -> bool:
 
 
 def leadership_transfers(replica_manager: ReplicaManager, may_lead: MayLead) -> list[LeadershipTransfer]:
-    """Return a transfer for each leadership that another node can take, spread evenly over those nodes."""
+    """Return a transfer for each leadership that another node can take, spread evenly over the targets."""
     count_by_target: Counter[str] = Counter()
     found: list[LeadershipTransfer] = []
     for replica, names in successors(replica_manager, may_lead):

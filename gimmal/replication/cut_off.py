@@ -14,7 +14,7 @@ from gimmal.replication.replica import Replica
 from gimmal.types import Incarnation
 
 
-class _Transfer(NamedTuple):
+class _LastTransfer(NamedTuple):
     """This node's last transfer of a partition: the commit position, the time, and the wait before another transfer."""
 
     commit: int
@@ -26,10 +26,12 @@ class CutOffLeaders:
     """Tracks which followers of this node are silent, and which leaderships the node gives up because of them."""
 
     def __init__(self) -> None:
-        self._silent: list[Incarnation] = []
-        self._silent_at_transfer: list[Incarnation] = []  # cleared when any of these followers replies or is removed
-        self._is_due = False
-        self._last_transfers: dict[int, _Transfer] = {}  # by partition
+        self._silent_followers: list[Incarnation] = []
+        self._silent_followers_at_last_transfer: list[
+            Incarnation
+        ] = []  # cleared when any of these followers replies or is removed
+        self._has_new_check_result = False
+        self._last_transfers: dict[int, _LastTransfer] = {}  # by partition
 
     @property
     def has_given_up(self) -> bool:
@@ -37,22 +39,24 @@ class CutOffLeaders:
 
         While this is true, the meta group moves no leadership to this node.
         """
-        return bool(self._silent_at_transfer)
+        return bool(self._silent_followers_at_last_transfer)
 
     def on_checked(self, silent: list[Incarnation]) -> None:
         """Record which followers are silent now."""
-        self._silent, self._is_due = silent, bool(silent)
+        self._silent_followers, self._has_new_check_result = silent, bool(silent)
 
     def on_heard(self, member: Incarnation) -> None:
         """Record that a follower has replied, or no longer follows this node."""
-        self._silent = [other for other in self._silent if other != member]
-        if member in self._silent_at_transfer:
-            self._silent_at_transfer = []
+        self._silent_followers = [other for other in self._silent_followers if other != member]
+        if member in self._silent_followers_at_last_transfer:
+            self._silent_followers_at_last_transfer = []
 
     def is_stalled(self, replica: Replica) -> bool:
         """Return whether a replica is the leader, and cannot commit because a follower in its ISR is silent."""
         leader_state = replica.leader_state
-        return leader_state is not None and any(one.member in self._silent for one in leader_state.required_acks)
+        return leader_state is not None and any(
+            one.member in self._silent_followers for one in leader_state.required_acks
+        )
 
     def take(self, replicas: Iterable[Replica], now_s: float) -> list[tuple[Replica, str]]:
         """Return (replica, name of the next leader) for each leadership that should be transferred now.
@@ -60,9 +64,9 @@ class CutOffLeaders:
         Only the first call after each `on_checked` returns any transfers.
         """
         found: list[tuple[Replica, str]] = []
-        if not self._is_due:
+        if not self._has_new_check_result:
             return found
-        self._is_due = False
+        self._has_new_check_result = False
         for replica in replicas:
             target = self._successor(replica)
             if not target:
@@ -72,8 +76,8 @@ class CutOffLeaders:
                 if now_s < last.at_s + last.wait_s:
                     continue
                 wait_s = 2 * last.wait_s
-            self._last_transfers[replica.partition] = _Transfer(replica.commit, now_s, wait_s)
-            self._silent_at_transfer = self._silent.copy()
+            self._last_transfers[replica.partition] = _LastTransfer(replica.commit, now_s, wait_s)
+            self._silent_followers_at_last_transfer = self._silent_followers.copy()
             found.append((replica, target))
         return found
 
@@ -88,7 +92,7 @@ class CutOffLeaders:
             return ""
         view = leader_state.view
         live = [one.member for one in leader_state.followers if one.member in view.assigned and not one.has_diverged]
-        silent = [member for member in live if member in self._silent]
+        silent = [member for member in live if member in self._silent_followers]
         if 1 + len(live) - len(silent) >= view.min_in_sync or len(live) < view.min_in_sync:
             return ""
         # Choose the next name in alphabetical order, so that repeated transfers try each replica. With four replicas or

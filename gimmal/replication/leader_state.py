@@ -34,7 +34,16 @@ class Progress:
     usually right. That guess is the end of its own log when the epoch began. A new epoch starts with a new `Progress`.
     """
 
-    __slots__ = ("aligns_at", "has_diverged", "is_away", "is_installing", "match", "member", "next", "sent_commit")
+    __slots__ = (
+        "aligns_at",
+        "has_diverged",
+        "is_fenced_during_catch_up",
+        "is_installing",
+        "match",
+        "member",
+        "next",
+        "sent_commit",
+    )
 
     def __init__(self, member: Incarnation, guess: int) -> None:
         self.member = member
@@ -49,7 +58,9 @@ class Progress:
         self.sent_commit = 0
         self.is_installing = False  # from when a snapshot is queued until the follower has installed it
         self.has_diverged = False
-        self.is_away = False  # the follower was fenced while it caught up, and continues if it returns soon
+        self.is_fenced_during_catch_up = (
+            False  # the follower was fenced while it caught up, and continues if it returns soon
+        )
 
     def align(self, common: int) -> None:
         """Record that the follower has to truncate its log after entry `common`, and continue to send from there."""
@@ -133,7 +144,7 @@ class LeaderState:
 
     __slots__ = (
         "_me",
-        "awaits_follower",
+        "are_commits_paused",
         "can_commit",
         "disk",
         "epoch_start",
@@ -141,9 +152,9 @@ class LeaderState:
         "followers",
         "followers_by_member",
         "inherited_ms",
+        "last_snapshot_layout",
         "pending_isr",
         "required_acks",
-        "snapshot_cut",
         "transferee",
         "view",
     )
@@ -171,8 +182,8 @@ class LeaderState:
         self.followers: tuple[Progress, ...] = ()
         self.required_acks: tuple[Progress, ...] = ()  # the followers in the maximal ISR
         self.can_commit = False  # whether the ISR of the table has `min_in_sync` replicas
-        self.awaits_follower = False  # commits are paused briefly, so that a follower can reach the commit position
-        self.snapshot_cut = (-1, False)  # the base of the latest snapshot, and whether it has small chunks
+        self.are_commits_paused = False  # commits are paused briefly, so that a follower can reach the commit position
+        self.last_snapshot_layout = (-1, False)  # the base of the latest snapshot, and whether it has small chunks
 
     def apply_partition_state(self, view: PartitionState) -> None:
         """Apply a newer version of the partition's table row, which has the same leader epoch."""
@@ -214,7 +225,7 @@ class LeaderState:
 
         Returns 0 if nothing may commit now, for example before the no-op of this epoch is acknowledged.
         """
-        if not self.can_commit or self.awaits_follower:
+        if not self.can_commit or self.are_commits_paused:
             return 0
         for progress in self.required_acks:
             if progress.match < last:

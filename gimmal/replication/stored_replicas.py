@@ -122,7 +122,7 @@ class StoredReplicas:
         self.lacks_messages = False
         self.replicas: Final[dict[int, StoredReplica]] = {}
         # Incomplete snapshots; their replicas have no state yet.
-        self._incoming: dict[int, tuple[SnapshotReader, StoredReplica]] = {}
+        self._incomplete_snapshots: dict[int, tuple[SnapshotReader, StoredReplica]] = {}
 
     def receive(self, frame: bytes) -> None:
         """Apply the next message of the write-ahead log."""
@@ -131,12 +131,12 @@ class StoredReplicas:
         except RemoteProtocolError:
             self.lacks_messages = True
             return
-        if isinstance(message, Append) and _is_append(message):
+        if isinstance(message, Append) and _is_valid_append(message):
             if message.number == NEXT_PROCESS:
-                self._incoming.clear()
+                self._incomplete_snapshots.clear()
             for section in message.sections:
                 self._append(section)
-        elif isinstance(message, SnapshotChunk) and _is_chunk(message):
+        elif isinstance(message, SnapshotChunk) and _is_valid_chunk(message):
             self._add_chunk(message)
         else:
             self.lacks_messages = True
@@ -144,8 +144,8 @@ class StoredReplicas:
     def _append(self, section: Section) -> None:
         partition, _, prev, prev_epoch, commit, entries = section
         replica = self.replicas.get(partition)
-        if partition in self._incoming:  # the entries follow this snapshot, not an earlier replica
-            _, replica = self._incoming[partition]
+        if partition in self._incomplete_snapshots:  # the entries follow this snapshot, not an earlier replica
+            _, replica = self._incomplete_snapshots[partition]
             commit = 0  # there is no state yet to apply entries to
         if replica is not None and not replica.append(prev, prev_epoch, entries, commit):
             self.lacks_messages = True
@@ -153,24 +153,26 @@ class StoredReplicas:
     def _add_chunk(self, message: SnapshotChunk) -> None:
         partition = message.partition
         if message.epoch == REPEATED and partition in self.replicas:
-            self._incoming.pop(partition, None)  # the node exited before it had written the whole replacement
+            self._incomplete_snapshots.pop(
+                partition, None
+            )  # the node exited before it had written the whole replacement
             return
         if message.index == 0:  # an earlier snapshot may be incomplete
             replica = StoredReplica(Engine(Footprint()), message.base, message.base_epoch, message.now_ms)
-            self._incoming[partition] = SnapshotReader(), replica
+            self._incomplete_snapshots[partition] = SnapshotReader(), replica
         try:
-            reader, replica = self._incoming[partition]
+            reader, replica = self._incomplete_snapshots[partition]
             reader.take(message.chunk)
             if message.is_last:
-                del self._incoming[partition]
+                del self._incomplete_snapshots[partition]
                 replica.engine = Engine.from_reader(Footprint(), reader)
                 self.replicas[partition] = replica
         except (LookupError, ValueError, TypeError):  # an earlier chunk is missing, or this one is malformed
-            self._incoming.pop(partition, None)
+            self._incomplete_snapshots.pop(partition, None)
             self.lacks_messages = True
 
 
-def _is_append(message: Append) -> bool:
+def _is_valid_append(message: Append) -> bool:
     """Return whether the sections of a stored Append are well-formed. Their leader epoch is not checked."""
     try:
         return are_sections(tuple([(partition, limits.INTEGER_MAX, *rest) for partition, _, *rest in message.sections]))
@@ -178,6 +180,6 @@ def _is_append(message: Append) -> bool:
         return False
 
 
-def _is_chunk(message: SnapshotChunk) -> bool:
+def _is_valid_chunk(message: SnapshotChunk) -> bool:
     numbers = message.partition, message.epoch, message.base, message.base_epoch, message.now_ms, message.index
     return are_numbers(numbers) and message.partition < limits.PARTITIONS_MAX

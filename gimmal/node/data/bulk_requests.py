@@ -21,7 +21,7 @@ from gimmal.types import Operation
 
 _PACKED_BYTES_PER_ITEM: Final = 128  # about the size of a small key in a chunk
 
-_TOO_MANY: Final = "too many requests of backups and deletions wait on this node; retry"
+_QUEUE_FULL_TEXT: Final = "too many requests of backups and deletions wait on this node; retry"
 
 
 class BulkRequests(Component):
@@ -32,24 +32,24 @@ class BulkRequests(Component):
         self.prepares = [DELETE_PREFIX, PURGE_DEAD_LETTERS]
         self._pace: Final = LeaderPace(leadership)
         self._purgatory: Final = leadership.purgatory
-        self._has_worked = False  # whether there were bulk requests recently; if not, a turn can skip the pace
+        self._had_recent_requests = False  # whether there were bulk requests recently; if not, a turn can skip the pace
 
     def delays(self, caller: Caller, operation: Operation) -> bool:
         """Return whether a bulk request has to wait for the pace. If so, this method delays or refuses the request."""
         if self._pace.is_ready():
             return False
         if not self._purgatory.add_once(REST, caller, operation, self.leadership.now.seconds):
-            self.leadership.refuse.overloaded(caller, operation[0], _TOO_MANY)
+            self.leadership.refuse.overloaded(caller, operation[0], _QUEUE_FULL_TEXT)
         return True
 
     def on_chunk_read(self, packed: bytes) -> None:
         """Count the work of a chunk that a backup has read."""
-        self._has_worked = True
+        self._had_recent_requests = True
         self._pace.on_work(1 + len(packed) // _PACKED_BYTES_PER_ITEM)
 
     def on_searched(self, items: int) -> None:
         """Record the work of searching for the keys of a prefix. It counts even if no key is found."""
-        self._has_worked = True
+        self._had_recent_requests = True
         self._pace.on_work(items)
 
     def prepare(self, write: Write) -> bool:
@@ -61,23 +61,23 @@ class BulkRequests(Component):
             count = len(keys)
         else:
             _, _, _, count = write.command
-        self._has_worked = True
+        self._had_recent_requests = True
         self._pace.on_proposed(write.replica.partition, ENTRY_ITEMS + count)
 
     def next_deadline(self) -> float:
         # The end of a step is recorded even if no request waits. Otherwise the time until the client's next request
         # would count as work.
-        if REST in self._purgatory.waiting or (self._has_worked and self._pace.has_step_to_end):
+        if REST in self._purgatory.waiting or (self._had_recent_requests and self._pace.has_step_to_end):
             return self._pace.deadline()
         return math.inf
 
     def tick(self) -> None:
-        if self._has_worked and self._pace.is_ready():
-            self._has_worked = self._pace.has_step_to_end
+        if self._had_recent_requests and self._pace.is_ready():
+            self._had_recent_requests = self._pace.has_step_to_end
         if REST in self._purgatory.waiting:
-            self.leadership.resume(self._ready())
+            self.leadership.resume(self._resume_waiting_requests())
 
-    def _ready(self) -> Iterator[Resumed]:
+    def _resume_waiting_requests(self) -> Iterator[Resumed]:
         """Remove and yield the waiting requests, for as long as the pace allows more work."""
         while REST in self._purgatory.waiting and self._pace.is_ready():
             caller, operation, _ = self._purgatory.pop(REST)

@@ -36,13 +36,15 @@ DIGEST_KEPT_S: Final = 5.0
 MARK_WAIT_S: Final = 2.0
 """Time after which a replica stops waiting for a mark that its leader should have logged."""
 
-_FROZEN_PER_STEP: Final = 16
-_STEPS_PER_ITEM: Final = 8  # `Digest.advance` counts this many steps for a small key, which is one item of the pace
+_ITEMS_FROZEN_PER_STEP: Final = 16
+_DIGEST_STEPS_PER_KEY: Final = (
+    8  # `Digest.advance` counts this many steps for a small key, which is one item of the pace
+)
 
-_Row: TypeAlias = tuple[int, int, int, bytes]
+_ReplicaDigest: TypeAlias = tuple[int, int, int, bytes]
 """The digest of one replica: (partition, leader epoch, log entry at which it was taken, digest)."""
 
-_Reply: TypeAlias = tuple[int, tuple[_Row, ...], bool]
+_DigestsFields: TypeAlias = tuple[int, tuple[_ReplicaDigest, ...], bool]
 """The fields of a `Digests` message: (next partition to request or -1, digests, whether work is in progress)."""
 
 
@@ -55,7 +57,7 @@ class _Comparison:
     def __init__(self, mark: int) -> None:
         self.mark = mark
         self.unfinished: dict[int, AwaitedDigest] = {}  # by partition
-        self.rows: list[_Row] = []
+        self.rows: list[_ReplicaDigest] = []
         self.asked_at_s = 0.0
         self.waits_until_s = math.inf  # when to stop waiting for the mark; set by the first request with `may_log`
 
@@ -76,8 +78,11 @@ class MarkedDigests(Component):
         self._comparisons: dict[int, _Comparison] = {}  # by mark
         self._pace = Pace(has_whole_steps=True)
 
-    def answer(self, request: FetchMarkedDigests) -> _Reply:
-        """Begin or continue a comparison, and return the reply. A comparison ends when its digests are returned."""
+    def answer(self, request: FetchMarkedDigests) -> _DigestsFields:
+        """Begin or continue to compute the digests of a request, and return the fields of the reply.
+
+        The reply has no digests until all are complete. The node then forgets the request.
+        """
         comparison = self._comparisons.get(request.mark)
         if comparison is None:
             if len(self._comparisons) >= DIGESTS_MAX:
@@ -87,7 +92,7 @@ class MarkedDigests(Component):
         if request.may_log:
             comparison.waits_until_s = min(comparison.waits_until_s, now_s + MARK_WAIT_S)
         for partition in list(comparison.unfinished):
-            self._follow_replica(comparison, partition, may_log=request.may_log)
+            self._propose_mark_or_stop_waiting(comparison, partition, may_log=request.may_log)
         if comparison.unfinished:
             return 0, (), True
         del self._comparisons[request.mark]
@@ -96,18 +101,18 @@ class MarkedDigests(Component):
     def _begin(self, request: FetchMarkedDigests) -> _Comparison:
         comparison = _Comparison(request.mark)
         for partition in request.partitions:
-            replica = self._assigned(partition)
+            replica = self._assigned_replica(partition)
             if replica is not None:
                 comparison.unfinished[partition] = AwaitedDigest(replica.engine, request.mark)
         return comparison
 
-    def _assigned(self, partition: int) -> Replica | None:
+    def _assigned_replica(self, partition: int) -> Replica | None:
         replica_manager = self.leadership.replica_manager
         return None if partition in replica_manager.unassigned else replica_manager.replicas.get(partition)
 
-    def _follow_replica(self, comparison: _Comparison, partition: int, *, may_log: bool) -> None:
+    def _propose_mark_or_stop_waiting(self, comparison: _Comparison, partition: int, *, may_log: bool) -> None:
         """Propose the mark if this node leads the partition. If the mark will not come, digest the current state."""
-        replica = self._checked_replica(comparison, partition)
+        replica = self._current_replica_or_cancel(comparison, partition)
         if replica is None or not may_log or comparison.unfinished[partition].digest is not None:
             return
         leadership = self.leadership
@@ -116,12 +121,12 @@ class MarkedDigests(Component):
         elif partition in leadership.served and leadership.may_write(replica) and not leadership.disk_exhaustion:
             leadership.propose_once(partition, (DIGEST_MARK, comparison.mark))
 
-    def _checked_replica(self, comparison: _Comparison, partition: int) -> Replica | None:
+    def _current_replica_or_cancel(self, comparison: _Comparison, partition: int) -> Replica | None:
         """Return the replica of an unfinished digest. Drop the digest if the replica has left this node meanwhile.
 
         If a snapshot has replaced the state of the replica, the digest begins again with the new state.
         """
-        replica, awaited = self._assigned(partition), comparison.unfinished[partition]
+        replica, awaited = self._assigned_replica(partition), comparison.unfinished[partition]
         if replica is None:
             awaited.cancel()
             del comparison.unfinished[partition]
@@ -140,13 +145,13 @@ class MarkedDigests(Component):
     def next_deadline(self) -> float:
         if self._pace.is_in_progress:
             return -math.inf
-        return math.inf if self._next_frozen() is None else self._pace.ready_at_s()
+        return math.inf if self._next_state_to_digest() is None else self._pace.ready_at_s()
 
     def is_polling(self) -> bool:
-        """A replica freezes its state when it applies the mark, also as a follower."""
+        """Poll while digests are requested, because a follower applies the mark without telling any component."""
         return bool(self._comparisons)
 
-    def _next_frozen(self) -> tuple[_Comparison, int] | None:
+    def _next_state_to_digest(self) -> tuple[_Comparison, int] | None:
         """Return the oldest comparison that has a frozen state to digest, and the partition of that state."""
         for comparison in self._comparisons.values():
             for partition, awaited in comparison.unfinished.items():
@@ -164,19 +169,19 @@ class MarkedDigests(Component):
             if comparison.asked_at_s + DIGEST_KEPT_S <= now_s:
                 for awaited in self._comparisons.pop(mark).unfinished.values():
                     awaited.cancel()
-        found = self._next_frozen()
+        found = self._next_state_to_digest()
         if found is not None and self._pace.ready_at_s() <= now_s:
-            self._step(*found)
+            self._digest_one_chunk(*found)
 
-    def _step(self, comparison: _Comparison, partition: int) -> None:
+    def _digest_one_chunk(self, comparison: _Comparison, partition: int) -> None:
         """Hash one chunk of a frozen state."""
-        replica = self._checked_replica(comparison, partition)
+        replica = self._current_replica_or_cancel(comparison, partition)
         if replica is None:
             return
         awaited = comparison.unfinished[partition]
         digest = awaited.digest
         if digest is not None:
-            self._pace.on_work(1 + digest.advance() // _STEPS_PER_ITEM, self.leadership.now.seconds)
+            self._pace.on_work(1 + digest.advance() // _DIGEST_STEPS_PER_KEY, self.leadership.now.seconds)
             if digest.result:
                 comparison.rows.append((partition, replica.epoch, awaited.seq, digest.result))
                 del comparison.unfinished[partition]
@@ -201,35 +206,39 @@ class DigestResponder(Component):
     def __init__(self, leadership: Leadership) -> None:
         super().__init__(leadership)
         self._replica_manager = leadership.replica_manager
-        self._steps = TurnBudget(leadership, limits.DIGEST_TURN_MAX)
-        self._unfinished: dict[int, _UnfinishedDigest] = {}  # by partition
+        self._turn_budget = TurnBudget(leadership, limits.DIGEST_TURN_MAX)
+        self._unfinished_digests: dict[int, _UnfinishedDigest] = {}  # by partition
 
     def tick(self) -> None:
         """Drop the unfinished digests that no client has requested for `DIGEST_KEPT_S`."""
-        if not self._unfinished:
+        if not self._unfinished_digests:
             return
         now_s = self.leadership.now.seconds
-        for partition in [key for key, one in self._unfinished.items() if one.asked_at_s + DIGEST_KEPT_S <= now_s]:
-            del self._unfinished[partition]
+        for partition in [
+            key for key, one in self._unfinished_digests.items() if one.asked_at_s + DIGEST_KEPT_S <= now_s
+        ]:
+            del self._unfinished_digests[partition]
 
-    def digests(self, first: int, now_s: float) -> _Reply:
+    def digests(self, first: int, now_s: float) -> _DigestsFields:
         """Digest the replicas from partition `first` on, as far as this turn allows. Return the fields of the reply."""
-        found: list[_Row] = []
+        found: list[_ReplicaDigest] = []
         replicas, unassigned = self._replica_manager.replicas, self._replica_manager.unassigned
         for partition in sorted(number for number in replicas if number >= first and number not in unassigned):
-            if self._steps.left <= 0 or (partition not in self._unfinished and len(self._unfinished) >= DIGESTS_MAX):
+            if self._turn_budget.left <= 0 or (
+                partition not in self._unfinished_digests and len(self._unfinished_digests) >= DIGESTS_MAX
+            ):
                 return partition if found else first, tuple(found), False
-            if partition not in self._unfinished:
-                self._unfinished[partition] = self._begin(replicas[partition], now_s)
-            epoch, commit, digest, _ = self._unfinished.pop(partition)
-            while self._steps.left > 0 and not digest.result:
-                self._steps.spend(digest.advance())
+            if partition not in self._unfinished_digests:
+                self._unfinished_digests[partition] = self._begin(replicas[partition], now_s)
+            epoch, commit, digest, _ = self._unfinished_digests.pop(partition)
+            while self._turn_budget.left > 0 and not digest.result:
+                self._turn_budget.spend(digest.advance())
             if not digest.result:
-                self._unfinished[partition] = _UnfinishedDigest(epoch, commit, digest, now_s)
+                self._unfinished_digests[partition] = _UnfinishedDigest(epoch, commit, digest, now_s)
                 return partition, tuple(found), True
             found.append((partition, epoch, commit, digest.result))
         return -1, tuple(found), False
 
     def _begin(self, replica: Replica, now_s: float) -> _UnfinishedDigest:
-        self._steps.spend(1 + replica.engine.item_count // _FROZEN_PER_STEP)
+        self._turn_budget.spend(1 + replica.engine.item_count // _ITEMS_FROZEN_PER_STEP)
         return _UnfinishedDigest(replica.epoch, replica.commit, Digest(replica.engine), now_s)

@@ -19,7 +19,7 @@ from gimmal.node.leader.leadership import Leadership, WriteTicket
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.replication.replica import Replica
 
-_Key: TypeAlias = tuple[bytes, int]
+_OperationKey: TypeAlias = tuple[bytes, int]
 """Identifies an operation: (the client's connection, the number of the operation)."""
 
 
@@ -33,25 +33,25 @@ class _LogIndex:
     def __init__(self, replica: Replica) -> None:
         self.replica: Final = replica
         self.leader_state: Final = replica.leader_state
-        self._last = 0  # the last entry that was read
-        self._seq_by_key: OrderedDict[_Key, int] = OrderedDict()  # by rising sequence number
+        self._last_indexed_seq = 0  # the last entry that was read
+        self._seq_by_key: OrderedDict[_OperationKey, int] = OrderedDict()  # by rising sequence number
 
     @property
     def is_outdated(self) -> bool:
         """Whether the index can be dropped, because all its entries have committed or the leader epoch has ended."""
-        return self.replica.leader_state is not self.leader_state or self._last <= self.replica.commit
+        return self.replica.leader_state is not self.leader_state or self._last_indexed_seq <= self.replica.commit
 
-    def has(self, key: _Key) -> bool:
+    def has(self, key: _OperationKey) -> bool:
         """Update the index, and return whether an operation waits for the commit of a log entry."""
         replica, seq_by_key = self.replica, self._seq_by_key
         while seq_by_key and next(iter(seq_by_key.values())) <= replica.commit:
             seq_by_key.popitem(last=False)
-        for seq in range(max(self._last, replica.commit) + 1, replica.log.last + 1):
+        for seq in range(max(self._last_indexed_seq, replica.commit) + 1, replica.log.last + 1):
             ticket = replica.ticket_of(seq)
             if isinstance(ticket, WriteTicket | WaitingRead):
                 seq_by_key[ticket.caller.peer, ticket.number] = seq
                 seq_by_key.move_to_end((ticket.caller.peer, ticket.number))
-        self._last = replica.log.last
+        self._last_indexed_seq = replica.log.last
         return key in seq_by_key
 
 

@@ -26,14 +26,14 @@ KEPT_BYTES_MAX = 32 * 1024 * 1024
 """No listing is added while the existing listings take this much memory. They do not count for `max_memory`."""
 
 _REFERENCE_BYTES: Final = 8
-_OBJECT_BYTES: Final = 41
-_SAMPLES: Final = 64
+_BYTES_OBJECT_OVERHEAD: Final = 41
+_KEY_LENGTH_SAMPLES: Final = 64
 
-_Name: TypeAlias = tuple[int, int]
+_ListingId: TypeAlias = tuple[int, int]
 """Identifies a listing: (partition, stamp). The stamp changes whenever a key is removed from the partition."""
 
 
-class _Kept:
+class _CachedListing:
     """A cached listing of a partition's keys, with the number of its readers and the time of its last use."""
 
     def __init__(self, keys: Keys) -> None:
@@ -43,14 +43,17 @@ class _Kept:
         self.read_at_s = 0.0
         self.is_counted = False
         self.keys = keys
-        self._removals = keys.removals
-        sample = names[:: 1 + len(names) // _SAMPLES]
-        self._name_bytes = _OBJECT_BYTES + sum(map(len, sample)) // len(sample)
+        self._removals_at_creation = keys.removals
+        sample = names[:: 1 + len(names) // _KEY_LENGTH_SAMPLES]
+        self._mean_key_bytes = _BYTES_OBJECT_OVERHEAD + sum(map(len, sample)) // len(sample)
 
     def size_bytes(self) -> int:
         """Estimate the memory that dropping this listing would free: its references, and the names of removed keys."""
         count = len(self.listing.names)
-        return count * _REFERENCE_BYTES + min(count, abs(self.keys.removals - self._removals)) * self._name_bytes
+        return (
+            count * _REFERENCE_BYTES
+            + min(count, abs(self.keys.removals - self._removals_at_creation)) * self._mean_key_bytes
+        )
 
 
 class Listings:
@@ -58,8 +61,8 @@ class Listings:
 
     def __init__(self) -> None:
         self.steps = 0
-        self.timers: Final[Timers[_Name]] = Timers()
-        self._kept: dict[_Name, _Kept] = {}
+        self.timers: Final[Timers[_ListingId]] = Timers()
+        self._cached_listings: dict[_ListingId, _CachedListing] = {}
 
     def read(self, replica: Replica, command: Command, now: Instant) -> tuple[int, int, Any] | None:
         """Return one page of a SCAN or COUNT in a partition, as (next position, token, keys or their number).
@@ -68,9 +71,9 @@ class Listings:
         """
         code, _, position, token = command
         keys = replica.engine.keys
-        kept = self._find(replica, stamp_of(token), unread_of(position, token))
+        kept = self._find_listing(replica, stamp_of(token), unread_of(position, token))
         if kept is None and not is_last_page(keys, command):
-            kept = self._join(replica, now.seconds, is_count=code == COUNT)
+            kept = self._add_reader(replica, now.seconds, is_count=code == COUNT)
             if kept is None and code == COUNT:
                 return None
         if kept is None:
@@ -88,26 +91,26 @@ class Listings:
                 self._drop(name)
         return position, token, found
 
-    def _find(self, replica: Replica, stamp: int, length: int) -> _Kept | None:
+    def _find_listing(self, replica: Replica, stamp: int, length: int) -> _CachedListing | None:
         """Return the cached listing of a replica that has this stamp and at least `length` keys, or None."""
-        kept = self._kept.get((replica.partition, stamp))
+        kept = self._cached_listings.get((replica.partition, stamp))
         if kept is None or kept.keys is not replica.engine.keys or len(kept.listing.names) < length:
             return None
         return kept
 
-    def _join(self, replica: Replica, now_s: float, *, is_count: bool) -> _Kept | None:
+    def _add_reader(self, replica: Replica, now_s: float, *, is_count: bool) -> _CachedListing | None:
         """Return a listing of the replica's current keys, and count one more reader of it.
 
         The listing is created if necessary. Returns None if there is no room for a new listing.
         """
         keys = replica.engine.keys
         stamp = stamp_after(keys.removals)
-        kept = self._find(replica, stamp, len(keys.records))
+        kept = self._find_listing(replica, stamp, len(keys.records))
         if kept is None:
-            shorter = self._find(replica, stamp, 0)
+            shorter = self._find_listing(replica, stamp, 0)
             if shorter is None and not self._make_room(now_s, is_count=is_count):
                 return None
-            kept = self._kept[replica.partition, stamp] = _Kept(keys)
+            kept = self._cached_listings[replica.partition, stamp] = _CachedListing(keys)
             self.steps += len(keys.records)
             if shorter is not None:  # keys were only added since, so its readers can continue in the new listing
                 kept.reader_count, kept.is_counted = shorter.reader_count, shorter.is_counted
@@ -119,9 +122,9 @@ class Listings:
 
         For a COUNT, listings that only SCANs use are dropped even if they are not idle.
         """
-        self.steps += len(self._kept)
-        size_bytes = sum([kept.size_bytes() for kept in self._kept.values()])
-        for name, kept in list(self._kept.items()):
+        self.steps += len(self._cached_listings)
+        size_bytes = sum([kept.size_bytes() for kept in self._cached_listings.values()])
+        for name, kept in list(self._cached_listings.items()):
             if size_bytes < KEPT_BYTES_MAX:
                 break
             if kept.read_at_s + IDLE_S <= now_s or (is_count and not kept.is_counted):
@@ -129,17 +132,17 @@ class Listings:
                 self._drop(name)
         return size_bytes < KEPT_BYTES_MAX
 
-    def _drop(self, name: _Name) -> None:
-        del self._kept[name]
+    def _drop(self, name: _ListingId) -> None:
+        del self._cached_listings[name]
         self.timers.cancel(name)
 
     def drop_partition(self, partition: int) -> None:
         """Drop the listings of a partition whose scans continue on another node."""
-        for name in [name for name in self._kept if name[0] == partition]:
+        for name in [name for name in self._cached_listings if name[0] == partition]:
             self._drop(name)
 
     def drop_one_abandoned(self, now_s: float) -> None:
         """Drop one listing that was not read for `KEPT_S`. Freeing several listings at once could take too long."""
         for name, _ in self.timers.take_due(now_s):
-            del self._kept[name]
+            del self._cached_listings[name]
             return

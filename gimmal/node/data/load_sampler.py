@@ -18,9 +18,9 @@ from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, steps_of
 from gimmal.wire.messages import NameKind
 
-_KIND_BY_PART: Final = {queues.PART: NameKind.QUEUE, channels.PART: NameKind.CHANNEL}
+_NAME_KIND_BY_COMMAND_FAMILY: Final = {queues.PART: NameKind.QUEUE, channels.PART: NameKind.CHANNEL}
 # Steps that the client library adds to a transaction, and the application has not asked for.
-_BOOKKEEPING: Final = (ORDER, REPORT)
+_INTERNAL_STEP_CODES: Final = (ORDER, REPORT)
 
 
 class LoadSample:
@@ -48,10 +48,10 @@ class LoadSample:
         spec = COMMANDS[command[0]]
         if spec.has_steps:
             for step in steps_of(command):
-                if step[0] not in _BOOKKEEPING:
+                if step[0] not in _INTERNAL_STEP_CODES:
                     self.add_command(step)
         elif spec.has_one_key:
-            self.add(_KIND_BY_PART.get(spec.part, NameKind.KEY), command[1], spec.step_count(command))
+            self.add(_NAME_KIND_BY_COMMAND_FAMILY.get(spec.part, NameKind.KEY), command[1], spec.step_count(command))
         elif keys := spec.keys(command):
             for key in keys:
                 self.add(NameKind.KEY, key, 1)
@@ -61,12 +61,12 @@ class LoadSample:
     def add(self, kind: NameKind, key: bytes, operations: int) -> None:
         """Count operations on a key, a channel or the key of a queue's shard."""
         self.operations += operations
-        self._count(kind, key, operations)
+        self._count_name(kind, key, operations)
         # The key of each shard has a tag, which matters only if it comes from the name of the queue.
         if tag := hash_tag(queues.queue_of(key) if kind is NameKind.QUEUE else key):
-            self._count(NameKind.TAG, b"{%b}" % tag, operations)
+            self._count_name(NameKind.TAG, b"{%b}" % tag, operations)
 
-    def _count(self, kind: NameKind, key: bytes, operations: int) -> None:
+    def _count_name(self, kind: NameKind, key: bytes, operations: int) -> None:
         counts = self._counts[kind]
         counts[key] = counts.get(key, 0) + operations
         if len(counts) > limits.SAMPLED_NAMES_MAX:

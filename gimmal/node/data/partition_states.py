@@ -16,7 +16,7 @@ def partition_states(
     row has changed, or the row of a node that is assigned to it.
     """
     since = before.version if before is not None else 0
-    alive = _alive(table)
+    alive = _alive_incarnations(table)
     changed = frozenset(row.name for row in table.nodes if row.changed_at > since)
     for number, row in enumerate(table.partitions):
         if row.changed_at <= since and (not changed or changed.isdisjoint(row.assigned)):
@@ -29,13 +29,13 @@ def partition_states(
 
 def unassigned_states(table: Table, me: Incarnation, partitions: Iterable[int]) -> Iterator[tuple[int, PartitionState]]:
     """Yield (partition, state) for each of `partitions` that the table does not assign to the node `me`."""
-    alive = _alive(table)
+    alive = _alive_incarnations(table)
     for number in partitions:
         if number < len(table.partitions) and me.name not in table.partitions[number].assigned:
             yield number, partition_state(table.partitions[number], alive, table.first_number)
 
 
-def _alive(table: Table) -> dict[str, Incarnation]:
+def _alive_incarnations(table: Table) -> dict[str, Incarnation]:
     return {row.name: Incarnation(row.name, row.incarnation) for row in table.nodes if row.status == ALIVE}
 
 

@@ -40,12 +40,14 @@ The members of a snapshot count only once their key has changed, because until t
 """
 
 _REFERENCE_BYTES: Final = 8
-_OBJECT_BYTES: Final = 41
-_KEPT_PER_STEP: Final = 8  # copying this many members takes as long as one step of a scan
+_BYTES_OBJECT_OVERHEAD: Final = 41
+_MEMBERS_COPIED_PER_STEP: Final = 8  # copying this many members takes as long as one step of a scan
 
-_TOO_MANY: Final = Refused(Refusal.OVERLOADED, "too many long reads of collections are in progress on this node")
+_TOO_MANY_SNAPSHOTS: Final = Refused(
+    Refusal.OVERLOADED, "too many long reads of collections are in progress on this node"
+)
 
-_Name: TypeAlias = tuple[bytes, int, Command, int]
+_SnapshotId: TypeAlias = tuple[bytes, int, Command, int]
 """Identifies a read snapshot: (key, kind of collection, range, version of the key)."""
 
 
@@ -59,12 +61,12 @@ class _ReadSnapshot:
     content_bytes: int
     reader_count: int = 0
 
-    def size_bytes(self, name: _Name) -> int:
+    def size_bytes(self, name: _SnapshotId) -> int:
         """Estimate the maximum memory that dropping this read snapshot would free."""
         key, _, _, version = name
         count = len(self.sort_keys) + len(self.values)
         is_shared = version_of(self.keys.records.get(key, b"")) == version
-        return count * _REFERENCE_BYTES + (0 if is_shared else count * _OBJECT_BYTES + self.content_bytes)
+        return count * _REFERENCE_BYTES + (0 if is_shared else count * _BYTES_OBJECT_OVERHEAD + self.content_bytes)
 
 
 class ReadSnapshots:
@@ -72,15 +74,15 @@ class ReadSnapshots:
 
     def __init__(self) -> None:
         self.steps = 0
-        self.timers: Final[Timers[_Name]] = Timers()
-        self._snapshots: dict[_Name, _ReadSnapshot] = {}
+        self.timers: Final[Timers[_SnapshotId]] = Timers()
+        self._snapshots: dict[_SnapshotId, _ReadSnapshot] = {}
 
     def read(self, keys: Keys, command: Command, now_s: float) -> object:
         """Return one page of a READ_RANGE, or None if the key has changed and the client has to begin again."""
         _, key, kind, member_range, version, offset = command
         name = key, kind, member_range, version
         if offset and name in self._snapshots:
-            return self._read_kept(name, offset, now_s)
+            return self._read_from_snapshot(name, offset, now_s)
         current = version_of(keys.records.get(key, b""))
         if offset and current != version:
             return None
@@ -90,11 +92,11 @@ class ReadSnapshots:
         total, sort_keys, values = found
         page = first_page(sort_keys, values)
         needs_keeping = not offset and len(page[0]) < total <= limits.SNAPSHOT_MEMBERS_MAX
-        if needs_keeping and not self._keep(keys, command, current, now_s):
-            return _TOO_MANY
+        if needs_keeping and not self._add_reader(keys, command, current, now_s):
+            return _TOO_MANY_SNAPSHOTS
         return current, total, *page
 
-    def _keep(self, keys: Keys, command: Command, version: int, now_s: float) -> bool:
+    def _add_reader(self, keys: Keys, command: Command, version: int, now_s: float) -> bool:
         """Count one more reader of a read snapshot, which is created if necessary. Return False if there is no room."""
         _, key, kind, member_range, _, _ = command
         name = key, kind, member_range, version
@@ -106,7 +108,7 @@ class ReadSnapshots:
             found = range_items(keys, command, 0, limits.SNAPSHOT_MEMBERS_MAX)
             assert not isinstance(found, Refused), "its first page was read from the same state"
             total, sort_keys, values = found
-            self.steps += total // _KEPT_PER_STEP
+            self.steps += total // _MEMBERS_COPIED_PER_STEP
             self._snapshots[name] = _ReadSnapshot(
                 keys, sort_keys, values, sum(map(len, sort_keys)) + sum(map(len, values))
             )
@@ -114,7 +116,7 @@ class ReadSnapshots:
         self.timers.set(name, now_s + KEPT_S)
         return True
 
-    def _read_kept(self, name: _Name, offset: int, now_s: float) -> object:
+    def _read_from_snapshot(self, name: _SnapshotId, offset: int, now_s: float) -> object:
         kept, end = self._snapshots[name], offset + limits.MEMBERS_MAX
         page = first_page(kept.sort_keys[offset:end], kept.values[offset:end])
         total = len(kept.sort_keys)
@@ -141,22 +143,22 @@ class RangeReads(Component):
         self.executes = {READ_RANGE: Runs.AS_READ}
         self._scanner = scanner
         self._eviction = eviction
-        self._kept = ReadSnapshots()
+        self._read_snapshots = ReadSnapshots()
 
     def execute(self, replica: Replica, caller: Caller, operation: Operation) -> None:
         number, _, _, _, _, command = operation
         if self._eviction.tracks_use:
             self._eviction.on_read(replica.partition, command)
-        steps_before = self._kept.steps
-        result = self._kept.read(replica.engine.keys, command, self.leadership.now.seconds)
+        steps_before = self._read_snapshots.steps
+        result = self._read_snapshots.read(replica.engine.keys, command, self.leadership.now.seconds)
         # This work counts against the turn's budget for scans.
-        self._scanner.may_examine(self._kept.steps - steps_before)
+        self._scanner.may_examine(self._read_snapshots.steps - steps_before)
         self.leadership.replies.add_read(caller.peer, number, READ_RANGE, result)
 
     def next_deadline(self) -> float:
-        return self._kept.timers.next_at
+        return self._read_snapshots.timers.next_at
 
     def tick(self) -> None:
         now_s = self.leadership.now.seconds
-        if self._kept.timers.next_at <= now_s:
-            self._kept.drop_one_idle(now_s)
+        if self._read_snapshots.timers.next_at <= now_s:
+            self._read_snapshots.drop_one_idle(now_s)

@@ -38,7 +38,7 @@ class SessionKeeper(Component):
         self.prepares = [OPEN_SESSION]
         self.executes = {END_SESSION: Runs.AT_ONCE}
         self._rng = rng
-        self._closing = BackgroundWork()
+        self._idle_session_sweep = BackgroundWork()
         self._pace = LeaderPace(leadership)
         self._check_at_ms = 0
 
@@ -62,18 +62,18 @@ class SessionKeeper(Component):
         return partition in leadership.served and leadership.is_writable(partition) and not leadership.is_congested
 
     def next_deadline(self) -> float:
-        return math.inf if self._closing.is_done else self._pace.deadline()
+        return math.inf if self._idle_session_sweep.is_done else self._pace.deadline()
 
     def tick(self) -> None:
         """Close a batch of idle sessions. Look for more if the last check was 10 s ago, or the clock was set back."""
         now_ms = self.leadership.now.unix_ms
-        if self._closing.is_done:
+        if self._idle_session_sweep.is_done:
             if now_ms < self._check_at_ms <= now_ms + CHECK_INTERVAL_MS:
                 return
             self._check_at_ms = now_ms + CHECK_INTERVAL_MS
-            self._closing.add(self._close_idle(now_ms - limits.SESSION_IDLE_MS_MAX))
-        while not self._closing.is_done and self._pace.is_ready():
-            self._closing.run(1)
+            self._idle_session_sweep.add(self._close_idle(now_ms - limits.SESSION_IDLE_MS_MAX))
+        while not self._idle_session_sweep.is_done and self._pace.is_ready():
+            self._idle_session_sweep.run(1)
 
     def _close_idle(self, since_ms: int) -> Iterator[None]:
         for partition, replica in list(self.leadership.served.items()):

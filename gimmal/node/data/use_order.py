@@ -19,7 +19,7 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.store.keys import Keys, version_of
 from gimmal.wire.limits import PARTITIONS_MAX
 
-_TABLES: Final = 64
+_TABLE_COUNT: Final = 64
 SORTED_AT_ONCE = 4_096
 
 NO_KEY: Final = b""
@@ -36,44 +36,46 @@ class UseOrder:
 
     def __init__(self, led: Mapping[int, Keys], limits: MemoryLimits) -> None:
         self._limits = limits
-        self._led = led
-        self._next_use = 0
-        self._tables: list[OrderedDict[bytes, int]] = [OrderedDict() for _ in range(_TABLES)]  # the oldest use first
+        self._keys_by_partition = led
+        self._next_use_stamp = 0
+        self._tables: list[OrderedDict[bytes, int]] = [
+            OrderedDict() for _ in range(_TABLE_COUNT)
+        ]  # the oldest use first
         # A heap of (lower bound for the oldest use in a table, index of the table), with one item for each table.
-        self._firsts: list[tuple[int, int]] = [(0, position) for position in range(_TABLES)]
+        self._oldest_use_heap: list[tuple[int, int]] = [(0, position) for position in range(_TABLE_COUNT)]
         # The keys that each partition had when this node became its leader, in the order in which that happened: (the
         # use that all these keys count as, an iterator over the keys).
-        self._inherited: dict[int, tuple[int, Iterator[bytes]]] = {}
+        self._inherited_keys: dict[int, tuple[int, Iterator[bytes]]] = {}
 
     def on_led(self, partition: int) -> None:
         """Count all cache keys of a partition as used now, because this node has become its leader."""
         self.on_not_led(partition)
-        keys = self._led[partition]
+        keys = self._keys_by_partition[partition]
         candidates: Mapping[bytes, object] = keys.records if self._limits.policy == "lru" else keys.cache
         if candidates:
-            self._inherited[partition] = self._new_use(partition), _by_last_write(keys, candidates)
+            self._inherited_keys[partition] = self._new_use_stamp(partition), _keys_by_last_write(keys, candidates)
 
     def on_not_led(self, partition: int) -> None:
         """Forget the inherited keys of a partition that this node no longer leads.
 
         `take` later removes its other keys.
         """
-        self._inherited.pop(partition, None)
+        self._inherited_keys.pop(partition, None)
 
     def on_used(self, partition: int, keys: Iterable[bytes]) -> None:
         """Mark keys as the most recently used. Keys that are deleted or are not cache are removed from the order."""
-        state = self._led[partition]
+        state = self._keys_by_partition[partition]
         for key in keys:
-            table = self._tables[crc32(key) % _TABLES]
+            table = self._tables[crc32(key) % _TABLE_COUNT]
             if self._limits.is_cache(state, key):
-                table[key] = self._new_use(partition)
+                table[key] = self._new_use_stamp(partition)
                 table.move_to_end(key)
             else:
                 table.pop(key, None)
 
-    def _new_use(self, partition: int) -> int:
-        use = self._next_use + partition
-        self._next_use += PARTITIONS_MAX
+    def _new_use_stamp(self, partition: int) -> int:
+        use = self._next_use_stamp + partition
+        self._next_use_stamp += PARTITIONS_MAX
         return use
 
     def take(self) -> tuple[int, bytes] | None:
@@ -82,33 +84,33 @@ class UseOrder:
         The key may have been deleted meanwhile, or its partition may have another leader. The key is `NO_KEY` if this
         call has done a step of work without finding a key, and the caller should call again.
         """
-        first_use, table = self._first_table()
-        for partition, (use, keys) in self._inherited.items():
+        first_use, table = self._table_with_oldest_use()
+        for partition, (use, keys) in self._inherited_keys.items():
             if use > first_use:
                 break
             key = next(keys, None)
             if key is None:
-                del self._inherited[partition]
+                del self._inherited_keys[partition]
                 return partition, NO_KEY
-            is_used_since = key in self._tables[crc32(key) % _TABLES]
+            is_used_since = key in self._tables[crc32(key) % _TABLE_COUNT]
             return partition, NO_KEY if is_used_since else key
         if not table:
             return None
         key, _ = table.popitem(last=False)
         return first_use % PARTITIONS_MAX, key
 
-    def _first_table(self) -> tuple[int, OrderedDict[bytes, int]]:
+    def _table_with_oldest_use(self) -> tuple[int, OrderedDict[bytes, int]]:
         """Return the oldest use in any table, and that table. If all are empty, return a use later than all others."""
         while True:
-            least_use, position = self._firsts[0]
+            least_use, position = self._oldest_use_heap[0]
             table = self._tables[position]
-            first_use = next(iter(table.values()), self._next_use)
+            first_use = next(iter(table.values()), self._next_use_stamp)
             if first_use == least_use:
                 return first_use, table
-            heapq.heapreplace(self._firsts, (first_use, position))
+            heapq.heapreplace(self._oldest_use_heap, (first_use, position))
 
 
-def _by_last_write(keys: Keys, candidates: Iterable[bytes]) -> Iterator[bytes]:
+def _keys_by_last_write(keys: Keys, candidates: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the `candidates` in the order of their last writes, the oldest first.
 
     The sorting is spread over many calls: the generator first yields `NO_KEY` once for each candidate, so that the

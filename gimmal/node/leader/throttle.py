@@ -66,7 +66,7 @@ class Throttle(Component):
 
     def _outrun_follower(self, partition: int) -> str:
         replica = self.leadership.served.get(partition)
-        return self._catch_ups.outrun_follower(replica, self.leadership.now.seconds) if replica is not None else ""
+        return self._catch_ups.follower_to_wait_for(replica, self.leadership.now.seconds) if replica is not None else ""
 
     def _ready(self) -> Iterator[Resumed]:
         """Remove and yield the writes that may continue. Those of one client may use up the room of the next."""

@@ -31,7 +31,7 @@ class LogRetention:
         """Compact logs until they are within the limits."""
         needed = _furthest_behind(catch_ups)
         for replica, catch_up in needed.items():
-            replica.log.compact(min(_middle(replica), catch_up.needs_after))
+            replica.log.compact(min(_middle_committed_seq(replica), catch_up.needs_after))
         while True:
             needed_bytes = sum([_committed_bytes(replica) for replica in needed])
             self._halve_longest(replicas, needed, uncommitted_bytes + needed_bytes + self._bytes_max)
@@ -51,7 +51,7 @@ class LogRetention:
             if not candidates:
                 return
             longest = max(candidates, key=_log_bytes)
-            longest.log.compact(_middle(longest))
+            longest.log.compact(_middle_committed_seq(longest))
 
 
 def _furthest_behind(catch_ups: Collection[CatchUp]) -> dict[Replica, CatchUp]:
@@ -67,7 +67,7 @@ def _furthest_behind(catch_ups: Collection[CatchUp]) -> dict[Replica, CatchUp]:
     return found
 
 
-def _middle(replica: Replica) -> int:
+def _middle_committed_seq(replica: Replica) -> int:
     return (replica.log.base + replica.commit + 1) // 2
 
 

@@ -30,7 +30,7 @@ from gimmal.replication.parameters import (
     THROTTLE_WITHOUT_PROGRESS_S,
 )
 from gimmal.replication.replica import Replica
-from gimmal.replication.snapshot_transfer import OutgoingSnapshot, Setbacks
+from gimmal.replication.snapshot_transfer import CatchUpRestarts, OutgoingSnapshot
 
 
 class CatchUp:
@@ -49,16 +49,16 @@ class CatchUp:
         self.state_bytes = replica.engine.keys.footprint.size_bytes
         self.began_at_s = now_s
         self.refuses_since_s = inf
-        self.away_since_s = inf
-        self.awaited_since_s = inf
-        self.await_at_s = now_s + PAUSE_COMMITS_AFTER_S
-        self._moved_at_s = -inf
-        self._allowed_bytes = replica.log.appended_bytes
+        self.fenced_since_s = inf
+        self.commits_paused_since_s = inf
+        self.next_commit_pause_at_s = now_s + PAUSE_COMMITS_AFTER_S
+        self._last_progress_at_s = -inf
+        self._allowed_appended_bytes = replica.log.appended_bytes
 
     @property
     def excess_bytes(self) -> int:
         """By how many bytes the writers are ahead: the growth of the log beyond what the follower's progress allows."""
-        return self.replica.log.appended_bytes - self._allowed_bytes
+        return self.replica.log.appended_bytes - self._allowed_appended_bytes
 
     @property
     def is_over(self) -> bool:
@@ -72,40 +72,49 @@ class CatchUp:
     def is_moving(self, now_s: float) -> bool:
         """Return whether the follower has made progress recently. Writers are throttled only for such a follower."""
         storing_s = self.snapshot.storing_s if self.snapshot is not None else 0.0
-        return now_s - self._moved_at_s < THROTTLE_WITHOUT_PROGRESS_S + storing_s
+        return now_s - self._last_progress_at_s < THROTTLE_WITHOUT_PROGRESS_S + storing_s
 
-    def on_received(self, size_bytes: int, head_start_bytes: int, now_s: float) -> None:
+    def on_received(self, size_bytes: int, write_allowance_bytes: int, now_s: float) -> None:
         """Record that the follower has acknowledged more of the snapshot or the log."""
         if not self.is_moving(now_s):
             # Forgive what was written while the follower made no progress. Otherwise the writers would now be stopped
             # for a long time.
-            self._allowed_bytes += max(0, self.excess_bytes - head_start_bytes)
-        self._allowed_bytes += size_bytes // RECEIVED_PER_WRITTEN
-        self._moved_at_s = now_s
+            self._allowed_appended_bytes += max(0, self.excess_bytes - write_allowance_bytes)
+        self._allowed_appended_bytes += size_bytes // RECEIVED_PER_WRITTEN
+        self._last_progress_at_s = now_s
 
 
 class CatchUpTracker:
     """Tracks the followers that are catching up in the partitions that this node leads. They are in `active`.
 
-    Writers may get ahead of these followers by `head_start_bytes` in total before they are throttled.
+    Writers may get ahead of these followers by `write_allowance_bytes` in total before they are throttled.
     `on_changed(replica, now_s)` is called when a replica may have entries to commit or to send.
     """
 
-    def __init__(self, head_start_bytes: int, setbacks: Setbacks, on_changed: Callable[[Replica, float], None]) -> None:
+    def __init__(
+        self,
+        write_allowance_bytes: int,
+        catch_up_restarts: CatchUpRestarts,
+        on_changed: Callable[[Replica, float], None],
+    ) -> None:
         self.active: Final[dict[Progress, CatchUp]] = {}
-        self._all_head_starts_bytes = head_start_bytes
-        self._setbacks = setbacks
+        self._total_write_allowance_bytes = write_allowance_bytes
+        self._catch_up_restarts = catch_up_restarts
         self._on_changed = on_changed
 
     @property
-    def _head_start_bytes(self) -> int:
-        return self._all_head_starts_bytes // len(self.active)
+    def _write_allowance_bytes(self) -> int:
+        return self._total_write_allowance_bytes // len(self.active)
 
-    def outrun_follower(self, replica: Replica, now_s: float) -> str:
+    def follower_to_wait_for(self, replica: Replica, now_s: float) -> str:
         """Return the name of a follower for which the writers of a partition have to wait now; empty if none."""
         for progress in replica.leader_state.followers if replica.leader_state is not None else ():
             catch_up = self.active.get(progress)
-            if catch_up is not None and catch_up.excess_bytes > self._head_start_bytes and catch_up.is_moving(now_s):
+            if (
+                catch_up is not None
+                and catch_up.excess_bytes > self._write_allowance_bytes
+                and catch_up.is_moving(now_s)
+            ):
                 return progress.member.name
         return ""
 
@@ -119,7 +128,7 @@ class CatchUpTracker:
         catch_up = self.active[progress] = CatchUp(replica, progress, snapshot, now_s)
         if before is not None:
             # `check` resumes the commits later, because nothing may commit at the end of a turn.
-            catch_up.awaited_since_s = before.awaited_since_s
+            catch_up.commits_paused_since_s = before.commits_paused_since_s
 
     def on_chunks_received(self, progress: Progress, now_s: float, *, is_prompt: bool) -> None:
         """Record that a follower has acknowledged snapshot chunks.
@@ -131,7 +140,7 @@ class CatchUpTracker:
             return
         size_bytes = catch_up.snapshot.take_acknowledged_bytes()
         if size_bytes and is_prompt:
-            catch_up.on_received(size_bytes, self._head_start_bytes, now_s)
+            catch_up.on_received(size_bytes, self._write_allowance_bytes, now_s)
         if not progress.is_installing:
             catch_up.snapshot = None
 
@@ -142,27 +151,29 @@ class CatchUpTracker:
         fast enough for the ISR.
         """
         if progress.match >= replica.commit:
-            self._end(progress, now_s)
+            self._stop_tracking(progress, now_s)
             return
-        catch_up = self._from_log(replica, progress, now_s)
+        catch_up = self._track_log_catch_up(replica, progress, now_s)
         if catch_up is None:
             return
         before, catch_up.needs_after, catch_up.refuses_since_s = catch_up.needs_after, progress.match, inf
         if is_prompt:
             size_bytes = replica.log.bytes_between(max(before, replica.log.base), progress.match)
-            catch_up.on_received(size_bytes, self._head_start_bytes, now_s)
-            if progress.next > replica.commit and now_s >= catch_up.await_at_s:  # all committed entries have been sent
-                self._await(catch_up, now_s)
+            catch_up.on_received(size_bytes, self._write_allowance_bytes, now_s)
+            if (
+                progress.next > replica.commit and now_s >= catch_up.next_commit_pause_at_s
+            ):  # all committed entries have been sent
+                self._pause_commits(catch_up, now_s)
 
     def on_refused(self, replica: Replica, progress: Progress, now_s: float) -> None:
         """Record that a follower has refused entries. If it does so for `RESTART_AFTER_S`, align its log again."""
-        catch_up = self._from_log(replica, progress, now_s)
+        catch_up = self._track_log_catch_up(replica, progress, now_s)
         if catch_up is None:
             return
         catch_up.refuses_since_s = min(catch_up.refuses_since_s, now_s)
         if now_s - catch_up.refuses_since_s >= RESTART_AFTER_S:
-            self._end(progress, now_s)
-            self._setbacks.add(replica, progress, "it refuses the entries that should continue its log")
+            self._stop_tracking(progress, now_s)
+            self._catch_up_restarts.add(replica, progress, "it refuses the entries that should continue its log")
             catch_up.leader_state.replace(Progress(progress.member, catch_up.leader_state.epoch_start))
             self._on_changed(replica, now_s)
 
@@ -175,11 +186,11 @@ class CatchUpTracker:
             if catch_up.replica is not replica or catch_up.is_over:
                 continue
             if not replica.is_followed_by(progress.member):
-                progress.is_away = True
-                catch_up.away_since_s = min(catch_up.away_since_s, now_s)
-            elif progress.is_away:
-                progress.is_away = False
-                catch_up.away_since_s = catch_up.refuses_since_s = inf
+                progress.is_fenced_during_catch_up = True
+                catch_up.fenced_since_s = min(catch_up.fenced_since_s, now_s)
+            elif progress.is_fenced_during_catch_up:
+                progress.is_fenced_during_catch_up = False
+                catch_up.fenced_since_s = catch_up.refuses_since_s = inf
                 progress.rewind()
                 catch_up.leader_state.replace(progress)
                 if catch_up.snapshot is not None:
@@ -188,19 +199,19 @@ class CatchUpTracker:
     def check(self, now_s: float) -> None:
         """Handle the timeouts. Call it several times a second while a follower is `active`."""
         for progress, catch_up in list(self.active.items()):
-            if catch_up.is_over or now_s - catch_up.away_since_s >= FENCED_CATCH_UP_KEPT_S:
-                self._end(progress, now_s)
-            elif now_s - catch_up.awaited_since_s >= COMMIT_PAUSE_MAX_S:
-                self._stop_awaiting(catch_up, now_s)
+            if catch_up.is_over or now_s - catch_up.fenced_since_s >= FENCED_CATCH_UP_KEPT_S:
+                self._stop_tracking(progress, now_s)
+            elif now_s - catch_up.commits_paused_since_s >= COMMIT_PAUSE_MAX_S:
+                self._resume_commits(catch_up, now_s)
 
-    def _end(self, progress: Progress, now_s: float) -> None:
+    def _stop_tracking(self, progress: Progress, now_s: float) -> None:
         """Stop tracking a follower, if it is `active`."""
         catch_up = self.active.pop(progress, None)
         if catch_up is not None:
-            progress.is_away = False
-            self._stop_awaiting(catch_up, now_s)
+            progress.is_fenced_during_catch_up = False
+            self._resume_commits(catch_up, now_s)
 
-    def _from_log(self, replica: Replica, progress: Progress, now_s: float) -> CatchUp | None:
+    def _track_log_catch_up(self, replica: Replica, progress: Progress, now_s: float) -> CatchUp | None:
         """Return the catch-up of a follower that can catch up from the log, and create it if needed.
 
         Returns None if the follower is in the ISR, needs a snapshot, or no longer follows this replica.
@@ -214,19 +225,19 @@ class CatchUpTracker:
             self.active[progress] = CatchUp(replica, progress, None, now_s)
         return self.active[progress]
 
-    def _await(self, catch_up: CatchUp, now_s: float) -> None:
+    def _pause_commits(self, catch_up: CatchUp, now_s: float) -> None:
         """Pause the commits of a partition, so that a follower can reach the commit position and join the ISR.
 
         The interval between such attempts grows, because each pause delays clients.
         """
         leader_state = catch_up.leader_state
-        if leader_state.pending_isr is None and not leader_state.awaits_follower:
-            leader_state.awaits_follower = True
-            catch_up.awaited_since_s = now_s
-            catch_up.await_at_s = now_s + min(now_s - catch_up.began_at_s, PAUSE_COMMITS_INTERVAL_MAX_S)
+        if leader_state.pending_isr is None and not leader_state.are_commits_paused:
+            leader_state.are_commits_paused = True
+            catch_up.commits_paused_since_s = now_s
+            catch_up.next_commit_pause_at_s = now_s + min(now_s - catch_up.began_at_s, PAUSE_COMMITS_INTERVAL_MAX_S)
 
-    def _stop_awaiting(self, catch_up: CatchUp, now_s: float) -> None:
-        if catch_up.awaited_since_s < inf:
-            catch_up.awaited_since_s = inf
-            catch_up.leader_state.awaits_follower = False
+    def _resume_commits(self, catch_up: CatchUp, now_s: float) -> None:
+        if catch_up.commits_paused_since_s < inf:
+            catch_up.commits_paused_since_s = inf
+            catch_up.leader_state.are_commits_paused = False
             self._on_changed(catch_up.replica, now_s)

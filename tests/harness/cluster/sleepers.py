@@ -62,10 +62,10 @@ def _inactive_with_work(manager: ReplicaManager) -> list[str]:
         for member, pipeline in manager._pipelines.items()
         if not pipeline.is_active and (pipeline.has_messages or not pipeline.is_idle or pipeline.next_deadline() < inf)
     ]
-    follower, snapshots, verifier = manager._follower, manager._snapshots, manager.leader_verifier
+    follower, snapshots, verifier = manager._follower_handler, manager._snapshot_sender, manager.leader_verifier
     if not follower.is_active and follower.next_deadline() < inf:
         found.append("the alignment of followers")
-    if not snapshots.is_active and (snapshots._waiting or snapshots._outgoing):
+    if not snapshots.is_active and (snapshots._queued_snapshots or snapshots._outgoing_snapshots):
         found.append("the sender of snapshots")
     if not verifier.is_active and (verifier._next_round or verifier._rounds or any(verifier.take())):
         found.append("the verifier of the leader")

@@ -198,7 +198,7 @@ READS: Final = (
     ),
     _of_read_snapshot(
         "the leader keeps no read snapshot",
-        (ReadSnapshots, "_keep", always(True)),
+        (ReadSnapshots, "_add_reader", always(True)),
         read_snapshots.test_a_whole_read_is_a_snapshot_beside_a_writer,
     ),
     _of_read_snapshot(
@@ -213,7 +213,7 @@ READS: Final = (
     ),
     _of_read_snapshot(
         "a read snapshot ends with its first reader",
-        (ReadSnapshots, "_keep", _for_one_reader),
+        (ReadSnapshots, "_add_reader", _for_one_reader),
         read_snapshots.test_readers_of_one_version_share_a_read_snapshot_until_the_last_has_ended,
     ),
     _of_read_snapshot(

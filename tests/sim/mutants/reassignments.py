@@ -68,7 +68,7 @@ def _kept(_: Any) -> Any:
     """Keep a replica that leads, like one that follows."""
 
     def unassign(manager: ReplicaManager, partition: int, now: Instant) -> list[AbandonedProposals]:
-        manager._is_touched = True
+        manager._may_have_work = True
         manager.unassigned[partition] = now.seconds + replica_manager.DELETE_AFTER_S
         return []
 

@@ -55,9 +55,9 @@ def _shortest(original: Any) -> Any:
 
 def _without_overdue(original: Any) -> Any:
     def expand_isr(manager: ReplicaManager, *arguments: Any) -> None:
-        overdue, manager._overdue = manager._overdue, {}
+        overdue, manager._overdue_followers = manager._overdue_followers, {}
         original(manager, *arguments)
-        manager._overdue = overdue
+        manager._overdue_followers = overdue
 
     return expand_isr
 

@@ -171,7 +171,7 @@ def _numbered_anew(_: Any) -> Any:
 def _copied_when_ready(next_to_start: Any) -> Any:
     def when_ready(sender: SnapshotSender, now: float) -> Any:
         progress = next_to_start(sender, now)
-        return progress if progress and sender._waiting[progress.member][progress].replica.is_ready else None
+        return progress if progress and sender._queued_snapshots[progress.member][progress].replica.is_ready else None
 
     return when_ready
 
@@ -194,15 +194,15 @@ def _ended_when_sent(original: Any) -> Any:
         end(transfers, now)
         return found
 
-    end = SnapshotSender._cancel_useless
+    end = SnapshotSender._cancel_obsolete_snapshots
     return messages
 
 
 def _lost_after_timeout(original: Any) -> Any:
     def tick(pipeline: AppendPipeline, now: float) -> Any:
-        if pipeline._times_out_at_s <= now and pipeline._probe is None:
+        if pipeline._ack_deadline_s <= now and pipeline._unacked_probe_number is None:
             for message in pipeline._in_flight.values():
-                pipeline._resend(message.items)
+                pipeline._queue_for_resend(message.items)
                 message.items = []
         return original(pipeline, now)
 
@@ -210,7 +210,7 @@ def _lost_after_timeout(original: Any) -> Any:
 
 
 def _chunks_lost_after_timeout(original: Any) -> Any:
-    return lambda snapshot, passed_at_s, now: original(snapshot, inf, now)
+    return lambda snapshot, last_acked_sent_at_s, now: original(snapshot, inf, now)
 
 
 def _without_time_for_bytes(_: Any) -> Any:
@@ -289,7 +289,7 @@ def _only_for_replicas(original: Any) -> Any:
 
 
 def _confirmed_at_once(_: Any) -> Any:
-    return lambda leader_verifier, replica, ticket: leader_verifier._confirmed.append(ticket)
+    return lambda leader_verifier, replica, ticket: leader_verifier._confirmed_tickets.append(ticket)
 
 
 def _confirmed_by_one(original: Any) -> Any:
@@ -308,8 +308,8 @@ def _confirmed_by_one(original: Any) -> Any:
 def _chunks_lost_by_a_guess(original: Any) -> Any:
     def align(following: FollowerHandler, replica: Replica, seq: int, seq_epoch: int) -> None:
         original(following, replica, seq, seq_epoch)
-        if replica in following._unaligned:
-            following._incoming.pop(replica.partition, None)
+        if replica in following._unaligned_replicas:
+            following._incoming_snapshots.pop(replica.partition, None)
 
     return align
 
@@ -432,7 +432,7 @@ MISSING_ONCE: Final = (
     ),
     Mutant(
         "no snapshot from a leader without followers",
-        ((SnapshotSender, "_next_to_start", _copied_when_ready),),
+        ((SnapshotSender, "_most_urgent_queued_follower", _copied_when_ready),),
         "replication_snapshot_before_noop",
         detected_by=(RECOVERY,),
     ),
@@ -454,7 +454,7 @@ MISSING_ONCE: Final = (
     ),
     Mutant(
         "abandoned snapshot retried one turn later",
-        ((SnapshotSender, "messages", _ended_when_sent), (SnapshotSender, "_cancel_useless", always(None))),
+        ((SnapshotSender, "messages", _ended_when_sent), (SnapshotSender, "_cancel_obsolete_snapshots", always(None))),
         test=test_replication_rules.test_a_snapshot_older_than_the_log_is_restarted_in_the_same_turn,
     ),
     Mutant(

@@ -103,7 +103,7 @@ STORAGE: Final = (
         test=test_stored_node.test_nothing_is_confirmed_or_read_before_it_is_on_the_disk,
     ),
     Mutant("new replica continues an earlier one on the disk", ((DiskStream, "open", _continues_unknown_replica),)),
-    Mutant("truncated entries stay on the disk", ((Replica, "_store_after", _keeps_truncated),)),
+    Mutant("truncated entries stay on the disk", ((Replica, "_mark_unstored_after", _keeps_truncated),)),
     Mutant(
         "longest restored log leads",
         ((rows, "most_complete", _elects(lambda replica: replica.last)),),

@@ -81,12 +81,12 @@ TURNS: Final = (
     ),
     of_test(
         "short memory wakes nobody",
-        (OperationHandler, "_check_space", always(None)),
+        (OperationHandler, "_wake_if_memory_pressure_changed", always(None)),
         test_wakeups.test_a_message_that_takes_a_node_above_its_limit_evicts,
     ),
     of_test(
         "a step of the clock wakes nobody",
-        (plane, "_STEP_MS_MAX", lambda _: inf),
+        (plane, "_WAKE_AFTER_CLOCK_STEP_MS", lambda _: inf),
         test_router.test_a_step_of_the_clock_brings_the_deadlines_of_sleeping_components_forward,
     ),
 )

@@ -242,7 +242,7 @@ def test_a_state_that_is_not_kept_any_more_is_read_again(
         for turn in range(10_000):
             if turn in (4, 5, 9, 20, 35):  # as after a change of leaders
                 for node in source.world.cores.values():
-                    component_of(node, scans.StateReaders)._states.clear()
+                    component_of(node, scans.StateReaders)._state_by_reader.clear()
             assert isinstance(call, Call)
             results = run(source, call)
             began_again += results.count(None)

@@ -146,11 +146,11 @@ def test_a_late_chunk_does_not_harm_a_follower_that_catches_up_from_the_log(max_
     leader = group.replica("a")
     snapshot = OutgoingSnapshot((0, 1, leader.commit, 1, 0), leader.engine, Progress(group.incarnations["c"], 0))
     group["c"].receive(snapshot.next_chunk(0.0), group.incarnations["a"], group.instant())
-    assert group["c"]._follower._incoming
+    assert group["c"]._follower_handler._incoming_snapshots
     group.run(15)
     assert group["c"].snapshots_taken == 0
     assert not behind(group)
-    assert not group["c"]._follower._incoming
+    assert not group["c"]._follower_handler._incoming_snapshots
 
 
 def write_while_c_is_distant(group: ReplicaGroup) -> None:
@@ -174,7 +174,7 @@ def test_commits_wait_only_briefly_for_a_follower_that_fails_before_it_joins() -
     group = returned(5, log_bytes=100_000)
     leader = group.replica("a")
     assert leader.leader_state is not None
-    while not leader.leader_state.awaits_follower:
+    while not leader.leader_state.are_commits_paused:
         assert group.now < 5
         write_while_c_is_distant(group)
     group.drop()

@@ -15,7 +15,7 @@ LOG_BYTES = 8_000
 def group(monkeypatch: pytest.MonkeyPatch) -> ReplicaGroup:
     """Return two partitions led by a, with long logs; c is empty and receives snapshots of many chunks."""
     monkeypatch.setattr(snapshot_transfer, "CHUNK_BYTES", 20)
-    monkeypatch.setattr(snapshot_transfer, "CHUNKS_AHEAD", 1)
+    monkeypatch.setattr(snapshot_transfer, "UNACKED_CHUNKS_MAX", 1)
     group = ReplicaGroup(*"abc", partitions=0, log_bytes=LOG_BYTES)
     for partition in (0, 1):
         group.apply_state(state_of(1, 1, "a", "abc"), partition=partition)

@@ -10,7 +10,7 @@ from gimmal.replication.copy_speed import CopyMeter
 from gimmal.replication.leader_state import PartitionState, Progress
 from gimmal.replication.parameters import RESEND_HISTORY_AFTER_S
 from gimmal.replication.replica_manager import ReplicaManager
-from gimmal.replication.snapshot_transfer import CHUNKS_AHEAD
+from gimmal.replication.snapshot_transfer import UNACKED_CHUNKS_MAX
 from gimmal.timing.pace import HURRIED_STEPS, STEP_ITEMS
 from gimmal.wire.peer_messages import BLANK, HasClients, SnapshotChunk
 from tests.harness.replicas.replica_group import Packet, ReplicaGroup, first_incarnation, set_, state_of
@@ -91,7 +91,7 @@ def begun(senders: str = "a", *, is_repair: bool = False, copy_rate: float = inf
 
 def full_speed_s(one_way_s: float = NEAR_S) -> float:
     """Return the time of a snapshot that waits only for acknowledgements, and a little more."""
-    return (KEYS / CHUNK_ITEMS / CHUNKS_AHEAD + 0.5) * 2 * one_way_s
+    return (KEYS / CHUNK_ITEMS / UNACKED_CHUNKS_MAX + 0.5) * 2 * one_way_s
 
 
 def test_a_repair_runs_at_full_speed() -> None:
@@ -135,7 +135,7 @@ def test_small_chunks_with_large_values_do_not_widen_the_window() -> None:
         move.propose("a", None, set_(f"large {number}", bytes(100_000)))
     move.assign()
     move.run_until(lambda: len(move.chunks) > KEYS / SMALL_ITEMS + 8, 0.05)
-    assert move["a"]._snapshots.bytes_ahead(first_incarnation("c")) < (CHUNKS_AHEAD + 1) * 100_000
+    assert move["a"]._snapshot_sender.unacked_chunk_bytes(first_incarnation("c")) < (UNACKED_CHUNKS_MAX + 1) * 100_000
 
 
 @pytest.mark.parametrize("cause", ["a replica fails", "writers outrun it"])

@@ -42,7 +42,7 @@ def test_a_write_is_acknowledged_when_all_in_sync_replicas_have_it(group: Replic
 def test_committed_writes_leave_no_uncommitted_bytes_also_with_a_long_low_watermark(group: ReplicaGroup) -> None:
     manager = group["n1"]
     manager.propose(group.replica("n1"), None, (7, 9, (1, 2, 3, 4)), set_("a"), group.instant().unix_ms)
-    assert manager.uncommitted_bytes == group.replica("n1").tail_bytes > 0
+    assert manager.uncommitted_bytes == group.replica("n1").uncommitted_bytes > 0
     group.settle()
     assert manager.uncommitted_bytes == 0
 

@@ -209,7 +209,7 @@ class Walk:
 @pytest.fixture(autouse=True)
 def _small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_transfer, "CHUNK_BYTES", 60)
-    monkeypatch.setattr(snapshot_transfer, "CHUNKS_AHEAD", 2)
+    monkeypatch.setattr(snapshot_transfer, "UNACKED_CHUNKS_MAX", 2)
 
 
 @pytest.mark.slow

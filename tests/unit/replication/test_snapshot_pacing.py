@@ -5,7 +5,7 @@ from math import inf
 import pytest
 
 from gimmal.replication import snapshot_transfer
-from gimmal.replication.snapshot_transfer import CHUNKS_AHEAD, TRANSFERS_MAX, SnapshotSender
+from gimmal.replication.snapshot_transfer import TRANSFERS_MAX, UNACKED_CHUNKS_MAX, SnapshotSender
 from gimmal.timing import pace
 from gimmal.wire.peer_messages import BLANK, SnapshotAck
 from tests.harness.replicas.replica_group import ReplicaGroup, first_incarnation, state_of
@@ -81,7 +81,7 @@ def test_a_node_gets_two_chunks_ahead_for_all_its_snapshots(
     sender = Sender(group)
     for partition, name in ((0, "c"), (1, "c"), (0, "d")):
         sender.add(partition, name)
-    assert sender.all() == [("c", 0)] * CHUNKS_AHEAD + [("d", 0)] * CHUNKS_AHEAD
+    assert sender.all() == [("c", 0)] * UNACKED_CHUNKS_MAX + [("d", 0)] * UNACKED_CHUNKS_MAX
 
 
 def test_few_snapshots_are_sent_at_a_time(group: ReplicaGroup) -> None:

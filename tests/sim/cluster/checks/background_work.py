@@ -30,7 +30,7 @@ def _work_of(plane: DataPlane) -> list[str]:
         "has deleted state to free": bool(leadership.replica_manager.freeing),
         "delays a backup or a deletion": REST in leadership.purgatory.waiting,
         "writes a replica to its disk": plane.disk is not None and bool(plane.disk._replacements),
-        "rewrites its log": plane.disk is not None and plane.disk.rewrite._parts is not None,
+        "rewrites its log": plane.disk is not None and plane.disk.rewrite._remaining_parts is not None,
     }
     found = [work for work, is_found in is_due.items() if is_found]
     for partition, replica in leadership.served.items():

@@ -60,7 +60,9 @@ def without_room(world: "World") -> list[str]:
 def copy_progress(world: "World") -> list[object]:
     """Return figures that change whenever a node sends a new chunk of a snapshot, or stores one."""
     managers = [host.core.data.serving.replica_manager for host in members(world) if host.core is not None]
-    return [(one.status()["snapshot_bytes_sent"], one.disk and one.disk._part_number) for one in managers]
+    return [
+        (one.status()["snapshot_bytes_sent"], one.disk and one.disk._last_replacement_write_number) for one in managers
+    ]
 
 
 def _has_wanted_voters(table: Table) -> bool:

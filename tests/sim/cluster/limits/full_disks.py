@@ -7,7 +7,7 @@ because it owns some space. The log behaves as if it had used up its own, and `L
 from random import Random
 from typing import Final
 
-from gimmal.replication.disk_stream import _FREE_PART_MIN
+from gimmal.replication.disk_stream import _SMALL_DISK_RESERVE_DIVISOR
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.disk import NEVER
 from tests.sim.cluster.host import Host
@@ -15,7 +15,7 @@ from tests.sim.cluster.world import World
 
 _FIRST_AT_S: Final = 6.0
 _CHANGE_EVERY_S: Final = 4.0
-_RESERVE_BYTES: Final = NEVER // _FREE_PART_MIN
+_RESERVE_BYTES: Final = NEVER // _SMALL_DISK_RESERVE_DIVISOR
 _BELOW_RESERVE_BYTES: Final = _RESERVE_BYTES * 9 // 10
 _FREE_BYTES: Final = (_RESERVE_BYTES * 3 // 2, _BELOW_RESERVE_BYTES, _BELOW_RESERVE_BYTES, 2_000, 0)
 

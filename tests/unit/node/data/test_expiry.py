@@ -157,22 +157,22 @@ def test_keys_expire_on_time_and_once_during_a_rebuild() -> None:
     leader, names = Leader(), [b"%04d" % number for number in range(2_000)]
     for number, name in enumerate(names):
         leader.set(name, 10**6 - number)
-    leader.expiry._work.run(10**6)
-    while leader.expiry._work.is_done:
+    leader.expiry._heap_loading.run(10**6)
+    while leader.expiry._heap_loading.is_done:
         leader.set(b"busy", 10**9)
     assert leader.expire(1_000 + 10**6 - 1_999) == names[-1:], "the rebuild has not reached it"
-    leader.expiry._work.run(1_000)
+    leader.expiry._heap_loading.run(1_000)
     assert leader.expiry.take_due(10**7, 10**6) == {0: names[-2::-1]}
 
 
 def test_a_key_expires_if_a_rebuild_ends_between_two_ticks() -> None:
     leader = Leader()
     leader.set(b"k", 10)
-    while leader.expiry._work.is_done:
+    while leader.expiry._heap_loading.is_done:
         leader.set(b"busy", 10**9)
-    leader.expiry._work.run(2)
+    leader.expiry._heap_loading.run(2)
     expired = leader.expire(2_000, count_max=1)
-    leader.expiry._work.run(10**6)
+    leader.expiry._heap_loading.run(10**6)
     assert expired + leader.expire(2_000) == [b"k"]
 
 

@@ -77,7 +77,7 @@ class Scene:
         return intercepted(flow, run_step)
 
     def listing_count(self) -> int:
-        return sum(len(component_of(node, Scanner)._listings._kept) for node in self.world.cores.values())
+        return sum(len(component_of(node, Scanner)._listings._cached_listings) for node in self.world.cores.values())
 
 
 @pytest.fixture

@@ -37,7 +37,7 @@ def replica_of(keys: int) -> Replica:
 
 
 def read(readers: StateReaders, replica: Replica, index: int, reader: int = 1, now_s: float = 0.0) -> Any:
-    return readers._chunk(replica, reader, index, now_s)
+    return readers._read_chunk(replica, reader, index, now_s)
 
 
 def test_a_state_is_read_as_it_was_at_the_first_chunk() -> None:

@@ -160,7 +160,7 @@ def test_watches_have_a_limit_and_end_with_their_connection() -> None:
     assert planes.replies[numbers[-1]] == Refusal.OVERLOADED
     planes["n1"].on_connection_ended(b"peer", planes.instant())
     assert (waiting(planes), planes["n1"].status()["consume_bytes"]) == (0, 0)
-    assert len(component_of(planes["n1"], Watches)._ends) == 0
+    assert len(component_of(planes["n1"], Watches)._timeouts) == 0
 
 
 def test_a_client_that_does_not_read_gets_a_limited_number_of_values() -> None:

@@ -43,7 +43,7 @@ def test_the_longest_turns_do_not_grow_with_the_data(kind: str, monkeypatch: pyt
     monkeypatch.setattr(background, "STEPS_PER_TURN", 20)
     monkeypatch.setattr(use_order, "SORTED_AT_ONCE", 20)
     monkeypatch.setattr(pace, "STEP_ITEMS", 5)
-    monkeypatch.setattr(expiry, "_REBUILD_ABOVE", 10)
+    monkeypatch.setattr(expiry, "_REBUILD_SLACK_ITEMS", 10)
     monkeypatch.setattr(limits, "DELIVERIES_MAX", 10)
     small, large = CountedSteps(), CountedSteps()
     OF_LEADERS[kind](80, small, batch=10)

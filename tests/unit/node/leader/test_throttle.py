@@ -23,7 +23,7 @@ def planes(monkeypatch: pytest.MonkeyPatch) -> DataPlanes:
 def catching_up(monkeypatch: pytest.MonkeyPatch) -> DataPlanes:
     """Return nodes of which n3 has begun to receive `KEYS`, at most two in each `step`."""
     monkeypatch.setattr(snapshot_transfer, "CHUNK_ITEMS", 1)
-    monkeypatch.setattr(snapshot_transfer, "CHUNKS_AHEAD", 1)
+    monkeypatch.setattr(snapshot_transfer, "UNACKED_CHUNKS_MAX", 1)
     planes = DataPlanes(log_bytes=20_000)
     planes.run(0.1)
     planes.fence("n3")

@@ -170,9 +170,9 @@ def test_a_nearly_full_follower_reports_that_it_gets_fuller() -> None:
     for count in (92, 97):
         planes.call("n1", set_many(count))
         wait(planes, 0.1)
-        assert [report.entries_percent for report in component_of(planes["n1"], MemoryLimiter)._reports()] == [
-            count
-        ] * 2
+        assert [
+            report.entries_percent for report in component_of(planes["n1"], MemoryLimiter)._valid_follower_reports()
+        ] == [count] * 2
 
 
 @needs(Watches)
@@ -246,7 +246,7 @@ def test_the_listing_of_an_abandoned_scan_is_freed() -> None:
     wait(planes, 0.1)
     with patch.object(limits, "SCAN_EXAMINED_MAX", 5):
         planes.send("n1", (kv.SCAN, b"{k}", 0, 0), partition=HOME)
-    kept = component_of(planes["n1"], Scanner)._listings._kept
+    kept = component_of(planes["n1"], Scanner)._listings._cached_listings
     assert kept
     wait(planes, listings.KEPT_S + 1)
     assert not kept
@@ -270,7 +270,7 @@ def test_an_abandoned_read_snapshot_is_freed() -> None:
     wait(planes, 0.1)
     with patch.object(limits, "MEMBERS_MAX", 2):
         planes.send("n1", (READ_RANGE, b"k", SET, tuple(ALL_MEMBERS), 0, 0))
-    kept = component_of(planes["n1"], RangeReads)._kept._snapshots
+    kept = component_of(planes["n1"], RangeReads)._read_snapshots._snapshots
     assert kept
     wait(planes, read_snapshots.KEPT_S + 1)
     assert not kept
@@ -311,9 +311,9 @@ def test_the_time_of_a_client_does_not_count_as_the_work_for_its_backup() -> Non
 def test_the_state_of_an_abandoned_backup_is_freed() -> None:
     planes = cluster()
     planes.send("n1", (READ_CHUNK, 1, None, 0))
-    assert component_of(planes["n1"], StateReaders)._states
+    assert component_of(planes["n1"], StateReaders)._state_by_reader
     next_turn_after(planes, scans.KEPT_S + 1)
-    assert not component_of(planes["n1"], StateReaders)._states
+    assert not component_of(planes["n1"], StateReaders)._state_by_reader
 
 
 @needs(MarkedDigests)
@@ -335,9 +335,9 @@ def test_an_abandoned_digest_is_freed() -> None:
         plane = new_core()
     plane.receive(b"tool", FetchDigests(CLUSTER, 0, 0, 0, 0), START)
     plane_turns.end_turn(plane, START)
-    assert component_of(plane, DigestResponder)._unfinished
+    assert component_of(plane, DigestResponder)._unfinished_digests
     plane_turns.end_turn(plane, START._replace(seconds=START.seconds + digests.DIGEST_KEPT_S))
-    assert not component_of(plane, DigestResponder)._unfinished
+    assert not component_of(plane, DigestResponder)._unfinished_digests
 
 
 # -- queues and channels

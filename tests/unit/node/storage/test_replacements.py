@@ -203,7 +203,7 @@ def test_a_moved_replica_rests_only_as_long_as_its_leader_and_the_log_of_that_ca
     group: StoredFollower, monkeypatch: pytest.MonkeyPatch, received_in_s: float, *, is_large: bool, rests: bool
 ) -> None:
     if is_large:
-        monkeypatch.setattr(snapshot_transfer, "_STORED_PER_S_MIN", 1)  # the leader waits a second for each byte
+        monkeypatch.setattr(snapshot_transfer, "_DISK_BYTES_PER_S_MIN", 1)  # the leader waits a second for each byte
     assert (MovedReplica(group, received_in_s=received_in_s).write(RESTART_AFTER_S) == 1) == rests
 
 
@@ -223,7 +223,7 @@ def test_a_rewrite_rests_unless_it_has_a_reason_to_hurry(group: StoredFollower, 
     list(disk.on_written(first.number, 100.001))
     if cause == "writers outrun it":
         disk.rewrite.on_write([bytes(10 * _CHUNK_BYTES)], is_paused=False)
-        disk._changed[replicas[1]] = None
+        disk._changed_replicas[replicas[1]] = None
     second = disk.take(replicas, 100.001)
     assert (second is not None and len(second.frames) > 2) == bool(cause)
     if not cause:

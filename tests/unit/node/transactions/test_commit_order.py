@@ -91,7 +91,7 @@ def test_a_produce_after_a_commit_follows_its_message(world: QueueWorld, client:
     running = Steps(client).produce(name, "first").incr(*keys_in(world, high)).commit()
     if event == "early transfer":  # the COMMIT is in the log, and commits when its leader has stopped serving
         (coordinator,) = [core.serving for core in world.cores.values() if high in core.serving.served]
-        while not (client.sent_operations(COMMIT) and coordinator.served[high].tail_bytes):
+        while not (client.sent_operations(COMMIT) and coordinator.served[high].uncommitted_bytes):
             world.run(0.0002)
         row = world.table.partitions[high]
         coordinator.transfer_leadership(LeadershipTransfer(high, row.epoch, row.version, successor))

@@ -122,7 +122,7 @@ def test_several_writes_to_one_key_are_refused_if_they_add_data_together() -> No
 
 @pytest.mark.source_only
 def test_prepared_transactions_that_add_nothing_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory, "HELD_BYTES_MAX", 1)
+    monkeypatch.setattr(memory, "BOOKKEEPING_BYTES_MAX", 1)
     full = FullCluster()
     low, high = keys_in(full.world, 0, 7)
     full.world.fate = lambda address, message: 1.0 if has(COMMIT)(message) else 0.001
@@ -134,7 +134,7 @@ def test_prepared_transactions_that_add_nothing_are_bounded(monkeypatch: pytest.
 
 @pytest.mark.source_only
 def test_the_mark_of_an_ack_gives_no_unbounded_room_for_locks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory, "HELD_BYTES_MAX", 10_000)
+    monkeypatch.setattr(memory, "BOOKKEEPING_BYTES_MAX", 10_000)
     full = FullCluster()
     (tag,) = keys_in(full.world, 0)
     for number in range(3):
@@ -147,7 +147,7 @@ def test_the_mark_of_an_ack_gives_no_unbounded_room_for_locks(monkeypatch: pytes
 @pytest.mark.source_only
 def test_decisions_that_add_nothing_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client can name a participant that does not answer, without a PREPARE."""
-    monkeypatch.setattr(memory, "HELD_BYTES_MAX", 1)
+    monkeypatch.setattr(memory, "BOOKKEEPING_BYTES_MAX", 1)
     full = FullCluster()
     world, (participant, coordinator) = full.world, led_apart(full.world, 2)
     (key,) = keys_in(world, coordinator, prefix="missing")

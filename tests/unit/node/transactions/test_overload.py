@@ -149,7 +149,7 @@ def test_a_large_commit_goes_before_large_prepares(world: QueueWorld, client: Qu
     leader = world.table.partitions[0].leader
     coordinator = max(number for number, row in enumerate(world.table.partitions) if row.leader == leader)
     tags = keys_in(world, 0, coordinator)
-    with changed(((GroupWork, "has_room", lambda _: lambda work: not work._total),)):  # one at a time
+    with changed(((GroupWork, "has_room", lambda _: lambda work: not work._total_work),)):  # one at a time
         running = [large(client, str(number), *tags) for number in range(12)]
         while not any(one.is_done for one in running):
             world.run(0.001)

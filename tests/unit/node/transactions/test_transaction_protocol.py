@@ -164,7 +164,7 @@ def test_no_write_waits_for_the_retry_of_a_prepare(world: QueueWorld, client: Qu
     ((address, request),) = [(address, request) for address, request in client.requests if has(PREPARE)(request)]
     leader = world.cores[address]
     leader.receive(client.identity, request, world.instant())
-    assert leader.serving.served[0].tail_bytes, "it is logged"
+    assert leader.serving.served[0].uncommitted_bytes, "it is logged"
     assert not leader.serving.components.transactions.lock_waits.pending_locks
 
 

@@ -1,10 +1,10 @@
-"""A leader holds new entries while its last batch is in flight, and lets commit positions ride with other entries."""
+"""New entries linger while the last batch is in flight, and commit positions ride with other entries."""
 
 import pytest
 
 from gimmal.replication.append_pipeline import BATCH_BYTES
 from gimmal.replication.disk_stream import DiskStream
-from gimmal.replication.hold import TURNS_MAX
+from gimmal.replication.linger import TURNS_MAX
 from gimmal.replication.parameters import COMMIT_AFTER_S, LINGER_S
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.wire.peer_messages import Append
@@ -39,7 +39,7 @@ def acknowledge(group: ReplicaGroup, follower: str) -> None:
         group.deliver_packet(packet)
 
 
-def hold_one(group: ReplicaGroup) -> None:
+def let_one_linger(group: ReplicaGroup) -> None:
     """Send the write of a, and propose that of b in a later turn."""
     group.write("n1", "a")
     assert sent(group) == [1]
@@ -48,7 +48,7 @@ def hold_one(group: ReplicaGroup) -> None:
 
 
 def test_the_writes_of_several_turns_and_partitions_leave_together_after_the_last_commit(group: ReplicaGroup) -> None:
-    hold_one(group)
+    let_one_linger(group)
     group.write("n1", "c", partition=1)
     acknowledge(group, "n2")
     assert sent(group) == []
@@ -56,7 +56,7 @@ def test_the_writes_of_several_turns_and_partitions_leave_together_after_the_las
     assert sent(group) == [2]
 
 
-def test_a_write_that_is_alone_is_never_held(group: ReplicaGroup) -> None:
+def test_a_write_that_is_alone_never_lingers(group: ReplicaGroup) -> None:
     for partition, key in ((0, "a"), (1, "b"), (1, "c")):
         group.write("n1", key, partition=partition)
         assert sent(group) == [1]
@@ -65,14 +65,14 @@ def test_a_write_that_is_alone_is_never_held(group: ReplicaGroup) -> None:
         assert group.results[key]
 
 
-def test_an_entry_for_which_nobody_waits_holds_no_write(group: ReplicaGroup) -> None:
+def test_an_entry_for_which_nobody_waits_delays_no_write(group: ReplicaGroup) -> None:
     group.fill("n1")
     assert sent(group) == [1]
     group.write("n1", "a")
     assert sent(group) == [1]
 
 
-def test_a_follower_outside_the_isr_holds_no_write(group: ReplicaGroup) -> None:
+def test_a_follower_outside_the_isr_delays_no_write(group: ReplicaGroup) -> None:
     group.cuts.add("n3")
     group.write("n1", "a")
     group.settle()
@@ -85,9 +85,9 @@ def test_a_follower_outside_the_isr_holds_no_write(group: ReplicaGroup) -> None:
         acknowledge(group, "n2")
 
 
-def test_a_hold_ends_at_its_deadline(group: ReplicaGroup) -> None:
+def test_lingering_ends_at_its_deadline(group: ReplicaGroup) -> None:
     ends_at_s = group.now + LINGER_S
-    hold_one(group)
+    let_one_linger(group)
     group.now += LINGER_S / 2
     group.write("n1", "c")
     assert (sent(group), group["n1"].next_deadline()) == ([], ends_at_s)
@@ -96,7 +96,7 @@ def test_a_hold_ends_at_its_deadline(group: ReplicaGroup) -> None:
     assert group["n1"].next_deadline() > group.now + LINGER_S
 
 
-def test_a_partition_that_does_not_commit_holds_the_others_only_once(group: ReplicaGroup) -> None:
+def test_a_partition_that_does_not_commit_delays_the_others_only_once(group: ReplicaGroup) -> None:
     group.write("n1", "a")
     group.drop()
     group.now += LINGER_S
@@ -109,14 +109,14 @@ def test_a_partition_that_does_not_commit_holds_the_others_only_once(group: Repl
     assert sent(group) == [2], "with the lost entry of a"
 
 
-def test_a_hold_ends_when_the_entries_fill_a_message(group: ReplicaGroup) -> None:
-    hold_one(group)
+def test_lingering_ends_when_the_entries_fill_a_message(group: ReplicaGroup) -> None:
+    let_one_linger(group)
     group.propose("n1", "c", set_("c", bytes(BATCH_BYTES)))
     assert sum(sent(group)) == 2
 
 
-def test_further_writes_end_a_hold_also_if_the_clock_stands_still(group: ReplicaGroup) -> None:
-    hold_one(group)
+def test_further_writes_end_lingering_also_if_the_clock_stands_still(group: ReplicaGroup) -> None:
+    let_one_linger(group)
     for _ in range(TURNS_MAX - 1):
         group.fill("n1")
         assert sent(group) == []
@@ -124,8 +124,8 @@ def test_further_writes_end_a_hold_also_if_the_clock_stands_still(group: Replica
     assert sent(group) == [1 + TURNS_MAX]
 
 
-def test_a_hold_ends_with_a_new_table(group: ReplicaGroup) -> None:
-    hold_one(group)
+def test_lingering_ends_with_a_new_table(group: ReplicaGroup) -> None:
+    let_one_linger(group)
     group["n1"].on_table(group.version + 1, group.instant())
     assert sent(group) == [1]
 
@@ -146,7 +146,7 @@ class StoredLeader(ReplicaGroup):
         return write is not None
 
 
-def test_the_write_to_the_disk_of_the_leader_is_held_with_its_entries() -> None:
+def test_the_write_to_the_disk_of_the_leader_lingers_with_its_entries() -> None:
     group = StoredLeader("n1", "n2")
     group.settle()
     group.store()
@@ -158,7 +158,7 @@ def test_the_write_to_the_disk_of_the_leader_is_held_with_its_entries() -> None:
     assert (sent(group), group.store()) == ([1], True)
 
 
-def test_a_leader_without_followers_holds_nothing() -> None:
+def test_a_leader_without_followers_delays_nothing() -> None:
     group = StoredLeader("n1")
     for key in "ab":
         group.write("n1", key)

@@ -25,22 +25,22 @@ from gimmal.replication.replica import Replica
 TURNS_MAX: Final = 100  # this many turns take about as long as `LINGER_S`
 
 
-class Hold:
+class Linger:
     """Decides when the next batch of a node is sent. A batch has the new entries of all partitions that it leads.
 
-    `is_holding` says whether the last call of `releases` has decided to wait.
+    `is_lingering` says whether the last call of `should_send` has decided to wait.
     """
 
-    __slots__ = ("_ends_at_s", "_held", "_held_bytes", "_in_flight", "_turns", "is_holding")
+    __slots__ = ("_batch_in_flight", "_ends_at_s", "_next_batch", "_next_batch_bytes", "_turns_waited", "is_lingering")
 
     def __init__(self) -> None:
-        self.is_holding = False
+        self.is_lingering = False
         # For each replica, the last entry for which a caller waits: in the batch that is in flight, and in the next
         # batch.
-        self._in_flight: dict[Replica, int] = {}
-        self._held: dict[Replica, int] = {}
-        self._held_bytes = 0
-        self._turns = 0
+        self._batch_in_flight: dict[Replica, int] = {}
+        self._next_batch: dict[Replica, int] = {}
+        self._next_batch_bytes = 0
+        self._turns_waited = 0
         self._ends_at_s = -inf
 
     def on_proposed(self, replica: Replica, size_bytes: int, *, is_awaited: bool) -> None:
@@ -48,38 +48,38 @@ class Hold:
 
         `is_awaited` says whether a caller waits until the followers have acknowledged the entry.
         """
-        self._held_bytes += size_bytes
+        self._next_batch_bytes += size_bytes
         if is_awaited:
-            self._held[replica] = replica.log.last
+            self._next_batch[replica] = replica.log.last
 
     def end(self) -> None:
         """Stop lingering, so that the next batch is sent at the end of this turn."""
         self._ends_at_s = -inf
 
-    def releases(self, now_s: float) -> bool:
+    def should_send(self, now_s: float) -> bool:
         """Return whether the next batch should be sent now. If so, count the batch as sent.
 
         Call it once in each turn in which there are unsent entries.
         """
-        self.is_holding = (
+        self.is_lingering = (
             now_s < self._ends_at_s
-            and self._held_bytes < append_pipeline.BATCH_BYTES
-            and self._turns < TURNS_MAX
-            and self._is_in_flight()
+            and self._next_batch_bytes < append_pipeline.BATCH_BYTES
+            and self._turns_waited < TURNS_MAX
+            and self._is_batch_in_flight()
         )
-        if self.is_holding:
-            self._turns += 1
+        if self.is_lingering:
+            self._turns_waited += 1
             return False
-        self._in_flight, self._held = self._held, {}
-        self._held_bytes = self._turns = 0
+        self._batch_in_flight, self._next_batch = self._next_batch, {}
+        self._next_batch_bytes = self._turns_waited = 0
         self._ends_at_s = now_s + LINGER_S
         return True
 
-    def _is_in_flight(self) -> bool:
+    def _is_batch_in_flight(self) -> bool:
         return any(
-            replica.commit < seq and replica.leader_state is not None for replica, seq in self._in_flight.items()
+            replica.commit < seq and replica.leader_state is not None for replica, seq in self._batch_in_flight.items()
         )
 
     def next_deadline(self) -> float:
-        """Return when to call `releases` again if nothing else happens."""
-        return self._ends_at_s if self.is_holding else inf
+        """Return when to call `should_send` again if nothing else happens."""
+        return self._ends_at_s if self.is_lingering else inf
