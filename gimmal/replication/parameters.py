@@ -4,14 +4,15 @@ This is what a leader does when a follower stops replying, counted from the firs
 
     0.3 s       PROBE_AFTER_S     it sends empty Appends, to find out whether entries were lost
     0.3 to 1 s  SLOW_AFTER_S      it asks the meta group to remove the follower from the ISR, so that writes continue
-    2 s         SILENT_AFTER_S    it gives up the partitions that cannot commit without the follower
+    2 s         SILENT_AFTER_S    it may give up the partitions that cannot commit without the follower
     10 s        RESTART_AFTER_S   it begins the follower's catch-up again, if only the probes get through
 
 A time that depends on another time is derived from it, or an assertion below it states the relation. This package must
 not import `gimmal.cluster`, so `tests/unit/replication/test_parameters.py` checks the relations to the timeouts of
 Raft, leases and fencing. A few times depend on no other time, and are defined where they are used: how long an
-unassigned replica stays (`replica_manager`), when a disk counts as slow or its log as too long (`disk_stream`), how
-long a follower may take to store a snapshot (`snapshot_transfer`), and the measurements of `copy_speed`.
+unassigned replica stays and how often latencies are probed (`replica_manager`), when a disk counts as slow or its log
+as too long (`disk_stream`), how long a follower may take to store a snapshot (`snapshot_transfer`), and the
+measurements of `copy_speed`.
 
 All times are in seconds. `docs/explanation/consensus.md#sending-entries-to-followers` gives the reasons for the rules.
 """
@@ -86,8 +87,8 @@ assert SLOW_AFTER_S < VERIFY_TIMEOUT_S
 SILENT_AFTER_S: Final = 2.0
 """A follower is *silent* if the leader waits for its acknowledgement, and sees no progress for this long.
 
-A leader gives up the partitions that need a silent follower, and a silent snapshot lets other snapshots start. By this
-time the meta group has usually fenced a node that has failed, so that these steps are not needed.
+The leader may then give up the partitions that need this follower, and starts other snapshots in place of the
+follower's. By this time the meta group has usually fenced a node that has failed, so that these steps are not needed.
 """
 
 # Only followers that are already overdue are checked for silence. And one lost probe must not make a follower silent.
