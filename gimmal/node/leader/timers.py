@@ -23,17 +23,13 @@ class Timers(Generic[_K]):
         self._items: dict[_K, Any] = {}  # by key: its valid (time, order, key)
         # The valid items, and some that were replaced or cancelled. The first one is valid, so that `next_at` is exact.
         self._heap: list[Any] = []
+        self.next_at = math.inf  # the time of the first timer; infinity if there is none
         self._order = 0
         self._sweep_at = SWEEP_FROM
 
     def __len__(self) -> int:
         """Return the number of items that take memory, including those of cancelled timers."""
         return len(self._heap)
-
-    @property
-    def next_at(self) -> float:
-        """The time of the first timer; infinity if there is none."""
-        return float(self._heap[0][0]) if self._heap else math.inf
 
     def set(self, key: _K, at: float) -> None:
         """Set the timer of a key, in place of the one that it had."""
@@ -53,9 +49,9 @@ class Timers(Generic[_K]):
     def cancel(self, key: _K) -> None:
         """Remove the timer of a key, if it has one."""
         if self._items.pop(key, None) is not None:
-            self._drop_invalid()
             if len(self._heap) > 2 * len(self._items) + SWEEP_FROM:
                 self._sweep()
+            self._drop_invalid()
 
     def take_due(self, now: float) -> Iterator[tuple[_K, float]]:
         """Remove and yield (key, time) of each timer that is due. The caller may stop early, or set others."""
@@ -65,9 +61,11 @@ class Timers(Generic[_K]):
             yield key, at
 
     def _drop_invalid(self) -> None:
+        """Make the first item a valid one, and update `next_at`. Each change of the heap ends with this."""
         heap = self._heap
         while heap and self._items.get(heap[0][2]) is not heap[0]:
             heapq.heappop(heap)
+        self.next_at = float(heap[0][0]) if heap else math.inf
 
     def _sweep(self) -> None:
         """Rebuild the heap from the timers that are needed. It doubles before the next time, which spreads the cost."""
