@@ -27,12 +27,24 @@ def _without_target_columns(table: str) -> str:
     return "\n".join("|".join(row[index] for index in kept) for row in rows)
 
 
-def replace_section(page: Path, marker: str, *parts: str) -> None:
-    """Replace the text between the comments `MARKER: begin` and `MARKER: end` of a page."""
+def _split_at_section(page: Path, marker: str) -> tuple[str, str, str]:
+    """Return the text between the comments `MARKER: begin` and `MARKER: end`, with all that is before and after it."""
     begin, end = f"<!-- {marker}: begin -->", f"<!-- {marker}: end -->"
     before, rest = page.read_text(encoding="utf-8").split(begin)
-    _, after = rest.split(end)
-    page.write_text("\n\n".join([before + begin, *parts, end + after]), encoding="utf-8")
+    section, after = rest.split(end)
+    return before + begin, section, end + after
+
+
+def section_of(page: Path, marker: str) -> list[str]:
+    """Return the parts that `replace_section` has written."""
+    _, section, _ = _split_at_section(page, marker)
+    return section.strip().split("\n\n")
+
+
+def replace_section(page: Path, marker: str, *parts: str) -> None:
+    """Replace the text between the comments `MARKER: begin` and `MARKER: end` of a page."""
+    before, _, after = _split_at_section(page, marker)
+    page.write_text("\n\n".join([before, *parts, after]), encoding="utf-8")
 
 
 @contextmanager

@@ -1,14 +1,16 @@
 """Starts the servers of all measured systems, on free loopback ports and in temporary directories."""
 
 import os
+import re
 import secrets
 import shutil
 import subprocess
 import sys
 import tempfile
 from collections.abc import Hashable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, Protocol
 
@@ -58,6 +60,12 @@ def find_program(name: str) -> str:
     if found is None:
         raise NotInstalledError(name)
     return found
+
+
+def version_of(program: str) -> str:
+    """Return the version of a server, such as `3.4.23`."""
+    output = subprocess.check_output([find_program(program), "--version"], text=True)
+    return str(re.findall(r"[0-9][0-9.]+", output)[0])
 
 
 def _directory(stack: ExitStack) -> Path:
@@ -245,6 +253,38 @@ class Postgres:
         query = "SELECT pid FROM pg_stat_activity WHERE backend_type NOT IN ('client backend', 'autovacuum worker')"
         pids += [int(pid) for url in urls for pid in run("psql", "-Xtc", query, url).split()]
         return Servers(pids, ports, urls[0])
+
+
+@dataclass(frozen=True)
+class EtcdCluster:
+    """Three members with default settings, so a write waits until two of them have synced it."""
+
+    def start(self, stack: ExitStack) -> Servers:
+        """Start the members, and wait for their election. The first port is that of the leader."""
+        home, ports = _directory(stack), free_ports(2 * NODES)
+        urls = [f"http://{LOOPBACK}:{port}" for port in ports]
+        members = ",".join(f"{index}={url}" for index, url in enumerate(urls[NODES:]))
+        pids = []
+        for index in range(NODES):
+            options = {
+                "name": index,
+                "data-dir": home / str(index),
+                "initial-cluster": members,
+                **dict.fromkeys(("listen-client-urls", "advertise-client-urls"), urls[index]),
+                **dict.fromkeys(("listen-peer-urls", "initial-advertise-peer-urls"), urls[NODES + index]),
+                "logger": "zap",
+                "log-level": "fatal",
+            }
+            pids.append(spawn(stack, [find_program("etcd"), *_flags(options)]))
+        wait_for_ports(*ports)
+        wait_until(lambda: any(map(_leads_etcd, ports[:NODES])), "etcd has a leader")
+        return Servers(pids, sorted(ports[:NODES], key=_leads_etcd, reverse=True))
+
+
+def _leads_etcd(port: int) -> bool:
+    with closing(HTTPConnection(LOOPBACK, port, timeout=60.0)) as connection:
+        connection.request("GET", "/metrics")
+        return b"etcd_server_is_leader 1" in connection.getresponse().read().splitlines()
 
 
 @dataclass(frozen=True)

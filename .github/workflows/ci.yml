@@ -44,13 +44,13 @@ jobs:
           python-version: |
             3.13
             3.11
-      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server prometheus php-redis
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server etcd-server nats-server prometheus php-redis
       - if: matrix.stage == 'windows'
         run: sudo apt-get install --yes --no-install-recommends wine wine64
       - if: matrix.stage == 'windows'
         uses: mamba-org/setup-micromamba@v2
       - run: make .venv/.dev && .venv/bin/pip install uwsgi
-      # One test builds a network of three machines in a user namespace, which Ubuntu forbids by default.
+      # Some tests build a network in a user namespace, which Ubuntu forbids by default.
       - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run --stage=${{ matrix.stage }}
       - if: matrix.stage == 'builds'

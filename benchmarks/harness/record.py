@@ -4,7 +4,6 @@ import json
 import os
 import platform
 import re
-import subprocess
 import sys
 import tempfile
 from contextlib import suppress
@@ -17,7 +16,7 @@ from timeit import repeat
 
 import zmq
 
-from benchmarks.servers import NotInstalledError, find_program
+from benchmarks.servers import NotInstalledError, version_of
 from gimmal.wire import codec
 
 RESULTS = Path(__file__).parent.parent / "results"
@@ -31,6 +30,8 @@ LIBRARIES = (
     "nats-py",
     "aio-pika",
     "diskcache",
+    "grpcio",
+    "psycopg",
 )
 
 
@@ -41,10 +42,9 @@ def facts() -> dict[str, str]:
     for library in LIBRARIES:
         with suppress(PackageNotFoundError):
             versions.append(f"{library} {version(library)}")
-    for program in ("redis-server", "nats-server", "postgres"):
+    for program in ("redis-server", "nats-server", "postgres", "etcd"):
         with suppress(NotInstalledError):
-            output = subprocess.check_output([find_program(program), "--version"], text=True)
-            versions.append(f"{program} {re.findall(r'[0-9][0-9.]+', output)[0]}")
+            versions.append(f"{program} {version_of(program)}")
     versions += [path.name.replace("-", " ") for path in Path("/usr/lib/rabbitmq/lib").glob("rabbitmq_server-*")]
     return {
         "gimmal": f"{version('gimmal')}, {'compiled' if is_compiled else 'not compiled'}",

@@ -15,7 +15,6 @@ from benchmarks.servers import Servers
 
 # The threads of libzmq do not survive a fork, and new interpreters would each import the libraries of all systems.
 _CONTEXT = multiprocessing.get_context("forkserver")
-_CONTEXT.set_forkserver_preload([__name__, "benchmarks.keys.loads"])
 
 
 @dataclass
@@ -27,6 +26,7 @@ class Processes(Load):
 
     async def open(self, session: Session) -> None:
         """Start the processes one after another: each opens a write session in every partition, which is much work."""
+        _CONTEXT.set_forkserver_preload([__name__, type(self.each).__module__])
         self._pipes: list[Connection] = []
         children: list[BaseProcess] = []
         session.stack.callback(self._stop, children)
@@ -40,7 +40,7 @@ class Processes(Load):
             children.append(child)
             self._pipes.append(ours)
             self.client_pids.append(child.pid or 0)
-            _result(ours)
+            self.backend_pids += _result(ours)
 
     async def prepare(self, seconds: float) -> None:
         """Warm up in all processes."""
@@ -80,7 +80,7 @@ def _serve(pipe: Connection, load: Load, name: str, system: System, servers: Ser
     async def serve() -> None:
         async with AsyncExitStack() as stack:
             await load.open(Session(name, system, servers, stack, is_blocking=not load.tasks))
-            pipe.send(None)
+            pipe.send(load.backend_pids)
             while True:
                 method, arguments = await asyncio.to_thread(pipe.recv)  # an asyncio client needs its loop meanwhile
                 pipe.send(await getattr(load, method)(*arguments))

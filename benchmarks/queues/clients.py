@@ -1,7 +1,7 @@
 """The clients of the queue rows. nats-py and aio-pika have no blocking client, so serial rows use one task."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
@@ -99,17 +99,17 @@ async def _jetstream(session: Session, server: int, timeout_s: float) -> Any:
     return connection.jetstream(timeout=timeout_s)
 
 
-async def _create_stream(session: Session, storage: StorageType) -> int:
-    """Create a work queue with its consumer, and return the index of its leader. Retry during elections."""
+async def connect_to_stream(session: Session, consumer: Mapping[str, object] | None = None, **settings: object) -> Any:
+    """Create the stream of a session, with a consumer if it has settings, and connect to the stream's leader."""
     admin, name = await _jetstream(session, 0, 1.0), session.name
     async with asyncio.timeout(60.0):
         while True:
-            with suppress(nats.errors.Error):
-                retention = RetentionPolicy.WORK_QUEUE
-                await admin.add_stream(name=name, num_replicas=NODES, storage=storage, retention=retention)
-                await admin.add_consumer(name, durable_name=GROUP, ack_policy=AckPolicy.EXPLICIT, max_waiting=20_000)
+            with suppress(nats.errors.Error):  # during an election
+                await admin.add_stream(name=name, num_replicas=NODES, **settings)
+                if consumer is not None:
+                    await admin.add_consumer(name, **consumer)
                 if leader := (await admin.stream_info(name)).cluster.leader:
-                    return int(leader)
+                    return await _jetstream(session, int(leader), TIMEOUT_S)
             await asyncio.sleep(0.2)
 
 
@@ -117,7 +117,8 @@ async def jetstream_queue(
     session: Session, storage: StorageType = StorageType.MEMORY, *, confirms_acks: bool = True
 ) -> QueueClient:
     """Connect nats-py to the leader of a stream. A batch is one fetch, or concurrent publishes or acknowledgements."""
-    stream = await _jetstream(session, await _create_stream(session, storage), TIMEOUT_S)
+    consumer = {"durable_name": GROUP, "ack_policy": AckPolicy.EXPLICIT, "max_waiting": 20_000}
+    stream = await connect_to_stream(session, consumer, storage=storage, retention=RetentionPolicy.WORK_QUEUE)
     subscription = await stream.pull_subscribe_bind(durable=GROUP, stream=session.name)
     produce = partial(stream.publish, session.name)
 

@@ -1,10 +1,13 @@
 """The table of the README names the right winner, and its columns run the builds that they claim."""
 
 import os
+from pathlib import Path
 
 import pytest
 
 from benchmarks.harness.metrics import Round
+from benchmarks.pages import section_of
+from benchmarks.summary import __main__ as summary, writes
 from benchmarks.summary.__main__ import cells
 from benchmarks.summary.rows import COMPILED, IN_README, PEER, ROWS, SOURCE, WORKLOADS, check_build
 from gimmal.wire import codec
@@ -43,7 +46,7 @@ def test_each_row_has_its_peer() -> None:
 
 
 def test_the_readme_keeps_the_losses_of_single_calls() -> None:
-    assert {"get", "set", "processes-mix", "transaction-3"} <= set(IN_README) <= set(WORKLOADS)
+    assert {"get", "set", "synced-set", "processes-mix", "transaction-3"} <= set(IN_README) <= set(WORKLOADS)
 
 
 def test_all_rows_with_200_tasks_face_the_same_client() -> None:
@@ -55,3 +58,35 @@ def test_a_process_with_the_other_build_is_refused() -> None:
     check_build([os.getpid()], own)
     with pytest.raises(ChildProcessError):
         check_build([os.getpid()], other)
+
+
+def test_a_partial_run_keeps_the_other_rows_and_names_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    readme, page = tmp_path / "readme", tmp_path / "page"
+    for path in readme, page:
+        path.write_text("<!-- summary: begin --><!-- summary: end -->")
+    monkeypatch.setattr(summary, "PERFORMANCE", page)
+    monkeypatch.setattr(summary, "ROWS_BY_PAGE", {readme: ("set", "get"), page: tuple(WORKLOADS)})
+    everything = {name: [workload.title, "1", "2", "3"] for name, workload in WORKLOADS.items()}
+    summary.write_rows(everything, "First.")
+    summary.write_rows({"set": [WORKLOADS["set"].title, "4", "5", "6"]}, "Second.")
+    table, *origins = section_of(readme, "summary")
+    assert table.splitlines()[2:] == [
+        "| one read at a time | 1 | 2 | 3 |",
+        "| one replicated write at a time | 4 | 5 | 6 |",
+    ]
+    assert origins == ["First.", "From a later run: *one replicated write at a time*. Second."]
+    summary.write_rows(everything, "Third.")
+    assert section_of(readme, "summary")[1:] == ["Third."]
+
+
+def test_the_floor_is_a_time_relative_to_that_of_redis() -> None:
+    results = {system: [Round(1_000, 0.2 * number, 0.0, [])] for number, system in enumerate(writes.ON_LOOPBACK, 1)}
+    assert "| ZeroMQ alone | 400 \N{MICRO SIGN}s | 2.00 |" in writes.floor_table(results).splitlines()
+
+
+@pytest.mark.parametrize("round_trip_s", [0.00002, 0.002])
+def test_a_table_is_refused_if_one_system_had_another_round_trip(round_trip_s: float) -> None:
+    usual = {"etcd": [Round(1, 1.0, 0.0, [], gauge=0.00055)]}
+    assert "0.55 ms" in writes.describe_round_trips(usual)
+    with pytest.raises(writes.WrongRoundTripError):
+        writes.describe_round_trips(usual, {SOURCE: [Round(1, 1.0, 0.0, [], gauge=round_trip_s)]})
