@@ -217,7 +217,9 @@ def test_the_example_of_the_documentation_passes_its_test() -> None:
 
     def cluster_with_example() -> DataPlanes:
         planes = cluster()
-        planes["n1"].serving.components.add(names["QuietPartitions"])
+        components = planes["n1"].serving.components
+        if all(type(one).__name__ != "QuietPartitions" for one in components.all):  # a reader may have added it
+            components.add(names["QuietPartitions"])
         fall_asleep(planes)
         return planes
 
