@@ -49,7 +49,7 @@ def use_keys(db: gimmal.Client) -> None:
 
 
 def poll_a_key(db: gimmal.Client) -> None:
-    """The other greenlets must run meanwhile, so the client must not wait inside ZeroMQ."""
+    """The other greenlets must run meanwhile, so the client must not wait with its lock held."""
     with patch("gimmal.client.sync.network.NetworkClient._wait_briefly", side_effect=AssertionError):
         gevent.spawn_later(0.05, db.set, "polled", 1)
         while not db.get("polled"):

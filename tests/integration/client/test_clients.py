@@ -298,7 +298,7 @@ def test_a_signal_handler_that_raises_stops_no_other_thread(db: gimmal.Client, g
 
     previous = signal.signal(signal.SIGALRM, on_alarm)
     try:
-        interrupt_calls(500)  # alone, a thread waits inside ZeroMQ
+        interrupt_calls(500)  # alone, a thread waits with the lock held
         with ThreadPoolExecutor(3) as pool:  # with others, it waits for them or reads for them
             others = [pool.submit(work, number) for number in range(3)]
             interrupt_calls(500)

@@ -38,11 +38,14 @@ def test_a_signal_handler_that_uses_the_client_it_interrupted_gets_a_clear_error
 def test_frequent_signals_are_handled_during_a_call_and_do_not_put_off_its_timeout(
     gimmal_cluster: LocalCluster,
 ) -> None:
-    """A sampling profiler sends such signals. This one gives up after many of them, and thereby fails the test."""
+    """A sampling profiler sends such signals. They are also the clock of this test, because a stall skips them.
+
+    Two calls are needed, because `zmq_poll` would wait until the next full second, which may be near for the first.
+    """
     signals = count()
 
     def on_alarm(number: int, frame: object) -> None:
-        assert next(signals) < 2_000, "the call does not end"
+        assert next(signals) < 1_000, "the calls do not end in time"
 
     with gimmal_cluster.connect() as db:
         name = gimmal_cluster.leader_of("key")
@@ -50,9 +53,10 @@ def test_frequent_signals_are_handled_during_a_call_and_do_not_put_off_its_timeo
         previous = signal.signal(signal.SIGALRM, on_alarm)
         gimmal_cluster.pause(name)
         try:
-            signal.setitimer(signal.ITIMER_REAL, 0.003, 0.003)
-            with pytest.raises(OperationTimeout):
-                db.set("key", 2, timeout=0.1)
+            signal.setitimer(signal.ITIMER_REAL, 0.000_5, 0.000_5)
+            for _ in range(2):
+                with pytest.raises(OperationTimeout):
+                    db.set("key", 2, timeout=0.05)
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
             signal.signal(signal.SIGALRM, previous)
