@@ -114,7 +114,8 @@ class MessageLeases:
         ended: dict[GroupRef, list[tuple[int, int]]] = {}
         left = min(_ENDED_AT_ONCE, limits.DELIVERIES_MAX)
         for leases, at_s in self._ends.take_due(now_s):
-            if later := leases.numbers[left:]:
+            # The rest of a batch that was acknowledged in time, as most are, must not cost further turns.
+            if (later := leases.numbers[left:]) and self._is_needed(leases._replace(numbers=later)):
                 self._push(at_s, leases.group_ref, leases.lease, later)
             if running := self._running(leases._replace(numbers=leases.numbers[:left])):
                 ended.setdefault(leases.group_ref, []).extend([(number, leases.lease) for number in running])

@@ -8,6 +8,8 @@ import pytest
 from gimmal.client.queues import admin
 from gimmal.client.queues.commands import dead_letters_command
 from gimmal.node.leader import timers
+from gimmal.node.queues.timers import MessageLeases
+from gimmal.node.queues.wait_queue import GroupRef
 from gimmal.store.queues import commands as queue_commands
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
@@ -133,6 +135,13 @@ def test_the_leases_of_one_large_batch_expire_in_several_steps() -> None:
     queue.wait(2.0, ANNA)
     assert queue.stats()["pending"] == 200
     assert counters[COMMANDS[queue_commands.LEASE_EXPIRED].name] > 1
+
+
+def test_the_timer_of_a_large_batch_that_was_acknowledged_ends_in_one_step() -> None:
+    leases = MessageLeases({})
+    leases._push(1.0, GroupRef(0, b"shard", b"group"), 1, tuple(range(1_000)))
+    assert not list(leases.due(1.0))
+    assert not len(leases)
 
 
 def test_settled_and_delivered_messages_leave_the_timers_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
