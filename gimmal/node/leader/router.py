@@ -18,7 +18,7 @@ A set of components is an integer with one bit for each, because every write cha
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from gimmal.node.clients import Caller
@@ -139,6 +139,15 @@ class Router:
     def receive(self, receiver: Component, message: PeerMessage) -> None:
         """Pass a message of another node to its `receiver`."""
         self._enter(receiver).receive(message)
+
+    def each(self) -> Iterator[Component]:
+        """Wake all components, and yield each so that the caller can tell it of a rare event.
+
+        A loop over `all` would count an entry that one of them proposes for whichever component was called before.
+        """
+        self.wake_all()
+        for component in self.all:
+            yield self._enter(component)
 
     def _enter(self, component: Component) -> Component:
         """Wake a component that is called next, and return it."""

@@ -111,6 +111,16 @@ class _StartTicket(Ticket):
         self._alarm.start()
 
 
+class RareProposer(Alarm):
+    """Proposes an INCR when it begins to lead, or when a connection ends. The commit of that INCR starts it."""
+
+    def on_led(self, partition: int) -> None:
+        self.on_connection_ended(b"")
+
+    def on_connection_ended(self, peer: bytes) -> None:
+        self.leadership.propose(HOME, incr(b"k"), _StartTicket(self))
+
+
 class Poller(Alarm):
     """Starts when a replica on its node has the key, whichever node leads."""
 
@@ -141,6 +151,24 @@ def rings_after(planes: DataPlanes, alarm: Alarm, command: Command) -> bool:
 def test_a_component_wakes_for_the_entries_that_concern_it(kind: type[Alarm]) -> None:
     planes = cluster()
     assert rings_after(planes, planes["n1"].serving.components.add(kind), set_(b"k"))
+
+
+@pytest.mark.parametrize("event", ["on_led", "on_connection_ended"])
+def test_a_component_wakes_for_an_entry_that_it_has_proposed_at_a_rare_event(event: str) -> None:
+    planes = cluster()
+    plane = planes["n1"]
+    alarm = plane.serving.components.add(RareProposer)
+    plane.serving.components.add(Alarm)  # so that another component was called last
+    fall_asleep(planes)
+    if event == "on_led":
+        plane.wake_all()
+        plane.serving.stop_serving(HOME)
+        plane.serving.serve(plane.serving.replica_manager.replicas[HOME])
+    else:
+        plane.on_connection_ended(b"client", planes.instant())
+    planes.end_turn("n1")
+    wait(planes, 0.2)
+    assert alarm.has_rung
 
 
 def test_a_component_wakes_for_a_command_that_it_executes() -> None:
