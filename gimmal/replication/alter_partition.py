@@ -83,11 +83,11 @@ class AlterPartitionQueue:
             self._needs_resend = False
 
     def settled(self, version: int) -> list[tuple[int, int]]:
-        """Finish the request in flight if this node's table, which has `version`, already shows its outcome.
+        """Finish the request in flight if this node's cluster table, which has `version`, shows the decision.
 
         Returns (partition, row version at the time of the request) for each ISR change in the request. If the row still
-        has that version, the change was refused. Leadership transfers are not returned, because the meta group raises
-        the version of their rows even if it refuses them, and the old leader waits for that new version.
+        has that version, the change was refused. Leadership transfers are not returned, because the old leader learns
+        their outcome from the table: the meta group raises the version of the row even if it refuses a transfer.
         """
         if (
             self._in_flight is None

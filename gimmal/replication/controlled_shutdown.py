@@ -56,7 +56,9 @@ def _others_in_sync(state: PartitionState, me: Incarnation) -> list[Incarnation]
 
 
 def has_left(replica_manager: ReplicaManager) -> bool:
-    """Return whether this node leads no partition that has a replica on another node.
+    """Return whether the shutdown has no leadership left to transfer.
+
+    That is so when this node leads no partition that has a replica on another node.
 
     A replica outside the ISR counts too, because it may catch up and then take over.
     """

@@ -15,7 +15,11 @@ from gimmal.types import Incarnation
 
 
 class _LastTransfer(NamedTuple):
-    """This node's last transfer of a partition: the commit position, the time, and the wait before another transfer."""
+    """The last time that this node gave up the leadership of a partition, because it could not reach the followers.
+
+    That happened at the time `at_s` and the commit position `commit`. If nothing commits afterwards, the node waits for
+    `wait_s` before it gives up the same partition again.
+    """
 
     commit: int
     at_s: float
@@ -23,7 +27,7 @@ class _LastTransfer(NamedTuple):
 
 
 class CutOffLeaders:
-    """Tracks which followers of this node are silent, and which leaderships the node gives up because of them."""
+    """Tracks which followers have stopped replying to this node, and which leaderships it therefore gives up."""
 
     def __init__(self) -> None:
         self._silent_followers: list[Incarnation] = []

@@ -26,7 +26,8 @@ from gimmal.store.numbers import EpochStart
 class LogPosition(NamedTuple):
     """The commit position of a log, and the times at which its latest epochs began.
 
-    `starts_ms` has (epoch, time of its first entry) for the epoch of entry `commit` and for all later epochs.
+    `starts_ms` has a pair (epoch, time of the epoch's first entry) for each epoch, from the epoch of the last committed
+    entry on.
     """
 
     commit: int

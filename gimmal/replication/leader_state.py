@@ -102,8 +102,8 @@ class PartitionState(NamedTuple):
     - `version`: increases with each change of the row (Kafka's partition epoch).
     - `assigned`: the nodes that are assigned a replica and are not fenced, in their registered incarnation.
     - `in_sync`: the in-sync replicas (ISR). Nothing commits while there are fewer than `min_in_sync`.
-    - `reset_epoch`: entries of lower epochs are void, because an operator or the configuration accepted data loss. Only
-      the log of node `survivor` still counts. If `survivor` is "", the partition has started again without data.
+    - `reset_epoch`: entries of lower epochs are invalid, because an operator or the configuration accepted data loss.
+      Only the log of node `survivor` still counts. If `survivor` is "", the partition has started again empty.
     - `is_under_replicated`: fewer replicas are in sync than the partition should have. Replicas that a move is adding
       do not count as missing.
     - `first_number`: `Table.first_number`. The versions and ids that the partition creates begin above this number.
@@ -236,7 +236,7 @@ class LeaderState:
         return last if last > self.epoch_start else 0
 
     def is_replicated(self, last: int) -> bool:
-        """Return whether all followers in the maximal ISR have the log up to `last`. The leader's disk is ignored."""
+        """Return whether each follower for which commits wait has the log up to `last`, ignoring the leader's disk."""
         return all(progress.match >= last for progress in self.required_acks)
 
     # -- ISR changes ------------------------------------------------------------------------------------------------

@@ -25,36 +25,45 @@ from gimmal.timing.backoff import QUICK_RETRY_S
 # -- batches and commits ----------------------------------------------------------------------------------------------
 
 LINGER_S: Final = 0.01
-"""The longest that new entries wait for the previous batch to commit.
+"""The maximum time for which a leader delays new entries, while it waits for its previous batch to commit.
 
-Longer makes fewer and larger batches when a follower is slow. Shorter lets a slow partition delay the others less.
+A longer time makes fewer and larger batches when a follower is slow. With a shorter time, a slow partition delays the
+other partitions less.
 """
 
 COMMIT_AFTER_S: Final = 0.05
-"""After this time without new entries, a leader sends a new commit position in an Append of its own.
+"""How long a leader waits for new entries with which it can send a new commit position to its followers.
 
-Longer saves messages. Shorter lets followers apply entries, and so free memory, sooner.
+After this time, it sends the position in an Append without entries. A longer time saves messages. A shorter time lets
+followers apply entries, and so free memory, sooner.
 """
 
 COMMIT_PIGGYBACK_S: Final = COMMIT_AFTER_S / 2
-"""If a commit position is due within this time, it is added to any batch that is sent anyway."""
+"""How much earlier than `COMMIT_AFTER_S` a leader may send a new commit position, to save a message.
+
+It does so if it sends a batch of other partitions' entries anyway.
+"""
 
 # Under load, a batch is sent during that time, so that no commit position needs an Append of its own.
 assert LINGER_S < COMMIT_PIGGYBACK_S
 
 WRITE_COMMIT_AFTER_S: Final = COMMIT_AFTER_S
-"""After this time without new entries, a node writes a new commit position to its disk, which acts as a follower."""
+"""How long a node waits for new entries with which it can write a new commit position to its disk.
+
+After this time, it writes the position alone.
+"""
 
 # -- lost and refused messages ----------------------------------------------------------------------------------------
 
 PROBE_AFTER_S: Final = 0.3
 """How long a leader waits for the acknowledgement of an Append or a snapshot chunk, before it probes the follower.
 
-It is also the interval between probes. Shorter finds a loss sooner, but probes followers that are only busy.
+This time is also the interval between probes. A shorter time finds a lost message sooner, but also probes followers
+that are only busy.
 """
 
 RESEND_HISTORY_AFTER_S: Final = PROBE_AFTER_S
-"""How long a follower waits for its leader to align its log, before it sends its epoch history again."""
+"""How long a follower waits for its leader to align their logs, before it describes its log to the leader again."""
 
 RETRY_REFUSED_AFTER_S: Final = QUICK_RETRY_S
 """The pause before a leader resends entries that a follower has refused, usually because it lacked the newest table."""
@@ -62,15 +71,22 @@ RETRY_REFUSED_AFTER_S: Final = QUICK_RETRY_S
 # -- slow and silent followers ----------------------------------------------------------------------------------------
 
 SLOW_AFTER_S: Final = 0.3
-SLOW_AFTER_MAX_S: Final = 1.0
-"""How long an Append may stay unacknowledged before its follower is removed from the ISR.
+"""How long an Append may stay unacknowledged on a fast network, before its follower is removed from the ISR.
 
-The limit is `SLOW_AFTER_S` on a fast network, and rises with the follower's usual round trip up to `SLOW_AFTER_MAX_S`.
-Writes wait this long when a follower hangs. Shorter removes followers that only stall for a moment.
+Writes wait this long when a follower hangs. A shorter time would also remove followers that only stall for a moment.
+"""
+
+SLOW_AFTER_MAX_S: Final = 1.0
+"""How long an Append may stay unacknowledged on a slow network, before its follower is removed from the ISR.
+
+The timeout rises with the follower's usual round trip, from `SLOW_AFTER_S` up to this maximum.
 """
 
 BYTES_PER_S_MIN: Final = 4 * 1024 * 1024
-"""The lowest bandwidth at which a follower stays in the ISR. Each Append gets the time that it takes at this speed."""
+"""The lowest bandwidth at which a follower stays in the ISR, in bytes per second.
+
+The timeout of an Append is extended by its transmission time at this speed, for example by 2 s for 8 MiB.
+"""
 
 CHECK_ISR_EVERY_S: Final = 0.1
 """The interval in which a leader checks for overdue followers, and for the timeouts of followers that catch up."""
@@ -85,10 +101,11 @@ VERIFY_TIMEOUT_S: Final = 0.5
 assert SLOW_AFTER_S < VERIFY_TIMEOUT_S
 
 SILENT_AFTER_S: Final = 2.0
-"""A follower is *silent* if the leader waits for its acknowledgement, and sees no progress for this long.
+"""How long a leader waits for an acknowledgement without any progress, before the follower counts as *silent*.
 
-The leader may then give up the partitions that need this follower, and starts other snapshots in place of the
-follower's. By this time the meta group has usually fenced a node that has failed, so that these steps are not needed.
+The leader may then give up the partitions that need this follower. A stalled snapshot to the follower also stops
+blocking other snapshots. Both are rarely needed, because by this time the meta group has usually fenced a node that has
+failed.
 """
 
 # Only followers that are already overdue are checked for silence. And one lost probe must not make a follower silent.
@@ -96,49 +113,68 @@ assert SLOW_AFTER_S <= SLOW_AFTER_MAX_S < SILENT_AFTER_S
 assert 2 * PROBE_AFTER_S < SILENT_AFTER_S
 
 TRANSFER_AGAIN_AFTER_S: Final = 2 * SILENT_AFTER_S
-"""The shortest time before a cut-off leader gives up the same partition again, if nothing has committed in between.
+"""How long a leader that cannot reach its followers waits before it gives up the same partition a second time.
 
-The next leader needs `SILENT_AFTER_S` to find that it is cut off too. The time doubles with each further transfer.
+The wait applies only if nothing has committed in between, and doubles with each further transfer. It is longer than
+`SILENT_AFTER_S`, which the next leader needs to find out that it cannot reach the followers either.
 """
 
 # -- followers that catch up ------------------------------------------------------------------------------------------
 
 RECEIVED_PER_WRITTEN: Final = 2
-"""Throttled writers may add one byte to a log whenever its lagging follower has received this many bytes."""
+"""How many times faster than the log grows a lagging follower has to receive data, so that it catches up.
+
+The leader slows down the writes of clients to keep this ratio. For example, while the follower receives 10 MB per
+second, clients may write 5 MB per second to the partition.
+"""
 
 THROTTLE_WITHOUT_PROGRESS_S: Final = SLOW_AFTER_MAX_S
-"""Writers are throttled for a follower that catches up, until it has made no progress for this long.
+"""How long a lagging follower may make no progress before its leader stops slowing down writes for it.
 
-They wait no longer for such a follower than they would for a follower in the ISR.
+The time equals the longest timeout for a follower in the ISR, so a lagging follower that hangs delays clients no longer
+than an in-sync follower that hangs.
 """
 
 # A planned move pauses after each step of background work. That pause must not count as a lack of progress.
 assert pace.STEP_ITEMS / pace.ITEMS_PER_S_MIN < THROTTLE_WITHOUT_PROGRESS_S
 
 PAUSE_COMMITS_AFTER_S: Final = 1.0
-PAUSE_COMMITS_INTERVAL_MAX_S: Final = 30.0
-"""When a leader first pauses its commits so that a follower can join the ISR, and the longest time between attempts.
+"""How long a follower catches up before its leader first pauses commits, so that the follower can join the ISR.
 
-Most followers join before the first attempt, in a moment without writes.
+A follower may join only when it has all commits. Most followers get there without a pause, in a moment without writes.
 """
 
+PAUSE_COMMITS_INTERVAL_MAX_S: Final = 30.0
+"""The maximum time between two pauses of commits, with which a leader lets a lagging follower join the ISR."""
+
 COMMIT_PAUSE_MAX_S: Final = SLOW_AFTER_S
-"""The longest such pause. A follower that needs longer for its acknowledgement would be too slow for the ISR."""
+"""The maximum time for which a leader pauses commits, so that a lagging follower can join the ISR.
+
+A follower that needs longer for its acknowledgement is too slow for the ISR anyway.
+"""
 
 # Commits must run for most of the time.
 assert 2 * COMMIT_PAUSE_MAX_S < PAUSE_COMMITS_AFTER_S <= PAUSE_COMMITS_INTERVAL_MAX_S
 
 RESTART_AFTER_S: Final = 10.0
-"""A catch-up begins again if snapshot chunks are resent without success, or entries are refused, for this long."""
+"""How long a lagging follower may fail to accept data before its leader restarts the catch-up from the beginning.
+
+The time runs while snapshot chunks are resent without success, or while the follower refuses entries.
+"""
 
 # A stalled snapshot first lets other snapshots start. Only much later is its progress given up.
 assert 2 * SILENT_AFTER_S < RESTART_AFTER_S
 
 PACED_STORING_S: Final = RESTART_AFTER_S / 2
-"""For how long a follower may always write a moved replica to its disk slowly, without risking a restart."""
+"""For how long a follower may write a received snapshot to its disk with pauses, as background work.
+
+This is half of the time after which the leader would send the snapshot again. A large snapshot may get more time: see
+`paced_storing_limit_s`.
+"""
 
 FENCED_CATCH_UP_KEPT_S: Final = 15.0
 """For how long a leader remembers the progress of a follower that was fenced while it caught up.
 
-Longer saves a new snapshot after a longer outage, but the log has to keep all entries that are written meanwhile.
+If the follower returns within this time, it continues where it was, and needs no new snapshot. The price is that the
+log has to keep all entries that are written meanwhile.
 """

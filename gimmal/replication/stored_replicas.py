@@ -3,7 +3,7 @@
 The log consists of the same messages that a leader sends to a follower. The result for each partition is the state
 after the last entry that was known to be committed, and the entries after it. An Append continues the logs of its
 partitions, or replaces the end of a log that the replica had truncated. A snapshot has the state after one entry, in
-chunks; the entries after it follow the first chunk. After a rewrite has deleted old segments, the log may begin with
+chunks; the entries after it follow the first chunk. After a compaction has deleted old files, the log may begin with
 entries whose preceding state is gone. They are not needed, because a snapshot of their partition follows, unless the
 replica was deleted. A snapshot that is incomplete when the messages of the next process begin does not count.
 
@@ -25,15 +25,22 @@ from gimmal.wire.codec import decode_stored
 from gimmal.wire.peer_messages import Append, SnapshotChunk
 
 REPEATED: Final = 0
-REPLACED: Final = 1
-"""The two kinds of snapshot on the disk, which are stored in the field `epoch` of their chunks.
+"""Marks a stored snapshot that only repeats what the earlier messages of the write-ahead log contain.
 
-A `REPEATED` snapshot comes from a rewrite, and only repeats what earlier messages have. A `REPLACED` snapshot
-supersedes the earlier messages of its partition.
+The node writes such snapshots to compact the log. The mark is stored in the field `epoch` of each chunk.
+"""
+
+REPLACED: Final = 1
+"""Marks a stored snapshot that supersedes the earlier messages of its partition in the write-ahead log.
+
+The mark is stored in the field `epoch` of each chunk.
 """
 
 NEXT_PROCESS: Final = 1
-"""The `number` of the first Append that a restarted node adds to an existing log. All other Appends have 0."""
+"""Marks the place in the write-ahead log at which a restarted node has begun to write.
+
+It is the `number` of the first Append after the restart. All other stored Appends have the number 0.
+"""
 
 
 class StoredReplica:

@@ -25,7 +25,7 @@ _QUEUE_FULL_TEXT: Final = "too many requests of backups and deletions wait on th
 
 
 class BulkRequests(Component):
-    """Throttles the requests of all backups, prefix deletions and purges on a node, with one shared pace."""
+    """Throttles the requests of all backups, prefix deletions and purges on a node, with one shared speed limit."""
 
     def __init__(self, leadership: Leadership) -> None:
         super().__init__(leadership)
@@ -35,7 +35,7 @@ class BulkRequests(Component):
         self._had_recent_requests = False  # whether there were bulk requests recently; if not, a turn can skip the pace
 
     def delays(self, caller: Caller, operation: Operation) -> bool:
-        """Return whether a bulk request has to wait for the pace. If so, this method delays or refuses the request."""
+        """Return whether a request has to wait, because background work is pausing. If so, delay or refuse it."""
         if self._pace.is_ready():
             return False
         if not self._purgatory.add_once(REST, caller, operation, self.leadership.now.seconds):
@@ -48,7 +48,7 @@ class BulkRequests(Component):
         self._pace.on_work(1 + len(packed) // _PACKED_BYTES_PER_ITEM)
 
     def on_searched(self, items: int) -> None:
-        """Record the work of searching for the keys of a prefix. It counts even if no key is found."""
+        """Record the work of looking for the keys that `delete_prefix` deletes, even if no key was found."""
         self._had_recent_requests = True
         self._pace.on_work(items)
 
@@ -78,7 +78,7 @@ class BulkRequests(Component):
             self.leadership.resume(self._resume_waiting_requests())
 
     def _resume_waiting_requests(self) -> Iterator[Resumed]:
-        """Remove and yield the waiting requests, for as long as the pace allows more work."""
+        """Remove and yield the waiting requests, until background work has to pause again."""
         while REST in self._purgatory.waiting and self._pace.is_ready():
             caller, operation, _ = self._purgatory.pop(REST)
             if self.leadership.now.seconds < caller.deadline_s:

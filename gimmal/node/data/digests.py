@@ -28,18 +28,22 @@ from gimmal.wire import limits
 from gimmal.wire.messages import MARKED_DIGESTS_LEVEL, FetchMarkedDigests
 
 DIGESTS_MAX: Final = 4
-"""The maximum number of digest requests in progress on a node, for marked and for unmarked digests each."""
+"""The maximum number of digest computations in progress on a node.
+
+`MarkedDigests` and `DigestResponder` each have this limit.
+"""
 
 DIGEST_KEPT_S: Final = 5.0
 """Time after which a node drops a request that the client has not repeated."""
 
 MARK_WAIT_S: Final = 2.0
-"""Time after which a replica stops waiting for a mark that its leader should have logged."""
+"""How long a replica waits for the log entry at which all replicas take their digests (the *mark*).
 
-_ITEMS_FROZEN_PER_STEP: Final = 16
-_DIGEST_STEPS_PER_KEY: Final = (
-    8  # `Digest.advance` counts this many steps for a small key, which is one item of the pace
-)
+After this time, the replica takes the digest of its current state instead.
+"""
+
+_SNAPSHOT_ITEMS_PER_WORK_UNIT: Final = 16  # a snapshot of this many items costs one unit of the turn's budget
+_WORK_UNITS_PER_KEY: Final = 8  # the work that `Digest.advance` reports for one small key
 
 _ReplicaDigest: TypeAlias = tuple[int, int, int, bytes]
 """The digest of one replica: (partition, leader epoch, log entry at which it was taken, digest)."""
@@ -63,10 +67,10 @@ class _Comparison:
 
 
 class MarkedDigests(Component):
-    """Handles `FetchMarkedDigests`. The digests are computed in the background, while the client repeats its request.
+    """Handles `FetchMarkedDigests`: computes each replica's digest at an agreed log entry, the *mark*.
 
-    Each chunk is one step of background work (`gimmal.timing.pace`). The work is never urgent, because no write waits
-    for a digest.
+    The digests are computed chunk by chunk as background work (`gimmal.timing.pace`), while the client repeats its
+    request. The work is never urgent, because no write waits for a digest.
 
     A replica that is unlikely to receive the mark digests its current state instead. That is enough to compare a
     partition that commits nothing, for example because it has no leader. In other cases, the client at least learns
@@ -111,7 +115,10 @@ class MarkedDigests(Component):
         return None if partition in replica_manager.unassigned else replica_manager.replicas.get(partition)
 
     def _propose_mark_or_stop_waiting(self, comparison: _Comparison, partition: int, *, may_log: bool) -> None:
-        """Propose the mark if this node leads the partition. If the mark will not come, digest the current state."""
+        """Propose the log entry at which all replicas take their digests (the *mark*), if this node is the leader.
+
+        If the replica cannot expect that entry any more, begin the digest of its current state instead.
+        """
         replica = self._current_replica_or_cancel(comparison, partition)
         if replica is None or not may_log or comparison.unfinished[partition].digest is not None:
             return
@@ -136,7 +143,10 @@ class MarkedDigests(Component):
         return replica
 
     def _expects_mark(self, replica: Replica) -> bool:
-        """Return whether a replica can expect the mark, because it is in sync and its partition can commit."""
+        """Return whether a replica can expect to receive the log entry at which it should take its digest.
+
+        That requires that the replica is in sync, and that its partition can commit such an entry.
+        """
         view = replica.view
         if view is None or view.leader is None or self.leadership.level < MARKED_DIGESTS_LEVEL:
             return False
@@ -148,11 +158,14 @@ class MarkedDigests(Component):
         return math.inf if self._next_state_to_digest() is None else self._pace.ready_at_s()
 
     def is_polling(self) -> bool:
-        """Poll while digests are requested, because a follower applies the mark without telling any component."""
+        """Return whether digests are requested, so that this component has to be called in each turn with work.
+
+        A follower tells no component when it applies the log entry at which its digest is taken.
+        """
         return bool(self._comparisons)
 
     def _next_state_to_digest(self) -> tuple[_Comparison, int] | None:
-        """Return the oldest comparison that has a frozen state to digest, and the partition of that state."""
+        """Return the oldest request that has a snapshot ready to be hashed, and the partition of that snapshot."""
         for comparison in self._comparisons.values():
             for partition, awaited in comparison.unfinished.items():
                 if awaited.digest is not None:
@@ -174,14 +187,14 @@ class MarkedDigests(Component):
             self._digest_one_chunk(*found)
 
     def _digest_one_chunk(self, comparison: _Comparison, partition: int) -> None:
-        """Hash one chunk of a frozen state."""
+        """Add the next chunk of a replica's snapshot to its digest."""
         replica = self._current_replica_or_cancel(comparison, partition)
         if replica is None:
             return
         awaited = comparison.unfinished[partition]
         digest = awaited.digest
         if digest is not None:
-            self._pace.on_work(1 + digest.advance() // _DIGEST_STEPS_PER_KEY, self.leadership.now.seconds)
+            self._pace.on_work(1 + digest.advance() // _WORK_UNITS_PER_KEY, self.leadership.now.seconds)
             if digest.result:
                 comparison.rows.append((partition, replica.epoch, awaited.seq, digest.result))
                 del comparison.unfinished[partition]
@@ -240,5 +253,5 @@ class DigestResponder(Component):
         return -1, tuple(found), False
 
     def _begin(self, replica: Replica, now_s: float) -> _UnfinishedDigest:
-        self._turn_budget.spend(1 + replica.engine.item_count // _ITEMS_FROZEN_PER_STEP)
+        self._turn_budget.spend(1 + replica.engine.item_count // _SNAPSHOT_ITEMS_PER_WORK_UNIT)
         return _UnfinishedDigest(replica.epoch, replica.commit, Digest(replica.engine), now_s)

@@ -17,24 +17,30 @@ from gimmal.store.scan_cursors import stamp_after, stamp_of, unread_of
 from gimmal.types import Command, Instant
 
 KEPT_S: Final = 60.0
-"""Time without a request after which a listing is dropped."""
+"""How long the list of keys that a node keeps for a scan may stay unread before it is dropped."""
 
 IDLE_S: Final = 2.0
-"""Time without a request after which a listing may be dropped to make room for any new listing."""
+"""How long the list of keys for a scan must have been unread before it may be dropped to make room for another."""
 
 KEPT_BYTES_MAX = 32 * 1024 * 1024
-"""No listing is added while the existing listings take this much memory. They do not count for `max_memory`."""
+"""The memory limit for the lists of keys that a node keeps for scans. At this limit, no further list is added.
+
+The lists do not count for `max_memory`.
+"""
 
 _REFERENCE_BYTES: Final = 8
 _BYTES_OBJECT_OVERHEAD: Final = 41
 _KEY_LENGTH_SAMPLES: Final = 64
 
 _ListingId: TypeAlias = tuple[int, int]
-"""Identifies a listing: (partition, stamp). The stamp changes whenever a key is removed from the partition."""
+"""Identifies the list of keys that is kept for a scan: (partition, stamp).
+
+The *stamp* is a counter that changes whenever a key is removed from the partition.
+"""
 
 
 class _CachedListing:
-    """A cached listing of a partition's keys, with the number of its readers and the time of its last use."""
+    """A list of a partition's keys that is kept for scans, with the number of its readers and the time of last use."""
 
     def __init__(self, keys: Keys) -> None:
         names = list(keys.records)
@@ -48,7 +54,10 @@ class _CachedListing:
         self._mean_key_bytes = _BYTES_OBJECT_OVERHEAD + sum(map(len, sample)) // len(sample)
 
     def size_bytes(self) -> int:
-        """Estimate the memory that dropping this listing would free: its references, and the names of removed keys."""
+        """Estimate the memory that dropping this list of keys would free.
+
+        That is the list itself, and the names of the keys that have been removed from the partition since it was made.
+        """
         count = len(self.listing.names)
         return (
             count * _REFERENCE_BYTES
@@ -57,7 +66,10 @@ class _CachedListing:
 
 
 class Listings:
-    """Caches the listings of one node. `steps` counts the keys that were listed or examined, as a measure of work."""
+    """Keeps lists of the partitions' keys (*listings*) between the pages of scans, on one node.
+
+    `steps` counts the keys that were listed or examined, as a measure of work.
+    """
 
     def __init__(self) -> None:
         self.steps = 0
@@ -67,7 +79,7 @@ class Listings:
     def read(self, replica: Replica, command: Command, now: Instant) -> tuple[int, int, Any] | None:
         """Return one page of a SCAN or COUNT in a partition, as (next position, token, keys or their number).
 
-        Returns None if a COUNT has to be retried later, because there is no room for its listing.
+        Returns None if a COUNT has to be retried later, because there is no memory for a list of the keys.
         """
         code, _, position, token = command
         keys = replica.engine.keys
@@ -92,16 +104,19 @@ class Listings:
         return position, token, found
 
     def _find_listing(self, replica: Replica, stamp: int, length: int) -> _CachedListing | None:
-        """Return the cached listing of a replica that has this stamp and at least `length` keys, or None."""
+        """Return the cached list of a replica's keys if it has at least `length` keys, and otherwise None.
+
+        `stamp` selects the list. It is derived from the number of keys that had been removed when the list was made.
+        """
         kept = self._cached_listings.get((replica.partition, stamp))
         if kept is None or kept.keys is not replica.engine.keys or len(kept.listing.names) < length:
             return None
         return kept
 
     def _add_reader(self, replica: Replica, now_s: float, *, is_count: bool) -> _CachedListing | None:
-        """Return a listing of the replica's current keys, and count one more reader of it.
+        """Return a list of the replica's current keys for a scan, and count one more reader of that list.
 
-        The listing is created if necessary. Returns None if there is no room for a new listing.
+        The list is created if necessary. Returns None if there is no room for a new list.
         """
         keys = replica.engine.keys
         stamp = stamp_after(keys.removals)
@@ -118,9 +133,9 @@ class Listings:
         return kept
 
     def _make_room(self, now_s: float, *, is_count: bool) -> bool:
-        """Drop idle listings, the oldest first, until there is room for a new listing. Return whether there is room.
+        """Drop idle lists of keys, the oldest first, until there is room for a new list. Return whether there is room.
 
-        For a COUNT, listings that only SCANs use are dropped even if they are not idle.
+        To make room for a COUNT, lists that only SCANs use are dropped even if they are not idle.
         """
         self.steps += len(self._cached_listings)
         size_bytes = sum([kept.size_bytes() for kept in self._cached_listings.values()])
@@ -137,12 +152,12 @@ class Listings:
         self.timers.cancel(name)
 
     def drop_partition(self, partition: int) -> None:
-        """Drop the listings of a partition whose scans continue on another node."""
+        """Drop the lists of keys of a partition, because its scans continue on another node."""
         for name in [name for name in self._cached_listings if name[0] == partition]:
             self._drop(name)
 
     def drop_one_abandoned(self, now_s: float) -> None:
-        """Drop one listing that was not read for `KEPT_S`. Freeing several listings at once could take too long."""
+        """Drop one list of keys that no scan has read for `KEPT_S`. Freeing several at once could take too long."""
         for name, _ in self.timers.take_due(now_s):
             del self._cached_listings[name]
             return

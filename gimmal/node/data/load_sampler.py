@@ -24,13 +24,13 @@ _INTERNAL_STEP_CODES: Final = (ORDER, REPORT)
 
 
 class LoadSample:
-    """Counts the operations during one period, and finds their most frequent names in bounded memory.
+    """Counts the operations during one period, and finds the busiest keys, queues and channels in bounded memory.
 
     When there are too many names of one kind, such as keys, each count is lowered by the median, and the names that
     reach zero are removed and counted in `dropped`. This is the algorithm of Misra and Gries ("Finding repeated
     elements", 1982). A count is never too high, and too low by at most 2 / `limits.SAMPLED_NAMES_MAX` of the
-    operations. Each kind is counted separately, because the small errors that many keys cause would otherwise add up
-    over the shards of a queue.
+    operations. Each kind is counted separately. Otherwise a large number of keys would lower the count of each shard of
+    a queue, and these errors would add up in the total of the queue.
     """
 
     def __init__(self, starts_at_s: float, ends_at_s: float) -> None:

@@ -33,10 +33,12 @@ KEPT_S: Final = 10.0
 """Time without a request after which a read snapshot is dropped."""
 
 KEPT_MAX = 1_024
-KEPT_BYTES_MAX = 256 * 1024 * 1024
-"""The limits for the number and the memory of a node's read snapshots.
+"""The maximum number of read snapshots on a node."""
 
-The members of a snapshot count only once their key has changed, because until then the collection shares them.
+KEPT_BYTES_MAX = 256 * 1024 * 1024
+"""The memory limit for the read snapshots of a node.
+
+A snapshot shares its members with the stored collection, so their memory counts only once the collection has changed.
 """
 
 _REFERENCE_BYTES: Final = 8
@@ -70,7 +72,10 @@ class _ReadSnapshot:
 
 
 class ReadSnapshots:
-    """Stores the read snapshots of a node. `steps` counts the work of creating them, in the steps of `Scanner`."""
+    """Stores the read snapshots of a node.
+
+    `steps` counts the work of creating them. One step is as much work as examining one key in a scan.
+    """
 
     def __init__(self) -> None:
         self.steps = 0

@@ -30,7 +30,7 @@ CHECK_INTERVAL_MS: Final = 10_000
 class SessionKeeper(Component):
     """Gives new write sessions their ids, and closes sessions that are idle or that their client has ended.
 
-    The search for idle sessions sets no timer, and runs when the node is awake anyway.
+    The check for idle sessions sets no timer. It runs in a turn that the node has for another reason.
     """
 
     def __init__(self, leadership: Leadership, rng: "Random") -> None:
@@ -57,7 +57,10 @@ class SessionKeeper(Component):
         self.leadership.reply(caller, number, None)
 
     def _may_close(self, partition: int) -> bool:
-        """Return whether a CLOSE_SESSION could commit soon. If not, each search would log the same commands again."""
+        """Return whether a CLOSE_SESSION could commit soon, and so may be proposed.
+
+        Without this condition, each check for idle sessions would log the same uncommitted commands again.
+        """
         leadership = self.leadership
         return partition in leadership.served and leadership.is_writable(partition) and not leadership.is_congested
 

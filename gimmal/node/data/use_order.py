@@ -3,7 +3,7 @@
 No step may take long, also with millions of keys:
 
 - One `OrderedDict` of a million keys takes a quarter of a second to grow. The keys are therefore spread over several
-  tables, and each use has a number that orders the keys across the tables.
+  dicts, the *buckets*, and each use has a number that orders the keys across the buckets.
 - A new leader does not list the keys of a partition. They all count as used when it began to lead. The leader sorts
   them by their last writes only when they are next to be evicted, and spreads that over several turns.
 """
@@ -19,7 +19,7 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.store.keys import Keys, version_of
 from gimmal.wire.limits import PARTITIONS_MAX
 
-_TABLE_COUNT: Final = 64
+_BUCKET_COUNT: Final = 64
 SORTED_AT_ONCE = 4_096
 
 NO_KEY: Final = b""
@@ -37,12 +37,12 @@ class UseOrder:
     def __init__(self, led: Mapping[int, Keys], limits: MemoryLimits) -> None:
         self._limits = limits
         self._keys_by_partition = led
-        self._next_use_stamp = 0
-        self._tables: list[OrderedDict[bytes, int]] = [
-            OrderedDict() for _ in range(_TABLE_COUNT)
+        self._next_use_number = 0
+        self._buckets: list[OrderedDict[bytes, int]] = [
+            OrderedDict() for _ in range(_BUCKET_COUNT)
         ]  # the oldest use first
-        # A heap of (lower bound for the oldest use in a table, index of the table), with one item for each table.
-        self._oldest_use_heap: list[tuple[int, int]] = [(0, position) for position in range(_TABLE_COUNT)]
+        # A heap of (lower bound for the oldest use in a bucket, index of the bucket), with one item per bucket.
+        self._oldest_use_heap: list[tuple[int, int]] = [(0, position) for position in range(_BUCKET_COUNT)]
         # The keys that each partition had when this node became its leader, in the order in which that happened: (the
         # use that all these keys count as, an iterator over the keys).
         self._inherited_keys: dict[int, tuple[int, Iterator[bytes]]] = {}
@@ -53,12 +53,12 @@ class UseOrder:
         keys = self._keys_by_partition[partition]
         candidates: Mapping[bytes, object] = keys.records if self._limits.policy == "lru" else keys.cache
         if candidates:
-            self._inherited_keys[partition] = self._new_use_stamp(partition), _keys_by_last_write(keys, candidates)
+            self._inherited_keys[partition] = self._new_use_number(partition), _keys_by_last_write(keys, candidates)
 
     def on_not_led(self, partition: int) -> None:
-        """Forget the inherited keys of a partition that this node no longer leads.
+        """Forget the keys that a partition had when this node became its leader, because the node no longer leads it.
 
-        `take` later removes its other keys.
+        Keys that were used since then stay in the order until `take` reaches them.
         """
         self._inherited_keys.pop(partition, None)
 
@@ -66,16 +66,16 @@ class UseOrder:
         """Mark keys as the most recently used. Keys that are deleted or are not cache are removed from the order."""
         state = self._keys_by_partition[partition]
         for key in keys:
-            table = self._tables[crc32(key) % _TABLE_COUNT]
+            bucket = self._buckets[crc32(key) % _BUCKET_COUNT]
             if self._limits.is_cache(state, key):
-                table[key] = self._new_use_stamp(partition)
-                table.move_to_end(key)
+                bucket[key] = self._new_use_number(partition)
+                bucket.move_to_end(key)
             else:
-                table.pop(key, None)
+                bucket.pop(key, None)
 
-    def _new_use_stamp(self, partition: int) -> int:
-        use = self._next_use_stamp + partition
-        self._next_use_stamp += PARTITIONS_MAX
+    def _new_use_number(self, partition: int) -> int:
+        use = self._next_use_number + partition
+        self._next_use_number += PARTITIONS_MAX
         return use
 
     def take(self) -> tuple[int, bytes] | None:
@@ -84,7 +84,7 @@ class UseOrder:
         The key may have been deleted meanwhile, or its partition may have another leader. The key is `NO_KEY` if this
         call has done a step of work without finding a key, and the caller should call again.
         """
-        first_use, table = self._table_with_oldest_use()
+        first_use, bucket = self._least_recently_used_bucket()
         for partition, (use, keys) in self._inherited_keys.items():
             if use > first_use:
                 break
@@ -92,21 +92,24 @@ class UseOrder:
             if key is None:
                 del self._inherited_keys[partition]
                 return partition, NO_KEY
-            is_used_since = key in self._tables[crc32(key) % _TABLE_COUNT]
+            is_used_since = key in self._buckets[crc32(key) % _BUCKET_COUNT]
             return partition, NO_KEY if is_used_since else key
-        if not table:
+        if not bucket:
             return None
-        key, _ = table.popitem(last=False)
+        key, _ = bucket.popitem(last=False)
         return first_use % PARTITIONS_MAX, key
 
-    def _table_with_oldest_use(self) -> tuple[int, OrderedDict[bytes, int]]:
-        """Return the oldest use in any table, and that table. If all are empty, return a use later than all others."""
+    def _least_recently_used_bucket(self) -> tuple[int, OrderedDict[bytes, int]]:
+        """Return the use number of the least recently used key, and the bucket that has this key.
+
+        If all buckets are empty, the number is higher than that of any use so far.
+        """
         while True:
             least_use, position = self._oldest_use_heap[0]
-            table = self._tables[position]
-            first_use = next(iter(table.values()), self._next_use_stamp)
+            bucket = self._buckets[position]
+            first_use = next(iter(bucket.values()), self._next_use_number)
             if first_use == least_use:
-                return first_use, table
+                return first_use, bucket
             heapq.heapreplace(self._oldest_use_heap, (first_use, position))
 
 

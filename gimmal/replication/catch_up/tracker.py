@@ -57,7 +57,7 @@ class CatchUp:
 
     @property
     def excess_bytes(self) -> int:
-        """By how many bytes the writers are ahead: the growth of the log beyond what the follower's progress allows."""
+        """How many bytes more clients have written to the log than the follower's progress allows."""
         return self.replica.log.appended_bytes - self._allowed_appended_bytes
 
     @property
@@ -70,7 +70,7 @@ class CatchUp:
         return self.progress.is_installing or self.progress in self.leader_state.required_acks
 
     def is_moving(self, now_s: float) -> bool:
-        """Return whether the follower has made progress recently. Writers are throttled only for such a follower."""
+        """Return whether the follower has made progress recently. If not, writes are not slowed down for it."""
         storing_s = self.snapshot.storing_s if self.snapshot is not None else 0.0
         return now_s - self._last_progress_at_s < THROTTLE_WITHOUT_PROGRESS_S + storing_s
 
@@ -133,7 +133,7 @@ class CatchUpTracker:
     def on_chunks_received(self, progress: Progress, now_s: float, *, is_prompt: bool) -> None:
         """Record that a follower has acknowledged snapshot chunks.
 
-        `is_prompt` says whether the follower replies fast enough for the ISR. Only then does it count as progress.
+        The chunks count as progress only if the follower `is_prompt`, which means fast enough for the ISR.
         """
         catch_up = self.active.get(progress)
         if catch_up is None or catch_up.snapshot is None:

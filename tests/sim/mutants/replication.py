@@ -289,7 +289,7 @@ def _only_for_replicas(original: Any) -> Any:
 
 
 def _confirmed_at_once(_: Any) -> Any:
-    return lambda leader_verifier, replica, ticket: leader_verifier._confirmed_tickets.append(ticket)
+    return lambda leader_verifier, replica, ticket: leader_verifier._reads_to_serve.append(ticket)
 
 
 def _confirmed_by_one(original: Any) -> Any:
