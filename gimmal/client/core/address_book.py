@@ -26,24 +26,29 @@ from gimmal.errors import ConfigError
 _FIRST_CHECK_AFTER_S: Final = 0.1
 
 _CHECK_INTERVAL_S: Final = 0.25
-"""The minimum time between two address checks."""
+"""The minimum time between two checks of whether the client has to reach a node through a forwarded port."""
 
-_RARE_CHECK_INTERVAL_S: Final = 5.0
-"""The minimum time between two address checks if the seeds reply and no node is forwarded.
+_CHECK_INTERVAL_WITHOUT_FORWARDING_S: Final = 5.0
+"""The minimum time between two checks for forwarded ports, if the last check has found no forwarded port.
 
-It is long so that the clients behind a load balancer add little work to a failover.
+A client asks for a check whenever it requests the cluster table, which it does often during a failover. With a shorter
+interval, all clients whose seed is a load balancer would add to the work of the nodes just then.
 """
 
 _REPLY_WAIT_MIN_S: Final = 0.1
 _REPLY_WAIT_MAX_S: Final = 1.0
 _ROUND_TRIPS_TO_CONNECT: Final = 6
-"""The round trips that an advertised address may need to reply: name lookup, encrypted handshake and request."""
+"""How many round trips a client allows for the first reply from the address that a node advertises.
+
+They cover the name lookup, the encrypted handshake and the request. For example, if a round trip to a seed takes 50 ms,
+the client waits for 300 ms in addition to `_REPLY_WAIT_MIN_S`.
+"""
 
 _PROBE_DURATION_S: Final = 5.0
 _PROBE_INTERVAL_S: Final = 60.0
-"""The pause between two probes of a forwarded node's advertised address.
+"""The pause between two tries of a node's advertised address, while the node is reached through a forwarded port.
 
-The client closes the socket during this pause, because ZeroMQ would try to reconnect several times a second.
+The client closes the socket during this pause, because otherwise ZeroMQ would try to reconnect several times a second.
 """
 
 
@@ -65,8 +70,10 @@ class AddressBook:
 
     - `network`: the name of the network whose addresses the client uses, since a node can advertise addresses in
       several networks. If the user names no network, the client chooses it when the first table arrives.
-    - `forwarded`: the seed address of each forwarded node, by node name. The dict is replaced, never modified.
-    - `probed_addresses`: the advertised addresses of forwarded nodes that are being tried again, and need a connection.
+    - `forwarded`: the seed address of each node that is reached through a forwarded port, by node name. The dict is
+      replaced, never modified.
+    - `probed_addresses`: the advertised addresses of these nodes that the client is trying again, and that therefore
+      need a connection.
     - `due_at`: when to call `tick` next.
     """
 
@@ -104,7 +111,7 @@ class AddressBook:
 
     @property
     def is_undecided(self) -> bool:
-        """Whether an address check is scheduled or in progress."""
+        """Whether a check of the addresses at which the nodes reply is scheduled or in progress."""
         return self._next_check_at < math.inf or self.is_checking
 
     @property
@@ -167,9 +174,9 @@ class AddressBook:
             self._select_seeds_to_check()
 
     def request_check(self, now: float) -> None:
-        """Schedule an address check for the next `tick`, unless the previous check was too recent."""
+        """Let the next `tick` check at which addresses the nodes reply, unless the previous check was too recent."""
         is_direct = not self.forwarded and any(self._node_name_by_address.values())
-        interval_s = _RARE_CHECK_INTERVAL_S if is_direct else _CHECK_INTERVAL_S
+        interval_s = _CHECK_INTERVAL_WITHOUT_FORWARDING_S if is_direct else _CHECK_INTERVAL_S
         if now >= self._check_began_at + interval_s and self._advertised_reply_deadline == math.inf:
             self._schedule_check(now)
 
@@ -181,7 +188,7 @@ class AddressBook:
     def on_connected(self, address: str, now: float) -> None:
         """Record a new connection.
 
-        If the address is being checked or probed, the next `tick` asks for its node name.
+        If the client wants to know which node is at this address, the next `tick` asks for the node's name.
         """
         self._ever_connected_addresses.add(address)
         if (
@@ -214,7 +221,10 @@ class AddressBook:
             self._advertised_reply_deadline = now + min(wait_s, _REPLY_WAIT_MAX_S)
 
     def tick(self, connected: Collection[str], now: float) -> list[str]:
-        """Update `forwarded` and `probed_addresses`. Return the addresses to ask for their node name now."""
+        """Advance the check of which node replies at which address. Return the addresses to ask for a node name now.
+
+        This may change the attributes `forwarded` and `probed_addresses`.
+        """
         if self._seed_reply_deadline <= now:
             self._seed_reply_deadline = math.inf
         if self._toggle_probing_at <= now:
@@ -245,7 +255,7 @@ class AddressBook:
     def _is_waiting_for_advertised_address(self) -> bool:
         """Return whether a node has replied at a seed, and the reply from its advertised address is still missing.
 
-        Nodes that are already forwarded do not count.
+        Nodes that the client already reaches through a forwarded port do not count.
         """
         addresses = [
             self._advertised_address_by_name.get(name)
@@ -256,7 +266,10 @@ class AddressBook:
         return self._advertised_reply_deadline < math.inf and is_reply_missing
 
     def _choose_addresses(self, now: float) -> None:
-        """Update `forwarded` from the replies so far. A node that has not replied keeps its current address."""
+        """Decide from the replies so far which nodes to reach through a forwarded port, and store that in `forwarded`.
+
+        A node that has not replied keeps its current address.
+        """
         name_by_address = {
             seed: name for name, seed in self.forwarded.items() if name not in self._node_name_by_address.values()
         }

@@ -72,15 +72,18 @@ class ClusterCheck:
         )
 
     def ask_soon(self, now: float) -> None:
-        """Let the next tick ask the unchecked seeds for their cluster. Call it after the first table or a reconnect."""
+        """Let the next tick ask the seeds that have not confirmed the client's cluster which cluster they belong to.
+
+        Call this method after the first table has arrived, and after a reconnect.
+        """
         if self.unchecked:
             self.ask_at = now
 
     def forget_stopped_seeds(self, connected: Iterable[str], now: float) -> None:
-        """End a conflict if the seeds of other clusters are gone, and most seeds have confirmed the client's cluster.
+        """Stop treating the seeds as members of different clusters, if the seeds of the other clusters have stopped.
 
-        The majority is required because the client itself may be in the wrong cluster, while the right cluster is only
-        unreachable for the moment.
+        A majority of all seeds must also have confirmed the client's cluster. Without that rule, a client that has
+        joined the wrong cluster would begin to use it whenever the right cluster is unreachable for a moment.
         """
         others = self._other_cluster_by_seed
         confirmed = set(self._seeds) - self.unchecked - self.foreign
@@ -92,8 +95,9 @@ class ClusterCheck:
     def addresses_to_ask(self, connected: list[str], now: float) -> list[str]:
         """Return the addresses of the nodes to ask for their cluster now, and schedule the next check.
 
-        Normally these are the connected seeds that are unchecked. During a conflict they are all connected nodes,
-        because either of the two clusters may have been shut down.
+        Normally these are the connected seeds that have not confirmed the client's cluster yet. While the seeds belong
+        to different clusters, all connected nodes are asked, because either of the two clusters may have been shut
+        down.
         """
         addresses = [address for address in connected if self.conflict or address in self.unchecked]
         self.ask_at = now + _CHECK_INTERVAL_S if addresses else math.inf
@@ -102,8 +106,8 @@ class ClusterCheck:
     def seeds_to_wait_for(self, table: Table) -> list[str]:
         """Return the seeds whose reply `connect` should wait for, before it trusts the first table.
 
-        A table with fewer nodes than there are seeds may belong to a second cluster. In that case these are all seeds
-        that have not replied yet. Otherwise the list is empty.
+        A table with fewer nodes than there are seeds may belong to a second cluster. In that case the list has all
+        seeds that have not replied yet. Otherwise the list is empty.
         """
         return sorted(self.unchecked - self.foreign) if len(table.nodes) < len(self._seeds) else []
 

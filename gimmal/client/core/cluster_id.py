@@ -10,7 +10,10 @@ from typing import Final
 from gimmal.errors import InvalidArgument
 
 _CLUSTER_ID_PATTERN: Final = re.compile(r"[0-9a-fA-F]{8,32}")
-"""Eight digits are enough: ids are random, so two clusters share that prefix only once in four billion cases."""
+"""A valid `cluster_id` option: a cluster's id of 32 hexadecimal digits, or at least its first eight digits.
+
+Eight digits are enough, because ids are random: two clusters share that prefix only once in four billion cases.
+"""
 
 
 def checked_cluster_id(given: object) -> str:

@@ -21,7 +21,10 @@ class Compensations:
         self.calls: dict[Call[Any], None] = {}
 
     def take_over(self, call: Call[Any], now: float) -> Call[Any]:
-        """Create and return the compensation for a single write that has timed out. It reuses the operation number."""
+        """Create and return the compensation for a single write that has timed out.
+
+        The compensation takes over the operation number of the write.
+        """
         assert call.follow_up is not None, "only such a call has a compensation"
         compensation: Call[Any] = Call(((call.parts[0][0], call.follow_up.command),), call.decode)
         compensation.first, compensation.follow_up, compensation.survives_interrupts = call.first, call.follow_up, True

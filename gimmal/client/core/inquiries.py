@@ -25,21 +25,21 @@ class Inquiries:
         self.unsent: dict[Link, dict[int, int]] = {}  # the partition of each operation to ask about, by its number
         # For each operation, the serial number of the first inquiry after its latest attempt. Replies to earlier
         # inquiries say nothing about that attempt.
-        self._first_serial_by_operation: dict[int, int] = {}
+        self._first_inquiry_serial_by_operation: dict[int, int] = {}
         self._next_serial = 1
 
     def add(self, link: Link, number: int, partition: int) -> None:
         """Queue an inquiry about an operation in flight. It is sent as soon as the link is writable."""
-        self._first_serial_by_operation.setdefault(number, self._next_serial)
+        self._first_inquiry_serial_by_operation.setdefault(number, self._next_serial)
         self.unsent.setdefault(link, {})[number] = partition
 
     def on_attempt_over(self, number: int) -> None:
         """Ignore replies to earlier inquiries about an operation, because it was refused or is being sent again."""
-        self._first_serial_by_operation.pop(number, None)
+        self._first_inquiry_serial_by_operation.pop(number, None)
 
     def is_open(self, number: int) -> bool:
         """Return whether an inquiry about the latest attempt of an operation is queued or has been sent."""
-        return number in self._first_serial_by_operation
+        return number in self._first_inquiry_serial_by_operation
 
     def take(self) -> Iterator[tuple[Link, int, tuple[tuple[int, int], ...]]]:
         """Remove the queued inquiries of all writable links, and yield each as (link, serial number, operations)."""
@@ -54,7 +54,7 @@ class Inquiries:
 
         An operation that was sent again after the inquiry is left out, because the reply is about its earlier attempt.
         """
-        firsts = self._first_serial_by_operation
+        firsts = self._first_inquiry_serial_by_operation
         return [
             number for number in dict.fromkeys(reply.numbers) if self.is_open(number) and firsts[number] <= reply.serial
         ]
@@ -62,10 +62,10 @@ class Inquiries:
     def forget_finished(self, *pending: Container[int]) -> None:
         """Drop the inquiries about finished operations.
 
-        An operation is finished if no container in `pending` has it.
+        An operation is finished if its number is in none of the containers in `pending`.
         """
-        firsts = self._first_serial_by_operation.items()
-        self._first_serial_by_operation = {
+        firsts = self._first_inquiry_serial_by_operation.items()
+        self._first_inquiry_serial_by_operation = {
             number: serial for number, serial in firsts if any(number in one for one in pending)
         }
         self.unsent = {

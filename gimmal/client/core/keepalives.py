@@ -152,10 +152,11 @@ class Keepalives:
         return [address for address in _unique_addresses(addresses) if address not in self._incarnation_by_address]
 
     def _pick_node_with_newest_table(self, table: Table) -> list[str]:
-        """Return the address of a node that has announced the newest table, as a list with at most one element.
+        """Choose the node to ask for the cluster table: a node that has reported the highest table version.
 
-        It returns an address at most once per round, and only after a new announcement. A node's next announcement
-        arrives after the table that it is sending, so a slow node is not asked again in the meantime.
+        Returns a list with its address, or an empty list. At most one node is chosen per round of keepalives, and only
+        if it has reported its version since the last table request. A node's replies arrive in order, so a node that is
+        still sending a large table is not asked again.
         """
         if self._has_requested_table or not self._announced_version_by_address:
             return []
@@ -176,8 +177,9 @@ def _newer_table(of_core: Table | None, fetched: Table | None) -> Table | None:
 def _addresses_of_replicas(core: ClientCore, table: Table, partitions: Iterable[int]) -> list[str]:
     """Return the addresses of all nodes that have a replica of these partitions, or are about to get a replica.
 
-    Failed nodes are included, because they may return and become leaders before this client learns of it. If ports are
-    forwarded, all seeds are included too, because the client may not know which node is behind each port now.
+    Failed nodes are included, because they may return and become leaders before this client learns of it. If the client
+    reaches nodes through forwarded ports, all seeds are included too, because the client may not know which node is
+    behind each port now.
     """
     book = core.address_book
     names = {name for partition in partitions for name in table.partitions[partition].assigned}
@@ -190,5 +192,5 @@ def _addresses_of_replicas(core: ClientCore, table: Table, partitions: Iterable[
 
 
 def _unique_addresses(addresses: list[str]) -> list[str]:
-    """Return the addresses without duplicates, and without the empty address of a node in another network."""
+    """Return the addresses without duplicates, and without the empty strings of nodes that have no address."""
     return [address for address in dict.fromkeys(addresses) if address]

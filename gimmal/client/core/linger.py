@@ -16,10 +16,16 @@ from gimmal.types import Operation
 from gimmal.wire.commands import COMMANDS
 
 BUSY_OPERATIONS: Final = 50
-"""Writes linger only if the client has more unanswered operations than this. With fewer, batches would stay small."""
+"""The number of unanswered operations above which a client counts as busy, and lets its writes wait for a batch.
+
+With fewer operations, waiting would only add latency, because the batches would stay small anyway.
+"""
 
 FULL_BATCH: Final = 200
-"""A batch with this many operations is sent at once, because a larger batch would hardly reduce the cost per write."""
+"""The number of operations at which a batch is sent without waiting for more writes.
+
+A larger batch would hardly reduce the cost per write.
+"""
 
 
 def may_linger(queue: list[Operation], call_by_number: dict[int, Call[Any]]) -> bool:

@@ -48,7 +48,10 @@ class CachedRead(Call[Any]):
 
 
 class ReadCache:
-    """The read cache of one client. The core calls `on_start` only after `is_used` has been set, to save time."""
+    """The read cache of one client.
+
+    To save time in clients that never use the cache, the core calls `on_start` only after `is_used` has been set.
+    """
 
     def __init__(self, call_by_number: Mapping[int, Call[Any]], write_sessions: WriteSessions) -> None:
         self.is_used = False
@@ -98,10 +101,10 @@ class ReadCache:
                     entries.pop(key, None)
 
     def _get_or_create_entry(self, key: bytes) -> CacheEntry:
-        """Return the entry of a key in the young generation, and create it if necessary.
+        """Return the entry of a key in the newer of the cache's two generations, and create the entry if necessary.
 
-        Concurrent reads share this entry. If each read replaced it, a key that is read constantly would never be
-        cached.
+        Concurrent reads share this entry. If each read created a new entry instead, a key that is read constantly would
+        never be cached, because each reply would fill an entry that a later read has already replaced.
         """
         if self._young_generation_bytes > GENERATION_BYTES:
             self._old_generation, self._young_generation, self._young_generation_bytes = self._young_generation, {}, 0

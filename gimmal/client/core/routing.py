@@ -49,13 +49,14 @@ class Link:
 
 
 NOWHERE: Final = ""
-"""The address of a placeholder link without a socket. Operations wait there while their partition has no leader."""
+"""The address of a placeholder `Link` without a socket, in whose queue operations wait while they have no leader."""
 
 
 class Routes:
-    """The links to all nodes, and the link to use for each partition. Seeds always have a link, for table requests.
+    """The connection (`Link`) to each node, and the link to use for each partition.
 
-    The dict `links` is replaced, never modified, so the transport can detect a change by comparing it with `is`.
+    Each seed always has a link, so that the client can ask it for the cluster table. The dict `links` is replaced,
+    never modified, so the transport can detect a change by comparing it with `is`.
     """
 
     def __init__(self, address_book: AddressBook, now: float, *, has_cluster_id: bool = False) -> None:
@@ -201,7 +202,9 @@ class Routes:
         return f"no leader: its replicas are on failed nodes {', '.join(candidates)}"
 
     def adopt(self, table: Table, now: float) -> list[Operation]:
-        """Rebuild the links and routes from a table. Empty all send queues, and return their operations for rerouting.
+        """Update the connections and each partition's leader from a cluster table.
+
+        This empties all send queues, and returns their operations, which the caller has to route again.
 
         Raises:
             ConfigError: no node has an address in the client's network.
@@ -244,7 +247,8 @@ class Routes:
 def _leader_or_fallback_node(row: PartitionRow, known: Collection[str | None]) -> str | None:
     """Return the name of the node that gets the operations of a partition, which is normally its leader.
 
-    If the partition's data is lost, it is any of the replicas. That node then refuses the operations with DATA_LOST.
+    If the partition's data is lost, the node of any replica is chosen. That node then refuses the operations with
+    DATA_LOST.
     """
     if row.leader is None and row.is_lost:
         return next((name for name in row.replicas if name in known), None)

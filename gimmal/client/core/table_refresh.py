@@ -4,8 +4,8 @@ There are two reasons to fetch the table. If the header of a message *announces*
 the sender. After a refusal, or if operations cannot be sent, the client only suspects that its table is outdated. It
 then asks a random node, and prefers nodes that owe it no reply.
 
-- Only one request is in flight at a time. After an announcement, it has a random delay of up to 50 ms, so that many
-  clients do not ask at once.
+- Only one request is in flight at a time. After an announcement, the request has a random delay of up to 50 ms, so that
+  many clients do not ask at once.
 - After a timeout, the client asks another node, and doubles the timeout. The timeout also adapts to the last response
   time, so that a large table is not requested again while it is in transit. A lost connection ends the request at once.
 - If a reply has no newer table, the next request waits longer, up to 0.5 s (`request_now` does not wait).
@@ -39,11 +39,11 @@ _PENALTY_MAX_S: Final = 30.0
 _NO_ADDRESS: Final = ""
 
 
-class _AnnouncedVersion:
-    """The newest table version that one node has announced, and when the client will ask that node for the table.
+class _AnnouncedTableVersion:
+    """The newest table version that one node has named in its messages, and when to ask that node for the table.
 
-    `failure_count` is how often in a row the node has not delivered an announced table. The client does not act on its
-    announcements before `penalty_ends_at`.
+    `failure_count` is how often in a row the node was asked, but has not delivered a table of the version that it
+    named. After such a failure, a newer version in its messages causes no request before `penalty_ends_at`.
     """
 
     __slots__ = ("ask_at", "failure_count", "penalty_ends_at", "version")
@@ -56,14 +56,17 @@ class _AnnouncedVersion:
 
 
 class TableRefresh:
-    """Schedules the table requests of one client. Call `pick_node` at the time `at`, which is infinity when idle."""
+    """Schedules a client's requests for the cluster table.
+
+    The attribute `at` is the time at which to call `pick_node`; infinity if no request is needed.
+    """
 
     def __init__(self, rng: "Random", now: float) -> None:
         self.at = now
         self._rng = rng
         self._table_version = 0
         self._next_request_at = now  # infinity if no request is scheduled
-        self._announced_version_by_address: dict[str, _AnnouncedVersion] = {}
+        self._announced_version_by_address: dict[str, _AnnouncedTableVersion] = {}
         self._awaited_address = _NO_ADDRESS  # the node that has the current request
         self._last_asked_address = _NO_ADDRESS
         self._avoided_address = _NO_ADDRESS  # see `request_elsewhere`; reset by a newer table
@@ -71,7 +74,7 @@ class TableRefresh:
         self._reply_deadline = math.inf
         self._reply_timeout_s = TABLE_TIMEOUT_S
         self._timeout_count = 0
-        self._unchanged_reply_count = 0
+        self._no_newer_table_count = 0
         self._invalid_reply_count = 0
         self._backoff_until = -math.inf
         self._has_no_reachable_node = False
@@ -79,10 +82,10 @@ class TableRefresh:
     # -- reasons ----------------------------------------------------------------------------------------------
 
     def request(self, now: float) -> None:
-        """Schedule a table request to any node. It waits for the current backoff to end."""
+        """Schedule a table request to any node, for the time at which the current backoff ends."""
         if self._next_request_at == math.inf:
             if now > self._backoff_until + TABLE_BACKOFF_RESET_S:
-                self._unchanged_reply_count = 0
+                self._no_newer_table_count = 0
             self._next_request_at = max(now, self._backoff_until)
             self._reschedule()
 
@@ -92,15 +95,15 @@ class TableRefresh:
         self.request(now)
 
     def request_now(self, now: float) -> None:
-        """Schedule a table request that ignores the backoff. It still waits for a request that is in flight."""
+        """Schedule a table request without any backoff. If a request is in flight, the new request waits for it."""
         self._next_request_at = now
         self._reschedule()
 
     def on_newer_version(self, address: str, version: int, now: float) -> None:
-        """Record that a node has announced a newer table version, and schedule a request to that node."""
+        """Record that a node's message has named a newer table version, and schedule a table request to that node."""
         announced = self._announced_version_by_address.get(address)
         if announced is None:
-            announced = self._announced_version_by_address[address] = _AnnouncedVersion()
+            announced = self._announced_version_by_address[address] = _AnnouncedTableVersion()
         if version > announced.version:
             announced.version = version
             announced.ask_at = max(now + self._rng.uniform(0, TABLE_JITTER_S), announced.penalty_ends_at)
@@ -132,9 +135,9 @@ class TableRefresh:
         return address in self._request_time_by_address
 
     def _pick_node_with_newest_table(self, addresses: Collection[str], now: float) -> str | None:
-        """Return the address of the node that has announced the newest table, or None.
+        """Return the address of the node that has reported the highest table version; None if no version is newer.
 
-        Nodes with a penalty are skipped.
+        A node is skipped if it has recently failed to deliver the table that it reported.
         """
         newer = [
             (announced.version, address)
@@ -163,7 +166,7 @@ class TableRefresh:
             self.at = now
 
     def on_unready(self, address: str, now: float) -> None:
-        """Handle a lost connection. If it had the current table request, ask another node within 50 ms.
+        """Handle a lost connection. If the current table request was sent over it, ask another node within 50 ms.
 
         The timeout is not doubled, because a lost connection says nothing about how long replies take.
         """
@@ -195,13 +198,13 @@ class TableRefresh:
         if asked_at is not None:
             self._update_penalty(address, now)
         if is_newer:
-            self._unchanged_reply_count = self._invalid_reply_count = 0
+            self._no_newer_table_count = self._invalid_reply_count = 0
             self._backoff_until, self._avoided_address = -math.inf, _NO_ADDRESS
             self._awaited_address, self._next_request_at = _NO_ADDRESS, math.inf
         elif address == self._awaited_address:
-            self._unchanged_reply_count += 1
+            self._no_newer_table_count += 1
             self._backoff_until = now + backoff_s(
-                self._unchanged_reply_count, QUICK_RETRY_S, TABLE_BACKOFF_MAX_S, self._rng
+                self._no_newer_table_count, QUICK_RETRY_S, TABLE_BACKOFF_MAX_S, self._rng
             )
             self._awaited_address, self._next_request_at = _NO_ADDRESS, math.inf if version else self._backoff_until
         self._reschedule()
@@ -221,7 +224,7 @@ class TableRefresh:
             self._reschedule()
 
     def retain(self, addresses: Collection[str]) -> None:
-        """Drop the announcements and unanswered requests of all nodes that are not in `addresses`."""
+        """Forget the reported table versions and unanswered requests of all nodes that are not in `addresses`."""
         self._announced_version_by_address = {
             address: announced
             for address, announced in self._announced_version_by_address.items()
@@ -233,9 +236,9 @@ class TableRefresh:
         self._reschedule()
 
     def _update_penalty(self, address: str, now: float) -> None:
-        """Give a node a longer penalty if it has not delivered the table that it announced.
+        """Update the *penalty* of a node: the time for which the client ignores the table versions that it reports.
 
-        Otherwise end its penalty.
+        The penalty grows if the node has not delivered the table that it reported. Otherwise the penalty ends.
         """
         announced = self._announced_version_by_address.get(address)
         if announced is None:

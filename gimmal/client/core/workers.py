@@ -14,7 +14,7 @@ from typing import Final
 _OLDER_JOBS_TRACKED_MAX: Final = 8
 
 JOBS: Final[ContextVar[tuple[Callable[[], bool], ...]]] = ContextVar("gimmal_jobs", default=())
-"""For each job of this thread or task, a function that returns whether it is still being handled."""
+"""For each job of this thread or task, a function that returns whether the job is still being handled."""
 
 
 def is_worker() -> bool:
@@ -29,8 +29,8 @@ def is_worker() -> bool:
 def work_while(is_handled: Callable[[], bool]) -> None:
     """Mark the current thread or task as a worker for as long as `is_handled` returns True.
 
-    If it handles many jobs at once, only the oldest few and the newest job are tracked, so that this call takes
-    constant time.
+    If the thread or task handles many jobs at once, only the oldest few and the newest job are tracked, so that this
+    call takes constant time.
     """
     earlier = [job for job in JOBS.get() if job()]
     JOBS.set((*earlier[:_OLDER_JOBS_TRACKED_MAX], is_handled))
@@ -48,7 +48,7 @@ def as_worker() -> Iterator[None]:
     The handler of a consumer has this role already, and so has a thread or task that is handling a consumed message.
     Use the block where gimmal cannot see that you handle a job: in a thread pool to which you pass messages, or for
     jobs that you pop from a list. It applies to all clients in the current thread or task. Do not use it in producers,
-    because they would leave no room for the workers.
+    because their writes would then use up the memory that the workers need.
 
     Example:
         ```python

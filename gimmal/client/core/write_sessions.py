@@ -36,8 +36,8 @@ _FIRST_OPENING_NUMBER: Final = 2**62
 class WriteSession:
     """The write session of one client in one partition. `pending` has the client's unanswered operation numbers.
 
-    - `numbers`: the numbers of the writes that were admitted for sending, in ascending order. The next `admit` removes
-      finished numbers from the front, so that handling a reply needs no work here.
+    - `numbers`: the numbers of the writes for which the session had room, and which may therefore be sent, in ascending
+      order. The next `admit` removes finished numbers from the front, so that handling a reply needs no work here.
     - `waiting`: the numbers of the deferred writes.
     - `abandoned`: the numbers of writes that were given up without a reply, and may still reach the partition.
     - `opening`: the operation number of the request that opens the session, or 0.
@@ -79,7 +79,7 @@ class WriteSession:
     def admit(self, number: int) -> LowWatermark:
         """Add a new write to the session. Return the low watermark to send with it, or 0 if the session is full.
 
-        `number` must be higher than all numbers that were admitted before.
+        `number` must be higher than all numbers that were added before.
         """
         numbers, pending = self.numbers, self._unanswered_numbers
         while numbers and numbers[0] not in pending:
@@ -90,9 +90,9 @@ class WriteSession:
         return self._low_watermark_with_abandoned(numbers[0]) if self.abandoned else numbers[0]
 
     def low_watermark_for(self, number: int) -> LowWatermark:
-        """Return the low watermark to send with an unanswered write, and admit the write first if necessary.
+        """Return the low watermark to send with an unanswered write, and add the write to the session if necessary.
 
-        Returns 0 if the write cannot be admitted because the session is full.
+        Returns 0 if the write cannot be added because the session is full.
         """
         numbers = self.numbers
         if numbers and number <= numbers[-1]:
@@ -103,11 +103,11 @@ class WriteSession:
         return self.admit(number)
 
     def oldest(self) -> int:
-        """Return the number of the session's oldest admitted write that is still unanswered, or 0."""
+        """Return the number of the session's oldest unanswered write, or 0. Deferred writes do not count."""
         return next((number for number in self.numbers if number in self._unanswered_numbers), 0)
 
     def abandon(self, number: int) -> None:
-        """Record that a write was given up without a reply. A write that was never admitted is ignored."""
+        """Record that a write was given up without a reply. A write that was always deferred is ignored."""
         at = bisect_left(self.numbers, number)
         if at < len(self.numbers) and self.numbers[at] == number:
             self.abandoned.append(number)
@@ -130,7 +130,7 @@ class WriteSession:
         return at < len(self.waiting) and self.waiting[at] == number
 
     def release(self) -> list[tuple[int, LowWatermark]]:
-        """Admit as many deferred writes as the session has room for, and return them as (number, low watermark)."""
+        """Add as many deferred writes to the session as it has room for, and return them as (number, low watermark)."""
         found: list[tuple[int, LowWatermark]] = []
         if not self.id:
             return found
@@ -151,7 +151,7 @@ class WriteSession:
         return self.is_open and not any(number in self._unanswered_numbers for number in self.numbers)
 
     def has_waiting(self) -> bool:
-        """Return whether any write is still deferred, after removing the deferred writes that have ended."""
+        """Forget the deferred writes that have failed or were given up, and return whether any others are left."""
         self.waiting = [number for number in self.waiting if number in self._unanswered_numbers]
         return bool(self.waiting)
 
@@ -232,9 +232,9 @@ class WriteSessions:
         self.retry_at = min(self.retry_at, at)
 
     def take_due(self, now: float) -> list[WriteSession]:
-        """Return the sessions whose opening request is late, or is due for a retry.
+        """Return the sessions whose request to open them has no reply in time, or is due for a retry after a refusal.
 
-        A session for which no write is waiting is paused instead.
+        If no write is waiting for such a session, it is left out, and its retries stop.
         """
         due: list[WriteSession] = []
         retry_at = math.inf
@@ -273,7 +273,7 @@ class WriteSessions:
         self.pause(session)
 
     def on_expired(self, session: WriteSession, in_flight: Iterable[int]) -> None:
-        """Mark a session as expired, and mark its writes that are in flight as stale."""
+        """Mark a session as expired, and record its writes in flight in `stale`, because their outcome is unknown."""
         session.id = 0
         session.is_open = False
         session.abandoned = []

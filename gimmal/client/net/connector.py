@@ -18,8 +18,8 @@ T = TypeVar("T")
 class Connector(Generic[T]):
     """Runs one connection attempt at a time, and gives its result to all threads that are waiting.
 
-    If each thread made its own attempt in turn, the last thread would wait for the timeouts of all others. After an
-    attempt has found no cluster, further attempts run in the background: see `FailedConnects`.
+    If each thread made its own attempt in turn, the last thread would wait for the timeouts of all others. During an
+    outage, attempts run in the background, so that callers can fail early: see `FailedConnects`.
     """
 
     def __init__(self) -> None:

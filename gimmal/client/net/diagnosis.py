@@ -40,7 +40,7 @@ _NULL_MECHANISM: Final = b"NULL"
 _NEEDS_CREDENTIALS_REASON: Final = (
     'it requires credentials: gimmal.connect(..., key_file="NAME.key"), or GIMMAL_KEY_FILE'
 )
-_HANDSHAKE_ATTEMPTS: Final = 2
+_HANDSHAKE_ATTEMPTS_MIN: Final = 2
 _HANDSHAKE_ATTEMPTS_MAX: Final = 8
 _GREETING_DELAY_S: Final = 0.05
 _NO_REPLY_REASON: Final = "it accepts connections, but did not reply"
@@ -54,7 +54,10 @@ class WrongKey(str):
 
 
 class Diagnosis:
-    """Finds out in background threads why addresses do not reply. That takes up to 1 s, plus any name lookup."""
+    """Finds out in background threads why addresses do not reply.
+
+    Examining an address takes up to 1 s, plus the time for a name lookup.
+    """
 
     def __init__(self, key: ClientKey | None = None) -> None:
         self._key = key
@@ -68,7 +71,7 @@ class Diagnosis:
     def identify(self, address: str) -> None:
         """Start to find out what kind of server has accepted a connection, but does not reply.
 
-        Unlike `examine`, this performs no ZeroMQ handshake, which would add to the load of a busy node.
+        Unlike `examine`, this performs no ZeroMQ handshake, because a handshake adds to the load of a busy node.
         """
         # None for a host name, to which the client connects only after a node has greeted it there.
         endpoint = numeric(address)
@@ -89,7 +92,8 @@ class Diagnosis:
     def may_accept(self, address: str) -> bool:
         """Return whether a node at this address may still accept the client's credentials.
 
-        That is the case while the address is being examined, and if a node was found there that has not refused them.
+        That is the case while the address is being examined, and also if the examination has found a node that has not
+        refused the credentials.
         """
         return address in self._addresses_in_progress or self.reason(address) == _NO_REPLY_REASON
 
@@ -103,14 +107,14 @@ class Diagnosis:
 
 
 def summary(reasons: Mapping[str, str]) -> str:
-    """Join the explanations for several addresses into one line. If they are all equal, return that explanation."""
+    """Join the reasons why several addresses do not reply into one line. If all reasons are equal, return only one."""
     if len(set(reasons.values())) == 1:
         return next(iter(reasons.values()))
     return "; ".join(f"{address}: {reason}" for address, reason in reasons.items())
 
 
 def explain(address: str, key: ClientKey | None = None) -> str:
-    """Connect to an address, and return an explanation of why it does not serve a client with this key.
+    """Connect to an address, and return an explanation of why it does not serve a client with the credentials `key`.
 
     The result is a `WrongKey` if the credentials are the problem. This function blocks.
     """
@@ -143,9 +147,10 @@ def _diagnose_zeromq_socket(endpoint: Endpoint, key: ClientKey | None) -> str:
 
 
 def _other_endpoint_accepts_key(key: ClientKey, address: str, refusing: Endpoint) -> bool:
-    """Return whether a node at another IP address of the same host name accepts the key that `refusing` has refused.
+    """Return whether a node at another IP address of the same host name accepts the credentials `key`.
 
-    That can happen because the nodes do not all get a new access file at the same time.
+    `refusing` is the endpoint that has refused them. Nodes may disagree about credentials, because they do not all get
+    a new access file at the same time.
     """
     with suppress(*NO_ADDRESS, NoRoute):
         others = (
@@ -158,16 +163,17 @@ def _other_endpoint_accepts_key(key: ClientKey, address: str, refusing: Endpoint
 def _try_handshakes(endpoint: Endpoint, key: ClientKey) -> set[int]:
     """Try several handshakes with an endpoint, and return the set of ZeroMQ events with which they have ended.
 
-    A node with an unexpected public key simply closes the connection. A load balancer does the same if it has chosen a
-    failed process, but not every time, so this makes more attempts while all connections are closed. Raises NoRoute if
-    the process has no free file descriptor.
+    If a node does not have the public key that the client expects, it simply closes the connection. A load balancer
+    also closes a connection if it has chosen a failed process, but it does not choose that process every time. To tell
+    these cases apart, this function makes more attempts as long as every connection is closed. Raises NoRoute if the
+    process has no free file descriptor.
     """
     sockets = NodeSockets(zmq.DEALER, {}, lambda: None, key)
     events: set[int] = set()
     try:
         for number in range(_HANDSHAKE_ATTEMPTS_MAX):
             were_all_closed = events == {zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL}
-            if number >= max(_HANDSHAKE_ATTEMPTS, len(key.cluster)) and not were_all_closed:
+            if number >= max(_HANDSHAKE_ATTEMPTS_MIN, len(key.cluster)) and not were_all_closed:
                 break
             events.add(sockets.try_handshake(endpoint, number, _PROBE_TIMEOUT_S))
             if zmq.EVENT_HANDSHAKE_SUCCEEDED in events:
@@ -178,9 +184,9 @@ def _try_handshakes(endpoint: Endpoint, key: ClientKey) -> set[int]:
 
 
 def _explain_missing_key(endpoint: Endpoint) -> str:
-    """Return the explanation for a node that requires credentials, if the client has no credentials.
+    """Return the error text for a client without credentials, whose node requires them.
 
-    It first makes a deliberately slow handshake, which gives the node time to log the client's address.
+    This function first makes a deliberately slow handshake, which gives the node time to log the client's address.
     """
     with suppress(OSError):
         _send_and_receive(endpoint, _ZMQ_GREETING, until=_MECHANISM_PATTERN, after_s=_GREETING_DELAY_S)
@@ -210,7 +216,7 @@ def _explain_refused_key(endpoint: Endpoint, key: ClientKey) -> str:
 def _identify_server(endpoint: Endpoint) -> str:
     """Return a description of the server at an endpoint that accepts connections, but sends nothing by itself.
 
-    It sends an HTTP request, and recognises HTTP, Redis and TLS servers by their reaction.
+    This function sends an HTTP request, and recognises HTTP, Redis and TLS servers by their reaction.
     """
     received = b""
     with suppress(OSError):
@@ -295,14 +301,14 @@ class FirstTable:
         self._core = core
         self._seeds = seeds
         self._timeout = timeout
-        self._try_handshakes = handshakes
+        self._handshakes = handshakes
         self._diagnosis = diagnosis
         self._began_at = time.monotonic()
         self._table_received_at = math.inf
         self._start_diagnosis_at = self._began_at + max(timeout / 3, timeout - _DIAGNOSIS_DURATION_S)
 
     def is_done(self) -> bool:
-        """Return whether the client has a table that it can use. Raises NoRoute if its seeds name two clusters."""
+        """Return whether the client has a table that it can use. Raises NoRoute if its seeds are in two clusters."""
         core, now = self._core, time.monotonic()
         if core.table is None:
             return False
@@ -343,7 +349,7 @@ class FirstTable:
         return self._is_connected_or_in_handshake(seed) or self._diagnosis.may_accept(seed)
 
     def _is_connected_or_in_handshake(self, seed: str) -> bool:
-        return self._core.links[seed].is_ready or self._try_handshakes.is_under_way(seed)
+        return self._core.links[seed].is_ready or self._handshakes.is_under_way(seed)
 
 
 def no_table(core: ClientCore, seeds: tuple[str, ...], timeout: float, diagnosis: Diagnosis) -> NoRoute:

@@ -6,8 +6,8 @@ call can receive the leftover reply.
 
 No call waits for a connection. If the pool is empty, the read is sent over ZeroMQ as usual, which counts as a *miss*.
 After `MISSES_PER_CONNECTION` misses, the client fetches a ticket from the node, and a background thread connects with
-that ticket. After a failure or a late reply, the client does not connect to that port for a pause, which doubles each
-time. Times are monotonic seconds.
+that ticket. After a failure or a late reply, the client waits before it connects to that port again, and this pause
+doubles each time. Times are monotonic seconds.
 """
 
 import math
@@ -41,19 +41,24 @@ from gimmal.wire.direct_reads import (
 from gimmal.wire.messages import TICKET_LEVEL, Ticket
 
 MISSES_PER_CONNECTION = 32
-"""How many reads must find no free connection before the client opens a further connection.
+"""How many reads must find no free connection to a read port before the client opens another connection to it.
 
 Opening a connection costs about as much time as this many direct reads save.
 """
 
 
 _RETRY_PAUSE_MAX_S: Final = 60.0
-"""Longer than the usual pauses, because reads work without the read port, and a firewall may block it for good."""
+"""The longest pause between two attempts to connect to a read port.
+
+It is longer than the client's other pauses, because reads work without the read port, and a firewall may block that
+port permanently.
+"""
 
 _READS_TO_RESET_BACKOFF: Final = 1_000
-"""After this many direct reads, the next failure gets the shortest pause again.
+"""How many direct reads a read port must answer before the client resets its backoff for that port.
 
-That many reads save about as much time as one unanswered direct read costs.
+The pause after the next failure is then the shortest pause again. This many answered reads save about as much time as
+the client loses by waiting for one read that gets no reply.
 """
 
 # Larger than a TLS record, because `poll` does not report the unread rest of a record.
@@ -105,7 +110,7 @@ class Port:
         self.problem, self.asks_at = problem, self._paused_until
 
     def on_silence(self, problem: str) -> None:
-        """Handle a read that got no reply: close the idle connections too, because each could delay another call."""
+        """Handle a read that got no reply: close the idle connections too, because they probably hang as well."""
         self.free.clear()
         self.fail(problem)
 
@@ -247,9 +252,10 @@ class DirectReads:
         return connection if connection.send(request) else None
 
     def finish(self, call: Call[Any], began_at: float) -> bool:
-        """Update the statistics after a direct read has ended, and return whether it has completed its call.
+        """Update the statistics after a direct read has ended, and return whether the call has its result.
 
-        If it has not, the time that it took is stored in the call, and is deducted from the call's timeout.
+        If the call is not complete, the duration of the direct read is stored in the call, to be deducted from its
+        timeout.
         """
         if call.open_count:
             # A longer time means that this process was paused, which should not count against the call.
@@ -287,7 +293,7 @@ class DirectReads:
                 del self._port_by_address[address]
 
     def connect_all(self) -> None:
-        """Request a ticket for each read port that this client has not tried yet, without waiting for misses.
+        """Request a ticket for each read port that this client has not tried yet, before any read needs the port.
 
         The requests are sent together with the client's next request.
         """

@@ -55,10 +55,7 @@ class Handshakes:
         self._outage_by_address: dict[str, _Outage] = {}
 
     def update(self, unconnected: Collection[str], now: float) -> list[str]:
-        """Set which addresses have no connection.
-
-        Return the addresses that were unconnected before, and no longer are.
-        """
+        """Set which addresses have no connection now. Return the addresses that have dropped out of this set."""
         before = self._outage_by_address
         self._outage_by_address = {
             address: before.get(address) or _Outage(now, _handshake_overdue_at(now)) for address in unconnected
@@ -79,10 +76,10 @@ class Handshakes:
         return address in self._outage_by_address and self._outage_by_address[address].is_under_way
 
     def take_to_replace(self, now: float) -> list[str]:
-        """Return the addresses whose socket should be replaced now, and restart their timers.
+        """Return the addresses whose socket should be replaced now, and start the timeout for each new socket.
 
-        ZeroMQ does not reconnect a refused socket, so only a new socket lets the client continue once its key is
-        accepted.
+        ZeroMQ does not reconnect a refused socket, so only a new socket lets the client continue once the node accepts
+        its credentials.
         """
         due = {
             address: outage for address, outage in self._outage_by_address.items() if now >= outage.replace_socket_at
@@ -94,7 +91,7 @@ class Handshakes:
         return list(due)
 
     def take_to_examine(self, now: float) -> list[str]:
-        """Return the addresses whose failed handshake should be diagnosed now, and restart their timers."""
+        """Return the addresses whose failed handshake should be diagnosed now, and schedule the next diagnosis."""
         due = {
             address: one
             for address, one in self._outage_by_address.items()
@@ -105,9 +102,9 @@ class Handshakes:
         return list(due)
 
     def take_to_search(self, now: float) -> list[str]:
-        """Return the addresses whose host name should be resolved again now, and restart their timers.
+        """Return the addresses whose host name should be resolved again now, and schedule the next lookup.
 
-        Each search opens a connection, so the pauses between searches double.
+        The pauses between lookups double, because after each lookup the client opens a connection to test the result.
         """
         due = {
             address: outage
@@ -121,8 +118,8 @@ class Handshakes:
 
 
 def _handshake_overdue_at(now: float) -> float:
-    """Return the time at which a socket counts as failed, if it has no event after `now`.
+    """Return the time at which a socket counts as failed, if it reports no handshake event between `now` and then.
 
-    By then, a working socket would have finished or aborted its current handshake, and begun the next handshake.
+    A working socket would have finished or aborted its current handshake by that time, and begun the next handshake.
     """
     return now + HANDSHAKE_OVERDUE_S

@@ -7,8 +7,8 @@ own sockets sends the keepalives, and `gimmal.client.core.keepalives` decides to
 `docs/explanation/client.md#keepalives`.
 
 After a change of IP addresses, keepalives may reach the wrong node, and the right node would consider this client lost.
-Each keepalive therefore contains the incarnation of the node that it is meant for, and any other node replies to it.
-After such a reply, the thread resolves the host name again.
+Each keepalive therefore contains the incarnation of the node that it is meant for. A node with another incarnation
+sends a reply. After such a reply, the thread resolves the host name again.
 
 When the client is closed or the application exits, the thread sends a `Disconnect`. Nodes then redeliver the client's
 messages at once, without counting a failure.
@@ -80,7 +80,7 @@ class Keepalive:
         self._deliveries_and_core: tuple[weakref.ref[Deliveries], weakref.ref[ClientCore]] | None = None
 
     def watch(self, deliveries: Deliveries, core: "ClientCore") -> None:
-        """Set the objects from which the thread learns the client's partitions and the addresses of the nodes."""
+        """Set the objects that tell the thread from which partitions the client consumes, and where the nodes are."""
         self._deliveries_and_core = weakref.ref(deliveries), weakref.ref(core)
 
     def start(self) -> None:

@@ -1,4 +1,4 @@
-"""Watches a client's unconnected links, and carries out what `Handshakes` decides about them.
+"""Watches a client's sockets that have no connection, and diagnoses or replaces them when `Handshakes` says so.
 
 Until the client has its first table, the socket monitors report all handshake events. Afterwards, a client with
 credentials monitors only refusals, and a client without credentials has no monitors. `gimmal.client.net.monitor`
@@ -19,7 +19,7 @@ from gimmal.security.key_pairs import ClientKey
 
 
 class LinkWatch:
-    """Diagnoses and repairs the unconnected links of one client. Times are monotonic seconds.
+    """Diagnoses and repairs the sockets of one client that have no connection. Times are monotonic seconds.
 
     Create it before the first socket is opened, so that no handshake event is missed.
     """
@@ -29,8 +29,8 @@ class LinkWatch:
         self.diagnosis: Final = Diagnosis(key)
         self._core = core
         self._sockets = sockets
-        self._events_after_first_table = REFUSALS if key is not None else NOTHING
-        self._counts_as_idle_at = math.inf
+        self._monitored_events_after_first_table = REFUSALS if key is not None else NOTHING
+        self._client_counts_as_idle_at = math.inf
         sockets.watch(HANDSHAKES)
 
     @property
@@ -57,11 +57,11 @@ class LinkWatch:
             if address in sockets.found_by_address:
                 sockets.search(address)
         if core.table is not None:
-            sockets.watch(self._events_after_first_table)
+            sockets.watch(self._monitored_events_after_first_table)
         # A client that was idle has not read its sockets yet, so a link may have connected long ago. Skip this check.
         # Never skip two checks in a row, because a client that makes rare and short calls needs new sockets too.
-        was_idle = now > self._counts_as_idle_at
-        self._counts_as_idle_at = math.inf if was_idle else now + HANDSHAKE_RETRY_S
+        was_idle = now > self._client_counts_as_idle_at
+        self._client_counts_as_idle_at = math.inf if was_idle else now + HANDSHAKE_RETRY_S
         if was_idle or sockets.watched_events == NOTHING:
             return []
         to_replace = handshakes.take_to_replace(now)

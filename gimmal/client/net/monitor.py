@@ -1,7 +1,8 @@
 """Reads the handshake events that ZeroMQ's socket monitor reports for a client's socket.
 
 A monitor uses two file descriptors. Its events accumulate until they are read, and the blocking client reads nothing
-between calls. Its permanent monitors may therefore watch only `REFUSALS`, because a socket is refused at most once.
+between calls. A monitor that stays open may therefore watch only `REFUSALS`. These cannot accumulate, because a socket
+is refused at most once.
 """
 
 import os

@@ -31,10 +31,17 @@ from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import TO_CLIENTS, FetchTable, TableRows
 
 _RETRY_PAUSE_MAX_S: Final = 5.0
-"""Longer than the usual pauses, because each attempt costs a node a handshake, and the regular socket also retries."""
+"""The longest pause between two attempts to get the cluster table from a seed over a new connection.
+
+It is longer than the client's other pauses, because each attempt costs a node a handshake, and because the client's
+regular socket keeps trying too.
+"""
 
 _PAUSE_GROWTH_RATE: Final = 0.15
-"""The pause between attempts grows by this fraction of the search's duration, to spare nodes that are starting."""
+"""The seconds by which the pause between two attempts to reach a seed grows for each second without a cluster.
+
+For example, after 10 s the pause is 1.5 s longer than at first. That reduces the load on nodes that are starting.
+"""
 
 _SOCKET_OPTIONS: Final = {zmq.MAXMSGSIZE: limits.MESSAGE_BYTES_MAX + limits.ENCRYPTION_BYTES}
 
@@ -56,7 +63,7 @@ class SeedSearch:
         self._is_running = self._is_stopped = False
 
     def advance(self, seeds: Iterable[str], refusing: Container[str], now: float) -> None:
-        """Start the next attempt if it is due.
+        """Ask one of the seeds for the cluster table over a new connection, if the next attempt is due.
 
         `refusing` has the seeds that have replied, but without a usable table.
         """
@@ -73,7 +80,7 @@ class SeedSearch:
             self._is_running = False
 
     def stop(self) -> None:
-        """Stop the search. A running attempt closes its connection soon, but this method does not wait for that."""
+        """Stop asking the seeds. A running attempt closes its connection soon, but this method does not wait for it."""
         self._is_stopped = True
 
     def _run_attempt(self, seed: str, timeout: float) -> None:

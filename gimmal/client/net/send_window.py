@@ -18,10 +18,11 @@ from gimmal.wire import limits
 MARK_EVERY_BYTES: Final = limits.SEND_WINDOW_BYTES // 4
 REPEAT_AFTER_S: Final = 0.25
 _OPERATION_OVERHEAD_BYTES: Final = 192
-"""The bytes that each operation counts in the window in addition to its size. This is more than a refusal takes.
+"""The bytes that flow control adds to the size of each operation, to limit how many operations are unread.
 
-A node may refuse every operation in the window before it sees, from a later request's flow-control token, that the
-client reads its replies. These refusals must stay below `limits.UNREAD_REFUSAL_BYTES_MAX`.
+The number is larger than a node's refusal of one operation. So even if a node refuses all operations in the send
+window, the refusals are smaller than the window. That matters because a node allows only
+`limits.UNREAD_REFUSAL_BYTES_MAX` of refusals until a later request proves that the client reads its replies.
 """
 
 
@@ -42,20 +43,23 @@ class SendWindow:
 
     @property
     def is_full(self) -> bool:
-        """Whether the window is used up, so that the next frame has to wait. The last frame may have exceeded it."""
+        """Whether the node has so many bytes left to read that the next frame has to wait.
+
+        A frame is sent whenever the window is not full, so the last frame may exceed the window.
+        """
         return self._sent_bytes - self._acknowledged_bytes >= limits.SEND_WINDOW_BYTES
 
     def on_sent(self, frame: bytes, operation_count: int) -> bool:
-        """Count a frame that was sent. Return whether the caller has to send a mark after it."""
+        """Count a frame that was sent. Return whether to send a `Mark` now, which the node returns when it reads it."""
         self._sent_bytes += len(frame) + limits.FRAMING_BYTES_MAX + operation_count * _OPERATION_OVERHEAD_BYTES
         return self._sent_bytes - self._last_mark_position >= MARK_EVERY_BYTES
 
     def is_mark_late(self, now: float) -> bool:
-        """Return whether to send another mark, because frames are waiting and the previous mark may have been lost."""
+        """Return whether to send another `Mark` message, because frames are waiting and the last `Mark` may be lost."""
         return bool(self.waiting) and now >= self._last_mark_sent_at + REPEAT_AFTER_S
 
     def mark(self, now: float) -> int:
-        """Record that a mark is being sent, and return its position: the number of bytes sent so far."""
+        """Record that a `Mark` message is being sent, and return its position: the number of bytes sent so far."""
         self._last_mark_position, self._last_mark_sent_at = self._sent_bytes, now
         return self._sent_bytes
 

@@ -89,7 +89,10 @@ class _ClosingSocket(zmq.Socket[bytes]):
 
 
 class _SharedContext:
-    """The ZeroMQ context that all clients of a process share. It is terminated when its last user releases it."""
+    """The ZeroMQ context that all clients of a process share.
+
+    The context is terminated when the last object that has created sockets with it calls `release`.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.RLock()  # reentrant: a signal handler may close a client
@@ -110,7 +113,10 @@ class _SharedContext:
             return self._context.socket(kind, socket_class=_ClosingSocket)
 
     def release(self, user: object) -> None:
-        """Unregister a user. The last user terminates the context, which waits until closed sockets are flushed."""
+        """Record that `user` has closed its sockets, and terminate the context if no other object uses it.
+
+        Terminating waits until the closed sockets have sent or dropped their last messages.
+        """
         with self._lock:
             self._users.discard(user)
             if self._users:
@@ -132,14 +138,14 @@ def _wait_for_flush_at_exit() -> None:
 
 
 class Found(NamedTuple):
-    """The result of a search: an endpoint at which a node replies, and the index of the public key that it uses."""
+    """An IP address and port at which a node replies, and which of the cluster's public keys the node uses."""
 
     endpoint: Endpoint
     key_number: int = 0
 
 
-class _NameCheck(NamedTuple):
-    """Which process replies at a host name, since when it has done so, and when to resolve the name again."""
+class _HostNameCheck(NamedTuple):
+    """Which node process replies at a host name and since when, and when to resolve the host name again."""
 
     cluster: bytes
     incarnation: int
@@ -150,7 +156,8 @@ class _NameCheck(NamedTuple):
 class NodeSockets:
     """A set of ZeroMQ sockets, one for each node address (`by_address`). It is not thread-safe.
 
-    - `on_found` is called from a search thread to tell the owner to call `connect_found`.
+    - A host name needs a *search*, in which a background thread finds the IP address at which the node replies. That
+      thread calls `on_found` to tell the owner to call `connect_found`.
     - With a `key`, all connections are encrypted.
     - `found_by_address` has an entry for each address that needs a search, with the latest result or None.
     - `name_errors` says, by address, why the latest search could not resolve the host name.
@@ -173,11 +180,12 @@ class NodeSockets:
         self.is_closed = False
         self._on_found = on_found
         self._addresses_being_searched: set[str] = set()
-        self._search_results: SimpleQueue[tuple[str, Found]] = SimpleQueue()
-        self._name_checks: dict[str, _NameCheck] = {}
+        self._found_endpoints: SimpleQueue[tuple[str, Found]] = SimpleQueue()
+        self._host_name_check_by_address: dict[str, _HostNameCheck] = {}
         self.watched_events = NOTHING
         self._monitors: dict[str, Monitor] = {}
-        self._search_events: dict[str, deque[Event]] = {}  # the last handshake events of each search for a key
+        # The last handshake events of the connections that test which public key a node uses.
+        self._key_test_events_by_address: dict[str, deque[Event]] = {}
 
     def open(self, address: str) -> Socket:
         """Return a socket that connects to `host:port` and stays connected until it is closed.
@@ -193,7 +201,7 @@ class NodeSockets:
         self.by_address[address] = socket
         if endpoint is None:
             self.found_by_address[address] = None
-            self._search_events[address] = deque(maxlen=2)
+            self._key_test_events_by_address[address] = deque(maxlen=2)
             self.search(address)
         return socket
 
@@ -242,9 +250,9 @@ class NodeSockets:
     def close(self, address: str) -> None:
         """Close the socket of an address, and forget the address. This does nothing if the address has no socket."""
         self.stop_monitor(address)
-        self._search_events.pop(address, None)
+        self._key_test_events_by_address.pop(address, None)
         self.name_errors.pop(address, None)
-        self._name_checks.pop(address, None)
+        self._host_name_check_by_address.pop(address, None)
         self.found_by_address.pop(address, None)
         socket = self.by_address.pop(address, None)
         if socket is not None:
@@ -301,34 +309,35 @@ class NodeSockets:
             monitor.close()
 
     def take_events(self, address: str) -> list[Event]:
-        """Return the new handshake events for an address, both of its socket and of the connections of its search."""
-        of_search, monitor = self._search_events.get(address, deque()), self._monitors.get(address)
+        """Return the new handshake events for an address, including those of connections that test a public key."""
+        of_search, monitor = self._key_test_events_by_address.get(address, deque()), self._monitors.get(address)
         events = [of_search.popleft() for _ in range(len(of_search))]
         return events + monitor.take_events() if monitor is not None else events
 
     # -- searches -------------------------------------------------------------------------------------------------
 
     def search(self, address: str) -> None:
-        """Start a background search for a working endpoint of an address, unless a search is already running."""
-        self._start_search(address, is_connected=False)
+        """Start a thread that finds the IP address at which a node replies, unless such a thread is already running."""
+        self._start_endpoint_search(address, is_connected=False)
 
     def check_name(self, address: str, cluster: bytes, incarnation: int, now: float) -> None:
         """Resolve a host name again in the background, because its connection may lead to the wrong node.
 
-        If the name now has another IP address, a search follows. Otherwise the connection stays, because the right node
-        may just have restarted. Lookups become rarer while the same process keeps replying, so the owner may call this
-        for every message. `now` is `time.monotonic`.
+        If the name no longer resolves to the IP address in use, the background thread finds the IP address at which a
+        node replies. Otherwise the connection stays, because the right node may just have restarted. Lookups become
+        rarer while the same process keeps replying, so the owner may call this for every message. `now` is
+        `time.monotonic`.
         """
         if self.found_by_address.get(address) is None:
             return  # only a newer table can correct a numeric address
-        check = self._name_checks.get(address)
+        check = self._host_name_check_by_address.get(address)
         if check is None or (check.cluster, check.incarnation) != (cluster, incarnation):
-            check = _NameCheck(cluster, incarnation, since=now, next_at=now)
+            check = _HostNameCheck(cluster, incarnation, since=now, next_at=now)
         if now >= check.next_at:
-            self._name_checks[address] = check._replace(next_at=now + lookup_pause_s(now - check.since))
-            self._start_search(address, is_connected=True)
+            self._host_name_check_by_address[address] = check._replace(next_at=now + lookup_pause_s(now - check.since))
+            self._start_endpoint_search(address, is_connected=True)
 
-    def _start_search(self, address: str, *, is_connected: bool) -> None:
+    def _start_endpoint_search(self, address: str, *, is_connected: bool) -> None:
         if address not in self._addresses_being_searched:
             self._addresses_being_searched.add(address)
             before = self.found_by_address.get(address)
@@ -340,18 +349,18 @@ class NodeSockets:
 
     @property
     def has_found(self) -> bool:
-        """Whether a search has reached a node since the last `connect_found`."""
-        return not self._search_results.empty()
+        """Whether a background thread has found the IP address of a node since the last `connect_found`."""
+        return not self._found_endpoints.empty()
 
     def connect_found(self) -> list[str]:
-        """Connect sockets to the endpoints that searches have found.
+        """Connect sockets to the IP addresses that background threads have found for their host names.
 
         Return the addresses whose connection was replaced.
         """
         replaced = []
         while self._addresses_being_searched:
             try:
-                address, found = self._search_results.get_nowait()
+                address, found = self._found_endpoints.get_nowait()
             except Empty:
                 break
             self._addresses_being_searched.discard(address)
@@ -366,23 +375,30 @@ class NodeSockets:
         return replaced
 
     def on_search_event(self, address: str, event: Event) -> None:
-        """Record a handshake event of a search. The search thread calls this."""
-        self._search_events.get(address, deque()).append(event)
+        """Record a handshake event of the background thread that finds out which public key a node uses.
+
+        That thread calls this method.
+        """
+        self._key_test_events_by_address.get(address, deque()).append(event)
 
     def cancel_search(self, address: str) -> None:
-        """Record that a search has ended without a result. The search thread calls this."""
+        """Record that the background search for a node's IP address has ended without a result.
+
+        The thread of the search calls this method.
+        """
         self._addresses_being_searched.discard(address)
 
     def end_search(self, address: str, found: Found | None, name_error: str) -> bool:
-        """Handle the result of one attempt of a search, and return whether to stop. The search thread calls this.
+        """Handle one attempt to find the IP address at which a node replies, and return whether to stop trying.
 
-        A search continues until it has found an endpoint, or the socket of its address has been closed.
+        The background thread that makes the attempts calls this method. The thread continues until it has found a node,
+        or until the socket for `address` has been closed.
         """
         if address in self.by_address and name_error != self.name_errors.get(address, ""):
             self.name_errors[address] = name_error
             self._on_found()
         if found is not None:
-            self._search_results.put((address, found))
+            self._found_endpoints.put((address, found))
             self._on_found()
         elif address in self.by_address:
             return False

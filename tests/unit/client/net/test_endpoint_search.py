@@ -202,7 +202,7 @@ def test_a_node_that_has_only_restarted_costs_few_lookups(monkeypatch: pytest.Mo
     sockets, looked_up_at = NodeSockets(zmq.DEALER, {}, lambda: None), []
     sockets.found_by_address["node:1"] = Found(look_up("127.0.0.1:1")[0])
     now = 0
-    monkeypatch.setattr(sockets, "_start_search", lambda *_, **__: looked_up_at.append(now))
+    monkeypatch.setattr(sockets, "_start_endpoint_search", lambda *_, **__: looked_up_at.append(now))
     for now in range(3_600):
         sockets.check_name("node:1", b"cluster", 7 if now < 3_599 else 8, now)
     assert len(looked_up_at) < 200
