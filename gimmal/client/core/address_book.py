@@ -31,8 +31,9 @@ _CHECK_INTERVAL_S: Final = 0.25
 _CHECK_INTERVAL_WITHOUT_FORWARDING_S: Final = 5.0
 """The minimum time between two checks for forwarded ports, if the last check has found no forwarded port.
 
-A client asks for a check whenever it requests the cluster table, which it does often during a failover. With a shorter
-interval, all clients whose seed is a load balancer would add to the work of the nodes just then.
+Each request for the cluster table can start a check, and clients request the table often during a failover. The long
+interval keeps their checks from adding to the load of the nodes at that time. This matters for clients whose seed is a
+load balancer, because such a seed always has to be checked.
 """
 
 _REPLY_WAIT_MIN_S: Final = 0.1
@@ -174,7 +175,7 @@ class AddressBook:
             self._select_seeds_to_check()
 
     def request_check(self, now: float) -> None:
-        """Let the next `tick` check at which addresses the nodes reply, unless the previous check was too recent."""
+        """Schedule an address check for the next `tick`. Do nothing if the previous check was too recent."""
         is_direct = not self.forwarded and any(self._node_name_by_address.values())
         interval_s = _CHECK_INTERVAL_WITHOUT_FORWARDING_S if is_direct else _CHECK_INTERVAL_S
         if now >= self._check_began_at + interval_s and self._advertised_reply_deadline == math.inf:

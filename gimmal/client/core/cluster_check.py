@@ -3,11 +3,12 @@
 A client takes its first table from any seed, and then asks the other seeds which cluster they belong to.
 
 - If a seed reports another cluster, and has never belonged to the client's cluster, there is a *conflict*. The client
-  cannot know which cluster the user means. It sends no operations until the seeds agree, or until the other seeds have
-  stopped and a majority of all seeds has confirmed the client's cluster.
-- If a node used to belong to the client's cluster and now reports another cluster or no cluster, it has lost its data
-  or its address. That is no conflict. The client stays in its cluster while it is connected to any node of that
-  cluster, and for `CLUSTER_GONE_AFTER_S` afterwards.
+  cannot know which cluster the user means. So it sends no operations during a conflict. The conflict ends when all
+  seeds agree. It also ends when the seeds of the other cluster have stopped, provided that a majority of all seeds is
+  in the client's cluster.
+- If a node used to belong to the client's cluster and now reports another cluster or no cluster, the node has lost its
+  data or its address. That is no conflict. The client stays in its own cluster as long as it is connected to a member,
+  and for `CLUSTER_GONE_AFTER_S` afterwards.
 - After that time, the client switches to the cluster that its seeds report, because a new client would use that cluster
   too.
 
@@ -80,10 +81,11 @@ class ClusterCheck:
             self.ask_at = now
 
     def forget_stopped_seeds(self, connected: Iterable[str], now: float) -> None:
-        """Stop treating the seeds as members of different clusters, if the seeds of the other clusters have stopped.
+        """End a conflict between the seeds, if all seeds that reported another cluster have stopped.
 
-        A majority of all seeds must also have confirmed the client's cluster. Without that rule, a client that has
-        joined the wrong cluster would begin to use it whenever the right cluster is unreachable for a moment.
+        The conflict ends only if a majority of all seeds, such as two of three, is in the client's cluster. The reason
+        is that the client may have joined the wrong cluster. It must not begin to use that cluster just because the
+        right cluster is unreachable for a moment.
         """
         others = self._other_cluster_by_seed
         confirmed = set(self._seeds) - self.unchecked - self.foreign
@@ -123,7 +125,7 @@ class ClusterCheck:
     def may_switch_cluster(self, address: str, connected: Iterable[str], now: float) -> bool:
         """Return whether the client may switch to the other cluster that `address` has reported.
 
-        That requires that `address` is a seed, and that all nodes to which the client is connected, or was connected
-        recently, have reported that they are not in the client's cluster.
+        There are two conditions. First, `address` must be a seed. Second, every connected node must have reported that
+        it is not in the client's cluster. A node whose connection was lost recently still counts as connected.
         """
         return address in self._seeds and self.foreign.issuperset([*connected, *self._recent_disconnects(now)])

@@ -1,8 +1,8 @@
 """Decides which nodes get the keepalives of a consumer. `gimmal.client.net.keepalive` does the I/O.
 
-Keepalives go to every node with a replica of a partition from which the client has received messages or is waiting for
-messages, because any of these nodes may become the leader. An idle client keeps sending keepalives, because a node
-cannot distinguish a closed connection from a crash.
+A client consumes from a partition if it has received messages from there, or is waiting for messages. Keepalives go to
+all replicas of these partitions, because any replica may become the leader. An idle client keeps sending keepalives,
+because a node cannot distinguish a closed connection from a crash.
 
 Replicas move, and a new leader waits only 5 s for a keepalive. `ClientCore` may not notice a move, because it makes no
 call while a handler is working, and cannot run while its event loop is blocked. This module therefore follows the
@@ -154,9 +154,10 @@ class Keepalives:
     def _pick_node_with_newest_table(self, table: Table) -> list[str]:
         """Choose the node to ask for the cluster table: a node that has reported the highest table version.
 
-        Returns a list with its address, or an empty list. At most one node is chosen per round of keepalives, and only
-        if it has reported its version since the last table request. A node's replies arrive in order, so a node that is
-        still sending a large table is not asked again.
+        Returns a list with its address, or an empty list. At most one node is chosen per round of keepalives.
+
+        Only versions that were reported after the last table request count. So the client does not ask a node again
+        while a large table from that node is in transit, because the node's next report arrives after the table.
         """
         if self._has_requested_table or not self._announced_version_by_address:
             return []

@@ -1,9 +1,9 @@
 """Decides whether the writes for a node *linger*: whether a busy client delays them to send a larger request.
 
 Each request costs a node a turn of its event loop, messages to its followers and a disk sync, however few writes it
-contains. While earlier writes are in flight to a node, later writes would wait at that node anyway, until the leader's
-current batch is replicated. They can just as well collect in the client until the node's next reply, as in Nagle's
-algorithm (RFC 896). The term comes from Kafka's `linger.ms`.
+contains. A leader replicates one batch at a time, so writes that arrive meanwhile have to wait at the node anyway. The
+client can just as well hold these writes back until the node's next reply, and send them together. Nagle's algorithm
+(RFC 896) has the same idea. The term comes from Kafka's `linger.ms`.
 
 Reasons and figures: `docs/explanation/decisions.md#client-batches`.
 """

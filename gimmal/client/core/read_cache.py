@@ -1,9 +1,9 @@
 """The client-side read cache behind `get(key, max_age=...)`, which answers repeated reads without a round trip.
 
 A read gets a `CacheEntry` when it starts, and stores its reply in that entry. When this client starts a write, it
-removes the entries of the written keys from the cache. A late reply to an earlier read then fills an entry that is no
-longer in the cache, and does no harm. While a write is unanswered, reads of its keys are not cached, because they could
-overtake the write and return the old value.
+removes the entries of the written keys from the cache. An earlier read may still return the old value afterwards. That
+does no harm, because the value is stored in the removed entry. While a write is unanswered, reads of its keys are not
+cached, because they could overtake the write and return the old value.
 
 The cache has a young and an old generation. When the young generation is full, it replaces the old generation. Unlike
 in an LRU list, a hit does not modify the cache, so any thread may call `find` and `store`. Times are monotonic seconds.
@@ -103,8 +103,8 @@ class ReadCache:
     def _get_or_create_entry(self, key: bytes) -> CacheEntry:
         """Return the entry of a key in the newer of the cache's two generations, and create the entry if necessary.
 
-        Concurrent reads share this entry. If each read created a new entry instead, a key that is read constantly would
-        never be cached, because each reply would fill an entry that a later read has already replaced.
+        Concurrent reads of a key share this entry. Otherwise each read would replace the entry of the previous read
+        before its reply arrives, and a key that is read constantly would never be cached.
         """
         if self._young_generation_bytes > GENERATION_BYTES:
             self._old_generation, self._young_generation, self._young_generation_bytes = self._young_generation, {}, 0

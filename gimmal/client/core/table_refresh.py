@@ -42,8 +42,8 @@ _NO_ADDRESS: Final = ""
 class _AnnouncedTableVersion:
     """The newest table version that one node has named in its messages, and when to ask that node for the table.
 
-    `failure_count` is how often in a row the node was asked, but has not delivered a table of the version that it
-    named. After such a failure, a newer version in its messages causes no request before `penalty_ends_at`.
+    A node may name version 9, for example, but then fail to deliver that table. `failure_count` counts consecutive
+    failures of this kind. After a failure, the client ignores the node's versions until `penalty_ends_at`.
     """
 
     __slots__ = ("ask_at", "failure_count", "penalty_ends_at", "version")
@@ -271,8 +271,8 @@ class TableRefresh:
 class RefreshWaiters:
     """The calls that wait for the next table refresh, such as `db.cluster()`. Times are monotonic seconds.
 
-    A call is completed by the reply to any request that was sent after the call began. Replies to earlier requests do
-    not count, because they may describe an older state than the user has already seen.
+    A call is done when a node answers a table request. The request must have been sent after the call began. The reply
+    to an earlier request could lack a change that the user already knows about.
     """
 
     def __init__(self) -> None:

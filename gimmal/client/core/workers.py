@@ -1,9 +1,9 @@
 """Marks a thread or task that is handling a job as a *worker*, so that a full node still accepts its writes.
 
 A job frees its memory only when it finishes, and it often has to write before it can finish. A full node therefore
-reserves some memory for the writes of workers. The mark belongs to the thread or task, not to a client: a handler may
-write through any client, and may share that client with a producer that would use up the reserve. Each `Call` records
-at its creation whether it comes from a worker.
+reserves some memory for the writes of workers. The mark belongs to the thread or task, not to a client, because a
+handler may write through any client. A handler may also share its client with a producer, and the producer must not use
+the reserved memory. Each `Call` records at its creation whether it comes from a worker.
 """
 
 from collections.abc import Callable, Iterator
@@ -11,7 +11,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
-_OLDER_JOBS_TRACKED_MAX: Final = 8
+_TRACKED_JOBS_MAX: Final = 9
+"""The maximum number of jobs in `JOBS`, for a thread or task that handles many jobs at once."""
 
 JOBS: Final[ContextVar[tuple[Callable[[], bool], ...]]] = ContextVar("gimmal_jobs", default=())
 """For each job of this thread or task, a function that returns whether the job is still being handled."""
@@ -33,7 +34,7 @@ def work_while(is_handled: Callable[[], bool]) -> None:
     call takes constant time.
     """
     earlier = [job for job in JOBS.get() if job()]
-    JOBS.set((*earlier[:_OLDER_JOBS_TRACKED_MAX], is_handled))
+    JOBS.set((*earlier[: _TRACKED_JOBS_MAX - 1], is_handled))
 
 
 def become_worker() -> None:

@@ -1,9 +1,9 @@
 """Exactly-once write sessions: one `WriteSession` for each partition that a client writes to.
 
 A partition applies a write only once, however often it arrives, if all attempts have the same session and the same
-operation number. With each write, the client also sends the *low watermark*: its lowest unanswered number, followed by
-any higher numbers that it has given up. The partition then forgets the replies below that number.
-`gimmal.store.sessions` is the partition's side.
+operation number. With each write, the client also sends the *low watermark*, which is the number of its oldest
+unanswered write. The partition then forgets the replies to all lower numbers. If the client has given up writes with
+higher numbers, it lists them after the watermark. `gimmal.store.sessions` is the partition's side.
 
 A write is *deferred* while its session is not open yet, or is full. A session is full when it has as many writes in
 progress as the partition keeps replies for. The request that opens a session is called its *opening*.
@@ -36,8 +36,8 @@ _FIRST_OPENING_NUMBER: Final = 2**62
 class WriteSession:
     """The write session of one client in one partition. `pending` has the client's unanswered operation numbers.
 
-    - `numbers`: the numbers of the writes for which the session had room, and which may therefore be sent, in ascending
-      order. The next `admit` removes finished numbers from the front, so that handling a reply needs no work here.
+    - `numbers`: the numbers of the writes that the session has admitted, in ascending order. Only these writes may be
+      sent. A reply does not change this list. Instead, the next `admit` removes finished writes from its front.
     - `waiting`: the numbers of the deferred writes.
     - `abandoned`: the numbers of writes that were given up without a reply, and may still reach the partition.
     - `opening`: the operation number of the request that opens the session, or 0.
@@ -107,7 +107,10 @@ class WriteSession:
         return next((number for number in self.numbers if number in self._unanswered_numbers), 0)
 
     def abandon(self, number: int) -> None:
-        """Record that a write was given up without a reply. A write that was always deferred is ignored."""
+        """Record that the client has given up a write without a reply.
+
+        A write that the session has not admitted needs no record, because it was not sent in this session.
+        """
         at = bisect_left(self.numbers, number)
         if at < len(self.numbers) and self.numbers[at] == number:
             self.abandoned.append(number)
@@ -232,9 +235,10 @@ class WriteSessions:
         self.retry_at = min(self.retry_at, at)
 
     def take_due(self, now: float) -> list[WriteSession]:
-        """Return the sessions whose request to open them has no reply in time, or is due for a retry after a refusal.
+        """Return the unopened sessions whose `retry_at` has passed.
 
-        If no write is waiting for such a session, it is left out, and its retries stop.
+        For each of them, the request to open the session is either overdue, or was refused and can be retried now. A
+        session that no write is waiting for is left out, and its retries stop.
         """
         due: list[WriteSession] = []
         retry_at = math.inf
@@ -290,8 +294,8 @@ class WriteSessions:
     def forget_finished(self, queued: Container[int]) -> set[int]:
         """Remove finished writes from all sessions. Return the numbers of opening requests that are no longer needed.
 
-        `queued` has the numbers in the send queues. A request is unneeded if it is still queued and no write waits for
-        it.
+        `queued` has the operation numbers in the send queues. A request to open a session is no longer needed if it is
+        still queued, and no write is waiting for that session.
         """
         for session in self.by_partition.values():
             if session.stale:

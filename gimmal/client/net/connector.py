@@ -30,9 +30,9 @@ class Connector(Generic[T]):
     def connect(self, connect: Callable[[], T], timeout: float = 0.0) -> T:
         """Call `connect` and return its result. If an attempt is already in progress, wait for its result instead.
 
-        `connect` has to store its connection itself, because it may finish when no thread is waiting any more. Once
-        attempts have been failing for `timeout` seconds, this method fails fast instead of waiting for the whole
-        attempt.
+        Once attempts have been failing for `timeout` seconds, this method waits only briefly and then raises `NoRoute`.
+        The attempt continues in the background, and may succeed when no thread is waiting for its result. The function
+        `connect` therefore has to store the new connection itself.
         """
         own = Future[T]()
         with self._lock:

@@ -130,8 +130,8 @@ def explain(address: str, key: ClientKey | None = None) -> str:
 def _diagnose_zeromq_socket(endpoint: Endpoint, key: ClientKey | None) -> str:
     """Return why a ZeroMQ socket does not serve this client, judging by its greeting and by test handshakes.
 
-    No conclusion is drawn from a missing reply, because behind a load balancer each connection may reach another
-    process.
+    This function opens several connections. If one of them gets no reply, that proves nothing about the others, because
+    a load balancer may pass each connection to a different process.
     """
     with suppress(OSError):
         greeting = _send_and_receive(endpoint, _ZMQ_GREETING_UP_TO_VERSION, until=_MECHANISM_PATTERN)
@@ -163,10 +163,11 @@ def _other_endpoint_accepts_key(key: ClientKey, address: str, refusing: Endpoint
 def _try_handshakes(endpoint: Endpoint, key: ClientKey) -> set[int]:
     """Try several handshakes with an endpoint, and return the set of ZeroMQ events with which they have ended.
 
-    If a node does not have the public key that the client expects, it simply closes the connection. A load balancer
-    also closes a connection if it has chosen a failed process, but it does not choose that process every time. To tell
-    these cases apart, this function makes more attempts as long as every connection is closed. Raises NoRoute if the
-    process has no free file descriptor.
+    A closed connection has two possible causes. The node may not have the public key that the client expects, and then
+    every handshake fails. Or a load balancer may have chosen a failed process, and then only some handshakes fail. To
+    tell these causes apart, this function makes extra attempts if every connection so far was closed.
+
+    Raises NoRoute if the client's process has no free file descriptor.
     """
     sockets = NodeSockets(zmq.DEALER, {}, lambda: None, key)
     events: set[int] = set()
@@ -287,9 +288,9 @@ _CHECK_SEEDS_EVERY_S: Final = 0.005
 class FirstTable:
     """Decides how long `connect` waits for the first cluster table, and which error it raises if no table arrives.
 
-    It raises `AuthenticationFailed` as soon as one seed has refused the credentials and no other seed may still accept
-    them. During the last second of the `timeout`, it examines the other seeds, so that the error can give a reason for
-    each seed.
+    If a seed refuses the credentials, this class waits as long as another seed may still accept them. Then it raises
+    `AuthenticationFailed`. During the last second of the `timeout`, it examines the other seeds, so that the error can
+    give a reason for each seed.
 
     A table with fewer nodes than there are seeds may belong to a second cluster. The client then waits briefly for the
     replies of the other seeds.

@@ -57,8 +57,8 @@ port permanently.
 _READS_TO_RESET_BACKOFF: Final = 1_000
 """How many direct reads a read port must answer before the client resets its backoff for that port.
 
-The pause after the next failure is then the shortest pause again. This many answered reads save about as much time as
-the client loses by waiting for one read that gets no reply.
+After the reset, the next failure causes only the shortest pause. The number balances gain and loss: one read without a
+reply wastes about as much time as 1,000 successful direct reads save.
 """
 
 # Larger than a TLS record, because `poll` does not report the unread rest of a record.

@@ -46,9 +46,8 @@ class _Outage:
 class Handshakes:
     """Tracks the handshakes with the addresses to which a client has no connection.
 
-    Not every failure causes an event: ZeroMQ gives up on some servers without reporting it, and a monitor may be set to
-    report only refusals. A socket therefore also counts as failed if it has had no event for longer than a handshake
-    may take.
+    Not every failure causes an event. ZeroMQ gives up on some servers silently, and some monitors report only refusals.
+    So a socket also counts as failed after `HANDSHAKE_OVERDUE_S` without any event.
     """
 
     def __init__(self) -> None:
@@ -104,7 +103,8 @@ class Handshakes:
     def take_to_search(self, now: float) -> list[str]:
         """Return the addresses whose host name should be resolved again now, and schedule the next lookup.
 
-        The pauses between lookups double, because after each lookup the client opens a connection to test the result.
+        Each lookup costs the node a connection, with which the client tests the result. So the pauses between lookups
+        double, up to a maximum.
         """
         due = {
             address: outage
@@ -118,8 +118,8 @@ class Handshakes:
 
 
 def _handshake_overdue_at(now: float) -> float:
-    """Return the time at which a socket counts as failed, if it reports no handshake event between `now` and then.
+    """Return the deadline for a socket's next handshake event. Without an event by then, the socket counts as failed.
 
-    A working socket would have finished or aborted its current handshake by that time, and begun the next handshake.
+    The deadline leaves enough time for a working socket to finish or abort one handshake, and to begin the next.
     """
     return now + HANDSHAKE_OVERDUE_S

@@ -176,9 +176,9 @@ def _run_keepalive_thread(
 class _KeepaliveConnections:
     """The sockets of the keepalive thread.
 
-    With `queues_before_connect`, a socket accepts `QUEUED_FRAMES_MAX` messages before it is connected. ZeroMQ sends
-    them later, even if no Python thread can run then. An address therefore counts as unconnected only when its socket
-    refuses a message.
+    If `queues_before_connect` is set, a socket without a connection queues up to `QUEUED_FRAMES_MAX` messages. ZeroMQ
+    sends them once it has connected, even if no Python thread can run then. The keepalive thread notices a missing
+    connection only when that queue is full and the socket refuses a message.
     """
 
     def __init__(self, keepalives: Keepalives, key: ClientKey | None, *, queues_before_connect: bool) -> None:
@@ -186,10 +186,10 @@ class _KeepaliveConnections:
             zmq.DEALER, {**_SOCKET_OPTIONS, zmq.IMMEDIATE: int(not queues_before_connect)}, lambda: None, key
         )
         self._keepalives = keepalives
-        self._has_key = key is not None
+        self._uses_credentials = key is not None
         self._handshakes = Handshakes()
         self._unconnected_addresses: set[str] = set()
-        if self._has_key:  # otherwise a handshake costs little, and no node refuses it
+        if self._uses_credentials:  # otherwise a handshake costs little, and no node refuses it
             self.sockets.watch(HANDSHAKES)
 
     def update_sockets(self) -> None:
@@ -244,7 +244,7 @@ class _KeepaliveConnections:
         for address in handshakes.take_to_search(now):
             if address in sockets.found_by_address:
                 sockets.search(address)
-        for address in handshakes.take_to_replace(now) if self._has_key else ():
+        for address in handshakes.take_to_replace(now) if self._uses_credentials else ():
             sockets.close(address)  # the next turn opens it again
 
 

@@ -1,8 +1,8 @@
 """Reads the handshake events that ZeroMQ's socket monitor reports for a client's socket.
 
-A monitor uses two file descriptors. Its events accumulate until they are read, and the blocking client reads nothing
-between calls. A monitor that stays open may therefore watch only `REFUSALS`. These cannot accumulate, because a socket
-is refused at most once.
+A monitor uses two file descriptors. Its events take memory until the client reads them, and an idle blocking client
+reads nothing. So a monitor that stays open must be limited to `REFUSALS`. Refusals cannot pile up, because a socket is
+refused at most once.
 """
 
 import os
@@ -49,9 +49,9 @@ class Monitor:
 
     Creating it raises ZMQError if the process has no free file descriptors.
 
-    If the socket that receives the events were closed while monitoring is active, the next event would block ZeroMQ's
-    I/O thread, and with it all clients of the process. A finalizer therefore keeps both sockets alive until it has
-    stopped the monitoring, even if the client is garbage-collected.
+    The events arrive on a second socket, which must stay open until the monitoring has stopped. Otherwise the next
+    event would block ZeroMQ's I/O thread, and so all clients of the process. If the client is garbage-collected, a
+    finalizer keeps both sockets alive until it has stopped the monitoring.
     """
 
     def __init__(self, socket: Socket, events: int) -> None:

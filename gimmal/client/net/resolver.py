@@ -123,9 +123,9 @@ def start_thread(work: Callable[[], None], name: str) -> bool:
 def start_without_waiting(work: Callable[[], None]) -> bool:
     """Run a function in a background thread, without waiting for it to start. Return False if it cannot be started.
 
-    Use this instead of `start_thread` if the caller may hold the client's lock. `Thread.start` waits until the thread
-    runs. Under gevent, other greenlets would run during that wait, and without gevent the wait can lose an exception
-    from a signal handler.
+    Use this instead of `start_thread` if the caller may hold the client's lock. `start_thread` waits until the new
+    thread runs, which causes two problems. Under gevent, other greenlets run during the wait, while the lock is held.
+    Without gevent, the wait can lose an exception from a signal handler.
     """
     try:
         _thread.start_new_thread(work, ())

@@ -1,4 +1,4 @@
-"""Flow control for requests: limits how many bytes a client has sent to a node that the node has not read yet. No I/O.
+"""Flow control for requests: keeps a client from sending faster than a node reads. No I/O.
 
 libzmq reads from a connection as fast as it can, so TCP does not slow a client down. A node closes a connection that
 has too much unread input (`limits.INPUT_BYTES_MAX`). Replies do not show how far the node has read, because some
@@ -18,11 +18,11 @@ from gimmal.wire import limits
 MARK_EVERY_BYTES: Final = limits.SEND_WINDOW_BYTES // 4
 REPEAT_AFTER_S: Final = 0.25
 _OPERATION_OVERHEAD_BYTES: Final = 192
-"""The bytes that flow control adds to the size of each operation, to limit how many operations are unread.
+"""Flow control counts each operation as this many bytes larger than it is, so that fewer operations fit the window.
 
-The number is larger than a node's refusal of one operation. So even if a node refuses all operations in the send
-window, the refusals are smaller than the window. That matters because a node allows only
-`limits.UNREAD_REFUSAL_BYTES_MAX` of refusals until a later request proves that the client reads its replies.
+A node may refuse all operations in the window. These refusals have to stay below `limits.UNREAD_REFUSAL_BYTES_MAX`,
+which applies until a later request proves that the client reads its replies. The overhead is larger than one refusal,
+so all the refusals together are smaller than the window.
 """
 
 

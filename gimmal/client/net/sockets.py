@@ -145,7 +145,11 @@ class Found(NamedTuple):
 
 
 class _HostNameCheck(NamedTuple):
-    """Which node process replies at a host name and since when, and when to resolve the host name again."""
+    """Schedules the lookups of a host name that may lead to the wrong node.
+
+    `cluster` and `incarnation` identify the node process that replies there. `since` is the time of the first check
+    with that process, and `next_at` is the earliest time for the next lookup.
+    """
 
     cluster: bytes
     incarnation: int
@@ -323,10 +327,11 @@ class NodeSockets:
     def check_name(self, address: str, cluster: bytes, incarnation: int, now: float) -> None:
         """Resolve a host name again in the background, because its connection may lead to the wrong node.
 
-        If the name no longer resolves to the IP address in use, the background thread finds the IP address at which a
-        node replies. Otherwise the connection stays, because the right node may just have restarted. Lookups become
-        rarer while the same process keeps replying, so the owner may call this for every message. `now` is
-        `time.monotonic`.
+        If the name still resolves to the same IP address, the connection stays, because the right node may just have
+        restarted. Otherwise a background thread searches for the node at the new IP addresses.
+
+        The owner may call this for every message, because the pause between lookups grows while the same process keeps
+        replying. `now` is `time.monotonic`.
         """
         if self.found_by_address.get(address) is None:
             return  # only a newer table can correct a numeric address
