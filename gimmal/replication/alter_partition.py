@@ -1,10 +1,10 @@
 """Requests of leaders to the meta group: change the ISR or the leader of partitions, like Kafka's AlterPartition.
 
-A node has at most one request in flight, with all pending changes of one kind. Requests are numbered, and the meta
-group refuses a number that is lower than the number of a request that it has already decided. A request that has got
-its reply therefore cannot take effect later, whatever the result was. The reply names the version of the cluster table
-at which the request was decided. If the row of a partition is unchanged in that version, the meta group has refused the
-change of that partition.
+A node has at most one request in flight, with all pending changes of one kind. Requests are numbered. Once the meta
+group has decided request 7, for example, it refuses all requests below 7. So a request cannot take effect after its
+reply, even if a copy of it arrives late. The reply names the version of the cluster table at which the request was
+decided. If the row of a partition is unchanged in that version, the meta group has refused the change of that
+partition.
 """
 
 from typing import Any, NamedTuple
@@ -25,7 +25,7 @@ class AlterPartitionRequest(NamedTuple):
 
 
 class AlterPartitionQueue:
-    """Collects the changes that the leaders on this node want from the meta group, and makes requests of them.
+    """Collects the ISR and leader changes that this node wants, and batches them into requests to the meta group.
 
     Each incarnation of a node numbers its requests from 1.
     """
@@ -83,11 +83,12 @@ class AlterPartitionQueue:
             self._needs_resend = False
 
     def settled(self, version: int) -> list[tuple[int, int]]:
-        """Finish the request in flight if this node's cluster table, which has `version`, shows the decision.
+        """Finish the request in flight, once this node's cluster table is new enough to show the decision.
 
-        Returns (partition, row version at the time of the request) for each ISR change in the request. If the row still
-        has that version, the change was refused. Leadership transfers are not returned, because the old leader learns
-        their outcome from the table: the meta group raises the version of the row even if it refuses a transfer.
+        `version` is the version of that table. Returns (partition, row version at the time of the request) for each ISR
+        change in the request. If the row still has that version, the change was refused. Leadership transfers are not
+        returned, because the old leader learns their outcome from the table: the meta group raises the version of the
+        row even if it refuses a transfer.
         """
         if (
             self._in_flight is None

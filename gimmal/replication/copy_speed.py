@@ -29,9 +29,9 @@ _RESET_AFTER_IDLE_S: Final = 5.0
 class CopyMeter:
     """Measures how fast a node receives replicas, for the estimates of `gimmal status` and `gimmal doctor`.
 
-    `bytes_per_s` is the growth of the received replicas in memory, averaged over the whole time, including the sender's
-    pauses between chunks. It is 0 until a transfer has lasted for `_WINDOW_S_MIN`, and keeps its last value when the
-    transfer ends.
+    `bytes_per_s` says how fast the arriving replicas grow in memory. It is an average that includes the sender's pauses
+    between chunks. It is 0 until a transfer has lasted for `_WINDOW_S_MIN`, and keeps its last value when the transfer
+    ends.
     """
 
     def __init__(self) -> None:

@@ -1,17 +1,18 @@
 """Finds followers whose log has diverged: it has committed entries that the leader lacks.
 
-That is impossible while nodes keep their files intact. But if the journal of a voter is replaced by an older copy while
-another voter is down, the meta group may elect a replica that is not in sync, and may use epochs a second time. The log
-file of a partition's only in-sync replica may also be truncated while a new replica catches up. In both cases the
-follower may have the only copy of acknowledged writes, so it keeps its log, and follows no leader.
+That is impossible while nodes keep their files intact. But suppose that the journal of a voter is replaced by an older
+copy while another voter is down. The meta group may then elect a replica that is not in sync, and may use epochs a
+second time. Or suppose that a partition has only one in-sync replica, whose log file is truncated while a new replica
+catches up. In both cases the follower may have the only copy of acknowledged writes, so it keeps its log, and follows
+no leader.
 
 Logs are compared by the starts of their epochs (`EpochStart`). The state of a partition remembers where the epochs of
 its applied entries began, so the comparison also works after compaction, snapshots and restarts. The time of a start
 distinguishes two uses of one epoch.
 
-The comparison has a blind spot, because a client gets its reply before the followers learn of the commit. If the leader
-lacks only entries that the follower does not yet know to be committed, these look like ordinary uncommitted entries.
-That loss is noticed only if their epoch was used twice, or is later than the leader's epoch.
+The comparison has a blind spot, because a client gets its reply before the followers learn of the commit. A follower
+may therefore have committed entries that it still regards as uncommitted. If the leader lacks only these entries,
+nothing looks wrong. Their loss is noticed only if their epoch was used twice, or is later than the leader's epoch.
 """
 
 from collections.abc import Sequence

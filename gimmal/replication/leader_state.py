@@ -31,7 +31,8 @@ class Progress:
     The leader sends nothing to a follower with `has_diverged`: see `gimmal.replication.divergence`.
 
     The leader already sends entries while it aligns the follower, because its first guess of the last common entry is
-    usually right. That guess is the end of its own log when the epoch began. A new epoch starts with a new `Progress`.
+    usually right. The guess is the entry that was last in the leader's log when the epoch began. A new epoch starts
+    with a new `Progress`.
     """
 
     __slots__ = (
@@ -107,8 +108,8 @@ class PartitionState(NamedTuple):
     - `is_under_replicated`: fewer replicas are in sync than the partition should have. Replicas that a move is adding
       do not count as missing.
     - `first_number`: `Table.first_number`. The versions and ids that the partition creates begin above this number.
-    - `awaited`: the nodes that may have to be in sync before a reassignment can complete. These are the new replicas,
-      or all remaining replicas if their number decreases or is only two.
+    - `awaited`: the nodes that may have to be in sync before a reassignment can complete. Usually these are the new
+      replicas. They are all remaining replicas if the partition will have fewer replicas than before, or only two.
     """
 
     epoch: int
@@ -236,7 +237,7 @@ class LeaderState:
         return last if last > self.epoch_start else 0
 
     def is_replicated(self, last: int) -> bool:
-        """Return whether each follower for which commits wait has the log up to `last`, ignoring the leader's disk."""
+        """Return whether all followers in the maximal ISR have the log up to `last`. The leader's disk is ignored."""
         return all(progress.match >= last for progress in self.required_acks)
 
     # -- ISR changes ------------------------------------------------------------------------------------------------

@@ -32,10 +32,10 @@ other partitions less.
 """
 
 COMMIT_AFTER_S: Final = 0.05
-"""How long a leader waits for new entries with which it can send a new commit position to its followers.
+"""How long a leader delays telling its followers of a commit, in the hope that the next Append can carry the news.
 
-After this time, it sends the position in an Append without entries. A longer time saves messages. A shorter time lets
-followers apply entries, and so free memory, sooner.
+After this time, it sends the commit position in an Append without entries. A longer time saves messages. A shorter time
+lets followers apply entries, and so free memory, sooner.
 """
 
 COMMIT_PIGGYBACK_S: Final = COMMIT_AFTER_S / 2
@@ -48,7 +48,7 @@ It does so if it sends a batch of other partitions' entries anyway.
 assert LINGER_S < COMMIT_PIGGYBACK_S
 
 WRITE_COMMIT_AFTER_S: Final = COMMIT_AFTER_S
-"""How long a node waits for new entries with which it can write a new commit position to its disk.
+"""How long a node delays writing a new commit position to its disk, so that it can share a write with new entries.
 
 After this time, it writes the position alone.
 """
@@ -122,7 +122,7 @@ The wait applies only if nothing has committed in between, and doubles with each
 # -- followers that catch up ------------------------------------------------------------------------------------------
 
 RECEIVED_PER_WRITTEN: Final = 2
-"""How many times faster than the log grows a lagging follower has to receive data, so that it catches up.
+"""How many bytes a lagging follower has to receive for each byte that clients write, so that it catches up.
 
 The leader slows down the writes of clients to keep this ratio. For example, while the follower receives 10 MB per
 second, clients may write 5 MB per second to the partition.
@@ -168,7 +168,7 @@ assert 2 * SILENT_AFTER_S < RESTART_AFTER_S
 PACED_STORING_S: Final = RESTART_AFTER_S / 2
 """For how long a follower may write a received snapshot to its disk with pauses, as background work.
 
-This is half of the time after which the leader would send the snapshot again. A large snapshot may get more time: see
+After twice this time, the leader would send the snapshot again. A large snapshot may get more time: see
 `paced_storing_limit_s`.
 """
 

@@ -1,11 +1,15 @@
 """Rebuilds the replicas of a restarted node by replaying its write-ahead log (`gimmal.replication.disk_stream`).
 
-The log consists of the same messages that a leader sends to a follower. The result for each partition is the state
-after the last entry that was known to be committed, and the entries after it. An Append continues the logs of its
-partitions, or replaces the end of a log that the replica had truncated. A snapshot has the state after one entry, in
-chunks; the entries after it follow the first chunk. After a compaction has deleted old files, the log may begin with
-entries whose preceding state is gone. They are not needed, because a snapshot of their partition follows, unless the
-replica was deleted. A snapshot that is incomplete when the messages of the next process begin does not count.
+The log consists of the same messages that a leader sends to a follower. For each partition, the replay produces a state
+and a list of entries. The state includes all entries that were known to be committed, and the list has the later
+entries.
+
+An Append continues the logs of its partitions, or replaces the end of a log that the replica had truncated. A snapshot
+has the state after one entry, in chunks; the entries after it follow the first chunk. If the node stopped before it had
+written all chunks, the snapshot is ignored.
+
+A compaction deletes old files. The log may then begin with entries whose preceding state is gone. These entries are not
+needed: either a snapshot of their partition follows, or the replica was deleted.
 
 Messages are missing if the log was damaged. A replica then ends before the first missing entry, unless a later snapshot
 restores it. Each message is checked as a follower would check it, and a malformed message counts as missing.

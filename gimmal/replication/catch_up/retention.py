@@ -3,9 +3,10 @@
 The logs keep up to `bytes_max` in total. Above that, the longest log loses the older half of its committed entries, so
 that one busy partition does not cost the others their logs. A follower that is further behind needs a snapshot.
 
-A log from which a follower is catching up keeps all that the follower needs. Such logs may use another `bytes_max`,
-plus half the size of their partitions, because throttled writers can add that much while a snapshot is sent. If they
-exceed this limit too, the longest of them is compacted anyway, and its followers start again with a new snapshot.
+While a follower is catching up, its partition's log keeps all entries that the follower needs. Such logs may use
+another `bytes_max`, plus half the size of their partitions. For example, while a snapshot of 100 MB is sent, the
+throttled writers can add 50 MB to the log. If they exceed this limit too, the longest of them is compacted anyway, and
+its followers start again with a new snapshot.
 """
 
 from collections.abc import Collection

@@ -57,7 +57,11 @@ class CatchUp:
 
     @property
     def excess_bytes(self) -> int:
-        """How many bytes more clients have written to the log than the follower's progress allows."""
+        """How far the log has grown beyond the size that the follower's progress allows, in bytes.
+
+        The log may grow by one byte for every two bytes that the follower receives. For example, if the follower has
+        received 10 MB and clients have written 7 MB, the excess is 2 MB.
+        """
         return self.replica.log.appended_bytes - self._allowed_appended_bytes
 
     @property
@@ -87,8 +91,9 @@ class CatchUp:
 class CatchUpTracker:
     """Tracks the followers that are catching up in the partitions that this node leads. They are in `active`.
 
-    Writers may get ahead of these followers by `write_allowance_bytes` in total before they are throttled.
-    `on_changed(replica, now_s)` is called when a replica may have entries to commit or to send.
+    Clients get a head start before their writes are throttled. `write_allowance_bytes` is the size of that head start,
+    which is divided equally among these followers. `on_changed(replica, now_s)` is called when a replica may have
+    entries to commit or to send.
     """
 
     def __init__(
