@@ -43,12 +43,15 @@ class BulkRequests(Component):
         return True
 
     def on_chunk_read(self, packed: bytes) -> None:
-        """Count the work of a chunk that a backup has read."""
+        """Record that a backup has read a chunk. The larger the chunk, the sooner further requests have to pause."""
         self._had_recent_requests = True
         self._pace.on_work(1 + len(packed) // _PACKED_BYTES_PER_ITEM)
 
     def on_searched(self, items: int) -> None:
-        """Record the work of looking for the keys that `delete_prefix` deletes, even if no key was found."""
+        """Record a search of `delete_prefix`, so that further requests have to pause even if it has found no key.
+
+        `items` is the cost of the search, as the number of key deletions that would take equally long.
+        """
         self._had_recent_requests = True
         self._pace.on_work(items)
 

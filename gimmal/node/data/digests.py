@@ -1,8 +1,8 @@
 """Computes digests of a node's replicas, with which `gimmal verify` finds out whether all replicas have the same data.
 
-Two digests can only be compared if they are of the same log entry, and while clients write, two replicas are hardly
-ever at the same entry. The leader therefore logs an entry for this purpose, the *mark*, and each replica freezes its
-state when it applies that entry. CockroachDB checks its replicas in the same way.
+Two digests can only be compared if both were taken at the same log entry. But while clients write, two replicas are
+hardly ever at the same entry. The leader therefore logs an entry for this purpose, the *mark*, and each replica freezes
+its state when it applies that entry. CockroachDB checks its replicas in the same way.
 
 - `MarkedDigests` computes the digests at a mark. `gimmal.admin.comparison` is the client's side of its protocol.
 - `DigestResponder` digests whichever state a replica has at the moment. It serves the tools of 0.7.0, and clusters that
@@ -34,7 +34,7 @@ DIGESTS_MAX: Final = 4
 """
 
 DIGEST_KEPT_S: Final = 5.0
-"""Time after which a node drops a request that the client has not repeated."""
+"""How long a node keeps a request for digests. The time starts again whenever the client repeats the request."""
 
 MARK_WAIT_S: Final = 2.0
 """How long a replica waits for the log entry at which all replicas take their digests (the *mark*).
@@ -72,9 +72,9 @@ class MarkedDigests(Component):
     The digests are computed chunk by chunk as background work (`gimmal.timing.pace`), while the client repeats its
     request. The work is never urgent, because no write waits for a digest.
 
-    A replica that is unlikely to receive the mark digests its current state instead. That is enough to compare a
-    partition that commits nothing, for example because it has no leader. In other cases, the client at least learns
-    which replica is behind.
+    If a replica is unlikely to receive the mark, it digests its current state instead. Such digests can still be
+    compared if the partition commits nothing, for example because it has no leader. If the partition does commit, the
+    client at least learns which replica is behind.
     """
 
     def __init__(self, leadership: Leadership) -> None:
@@ -158,9 +158,10 @@ class MarkedDigests(Component):
         return math.inf if self._next_state_to_digest() is None else self._pace.ready_at_s()
 
     def is_polling(self) -> bool:
-        """Return whether digests are requested, so that this component has to be called in each turn with work.
+        """Return whether digests are requested. If so, this component is called in each turn that has work.
 
-        A follower tells no component when it applies the log entry at which its digest is taken.
+        A digest is taken at an agreed log entry. No event reports that a follower has applied that entry, so this
+        component has to check for itself.
         """
         return bool(self._comparisons)
 

@@ -1,11 +1,13 @@
-"""Keeps a list of a partition's keys between the pages of a scan, so that removals do not make it repeat keys.
+"""Keeps a list of a partition's keys during a scan, so that the scan repeats no keys when other keys are removed.
 
-Such a *listing* also lets a page begin at any position, whereas a dict must be iterated up to it. It copies only
-references. Scans share a listing if no key was removed between their starts (`gimmal.store.scan_cursors`).
+Such a list is called a *listing*. It also lets a page begin directly at any position, whereas a dict would have to be
+iterated from its start. A listing copies only references. Scans share a listing if no key was removed between their
+starts (`gimmal.store.scan_cursors`).
 
 The memory for listings is limited, so the node may drop a listing. A SCAN still finishes without its listing, but may
-repeat keys. A COUNT would count these keys twice, so its client starts the partition again. To keep that from repeating
-forever, a COUNT may evict the listing of a SCAN, but waits rather than evict a listing that another COUNT is using.
+repeat keys. A COUNT would count these keys twice, so its client starts the partition again. These restarts must not go
+on forever, so a COUNT has priority: it may evict the listing of a SCAN. It never evicts a listing that another COUNT is
+using, and waits instead.
 """
 
 from typing import Any, Final, TypeAlias
@@ -68,7 +70,7 @@ class _CachedListing:
 class Listings:
     """Keeps lists of the partitions' keys (*listings*) between the pages of scans, on one node.
 
-    `steps` counts the keys that were listed or examined, as a measure of work.
+    `steps` is the number of keys that were listed or examined so far. The caller uses it to limit the work of a turn.
     """
 
     def __init__(self) -> None:
@@ -106,7 +108,8 @@ class Listings:
     def _find_listing(self, replica: Replica, stamp: int, length: int) -> _CachedListing | None:
         """Return the cached list of a replica's keys if it has at least `length` keys, and otherwise None.
 
-        `stamp` selects the list. It is derived from the number of keys that had been removed when the list was made.
+        A partition may have several lists, which differ in their `stamp`. The stamp is a counter that changes whenever
+        a key is removed from the partition.
         """
         kept = self._cached_listings.get((replica.partition, stamp))
         if kept is None or kept.keys is not replica.engine.keys or len(kept.listing.names) < length:

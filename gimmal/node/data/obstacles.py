@@ -82,5 +82,5 @@ def due_expiries(leadership: Leadership, replica: Replica, command: Command) -> 
 
 
 def is_untracked(replica: Replica) -> bool:
-    """Return whether a partition does not record changes for transactions yet, because TRACK_CHANGES is missing."""
+    """Return whether a partition still needs a TRACK_CHANGES, which makes it record changes for transactions."""
     return replica.engine.keys.changes is None

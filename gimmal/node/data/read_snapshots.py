@@ -8,9 +8,10 @@ With the first page, the leader therefore takes a *read snapshot* of the range, 
 A read snapshot is not part of the partition's state. If it is missing, and the key has changed, the client begins
 again.
 
-Read snapshots do not count for `max_memory`, so that a full node serves them too. Instead, the node refuses a new
-snapshot while the existing snapshots retain `KEPT_BYTES_MAX` that they do not share with the stored collections. Later
-writes can raise their memory above that limit, but at most by one copy of the data that was stored at that moment.
+Read snapshots do not count for `max_memory`, so that a full node serves them too. They have a limit of their own,
+`KEPT_BYTES_MAX`, at which the node refuses new snapshots. Only memory that a snapshot does not share with the stored
+collection counts towards this limit. Later writes end that sharing, so existing snapshots can grow beyond the limit. At
+worst they keep one extra copy of the stored data.
 """
 
 from dataclasses import dataclass

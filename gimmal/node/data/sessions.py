@@ -30,7 +30,7 @@ CHECK_INTERVAL_MS: Final = 10_000
 class SessionKeeper(Component):
     """Gives new write sessions their ids, and closes sessions that are idle or that their client has ended.
 
-    The check for idle sessions sets no timer. It runs in a turn that the node has for another reason.
+    The check for idle sessions sets no timer. It runs only when something else has woken the node.
     """
 
     def __init__(self, leadership: Leadership, rng: "Random") -> None:

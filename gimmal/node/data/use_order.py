@@ -56,9 +56,10 @@ class UseOrder:
             self._inherited_keys[partition] = self._new_use_number(partition), _keys_by_last_write(keys, candidates)
 
     def on_not_led(self, partition: int) -> None:
-        """Forget the keys that a partition had when this node became its leader, because the node no longer leads it.
+        """Forget the inherited keys of a partition that this node no longer leads.
 
-        Keys that were used since then stay in the order until `take` reaches them.
+        These are the keys that the partition already had when this node became its leader. Keys that were used later
+        stay in the order until `take` reaches them.
         """
         self._inherited_keys.pop(partition, None)
 

@@ -189,7 +189,7 @@ def _resumes(original: Any) -> Any:
             elif now_s > asked_at.setdefault(replica, now_s) + _PATIENCE_S:
                 leader_state.transferee = ""
                 serving.serve(replica)
-                serving._process_commits_and_resumed()
+                serving._report_commits_and_resume_operations()
 
     return tick
 
