@@ -51,8 +51,9 @@ def import_(
     Existing keys are replaced; for a collection this takes several writes. If the command fails, it may already have
     set some of the keys. Run it again with the whole input.
 
-    With --keep-existing, a key that exists stays as it is, even if a client creates it during the import. If the
-    command then fails in the middle of a large collection, it names that key. Delete it before you run it again.
+    With --keep-existing, a key that exists stays as it is, even if a client creates it during the import. A large
+    collection takes several writes, which also keep the members that a client sets meanwhile. If the command fails
+    between these writes, it names that key. Delete it before you run the command again.
     """
     import asyncio  # noqa: PLC0415 - see gimmal.cli
 

@@ -105,7 +105,8 @@ async def import_keys(
         InvalidArgument: a line is malformed.
     """
     count = kept = 0
-    found = (writes_of(number, line) for number, line in enumerate(lines, 1) if line.strip())
+    flags = kv.NX if keep_existing else 0  # a client may set a member between two writes of a large collection
+    found = (writes_of(number, line, flags) for number, line in enumerate(lines, 1) if line.strip())
     async with connect_async(seeds, timeout=timeout) as client:
         progress.begin("import", "key")
         size_bytes = os.fstat(lines.fileno()).st_size if progress.is_shown and lines.seekable() else 0
@@ -150,8 +151,11 @@ async def _write(client: AsyncClient, commands: list[Command]) -> None:
         await low_level.run(low_level.commands.one(command), None)
 
 
-def writes_of(number: int, line: bytes) -> list[Command]:
-    """Return the writes that set the key of a line. Raises InvalidArgument with its number if it is malformed."""
+def writes_of(number: int, line: bytes, member_flags: int = 0) -> list[Command]:
+    """Return the writes that set the key of a line. Raises InvalidArgument with its number if it is malformed.
+
+    `member_flags` are for the writes that add further members to a collection, after the write that has created it.
+    """
     try:
         fields = json.loads(line.decode(), object_hook=value_of_object)
         if not (isinstance(fields, dict) and _FIELDS <= fields.keys() <= _FIELDS | {"ttl", "type", "cache"}):
@@ -162,7 +166,7 @@ def writes_of(number: int, line: bytes) -> list[Command]:
             raise TypeError("cache must be true or false")
         if "type" in fields:
             found = _collection_writes(
-                fields["key"], fields["type"], fields["value"], fields.get("ttl"), is_cache=is_cache
+                fields["key"], fields["type"], fields["value"], fields.get("ttl"), member_flags, is_cache=is_cache
             )
             return list(map(as_cache, found)) if is_cache else found
         return [command for _, command in _COMMANDS.set(**fields).parts]
@@ -172,7 +176,9 @@ def writes_of(number: int, line: bytes) -> list[Command]:
         raise InvalidArgument(f"import: line {number}: {reason}") from None
 
 
-def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any, *, is_cache: bool) -> list[Command]:
+def _collection_writes(
+    key: str | bytes, type_name: Any, items: Any, ttl: Any, member_flags: int, *, is_cache: bool
+) -> list[Command]:
     """Return the writes that replace a key with a collection. If it expires in between, none creates it again."""
     if type_name not in _KINDS:
         raise ValueError(f"the type must be one of {', '.join(_KINDS)}")
@@ -193,7 +199,7 @@ def _collection_writes(key: str | bytes, type_name: Any, items: Any, ttl: Any, *
     return [
         kv.delete_command(data),
         put_members_command(data, kind, first, ttl_ms=new_ttl_to_ms(ttl)),
-        *[put_members_command(data, kind, more, flags=KEY_EXISTS) for more in others],
+        *[put_members_command(data, kind, more, flags=KEY_EXISTS | member_flags) for more in others],
     ]
 
 

@@ -9,10 +9,12 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from gimmal import AsyncClient
 from gimmal.cli.json_lines import transfer
 from gimmal.errors import OutOfMemory
 from gimmal.store import keys as kv
 from gimmal.testing import LocalCluster
+from gimmal.types import Command
 from tests.integration.keys.contents import contents_of
 from tests.integration.shell import Shell
 
@@ -84,6 +86,26 @@ def test_an_import_can_keep_existing_keys_of_each_kind(
         assert gimmal("import", "--keep-existing") == (0, "imported 5 keys, and kept 25 existing keys\n", "")
         assert contents_of(client, gimmal_prefix) == expected
         assert {client.is_cache(key) for key in client.scan(lost)} == {is_cache}
+
+
+@pytest.mark.parametrize(("kind", "write", "read"), [("hash", "hset", "hget"), ("zset", "zadd", "zscore")])
+def test_an_import_that_keeps_existing_keys_keeps_a_member_that_is_written_meanwhile(
+    gimmal: Shell, key: str, monkeypatch: pytest.MonkeyPatch, kind: str, write: str, read: str
+) -> None:
+    write_others = transfer._write
+    found = []
+
+    async def after_a_newer_write(client: AsyncClient, commands: list[Command]) -> None:
+        await getattr(client, write)(key, mapping={"b": 9})
+        await write_others(client, commands)
+        found.extend([await getattr(client, read)(key, member) for member in "abc"])
+
+    monkeypatch.setattr(transfer, "_COMMAND_BYTES", 1)  # each member takes a write
+    monkeypatch.setattr(transfer, "_write", after_a_newer_write)
+    line = json.dumps({"key": key, "type": kind, "value": [["a", 1], ["b", 2], ["c", 3]]})
+    monkeypatch.setattr(sys, "stdin", input_of(line))
+    assert gimmal("import", "--keep-existing")[0] == 0
+    assert found == [1, 9, 3]
 
 
 def test_an_import_that_keeps_existing_keys_names_a_collection_that_it_leaves_incomplete(
