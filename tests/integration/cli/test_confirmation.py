@@ -157,7 +157,24 @@ def test_only_yes_is_a_confirmation(answer: str, status: int, db: Client) -> Non
     assert db.exists("user:1") == bool(status)
 
 
-@pytest.mark.parametrize("line", ["del user:1", "queue update emails --max-attempts 5"])
+@pytest.mark.parametrize(
+    ("options", "effects"),
+    [
+        ("--idle-ttl 60", (True, False)),
+        ("--retention-length 1", (False, True)),
+        ("--idle-ttl 60 --retention 1", (True, True)),
+    ],
+)
+def test_an_update_says_whether_it_can_delete_the_queue_or_retained_messages(
+    options: str, effects: tuple[bool, bool], db: Client
+) -> None:
+    _, screen = run_in_terminal(f"queue update emails {options}", answer="n\n")
+    assert ("deletes queue 'emails' with all" in screen, "deletes the retained messages" in screen) == effects
+
+
+@pytest.mark.parametrize(
+    "line", ["del user:1", "queue update emails --max-attempts 5", "queue update emails --idle-ttl 0"]
+)
 def test_a_command_does_not_ask_if_it_destroys_only_what_it_names(line: str, db: Client) -> None:
     assert run_in_terminal(line, answer="n\n")[0] == 0
 
