@@ -13,8 +13,8 @@ ALWAYS = ("purge", "repair")
 
 
 @pytest.mark.parametrize("event", pauses.EVENTS)
-def test_no_call_fails_during_an_event(event: str, request: pytest.FixtureRequest) -> None:
-    if event not in ALWAYS and not request.config.getoption("--full"):
+def test_no_call_fails_during_an_event(event: str, *, full: bool) -> None:
+    if event not in ALWAYS and not full:
         pytest.skip("each event takes ten seconds or more: run it with --full")
     with ExitStack() as stack:
         scene = pauses.Scene(stack, 20_000)
