@@ -237,6 +237,7 @@ def test_a_node_reads_no_file_while_it_serves_without_faults(
             await until(lambda: len(receiver.received()) == 10)
             assert reads == []
             log.isolate("a", clients=True)
+            core.to_answer.append((core.asked_by[0], Status(b"", 0, 0, 0, ())))
             server._on_timer()
             assert reads != []
 
