@@ -13,13 +13,21 @@ T = TypeVar("T")
 
 
 class Origin(NamedTuple):
-    """Where a function was defined. `run` is the same object for all functions of one run of a file."""
+    """Where a function was defined.
+
+    For a function in a file, `run` is the same object for all functions of one run of that file. Nothing tells the runs
+    of a cell apart, so there `run` is the function's code: a loop reuses the code, and a new run compiles it again.
+    """
 
     name: str  # with its module; empty for a lambda or a nested function, because others can have the same name
     run: object
+    cell: str = ""  # the name of its cell, which changes with the text of the cell; empty in a file
+    line: int = 0
 
     def redefines(self, earlier: "Origin") -> bool:
         """Return whether this is the same function as an earlier one, from another run of its code."""
+        if self.cell and self.cell == earlier.cell and self.line != earlier.line:
+            return False  # one cell has both definitions
         return bool(self.name) and self.name == earlier.name and self.run is not earlier.run
 
 
@@ -28,11 +36,10 @@ def origin_of(function: Callable[..., Any]) -> Origin:
     function = inspect.unwrap(function)
     if not inspect.isfunction(function) or "<" in function.__qualname__:
         return Origin("", None)
-    variables = function.__globals__
-    is_typed_in = function.__module__ == "__main__" and function.__code__.co_filename != variables.get("__file__")
-    # A reload gives a module a new spec. Nothing tells the runs of a cell apart, so each definition counts as a run.
-    run = object() if is_typed_in else variables.get("__spec__")
-    return Origin(f"{function.__module__}.{function.__qualname__}", run)
+    name, code, variables = f"{function.__module__}.{function.__qualname__}", function.__code__, function.__globals__
+    if function.__module__ == "__main__" and code.co_filename != variables.get("__file__"):
+        return Origin(name, code, code.co_filename, code.co_firstlineno)
+    return Origin(name, variables.get("__spec__"))  # a reload gives a module a new spec
 
 
 class Registrations(Generic[T]):

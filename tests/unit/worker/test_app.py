@@ -108,6 +108,19 @@ def test_a_cell_that_runs_again_replaces_its_functions(app: gimmal.App) -> None:
         exec("@app.job(name='work')\ndef other() -> None: ...", notebook)
 
 
+def test_one_cell_cannot_define_a_job_twice(app: gimmal.App) -> None:
+    code = compile(DEFINITIONS.format(1) + DEFINITIONS.format(2), "/cells/1.py", "exec")
+    with pytest.raises(gimmal.InvalidArgument, match="second job 'work'"):
+        exec(code, {"__name__": "__main__", "app": app})
+
+
+def test_a_loop_in_a_cell_keeps_all_its_hooks(app: gimmal.App) -> None:
+    cell = "for number in (1, 2):\n    @app.around\n    def hook(message, number=number):\n        return number"
+    for _ in range(2):
+        exec(compile(cell, "/cells/1.py", "exec"), {"__name__": "__main__", "app": app})
+        assert results_of_all_functions(app) == [1, 2]
+
+
 def test_a_module_that_is_reloaded_replaces_its_functions(
     app: gimmal.App, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
