@@ -221,6 +221,8 @@ class Simulation:
         if self.intruders.has_impostor or self.damage.has_old_journal:  # the cluster need not recover from these
             world.counts["schedules_safety_only"] += 1
             self._check_only_safety()
+            if self.intruders.has_impostor and HOME not in world.checks.tables.cluster_by_group:
+                world.counts["refused_bootstraps"] += 1  # two nodes have had one name from the start
             return
         with self._step():
             self._await_recovery()

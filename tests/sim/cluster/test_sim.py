@@ -31,7 +31,8 @@ def test_half_of_the_plans_have_three_nodes_with_disks_and_no_limits() -> None:
 @pytest.mark.timeout(1200)
 def test_a_few_schedules_hold_and_produce_all_common_events() -> None:
     for seed, counts in cover_common_events().items():
-        assert counts["batches"] >= 300 or counts["schedules_with_disasters"], f"the clients of seed {seed} stop early"
+        lacks_cluster = counts["schedules_with_disasters"] or counts["refused_bootstraps"]
+        assert counts["batches"] >= 300 or lacks_cluster, f"the clients of seed {seed} stop early"
 
 
 @pytest.mark.slow
