@@ -1,6 +1,6 @@
 # The guide is docs/how-to/kubernetes.md. No value is a secret: `gimmal auth push` creates the Secrets.
 
-# Required: an image from compose/Dockerfile, such as registry.example.org/gimmal:0.7.0.
+# Required: an image from compose/Dockerfile, such as registry.example.org/gimmal:0.8.0.
 image: ""
 imagePullPolicy: IfNotPresent
 imagePullSecrets: [] # such as [{name: registry}]
