@@ -102,15 +102,19 @@ def test_50_threads_wait_for_a_node_that_hangs(trio: LocalCluster, db: gimmal.Cl
     hanging, well = keys_of(trio, "n1", 50, gimmal_prefix), keys_of(trio, "n2", 10, gimmal_prefix)
 
     def wait_for(i: int) -> str:
+        has_paused.wait(LONG_S)
         if i % 2:
             return kind_of_error(lambda: db.get(hanging[i], timeout=TIMEOUT_S))
         return kind_of_error(lambda: db.incr(hanging[i], timeout=TIMEOUT_S))
 
     db.set_many(dict.fromkeys(hanging, 0))
+    has_paused = threading.Event()
     with ThreadPoolExecutor(50) as pool:
+        # The threads start first, because that can take so long that the client no longer sends to the silent node.
+        waiting = [pool.submit(wait_for, i) for i in range(50)]
         trio.pause("n1")
         try:
-            waiting = [pool.submit(wait_for, i) for i in range(50)]
+            has_paused.set()
             for i in range(100):
                 assert [db.incr(key) for key in well] == [i + 1] * 10
             kinds = Counter(future.result() for future in waiting)
