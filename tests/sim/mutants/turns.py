@@ -8,10 +8,12 @@ from math import inf
 from typing import Any, Final
 
 from gimmal.node.data import plane
+from gimmal.node.data.eviction import Eviction
 from gimmal.node.data.handler import OperationHandler
 from gimmal.node.leader.router import Router
 from tests.sim.mutants.directed import of_test
 from tests.sim.mutants.mutant import always
+from tests.unit.node.data import test_full_followers
 from tests.unit.node.leader import test_router, test_wakeups
 
 
@@ -83,6 +85,11 @@ TURNS: Final = (
         "short memory wakes nobody",
         (OperationHandler, "_wake_if_memory_pressure_changed", always(None)),
         test_wakeups.test_a_message_that_takes_a_node_above_its_limit_evicts,
+    ),
+    of_test(
+        "eviction sleeps while a snapshot arrives",
+        (Eviction, "is_polling", lambda _: lambda eviction: eviction._memory_limiter.was_short),
+        test_full_followers.test_cache_that_is_written_between_two_chunks_makes_room_for_the_snapshot,
     ),
     of_test(
         "a step of the clock wakes nobody",

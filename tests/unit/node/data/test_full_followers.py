@@ -2,6 +2,7 @@
 
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -110,24 +111,38 @@ def test_a_lost_share_is_repeated_and_its_copies_evict_nothing_more() -> None:
     assert b"kept" in cluster.replica("n3", b"kept").engine.keys.records
 
 
-@pytest.mark.slow
-def test_cache_makes_room_while_a_snapshot_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot_transfer, "CHUNK_ITEMS", 1)
+def stalled_snapshot(pages: list[Command]) -> Cluster:
+    """Return a cluster with these pages, in which n3 has received 65 % of its limit as part of a snapshot."""
     cluster, kept = Cluster(), [set_(b"{a}%d" % number, bytes(5_000)) for number in range(16)]
     assert home(kept[0]) != home(PAGES[0])
-    cluster.write(*PAGES)
+    cluster.write(*pages)
     cluster.fence("n3")
     cluster.change(in_sync=cluster.in_sync("n1", "n2"))
     cluster.adopt()
     cluster.write(*kept)
     cluster.unfence("n3")
     cluster.adopt()
-    for _ in range(100):
-        if int(cluster["n1"].status()["snapshot_bytes_sent"]) > 0.65 * LIMIT_BYTES:
-            cluster.withholds = SnapshotChunk
-        cluster.now += 0.02
-        cluster.deliver()
+    with patch.object(snapshot_transfer, "CHUNK_ITEMS", 1):
+        for _ in range(100):
+            if int(cluster["n1"].status()["snapshot_bytes_sent"]) > 0.65 * LIMIT_BYTES:
+                cluster.withholds = SnapshotChunk
+            cluster.now += 0.02
+            cluster.deliver()
     assert cluster["n3"].status()["snapshots_taken"] == 0
+    return cluster
+
+
+@pytest.mark.slow
+def test_cache_makes_room_while_a_snapshot_arrives() -> None:
+    assert 0 < stalled_snapshot(PAGES).cache_bytes() < LIMIT_BYTES / 2
+
+
+@pytest.mark.slow
+def test_cache_that_is_written_between_two_chunks_makes_room_for_the_snapshot() -> None:
+    """The replicas of n3 alone stay far below its limit, so its memory does not count as short."""
+    cluster = stalled_snapshot(PAGES[:1])
+    cluster.write(*PAGES[1:12])
+    cluster.run(0.4)
     assert 0 < cluster.cache_bytes() < LIMIT_BYTES / 2
 
 
