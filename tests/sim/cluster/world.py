@@ -218,9 +218,9 @@ class World:
         self._arm(host, self.now)
 
     def rearm(self, host: Host) -> None:
-        """Recompute the timer of a host after its clock's rate has changed."""
+        """Recompute the timer of a host after its clock's rate has changed. An overdue timer fires now."""
         if host.core is not None and host.deadline_s < NEVER:
-            host.deadline = host.clock.time_of(host.deadline_s)
+            host.deadline = max(host.clock.time_of(host.deadline_s), self.now)
             self._arm(host, host.deadline)
 
     def report(self, violation: Violation) -> None:
@@ -234,6 +234,7 @@ class World:
         heap = self._heap
         while heap and heap[0][0] <= until:
             time, _, host, item, source = heapq.heappop(heap)
+            assert time >= self.now, f"the simulator has scheduled an event for {time}, and it is already {self.now}"
             self.now = time
             if host is None:
                 item()

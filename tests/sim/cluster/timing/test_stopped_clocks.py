@@ -1,8 +1,12 @@
-"""A simulated clock that stands still does not go back. If it did, an expired lease would be valid again."""
+"""A simulated clock that stops or changes its rate does not go back. If it did, a lease could come back."""
 
 import pytest
 
 from tests.sim.cluster.clocks import HostClock
+from tests.sim.cluster.network import NetworkConditions
+from tests.sim.cluster.node_subject import start_node
+from tests.sim.cluster.plan import Machine, Plan, address_of
+from tests.sim.cluster.simulation import Simulation
 
 
 @pytest.mark.parametrize(
@@ -25,3 +29,17 @@ def test_a_change_of_the_rate_during_a_stop_counts_from_its_end() -> None:
     clock.set_rate(24.0, 1.02)
     clock.stand_still(10.0, 25.0)
     assert clock.seconds(26.0) == pytest.approx(stopped_at_s + 1.02)
+
+
+def test_a_change_of_the_rate_does_not_give_a_node_with_an_overdue_timer_a_turn_in_the_past() -> None:
+    """A node may name any earlier time to ask for a turn at once. Seed 848030300 found this."""
+    machine = Machine("n1", 0.1, 1, is_durable=False, zone="")
+    plan = Plan(1, (), (machine,), (address_of("n1"),), NetworkConditions(), batches=0, heal_at=5.0)
+    world = Simulation(plan, start_node).world
+    world.run(2.0)
+    (host,) = world.hosts
+    assert host.core is not None
+    host.deadline_s = host.clock.seconds(1.0)
+    world.rearm(host)
+    world.run(2.0)
+    assert host.core._now.seconds == host.clock.seconds(2.0)
