@@ -1,15 +1,19 @@
 """Decides at which address a client reaches each node: the address that the node advertises, or a seed address.
 
-Behind a Docker port mapping, `kubectl port-forward` or `ssh -L`, the advertised address is unreachable, or belongs to
-another process. An *address check* detects that. The client asks each seed for its node's name, and then sends the same
-request to that node's advertised address. If the node replies only at the seed, it counts as *forwarded*, and the
-client uses the seed as its address.
+A seed is an address that the user has given to the client. Normally the client uses seeds only to get the cluster
+table, and then connects to the address that each node advertises in that table. But behind a Docker port mapping,
+`kubectl port-forward` or `ssh -L`, the advertised address is unreachable, or belongs to another process.
+
+An *address check* detects this case. The client asks each seed for the name of its node, and then sends the same
+request to that node's advertised address. If the node replies only at the seed, the node counts as *forwarded*, and the
+client sends the node's requests to the seed.
 
 - The first check begins soon after the first cluster table arrives. The client checks again when it requests a table,
-  because a wrong address has the same symptoms as an outdated table. No check is needed if all seeds are advertised
-  addresses.
-- The client prefers an advertised address that works, because a seed may be a load balancer. It therefore *probes* the
-  advertised address of a forwarded node once a minute, and whenever the seed does not reply.
+  because it cannot tell whether its requests fail due to an outdated table or due to a wrong address. No check is
+  needed if all seeds are advertised addresses.
+- If a node replies at both addresses, the client prefers the advertised address, because the seed may be a load
+  balancer. The client therefore keeps testing, or *probing*, the advertised address of a forwarded node. It probes once
+  a minute, and whenever the seed does not reply.
 - If a node replies at no address, the client keeps its current address, because the node will probably return there.
 
 A wrong choice only costs time, because nodes refuse requests that are meant for another cluster or leader. Times are
@@ -31,9 +35,9 @@ _CHECK_INTERVAL_S: Final = 0.25
 _CHECK_INTERVAL_WITHOUT_FORWARDING_S: Final = 5.0
 """The minimum time between two checks for forwarded ports, if the last check has found no forwarded port.
 
-Each request for the cluster table can start a check, and clients request the table often during a failover. The long
-interval keeps their checks from adding to the load of the nodes at that time. This matters for clients whose seed is a
-load balancer, because such a seed always has to be checked.
+This interval is long to keep the checks from adding load to the nodes during a failover. During a failover, clients
+request the cluster table often, and each of these requests can start a check. For example, this affects clients whose
+seed is a load balancer: no node advertises the address of the load balancer, so the clients keep checking that seed.
 """
 
 _REPLY_WAIT_MIN_S: Final = 0.1
@@ -73,8 +77,8 @@ class AddressBook:
       several networks. If the user names no network, the client chooses it when the first table arrives.
     - `forwarded`: the seed address of each node that is reached through a forwarded port, by node name. The dict is
       replaced, never modified.
-    - `probed_addresses`: the advertised addresses of these nodes that the client is trying again, and that therefore
-      need a connection.
+    - `probed_addresses`: the advertised addresses of forwarded nodes that the client is testing at the moment, to see
+      whether they work again. Each of these addresses needs a connection.
     - `due_at`: when to call `tick` next.
     """
 
@@ -164,11 +168,16 @@ class AddressBook:
     # -- checks ---------------------------------------------------------------------------------------------------
 
     def on_wrong_node(self) -> None:
-        """Include loopback seeds in future checks, because a request seems to have reached the wrong node.
+        """Include seeds on `localhost` in future checks, because a request seems to have reached the wrong node.
 
-        The core calls this when a node replies MOVED although it has the same table version as the client. For example,
-        a tunnel to node A may listen on `localhost:7700`, which is also the address that node B advertises. Host names
-        that lead to the wrong node are handled by `gimmal.client.net.sockets` instead.
+        Normally the client does not check a seed that is also the advertised address of a node. But on `localhost`,
+        such a seed may lead to another node. For example, node B advertises `localhost:7700`, but on the client's
+        machine that port is a tunnel to node A.
+
+        `ClientCore` calls this method when a node replies MOVED although the node has the same table version as the
+        client. Both then agree on who the leader is, so the address is probably wrong.
+
+        Other host names that lead to the wrong node are handled by `gimmal.client.net.sockets`.
         """
         if not self._checks_loopback_seeds:
             self._checks_loopback_seeds = True

@@ -2,15 +2,15 @@
 
 A client takes its first table from any seed, and then asks the other seeds which cluster they belong to.
 
-- If a seed reports another cluster, and has never belonged to the client's cluster, there is a *conflict*. The client
-  cannot know which cluster the user means. So it sends no operations during a conflict. The conflict ends when all
-  seeds agree. It also ends when the seeds of the other cluster have stopped, provided that a majority of all seeds is
-  in the client's cluster.
-- If a node used to belong to the client's cluster and now reports another cluster or no cluster, the node has lost its
-  data or its address. That is no conflict. The client stays in its own cluster as long as it is connected to a member,
-  and for `CLUSTER_GONE_AFTER_S` afterwards.
-- After that time, the client switches to the cluster that its seeds report, because a new client would use that cluster
-  too.
+- If a seed reports another cluster, and has never belonged to the client's cluster, there is a *conflict*. During a
+  conflict the client sends no operations, because it cannot know which cluster the user means.
+- A conflict ends when all seeds report the client's cluster. It also ends when the seeds of the other cluster have
+  stopped, but only if a majority of all seeds is in the client's cluster.
+- A node that used to belong to the client's cluster may later report another cluster, or no cluster. This means that
+  the node has lost its data, or that another node has taken over its address. It does not count as a conflict.
+- The client stays in its own cluster as long as it is connected to a node of that cluster, and for
+  `CLUSTER_GONE_AFTER_S` after it has lost the last such connection. Then the client switches to the cluster that its
+  seeds report, because a newly started client would use that cluster too.
 
 A client with a `cluster_id` (`gimmal.client.core.cluster_id`) knows which cluster is meant. It has no conflicts, and
 never switches to a cluster with another id.
@@ -73,9 +73,10 @@ class ClusterCheck:
         )
 
     def ask_soon(self, now: float) -> None:
-        """Let the next tick ask the seeds that have not confirmed the client's cluster which cluster they belong to.
+        """Schedule a request that asks the seeds which cluster they belong to. The next tick sends it.
 
-        Call this method after the first table has arrived, and after a reconnect.
+        Nothing is scheduled if all seeds have already confirmed the client's cluster. Call this method after the first
+        table has arrived, and after a reconnect.
         """
         if self.unchecked:
             self.ask_at = now
@@ -108,8 +109,9 @@ class ClusterCheck:
     def seeds_to_wait_for(self, table: Table) -> list[str]:
         """Return the seeds whose reply `connect` should wait for, before it trusts the first table.
 
-        A table with fewer nodes than there are seeds may belong to a second cluster. In that case the list has all
-        seeds that have not replied yet. Otherwise the list is empty.
+        Normally the list is empty. But if the table has fewer nodes than the client has seeds, some seeds may belong to
+        another cluster. For example, the client has three seeds, and the first reply comes from a node that has formed
+        a cluster of its own. The list then has all seeds that have not replied yet.
         """
         return sorted(self.unchecked - self.foreign) if len(table.nodes) < len(self._seeds) else []
 

@@ -1,8 +1,11 @@
 """Puts back the items of a list pop that has timed out, so that they are not lost.
 
-Only the reply to a pop shows which items it has removed. If a pop times out with an unknown outcome, its caller gets
-the error, but a *compensation* continues the operation. That is a background call which keeps asking for the reply for
-up to `TIMEOUT_MAX_S`, and then pushes the items back. The `FollowUp` of the pop provides the commands for both steps.
+Only the reply to a pop shows which items the pop has removed. If the pop was applied but its reply is late, the caller
+gets a timeout error, and nobody would ever receive these items.
+
+The client therefore starts a background call, which is called a *compensation*. The compensation first asks for the
+reply to the pop, and keeps trying for up to `TIMEOUT_MAX_S`. Then it pushes the popped items back to the list. The
+`FollowUp` of the pop provides the commands for both steps.
 """
 
 from collections.abc import Iterator

@@ -2,12 +2,16 @@
 
 If the client resent a slow operation, the duplicate would queue behind the original, and would double the work of the
 network, the leader and the followers. Instead, the client sends an `Inquiry`, which contains only the number and the
-partition of the operation. A connection delivers messages in order. The inquiry therefore reaches the node after the
-operation, and the reply to the inquiry arrives after any earlier reply. If the node reports the operation as `Missing`,
-it is certainly lost: it is not in transit, not in progress, and not answered.
+partition of the operation. The node replies with a `Missing` message, which lists the operations that the node is not
+working on.
 
-An unanswered inquiry proves nothing, because it may be queued behind the slow operation. `gimmal.client.core.pending`
-repeats it with growing pauses, and immediately after a reconnect. `gimmal.node.data.inquiries` answers inquiries.
+An operation that is listed there, and still has no reply, is certainly lost. The reason is that a connection delivers
+messages in order. The operation cannot be on its way to the node, because it was sent before the inquiry. Its reply
+cannot be on the way back either, because that reply would have arrived before the `Missing` message.
+
+An unanswered inquiry proves nothing, because the inquiry may be queued behind the slow operation.
+`gimmal.client.core.pending` repeats the inquiry with growing pauses, and immediately after a reconnect.
+`gimmal.node.data.inquiries` answers inquiries.
 """
 
 from collections.abc import Container, Iterator

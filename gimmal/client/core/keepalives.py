@@ -1,17 +1,21 @@
 """Decides which nodes get the keepalives of a consumer. `gimmal.client.net.keepalive` does the I/O.
 
-A client consumes from a partition if it has received messages from there, or is waiting for messages. Keepalives go to
-all replicas of these partitions, because any replica may become the leader. An idle client keeps sending keepalives,
-because a node cannot distinguish a closed connection from a crash.
+A keepalive tells a node that a client is alive, so that the node does not redeliver the client's queue messages.
 
-Replicas move, and a new leader waits only 5 s for a keepalive. `ClientCore` may not notice a move, because it makes no
-call while a handler is working, and cannot run while its event loop is blocked. This module therefore follows the
-cluster table on its own, and passes each table that it fetches to the core.
+A client *consumes* from a partition if it has received messages from that partition, or is waiting for messages there.
+All replicas of such a partition get keepalives, because any replica may become the leader. A client keeps sending
+keepalives when it becomes idle. If it closed the connections instead, the nodes would conclude that the client has
+crashed.
+
+A replica can move to another node, and a new leader waits only 5 s for a keepalive. So the client has to learn of the
+move quickly. It cannot rely on `ClientCore` for that, because `ClientCore` makes no call while a message handler is
+working, and cannot run while its event loop is blocked. This module therefore fetches new cluster tables itself, and
+also passes them to `ClientCore`.
 
 - Each keepalive contains the client's table version. A node with a newer table *announces* its version in a reply, and
   the client then fetches the changes.
-- A node may stop before it has announced that its replicas have moved. While no replica of a partition is reachable,
-  the client therefore asks all other nodes and its seeds for the table.
+- A node may stop before it has announced that its replicas have moved. So while the client reaches no replica of a
+  partition, it asks its seeds and the other live nodes for the table.
 
 Lost messages need no retry timer, because the next round of keepalives triggers the same exchange again. Times are
 monotonic seconds. Details: `docs/explanation/client.md#keepalives`.
@@ -139,9 +143,11 @@ class Keepalives:
         self._incarnation_by_address = {address: known.get(address, 0) for address in addresses}
 
     def _fallback_table_sources(self, core: ClientCore, table: Table, partitions: Collection[int]) -> list[str]:
-        """Return further addresses to ask for the table if all replicas of some partition are unreachable.
+        """Return the addresses to ask for a new cluster table, if the client reaches no replica of one of `partitions`.
 
-        These are the seeds and the live nodes that get no keepalives. Normally the list is empty.
+        The replicas may have moved to other nodes. The list has the addresses of all live nodes and all seeds, except
+        for the addresses that already get keepalives. Normally each partition has a reachable replica, and the list is
+        empty.
         """
         unreachable, book = self._unreachable_addresses, core.address_book
         if not unreachable or not any(
@@ -156,8 +162,10 @@ class Keepalives:
 
         Returns a list with its address, or an empty list. At most one node is chosen per round of keepalives.
 
-        Only versions that were reported after the last table request count. So the client does not ask a node again
-        while a large table from that node is in transit, because the node's next report arrives after the table.
+        When this method chooses a node, it forgets all versions that nodes have reported so far. A node is asked again
+        only after it has reported a newer version again. This keeps the client from requesting a large table twice
+        while that table is in transit: the node's next report arrives only after the table, because both use the same
+        connection.
         """
         if self._has_requested_table or not self._announced_version_by_address:
             return []
@@ -178,9 +186,10 @@ def _newer_table(of_core: Table | None, fetched: Table | None) -> Table | None:
 def _addresses_of_replicas(core: ClientCore, table: Table, partitions: Iterable[int]) -> list[str]:
     """Return the addresses of all nodes that have a replica of these partitions, or are about to get a replica.
 
-    Failed nodes are included, because they may return and become leaders before this client learns of it. If the client
-    reaches nodes through forwarded ports, all seeds are included too, because the client may not know which node is
-    behind each port now.
+    Failed nodes are included, because they may return and become leaders before this client learns of their return.
+
+    If the client reaches nodes through forwarded ports, all seeds are included too, because the client may not know
+    which node is behind each port now.
     """
     book = core.address_book
     names = {name for partition in partitions for name in table.partitions[partition].assigned}

@@ -1,9 +1,11 @@
 """Decides whether the writes for a node *linger*: whether a busy client delays them to send a larger request.
 
 Each request costs a node a turn of its event loop, messages to its followers and a disk sync, however few writes it
-contains. A leader replicates one batch at a time, so writes that arrive meanwhile have to wait at the node anyway. The
-client can just as well hold these writes back until the node's next reply, and send them together. Nagle's algorithm
-(RFC 896) has the same idea. The term comes from Kafka's `linger.ms`.
+contains. Larger requests are therefore cheaper per write.
+
+Lingering adds little delay, because a leader replicates only one batch at a time. Writes that arrive during a batch
+would have to wait at the node anyway. So the client keeps these writes in its queue until the node's next reply, and
+then sends them together. Nagle's algorithm (RFC 896) has the same idea. The term comes from Kafka's `linger.ms`.
 
 Reasons and figures: `docs/explanation/decisions.md#client-batches`.
 """
@@ -31,13 +33,14 @@ A larger batch would hardly reduce the cost per write.
 def may_linger(queue: list[Operation], call_by_number: dict[int, Call[Any]]) -> bool:
     """Return whether the operations in a node's send queue may wait for a larger batch.
 
-    `call_by_number` has all unanswered operations of the client. Operations must keep their order, so the whole queue
-    is sent at once if it contains any of these:
+    `call_by_number` has all unanswered operations of the client. Operations must keep their order, so if any operation
+    in the queue must not wait, the whole queue is sent now. These operations must not wait:
 
     - a read;
     - an operation whose call does not have `may_linger` set, or has already ended;
     - a write with such a short timeout that lingering would use up much of it;
-    - a transaction, because the writes in flight may be waiting for its locks, and then no reply would arrive.
+    - a transaction. Lingering waits for a reply to the writes in flight, but these writes may themselves be waiting for
+      the transaction to release its locks.
     """
     if len(call_by_number) <= BUSY_OPERATIONS or len(queue) >= FULL_BATCH:
         return False

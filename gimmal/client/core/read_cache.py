@@ -1,12 +1,18 @@
 """The client-side read cache behind `get(key, max_age=...)`, which answers repeated reads without a round trip.
 
-A read gets a `CacheEntry` when it starts, and stores its reply in that entry. When this client starts a write, it
-removes the entries of the written keys from the cache. An earlier read may still return the old value afterwards. That
-does no harm, because the value is stored in the removed entry. While a write is unanswered, reads of its keys are not
-cached, because they could overtake the write and return the old value.
+A read gets a `CacheEntry` when it starts, and later stores its reply in that entry. Two rules keep the cache from
+returning a value that this client has already overwritten:
 
-The cache has a young and an old generation. When the young generation is full, it replaces the old generation. Unlike
-in an LRU list, a hit does not modify the cache, so any thread may call `find` and `store`. Times are monotonic seconds.
+- When the client starts a write, it removes the entries of the written keys from the cache. A read that started before
+  the write may still receive the old value. But that read stores the value in the removed entry, where no later read
+  can find it.
+- A read that starts while a write of the same key is unanswered gets no entry, because the read could overtake the
+  write and receive the old value.
+
+To limit its size, the cache has a young and an old *generation* of entries. New entries go into the young generation.
+When the young generation is full, the old generation is dropped, and the young generation becomes the old generation.
+With this design, unlike with an LRU list, a hit does not modify the cache. Any thread may call `find` and `store`.
+Times are monotonic seconds.
 """
 
 import math
@@ -27,8 +33,9 @@ _ENTRY_OVERHEAD_BYTES: Final = 256
 class CacheEntry:
     """The cached value of one key.
 
-    `state` is (time at which the read was started, record or None if the key is missing). Both are in one tuple, so
-    that another thread never sees a new time with an old record.
+    `state` is a tuple of the time at which the read was started, and the undecoded value (the *record*). The record is
+    None if the key does not exist. Time and record share one tuple, so that another thread never sees a new time with
+    an old record.
     """
 
     __slots__ = ("state",)
@@ -38,7 +45,11 @@ class CacheEntry:
 
 
 class CachedRead(Call[Any]):
-    """A GET that returns the undecoded record, so that it can be cached. `entry` is None if it must not be cached."""
+    """A GET whose result goes into the read cache. It returns the value undecoded, as the cache stores it.
+
+    `entry` is the cache entry in which to store the result. It is None if the result must not be cached, because a
+    write of the same key was unanswered when the read started.
+    """
 
     __slots__ = ("entry",)
 
@@ -76,7 +87,11 @@ class ReadCache:
             entry.state = asked_at, record
 
     def on_start(self, call: Call[Any]) -> None:
-        """Give a starting `CachedRead` its cache entry, or invalidate the keys that a starting write changes."""
+        """Update the cache for a call that is starting.
+
+        A `CachedRead` gets the entry in which to store its reply. For a write, the keys that the write may change are
+        removed from the cache.
+        """
         if isinstance(call, CachedRead):
             partition, command = call.parts[0]
             key = command[1]
@@ -103,8 +118,8 @@ class ReadCache:
     def _get_or_create_entry(self, key: bytes) -> CacheEntry:
         """Return the entry of a key in the newer of the cache's two generations, and create the entry if necessary.
 
-        Concurrent reads of a key share this entry. Otherwise each read would replace the entry of the previous read
-        before its reply arrives, and a key that is read constantly would never be cached.
+        Concurrent reads of a key share this entry. If each read created a new entry, a key that is read constantly
+        would never be cached: the next read would always replace an entry before the reply for that entry has arrived.
         """
         if self._young_generation_bytes > GENERATION_BYTES:
             self._old_generation, self._young_generation, self._young_generation_bytes = self._young_generation, {}, 0

@@ -126,7 +126,8 @@ class Routes:
     def describe_lost_cluster(self) -> str:
         """Return advice for an error message if the client reaches no node of its cluster; otherwise an empty string.
 
-        The client cannot tell nodes that were replaced from nodes that are down. Any thread may call this.
+        The advice is conditional ("if all these nodes were replaced"), because the client cannot know whether the nodes
+        were replaced or are only down. Any thread may call this.
         """
         links, table = self.links.values(), self._table
         if table is None or any(link.is_ready and not link.other_cluster for link in links):
@@ -247,8 +248,9 @@ class Routes:
 def _leader_or_fallback_node(row: PartitionRow, known: Collection[str | None]) -> str | None:
     """Return the name of the node that gets the operations of a partition, which is normally its leader.
 
-    If the partition's data is lost, the node of any replica is chosen. That node then refuses the operations with
-    DATA_LOST.
+    A partition that has lost its data has no leader. This function then chooses a node that has a replica of the
+    partition and is in `known`. That node refuses the operations with DATA_LOST, so the caller gets a clear error
+    instead of a timeout.
     """
     if row.leader is None and row.is_lost:
         return next((name for name in row.replicas if name in known), None)

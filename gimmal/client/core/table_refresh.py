@@ -1,18 +1,24 @@
 """Decides when a client fetches the cluster table, and from which node. `machine` sends and receives the messages.
 
-There are two reasons to fetch the table. If the header of a message *announces* a newer table version, the client asks
-the sender. After a refusal, or if operations cannot be sent, the client only suspects that its table is outdated. It
-then asks a random node, and prefers nodes that owe it no reply.
+There are two reasons to fetch the table:
+
+- A node *announces* a newer table: the header of its message has a higher table version than the client has. The client
+  then asks that node.
+- A node refuses an operation, or operations cannot be sent. The client then only suspects that its table is outdated,
+  and asks a random node. It prefers nodes that have answered all its earlier table requests.
+
+These rules decide when the requests are sent:
 
 - Only one request is in flight at a time. After an announcement, the request has a random delay of up to 50 ms, so that
   many clients do not ask at once.
-- After a timeout, the client asks another node, and doubles the timeout. The timeout also adapts to the last response
-  time, so that a large table is not requested again while it is in transit. A lost connection ends the request at once.
+- After a timeout, the client asks another node, and doubles the timeout. After a slow reply, the timeout grows too, so
+  that the client does not request a large table again while that table is still in transit. If the connection is lost,
+  the client does not wait for the timeout.
 - If a reply has no newer table, the next request waits longer, up to 0.5 s (`request_now` does not wait).
-- A leader that reports too few replicas may be cut off from the cluster, and then has no newer table. The client asks
-  the other nodes instead.
-- If a node does not deliver the table that it announced, the client ignores its announcements for a *penalty* time,
-  which doubles up to 30 s.
+- A leader that reports too few replicas may be cut off from the cluster, and would then not know the newer table. So
+  the client asks the other nodes instead.
+- If a node does not deliver the table that it announced, the client ignores that node's announcements for some time,
+  called a *penalty*. The penalty doubles with each failure, up to 30 s.
 """
 
 import math
@@ -95,7 +101,11 @@ class TableRefresh:
         self.request(now)
 
     def request_now(self, now: float) -> None:
-        """Schedule a table request without any backoff. If a request is in flight, the new request waits for it."""
+        """Schedule a table request without any backoff.
+
+        No second request is sent while a request is in flight. The reply to the request in flight also cancels the
+        scheduled request, so call this method again after that reply if a new request is still needed.
+        """
         self._next_request_at = now
         self._reschedule()
 
@@ -271,8 +281,8 @@ class TableRefresh:
 class RefreshWaiters:
     """The calls that wait for the next table refresh, such as `db.cluster()`. Times are monotonic seconds.
 
-    A call is done when a node answers a table request. The request must have been sent after the call began. The reply
-    to an earlier request could lack a change that the user already knows about.
+    A call is done when a node answers a table request that was sent after the call began. The reply to an earlier
+    request is not enough, because it could lack a change of the cluster that the user already knows about.
     """
 
     def __init__(self) -> None:

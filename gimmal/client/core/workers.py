@@ -1,9 +1,11 @@
 """Marks a thread or task that is handling a job as a *worker*, so that a full node still accepts its writes.
 
 A job frees its memory only when it finishes, and it often has to write before it can finish. A full node therefore
-reserves some memory for the writes of workers. The mark belongs to the thread or task, not to a client, because a
-handler may write through any client. A handler may also share its client with a producer, and the producer must not use
-the reserved memory. Each `Call` records at its creation whether it comes from a worker.
+reserves some memory for the writes of workers.
+
+The mark belongs to the thread or task, not to a client, for two reasons. First, a job handler may write through any
+client. Second, a handler may share its client with a producer, and the producer must not use the reserved memory. Each
+`Call` records at its creation whether it comes from a worker.
 """
 
 from collections.abc import Callable, Iterator

@@ -2,17 +2,23 @@
 
 A partition applies a write only once, however often it arrives, if all attempts have the same session and the same
 operation number. With each write, the client also sends the *low watermark*, which is the number of its oldest
-unanswered write. The partition then forgets the replies to all lower numbers. If the client has given up writes with
-higher numbers, it lists them after the watermark. `gimmal.store.sessions` is the partition's side.
+unanswered write. The partition then forgets the replies to all lower numbers, because the client will not send these
+writes again. The client may also have given up writes whose numbers are above the low watermark. It sends these numbers
+together with the low watermark, so that the partition refuses these writes if they still arrive.
+`gimmal.store.sessions` is the partition's side.
 
-A write is *deferred* while its session is not open yet, or is full. A session is full when it has as many writes in
-progress as the partition keeps replies for. The request that opens a session is called its *opening*.
+A write is *deferred* while its session is not open yet, or is full. A partition stores only a limited number of replies
+for each session (`SESSION_REPLIES_MAX`). The session is full when that many writes are in progress. The request that
+opens a session is called its *opening*.
 
-If a session expires, the writes that were in flight in it become *stale*. A stale write may have been applied, so it is
-sent in the next session only if a refusal proves that it was not applied.
+If a session expires, the writes that were in flight in it become *stale*. A stale write may have been applied, and the
+next session would not recognise it as a duplicate. So the client resends a stale write only if a refusal proves that
+the write was not applied.
 
-Invariants: numbers are added to `numbers` in ascending order, before their write is first sent. `is_open` is true if
-and only if the session has an id and no write is deferred.
+Invariants of a `WriteSession`:
+
+- Operation numbers are added to `numbers` in ascending order, each before its write is first sent.
+- `is_open` is true if and only if the session has an id and no write is deferred.
 """
 
 import math
@@ -36,13 +42,15 @@ _FIRST_OPENING_NUMBER: Final = 2**62
 class WriteSession:
     """The write session of one client in one partition. `pending` has the client's unanswered operation numbers.
 
-    - `numbers`: the numbers of the writes that the session has admitted, in ascending order. Only these writes may be
-      sent. A reply does not change this list. Instead, the next `admit` removes finished writes from its front.
+    - `numbers`: the operation numbers of the writes that were added to the session (*admitted*), in ascending order.
+      Only these writes may be sent. A reply does not change this list. Instead, the next `admit` removes finished
+      writes from its front.
     - `waiting`: the numbers of the deferred writes.
     - `abandoned`: the numbers of writes that were given up without a reply, and may still reach the partition.
     - `opening`: the operation number of the request that opens the session, or 0.
-    - `retry_at`: when to retry that request or inquire about it; infinity if no write is waiting for it.
-    - `refusal`: the error class and the text of that request's last refusal.
+    - `retry_at`: when to repeat the opening request, or to ask the node about it; infinity if no write is waiting for
+      the session to open.
+    - `refusal`: the error class and the text with which a node has last refused the opening request.
     """
 
     __slots__ = (
@@ -109,7 +117,8 @@ class WriteSession:
     def abandon(self, number: int) -> None:
         """Record that the client has given up a write without a reply.
 
-        A write that the session has not admitted needs no record, because it was not sent in this session.
+        Nothing is recorded if the write was never added to `numbers`, because such a write was never sent in this
+        session.
         """
         at = bisect_left(self.numbers, number)
         if at < len(self.numbers) and self.numbers[at] == number:
@@ -235,10 +244,10 @@ class WriteSessions:
         self.retry_at = min(self.retry_at, at)
 
     def take_due(self, now: float) -> list[WriteSession]:
-        """Return the unopened sessions whose `retry_at` has passed.
+        """Return the sessions whose opening request has to be retried now, because their `retry_at` has passed.
 
-        For each of them, the request to open the session is either overdue, or was refused and can be retried now. A
-        session that no write is waiting for is left out, and its retries stop.
+        Either the reply to the request is overdue, or the request was refused and the pause after the refusal has
+        ended. If no write is waiting for a session any more, this method leaves the session out, and stops its retries.
         """
         due: list[WriteSession] = []
         retry_at = math.inf

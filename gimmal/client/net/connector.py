@@ -1,4 +1,8 @@
-"""Lets threads share one connection attempt when a client connects lazily: in `gimmal.shared`, and after a fork."""
+"""Lets several threads share one attempt to connect to the cluster.
+
+This is needed for clients that connect only at their first call, which several threads may make at the same time. The
+client of `gimmal.shared` connects in this way, and so does a client after a fork.
+"""
 
 import math
 import threading

@@ -92,8 +92,10 @@ class Diagnosis:
     def may_accept(self, address: str) -> bool:
         """Return whether a node at this address may still accept the client's credentials.
 
-        That is the case while the address is being examined, and also if the examination has found a node that has not
-        refused the credentials.
+        The result is True in two cases:
+
+        - The address is still being examined.
+        - The examination has found a node there, and that node has not refused the credentials.
         """
         return address in self._addresses_in_progress or self.reason(address) == _NO_REPLY_REASON
 
@@ -130,8 +132,8 @@ def explain(address: str, key: ClientKey | None = None) -> str:
 def _diagnose_zeromq_socket(endpoint: Endpoint, key: ClientKey | None) -> str:
     """Return why a ZeroMQ socket does not serve this client, judging by its greeting and by test handshakes.
 
-    This function opens several connections. If one of them gets no reply, that proves nothing about the others, because
-    a load balancer may pass each connection to a different process.
+    This function opens several connections. A load balancer may pass each connection to a different process. So if one
+    connection gets no reply, the next connection may still get a reply.
     """
     with suppress(OSError):
         greeting = _send_and_receive(endpoint, _ZMQ_GREETING_UP_TO_VERSION, until=_MECHANISM_PATTERN)
@@ -185,9 +187,10 @@ def _try_handshakes(endpoint: Endpoint, key: ClientKey) -> set[int]:
 
 
 def _explain_missing_key(endpoint: Endpoint) -> str:
-    """Return the error text for a client without credentials, whose node requires them.
+    """Return the error text for a client that has no credentials, at a node that requires credentials.
 
-    This function first makes a deliberately slow handshake, which gives the node time to log the client's address.
+    This function first makes a deliberately slow handshake. That gives the node time to log the client's address before
+    the connection closes, so that an operator can see which client lacks credentials.
     """
     with suppress(OSError):
         _send_and_receive(endpoint, _ZMQ_GREETING, until=_MECHANISM_PATTERN, after_s=_GREETING_DELAY_S)
@@ -288,12 +291,13 @@ _CHECK_SEEDS_EVERY_S: Final = 0.005
 class FirstTable:
     """Decides how long `connect` waits for the first cluster table, and which error it raises if no table arrives.
 
-    If a seed refuses the credentials, this class waits as long as another seed may still accept them. Then it raises
-    `AuthenticationFailed`. During the last second of the `timeout`, it examines the other seeds, so that the error can
-    give a reason for each seed.
-
-    A table with fewer nodes than there are seeds may belong to a second cluster. The client then waits briefly for the
-    replies of the other seeds.
+    - If a seed refuses the credentials, `connect` keeps waiting as long as another seed may still accept them. When no
+      such seed is left, `check` raises `AuthenticationFailed`.
+    - If no table has arrived shortly before the `timeout` ends, this class examines the seeds that have not refused the
+      credentials. The error can then say for each seed why it has failed. The examination begins at most one second
+      before the end.
+    - If the table has fewer nodes than the client has seeds, some seeds may belong to another cluster. `connect` then
+      waits briefly for the replies of the remaining seeds.
     """
 
     def __init__(
@@ -372,8 +376,9 @@ _FAIL_FAST_CONNECT_WAIT_S: Final = 0.25
 class FailedConnects:
     """Decides how long a caller waits for a connection attempt, so that calls fail fast during an outage.
 
-    After an attempt has found no cluster, callers wait only for the first 0.25 s of each further attempt, which then
-    continues in the background. After a long time without attempts, callers wait for a whole attempt again. Times are
+    Normally a caller waits until the attempt ends. That changes once attempts have found no cluster for as long as the
+    caller's timeout. The caller then waits only until the current attempt is 0.25 s old, and the attempt continues in
+    the background. If no attempt is made for `OUTAGE_RESET_AFTER_S`, callers wait for a whole attempt again. Times are
     monotonic seconds.
     """
 

@@ -1,13 +1,17 @@
 """The client's connections to the read ports of nodes. `gimmal.wire.direct_reads` has the protocol.
 
-A caller takes a connection from a pool for one read, and returns it only after it has received the whole reply. Threads
-therefore need no lock. After an exception or a cancellation, the connection is not returned but closed, so no other
-call can receive the leftover reply.
+A *direct read* is a read of one key that goes over plain TCP to the read port of a node, which is faster than ZeroMQ.
+
+The client has a pool of connections for each node. A caller takes a connection out of the pool for one read, and puts
+it back only after the whole reply has arrived. Threads need no lock, because only one caller has a connection at a
+time. If an exception or a cancellation interrupts the read, the connection is closed instead of put back, so that no
+other call can receive the leftover reply.
 
 No call waits for a connection. If the pool is empty, the read is sent over ZeroMQ as usual, which counts as a *miss*.
-After `MISSES_PER_CONNECTION` misses, the client fetches a ticket from the node, and a background thread connects with
-that ticket. After a failure or a late reply, the client waits before it connects to that port again, and this pause
-doubles each time. Times are monotonic seconds.
+After `MISSES_PER_CONNECTION` misses, the client opens another connection. It first asks the node over ZeroMQ for a
+*ticket*, which admits the client to the read port. A background thread then connects with that ticket. After a failure
+or a late reply, the client waits before it connects to that port again, and this pause doubles each time. Times are
+monotonic seconds.
 """
 
 import math
@@ -43,7 +47,8 @@ from gimmal.wire.messages import TICKET_LEVEL, Ticket
 MISSES_PER_CONNECTION = 32
 """How many reads must find no free connection to a read port before the client opens another connection to it.
 
-Opening a connection costs about as much time as this many direct reads save.
+A new connection pays off only for a client that reads often. Opening it costs about as much time as the client saves by
+making this number of reads directly instead of over ZeroMQ.
 """
 
 
@@ -209,9 +214,11 @@ class Connection:
             port.on_silence(f"the read port at {self._endpoint} has not replied within {wait_s:g} s")
 
     def _on_error(self, error: Exception) -> None:
-        """Ignore a socket error, but re-raise an exception that came from a signal handler.
+        """Handle an exception from a socket call: ignore it, unless a signal handler has raised it during the call.
 
-        The caller drops only this connection. The port is not paused, because nodes routinely close idle connections.
+        An exception from a signal handler belongs to the application, so it is raised again. After a real socket error,
+        the caller drops this connection. The client does not pause its use of the read port, because such errors are
+        normal: nodes close idle connections.
         """
         if isinstance(error, OSError) and error.errno is None:
             raise error  # not from the socket: a signal handler has raised TimeoutError, for example

@@ -46,15 +46,20 @@ class _Outage:
 class Handshakes:
     """Tracks the handshakes with the addresses to which a client has no connection.
 
-    Not every failure causes an event. ZeroMQ gives up on some servers silently, and some monitors report only refusals.
-    So a socket also counts as failed after `HANDSHAKE_OVERDUE_S` without any event.
+    The monitor of a socket does not report every failed handshake. With some servers, ZeroMQ gives up without an event.
+    And some monitors are set to report only refusals. So a socket also counts as failed after `HANDSHAKE_OVERDUE_S`
+    without any event.
     """
 
     def __init__(self) -> None:
         self._outage_by_address: dict[str, _Outage] = {}
 
     def update(self, unconnected: Collection[str], now: float) -> list[str]:
-        """Set which addresses have no connection now. Return the addresses that have dropped out of this set."""
+        """Record that exactly the addresses in `unconnected` have no connection now.
+
+        Return the addresses that were in `unconnected` at the previous call, but are not any more. These addresses have
+        connected, or are no longer used.
+        """
         before = self._outage_by_address
         self._outage_by_address = {
             address: before.get(address) or _Outage(now, _handshake_overdue_at(now)) for address in unconnected
@@ -103,8 +108,8 @@ class Handshakes:
     def take_to_search(self, now: float) -> list[str]:
         """Return the addresses whose host name should be resolved again now, and schedule the next lookup.
 
-        Each lookup costs the node a connection, with which the client tests the result. So the pauses between lookups
-        double, up to a maximum.
+        After each lookup, the client opens a connection to test the IP addresses that it has found. Because these
+        connections add to the load of the node, the pauses between lookups double, up to a maximum.
         """
         due = {
             address: outage

@@ -2,13 +2,14 @@
 
 Once a client has received queue messages or has begun to wait for messages, it sends a keepalive every second. The
 keepalive tells the node which client the connection belongs to. The node considers the client alive while that
-connection is open. ZeroMQ's own heartbeats keep it open, even if no Python thread can run. A background thread with its
-own sockets sends the keepalives, and `gimmal.client.core.keepalives` decides to which nodes. Details:
-`docs/explanation/client.md#keepalives`.
+connection is open. ZeroMQ's own heartbeats keep the connection open, even if no Python thread can run. A background
+thread with its own sockets sends the keepalives, and `gimmal.client.core.keepalives` decides which nodes get them.
+Details: `docs/explanation/client.md#keepalives`.
 
-After a change of IP addresses, keepalives may reach the wrong node, and the right node would consider this client lost.
-Each keepalive therefore contains the incarnation of the node that it is meant for. A node with another incarnation
-sends a reply. After such a reply, the thread resolves the host name again.
+When nodes get new IP addresses, keepalives may reach the wrong node. The right node would then get no keepalives, and
+would consider this client lost. To detect this, each keepalive contains the incarnation of the node that it is meant
+for. A node that has a different incarnation sends a reply, which reveals the mistake. The thread then resolves the host
+name again.
 
 When the client is closed or the application exits, the thread sends a `Disconnect`. Nodes then redeliver the client's
 messages at once, without counting a failure.
@@ -177,8 +178,8 @@ class _KeepaliveConnections:
     """The sockets of the keepalive thread.
 
     If `queues_before_connect` is set, a socket without a connection queues up to `QUEUED_FRAMES_MAX` messages. ZeroMQ
-    sends them once it has connected, even if no Python thread can run then. The keepalive thread notices a missing
-    connection only when that queue is full and the socket refuses a message.
+    sends them once it has connected, even if no Python thread can run then. The drawback is that the keepalive thread
+    notices a missing connection only when that queue is full and the socket refuses a message.
     """
 
     def __init__(self, keepalives: Keepalives, key: ClientKey | None, *, queues_before_connect: bool) -> None:

@@ -1,8 +1,9 @@
 """Watches a client's sockets that have no connection, and diagnoses or replaces them when `Handshakes` says so.
 
-Until the client has its first table, the socket monitors report all handshake events. Afterwards, a client with
-credentials monitors only refusals, and a client without credentials has no monitors. `gimmal.client.net.monitor`
-explains why.
+The client learns of handshakes from ZeroMQ's socket monitors. Until the client has its first cluster table, the
+monitors report all handshake events. Afterwards they report less, because events that an idle client does not read
+would pile up in memory (see `gimmal.client.net.monitor`). A client with credentials then monitors only refused
+handshakes, and a client without credentials closes its monitors.
 """
 
 import math

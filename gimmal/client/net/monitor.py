@@ -1,8 +1,9 @@
 """Reads the handshake events that ZeroMQ's socket monitor reports for a client's socket.
 
-A monitor uses two file descriptors. Its events take memory until the client reads them, and an idle blocking client
-reads nothing. So a monitor that stays open must be limited to `REFUSALS`. Refusals cannot pile up, because a socket is
-refused at most once.
+A monitor uses two file descriptors. Its events take memory until the client reads them. The blocking client reads
+events only during calls, so events would pile up while that client is idle. A monitor that stays open between calls
+must therefore report only refused handshakes (`REFUSALS`). These events cannot pile up, because ZeroMQ never reconnects
+a socket after a refusal.
 """
 
 import os
@@ -49,9 +50,10 @@ class Monitor:
 
     Creating it raises ZMQError if the process has no free file descriptors.
 
-    The events arrive on a second socket, which must stay open until the monitoring has stopped. Otherwise the next
-    event would block ZeroMQ's I/O thread, and so all clients of the process. If the client is garbage-collected, a
-    finalizer keeps both sockets alive until it has stopped the monitoring.
+    The events arrive on a second socket, which must stay open until the monitoring has stopped. If that socket were
+    closed earlier, the next event would block ZeroMQ's I/O thread. All clients of the process would then hang, because
+    they share this thread. If the client is garbage-collected, a finalizer keeps both sockets alive until it has
+    stopped the monitoring.
     """
 
     def __init__(self, socket: Socket, events: int) -> None:

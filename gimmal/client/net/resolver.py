@@ -121,11 +121,13 @@ def start_thread(work: Callable[[], None], name: str) -> bool:
 
 
 def start_without_waiting(work: Callable[[], None]) -> bool:
-    """Run a function in a background thread, without waiting for it to start. Return False if it cannot be started.
+    """Run a function in a background thread, without waiting for the thread. Return False if no thread can start.
 
-    Use this instead of `start_thread` if the caller may hold the client's lock. `start_thread` waits until the new
-    thread runs, which causes two problems. Under gevent, other greenlets run during the wait, while the lock is held.
-    Without gevent, the wait can lose an exception from a signal handler.
+    Use this function instead of `start_thread` if the caller may hold the client's lock. `start_thread` waits until the
+    new thread runs, and that wait causes two problems:
+
+    - Under gevent, other greenlets run during the wait, and their calls would block on the lock.
+    - Without gevent, an exception that a signal handler raises during the wait can get lost.
     """
     try:
         _thread.start_new_thread(work, ())

@@ -1,4 +1,4 @@
-"""Finds the cluster while no node serves the client, by asking the seeds for the table over new connections.
+"""Asks the seeds for the cluster table over new connections, while the client is connected to no node of its cluster.
 
 One seed address may lead to several processes, if it is a name with several IP addresses or a load balancer. The
 client's regular socket reaches only one of these processes, which may hang or may have no cluster. Only a new
@@ -38,7 +38,7 @@ regular socket keeps trying too.
 """
 
 _PAUSE_GROWTH_RATE: Final = 0.15
-"""The seconds by which the pause between two attempts to reach a seed grows for each second without a cluster.
+"""How fast the pause between two attempts to reach a seed grows, in seconds per second that the search has lasted.
 
 For example, after 10 s the pause is 1.5 s longer than at first. That reduces the load on nodes that are starting.
 """

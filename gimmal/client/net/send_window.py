@@ -1,12 +1,15 @@
 """Flow control for requests: keeps a client from sending faster than a node reads. No I/O.
 
 libzmq reads from a connection as fast as it can, so TCP does not slow a client down. A node closes a connection that
-has too much unread input (`limits.INPUT_BYTES_MAX`). Replies do not show how far the node has read, because some
-replies come late, and some belong to an earlier attempt. The client therefore inserts a `Mark` message with its byte
-position between its frames, and the node sends the mark back when it reads it.
+has too much unread input (`limits.INPUT_BYTES_MAX`). So the client has to know how far the node has read. Replies do
+not show that, because some replies come late, and some belong to an earlier attempt.
 
-A returned mark acknowledges all earlier bytes, even if they were lost with a previous connection. If a mark is lost,
-the client sends another mark.
+The client therefore inserts `Mark` messages between its frames. A mark contains the number of bytes that the client has
+sent so far, and the node sends the mark back as soon as it has read the mark. The client stops sending while too many
+bytes are unconfirmed. That limit is the *window* (`limits.SEND_WINDOW_BYTES`).
+
+A returned mark confirms all bytes before it, including bytes that were lost with a previous connection. If a mark is
+lost, the client sends another mark.
 """
 
 import math
@@ -18,11 +21,12 @@ from gimmal.wire import limits
 MARK_EVERY_BYTES: Final = limits.SEND_WINDOW_BYTES // 4
 REPEAT_AFTER_S: Final = 0.25
 _OPERATION_OVERHEAD_BYTES: Final = 192
-"""Flow control counts each operation as this many bytes larger than it is, so that fewer operations fit the window.
+"""The bytes that flow control adds to the size of each operation, so that fewer operations fit into the window.
 
-A node may refuse all operations in the window. These refusals have to stay below `limits.UNREAD_REFUSAL_BYTES_MAX`,
-which applies until a later request proves that the client reads its replies. The overhead is larger than one refusal,
-so all the refusals together are smaller than the window.
+The purpose is to limit the size of the refusals that a node may have to send. In the worst case, the node refuses all
+operations in the window. But the node closes the connection if its refusals exceed `limits.UNREAD_REFUSAL_BYTES_MAX`
+before a later request has proved that the client reads its replies. This overhead is larger than one refusal, so the
+refusals for a full window are always smaller than the window itself.
 """
 
 

@@ -2,12 +2,18 @@
 
 All clients of a process share one ZeroMQ context, because a context uses several file descriptors and threads.
 
-libzmq is given only numeric addresses. For a host name, a background thread runs a *search*: it resolves the name, and
-finds an IP address at which a node replies. The owner of the sockets then connects to that address in its next turn, so
-a slow name server delays no other connection. If a connection is lost, the owner calls `search` again, because the name
-may have another address now. However, libzmq may already have reconnected to another node that has taken over the old
-address. The owner therefore also calls `check_name` when a message may be from the wrong node. Reasons:
-`docs/explanation/client.md`.
+This module resolves host names itself, and gives libzmq only IP addresses, so that a slow name server cannot delay
+other connections. For a host name, a background thread runs a *search*: it resolves the name, and finds an IP address
+at which a node replies. The *owner*, which is the object that uses the sockets, then connects to that IP address in the
+next turn of its event loop.
+
+A host name may get another IP address later. The owner handles this in two ways:
+
+- When a connection is lost, the owner calls `search` again.
+- libzmq may already have reconnected to the old IP address, which another node may have taken over. So the owner calls
+  `check_name` when a message seems to come from the wrong node.
+
+Reasons: `docs/explanation/client.md`.
 
 While the cluster's credentials are being rotated, a key file may have two public keys. Every address then needs a
 search, even a numeric address, to find out which of the two keys its node uses.
@@ -145,10 +151,12 @@ class Found(NamedTuple):
 
 
 class _HostNameCheck(NamedTuple):
-    """Schedules the lookups of a host name that may lead to the wrong node.
+    """Records when to resolve a host name again, while the connection to that name may lead to the wrong node.
 
-    `cluster` and `incarnation` identify the node process that replies there. `since` is the time of the first check
-    with that process, and `next_at` is the earliest time for the next lookup.
+    - `cluster` and `incarnation` identify the node process that replies on the connection.
+    - `since` is the time of the first lookup that a reply of this node process has caused. The longer ago that is, the
+      longer the pauses between lookups become.
+    - `next_at` is the earliest time for the next lookup.
     """
 
     cluster: bytes
@@ -330,8 +338,8 @@ class NodeSockets:
         If the name still resolves to the same IP address, the connection stays, because the right node may just have
         restarted. Otherwise a background thread searches for the node at the new IP addresses.
 
-        The owner may call this for every message, because the pause between lookups grows while the same process keeps
-        replying. `now` is `time.monotonic`.
+        It is cheap to call this method for every message, because it pauses between lookups. The pauses grow as long as
+        `cluster` and `incarnation`, which identify the replying node process, stay the same. `now` is `time.monotonic`.
         """
         if self.found_by_address.get(address) is None:
             return  # only a newer table can correct a numeric address
@@ -394,7 +402,7 @@ class NodeSockets:
         self._addresses_being_searched.discard(address)
 
     def end_search(self, address: str, found: Found | None, name_error: str) -> bool:
-        """Handle one attempt to find the IP address at which a node replies, and return whether to stop trying.
+        """Record the result of one attempt to find a node's IP address. Return True if the search should stop.
 
         The background thread that makes the attempts calls this method. The thread continues until it has found a node,
         or until the socket for `address` has been closed.
