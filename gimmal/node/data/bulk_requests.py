@@ -48,7 +48,10 @@ class BulkRequests(Component):
         self._pace.on_work(1 + len(packed) // _PACKED_BYTES_PER_ITEM)
 
     def on_searched(self, items: int) -> None:
-        """Record a search of `delete_prefix`, so that further requests have to pause even if it has found no key.
+        """Count the search for the keys of a `delete_prefix` as background work.
+
+        The search is counted separately from the deletions, so that requests are throttled even if they find no key to
+        delete.
 
         `items` is the cost of the search, as the number of key deletions that would take equally long.
         """

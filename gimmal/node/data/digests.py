@@ -5,8 +5,8 @@ hardly ever at the same entry. The leader therefore logs an entry for this purpo
 its state when it applies that entry. CockroachDB checks its replicas in the same way.
 
 - `MarkedDigests` computes the digests at a mark. `gimmal.admin.comparison` is the client's side of its protocol.
-- `DigestResponder` digests whichever state a replica has at the moment. It serves the tools of 0.7.0, and clusters that
-  have not enabled the feature level of the mark.
+- `DigestResponder` uses no mark, and digests the current state of each replica. It exists for the tools of gimmal
+  0.7.0, and for clusters whose feature level is too low to log a mark.
 
 Each digest is reported together with the log entry at which it was taken. A mark that is lost, late or logged twice can
 therefore only prevent the comparison of a partition. It cannot make equal replicas look different.
@@ -72,9 +72,10 @@ class MarkedDigests(Component):
     The digests are computed chunk by chunk as background work (`gimmal.timing.pace`), while the client repeats its
     request. The work is never urgent, because no write waits for a digest.
 
-    If a replica is unlikely to receive the mark, it digests its current state instead. Such digests can still be
-    compared if the partition commits nothing, for example because it has no leader. If the partition does commit, the
-    client at least learns which replica is behind.
+    If a replica is unlikely to receive the mark, for example because its partition has no leader, it digests its
+    current state instead. That digest is still useful. While a partition commits nothing, its replicas can be at the
+    same log entry even without a mark, and their digests can then be compared. If the partition does commit, the client
+    at least learns which replica is behind.
     """
 
     def __init__(self, leadership: Leadership) -> None:
@@ -129,9 +130,10 @@ class MarkedDigests(Component):
             leadership.propose_once(partition, (DIGEST_MARK, comparison.mark))
 
     def _current_replica_or_cancel(self, comparison: _Comparison, partition: int) -> Replica | None:
-        """Return the replica of an unfinished digest. Drop the digest if the replica has left this node meanwhile.
+        """Check that an unfinished digest can continue, and return its replica.
 
-        If a snapshot has replaced the state of the replica, the digest begins again with the new state.
+        If the partition is no longer assigned to this node, the digest is dropped, and the result is None. If the
+        replica has replaced its state with a snapshot from its leader, the digest begins again with the new state.
         """
         replica, awaited = self._assigned_replica(partition), comparison.unfinished[partition]
         if replica is None:

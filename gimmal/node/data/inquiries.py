@@ -1,12 +1,16 @@
 """Tells a client which of its pending operations this node is still working on, so that it resends only the others.
 
-An operation is *in progress* while it waits for a commit, in the `Purgatory`, or for the participants of its
-transaction. It must also have come over the connection that asks, because its reply will go there.
+An operation is *in progress* while it waits for a commit, waits in the `Purgatory` (the queues of delayed operations),
+or waits for the participants of its transaction. An operation that arrived over another connection than the inquiry
+counts as missing, because its reply would go to that other connection.
 
 It is always safe to report an operation as missing, because the client then sends it again, and it still takes effect
-only once. Consume requests and watches are therefore not looked up: a resent request simply replaces the waiting
-request. All operations of a partition that accepts no writes are reported as missing too, so that the resent operation
-gets a refusal that tells the client why.
+only once. The node makes use of this in two cases:
+
+- Waiting consume requests and watches are reported as missing without a lookup. The resent request simply replaces the
+  waiting request.
+- If a partition accepts no writes, all its operations are reported as missing. The resent operation then gets a refusal
+  that tells the client the reason.
 
 The client's side is `gimmal.client.core.inquiries`.
 """

@@ -1,13 +1,18 @@
 """Keeps a list of a partition's keys during a scan, so that the scan repeats no keys when other keys are removed.
 
 Such a list is called a *listing*. It also lets a page begin directly at any position, whereas a dict would have to be
-iterated from its start. A listing copies only references. Scans share a listing if no key was removed between their
-starts (`gimmal.store.scan_cursors`).
+iterated from its start. A listing contains only references to the keys, not copies. Two scans of a partition share one
+listing, unless a key was removed between the start of the first scan and the start of the second
+(`gimmal.store.scan_cursors`).
 
-The memory for listings is limited, so the node may drop a listing. A SCAN still finishes without its listing, but may
-repeat keys. A COUNT would count these keys twice, so its client starts the partition again. These restarts must not go
-on forever, so a COUNT has priority: it may evict the listing of a SCAN. It never evicts a listing that another COUNT is
-using, and waits instead.
+The memory for listings is limited, so the node may drop a listing that is still needed. The effect depends on the
+command:
+
+- A SCAN continues without its listing, but may return some keys twice.
+- A COUNT would count such keys twice, so its client has to count the partition again from the start.
+
+A COUNT therefore has priority, so that it does not restart forever. To make room for its own listing, it may drop the
+listing of a SCAN. It never drops a listing that another COUNT is using, and is retried later instead.
 """
 
 from typing import Any, Final, TypeAlias

@@ -1,9 +1,11 @@
 """Finds the busiest keys, queues, channels and hash tags of a node, for `gimmal top`.
 
-A `FetchLoad` starts a sample, and the node replies when its time is over. Each connection has its own sample, which
-ends when the connection closes. Without a sample, nothing is counted and nothing is stored.
+A client sends `FetchLoad` to start a *sample*, which counts the node's operations for the requested duration. When that
+duration is over, the node replies with the counts. Each connection has its own sample, which is discarded if the
+connection closes. Without a sample, nothing is counted and nothing is stored.
 
-The unit is one key, member or message, so a batch counts as much as the single calls that it replaces.
+Each key, member or message in a command counts as one operation. A batch therefore counts as much as the single calls
+that it replaces.
 """
 
 import math
@@ -26,11 +28,13 @@ _INTERNAL_STEP_CODES: Final = (ORDER, REPORT)
 class LoadSample:
     """Counts the operations during one period, and finds the busiest keys, queues and channels in bounded memory.
 
-    When there are too many names of one kind, such as keys, each count is lowered by the median, and the names that
-    reach zero are removed and counted in `dropped`. This is the algorithm of Misra and Gries ("Finding repeated
-    elements", 1982). A count is never too high, and too low by at most 2 / `limits.SAMPLED_NAMES_MAX` of the
-    operations. Each kind is counted separately. Otherwise a large number of keys would lower the count of each shard of
-    a queue, and these errors would add up in the total of the queue.
+    The sample keeps a count for each name, such as a key. To bound its memory, it uses the algorithm of Misra and Gries
+    ("Finding repeated elements", 1982). When there are too many names, all counts are lowered by the median count. The
+    names whose count reaches zero are removed, and `dropped` says how many were removed. As a result, a count is never
+    too high. It may be too low, by at most the fraction 2 / `limits.SAMPLED_NAMES_MAX` of all operations.
+
+    Keys, queues, channels and hash tags are counted separately. Otherwise a large number of keys would also lower the
+    counts of queues. A queue has a count for each of its shards, so these errors would add up in the queue's total.
     """
 
     def __init__(self, starts_at_s: float, ends_at_s: float) -> None:

@@ -1,17 +1,21 @@
 """Snapshots for paged reads (READ_RANGE), so that all pages show a collection in the same state.
 
 The request for each later page names the version that the key had at the first page. As long as the key has that
-version, any leader can answer from the collection itself. But the read of a key that changes often would never finish.
-With the first page, the leader therefore takes a *read snapshot* of the range, if that has at most
-`limits.SNAPSHOT_MEMBERS_MAX` members. The snapshot copies only references.
+version, any leader can answer from the collection itself. If the key has changed, the client would have to begin again,
+so the read of a key that changes often would never finish.
 
-A read snapshot is not part of the partition's state. If it is missing, and the key has changed, the client begins
-again.
+When it serves the first page, the leader therefore takes a *read snapshot* of the range, and serves the later pages
+from that snapshot. The snapshot contains only references to the members, not copies. A range with more than
+`limits.SNAPSHOT_MEMBERS_MAX` members gets no snapshot.
 
-Read snapshots do not count for `max_memory`, so that a full node serves them too. They have a limit of their own,
-`KEPT_BYTES_MAX`, at which the node refuses new snapshots. Only memory that a snapshot does not share with the stored
-collection counts towards this limit. Later writes end that sharing, so existing snapshots can grow beyond the limit. At
-worst they keep one extra copy of the stored data.
+A read snapshot is not part of the partition's state, so a new leader does not have it. If the snapshot is missing and
+the key has changed, the client begins again.
+
+Read snapshots do not count for `max_memory`, so that a full node can still serve paged reads. They have a limit of
+their own, `KEPT_BYTES_MAX`, at which the node refuses new snapshots. While a collection is unchanged, its snapshot
+shares the members with it, and only the references count towards this limit. After a write to the collection, the
+members count too, so existing snapshots can grow beyond the limit. At worst they keep one extra copy of the stored
+data.
 """
 
 from dataclasses import dataclass

@@ -1,9 +1,12 @@
-"""The leader's side of write sessions, which deduplicate retried writes: it assigns their ids, and closes them.
+"""The leader's side of write sessions, which deduplicate retried writes: assigns session ids, and closes sessions.
 
 A session is closed when its client asks, or after ten minutes without a write.
 
-CLOSE_SESSION names the session's highest operation number, and does nothing if the session was used since. Clients
-retry an operation for at most one minute, so differences between the clocks of two leaders do no harm.
+To close a session, the leader logs a CLOSE_SESSION with the highest operation number that the session has used. If the
+client has used the session again in the meantime, the command does nothing.
+
+A session must stay open for as long as its client may retry a write. Clients retry for at most one minute, which is far
+less than ten minutes. It therefore does no harm if the clocks of an old and a new leader differ a little.
 """
 
 import math
@@ -68,7 +71,11 @@ class SessionKeeper(Component):
         return math.inf if self._idle_session_sweep.is_done else self._pace.deadline()
 
     def tick(self) -> None:
-        """Close a batch of idle sessions. Look for more if the last check was 10 s ago, or the clock was set back."""
+        """Close the next batch of idle sessions.
+
+        When one search for idle sessions is finished, the next search begins `CHECK_INTERVAL_MS` after the start of the
+        previous search. If the clock was set back to before that start, the next search begins at once.
+        """
         now_ms = self.leadership.now.unix_ms
         if self._idle_session_sweep.is_done:
             if now_ms < self._check_at_ms <= now_ms + CHECK_INTERVAL_MS:

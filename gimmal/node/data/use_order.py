@@ -1,11 +1,12 @@
 """The LRU list for eviction: orders the cache keys of a leader by their last use.
 
-No step may take long, also with millions of keys:
+No single call may take long, even with millions of keys. Two measures ensure that:
 
-- One `OrderedDict` of a million keys takes a quarter of a second to grow. The keys are therefore spread over several
-  dicts, the *buckets*, and each use has a number that orders the keys across the buckets.
-- A new leader does not list the keys of a partition. They all count as used when it began to lead. The leader sorts
-  them by their last writes only when they are next to be evicted, and spreads that over several turns.
+- The keys are spread over several dicts, the *buckets*, because one `OrderedDict` of a million keys takes a quarter of
+  a second to grow. Each use of a key gets a rising number, so that keys in different buckets can be compared.
+- A new leader does not add the existing keys of a partition one by one. Instead, all these *inherited* keys count as
+  used at the moment when the leadership began. The leader needs their exact order only when they are next to be
+  evicted. It then sorts them by the time of their last write, and spreads the sorting over several turns.
 """
 
 import heapq
