@@ -1,10 +1,14 @@
 """Requests of leaders to the meta group: change the ISR or the leader of partitions, like Kafka's AlterPartition.
 
-A node has at most one request in flight, with all pending changes of one kind. Requests are numbered. Once the meta
-group has decided request 7, for example, it refuses all requests below 7. So a request cannot take effect after its
-reply, even if a copy of it arrives late. The reply names the version of the cluster table at which the request was
-decided. If the row of a partition is unchanged in that version, the meta group has refused the change of that
-partition.
+A node has at most one request in flight. A request contains either all queued ISR changes or all queued leadership
+transfers, but never both kinds.
+
+Requests are numbered, so that a late duplicate of an old request cannot take effect. For example, once the meta group
+has decided request 7, it refuses all requests below 7.
+
+The reply does not list the accepted changes. It only names the version of the cluster table at which the request was
+decided. The leader then looks at its partition's row in that version: if the row is unchanged, the meta group has
+refused the partition's ISR change.
 """
 
 from typing import Any, NamedTuple
@@ -85,10 +89,12 @@ class AlterPartitionQueue:
     def settled(self, version: int) -> list[tuple[int, int]]:
         """Finish the request in flight, once this node's cluster table is new enough to show the decision.
 
-        `version` is the version of that table. Returns (partition, row version at the time of the request) for each ISR
-        change in the request. If the row still has that version, the change was refused. Leadership transfers are not
-        returned, because the old leader learns their outcome from the table: the meta group raises the version of the
-        row even if it refuses a transfer.
+        `version` is the version of this node's table. For each ISR change in the request, the result has the partition
+        and the version that the partition's row had when the change was requested. If the row still has the same
+        version, the change was refused.
+
+        Leadership transfers are not returned, because the old leader learns their outcome from the table: the meta
+        group raises the version of the row even if it refuses a transfer.
         """
         if (
             self._in_flight is None

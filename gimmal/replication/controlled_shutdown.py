@@ -58,7 +58,7 @@ def _others_in_sync(state: PartitionState, me: Incarnation) -> list[Incarnation]
 def has_left(replica_manager: ReplicaManager) -> bool:
     """Return whether the shutdown has no leadership left to transfer.
 
-    That is so when this node leads no partition that has a replica on another node.
+    A leadership is left to transfer if this node leads a partition that also has a replica on another node.
 
     A replica outside the ISR counts too, because it may catch up and then take over.
     """

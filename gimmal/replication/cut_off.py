@@ -1,9 +1,11 @@
 """Decides when a leader gives up a partition, because it is cut off from the followers.
 
-A leader may reach the meta group, but too few followers to commit. The meta group does not fence it, because its
-heartbeats work, and the ISR cannot shrink below its minimal size. The partition would therefore stall unless the leader
-itself transfers the leadership. The fault may be on the followers' side, so the leader waits longer before each further
-transfer if nothing has committed in between. Rules and reasons: `docs/explanation/replication.md`.
+A leader may be able to reach the meta group, but too few followers to commit. The meta group does not fence this
+leader, because its heartbeats still arrive. The leader cannot remove the followers from the ISR either, because the ISR
+must keep its minimal size. The partition would therefore stall unless the leader itself transfers the leadership.
+
+A transfer does not help if the fault is on the followers' side. If nothing has committed since the last transfer, the
+leader therefore waits longer before each further transfer. Rules and reasons: `docs/explanation/replication.md`.
 """
 
 from collections.abc import Iterable

@@ -1,18 +1,22 @@
 """Finds followers whose log has diverged: it has committed entries that the leader lacks.
 
-That is impossible while nodes keep their files intact. But suppose that the journal of a voter is replaced by an older
-copy while another voter is down. The meta group may then elect a replica that is not in sync, and may use epochs a
-second time. Or suppose that a partition has only one in-sync replica, whose log file is truncated while a new replica
-catches up. In both cases the follower may have the only copy of acknowledged writes, so it keeps its log, and follows
-no leader.
+A log cannot diverge while all nodes keep their files intact. Two examples show how damaged files can cause it:
 
-Logs are compared by the starts of their epochs (`EpochStart`). The state of a partition remembers where the epochs of
-its applied entries began, so the comparison also works after compaction, snapshots and restarts. The time of a start
-distinguishes two uses of one epoch.
+- The journal of a voter is replaced by an older copy while another voter is down. The meta group has then forgotten
+  some decisions, so it may elect a replica that is not in sync, and may use epochs a second time.
+- A partition has only one in-sync replica, and the log file of that replica is truncated while a new replica catches
+  up.
 
-The comparison has a blind spot, because a client gets its reply before the followers learn of the commit. A follower
-may therefore have committed entries that it still regards as uncommitted. If the leader lacks only these entries,
-nothing looks wrong. Their loss is noticed only if their epoch was used twice, or is later than the leader's epoch.
+In both cases the follower may have the only copy of acknowledged writes, so it keeps its log, and follows no leader.
+
+The leader compares two logs by where and when each epoch began (`EpochStart`). The state of a partition remembers these
+starts for its applied entries, so the comparison also works after compaction, snapshots and restarts. If the meta group
+has used an epoch twice, the different start times reveal that.
+
+The comparison has a blind spot, because a client gets its reply before the followers learn of the commit. The last
+entries of a follower may therefore be committed although the follower does not know it yet. If the leader lacks only
+such entries, they look like ordinary uncommitted entries. Their loss is noticed only if their epoch was used twice, or
+is later than the leader's epoch.
 """
 
 from collections.abc import Sequence
@@ -27,8 +31,8 @@ from gimmal.store.numbers import EpochStart
 class LogPosition(NamedTuple):
     """The commit position of a log, and the times at which its latest epochs began.
 
-    `starts_ms` has a pair (epoch, time of the epoch's first entry) for each epoch, from the epoch of the last committed
-    entry on.
+    `starts_ms` has pairs of (epoch, time of the epoch's first entry). The first pair is for the epoch of the last
+    committed entry, and there is one more pair for each later epoch in the log.
     """
 
     commit: int

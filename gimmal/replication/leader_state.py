@@ -9,8 +9,9 @@
 - **Expand.** A follower joins the ISR when it has acknowledged the no-op and all committed entries in this epoch.
 - **Shrink.** The leader never asks for an ISR below `min_in_sync`, because nothing could commit then, and only the meta
   group decides that a replica is lost.
-- **Transfer.** Once the leader has chosen a successor (`transferee`), it serves no requests until the partition's row
-  in the table changes, because the successor may already be the leader.
+- **Transfer.** Once the leader has chosen a successor (`transferee`), it stops serving requests, because the successor
+  may become the leader at any moment. The leader waits until the partition's row in the table changes, which shows the
+  outcome of the transfer.
 """
 
 from typing import NamedTuple
@@ -30,9 +31,11 @@ class Progress:
 
     The leader sends nothing to a follower with `has_diverged`: see `gimmal.replication.divergence`.
 
-    The leader already sends entries while it aligns the follower, because its first guess of the last common entry is
-    usually right. The guess is the entry that was last in the leader's log when the epoch began. A new epoch starts
-    with a new `Progress`.
+    To *align* a follower, the leader finds the last entry that both logs share. Its first guess is the entry that was
+    last in its own log when the epoch began. That guess is usually right, so the leader sends entries without waiting
+    for the follower to confirm the guess.
+
+    Each new epoch starts with a new `Progress`.
     """
 
     __slots__ = (
@@ -103,13 +106,15 @@ class PartitionState(NamedTuple):
     - `version`: increases with each change of the row (Kafka's partition epoch).
     - `assigned`: the nodes that are assigned a replica and are not fenced, in their registered incarnation.
     - `in_sync`: the in-sync replicas (ISR). Nothing commits while there are fewer than `min_in_sync`.
-    - `reset_epoch`: entries of lower epochs are invalid, because an operator or the configuration accepted data loss.
-      Only the log of node `survivor` still counts. If `survivor` is "", the partition has started again empty.
+    - `reset_epoch`: the epoch in which an operator or the configuration last accepted a data loss; 0 if that has never
+      happened. Entries of lower epochs are invalid, except in the log of the survivor.
+    - `survivor`: the node from whose log the partition continued after that data loss; "" if it started again empty.
     - `is_under_replicated`: fewer replicas are in sync than the partition should have. Replicas that a move is adding
       do not count as missing.
     - `first_number`: `Table.first_number`. The versions and ids that the partition creates begin above this number.
-    - `awaited`: the nodes that may have to be in sync before a reassignment can complete. Usually these are the new
-      replicas. They are all remaining replicas if the partition will have fewer replicas than before, or only two.
+    - `awaited`: the nodes that may have to be in sync before a reassignment can complete. Usually these are only the
+      nodes that get a new replica. But if the partition will have fewer replicas than before, or only two replicas,
+      then all nodes that it will have after the reassignment are awaited.
     """
 
     epoch: int

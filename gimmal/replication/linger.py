@@ -4,8 +4,9 @@ Each batch costs every replica a message, a turn and a disk sync, however few en
 that arrive during one round trip therefore wait, and form the next batch. Kafka calls such a wait *linger*, and TCP has
 the same effect with Nagle's algorithm. `docs/explanation/decisions.md#replication-batches` gives the reasons.
 
-A batch counts as in flight until all its writes for which a caller waits have committed. A call therefore waits only
-for other calls, and never for entries that the leader has added itself, such as evictions.
+A batch counts as in flight until its writes have committed. Only the writes for which a caller waits are considered,
+and not the entries that the leader has added itself, such as evictions. Lingering therefore makes a call wait only for
+other calls.
 
 Lingering only delays entries. No rule of replication depends on it, so it may end at any time. It ends
 

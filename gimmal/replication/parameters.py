@@ -1,4 +1,4 @@
-"""The timing of replication: its timeouts and intervals, and how they depend on each other. None is a setting.
+"""The timeouts and intervals of replication, and how they depend on each other. Users cannot configure them.
 
 This is what a leader does when a follower stops replying, counted from the first Append without an acknowledgement:
 
@@ -7,12 +7,17 @@ This is what a leader does when a follower stops replying, counted from the firs
     2 s         SILENT_AFTER_S    it may give up the partitions that cannot commit without the follower
     10 s        RESTART_AFTER_S   it begins the follower's catch-up again, if only the probes get through
 
-A time that depends on another time is derived from it, or an assertion below it states the relation. This package must
-not import `gimmal.cluster`, so `tests/unit/replication/test_parameters.py` checks the relations to the timeouts of
-Raft, leases and fencing. A few times depend on no other time, and are defined where they are used: how long an
-unassigned replica stays and how often latencies are probed (`replica_manager`), when a disk counts as slow or its log
-as too long (`disk_stream`), how long a follower may take to store a snapshot (`snapshot_transfer`), and the
-measurements of `copy_speed`.
+If one constant depends on another, it is either computed from the other constant, or followed by an assertion that
+states the relation. Some constants also depend on the timeouts of Raft, leases and fencing.
+`tests/unit/replication/test_parameters.py` checks these relations, because this package must not import
+`gimmal.cluster`.
+
+A few durations depend on no other duration, and are defined in the module that uses them:
+
+- `replica_manager`: how long a replica is kept after it was unassigned, and how often latencies are probed.
+- `disk_stream`: when a disk counts as slow, and when its log counts as too long.
+- `snapshot_transfer`: how long a follower may take to store a snapshot.
+- `copy_speed`: the periods over which the speed of a transfer is measured.
 
 All times are in seconds. `docs/explanation/consensus.md#sending-entries-to-followers` gives the reasons for the rules.
 """
@@ -41,7 +46,8 @@ lets followers apply entries, and so free memory, sooner.
 COMMIT_PIGGYBACK_S: Final = COMMIT_AFTER_S / 2
 """How much earlier than `COMMIT_AFTER_S` a leader may send a new commit position, to save a message.
 
-It does so if it sends a batch of other partitions' entries anyway.
+The leader sends the position early if it is about to send a batch of entries anyway, even if these entries belong to
+other partitions.
 """
 
 # Under load, a batch is sent during that time, so that no commit position needs an Append of its own.
@@ -103,9 +109,9 @@ assert SLOW_AFTER_S < VERIFY_TIMEOUT_S
 SILENT_AFTER_S: Final = 2.0
 """How long a leader waits for an acknowledgement without any progress, before the follower counts as *silent*.
 
-The leader may then give up the partitions that need this follower. A stalled snapshot to the follower also stops
-blocking other snapshots. Both are rarely needed, because by this time the meta group has usually fenced a node that has
-failed.
+After this time, the leader may transfer the leadership of the partitions that cannot commit without this follower.
+After the same time, a stalled snapshot to the follower no longer prevents other snapshots from starting. Both measures
+are rarely needed, because the meta group has usually fenced a failed node by then.
 """
 
 # Only followers that are already overdue are checked for silence. And one lost probe must not make a follower silent.
@@ -115,8 +121,9 @@ assert 2 * PROBE_AFTER_S < SILENT_AFTER_S
 TRANSFER_AGAIN_AFTER_S: Final = 2 * SILENT_AFTER_S
 """How long a leader that cannot reach its followers waits before it gives up the same partition a second time.
 
-The wait applies only if nothing has committed in between, and doubles with each further transfer. It is longer than
-`SILENT_AFTER_S`, which the next leader needs to find out that it cannot reach the followers either.
+The wait applies only if nothing has committed since the previous transfer, and it doubles with each further transfer.
+The wait is longer than `SILENT_AFTER_S`, because the next leader needs `SILENT_AFTER_S` to find out whether it can
+reach the followers.
 """
 
 # -- followers that catch up ------------------------------------------------------------------------------------------
@@ -131,8 +138,8 @@ second, clients may write 5 MB per second to the partition.
 THROTTLE_WITHOUT_PROGRESS_S: Final = SLOW_AFTER_MAX_S
 """How long a lagging follower may make no progress before its leader stops slowing down writes for it.
 
-The time equals the longest timeout for a follower in the ISR, so a lagging follower that hangs delays clients no longer
-than an in-sync follower that hangs.
+This time equals the longest timeout for a follower in the ISR. A hanging follower therefore delays clients no longer
+when it is outside the ISR than when it is inside.
 """
 
 # A planned move pauses after each step of background work. That pause must not count as a lack of progress.
@@ -141,7 +148,8 @@ assert pace.STEP_ITEMS / pace.ITEMS_PER_S_MIN < THROTTLE_WITHOUT_PROGRESS_S
 PAUSE_COMMITS_AFTER_S: Final = 1.0
 """How long a follower catches up before its leader first pauses commits, so that the follower can join the ISR.
 
-A follower may join only when it has all commits. Most followers get there without a pause, in a moment without writes.
+A follower may join the ISR only when it has all committed entries. Most followers need no pause for this, because they
+receive the last entries in a moment when no client writes.
 """
 
 PAUSE_COMMITS_INTERVAL_MAX_S: Final = 30.0
@@ -168,8 +176,8 @@ assert 2 * SILENT_AFTER_S < RESTART_AFTER_S
 PACED_STORING_S: Final = RESTART_AFTER_S / 2
 """For how long a follower may write a received snapshot to its disk with pauses, as background work.
 
-After twice this time, the leader would send the snapshot again. A large snapshot may get more time: see
-`paced_storing_limit_s`.
+After this time, the follower writes at full speed. It has to hurry, because the leader would send the snapshot again
+after waiting for twice this time. A large snapshot may be written with pauses for longer: see `paced_storing_limit_s`.
 """
 
 FENCED_CATCH_UP_KEPT_S: Final = 15.0

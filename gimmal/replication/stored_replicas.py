@@ -4,12 +4,17 @@ The log consists of the same messages that a leader sends to a follower. For eac
 and a list of entries. The state includes all entries that were known to be committed, and the list has the later
 entries.
 
-An Append continues the logs of its partitions, or replaces the end of a log that the replica had truncated. A snapshot
-has the state after one entry, in chunks; the entries after it follow the first chunk. If the node stopped before it had
-written all chunks, the snapshot is ignored.
+There are two kinds of messages:
 
-A compaction deletes old files. The log may then begin with entries whose preceding state is gone. These entries are not
-needed: either a snapshot of their partition follows, or the replica was deleted.
+- An Append adds entries to the logs of its partitions. If a replica had truncated its log, the new entries replace the
+  end of that log.
+- A SnapshotChunk is one piece of a snapshot, which is the state of a partition after a certain entry. The later entries
+  of the partition are stored from the first chunk on, so they may come between the chunks. If the node stopped before
+  it had written all chunks, the snapshot is ignored.
+
+A compaction deletes old files. The log may then begin with entries that cannot be applied, because the state before
+them was in a deleted file. The replay skips these entries. They are not needed, because either a snapshot of their
+partition follows, or the replica was deleted.
 
 Messages are missing if the log was damaged. A replica then ends before the first missing entry, unless a later snapshot
 restores it. Each message is checked as a follower would check it, and a malformed message counts as missing.
@@ -103,7 +108,7 @@ class StoredReplica:
         return True
 
     def _epoch_at(self, seq: int) -> int | None:
-        """Return the epoch of an entry; None if it was applied, or is not in the log."""
+        """Return the epoch of entry `seq`, or None if that entry is before `commit` or after the end of the log."""
         if seq == self.commit:
             return self.commit_epoch
         return epoch_of(self.entries[seq - self.commit - 1]) if self.commit < seq <= self.last else None

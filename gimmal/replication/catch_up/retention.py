@@ -1,12 +1,14 @@
 """Limits the committed entries that the logs of a node keep for followers that are behind.
 
-The logs keep up to `bytes_max` in total. Above that, the longest log loses the older half of its committed entries, so
-that one busy partition does not cost the others their logs. A follower that is further behind needs a snapshot.
+Together, the logs keep up to `bytes_max` of committed entries. Above that limit, the longest log drops the older half
+of its committed entries. The longest log is chosen so that one busy partition cannot push out the entries of the other
+partitions. A follower that needs a dropped entry has to receive a snapshot.
 
-While a follower is catching up, its partition's log keeps all entries that the follower needs. Such logs may use
-another `bytes_max`, plus half the size of their partitions. For example, while a snapshot of 100 MB is sent, the
-throttled writers can add 50 MB to the log. If they exceed this limit too, the longest of them is compacted anyway, and
-its followers start again with a new snapshot.
+While a follower is catching up, its partition's log keeps all entries that the follower needs. These logs get extra
+room: together they may use another `bytes_max`, plus half the size of their partitions. Half is enough, because writes
+are throttled to half of the follower's speed. For example, while a snapshot of 100 MB is sent, clients can add 50 MB to
+the log. If these logs exceed the extra room too, the longest of them is compacted anyway, and its followers start again
+with a new snapshot.
 """
 
 from collections.abc import Collection
@@ -46,7 +48,11 @@ class LogRetention:
                 del needed[longest]
 
     def _halve_longest(self, replicas: Collection[Replica], spared: Collection[Replica], bytes_max: int) -> None:
-        """Repeatedly halve the longest log outside `spared`, until all logs together have at most `bytes_max`."""
+        """Shorten logs until all logs together have at most `bytes_max`, or no more entries can be dropped.
+
+        Each step drops the older half of the committed entries of the longest log. The logs of the replicas in `spared`
+        count towards the total, but are not shortened.
+        """
         while self.memory.size_bytes > bytes_max:
             candidates = [one for one in replicas if one.commit > one.log.base and one not in spared]
             if not candidates:

@@ -1,12 +1,13 @@
 """Tracks the followers that catch up with this leader, from their first progress until they have all commits.
 
-One partition may have most of the data and most of the writes, for example if it stores a busy queue. These rules let a
-follower catch up nevertheless:
+Catching up is hard if one partition has most of the data and most of the writes, for example because it stores a busy
+queue. The following rules let a follower catch up even in such a partition:
 
 - **The log keeps what the follower needs**, within the limits of `gimmal.replication.catch_up.retention`.
-- **Writers get half of the follower's speed.** After a head start, the log may grow by one byte for every two bytes
-  that the follower has received. `gimmal.node.leader.throttle` delays the writes beyond that. Writers do not wait for a
-  follower that makes no progress, or that replies too slowly to stay in the ISR.
+- **Clients write at most half as fast as the follower receives.** At first, clients may write a certain amount without
+  a limit. After that, the log may grow by one byte for every two bytes that the follower has received, and
+  `gimmal.node.leader.throttle` delays any further writes. Writes are not delayed for a follower that makes no progress,
+  or that replies too slowly to stay in the ISR.
 - **Commits wait for the last round trip.** A follower joins the ISR when it has all commits. Under constant writes, a
   follower with a longer round trip than the others would always lack the latest commits. The leader therefore pauses
   its commits briefly, once it has sent all committed entries to the follower.
@@ -91,9 +92,11 @@ class CatchUp:
 class CatchUpTracker:
     """Tracks the followers that are catching up in the partitions that this node leads. They are in `active`.
 
-    Clients get a head start before their writes are throttled. `write_allowance_bytes` is the size of that head start,
-    which is divided equally among these followers. `on_changed(replica, now_s)` is called when a replica may have
-    entries to commit or to send.
+    Writes are throttled so that these followers can catch up, but clients first get a head start.
+    `write_allowance_bytes` is the total size of the head start. Each follower in `active` has an equal share of it,
+    which applies to the writes to that follower's partition.
+
+    `on_changed(replica, now_s)` is called when a replica may have entries to commit or to send.
     """
 
     def __init__(
@@ -112,7 +115,7 @@ class CatchUpTracker:
         return self._total_write_allowance_bytes // len(self.active)
 
     def follower_to_wait_for(self, replica: Replica, now_s: float) -> str:
-        """Return the name of a follower for which the writers of a partition have to wait now; empty if none."""
+        """Return the name of a lagging follower for which the partition's writes must wait now, or an empty string."""
         for progress in replica.leader_state.followers if replica.leader_state is not None else ():
             catch_up = self.active.get(progress)
             if (
