@@ -169,9 +169,8 @@ class StoredReplicas:
     def _add_chunk(self, message: SnapshotChunk) -> None:
         partition = message.partition
         if message.epoch == REPEATED and partition in self.replicas:
-            self._incomplete_snapshots.pop(
-                partition, None
-            )  # the node exited before it had written the whole replacement
+            # The node exited before it had written the whole replacement.
+            self._incomplete_snapshots.pop(partition, None)
             return
         if message.index == 0:  # an earlier snapshot may be incomplete
             replica = StoredReplica(Engine(Footprint()), message.base, message.base_epoch, message.now_ms)

@@ -39,9 +39,8 @@ class UseOrder:
         self._limits = limits
         self._keys_by_partition = led
         self._next_use_number = 0
-        self._buckets: list[OrderedDict[bytes, int]] = [
-            OrderedDict() for _ in range(_BUCKET_COUNT)
-        ]  # the oldest use first
+        # Each bucket begins with the key whose last use is the oldest.
+        self._buckets: list[OrderedDict[bytes, int]] = [OrderedDict() for _ in range(_BUCKET_COUNT)]
         # A heap of (lower bound for the oldest use in a bucket, index of the bucket), with one item per bucket.
         self._oldest_use_heap: list[tuple[int, int]] = [(0, position) for position in range(_BUCKET_COUNT)]
         # The keys that each partition had when this node became its leader, in the order in which that happened: (the

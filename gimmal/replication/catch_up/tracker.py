@@ -168,9 +168,8 @@ class CatchUpTracker:
         if is_prompt:
             size_bytes = replica.log.bytes_between(max(before, replica.log.base), progress.match)
             catch_up.on_received(size_bytes, self._write_allowance_bytes, now_s)
-            if (
-                progress.next > replica.commit and now_s >= catch_up.next_commit_pause_at_s
-            ):  # all committed entries have been sent
+            # All committed entries have been sent.
+            if progress.next > replica.commit and now_s >= catch_up.next_commit_pause_at_s:
                 self._pause_commits(catch_up, now_s)
 
     def on_refused(self, replica: Replica, progress: Progress, now_s: float) -> None:

@@ -382,9 +382,8 @@ def _dedup_growth(queues: Queues, command: Command) -> Added:
     return 0, sum(map(dedup_bytes, rows[::3]))
 
 
-_DEDUP_IDS: Final = Many(
-    Bytes(1, limits.KEY_BYTES_MAX), POSITIVE, NATURAL, high=limits.LOAD_MAX
-)  # id, number, until_ms
+# id, number, until_ms
+_DEDUP_IDS: Final = Many(Bytes(1, limits.KEY_BYTES_MAX), POSITIVE, NATURAL, high=limits.LOAD_MAX)
 LOAD_DEDUP_IDS: Final = PART.write(
     55, "load dedup ids", _load_dedup_ids, SHARD, _DEDUP_IDS, permission=ADMIN, growth=_dedup_growth
 )
