@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from gimmal.node.data import plane
 from gimmal.node.data.eviction import Eviction
-from gimmal.node.data.handler import OperationHandler
+from gimmal.node.data.memory import MemoryLimiter
 from gimmal.node.leader.router import Router
 from tests.sim.mutants.directed import of_test
 from tests.sim.mutants.mutant import always
@@ -83,8 +83,13 @@ TURNS: Final = (
     ),
     of_test(
         "short memory wakes nobody",
-        (OperationHandler, "_wake_if_memory_pressure_changed", always(None)),
+        (MemoryLimiter, "has_pressure_changed", always(False)),
         test_wakeups.test_a_message_that_takes_a_node_above_its_limit_evicts,
+    ),
+    of_test(
+        "a backlog of expired keys wakes nobody",
+        (MemoryLimiter, "has_pressure_changed", lambda _: lambda memory: memory.is_short() != memory.was_short),
+        test_full_followers.test_an_old_backlog_of_expired_keys_does_not_postpone_eviction,
     ),
     of_test(
         "eviction sleeps while a snapshot arrives",

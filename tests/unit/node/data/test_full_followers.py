@@ -14,6 +14,7 @@ from gimmal.types import Command
 from gimmal.wire.component_messages import CacheShare, KeptData
 from gimmal.wire.messages import Refusal
 from gimmal.wire.peer_messages import PeerMessage, SnapshotChunk
+from tests.harness.cluster import plane_turns
 from tests.harness.cluster.data_planes import DataPlanes, home, set_
 from tests.harness.cluster.plane_turns import new_plane
 
@@ -48,6 +49,11 @@ class Cluster(DataPlanes):
         *_, number = self.send("n1", *commands)
         self.run(0.7)
         return self.replies[number]
+
+    def wake_follower(self) -> None:
+        """Wake all components of n3, so that the next periodic wake-up is a whole second away."""
+        self["n3"].wake_all()
+        self.end_turn("n3")
 
     def cache_bytes(self) -> int:
         return int(self["n3"].status()["cache_bytes"])
@@ -141,9 +147,22 @@ def test_cache_makes_room_while_a_snapshot_arrives() -> None:
 def test_cache_that_is_written_between_two_chunks_makes_room_for_the_snapshot() -> None:
     """The replicas of n3 alone stay far below its limit, so its memory does not count as short."""
     cluster = stalled_snapshot(PAGES[:1])
-    cluster.write(*PAGES[1:12])
+    cluster.wake_follower()
+    cluster.send("n1", *PAGES[1:12])
     cluster.run(0.4)
     assert 0 < cluster.cache_bytes() < LIMIT_BYTES / 2
+
+
+def test_an_old_backlog_of_expired_keys_does_not_postpone_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plane_turns, "overslept", lambda plane: [])  # it would give the sleeping components a `tick`
+    cluster = Cluster()
+    cluster.call("n1", set_(b"k", ttl_ms=100))
+    cluster.now += 0.3  # so the leader logs the expiry 0.2 s late
+    cluster.wake_follower()
+    cluster.run(0.5)
+    cluster.send("n1", *PAGES)
+    cluster.run(0.4)
+    assert 0 < cluster.cache_bytes() <= LIMIT_BYTES
 
 
 def admits_worker(cluster: Cluster, name: str, percent: int) -> bool:
