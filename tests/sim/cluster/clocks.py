@@ -23,10 +23,11 @@ class _Run(NamedTuple):
 class HostClock:
     """Converts virtual time to the readings of a machine's clocks, and back."""
 
-    __slots__ = ("_origin_s", "_rate", "_runs", "_since", "_wall_ms")
+    __slots__ = ("_origin_s", "_rate", "_read_at", "_runs", "_since", "_wall_ms")
 
     def __init__(self, origin_s: float, wall_offset_ms: int, rate: float) -> None:
         self._since = 0.0
+        self._read_at = 0.0  # the latest virtual time of a reading; during a slow write, it is still in the future
         self._origin_s = origin_s
         self._rate = rate
         self._runs = [_Run(0.0, inf, rate)]
@@ -37,6 +38,8 @@ class HostClock:
 
     def instant(self, time: float, not_before_s: float) -> Instant:
         """Read both clocks. A timer set for `not_before_s` never reads an earlier time because of rounding."""
+        if time > self._read_at:
+            self._read_at = time
         seconds = self._origin_s + (time - self._since) * self._rate
         if seconds < not_before_s:
             seconds = not_before_s
@@ -47,6 +50,8 @@ class HostClock:
         return self._since + (seconds - self._origin_s) / self._rate
 
     def set_rate(self, time: float, rate: float) -> None:
+        """Change the rate from a time on, but not before the latest reading, because that reading must stay true."""
+        time = max(time, self._read_at)
         self._origin_s = self.seconds(time)
         self._since = time
         self._rate = rate

@@ -31,6 +31,13 @@ def test_a_change_of_the_rate_during_a_stop_counts_from_its_end() -> None:
     assert clock.seconds(26.0) == pytest.approx(stopped_at_s + 1.02)
 
 
+def test_a_change_of_the_rate_during_a_slow_write_keeps_the_reading_at_its_end() -> None:
+    clock = HostClock(100.0, 0, 1.02)
+    at_end = clock.instant(10.5, 0.0)
+    clock.set_rate(10.0, 0.98)
+    assert clock.instant(10.5, 0.0) == at_end
+
+
 def test_a_change_of_the_rate_does_not_give_a_node_with_an_overdue_timer_a_turn_in_the_past() -> None:
     """A node may name any earlier time to ask for a turn at once. Seed 848030300 found this."""
     machine = Machine("n1", 0.1, 1, is_durable=False, zone="")
