@@ -174,7 +174,7 @@ class SegmentDisk:
 
     def create(self, first: int, data: bytes) -> None:
         assert first not in self._files, "a segment is never replaced"
-        self._wake_if_memory_pressure_changed(data)
+        self._check_space(data)
         self._last.sync()
         self._last = self._files[first] = _File()
         self.append(data)
@@ -182,7 +182,7 @@ class SegmentDisk:
         self._deleted.clear()
 
     def append(self, data: bytes) -> None:
-        self._wake_if_memory_pressure_changed(data)
+        self._check_space(data)
         if self._is_killed():
             self._last.content += data[: self._rng.randrange(len(data) + 1)]
             raise Killed
@@ -264,7 +264,7 @@ class SegmentDisk:
         """Change one byte of a segment."""
         self._files[first].content[position] ^= 1 << self._rng.randrange(8)
 
-    def _wake_if_memory_pressure_changed(self, data: bytes) -> None:
+    def _check_space(self, data: bytes) -> None:
         if len(data) > self.space()[0]:
             self._last.sync()
             raise DiskFull("no space left on the simulated disk")
