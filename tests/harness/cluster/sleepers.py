@@ -15,8 +15,12 @@ DRIFT_S: Final = 0.05
 """Keys expire by the wall clock, timers run by another one: computed again, a deadline may be so much earlier."""
 
 
-def overslept(plane: DataPlane) -> list[str]:
-    """Return a text for each sleeper that has work. Call it between two turns."""
+def overslept(plane: DataPlane, *, tries_ticks: bool = True) -> list[str]:
+    """Return a text for each sleeper that has work. Call it between two turns.
+
+    With `tries_ticks`, each sleeper also gets a `tick`, which must have no output. That finds more missed work. But if
+    the missed work only changes the state of the component, this `tick` does that work, and so hides the fault.
+    """
     serving = plane.serving
     components, found = serving.components, _inactive_with_work(serving.replica_manager)
     soon_s = serving.leadership.now.seconds + DRIFT_S
@@ -30,7 +34,7 @@ def overslept(plane: DataPlane) -> list[str]:
             continue
         if (due_s := component.next_deadline()) < known_s - DRIFT_S:
             found.append(f"{type(component).__name__} sleeps until {known_s}, but its deadline is {due_s}")
-        elif may_try and _acts_when_woken(plane, component):
+        elif tries_ticks and may_try and _acts_when_woken(plane, component):
             found.append(f"{type(component).__name__} sleeps, but has something to propose, send or log")
     return found
 

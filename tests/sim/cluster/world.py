@@ -89,6 +89,7 @@ class World:
         self.on_replies: Callable[[Host, list[tuple[bytes, Message]], float], None] = lambda host, replies, at: None
         self.on_publications: Callable[[Host, list[tuple[bytes, Message]], float], None] | None = None
         self._start = start
+        self._tries_ticks = seed % 2 == 1  # with the other seeds, components sleep exactly as on a real node
         self._disk_rng = Random(f"disks {seed}")
         self._heap: list[Event] = []
         self._order = count().__next__
@@ -345,7 +346,7 @@ class World:
         except _Crashed:
             return
         self._set_deadline(host, core.next_deadline(), io.time)
-        if sleepers := overslept(core.data):
+        if sleepers := overslept(core.data, tries_ticks=self._tries_ticks):
             raise Violation(NO_WORK_WHILE_ASLEEP, f"{host.name} at {time:.4f}: {'; '.join(sleepers)}")
 
     def _send(self, host: Host, outgoing: list[tuple[str, Any]], time: float) -> None:
