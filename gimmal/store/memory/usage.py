@@ -6,6 +6,7 @@ may add.
 """
 
 from collections import Counter, deque
+from collections.abc import Callable
 from typing import Final, Protocol
 
 from gimmal.store.cache import EVICT_CACHE
@@ -72,7 +73,7 @@ class MemoryUsage:
     - `partitions_by_leader`: the number of replicas in each part.
     - `upcoming`: the most that upcoming entries may add. `own_upcoming`: the part that this node has proposed.
     - `freeing`: the number of upcoming entries that may free kept data.
-    - `has_late_expiry`: set by an entry which shows that its leader has a backlog of expired keys. Its user clears it.
+    - `on_late_expiry`: called for each upcoming entry which shows that its leader has a backlog of expired keys.
     """
 
     def __init__(self) -> None:
@@ -83,7 +84,7 @@ class MemoryUsage:
         self.upcoming = Footprint()
         self.own_upcoming = Footprint()
         self.freeing = 0
-        self.has_late_expiry = False
+        self.on_late_expiry: Callable[[], None] = lambda: None
         self._replicas: dict[int, _Counted] = {}
 
     # -- applied state --------------------------------------------------------------------------------------------
@@ -177,7 +178,7 @@ class MemoryUsage:
             if keys.has_expired(key, now_ms):
                 expired.count_key(key, 1, keys.size_of(key), is_cache=key in keys.cache)
         if keys.has_expired(names[0], now_ms - _LATE_MS):  # the first key has the earliest time
-            self.has_late_expiry = True
+            self.on_late_expiry()
         return expired
 
     def settle(self, partition: int, commit: int, last: int) -> None:

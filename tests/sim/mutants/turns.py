@@ -87,11 +87,6 @@ TURNS: Final = (
         test_wakeups.test_a_message_that_takes_a_node_above_its_limit_evicts,
     ),
     of_test(
-        "a backlog of expired keys wakes nobody",
-        (MemoryLimiter, "has_pressure_changed", lambda _: lambda memory: memory.is_short() != memory.was_short),
-        test_full_followers.test_an_old_backlog_of_expired_keys_does_not_postpone_eviction,
-    ),
-    of_test(
         "eviction sleeps while a snapshot arrives",
         (Eviction, "is_polling", lambda _: lambda eviction: eviction._memory_limiter.was_short),
         test_full_followers.test_cache_that_is_written_between_two_chunks_makes_room_for_the_snapshot,

@@ -50,11 +50,6 @@ class Cluster(DataPlanes):
         self.run(0.7)
         return self.replies[number]
 
-    def wake_follower(self) -> None:
-        """Wake all components of n3, so that the next periodic wake-up is a whole second away."""
-        self["n3"].wake_all()
-        self.end_turn("n3")
-
     def cache_bytes(self) -> int:
         return int(self["n3"].status()["cache_bytes"])
 
@@ -117,6 +112,12 @@ def test_a_lost_share_is_repeated_and_its_copies_evict_nothing_more() -> None:
     assert b"kept" in cluster.replica("n3", b"kept").engine.keys.records
 
 
+def postpone_periodic_wake_up(planes: DataPlanes, name: str) -> None:
+    """Wake all components of a node now, so that they need not wake again for a whole second."""
+    planes[name].wake_all()
+    planes.end_turn(name)
+
+
 def stalled_snapshot(pages: list[Command]) -> Cluster:
     """Return a cluster with these pages, in which n3 has received 65 % of its limit as part of a snapshot."""
     cluster, kept = Cluster(), [set_(b"{a}%d" % number, bytes(5_000)) for number in range(16)]
@@ -147,22 +148,27 @@ def test_cache_makes_room_while_a_snapshot_arrives() -> None:
 def test_cache_that_is_written_between_two_chunks_makes_room_for_the_snapshot() -> None:
     """The replicas of n3 alone stay far below its limit, so its memory does not count as short."""
     cluster = stalled_snapshot(PAGES[:1])
-    cluster.wake_follower()
+    postpone_periodic_wake_up(cluster, "n3")
     cluster.send("n1", *PAGES[1:12])
     cluster.run(0.4)
     assert 0 < cluster.cache_bytes() < LIMIT_BYTES / 2
 
 
-def test_an_old_backlog_of_expired_keys_does_not_postpone_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("is_alone", [False, True], ids=["follower", "single node"])
+def test_an_old_backlog_of_expired_keys_does_not_postpone_eviction(
+    monkeypatch: pytest.MonkeyPatch, is_alone: bool
+) -> None:
     monkeypatch.setattr(plane_turns, "overslept", lambda plane: [])  # it would give the sleeping components a `tick`
-    cluster = Cluster()
-    cluster.call("n1", set_(b"k", ttl_ms=100))
-    cluster.now += 0.3  # so the leader logs the expiry 0.2 s late
-    cluster.wake_follower()
-    cluster.run(0.5)
-    cluster.send("n1", *PAGES)
-    cluster.run(0.4)
-    assert 0 < cluster.cache_bytes() <= LIMIT_BYTES
+    name, planes = ("n1", DataPlanes("n1", memory=MemoryLimits(None, LIMIT_BYTES))) if is_alone else ("n3", Cluster())
+    planes.call("n1", set_(b"k", ttl_ms=100))
+    planes.now += 0.3  # so the leader logs the expiry 0.2 s late
+    if not is_alone:
+        postpone_periodic_wake_up(planes, name)
+    planes.settle()
+    planes.run(0.5)
+    planes.send("n1", *PAGES)
+    planes.run(0.1 if is_alone else 0.4)
+    assert 0 < int(planes[name].status()["cache_bytes"]) <= LIMIT_BYTES
 
 
 def admits_worker(cluster: Cluster, name: str, percent: int) -> bool:
