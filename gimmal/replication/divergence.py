@@ -47,8 +47,9 @@ def position_of(replica: Replica) -> LogPosition:
 
 
 def has_diverged(history: History, position: LogPosition, leader: Replica) -> bool:
-    """Return whether a follower's log provably has entries that the leader should have, but lacks.
+    """Return whether a follower's log provably has committed entries that are missing from the leader's log.
 
+    Entries from an epoch that the meta group has forgotten count as committed, because any of them may be.
     `history` and `position` are what the follower has reported about its log.
     """
     assert leader.view is not None, "a leader has a partition state"

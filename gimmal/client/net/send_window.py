@@ -54,7 +54,10 @@ class SendWindow:
         return self._sent_bytes - self._acknowledged_bytes >= limits.SEND_WINDOW_BYTES
 
     def on_sent(self, frame: bytes, operation_count: int) -> bool:
-        """Count a frame that was sent. Return whether to send a `Mark` now, which the node returns when it reads it."""
+        """Count a frame that was sent, and return whether to send a `Mark` now.
+
+        The node sends each `Mark` back to the client, which shows how far the node has read.
+        """
         self._sent_bytes += len(frame) + limits.FRAMING_BYTES_MAX + operation_count * _OPERATION_OVERHEAD_BYTES
         return self._sent_bytes - self._last_mark_position >= MARK_EVERY_BYTES
 
