@@ -18,6 +18,8 @@ ENV PIP_CONSTRAINT=/source/constraints.txt PIP_BUILD_CONSTRAINT=/source/constrai
 RUN /opt/gimmal/bin/python -c 'import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
     print(*project["dependencies"], *project["optional-dependencies"]["redis"], sep="\n")' > /tmp/dependencies \
     && /opt/gimmal/bin/pip install --quiet --no-cache-dir --requirement /tmp/dependencies
+# The wheel of lupa has 22 MB of C sources and other versions of Lua. Like Redis, the gateway runs only Lua 5.1.
+RUN find /opt/gimmal/lib/*/site-packages/lupa -type f -name 'lua*' ! -name 'lua51.*.so' -delete
 # The compiler stays in this stage. The official images have the headers of Python; Debian has them in a package.
 ARG COMPILED=1
 RUN case "$COMPILED" in 1) ;; "") exit 0 ;; *) echo "COMPILED is 1 or empty, not $COMPILED" >&2; exit 1 ;; esac; \
