@@ -13,7 +13,7 @@ from gimmal.cluster.table import FENCED, REBALANCE_ALL, REBALANCE_NONE
 from gimmal.types import NodeStatus
 
 if TYPE_CHECKING:
-    from gimmal.client.cluster_info import Cluster, NodeInfo
+    from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 
 _ASSUMED_BYTES_PER_S: Final = 20 * 2**20
 """The pace of a repair for each receiver, if no node has measured it. Small keys and busy nodes take longer."""
@@ -154,12 +154,25 @@ def _impact_of_losing(names: Set[str], report: ClusterReport) -> FailureImpact:
     refused = lost = 0
     left = {node.name for node in report.nodes if _has_replied(node) and node.name not in names}
     for partition in cluster.partitions:
-        if not names.isdisjoint(partition.in_sync):
-            refused += len(left.intersection(partition.in_sync)) < len(partition.replicas) // 2 + 1
-            lost += {*partition.in_sync, *partition.eligible} <= names
+        is_hit = not names.isdisjoint(partition.in_sync)
+        lacks_majority = len(left.intersection(partition.in_sync)) < len(partition.replicas) // 2 + 1
+        refused += (is_hit and lacks_majority) or _will_need(partition, names, cluster)
+        lost += is_hit and {*partition.in_sync, *partition.eligible} <= names
     voters = {node.name for node in report.nodes if node.row is not None and node.row.role}
     voters_left = len((left & voters).difference(voters_without_log(report)))
     return FailureImpact(refused, lost, majority_lost=voters_left < len(cluster.voters) // 2 + 1)
+
+
+def _will_need(partition: "PartitionInfo", names: Set[str], cluster: "Cluster") -> bool:
+    """Return whether a partition is about to get other replicas, of which these nodes may have half or more.
+
+    Such a change can complete while the nodes shut down. If the number of replicas was lowered, it is not known yet
+    which replicas remain, so the replicas on these nodes count as remaining.
+    """
+    target = set(partition.holders).difference(partition.removing)
+    count = len(target) if cluster.rebalancing == REBALANCE_NONE else min(len(target), cluster.replication_factor)
+    is_changing = count < len(target) or target != set(partition.replicas)
+    return is_changing and 2 * len(names & target) >= count
 
 
 def _loss_of(row: "NodeInfo", report: ClusterReport) -> Loss:

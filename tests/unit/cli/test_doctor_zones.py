@@ -8,8 +8,10 @@ from typing import NamedTuple
 import pytest
 
 from gimmal.cli.admin import status
+from gimmal.cli.admin.redundancy import zone_losses
+from gimmal.client.cluster_info import PartitionInfo
 from gimmal.cluster.failure_domains import domains_at_risk
-from gimmal.cluster.table import Addresses
+from gimmal.cluster.table import REBALANCE_ALL, REBALANCE_NONE, Addresses
 from tests.harness.cluster.meta_states import Meta
 from tests.unit.cli.test_operations import cluster_of, node, partition, reported, run
 
@@ -109,3 +111,26 @@ def test_nodes_with_hosts_of_their_own_need_no_second_table(doctor: Doctor) -> N
     exit_status, lines = doctor(Layout())
     assert (exit_status, lines[-1]) == (0, "each node may fail, one at a time")
     assert "zone or host" not in " ".join(lines)
+
+
+_FIVE = partition(*"abdeg")
+
+
+@pytest.mark.parametrize(
+    ("row", "replication_factor", "rebalancing", "needed"),
+    [
+        pytest.param(_FIVE, 5, REBALANCE_ALL, "", id="no change"),
+        pytest.param(_FIVE, 4, REBALANCE_ALL, "xy", id="fewer replicas"),
+        pytest.param(_FIVE, 4, REBALANCE_NONE, "", id="fewer replicas, but paused"),
+        pytest.param(replace(_FIVE, adding=("c",), removing=("g",)), 5, REBALANCE_ALL, "x", id="a move into one zone"),
+        pytest.param(replace(_FIVE, adding=("h",), removing=("g",)), 5, REBALANCE_ALL, "", id="a harmless move"),
+    ],
+)
+def test_a_zone_must_not_fail_if_the_coming_replicas_need_it(
+    row: PartitionInfo, replication_factor: int, rebalancing: str, needed: str
+) -> None:
+    """In seed 848040755, the fifth replicas were removed while a zone shut down."""
+    nodes = [node(name, zone=zone) for name, zone in zip("abcdefghi", THREE, strict=True)]
+    cluster = cluster_of(*nodes, partitions=[row])
+    report = reported(replace(cluster, replication_factor=replication_factor, rebalancing=rebalancing))
+    assert "".join(loss.name for loss in zone_losses(report) if loss.writes_refused) == needed

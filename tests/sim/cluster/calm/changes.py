@@ -213,8 +213,11 @@ class PlannedChanges:
         if self._replicas < COPIES or any(host in self._draining or host.retired for host in hosts):
             return False
         groups = [group for row in table.partitions for group in (row.replicas, row.target)]
-        groups.append(tuple(row.name for row in table.nodes if row.voter in table.voters))
-        is_minority = all(2 * len(names.intersection(group)) < len(group) for group in groups)
+        voters = [row.name for row in table.nodes if row.voter in table.voters]
+        # Like `gimmal doctor`, count with a lower number of replicas as soon as it has been requested.
+        is_minority = 2 * len(names.intersection(voters)) < len(voters) and all(
+            2 * len(names.intersection(group)) < min(len(group), self._replicas) for group in groups
+        )
         return is_minority and all(map(self._passes_health_check, hosts))
 
     def _passes_health_check(self, host: Host) -> bool:
