@@ -105,17 +105,20 @@ class Handshakes:
             outage.has_failed, outage.next_diagnosis_at = False, now + HANDSHAKE_RETRY_S
         return list(due)
 
-    def take_to_search(self, now: float) -> list[str]:
+    def take_to_search(self, now: float, *, sees_handshakes_end: bool = True) -> list[str]:
         """Return the addresses whose host name should be resolved again now, and schedule the next lookup.
 
         After each lookup, the client opens a connection to test the IP addresses that it has found. Because these
         connections add to the load of the node, the pauses between lookups double, up to a maximum.
+
+        A lookup also waits for a handshake in progress, but only if the caller `sees_handshakes_end`. A caller whose
+        monitors report only refusals does not, so its last `BEGAN` may be from a connection that was lost since.
         """
         due = {
             address: outage
             for address, outage in self._outage_by_address.items()
-            if now
-            >= (max(outage.next_search_at, outage.replace_socket_at) if outage.is_under_way else outage.next_search_at)
+            if now >= outage.next_search_at
+            if now >= outage.replace_socket_at or not (sees_handshakes_end and outage.is_under_way)
         }
         for outage in due.values():
             outage.next_search_at = now + min(max(SLOW_RETRY_S, now - outage.began_at), HANDSHAKE_TIMEOUT_S)

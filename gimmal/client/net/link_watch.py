@@ -54,7 +54,7 @@ class LinkWatch:
                 handshakes.on_event(address, event, now)
             if core.table is not None and isinstance(reason := self.diagnosis.reason(address), WrongKey):
                 core.problem_by_address[address] = f"{address}: {reason}"
-        for address in handshakes.take_to_search(now):
+        for address in handshakes.take_to_search(now, sees_handshakes_end=self.is_connecting):
             if address in sockets.found_by_address:
                 sockets.search(address)
         if core.table is not None:

@@ -12,6 +12,7 @@ import zmq
 
 import gimmal
 from gimmal.admin.requests import ask_status
+from gimmal.client.net.link_watch import LinkWatch
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_files import parse_cluster_key
 from gimmal.security.key_pairs import ClientKey, ClusterKey
@@ -125,6 +126,23 @@ def test_no_publish_fails_while_the_key_is_replaced(directories: Path, capsys: p
                 is_over.set()
             for done in publishing:
                 done.result()
+
+
+def test_a_client_that_has_just_connected_finds_the_new_key_within_the_default_timeout(
+    directories: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On a fast machine, a socket connects between two checks of the links, so no check sees its handshake end."""
+    values = {f"key{number}": number for number in range(100)}
+    with LocalCluster(auth=True, partitions=16) as cluster:
+        operator = Operator(cluster, directories, Shell(capsys))
+        key = operator.rotate("add").as_client()
+        with gimmal.connect(cluster.addresses["n1"], key_file=key) as db:
+            db.get("key0")
+            with monkeypatch.context() as patch:
+                patch.setattr(LinkWatch, "check", lambda *_: [])
+                db.set_many(values, timeout=CALL_S)
+            operator.rotate("use")
+            db.set_many(values)
 
 
 def test_the_old_key_opens_nothing_after_it_was_dropped(directories: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -49,6 +49,12 @@ def test_a_name_is_searched_again_if_the_end_of_a_handshake_is_never_reported() 
     assert after(Event.BEGAN).take_to_search(2 * HANDSHAKE_TIMEOUT_S) == [NODE]
 
 
+@pytest.mark.parametrize("last", [Event.BEGAN, Event.SUCCEEDED])
+def test_a_search_does_not_wait_for_a_handshake_whose_end_nobody_would_report(last: Event) -> None:
+    assert after(last).take_to_search(0.0) == []
+    assert after(last).take_to_search(0.0, sees_handshakes_end=False) == [NODE]
+
+
 def test_failures_in_quick_succession_are_examined_with_pauses_and_need_no_new_socket() -> None:
     handshakes, examined_at = after(), []
     for now in times(60):
