@@ -221,7 +221,8 @@ def test_two_lost_volumes(namespace: Namespace, load: Load) -> None:
     load.stop()
     namespace.run(stop)
     namespace.run(rescue, status=3)
-    namespace.run("kubectl exec gimmal-0 -- getent ahosts gimmal")  # now the DNS cache has the old pods
+    lookup = "kubectl exec gimmal-0 -- getent ahosts gimmal"  # the cache may still say that there are no pods
+    wait_until(lambda: namespace.attempt(lookup).returncode == 0, "the DNS cache has the old pods")
     namespace.run(recreate)
     namespace.run(restore)
     load.start()
