@@ -119,7 +119,7 @@ def zone_advice(found: list[ZoneLoss], cluster: "Cluster") -> list[str]:
         return []
     names = ", ".join(f"{loss.kind} {loss.name}" for loss in harmful)
     if not any(loss.is_survivable for loss in harmful):
-        remedy = "to survive such a loss, a cluster needs three zones and three replicas"
+        remedy = "to survive such a loss, each zone must have fewer than half of the replicas, such as one of three"
     elif all(node.zone for node in cluster.nodes):
         remedy = "the cluster spreads replicas and votes by itself once all zones are up and steady"
     else:
@@ -170,7 +170,7 @@ def _will_need(partition: "PartitionInfo", names: Set[str], cluster: "Cluster") 
     which replicas remain, so the replicas on these nodes count as remaining.
     """
     target = set(partition.holders).difference(partition.removing)
-    count = len(target) if cluster.rebalancing == REBALANCE_NONE else min(len(target), cluster.replication_factor)
+    count = min(len(target), cluster.replication_factor) if cluster.rebalancing == REBALANCE_ALL else len(target)
     is_changing = count < len(target) or target != set(partition.replicas)
     return is_changing and 2 * len(names & target) >= count
 

@@ -11,7 +11,7 @@ from gimmal.cli.admin import status
 from gimmal.cli.admin.redundancy import zone_losses
 from gimmal.client.cluster_info import PartitionInfo
 from gimmal.cluster.failure_domains import domains_at_risk
-from gimmal.cluster.table import REBALANCE_ALL, REBALANCE_NONE, Addresses
+from gimmal.cluster.table import REBALANCE_ALL, REBALANCE_NONE, REBALANCE_REPAIRS, Addresses
 from tests.harness.cluster.meta_states import Meta
 from tests.unit.cli.test_operations import cluster_of, node, partition, reported, run
 
@@ -122,6 +122,7 @@ _FIVE = partition(*"abdeg")
         pytest.param(_FIVE, 5, REBALANCE_ALL, "", id="no change"),
         pytest.param(_FIVE, 4, REBALANCE_ALL, "xy", id="fewer replicas"),
         pytest.param(_FIVE, 4, REBALANCE_NONE, "", id="fewer replicas, but paused"),
+        pytest.param(_FIVE, 4, REBALANCE_REPAIRS, "", id="fewer replicas, but only repairs"),
         pytest.param(replace(_FIVE, adding=("c",), removing=("g",)), 5, REBALANCE_ALL, "x", id="a move into one zone"),
         pytest.param(replace(_FIVE, adding=("h",), removing=("g",)), 5, REBALANCE_ALL, "", id="a harmless move"),
     ],
