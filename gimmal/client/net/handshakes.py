@@ -2,7 +2,7 @@
 
 With credentials, a handshake costs a node much more than a request. When many clients connect at once, each additional
 connection delays all of them. A client therefore waits for a handshake that is in progress, and acts only after a
-handshake has failed.
+handshake has failed. The only exception is the lookup of a node: see `Handshakes.take_to_search`.
 
 Reasons: `docs/explanation/client.md#handshakes`. Times are monotonic seconds.
 """

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 import zmq
@@ -13,6 +14,7 @@ import zmq
 import gimmal
 from gimmal.admin.requests import ask_status
 from gimmal.client.net.link_watch import LinkWatch
+from gimmal.client.pubsub.subscriber import Subscriber
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_files import parse_cluster_key
 from gimmal.security.key_pairs import ClientKey, ClusterKey
@@ -143,6 +145,26 @@ def test_a_client_that_has_just_connected_finds_the_new_key_within_the_default_t
                 db.set_many(values, timeout=CALL_S)
             operator.rotate("use")
             db.set_many(values)
+
+
+@pytest.mark.source_only
+def test_the_search_for_the_key_does_not_extend_the_silence_after_which_a_subscriber_reconnects(
+    directories: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A link that counts as being in its handshake may be silent for 10 s longer."""
+    counts: list[int] = []
+    tick = Subscriber.tick
+
+    def count(subscriber: Subscriber, now: float, connected: Any, in_handshake: Any) -> None:
+        counts.append(len(in_handshake))
+        tick(subscriber, now, connected, in_handshake)
+
+    with LocalCluster(1, auth=True, partitions=16) as cluster:
+        key = Operator(cluster, directories, Shell(capsys)).rotate("add").as_client()
+        with cluster.connect(key_file=key, timeout=CALL_S) as db, db.subscribe("news"):
+            monkeypatch.setattr(Subscriber, "tick", count)
+            wait_until(lambda: counts, "the subscriber has checked its link")
+    assert counts[0] == 0
 
 
 def test_the_old_key_opens_nothing_after_it_was_dropped(directories: Path, capsys: pytest.CaptureFixture[str]) -> None:
