@@ -76,6 +76,12 @@ class Reader:
     next_refresh_at: float = 0.0
     armed_at: float = NEVER
 
+    def adopt_table(self) -> None:
+        """Give the subscriber the present table of its client."""
+        table = self.machine.core.table
+        if table is not None and table is not self.subscriber.table:
+            self.subscriber.adopt(table)
+
 
 class Subscribers:
     """The subscriptions of all clients. `on_publication` receives all messages that nodes publish."""
@@ -102,6 +108,7 @@ class Subscribers:
 
     def listen(self, reader: Reader, topic: bytes, inbox: MessageSink) -> SubscriptionState:
         """Subscribe a client to a topic."""
+        reader.adopt_table()
         state = reader.subscriber.listen(topic, inbox, self._world.now)
         self._process_output(reader)
         return state
@@ -141,9 +148,8 @@ class Subscribers:
         if reader.armed_at != armed_at:
             return
         reader.armed_at = NEVER
-        now, subscriber, table = self._world.now, reader.subscriber, reader.machine.core.table
-        if table is not None and table is not subscriber.table:
-            subscriber.adopt(table)
+        now, subscriber = self._world.now, reader.subscriber
+        reader.adopt_table()
         if subscriber.needs_table_refresh and now >= reader.next_refresh_at:
             reader.next_refresh_at = now + _REFRESH_EVERY_S
             call = Call.for_table_refresh()

@@ -209,3 +209,19 @@ def test_a_receiver_can_be_closed_after_its_event_loop() -> None:
     assert receiver._direct.is_closed
     for task in waiting:
         task._log_destroy_pending = False  # the warning is expected here
+
+
+def test_a_subscription_begins_with_the_present_table_of_its_client(node: PublishingNode) -> None:
+    """A receiver without subscriptions has no ticks in which it would adopt that table. Seed 848041635 found this."""
+
+    async def main() -> None:
+        client: Any = StaticNetworkClient(UNUSED_ADDRESS)
+        idle = Receiver(lambda: client, asyncio.get_running_loop())
+        client.core.table = StaticNetworkClient(node.address).core.table
+        try:
+            idle.listen(TOPIC, Inbox("news", 10, "drop_oldest"), TIMEOUT_S, lambda error: None)
+            assert list(idle._subscriber.links) == [node.address]
+        finally:
+            idle.close()
+
+    asyncio.run(main())
