@@ -169,3 +169,18 @@ def test_no_change_of_voters_weakens_the_group(size: int) -> None:
 def test_no_zone_keeps_a_majority_of_the_voters(zones: str, size: int) -> None:
     nodes = tuple(_node(number, zones) for number in range(size))
     assert explore(_Group(nodes, Configuration(tuple(_NAMES[: voters_wanted(size)]), ()), zones=zones)) > 1
+
+
+def test_a_leader_that_shuts_down_does_not_count_for_the_majority_of_the_next_voters() -> None:
+    """In seed 848043195, the leader removed a drained voter and exited. Only two of four voters were left."""
+    nodes = _Node("a", _JUST_FENCED), _Node("b"), _Node("c"), _Node("d", _JUST_FENCED), _Node("e", is_drained=True)
+    table = Table(b"", 1, (), tuple(node.row() for node in nodes), (), level=FEATURE_LEVEL)
+    raft: Any = SimpleNamespace(
+        configuration=Configuration(tuple("abcde"), ()),
+        me="a",
+        commit_index=1,
+        match_index=lambda voter: 1,
+        heard_at=lambda voter: 0.0 if voter == "d" else _NOW,
+    )
+    step = Voters(_PARAMETERS, dict.fromkeys("ad", _NOW)).next_configuration(raft, table, _NOW)
+    assert _tolerance(step or raft.configuration, running=set("bce")) >= 0
