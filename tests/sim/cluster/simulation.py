@@ -516,6 +516,8 @@ class Simulation:
             with self._step():
                 self._check_queues()
         if self.plan.has_channels and is_available:  # only a leader can report a gap
+            for partition in self._lost_epochs():  # it gets no leader while the operator postpones its recovery
+                self.channels.allow_loss(partition)
             self._eventually("loss of the last message is reported", _REPORTED_IN_S, self.channels.unreported)
             self.channels.subscribe_again()
             self._eventually(severity.DELIVERS, _DELIVERED_IN_S, self.channels.undelivered)
