@@ -166,13 +166,17 @@ def _impact_of_losing(names: Set[str], report: ClusterReport) -> FailureImpact:
 def _will_need(partition: "PartitionInfo", names: Set[str], cluster: "Cluster") -> bool:
     """Return whether a partition is about to get other replicas, of which these nodes may have half or more.
 
-    Such a change can complete while the nodes shut down. If the number of replicas was lowered, it is not known yet
-    which replicas remain, so the replicas on these nodes count as remaining.
+    Such a change can complete while the nodes shut down. Just after the number of replicas was changed, it is not known
+    yet which nodes will have them. This function then assumes that these nodes keep or get as many as possible.
     """
     target = set(partition.holders).difference(partition.removing)
-    count = min(len(target), cluster.replication_factor) if cluster.rebalancing == REBALANCE_ALL else len(target)
-    is_changing = count < len(target) or target != set(partition.replicas)
-    return is_changing and 2 * len(names & target) >= count
+    usable = {node.name for node in cluster.nodes if node.weight}
+    count = len(target)
+    if cluster.rebalancing == REBALANCE_ALL:
+        count = min(cluster.replication_factor, len(usable | target))
+    added = min(max(0, count - len(target)), len((usable & names) - target))
+    is_changing = count != len(target) or target != set(partition.replicas)
+    return is_changing and 2 * (len(names & target) + added) >= count
 
 
 def _loss_of(row: "NodeInfo", report: ClusterReport) -> Loss:

@@ -121,6 +121,7 @@ _FIVE = partition(*"abdeg")
     [
         pytest.param(_FIVE, 5, REBALANCE_ALL, "", id="no change"),
         pytest.param(_FIVE, 4, REBALANCE_ALL, "xy", id="fewer replicas"),
+        pytest.param(partition(*"adg"), 4, REBALANCE_ALL, "xyz", id="more replicas"),
         pytest.param(_FIVE, 4, REBALANCE_NONE, "", id="fewer replicas, but paused"),
         pytest.param(_FIVE, 4, REBALANCE_REPAIRS, "", id="fewer replicas, but only repairs"),
         pytest.param(replace(_FIVE, adding=("c",), removing=("g",)), 5, REBALANCE_ALL, "x", id="a move into one zone"),
@@ -130,7 +131,7 @@ _FIVE = partition(*"abdeg")
 def test_a_zone_must_not_fail_if_the_coming_replicas_need_it(
     row: PartitionInfo, replication_factor: int, rebalancing: str, needed: str
 ) -> None:
-    """In seed 848040755, the fifth replicas were removed while a zone shut down."""
+    """In seed 848040755, the fifth replicas were removed while a zone shut down. In 848043305, fourth ones came."""
     nodes = [node(name, zone=zone) for name, zone in zip("abcdefghi", THREE, strict=True)]
     cluster = cluster_of(*nodes, partitions=[row])
     report = reported(replace(cluster, replication_factor=replication_factor, rebalancing=rebalancing))

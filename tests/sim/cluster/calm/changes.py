@@ -214,11 +214,14 @@ class PlannedChanges:
             return False
         groups = [group for row in table.partitions for group in (row.replicas, row.target)]
         voters = [row.name for row in table.nodes if row.voter in table.voters]
-        # Like `gimmal doctor`, count with a lower number of replicas as soon as it has been requested.
-        is_minority = 2 * len(names.intersection(voters)) < len(voters) and all(
-            2 * len(names.intersection(group)) < min(len(group), self._replicas) for group in groups
-        )
-        return is_minority and all(map(self._passes_health_check, hosts))
+        is_minority = all(2 * len(names.intersection(group)) < len(group) for group in (*groups, voters))
+        stays_minority = all(2 * self._most_replicas_on(names, group) < self._replicas for group in groups)
+        return is_minority and stays_minority and all(map(self._passes_health_check, hosts))
+
+    def _most_replicas_on(self, names: set[str], replicas: tuple[str, ...]) -> int:
+        """Return how many of the requested replicas of a partition some nodes may get, as `gimmal doctor` does."""
+        added = max(0, self._replicas - len(replicas))
+        return min(len(names), len(names.intersection(replicas)) + added)
 
     def _passes_health_check(self, host: Host) -> bool:
         assert host.core is not None
