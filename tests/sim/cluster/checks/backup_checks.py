@@ -99,6 +99,9 @@ class BackupChecks:
                     missing = [write for write in missing if write.partition != partition]
                 else:
                     missing += _writes(history, seq, seq)
+            if seq <= history.committed_max:  # the history lacks this entry, so the state may recur after it
+                missing = [write for write in missing if write.partition != partition]
+                self._counts["backup_orders_without_history"] += 1
         if included and missing:
             self._counts["backup_orders_compared"] += 1
             if min(missing).step < max(included).step:
