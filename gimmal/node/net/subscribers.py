@@ -1,7 +1,7 @@
 """Limits the memory that pub/sub subscribers occupy on a node, with unsent messages and with subscribed topics."""
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from gimmal.node.clients import Usage
 from gimmal.node.pubsub.routes import NO_CONNECTION
@@ -11,7 +11,14 @@ CHECK_AFTER_BYTES: Final = 4 * 1024 * 1024
 """Published bytes after which the subscribers are checked. Their queues cannot grow by more in this time."""
 
 GRACE_S: Final = 1.0
-"""A subscriber that has been slow for a shorter time is not disconnected: it may only be behind after a burst."""
+"""For this long, a slow subscriber may only be behind after a burst. `SubscriberBacklog` says when that spares it."""
+
+
+class _Slow(NamedTuple):
+    """Since when a subscriber has been slow, and how much the node has published to all subscribers in that time."""
+
+    since_s: float
+    published_bytes: int
 
 
 class SubscriberBacklog:
@@ -20,36 +27,47 @@ class SubscriberBacklog:
     ZeroMQ limits the queue of each subscriber, but not all queues together. If they may take more than twice the limit
     of one, the subscribers that have been slow for longest are disconnected. ZeroMQ does not report the length of a
     queue, so everything that was published while a subscriber was slow counts for it.
+
+    That overestimates a burst to many subscribers, because their queues share each message. So a subscriber is spared
+    for `GRACE_S`, but only while everything that was published since it became slow fits into the limit for all queues.
+    Without that condition, the memory would depend on how much a publisher can send in `GRACE_S`.
     """
 
     def __init__(self, each_bytes: int) -> None:
         self._each_bytes = each_bytes
-        self._slow: dict[int, tuple[int, float]] = {}  # bytes that may wait, and since when; the slowest first
+        self._total_bytes_max = 2 * each_bytes
+        self._slow: dict[int, _Slow] = {}  # the subscriber that has been slow for longest is first
 
     @property
     def size_bytes(self) -> int:
         """The most that the queues of slow subscribers take."""
-        return sum(size_bytes for size_bytes, _ in self._slow.values())
+        return sum(self._queue_bytes(slow) for slow in self._slow.values())
 
     def check(self, slow: Iterable[int], published_bytes: int, now_s: float) -> list[int]:
         """Process which subscribers are slow now, and the bytes published since the last check.
 
         Returns the subscribers to disconnect.
         """
-        still = {one: self._slow.get(one, (0, now_s)) for one in slow}
+        still = {subscriber: self._slow.get(subscriber, _Slow(now_s, 0)) for subscriber in slow}
         self._slow = {
-            one: (min(self._each_bytes, size_bytes + published_bytes), since_s)
-            for one, (size_bytes, since_s) in sorted(still.items(), key=lambda item: item[1][1])
+            subscriber: _Slow(before.since_s, before.published_bytes + published_bytes)
+            for subscriber, before in sorted(still.items(), key=lambda item: item[1].since_s)
         }
         ended: list[int] = []
-        excess_bytes = self.size_bytes - 2 * self._each_bytes
-        for one, (size_bytes, since_s) in list(self._slow.items()):
-            if excess_bytes <= 0 or now_s - since_s < GRACE_S:
+        excess_bytes = self.size_bytes - self._total_bytes_max
+        for subscriber, slowest in list(self._slow.items()):
+            if excess_bytes <= 0 or self._is_spared(slowest, now_s):
                 break
-            excess_bytes -= size_bytes
-            del self._slow[one]
-            ended.append(one)
+            excess_bytes -= self._queue_bytes(slowest)
+            del self._slow[subscriber]
+            ended.append(subscriber)
         return ended
+
+    def _queue_bytes(self, slow: _Slow) -> int:
+        return min(self._each_bytes, slow.published_bytes)
+
+    def _is_spared(self, slow: _Slow, now_s: float) -> bool:
+        return now_s - slow.since_s < GRACE_S and slow.published_bytes <= self._total_bytes_max
 
 
 _BYTES_PER_BYTE: Final = 50

@@ -30,3 +30,16 @@ def test_a_burst_disconnects_no_subscriber() -> None:
     backlog = SubscriberBacklog(64 * MB)
     assert backlog.check(range(1_000), 4 * MB, 0.0) == []
     assert backlog.check([], 4 * MB, 10 * GRACE_S) == []
+
+
+def test_a_fast_publisher_cannot_exceed_the_limit_before_the_grace_period_ends() -> None:
+    """Each of 40 subscribers has a channel of its own and reads nothing, and no time passes."""
+    backlog = SubscriberBacklog(64 * MB)
+    queued_bytes = dict.fromkeys(range(40), 0)
+    for subscriber in [*range(40)] * 16:
+        if subscriber in queued_bytes:
+            queued_bytes[subscriber] += 4 * MB
+            slow = [one for one, size_bytes in queued_bytes.items() if size_bytes]
+            for ended in backlog.check(slow, 4 * MB, 0.0):
+                del queued_bytes[ended]
+            assert sum(queued_bytes.values()) <= 128 * MB
