@@ -84,12 +84,14 @@ class SeedSearch:
         self._is_stopped = True
 
     def _run_attempt(self, seed: str, timeout: float) -> None:
-        # Errors are ignored, because the client's regular socket has the same problems, and reports them.
-        with suppress(*NO_ADDRESS, NoRoute, zmq.ZMQError, RemoteProtocolError):
-            frame = self._fetch_table(seed, timeout)
-            if frame and isinstance(decode(frame, TO_CLIENTS), TableRows):
-                self._on_table(seed, frame)
-        self._is_running = False
+        try:
+            # Errors are ignored, because the client's regular socket has the same problems, and reports them.
+            with suppress(*NO_ADDRESS, NoRoute, zmq.ZMQError, RemoteProtocolError):
+                frame = self._fetch_table(seed, timeout)
+                if frame and isinstance(decode(frame, TO_CLIENTS), TableRows):
+                    self._on_table(seed, frame)
+        finally:
+            self._is_running = False
 
     def _fetch_table(self, seed: str, timeout: float) -> bytes:
         """Request the table from a seed over a new connection. Return the reply, or empty bytes if there is no reply.

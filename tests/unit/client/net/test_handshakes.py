@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from itertools import pairwise
+from unittest.mock import Mock
 
 import pytest
 
@@ -111,3 +112,15 @@ def test_silent_seeds_get_one_further_connection_at_a_time(attempts: list[Callab
 def test_a_seed_that_replies_without_a_table_is_asked_again_soon(attempts: list[Callable[[], None]]) -> None:
     SeedSearch(None, lambda *_: None, 0.0).advance(["a:1"], ["a:1"], SEED_HANGS_AFTER_S / 4)
     assert attempts
+
+
+def test_a_search_continues_after_an_unexpected_error(
+    attempts: list[Callable[[], None]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(SeedSearch, "_fetch_table", Mock(side_effect=MemoryError))
+    search = SeedSearch(None, lambda *_: None, 0.0)
+    search.advance(["a:1"], (), 30.0)
+    with pytest.raises(MemoryError):
+        attempts[0]()
+    search.advance(["a:1"], (), 60.0)
+    assert len(attempts) == 2
