@@ -131,6 +131,17 @@ class ConnectionLimits:
                 del self._by_network[connection.accepted.network]
 
 
+def _is_slow(descriptor: int) -> bool:
+    """Return whether much waits in the send buffer of a connection, or that buffer is full.
+
+    The second condition is needed because the other side can keep the buffer small, with a small segment size.
+    """
+    if not tcp_support().reports_unsent:
+        return is_send_buffer_full(descriptor)
+    size_bytes = unsent_bytes(descriptor)
+    return size_bytes > _SLOW_BYTES or (size_bytes > 0 and is_send_buffer_full(descriptor))
+
+
 def shares(descriptors: int) -> tuple[int, int]:
     """Return how many connections of clients and of other nodes fit into a process with this limit of descriptors.
 
@@ -314,10 +325,7 @@ class Connections:
 
     def slow_subscribers(self, relayed: Iterable[int]) -> list[int]:
         """Return the descriptors of the subscribers for which messages wait in the operating system."""
-        descriptors = *self._subscribers.descriptors, *relayed
-        if not tcp_support().reports_unsent:
-            return [descriptor for descriptor in descriptors if is_send_buffer_full(descriptor)]
-        return [descriptor for descriptor in descriptors if unsent_bytes(descriptor) > _SLOW_BYTES]
+        return [descriptor for descriptor in (*self._subscribers.descriptors, *relayed) if _is_slow(descriptor)]
 
     def end_client(self, descriptor: int) -> None:
         """End the connection of a client for requests."""

@@ -5,7 +5,7 @@ import socket
 import struct
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from unittest.mock import Mock
 
 import pytest
@@ -81,6 +81,20 @@ def test_a_subscriber_that_does_not_read_is_slow(reports_unsent: bool, monkeypat
         while not (found := Connections.slow_subscribers(connections, [slow.descriptor, other.descriptor])):
             os.write(slow.descriptor, bytes(16_384))  # raises BlockingIOError if a full buffer is not noticed
         assert found == [slow.descriptor]
+
+
+def test_a_subscriber_with_a_small_send_buffer_is_slow_when_that_buffer_is_full() -> None:
+    """The other side can cause that by its segment size, from which Linux derives the size of the buffer."""
+    connections = Mock(_subscribers=Mock(descriptors=[]))
+    with accepted_from("127.0.0.1", "127.0.0.1") as (slow, _), socket.socket(fileno=os.dup(slow.descriptor)) as sender:
+        sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4_096)
+        sender.setblocking(False)
+        for _ in range(100_000):
+            if Connections.slow_subscribers(connections, [slow.descriptor]):
+                return
+            with suppress(BlockingIOError):
+                sender.send(bytes(1_024))
+        pytest.fail("the full buffer was not noticed")
 
 
 def test_another_socket_with_the_same_descriptor_is_left_alone() -> None:
