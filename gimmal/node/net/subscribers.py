@@ -7,18 +7,36 @@ from gimmal.node.clients import Usage
 from gimmal.node.pubsub.routes import NO_CONNECTION
 from gimmal.wire import limits, topics
 
-CHECK_AFTER_BYTES: Final = 4 * 1024 * 1024
-"""Published bytes after which the subscribers are checked. Their queues cannot grow by more in this time."""
+_CHECK_AFTER_BYTES: Final = 4 * 1024 * 1024
+_CHECK_AFTER_BYTES_PER_LINK: Final = 8 * 1024
 
 GRACE_S: Final = 1.0
 """For this long, a slow subscriber may only be behind after a burst. `SubscriberBacklog` says when that spares it."""
 
+_BURST_BYTES_MIN: Final = 64 * 1024 * 1024
+"""A burst may take this much even if the limit is lower, because it also counts what the subscribers have read."""
+
+
+class Sent(NamedTuple):
+    """The memory that some messages would take if no subscriber read them: in one queue at most, and in all queues."""
+
+    one_queue_bytes: int
+    all_queues_bytes: int
+
+    def plus(self, other: "Sent") -> "Sent":
+        return Sent(self.one_queue_bytes + other.one_queue_bytes, self.all_queues_bytes + other.all_queues_bytes)
+
+
+def check_interval_bytes(link_count: int) -> int:
+    """Return by how much the queues may grow between two checks. A check takes a system call for each link."""
+    return _CHECK_AFTER_BYTES + link_count * _CHECK_AFTER_BYTES_PER_LINK
+
 
 class _Slow(NamedTuple):
-    """Since when a subscriber has been slow, and how much the node has published to all subscribers in that time."""
+    """Since when a subscriber has been slow, and what the node has sent to any subscriber in that time."""
 
     since_s: float
-    published_bytes: int
+    sent: Sent
 
 
 class SubscriberBacklog:
@@ -28,14 +46,15 @@ class SubscriberBacklog:
     of one, the subscribers that have been slow for longest are disconnected. ZeroMQ does not report the length of a
     queue, so everything that was published while a subscriber was slow counts for it.
 
-    That overestimates a burst to many subscribers, because their queues share each message. So a subscriber is spared
-    for `GRACE_S`, but only while everything that was published since it became slow fits into the limit for all queues.
+    That overestimates a burst to many subscribers, because their queues share long messages. So a subscriber is spared
+    for `GRACE_S`, but only while everything that was sent since it became slow fits into the limit for all queues.
     Without that condition, the memory would depend on how much a publisher can send in `GRACE_S`.
     """
 
     def __init__(self, each_bytes: int) -> None:
         self._each_bytes = each_bytes
         self._total_bytes_max = 2 * each_bytes
+        self._burst_bytes_max = max(self._total_bytes_max, _BURST_BYTES_MIN)
         self._slow: dict[int, _Slow] = {}  # the subscriber that has been slow for longest is first
 
     @property
@@ -43,14 +62,14 @@ class SubscriberBacklog:
         """The most that the queues of slow subscribers take."""
         return sum(self._queue_bytes(slow) for slow in self._slow.values())
 
-    def check(self, slow: Iterable[int], published_bytes: int, now_s: float) -> list[int]:
-        """Process which subscribers are slow now, and the bytes published since the last check.
+    def check(self, slow: Iterable[int], sent: Sent, now_s: float) -> list[int]:
+        """Process which subscribers are slow now, and what was sent since the last check.
 
         Returns the subscribers to disconnect.
         """
-        still = {subscriber: self._slow.get(subscriber, _Slow(now_s, 0)) for subscriber in slow}
+        still = {subscriber: self._slow.get(subscriber, _Slow(now_s, Sent(0, 0))) for subscriber in slow}
         self._slow = {
-            subscriber: _Slow(before.since_s, before.published_bytes + published_bytes)
+            subscriber: _Slow(before.since_s, before.sent.plus(sent))
             for subscriber, before in sorted(still.items(), key=lambda item: item[1].since_s)
         }
         ended: list[int] = []
@@ -64,10 +83,10 @@ class SubscriberBacklog:
         return ended
 
     def _queue_bytes(self, slow: _Slow) -> int:
-        return min(self._each_bytes, slow.published_bytes)
+        return min(self._each_bytes, slow.sent.one_queue_bytes)
 
     def _is_spared(self, slow: _Slow, now_s: float) -> bool:
-        return now_s - slow.since_s < GRACE_S and slow.published_bytes <= self._total_bytes_max
+        return now_s - slow.since_s < GRACE_S and slow.sent.all_queues_bytes <= self._burst_bytes_max
 
 
 _BYTES_PER_BYTE: Final = 50

@@ -4,8 +4,9 @@ import asyncio
 import os
 import socket
 import struct
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 
 import pytest
@@ -122,25 +123,37 @@ def test_a_message_that_never_ends(cluster: LocalCluster) -> None:
     assert ask_status(cluster.addresses["n1"], LONG_S)["connections_overrun"] != 0
 
 
-def test_many_subscribers_that_do_not_read(cluster: LocalCluster) -> None:
-    """Each listens to a channel of its own, to which 16 MB are published."""
-    host, _, port = pubsub_address(cluster).rpartition(":")
-    names = [f"channel{number}" for number in range(40)]
-    with zmq.Context() as context, cluster.connect(timeout=LONG_S) as db:
-        sleepers = []
+@contextmanager
+def subscribers_that_do_not_read(cluster: LocalCluster, names: Sequence[str]) -> Iterator[gimmal.Client]:
+    """Connect a subscriber for each channel name, and yield a publisher. The node has to disconnect some of them."""
+    address = pubsub_address(cluster)
+    with zmq.Context() as context, ExitStack() as sleepers, cluster.connect(timeout=LONG_S) as db:
         for name in names:
-            sleeper = context.socket(zmq.XSUB)
+            sleeper = sleepers.enter_context(context.socket(zmq.XSUB))
             sleeper.setsockopt(zmq.RCVHWM, 1)
             sleeper.setsockopt(zmq.RCVBUF, 4_096)
             sleeper.setsockopt(zmq.LINGER, 0)
             topic = topics.topic_of(topics.CHANNEL, name.encode())
-            sleeper.connect(f"tcp://{host}:{port}")
+            sleeper.connect(f"tcp://{address}")
             link = open_link(sleeper)
             sleeper.send(link + topics.SUBSCRIBED + topics.receiver_of(os.urandom(topics.TOKEN_BYTES), topic))
-            sleepers.append(sleeper)
-        wait_until(lambda: all(db.publish(name, b"") == 1 for name in names), "all have subscribed")
+        counts = Counter(names)
+        wait_until(lambda: all(db.publish(name, b"") == counts[name] for name in counts), "all have subscribed")
+        yield db
+        wait_until(lambda: "too many messages wait for it" in cluster.logs("n1"), "a subscriber is disconnected")
+
+
+def test_many_subscribers_that_do_not_read(cluster: LocalCluster) -> None:
+    """Each listens to a channel of its own, to which 16 MB are published."""
+    names = [f"channel{number}" for number in range(40)]
+    with subscribers_that_do_not_read(cluster, names) as db:
         for _ in range(16):
             for name in names:
                 db.publish(name, os.urandom(1 * MB))
-        for sleeper in sleepers:
-            sleeper.close()
+
+
+def test_short_messages_to_many_subscribers_that_do_not_read(cluster: LocalCluster) -> None:
+    """All listen to the same channel, and the node copies each message for each of them."""
+    with subscribers_that_do_not_read(cluster, ["channel"] * 80) as db:
+        for _ in range(4_000):
+            db.publish("channel", bytes(900))
