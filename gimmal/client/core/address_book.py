@@ -101,10 +101,10 @@ class AddressBook:
         self._node_name_by_address: dict[str, str] = {}  # from the replies; empty for a node of another cluster
         # Timers:
         self._next_check_at = math.inf
-        self._advertised_reply_deadline = math.inf  # infinity if the check waits for no advertised address
+        self._advertised_address_reply_deadline = math.inf  # infinity if the check waits for no advertised address
         self._seed_reply_deadline = math.inf  # infinity once it has passed
-        self._toggle_probing_at = math.inf
-        self._is_probing = True
+        self._toggle_probe_phase_at = math.inf
+        self._is_in_probe_phase = True
 
     def address_of(self, node: NodeRow) -> str:
         """Return the address to which the client sends requests for a node; empty if the node has no address."""
@@ -122,7 +122,7 @@ class AddressBook:
     @property
     def is_checking(self) -> bool:
         """Whether an address check is waiting for replies that could change the address of a node."""
-        if self._advertised_reply_deadline < math.inf:
+        if self._advertised_address_reply_deadline < math.inf:
             return True
         # The first check also waits for seeds that are still connecting. Later checks do not.
         connecting = self._addresses_to_ask if self._check_count == 1 and self.forwarded else ()
@@ -187,7 +187,7 @@ class AddressBook:
         """Schedule an address check for the next `tick`. Do nothing if the previous check was too recent."""
         is_direct = not self.forwarded and any(self._node_name_by_address.values())
         interval_s = _CHECK_INTERVAL_WITHOUT_FORWARDING_S if is_direct else _CHECK_INTERVAL_S
-        if now >= self._check_began_at + interval_s and self._advertised_reply_deadline == math.inf:
+        if now >= self._check_began_at + interval_s and self._advertised_address_reply_deadline == math.inf:
             self._schedule_check(now)
 
     def _schedule_check(self, at: float) -> None:
@@ -228,7 +228,7 @@ class AddressBook:
                 if advertised in self._ever_connected_addresses
                 else _REPLY_WAIT_MIN_S + _ROUND_TRIPS_TO_CONNECT * round_trip_s
             )
-            self._advertised_reply_deadline = now + min(wait_s, _REPLY_WAIT_MAX_S)
+            self._advertised_address_reply_deadline = now + min(wait_s, _REPLY_WAIT_MAX_S)
 
     def tick(self, connected: Collection[str], now: float) -> list[str]:
         """Advance the check of which node replies at which address. Return the addresses to ask for a node name now.
@@ -237,10 +237,10 @@ class AddressBook:
         """
         if self._seed_reply_deadline <= now:
             self._seed_reply_deadline = math.inf
-        if self._toggle_probing_at <= now:
-            self._is_probing, self._toggle_probing_at = not self._is_probing, math.inf
-        if self._advertised_reply_deadline <= now or not self._is_waiting_for_advertised_address():
-            self._advertised_reply_deadline = math.inf
+        if self._toggle_probe_phase_at <= now:
+            self._is_in_probe_phase, self._toggle_probe_phase_at = not self._is_in_probe_phase, math.inf
+        if self._advertised_address_reply_deadline <= now or not self._is_waiting_for_advertised_address():
+            self._advertised_address_reply_deadline = math.inf
             self._choose_addresses(now)
         if self._next_check_at <= now:
             self._begin_check(now)
@@ -248,7 +248,10 @@ class AddressBook:
         self._addresses_to_ask.difference_update(addresses)
         self._request_time_by_address.update(dict.fromkeys(addresses, now))
         self.due_at = min(
-            self._next_check_at, self._advertised_reply_deadline, self._seed_reply_deadline, self._toggle_probing_at
+            self._next_check_at,
+            self._advertised_address_reply_deadline,
+            self._seed_reply_deadline,
+            self._toggle_probe_phase_at,
         )
         return addresses
 
@@ -273,7 +276,7 @@ class AddressBook:
             if name not in self.forwarded
         ]
         is_reply_missing = any(address and address not in self._node_name_by_address for address in addresses)
-        return self._advertised_reply_deadline < math.inf and is_reply_missing
+        return self._advertised_address_reply_deadline < math.inf and is_reply_missing
 
     def _choose_addresses(self, now: float) -> None:
         """Decide from the replies so far which nodes to reach through a forwarded port, and store that in `forwarded`.
@@ -304,13 +307,13 @@ class AddressBook:
 
     def _schedule_probes(self, now: float) -> None:
         if not self.forwarded:
-            self._is_probing, self._toggle_probing_at = True, math.inf
-        elif self._toggle_probing_at == math.inf:
-            self._toggle_probing_at = now + (_PROBE_DURATION_S if self._is_probing else _PROBE_INTERVAL_S)
+            self._is_in_probe_phase, self._toggle_probe_phase_at = True, math.inf
+        elif self._toggle_probe_phase_at == math.inf:
+            self._toggle_probe_phase_at = now + (_PROBE_DURATION_S if self._is_in_probe_phase else _PROBE_INTERVAL_S)
         probed_addresses = []
         for name, seed in self.forwarded.items():
             advertised = self._advertised_address_by_name[name]
             is_late = self._seed_reply_deadline == math.inf or advertised in self.probed_addresses
-            if advertised and (self._is_probing or (is_late and self._node_name_by_address.get(seed) != name)):
+            if advertised and (self._is_in_probe_phase or (is_late and self._node_name_by_address.get(seed) != name)):
                 probed_addresses.append(advertised)
         self.probed_addresses = tuple(probed_addresses)

@@ -58,7 +58,7 @@ class Keepalives:
         self._is_table_new = False  # whether `table` has arrived since the last tick
         self._needs_whole_table = False
         self._announced_version_by_address: dict[str, int] = {}  # cleared when a table is requested
-        self._has_requested_table = False  # whether an announced table was requested in this round
+        self._has_requested_table_in_round = False  # whether an announced table was requested in this round
         self._unreachable_addresses: set[str] = set()  # reset in each round
 
     def is_from_expected_node(self, address: str, message: Message) -> bool:
@@ -108,7 +108,7 @@ class Keepalives:
             self.addresses = [*self._incarnation_by_address, *asked]
         if is_round:
             self._next_round_at = now + self._interval_s
-            self._has_requested_table, self._unreachable_addresses = False, set()
+            self._has_requested_table_in_round, self._unreachable_addresses = False, set()
         outbox: list[tuple[str, Message]] = [
             (address, KeepAlive(table.cluster, 0, incarnation, table.version, client))
             for address, incarnation in self._incarnation_by_address.items()
@@ -116,7 +116,7 @@ class Keepalives:
         ]
         for address in (*asked, *self._pick_node_with_newest_table(table)):
             outbox.append((address, FetchTable(table.cluster, 0, 0, 0 if self._needs_whole_table else table.version)))
-        expects_replies = bool(outbox) or self._has_requested_table
+        expects_replies = bool(outbox) or self._has_requested_table_in_round
         self.due_at = min(self._next_round_at, now + KEEPALIVE_REPLY_WAIT_S) if expects_replies else self._next_round_at
         return outbox
 
@@ -167,11 +167,11 @@ class Keepalives:
         while that table is in transit: the node's next report arrives only after the table, because both use the same
         connection.
         """
-        if self._has_requested_table or not self._announced_version_by_address:
+        if self._has_requested_table_in_round or not self._announced_version_by_address:
             return []
         newer = {at: version for at, version in self._announced_version_by_address.items() if version > table.version}
         addresses = [address for address in self.addresses if address in newer]
-        self._announced_version_by_address, self._has_requested_table = {}, bool(addresses)
+        self._announced_version_by_address, self._has_requested_table_in_round = {}, bool(addresses)
         self._rng.shuffle(addresses)  # so that many clients do not ask the same node
         return [max(addresses, key=newer.__getitem__)] if addresses else []
 

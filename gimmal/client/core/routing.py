@@ -67,7 +67,7 @@ class Routes:
         self.by_partition: list[tuple[Link, int]] = []  # (link to the leader, epoch) for each partition
         self._node_name_by_address: dict[str, str] = {}
         self._table: Table | None = None
-        self._link_by_name: dict[str, Link] = {}  # only live nodes
+        self._link_by_live_node_name: dict[str, Link] = {}  # only live nodes
         self._replica_links_by_partition: dict[int, tuple[Link, ...]] = {}  # filled on demand
 
     def add_seed(self, address: str, now: float) -> None:
@@ -106,7 +106,7 @@ class Routes:
         if links is None:
             assert self._table is not None, "partitions come with a table"
             names = self._table.partitions[partition].replicas
-            links = tuple(self._link_by_name[name] for name in names if name in self._link_by_name)
+            links = tuple(self._link_by_live_node_name[name] for name in names if name in self._link_by_live_node_name)
             self._replica_links_by_partition[partition] = links
         return links
 
@@ -119,7 +119,7 @@ class Routes:
             return []
         return [
             name
-            for name, link in self._link_by_name.copy().items()  # another thread may be in `adopt`
+            for name, link in self._link_by_live_node_name.copy().items()  # another thread may be in `adopt`
             if not link.is_ready or link.other_cluster or self._node_name_by_address.get(link.address) != name
         ]
 
@@ -150,7 +150,7 @@ class Routes:
         table = self._table
         if table is None or not any(link.is_ready for link in self.links.values()):
             return ""
-        links = [self._link_by_name.get(row.name) for row in table.nodes if row.voter in table.voters]
+        links = [self._link_by_live_node_name.get(row.name) for row in table.nodes if row.voter in table.voters]
         reachable, voters = sum(link is not None and link.is_ready for link in links), len(table.voters)
         return "" if reachable > voters // 2 else f"this client reaches only {reachable} of {voters} voters"
 
@@ -217,7 +217,7 @@ class Routes:
             address: self.links.get(address) or Link(address, now) for address in (*book.seeds, *book.probed_addresses)
         }
         link_by_name: dict[str | None, Link] = {}
-        self._node_name_by_address, self._link_by_name, self._replica_links_by_partition = {}, {}, {}
+        self._node_name_by_address, self._link_by_live_node_name, self._replica_links_by_partition = {}, {}, {}
         # If several nodes share an address, the last in this order wins: live nodes come after failed nodes, and a
         # forwarded node, which has replied at the address, comes last.
         for row in sorted(table.nodes, key=lambda row: (row.status == ALIVE, row.name in book.forwarded)):
@@ -228,7 +228,7 @@ class Routes:
             link.incarnation = row.incarnation
             links[address] = link_by_name[row.name] = link
             if row.status == ALIVE:
-                self._link_by_name[row.name] = link
+                self._link_by_live_node_name[row.name] = link
             self._node_name_by_address[address] = row.name
         for address in links.keys() - self._node_name_by_address.keys():
             links[address].incarnation = 0

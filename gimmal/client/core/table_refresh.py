@@ -80,7 +80,7 @@ class TableRefresh:
         self._reply_deadline = math.inf
         self._reply_timeout_s = TABLE_TIMEOUT_S
         self._timeout_count = 0
-        self._no_newer_table_count = 0
+        self._replies_without_newer_table = 0
         self._invalid_reply_count = 0
         self._backoff_until = -math.inf
         self._has_no_reachable_node = False
@@ -91,7 +91,7 @@ class TableRefresh:
         """Schedule a table request to any node, for the time at which the current backoff ends."""
         if self._next_request_at == math.inf:
             if now > self._backoff_until + TABLE_BACKOFF_RESET_S:
-                self._no_newer_table_count = 0
+                self._replies_without_newer_table = 0
             self._next_request_at = max(now, self._backoff_until)
             self._reschedule()
 
@@ -208,13 +208,13 @@ class TableRefresh:
         if asked_at is not None:
             self._update_penalty(address, now)
         if is_newer:
-            self._no_newer_table_count = self._invalid_reply_count = 0
+            self._replies_without_newer_table = self._invalid_reply_count = 0
             self._backoff_until, self._avoided_address = -math.inf, _NO_ADDRESS
             self._awaited_address, self._next_request_at = _NO_ADDRESS, math.inf
         elif address == self._awaited_address:
-            self._no_newer_table_count += 1
+            self._replies_without_newer_table += 1
             self._backoff_until = now + backoff_s(
-                self._no_newer_table_count, QUICK_RETRY_S, TABLE_BACKOFF_MAX_S, self._rng
+                self._replies_without_newer_table, QUICK_RETRY_S, TABLE_BACKOFF_MAX_S, self._rng
             )
             self._awaited_address, self._next_request_at = _NO_ADDRESS, math.inf if version else self._backoff_until
         self._reschedule()

@@ -271,7 +271,7 @@ class WriteSessions:
             return False
         session = self.openings.pop(number)
         session.id = session_id
-        self._finish_opening(session)
+        self._reset_opening_state(session)
         session.refusal = None
         session.is_open = not session.waiting
         return True
@@ -279,9 +279,9 @@ class WriteSessions:
     def on_opening_failed(self, session: WriteSession) -> None:
         """Give up opening a session after a final refusal. The next write to the partition tries again."""
         del self.openings[session.opening]
-        self._finish_opening(session)
+        self._reset_opening_state(session)
 
-    def _finish_opening(self, session: WriteSession) -> None:
+    def _reset_opening_state(self, session: WriteSession) -> None:
         session.opening = 0
         self.pause(session)
 

@@ -50,7 +50,7 @@ def test_the_first_write_continues_on_the_new_connection(
     # No timer repeats an inquiry in time, so the write succeeds only if the client notices the new connection.
     monkeypatch.setattr("gimmal.client.core.retry.backoff_s", lambda *_: 2 * PATIENCE_S)
     monkeypatch.setattr(
-        "gimmal.client.core.retry.Retries._pause_end_before_deadline", lambda _, call, pause_s, now: now + pause_s
+        "gimmal.client.core.retry.Retries._time_of_next_attempt", lambda _, call, pause_s, now: now + pause_s
     )
     with (
         ForgetfulTunnel(address) as tunnel,
