@@ -104,6 +104,8 @@ class AddressBook:
         self._advertised_address_reply_deadline = math.inf  # infinity if the check waits for no advertised address
         self._seed_reply_deadline = math.inf  # infinity once it has passed
         self._toggle_probe_phase_at = math.inf
+        # Probe phases (`_PROBE_DURATION_S`) alternate with pauses (`_PROBE_INTERVAL_S`) while any node is forwarded.
+        # During a pause, the client probes only the nodes that do not reply at their seed.
         self._is_in_probe_phase = True
 
     def address_of(self, node: NodeRow) -> str:
@@ -184,7 +186,11 @@ class AddressBook:
             self._select_seeds_to_check()
 
     def request_check(self, now: float) -> None:
-        """Schedule an address check for the next `tick`. Do nothing if the previous check was too recent."""
+        """Schedule an address check for the next `tick`.
+
+        Nothing is scheduled if no seed needs a check, if the previous check began too recently, or if that check is
+        still waiting for a reply from an advertised address.
+        """
         is_direct = not self.forwarded and any(self._node_name_by_address.values())
         interval_s = _CHECK_INTERVAL_WITHOUT_FORWARDING_S if is_direct else _CHECK_INTERVAL_S
         if now >= self._check_began_at + interval_s and self._advertised_address_reply_deadline == math.inf:

@@ -10,7 +10,8 @@ A client takes its first table from any seed, and then asks the other seeds whic
   the node has lost its data, or that another node has taken over its address. It does not count as a conflict.
 - The client stays in its own cluster as long as it is connected to a node of that cluster, and for
   `CLUSTER_GONE_AFTER_S` after it has lost the last such connection. Then the client switches to the cluster that its
-  seeds report, because a newly started client would use that cluster too.
+  seeds report, because a newly started client would use that cluster too. It does not switch if that cluster has a
+  different number of partitions.
 
 A client with a `cluster_id` (`gimmal.client.core.cluster_id`) knows which cluster is meant. It has no conflicts, and
 never switches to a cluster with another id.

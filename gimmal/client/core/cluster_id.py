@@ -1,6 +1,8 @@
 """The option `cluster_id`, with which an application names the only cluster that its client may use.
 
-A `cluster_id` is a cluster's id in hexadecimal digits, or a prefix of that id. An empty string allows any cluster.
+A `cluster_id` is a cluster's id in hexadecimal digits, or at least the first eight digits of that id. If the
+application does not set the option, the client may use any cluster. Inside the client, an empty string stands for that
+case, but the application cannot pass an empty string.
 """
 
 import re

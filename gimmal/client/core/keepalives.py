@@ -62,7 +62,11 @@ class Keepalives:
         self._unreachable_addresses: set[str] = set()  # reset in each round
 
     def is_from_expected_node(self, address: str, message: Message) -> bool:
-        """Return whether a message comes from the expected cluster, and from the node incarnation at that address."""
+        """Return whether a message comes from the client's cluster, and from the node that is expected at `address`.
+
+        The sender must have the incarnation that the cluster table lists for that address. If no incarnation is known
+        for the address, any node of the cluster is accepted.
+        """
         is_ours = self.table is not None and message.cluster == self.table.cluster
         return is_ours and self._incarnation_by_address.get(address, 0) in (0, message.source)
 
@@ -89,8 +93,8 @@ class Keepalives:
     ) -> list[tuple[str, Message]]:
         """Update `addresses`, and return the messages to send now as (address, message).
 
-        `find_partitions` returns the partitions from which the client has unsettled messages, or is waiting for
-        messages.
+        `client` is the id under which the client consumes queue messages. `find_partitions` returns the partitions from
+        which the client has unsettled queue messages, or is waiting for such messages.
         """
         table = self.table = _newer_table(core.table, self.table)
         if table is None:

@@ -80,7 +80,11 @@ class ReadCache:
         return None
 
     def store(self, read: CachedRead, asked_at: float, record: bytes | None) -> None:
-        """Store the reply to a read in its cache entry, unless the entry has a newer value or the cache is full."""
+        """Store `record`, the reply to a read that started at the time `asked_at`, in the read's cache entry.
+
+        Nothing is stored if the read has no entry, if the entry already has the reply to a later read, or if the young
+        generation is full.
+        """
         entry = read.entry
         if entry is not None and entry.state[0] < asked_at and self._young_generation_bytes <= GENERATION_BYTES:
             self._young_generation_bytes += max(0, len(record or b"") - len(entry.state[1] or b""))
@@ -117,6 +121,8 @@ class ReadCache:
 
     def _get_or_create_entry(self, key: bytes) -> CacheEntry:
         """Return the entry of a key in the newer of the cache's two generations, and create the entry if necessary.
+
+        If that generation is full, it first replaces the old generation, and an empty young generation begins.
 
         Concurrent reads of a key share this entry. If each read created a new entry, a key that is read constantly
         would never be cached: the next read would always replace an entry before the reply for that entry has arrived.

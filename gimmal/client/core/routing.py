@@ -67,7 +67,7 @@ class Routes:
         self.by_partition: list[tuple[Link, int]] = []  # (link to the leader, epoch) for each partition
         self._node_name_by_address: dict[str, str] = {}
         self._table: Table | None = None
-        self._link_by_live_node_name: dict[str, Link] = {}  # only live nodes
+        self._link_by_live_node_name: dict[str, Link] = {}
         self._replica_links_by_partition: dict[int, tuple[Link, ...]] = {}  # filled on demand
 
     def add_seed(self, address: str, now: float) -> None:
@@ -113,7 +113,7 @@ class Routes:
     def unreachable_nodes(self) -> list[str]:
         """Return the names of the live nodes that this client cannot reach.
 
-        The list is empty if it reaches no node at all.
+        The list is empty if the client reaches no node at all.
         """
         if not any(link.is_ready for link in self.links.values()):
             return []
@@ -145,7 +145,8 @@ class Routes:
     def describe_missing_majority(self) -> str:
         """Return a text such as "this client reaches only 1 of 3 voters", for an error message.
 
-        It is empty if the client reaches a majority of the voters, or no node at all.
+        Voters are the members of the meta group. The text is empty if the client reaches a majority of the voters, or
+        no node at all.
         """
         table = self._table
         if table is None or not any(link.is_ready for link in self.links.values()):
@@ -249,8 +250,9 @@ def _leader_or_fallback_node(row: PartitionRow, known: Collection[str | None]) -
     """Return the name of the node that gets the operations of a partition, which is normally its leader.
 
     A partition that has lost its data has no leader. This function then chooses a node that has a replica of the
-    partition and is in `known`. That node refuses the operations with DATA_LOST, so the caller gets a clear error
-    instead of a timeout.
+    partition, among the nodes to which the client has a link (`known`). That node refuses the operations with
+    DATA_LOST, so the application gets a clear error instead of a timeout. The result is None if there is no such node,
+    or if the partition has no leader for another reason.
     """
     if row.leader is None and row.is_lost:
         return next((name for name in row.replicas if name in known), None)

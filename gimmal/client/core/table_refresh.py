@@ -15,8 +15,8 @@ These rules decide when the requests are sent:
   that the client does not request a large table again while that table is still in transit. If the connection is lost,
   the client does not wait for the timeout.
 - If a reply has no newer table, the next request waits longer, up to 0.5 s (`request_now` does not wait).
-- A leader that reports too few replicas may be cut off from the cluster, and would then not know the newer table. So
-  the client asks the other nodes instead.
+- A leader that reports too few in-sync replicas may be cut off from the cluster, and would then not know the newer
+  table. So the client asks the other nodes instead.
 - If a node does not deliver the table that it announced, the client ignores that node's announcements for some time,
   called a *penalty*. The penalty doubles with each failure, up to 30 s.
 """
@@ -122,9 +122,10 @@ class TableRefresh:
     # -- requests ---------------------------------------------------------------------------------------------
 
     def pick_node(self, ready: Iterable[str], now: float) -> str | None:
-        """Choose the address in `ready` to ask for the table, and record the request.
+        """Return the address of the node to ask for the table now, and record the request.
 
-        Return None if `ready` is empty.
+        `ready` has the addresses with a writable socket. If it is empty, the result is None. If an earlier request is
+        still in flight, that request counts as timed out.
         """
         if self._awaited_address:
             self._on_request_timeout(now)
@@ -196,9 +197,10 @@ class TableRefresh:
     # -- replies ----------------------------------------------------------------------------------------------
 
     def on_reply(self, address: str, version: int, now: float) -> float | None:
-        """Handle a node's reply to a table request. Return when the request was sent; None if the node was not asked.
+        """Handle a node's reply to a table request, and return the time at which that request was sent.
 
-        `version` is the client's table version after it has applied the reply, or 0 if it still has no table.
+        The result is None if no request to this node was unanswered. `version` is the client's table version after it
+        has applied the reply, or 0 if it still has no table.
         """
         asked_at = self._request_time_by_address.pop(address, None)
         if asked_at is not None:
@@ -309,9 +311,9 @@ class RefreshWaiters:
         return done
 
     def fail(self, why: Callable[[Call[None]], GimmalError], now: float = math.inf) -> list[Call[None]]:
-        """Fail the calls whose deadline has passed at `now`, by default all calls, and return them.
+        """Fail the waiting calls whose deadline is `now` or earlier, and return them.
 
-        `why` builds the error for a call.
+        If `now` is omitted, all waiting calls fail. `why` is a function that builds the error for a call.
         """
         late = [call for _, call in self._waiting_calls if call.deadline <= now]
         self._waiting_calls = [(since, call) for since, call in self._waiting_calls if call.deadline > now]

@@ -1,4 +1,4 @@
-"""Marks a thread or task that is handling a job as a *worker*, so that a full node still accepts its writes.
+"""Marks a thread or task that is handling a job as a *worker*, which may write to a node whose memory is full.
 
 A job frees its memory only when it finishes, and it often has to write before it can finish. A full node therefore
 reserves some memory for the writes of workers.

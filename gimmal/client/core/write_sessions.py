@@ -8,8 +8,9 @@ together with the low watermark, so that the partition refuses these writes if t
 `gimmal.store.sessions` is the partition's side.
 
 A write is *deferred* while its session is not open yet, or is full. A partition stores only a limited number of replies
-for each session (`SESSION_REPLIES_MAX`). The session is full when that many writes are in progress. The request that
-opens a session is called its *opening*.
+for each session (`SESSION_REPLIES_MAX`). The session is full when it has that many writes, counted from its oldest
+unanswered write. Later writes count even if they have their replies. The request that opens a session is called its
+*opening*.
 
 If a session expires, the writes that were in flight in it become *stale*. A stale write may have been applied, and the
 next session would not recognise it as a duplicate. So the client resends a stale write only if a refusal proves that
