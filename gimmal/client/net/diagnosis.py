@@ -123,7 +123,11 @@ def explain(address: str, key: ClientKey | None = None) -> str:
     endpoint, reasons = find_endpoint(address, timeout=_PROBE_TIMEOUT_S)
     if endpoint is not None:
         reason = _diagnose_zeromq_socket(endpoint, key)
-        if isinstance(reason, WrongKey) and key is not None and _other_endpoint_accepts_key(key, address, endpoint):
+        if (
+            isinstance(reason, WrongKey)
+            and key is not None
+            and _other_endpoint_accepts_credentials(key, address, endpoint)
+        ):
             return _NO_REPLY_REASON
         return reason
     return summary({str(end): _identify_server(end) if end and why == SILENT else why for end, why in reasons.items()})
@@ -138,7 +142,11 @@ def _diagnose_zeromq_socket(endpoint: Endpoint, key: ClientKey | None) -> str:
     with suppress(OSError):
         greeting = _send_and_receive(endpoint, _ZMQ_GREETING_UP_TO_VERSION, until=_MECHANISM_PATTERN)
         if _CURVE_MECHANISM in greeting:
-            return _explain_refused_key(endpoint, key) if key is not None else _explain_missing_key(endpoint)
+            return (
+                _explain_refused_credentials(endpoint, key)
+                if key is not None
+                else _explain_missing_credentials(endpoint)
+            )
         if b"XPUB" in _send_and_receive(endpoint, _ZMQ_GREETING, until=_SOCKET_TYPE_PATTERN):
             return "this is the pub/sub address of a node, not its client address"
         if key is not None and _NULL_MECHANISM in greeting:
@@ -148,7 +156,7 @@ def _diagnose_zeromq_socket(endpoint: Endpoint, key: ClientKey | None) -> str:
     return _NO_REPLY_REASON
 
 
-def _other_endpoint_accepts_key(key: ClientKey, address: str, refusing: Endpoint) -> bool:
+def _other_endpoint_accepts_credentials(key: ClientKey, address: str, refusing: Endpoint) -> bool:
     """Return whether a node at another IP address of the same host name accepts the credentials `key`.
 
     `refusing` is the endpoint that has refused them. Nodes may disagree about credentials, because they do not all get
@@ -186,7 +194,7 @@ def _try_handshakes(endpoint: Endpoint, key: ClientKey) -> set[int]:
     return events
 
 
-def _explain_missing_key(endpoint: Endpoint) -> str:
+def _explain_missing_credentials(endpoint: Endpoint) -> str:
     """Return the error text for a client that has no credentials, at a node that requires credentials.
 
     This function first makes a deliberately slow handshake. That gives the node time to log the client's address before
@@ -197,7 +205,7 @@ def _explain_missing_key(endpoint: Endpoint) -> str:
     return WrongKey(_NEEDS_CREDENTIALS_REASON)
 
 
-def _explain_refused_key(endpoint: Endpoint, key: ClientKey) -> str:
+def _explain_refused_credentials(endpoint: Endpoint, key: ClientKey) -> str:
     """Try handshakes with a node that requires credentials, and return why it does not accept `key`."""
     try:
         events = _try_handshakes(endpoint, key)
@@ -336,7 +344,7 @@ class FirstTable:
         if self._core.table is not None:
             return now + _CHECK_SEEDS_EVERY_S
         others = [seed for seed in self._seeds if not isinstance(self._diagnosis.reason(seed), WrongKey)]
-        if len(others) < len(self._seeds) and not any(map(self._may_accept_key, others)):
+        if len(others) < len(self._seeds) and not any(map(self._may_accept_credentials, others)):
             reasons = _describe_seed_failures(self._core, self._seeds, self._diagnosis)
             raise AuthenticationFailed(f"cannot connect to {', '.join(self._seeds)}: {reasons}")
         if now >= self._start_diagnosis_at:
@@ -350,7 +358,7 @@ class FirstTable:
             raise no_table(self._core, self._seeds, self._timeout, self._diagnosis)
         return min(now + _CHECK_TABLE_EVERY_S, self._start_diagnosis_at, self._began_at + self._timeout)
 
-    def _may_accept_key(self, seed: str) -> bool:
+    def _may_accept_credentials(self, seed: str) -> bool:
         return self._is_connected_or_in_handshake(seed) or self._diagnosis.may_accept(seed)
 
     def _is_connected_or_in_handshake(self, seed: str) -> bool:
@@ -383,14 +391,14 @@ class FailedConnects:
     """
 
     def __init__(self) -> None:
-        self._began_at = self._ended_at = -math.inf
+        self._attempt_began_at = self._attempt_ended_at = -math.inf
         self._failing_since = math.inf
         self._last_error_text = ""
 
     def on_attempt(self, now: float) -> None:
         """Record that a connection attempt has started."""
-        self._began_at = now
-        if now > self._ended_at + OUTAGE_RESET_AFTER_S:
+        self._attempt_began_at = now
+        if now > self._attempt_ended_at + OUTAGE_RESET_AFTER_S:
             self._failing_since = math.inf
 
     def on_end(self, error: BaseException | None, now: float) -> None:
@@ -398,8 +406,8 @@ class FailedConnects:
 
         Only `NoRoute` counts as an outage. Other errors, such as refused credentials, are raised quickly anyway.
         """
-        self._failing_since = min(self._failing_since, self._began_at) if type(error) is NoRoute else math.inf
-        self._ended_at = now
+        self._failing_since = min(self._failing_since, self._attempt_began_at) if type(error) is NoRoute else math.inf
+        self._attempt_ended_at = now
         self._last_error_text = str(error)
 
     def wait_s(self, timeout: float, now: float) -> float:
@@ -409,7 +417,7 @@ class FailedConnects:
         """
         if now < self._failing_since + timeout:
             return math.inf
-        return max(0.0, self._began_at + _FAIL_FAST_CONNECT_WAIT_S - now)
+        return max(0.0, self._attempt_began_at + _FAIL_FAST_CONNECT_WAIT_S - now)
 
     def error(self) -> NoRoute:
         """Return the error for a caller that does not wait for the end of the attempt."""

@@ -85,25 +85,25 @@ class Port:
         self.open: weakref.WeakSet[Connection] = weakref.WeakSet()  # all connections, including those in use
         self.problem = NOT_TRIED
         self.misses = 0
-        self.asks_at = -math.inf  # the earliest time to fetch a ticket
+        self.next_ticket_request_at = -math.inf  # the earliest time to fetch a ticket
         self.awaits_ticket = False
         self.replies = 0  # the number of replies since the last pause began
         self._next_pause_s = SLOW_RETRY_S  # the length of the next pause
         self._paused_until = -math.inf
 
-    def connect(self, client_port: Endpoint, ticket: Ticket, *, has_keys: bool) -> None:
+    def connect(self, client_port: Endpoint, ticket: Ticket, *, has_credentials: bool) -> None:
         """Open a connection and add it to the pool, or record why that has failed. This method blocks."""
         host, port, *others = client_port.address
         endpoint = Endpoint(client_port.family, (host, port + ticket.distance, *others))
         try:
             connection = Connection(self, endpoint)
-            connection.greet(ticket, has_keys=has_keys)
+            connection.greet(ticket, has_credentials=has_credentials)
         except (OSError, OverflowError, RemoteProtocolError) as error:
             self.fail(f"cannot use the read port at {endpoint}: {error}")
         else:
             self.open.add(connection)
             self.free.append(connection)
-            self.problem, self.asks_at = "", self._paused_until
+            self.problem, self.next_ticket_request_at = "", self._paused_until
 
     def fail(self, problem: str) -> None:
         """Record that an attempt to connect or a read has failed, and begin a pause before the next attempt."""
@@ -112,7 +112,7 @@ class Port:
             pause_s = SLOW_RETRY_S if self.replies >= _READS_TO_RESET_BACKOFF else self._next_pause_s
             self.replies, self._paused_until = 0, now + pause_s
             self._next_pause_s = min(2 * pause_s, _RETRY_PAUSE_MAX_S)
-        self.problem, self.asks_at = problem, self._paused_until
+        self.problem, self.next_ticket_request_at = problem, self._paused_until
 
     def on_silence(self, problem: str) -> None:
         """Handle a read that got no reply: close the idle connections too, because they probably hang as well."""
@@ -131,7 +131,7 @@ class Connection:
         self.descriptor = self._socket.fileno()
         self._partial_reply = b""
 
-    def greet(self, ticket: Ticket, *, has_keys: bool) -> None:
+    def greet(self, ticket: Ticket, *, has_credentials: bool) -> None:
         """Connect, and authenticate with the ticket.
 
         Raises OSError or RemoteProtocolError if that fails or times out.
@@ -139,7 +139,7 @@ class Connection:
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket.settimeout(parameters.CONNECT_TIMEOUT_S)
         self._socket.connect(self._endpoint.address)
-        if has_keys:
+        if has_credentials:
             self._socket = tls.shake_hands(self._socket, ticket.name, ticket.secret)
             self._close_socket = weakref.finalize(self, self._socket.close)
         self._socket.settimeout(0.0)
@@ -230,12 +230,12 @@ class DirectReads:
     `answered` counts the calls that a direct read has completed. It has no lock, so threads may lose a few increments.
     """
 
-    def __init__(self, core: ClientCore, *, has_keys: bool) -> None:
+    def __init__(self, core: ClientCore, *, has_credentials: bool) -> None:
         self.answered = 0
         self.wanted: list[str] = []  # the nodes from which the transport has to fetch a ticket
         self._core = core
-        self._has_keys = has_keys
-        self._is_supported = tls.HAS_PSK or not has_keys
+        self._has_credentials = has_credentials
+        self._is_supported = tls.HAS_PSK or not has_credentials
         self._port_by_address: dict[str, Port] = {}
 
     def start(self, call: Call[Any], timeout: float, now: float) -> Connection | None:
@@ -272,8 +272,8 @@ class DirectReads:
         return True
 
     def _request_ticket(self, address: str, port: Port, now: float) -> None:
-        if now >= port.asks_at:
-            port.misses, port.asks_at, port.awaits_ticket = 0, now + SLOW_RETRY_S, True
+        if now >= port.next_ticket_request_at:
+            port.misses, port.next_ticket_request_at, port.awaits_ticket = 0, now + SLOW_RETRY_S, True
             self.wanted.append(address)
 
     def on_ticket(self, address: str, endpoint: Endpoint | None, ticket: Ticket) -> None:
@@ -289,8 +289,8 @@ class DirectReads:
         if ticket.problem:
             port.fail(f"the node says that {ticket.problem}")
             return
-        port.asks_at = time.monotonic() + _RETRY_PAUSE_MAX_S  # `Port.connect` sets the real time
-        if not start_without_waiting(partial(port.connect, endpoint, ticket, has_keys=self._has_keys)):
+        port.next_ticket_request_at = time.monotonic() + _RETRY_PAUSE_MAX_S  # `Port.connect` sets the real time
+        if not start_without_waiting(partial(port.connect, endpoint, ticket, has_credentials=self._has_credentials)):
             port.fail("the client cannot start a thread to connect")
 
     def retain(self, addresses: Container[str]) -> None:

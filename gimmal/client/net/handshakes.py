@@ -39,7 +39,7 @@ class _Outage:
     next_search_at: float = -math.inf
 
     @property
-    def is_under_way(self) -> bool:
+    def is_handshake_under_way(self) -> bool:
         return self.last_event in (Event.BEGAN, Event.SUCCEEDED)
 
 
@@ -77,7 +77,7 @@ class Handshakes:
 
     def is_under_way(self, address: str) -> bool:
         """Return whether a handshake with this address has begun, and its connection has not closed since."""
-        return address in self._outage_by_address and self._outage_by_address[address].is_under_way
+        return address in self._outage_by_address and self._outage_by_address[address].is_handshake_under_way
 
     def take_to_replace(self, now: float) -> list[str]:
         """Return the addresses whose socket should be replaced now, and start the timeout for each new socket.
@@ -118,7 +118,7 @@ class Handshakes:
             address: outage
             for address, outage in self._outage_by_address.items()
             if now >= outage.next_search_at
-            if now >= outage.replace_socket_at or not (sees_handshakes_end and outage.is_under_way)
+            if now >= outage.replace_socket_at or not (sees_handshakes_end and outage.is_handshake_under_way)
         }
         for outage in due.values():
             outage.next_search_at = now + min(max(SLOW_RETRY_S, now - outage.began_at), HANDSHAKE_TIMEOUT_S)

@@ -60,7 +60,7 @@ class SeedSearch:
         self._next_attempt_at = now + STANDARD_RETRY_S
         self._attempt_count_by_seed: Counter[str] = Counter()
         self._random_start_index = SystemRandom().getrandbits(16)  # clients begin with different addresses of a name
-        self._is_running = self._is_stopped = False
+        self._is_attempt_running = self._is_stopped = False
 
     def advance(self, seeds: Iterable[str], refusing: Container[str], now: float) -> None:
         """Ask one of the seeds for the cluster table over a new connection, if the next attempt is due.
@@ -69,15 +69,15 @@ class SeedSearch:
         """
         lasted_s = now - self._began_at
         due = [seed for seed in seeds if seed in refusing or lasted_s >= SEED_HANGS_AFTER_S]
-        if self._is_running or now < self._next_attempt_at or not due:
+        if self._is_attempt_running or now < self._next_attempt_at or not due:
             return
         seed = min(due, key=self._attempt_count_by_seed.__getitem__)
         self._attempt_count_by_seed[seed] += 1
         self._next_attempt_at = now + min(STANDARD_RETRY_S + lasted_s * _PAUSE_GROWTH_RATE, _RETRY_PAUSE_MAX_S)
         timeout = min(max(lasted_s, SEED_HANGS_AFTER_S), limits.HANDSHAKE_TIMEOUT_S)
-        self._is_running = True
+        self._is_attempt_running = True
         if not start_without_waiting(partial(self._run_attempt, seed, timeout)):
-            self._is_running = False
+            self._is_attempt_running = False
 
     def stop(self) -> None:
         """Stop asking the seeds. A running attempt closes its connection soon, but this method does not wait for it."""
@@ -91,7 +91,7 @@ class SeedSearch:
                 if frame and isinstance(decode(frame, TO_CLIENTS), TableRows):
                     self._on_table(seed, frame)
         finally:
-            self._is_running = False
+            self._is_attempt_running = False
 
     def _fetch_table(self, seed: str, timeout: float) -> bytes:
         """Request the table from a seed over a new connection. Return the reply, or empty bytes if there is no reply.

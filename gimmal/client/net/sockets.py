@@ -394,14 +394,14 @@ class NodeSockets:
         """
         self._key_test_events_by_address.get(address, deque()).append(event)
 
-    def cancel_search(self, address: str) -> None:
+    def on_search_ended_without_result(self, address: str) -> None:
         """Record that the background search for a node's IP address has ended without a result.
 
         The thread of the search calls this method.
         """
         self._addresses_being_searched.discard(address)
 
-    def end_search(self, address: str, found: Found | None, name_error: str) -> bool:
+    def record_search_attempt(self, address: str, found: Found | None, name_error: str) -> bool:
         """Record the result of one attempt to find a node's IP address. Return True if the search should stop.
 
         The background thread that makes the attempts calls this method. The thread continues until it has found a node,
@@ -416,7 +416,7 @@ class NodeSockets:
         elif address in self.by_address:
             return False
         else:
-            self.cancel_search(address)
+            self.on_search_ended_without_result(address)
         return True
 
 
@@ -435,7 +435,7 @@ def _run_search(
 
     if is_connected and preferred is not None and not has_moved(address, preferred.endpoint):
         if (sockets := find_sockets()) is not None:
-            sockets.cancel_search(address)
+            sockets.on_search_ended_without_result(address)
         return
     timeout = GREETING_TIMEOUT_S
     while True:
@@ -448,7 +448,7 @@ def _run_search(
             if (found := _find_server_key(endpoint, kind, key)) is None:
                 report(Event.FAILED)
         sockets = find_sockets()
-        if sockets is None or sockets.end_search(address, found, reasons.get(None, "")):
+        if sockets is None or sockets.record_search_attempt(address, found, reasons.get(None, "")):
             return
         del sockets
         time.sleep(STANDARD_RETRY_S * SystemRandom().uniform(1, 2))  # jitter, so that clients do not retry together

@@ -198,8 +198,8 @@ def test_many_clients_that_come_at_once_are_all_admitted(cluster: LocalCluster, 
 
     def join(own: direct_reads.Port) -> None:
         def is_admitted() -> bool:
-            if time.monotonic() >= own.asks_at:
-                own.connect(client_port, ticket, has_keys=cluster._keys is not None)
+            if time.monotonic() >= own.next_ticket_request_at:
+                own.connect(client_port, ticket, has_credentials=cluster._keys is not None)
             return bool(own.free)
 
         together.wait()

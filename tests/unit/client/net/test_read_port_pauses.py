@@ -20,10 +20,10 @@ class LatePort:
 
     def pause_after_late_replies(self, threads: int = 1) -> float:
         """Connect, wait in vain, and let the pause pass. Return its length in seconds."""
-        self.port.connect(Mock(address=("host", 1)), Mock(distance=4), has_keys=False)
+        self.port.connect(Mock(address=("host", 1)), Mock(distance=4), has_credentials=False)
         for _ in range(threads):
             self.port.on_silence("late")
-        pause_s, self.now = self.port.asks_at - self.now, self.port.asks_at
+        pause_s, self.now = self.port.next_ticket_request_at - self.now, self.port.next_ticket_request_at
         return pause_s
 
 
