@@ -34,9 +34,10 @@ class Connector(Generic[T]):
     def connect(self, connect: Callable[[], T], timeout: float = 0.0) -> T:
         """Call `connect` and return its result. If an attempt is already in progress, wait for its result instead.
 
-        Once attempts have been failing for `timeout` seconds, this method waits only briefly and then raises `NoRoute`.
-        The attempt continues in the background, and may succeed when no thread is waiting for its result. The function
-        `connect` therefore has to store the new connection itself.
+        `timeout` does not limit an attempt. It says for how many seconds attempts must have been failing before callers
+        fail early; by default, one failed attempt is enough. This method then waits only briefly, and raises `NoRoute`
+        if the attempt has not ended. The attempt continues in the background, and may succeed when no thread is waiting
+        for its result. The function `connect` therefore has to store the new connection itself.
         """
         own = Future[T]()
         with self._lock:

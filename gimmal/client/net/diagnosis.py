@@ -56,7 +56,7 @@ class WrongKey(str):
 class Diagnosis:
     """Finds out in background threads why addresses do not reply.
 
-    Examining an address takes up to 1 s, plus the time for a name lookup.
+    Examining an address normally takes at most 1 s, plus the time for a name lookup.
     """
 
     def __init__(self, key: ClientKey | None = None) -> None:
@@ -206,7 +206,11 @@ def _explain_missing_credentials(endpoint: Endpoint) -> str:
 
 
 def _explain_refused_credentials(endpoint: Endpoint, key: ClientKey) -> str:
-    """Try handshakes with a node that requires credentials, and return why it does not accept `key`."""
+    """Try handshakes with a node that requires credentials, and return why it does not accept `key`.
+
+    The result is a `WrongKey` only if the handshakes point to the credentials. If a handshake succeeds, or the outcome
+    is unclear, the result says only that the node did not reply.
+    """
     try:
         events = _try_handshakes(endpoint, key)
     except NoRoute as error:
@@ -251,7 +255,9 @@ def _send_and_receive(
 ) -> bytes:
     """Connect to an endpoint, wait for `after_s`, send `request`, and return the bytes that arrive.
 
-    Reading stops when the bytes match `until`, or after a short timeout. Raises OSError if nothing arrives.
+    Reading stops when the bytes contain the pattern `until`, or after a short timeout. By default, it stops after the
+    first bytes. The result is empty if the peer closes the connection without sending anything. Raises OSError if the
+    connection fails, or if nothing arrives in time.
     """
     give_up_at = time.monotonic() + _PROBE_TIMEOUT_S
     with socket.socket(endpoint.family) as one:
@@ -291,8 +297,9 @@ def _speaks_tls(endpoint: Endpoint) -> bool:
 
 _CHECK_TABLE_EVERY_S: Final = 0.2
 _DIAGNOSIS_DURATION_S: Final = 1.0
-_SEED_CONNECT_WAIT_S: Final = 0.1
-_SEED_REPLY_WAIT_S: Final = 1.0
+# These three apply after the first table has arrived, while `connect` waits for the replies of the remaining seeds.
+_SEED_CONNECT_WAIT_S: Final = 0.1  # the longest wait if none of these seeds is connected
+_SEED_REPLY_WAIT_S: Final = 1.0  # the longest wait otherwise
 _CHECK_SEEDS_EVERY_S: Final = 0.005
 
 
@@ -321,7 +328,10 @@ class FirstTable:
         self._start_diagnosis_at = self._began_at + max(timeout / 3, timeout - _DIAGNOSIS_DURATION_S)
 
     def is_done(self) -> bool:
-        """Return whether the client has a table that it can use. Raises NoRoute if its seeds are in two clusters."""
+        """Return whether `connect` can return: the client has a table, and need not wait for other seeds any longer.
+
+        Raises NoRoute if the seeds are in two clusters.
+        """
         core, now = self._core, time.monotonic()
         if core.table is None:
             return False

@@ -92,7 +92,10 @@ class Port:
         self._paused_until = -math.inf
 
     def connect(self, client_port: Endpoint, ticket: Ticket, *, has_credentials: bool) -> None:
-        """Open a connection and add it to the pool, or record why that has failed. This method blocks."""
+        """Open a connection and add it to the pool, or record why that has failed. This method blocks.
+
+        `client_port` is the endpoint of the node's ZeroMQ socket. The ticket says how far from it the read port is.
+        """
         host, port, *others = client_port.address
         endpoint = Endpoint(client_port.family, (host, port + ticket.distance, *others))
         try:
@@ -195,7 +198,10 @@ class Connection:
         return True
 
     def wait(self, call: Call[Any]) -> None:
-        """Block until the reply to a direct read has arrived, or its time is up. A result is stored in `call`."""
+        """Block until the reply to a direct read has arrived. If the reply has a result, complete `call` with it.
+
+        If no reply arrives within `DIRECT_READ_WAIT_S`, close the connection: see `give_up`.
+        """
         until = time.monotonic() + parameters.DIRECT_READ_WAIT_S
         left_s = parameters.DIRECT_READ_WAIT_S
         # Created for each wait, because a poll object of gevent works only in the thread that has created it.

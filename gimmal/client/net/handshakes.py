@@ -2,7 +2,11 @@
 
 With credentials, a handshake costs a node much more than a request. When many clients connect at once, each additional
 connection delays all of them. A client therefore waits for a handshake that is in progress, and acts only after a
-handshake has failed. The only exception is the lookup of a node: see `Handshakes.take_to_search`.
+handshake has failed. The only exception is that it may resolve a host name again earlier: see
+`Handshakes.take_to_search`.
+
+A handshake is *refused* if the credentials or the security mechanism are not accepted. A TCP connection that is refused
+does not count as such, because no handshake begins.
 
 Reasons: `docs/explanation/client.md#handshakes`. Times are monotonic seconds.
 """
@@ -23,7 +27,7 @@ class Event(Enum):
     BEGAN = auto()
     SUCCEEDED = auto()
     FAILED = auto()  # the connection has closed, perhaps after a successful handshake; ZeroMQ usually reconnects
-    REFUSED = auto()  # the key or the security mechanism was refused; ZeroMQ never reconnects this socket
+    REFUSED = auto()  # the credentials or the security mechanism were refused; ZeroMQ never reconnects this socket
 
 
 @dataclass(slots=True)
@@ -47,8 +51,8 @@ class Handshakes:
     """Tracks the handshakes with the addresses to which a client has no connection.
 
     The monitor of a socket does not report every failed handshake. With some servers, ZeroMQ gives up without an event.
-    And some monitors are set to report only refusals. So a socket also counts as failed after `HANDSHAKE_OVERDUE_S`
-    without any event.
+    And some monitors are set to report only refused credentials or security mechanisms. So a socket also counts as
+    failed after `HANDSHAKE_OVERDUE_S` without any event.
     """
 
     def __init__(self) -> None:
@@ -82,8 +86,11 @@ class Handshakes:
     def take_to_replace(self, now: float) -> list[str]:
         """Return the addresses whose socket should be replaced now, and start the timeout for each new socket.
 
-        ZeroMQ does not reconnect a refused socket, so only a new socket lets the client continue once the node accepts
-        its credentials.
+        A socket is replaced in two cases:
+
+        - Its credentials or its security mechanism were refused at least `HANDSHAKE_RETRY_S` ago. ZeroMQ never
+          reconnects such a socket, so only a new socket lets the client continue once the node accepts the credentials.
+        - It has reported no handshake event for `HANDSHAKE_OVERDUE_S`, so ZeroMQ may have given up silently.
         """
         due = {
             address: outage for address, outage in self._outage_by_address.items() if now >= outage.replace_socket_at
@@ -111,8 +118,9 @@ class Handshakes:
         After each lookup, the client opens a connection to test the IP addresses that it has found. Because these
         connections add to the load of the node, the pauses between lookups double, up to a maximum.
 
-        A lookup also waits for a handshake in progress, but only if the caller `sees_handshakes_end`. A caller whose
-        monitors report only refusals does not, so its last `BEGAN` may be from a connection that was lost since.
+        By default, a lookup is also deferred while a handshake is in progress and not overdue. Pass False for
+        `sees_handshakes_end` if the caller's monitors do not report the end of every handshake. The last `BEGAN` may
+        then be from a connection that was lost since, so it does not defer the lookup.
         """
         due = {
             address: outage

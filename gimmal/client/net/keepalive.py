@@ -88,8 +88,8 @@ class Keepalive:
         """Start the thread, unless it is running. Raises RuntimeError if the system cannot start another thread.
 
         This waits until the thread has passed its first keepalives to ZeroMQ, which usually takes a few milliseconds.
-        Otherwise a handler that holds the global interpreter lock could block the thread before any node has got a
-        keepalive.
+        Without that wait, application code that handles a message and holds the global interpreter lock could block the
+        thread before any node has got a keepalive. Before `watch` has been called, this method does nothing.
         """
         if self._thread is None and self._deliveries_and_core is not None:
             with self._lock:
@@ -231,9 +231,11 @@ class _KeepaliveConnections:
                 self._unconnected_addresses.discard(address)
 
     def repair(self, now: float) -> None:
-        """Try to restore the lost connections: resolve their host names again, and replace sockets that were refused.
+        """Try to restore the lost connections by resolving their host names again, and by replacing failed sockets.
 
-        A handshake that is in progress is not disturbed.
+        Only a client with credentials replaces sockets: those whose credentials were refused, or whose handshake is
+        overdue. This method closes them, and the next `update_sockets` opens new sockets. A handshake that is still in
+        time is not disturbed.
         """
         sockets, handshakes = self.sockets, self._handshakes
         handshakes.update(self._unconnected_addresses, now)
@@ -261,7 +263,7 @@ def call_at_exit(handler: Callable[[], None]) -> None:
 
 
 def _register_multiprocessing_exit_hook() -> None:
-    """Make a child process of `multiprocessing` call `_disconnect_all_at_exit`, because it does not run `atexit`."""
+    """Make a child process of `multiprocessing` call `_disconnect_all_at_exit`. Such a child skips `atexit` hooks."""
     # Such a child has already imported the module. Do not import it here: another thread may be importing it.
     finalize = getattr(sys.modules.get("multiprocessing.util"), "Finalize", None)
     if finalize is not None and os.getpid() not in _pids_with_exit_hook:
@@ -271,7 +273,12 @@ def _register_multiprocessing_exit_hook() -> None:
 
 @atexit.register
 def _disconnect_all_at_exit() -> None:
-    """Run the exit handlers, which send the last writes. Then send a `Disconnect` for each client of this process."""
+    """Let the clients of this process send their last writes, and then let its consumers send a `Disconnect`.
+
+    The functions that were registered with `call_at_exit` send the writes. Each keepalive thread sends the `Disconnect`
+    of its client, so a client that has never started that thread sends none. This function waits up to
+    `KEEPALIVE_EXIT_WAIT_S` for the threads.
+    """
     for handler in list(_exit_handlers):
         handler()
     keepalives = list(_started_keepalives.get())

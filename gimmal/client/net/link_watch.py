@@ -36,7 +36,10 @@ class LinkWatch:
 
     @property
     def is_connecting(self) -> bool:
-        """Whether the client is still making its first connection. Until then, `check` must be called in every turn."""
+        """Whether the client is still making its first connection, which lasts until `check` sees a cluster table.
+
+        While this is True, `check` must be called in every turn of the event loop.
+        """
         return self._sockets.watched_events == HANDSHAKES
 
     def check(self, blocked: Container[str], now: float) -> list[str]:

@@ -2,8 +2,8 @@
 
 A monitor uses two file descriptors. Its events take memory until the client reads them. The blocking client reads
 events only during calls, so events would pile up while that client is idle. A monitor that stays open between calls
-must therefore report only refused handshakes (`REFUSALS`). These events cannot pile up, because ZeroMQ never reconnects
-a socket after a refusal.
+must therefore report only *refused* handshakes (`REFUSALS`), in which the credentials or the security mechanism were
+not accepted. These events cannot pile up, because ZeroMQ never reconnects a socket after such a refusal.
 """
 
 import os
@@ -79,7 +79,10 @@ class Monitor:
         return events
 
     def wait(self, timeout: float, is_stopped: Callable[[], bool] = bool) -> int:
-        """Wait for the next event, and return its ZeroMQ event number; 0 after the timeout, or once `is_stopped()`."""
+        """Wait for the next event, and return its ZeroMQ event number.
+
+        Return 0 if no event arrives within the timeout, or as soon as the optional function `is_stopped` returns True.
+        """
         return self._receive_event() if wait_for_frame(self._event_socket, timeout, is_stopped) else 0
 
     def _receive_event(self) -> int:

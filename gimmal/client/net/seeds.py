@@ -65,7 +65,8 @@ class SeedSearch:
     def advance(self, seeds: Iterable[str], refusing: Container[str], now: float) -> None:
         """Ask one of the seeds for the cluster table over a new connection, if the next attempt is due.
 
-        `refusing` has the seeds that have replied, but without a usable table.
+        `refusing` has the seeds that have replied, but without a usable table. They may be asked from the first attempt
+        on. The other seeds are asked only once the search has lasted for `SEED_HANGS_AFTER_S`.
         """
         lasted_s = now - self._began_at
         due = [seed for seed in seeds if seed in refusing or lasted_s >= SEED_HANGS_AFTER_S]

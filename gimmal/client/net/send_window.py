@@ -23,10 +23,10 @@ REPEAT_AFTER_S: Final = 0.25
 _OPERATION_OVERHEAD_BYTES: Final = 192
 """The bytes that flow control adds to the size of each operation, so that fewer operations fit into the window.
 
-The purpose is to limit the size of the refusals that a node may have to send. In the worst case, the node refuses all
-operations in the window. But the node closes the connection if its refusals exceed `limits.UNREAD_REFUSAL_BYTES_MAX`
-before a later request has proved that the client reads its replies. This overhead is larger than one refusal, so the
-refusals for a full window are always smaller than the window itself.
+The purpose is to limit the total size of *refusals*, the replies with which a node declines operations. A node closes
+the connection if its refusals exceed `limits.UNREAD_REFUSAL_BYTES_MAX` before a later request has proved that the
+client reads its replies. In the worst case, the node refuses all operations in the window. The overhead is larger than
+one refusal, so the refusals for a full window are always smaller than the window itself.
 """
 
 

@@ -107,7 +107,10 @@ class _SharedContext:
         self.flushing_until = -math.inf  # when the last messages of closed sockets have been sent or dropped
 
     def socket(self, kind: int, user: object) -> Socket:
-        """Return a new socket. Raises NoRoute or ZMQError if too few descriptors are left."""
+        """Return a new socket of the ZeroMQ type `kind`, for the object `user`, which must call `release` later.
+
+        Raises NoRoute or ZMQError if too few descriptors are left.
+        """
         with self._lock:
             if self._context is None:
                 # Checked first, because libzmq would abort the process.
@@ -155,7 +158,7 @@ class _HostNameCheck(NamedTuple):
 
     - `cluster` and `incarnation` identify the node process that replies on the connection.
     - `since` is the time of the first lookup that a reply of this node process has caused. The longer ago that is, the
-      longer the pauses between lookups become.
+      longer the interval between lookups becomes.
     - `next_at` is the earliest time for the next lookup.
     """
 
@@ -170,7 +173,7 @@ class NodeSockets:
 
     - A host name needs a *search*, in which a background thread finds the IP address at which the node replies. That
       thread calls `on_found` to tell the owner to call `connect_found`.
-    - With a `key`, all connections are encrypted.
+    - If the client has credentials (`key`), all connections are encrypted.
     - `found_by_address` has an entry for each address that needs a search, with the latest result or None.
     - `name_errors` says, by address, why the latest search could not resolve the host name.
     """
@@ -242,7 +245,8 @@ class NodeSockets:
     def connect_once(self, endpoint: Endpoint, key_number: int) -> Iterator[tuple[Socket, Monitor]]:
         """Connect a temporary socket to an endpoint, and yield it with a monitor for the `OUTCOMES` of the attempt.
 
-        Raises NoRoute if the process has no free file descriptor.
+        `key_number` selects which of the cluster's public keys the socket expects from the node. Raises NoRoute if the
+        process has no free file descriptor.
         """
         with self._create_socket(str(endpoint)) as socket:
             try:
@@ -338,8 +342,9 @@ class NodeSockets:
         If the name still resolves to the same IP address, the connection stays, because the right node may just have
         restarted. Otherwise a background thread searches for the node at the new IP addresses.
 
-        It is cheap to call this method for every message, because it pauses between lookups. The pauses grow as long as
-        `cluster` and `incarnation`, which identify the replying node process, stay the same. `now` is `time.monotonic`.
+        It is cheap to call this method for every message, because it does nothing until the next lookup is due. The
+        interval between lookups grows as long as `cluster` and `incarnation`, which identify the replying node process,
+        stay the same. `now` is `time.monotonic`.
         """
         if self.found_by_address.get(address) is None:
             return  # only a newer table can correct a numeric address
@@ -397,7 +402,7 @@ class NodeSockets:
     def on_search_ended_without_result(self, address: str) -> None:
         """Record that the background search for a node's IP address has ended without a result.
 
-        The thread of the search calls this method.
+        The thread of the search calls this method as its last step. A new search for `address` can start afterwards.
         """
         self._addresses_being_searched.discard(address)
 
@@ -429,6 +434,12 @@ def _run_search(
     *,
     is_connected: bool,
 ) -> None:
+    """Look for the node at `address` until it is found or its socket is closed. This runs in a background thread.
+
+    `preferred` is the result of the previous search, and is tried first. `is_connected` says that the socket still has
+    a connection there. The search then takes place only if the host name now resolves to other IP addresses.
+    """
+
     def report(event: Event) -> None:
         if (owner := find_sockets()) is not None:
             owner.on_search_event(address, event)
