@@ -23,7 +23,7 @@ from gimmal.node.leader.leadership import Leadership, WriteTicket
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.replication.replica import Replica
 
-_OperationKey: TypeAlias = tuple[bytes, int]
+_OperationId: TypeAlias = tuple[bytes, int]
 """Identifies an operation: (the client's connection, the number of the operation)."""
 
 
@@ -38,25 +38,25 @@ class _LogIndex:
         self.replica: Final = replica
         self.leader_state: Final = replica.leader_state
         self._last_indexed_seq = 0  # the last entry that was read
-        self._seq_by_key: OrderedDict[_OperationKey, int] = OrderedDict()  # by rising sequence number
+        self._seq_by_operation: OrderedDict[_OperationId, int] = OrderedDict()  # by rising sequence number
 
     @property
     def is_outdated(self) -> bool:
         """Whether the index can be dropped, because all its entries have committed or the leader epoch has ended."""
         return self.replica.leader_state is not self.leader_state or self._last_indexed_seq <= self.replica.commit
 
-    def has(self, key: _OperationKey) -> bool:
+    def has(self, operation_id: _OperationId) -> bool:
         """Update the index, and return whether an operation waits for the commit of a log entry."""
-        replica, seq_by_key = self.replica, self._seq_by_key
-        while seq_by_key and next(iter(seq_by_key.values())) <= replica.commit:
-            seq_by_key.popitem(last=False)
+        replica, seq_by_operation = self.replica, self._seq_by_operation
+        while seq_by_operation and next(iter(seq_by_operation.values())) <= replica.commit:
+            seq_by_operation.popitem(last=False)
         for seq in range(max(self._last_indexed_seq, replica.commit) + 1, replica.log.last + 1):
             ticket = replica.ticket_of(seq)
             if isinstance(ticket, WriteTicket | WaitingRead):
-                seq_by_key[ticket.caller.peer, ticket.number] = seq
-                seq_by_key.move_to_end((ticket.caller.peer, ticket.number))
+                seq_by_operation[ticket.caller.peer, ticket.number] = seq
+                seq_by_operation.move_to_end((ticket.caller.peer, ticket.number))
         self._last_indexed_seq = replica.log.last
-        return key in seq_by_key
+        return operation_id in seq_by_operation
 
 
 class OperationsInProgress:

@@ -43,7 +43,7 @@ class SessionKeeper(Component):
         self._rng = rng
         self._idle_session_sweep = BackgroundWork()
         self._pace = LeaderPace(leadership)
-        self._check_at_ms = 0
+        self._next_sweep_at_ms = 0
 
     def prepare(self, write: Write) -> bool:
         """Add a random session id to an OPEN_SESSION. The leader chooses it, because all replicas need the same id."""
@@ -78,9 +78,9 @@ class SessionKeeper(Component):
         """
         now_ms = self.leadership.now.unix_ms
         if self._idle_session_sweep.is_done:
-            if now_ms < self._check_at_ms <= now_ms + CHECK_INTERVAL_MS:
+            if now_ms < self._next_sweep_at_ms <= now_ms + CHECK_INTERVAL_MS:
                 return
-            self._check_at_ms = now_ms + CHECK_INTERVAL_MS
+            self._next_sweep_at_ms = now_ms + CHECK_INTERVAL_MS
             self._idle_session_sweep.add(self._close_idle(now_ms - limits.SESSION_IDLE_MS_MAX))
         while not self._idle_session_sweep.is_done and self._pace.is_ready():
             self._idle_session_sweep.run(1)
