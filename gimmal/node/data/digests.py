@@ -28,9 +28,9 @@ from gimmal.wire import limits
 from gimmal.wire.messages import MARKED_DIGESTS_LEVEL, FetchMarkedDigests
 
 DIGESTS_MAX: Final = 4
-"""The maximum number of digest computations in progress on a node.
+"""Limits the digest computations that are in progress on a node.
 
-`MarkedDigests` and `DigestResponder` each have this limit.
+`MarkedDigests` works on at most this many requests, and `DigestResponder` on at most this many replicas.
 """
 
 DIGEST_KEPT_S: Final = 5.0
@@ -86,7 +86,8 @@ class MarkedDigests(Component):
     def answer(self, request: FetchMarkedDigests) -> _DigestsFields:
         """Begin or continue to compute the digests of a request, and return the fields of the reply.
 
-        The reply has no digests until all are complete. The node then forgets the request.
+        The reply has no digests until all are complete. The node then forgets the request. While `DIGESTS_MAX` other
+        requests are in progress, a new request is not begun, and its reply says that no work is in progress.
         """
         comparison = self._comparisons.get(request.mark)
         if comparison is None:
@@ -118,7 +119,8 @@ class MarkedDigests(Component):
     def _propose_mark_or_stop_waiting(self, comparison: _Comparison, partition: int, *, may_log: bool) -> None:
         """Propose the log entry at which all replicas take their digests (the *mark*), if this node is the leader.
 
-        If the replica cannot expect that entry any more, begin the digest of its current state instead.
+        If the replica cannot expect that entry any more, begin the digest of its current state instead. Neither happens
+        without `may_log`, which the client sets after it has told all nodes to expect the mark.
         """
         replica = self._current_replica_or_cancel(comparison, partition)
         if replica is None or not may_log or comparison.unfinished[partition].digest is not None:

@@ -27,7 +27,10 @@ KEPT_S: Final = 60.0
 """How long the list of keys that a node keeps for a scan may stay unread before it is dropped."""
 
 IDLE_S: Final = 2.0
-"""How long the list of keys for a scan must have been unread before it may be dropped to make room for another."""
+"""How long the list of keys for a scan must have been unread before it may be dropped to make room for another list.
+
+To make room for a COUNT, a list that only SCANs use is dropped even earlier.
+"""
 
 KEPT_BYTES_MAX = 32 * 1024 * 1024
 """The memory limit for the lists of keys that a node keeps for scans. At this limit, no further list is added.
@@ -63,7 +66,8 @@ class _CachedListing:
     def size_bytes(self) -> int:
         """Estimate the memory that dropping this list of keys would free.
 
-        That is the list itself, and the names of the keys that have been removed from the partition since it was made.
+        The estimate includes the list itself. It also includes the names of the keys that were removed from the
+        partition after the list was made, because the list keeps these names in memory.
         """
         count = len(self.listing.names)
         return (

@@ -75,7 +75,7 @@ def blocking_lock(replica: Replica, epoch: int, command: Command) -> Lock | None
 
 
 def due_expiries(leadership: Leadership, replica: Replica, command: Command) -> list[Command]:
-    """Return an EXPIRE for each key of a read that has expired and is not locked."""
+    """Return an EXPIRE for each expired key that a read names, except for keys that a transaction has locked."""
     now_ms = max(leadership.now.unix_ms, replica.log.now_ms)  # a key that has expired by the log's time stays expired
     found = [expire_if_due(replica.engine.keys, key, now_ms) for key in keys_of(command)]
     return [expiry for expiry in found if expiry is not None and expiry[1] not in replica.engine.locks]

@@ -10,10 +10,11 @@ from gimmal.types import Incarnation
 def partition_states(
     table: Table, me: Incarnation, before: Table | None
 ) -> Iterator[tuple[int, PartitionState | None]]:
-    """Yield (partition, state) for each partition of a node that has changed since the table `before`.
+    """Yield (partition, state) for the partitions of the node `me` that differ between `before` and `table`.
 
-    The state is None if the partition is not assigned to the node any more. A partition counts as changed if its own
-    row has changed, or the row of a node that is assigned to it.
+    `before` is the previous cluster table. If it is None, all partitions of the node are yielded. The state is None if
+    the partition is not assigned to the node any more. A partition counts as changed if its own row has changed, or the
+    row of a node that is assigned to it.
     """
     since = before.version if before is not None else 0
     alive = _alive_incarnations(table)
@@ -40,7 +41,11 @@ def _alive_incarnations(table: Table) -> dict[str, Incarnation]:
 
 
 def partition_state(row: PartitionRow, alive: dict[str, Incarnation], first_number: int = 0) -> PartitionState:
-    """Convert a partition's table row to a `PartitionState`. `alive` has the nodes that are not fenced, by name."""
+    """Convert a partition's table row to a `PartitionState`.
+
+    `alive` has the nodes that are not fenced, by name. `first_number` is `Table.first_number`: the versions and ids
+    that the partition creates begin above this number.
+    """
     assigned = tuple(alive[name] for name in row.assigned if name in alive)
     leader = next((member for member in row.in_sync if member.name == row.leader), None)
     needs_whole_target = len(row.removing) > len(row.adding) or (row.is_moving and len(row.target) <= 2)

@@ -60,7 +60,10 @@ _SnapshotId: TypeAlias = tuple[bytes, int, Command, int]
 
 @dataclass
 class _ReadSnapshot:
-    """A copy of the members in one range of a collection. Clients that read the same version share the copy."""
+    """References to the members that one range of a collection had at one version of the key.
+
+    Clients that read the same range at the same version share the snapshot.
+    """
 
     keys: Keys
     sort_keys: list[bytes]
@@ -88,7 +91,11 @@ class ReadSnapshots:
         self._snapshots: dict[_SnapshotId, _ReadSnapshot] = {}
 
     def read(self, keys: Keys, command: Command, now_s: float) -> object:
-        """Return one page of a READ_RANGE, or None if the key has changed and the client has to begin again."""
+        """Return one page of a READ_RANGE, as (version of the key, length of the range, sort keys, values).
+
+        Returns None if the key has changed since the first page and there is no snapshot, so that the client has to
+        begin again. The result may also be a refusal, for example if there is no room for another snapshot.
+        """
         _, key, kind, member_range, version, offset = command
         name = key, kind, member_range, version
         if offset and name in self._snapshots:

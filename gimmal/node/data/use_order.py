@@ -27,9 +27,10 @@ NO_KEY: Final = b""
 
 
 class UseOrder:
-    """The cache keys of the partitions in `led`, ordered by their last use.
+    """The cache keys of the partitions that a node leads, ordered by their last use.
 
-    Keys of partitions that the node no longer leads stay in the order until `take` reaches them.
+    `led` has the keys of these partitions, by partition. Keys of partitions that the node no longer leads stay in the
+    order until `take` reaches them.
 
     Each *use* of a key is stored as one integer, `counter * PARTITIONS_MAX + partition`, so that a later use is larger
     and also names the partition.
