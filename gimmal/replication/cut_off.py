@@ -36,7 +36,7 @@ class CutOffLeaders:
         self._silent_followers_at_last_transfer: list[
             Incarnation
         ] = []  # cleared when any of these followers replies or is removed
-        self._has_new_check_result = False
+        self._should_look_for_transfers = False
         self._last_transfers: dict[int, _LastTransfer] = {}  # by partition
 
     @property
@@ -49,7 +49,7 @@ class CutOffLeaders:
 
     def on_checked(self, silent: list[Incarnation]) -> None:
         """Record which followers are silent now."""
-        self._silent_followers, self._has_new_check_result = silent, bool(silent)
+        self._silent_followers, self._should_look_for_transfers = silent, bool(silent)
 
     def on_heard(self, member: Incarnation) -> None:
         """Record that a follower has replied, or no longer follows this node."""
@@ -70,9 +70,9 @@ class CutOffLeaders:
         Only the first call after each `on_checked` returns any transfers.
         """
         found: list[tuple[Replica, str]] = []
-        if not self._has_new_check_result:
+        if not self._should_look_for_transfers:
             return found
-        self._has_new_check_result = False
+        self._should_look_for_transfers = False
         for replica in replicas:
             target = self._successor(replica)
             if not target:

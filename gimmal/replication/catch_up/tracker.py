@@ -111,7 +111,7 @@ class CatchUpTracker:
         self._on_changed = on_changed
 
     @property
-    def _write_allowance_bytes(self) -> int:
+    def _allowance_per_follower_bytes(self) -> int:
         return self._total_write_allowance_bytes // len(self.active)
 
     def follower_to_wait_for(self, replica: Replica, now_s: float) -> str:
@@ -120,7 +120,7 @@ class CatchUpTracker:
             catch_up = self.active.get(progress)
             if (
                 catch_up is not None
-                and catch_up.excess_bytes > self._write_allowance_bytes
+                and catch_up.excess_bytes > self._allowance_per_follower_bytes
                 and catch_up.is_moving(now_s)
             ):
                 return progress.member.name
@@ -148,7 +148,7 @@ class CatchUpTracker:
             return
         size_bytes = catch_up.snapshot.take_acknowledged_bytes()
         if size_bytes and is_prompt:
-            catch_up.on_received(size_bytes, self._write_allowance_bytes, now_s)
+            catch_up.on_received(size_bytes, self._allowance_per_follower_bytes, now_s)
         if not progress.is_installing:
             catch_up.snapshot = None
 
@@ -167,7 +167,7 @@ class CatchUpTracker:
         before, catch_up.needs_after, catch_up.refuses_since_s = catch_up.needs_after, progress.match, inf
         if is_prompt:
             size_bytes = replica.log.bytes_between(max(before, replica.log.base), progress.match)
-            catch_up.on_received(size_bytes, self._write_allowance_bytes, now_s)
+            catch_up.on_received(size_bytes, self._allowance_per_follower_bytes, now_s)
             # All committed entries have been sent.
             if progress.next > replica.commit and now_s >= catch_up.next_commit_pause_at_s:
                 self._pause_commits(catch_up, now_s)
