@@ -43,12 +43,18 @@ class AlterPartitionQueue:
         self._last_request_number = 0
 
     def request_isr(self, partition: int, epoch: int, version: int, in_sync: tuple[Incarnation, ...]) -> None:
-        """Queue a request to make `in_sync` the ISR of a partition. `epoch` and `version` identify its table row."""
+        """Queue a request to make `in_sync` the ISR of a partition.
+
+        `epoch` and `version` are those of the partition's row in the cluster table, as this node knows the row.
+        """
         members = tuple((name, number) for name, number in in_sync)
         self._queued_isr_changes[partition] = (partition, epoch, version, members)
 
     def request_leader(self, partition: int, epoch: int, version: int, name: str) -> None:
-        """Queue a request to make node `name` the leader of a partition. `epoch` and `version` identify its row."""
+        """Queue a request to make node `name` the leader of a partition.
+
+        `epoch` and `version` are those of the partition's row in the cluster table, as this node knows the row.
+        """
         self._queued_transfers[partition] = (partition, epoch, version, name)
 
     @property

@@ -58,9 +58,8 @@ def _others_in_sync(state: PartitionState, me: Incarnation) -> list[Incarnation]
 def has_left(replica_manager: ReplicaManager) -> bool:
     """Return whether the shutdown has no leadership left to transfer.
 
-    A leadership is left to transfer if this node leads a partition that also has a replica on another node.
-
-    A replica outside the ISR counts too, because it may catch up and then take over.
+    A leadership is left to transfer if this node leads a partition that also has a replica on another node that is not
+    fenced. A replica outside the ISR counts too, because it may catch up and then take over.
     """
     for replica in replica_manager.replicas.values():
         state = replica.view

@@ -21,9 +21,10 @@ class CopyRate:
         self.ready_at_s = max(self.ready_at_s, now_s - _BURST_S) + size_bytes / self._bytes_per_s
 
 
+# The shortest and the longest period over which `CopyMeter` averages the speed.
 _WINDOW_S_MIN: Final = 0.5
 _WINDOW_S_MAX: Final = 20.0
-_RESET_AFTER_IDLE_S: Final = 5.0
+_RESET_AFTER_IDLE_S: Final = 5.0  # a longer gap between two chunks begins a new period
 
 
 class CopyMeter:

@@ -33,9 +33,8 @@ class CutOffLeaders:
 
     def __init__(self) -> None:
         self._silent_followers: list[Incarnation] = []
-        self._silent_followers_at_last_transfer: list[
-            Incarnation
-        ] = []  # cleared when any of these followers replies or is removed
+        # Cleared when any of these followers replies or is removed.
+        self._silent_followers_at_last_transfer: list[Incarnation] = []
         self._should_look_for_transfers = False
         self._last_transfers: dict[int, _LastTransfer] = {}  # by partition
 
@@ -48,17 +47,20 @@ class CutOffLeaders:
         return bool(self._silent_followers_at_last_transfer)
 
     def on_checked(self, silent: list[Incarnation]) -> None:
-        """Record which followers are silent now."""
+        """Record which followers are *silent* now: they owe an acknowledgement, and have stopped making progress."""
         self._silent_followers, self._should_look_for_transfers = silent, bool(silent)
 
     def on_heard(self, member: Incarnation) -> None:
-        """Record that a follower has replied, or no longer follows this node."""
+        """Record that a follower acknowledges in time again, or no longer follows this node."""
         self._silent_followers = [other for other in self._silent_followers if other != member]
         if member in self._silent_followers_at_last_transfer:
             self._silent_followers_at_last_transfer = []
 
     def is_stalled(self, replica: Replica) -> bool:
-        """Return whether a replica is the leader, and cannot commit because a follower in its ISR is silent."""
+        """Return whether a replica is the leader, and cannot commit because it has to wait for a silent follower.
+
+        A leader waits for the followers in its ISR, and for those that it has asked the meta group to add to the ISR.
+        """
         leader_state = replica.leader_state
         return leader_state is not None and any(
             one.member in self._silent_followers for one in leader_state.required_acks

@@ -4,10 +4,12 @@ A log cannot diverge while all nodes keep their files intact. Two examples show 
 
 - The journal of a voter is replaced by an older copy while another voter is down. The meta group has then forgotten
   some decisions, so it may elect a replica that is not in sync, and may use epochs a second time.
-- A partition has only one in-sync replica, and the log file of that replica is truncated while a new replica catches
-  up.
+- A partition has only one in-sync replica, and the write-ahead log of that replica's node is truncated while a new
+  replica catches up.
 
-In both cases the follower may have the only copy of acknowledged writes, so it keeps its log, and follows no leader.
+In the first case, the replicas that were in sync can diverge from the elected leader. In the second case, the new
+replica can diverge, because it may already have the entries that were cut off. A follower that has diverged may have
+the only copy of acknowledged writes, so it keeps its log, and follows no leader.
 
 The leader compares two logs by where and when each epoch began (`EpochStart`). The state of a partition remembers these
 starts for its applied entries, so the comparison also works after compaction, snapshots and restarts. If the meta group

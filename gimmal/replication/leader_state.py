@@ -1,8 +1,8 @@
 """The state that the leader of a partition keeps for one leader epoch: followers, commit rule, ISR changes.
 
 - **Commit.** An entry is committed when every replica of the maximal ISR has acknowledged it in this epoch. Nothing
-  commits with fewer than `min_in_sync` replicas in the ISR, or before the no-op that starts the epoch. If the leader
-  stores its replicas, its disk has to acknowledge the entry too.
+  commits with fewer than `min_in_sync` replicas in the ISR, or before the no-op that starts the epoch. If the leader's
+  node has a data directory, the entry also has to be stored on that node's disk.
 - **Maximal ISR** (Kafka): the ISR of the table, plus the replicas that a pending ISR change would add. The meta group
   may have accepted that change already, so the leader waits for the replicas of both sets until a new table or a
   refusal arrives.
@@ -35,7 +35,8 @@ class Progress:
     last in its own log when the epoch began. That guess is usually right, so the leader sends entries without waiting
     for the follower to confirm the guess.
 
-    Each new epoch starts with a new `Progress`.
+    Each new epoch starts with a new `Progress`. The class also tracks how much of a replica's log the node's own disk
+    has: see `Replica.disk`.
     """
 
     __slots__ = (
@@ -62,9 +63,8 @@ class Progress:
         self.sent_commit = 0
         self.is_installing = False  # from when a snapshot is queued until the follower has installed it
         self.has_diverged = False
-        self.is_fenced_during_catch_up = (
-            False  # the follower was fenced while it caught up, and continues if it returns soon
-        )
+        # The follower was fenced while it caught up, and continues if it returns soon.
+        self.is_fenced_during_catch_up = False
 
     def align(self, common: int) -> None:
         """Record that the follower has to truncate its log after entry `common`, and continue to send from there."""
@@ -174,7 +174,7 @@ class LeaderState:
         inherited_ms: int = 0,
     ) -> None:
         self._me = me
-        self.disk = disk  # the progress of the leader's disk; None if it does not store its replicas
+        self.disk = disk  # the progress of the leader's disk; None if the node has no data directory
         self.epoch_start = epoch_start  # the last entry before this epoch; the no-op is the next one
         self.inherited_ms = inherited_ms  # the log's time when this epoch began; no earlier entry has a later time
         self.first_version = view.version  # the first version of the row in this epoch that this node has seen
@@ -248,7 +248,10 @@ class LeaderState:
     # -- ISR changes ------------------------------------------------------------------------------------------------
 
     def may_join(self, progress: Progress, commit: int) -> bool:
-        """Return whether the leader should request to add a follower to the ISR."""
+        """Return whether the leader, which has committed up to entry `commit`, should ask to add a follower to the ISR.
+
+        `progress` is the leader's record of that follower.
+        """
         return (
             progress.member not in self.view.in_sync
             and self.pending_isr is None

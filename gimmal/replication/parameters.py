@@ -15,7 +15,7 @@ states the relation. Some constants also depend on the timeouts of Raft, leases 
 A few durations depend on no other duration, and are defined in the module that uses them:
 
 - `replica_manager`: how long a replica is kept after it was unassigned, and how often latencies are probed.
-- `disk_stream`: when a disk counts as slow, and when its log counts as too long.
+- `disk_stream`: when a disk counts as slow, and when the write-ahead log counts as too long.
 - `snapshot_transfer`: how long a follower may take to store a snapshot.
 - `copy_speed`: the periods over which the speed of a transfer is measured.
 
@@ -54,9 +54,9 @@ other partitions.
 assert LINGER_S < COMMIT_PIGGYBACK_S
 
 WRITE_COMMIT_AFTER_S: Final = COMMIT_AFTER_S
-"""How long a node delays writing a new commit position to its disk, so that it can share a write with new entries.
+"""How long a node delays writing a new commit position to its disk, in the hope of writing it with new entries.
 
-After this time, it writes the position alone.
+After this time, the node writes the position alone.
 """
 
 # -- lost and refused messages ----------------------------------------------------------------------------------------
@@ -64,15 +64,18 @@ After this time, it writes the position alone.
 PROBE_AFTER_S: Final = 0.3
 """How long a leader waits for the acknowledgement of an Append or a snapshot chunk, before it probes the follower.
 
-This time is also the interval between probes. A shorter time finds a lost message sooner, but also probes followers
-that are only busy.
+A *probe* is an empty Append, whose acknowledgement shows whether earlier messages were lost. This time is also the
+interval between probes. A shorter time finds a lost message sooner, but also probes followers that are only busy.
 """
 
 RESEND_HISTORY_AFTER_S: Final = PROBE_AFTER_S
 """How long a follower waits for its leader to align their logs, before it describes its log to the leader again."""
 
 RETRY_REFUSED_AFTER_S: Final = QUICK_RETRY_S
-"""The pause before a leader resends entries that a follower has refused, usually because it lacked the newest table."""
+"""How long a leader waits before it resends entries that a follower has refused.
+
+The usual reason for a refusal is that the follower lacks the newest cluster table.
+"""
 
 # -- slow and silent followers ----------------------------------------------------------------------------------------
 
@@ -101,7 +104,10 @@ CHECK_ISR_EVERY_S: Final = 0.1
 assert CHECK_ISR_EVERY_S <= SLOW_AFTER_S / 2
 
 VERIFY_TIMEOUT_S: Final = 0.5
-"""How long a leader without a lease waits for its followers to confirm it, before it refuses the waiting reads."""
+"""How long a leader without a lease waits for its followers to confirm that it still leads.
+
+After this time, the leader refuses the reads that wait for the confirmation.
+"""
 
 # A follower that is fast enough for the ISR on a fast network must not make reads fail.
 assert SLOW_AFTER_S < VERIFY_TIMEOUT_S

@@ -1,8 +1,8 @@
 """Rebuilds the replicas of a restarted node by replaying its write-ahead log (`gimmal.replication.disk_stream`).
 
-The log consists of the same messages that a leader sends to a follower. For each partition, the replay produces a state
-and a list of entries. The state includes all entries that were known to be committed, and the list has the later
-entries.
+The write-ahead log consists of the same messages that a leader sends to a follower. For each partition, the replay
+produces a state and a list of entries. The state includes all entries that were known to be committed, and the list has
+the later entries.
 
 There are two kinds of messages:
 
@@ -12,12 +12,13 @@ There are two kinds of messages:
   of the partition are stored from the first chunk on, so they may come between the chunks. If the node stopped before
   it had written all chunks, the snapshot is ignored.
 
-A compaction deletes old files. The log may then begin with entries that cannot be applied, because the state before
-them was in a deleted file. The replay skips these entries. They are not needed, because either a snapshot of their
-partition follows, or the replica was deleted.
+A compaction deletes old files. The write-ahead log may then begin with entries that cannot be applied, because the
+state before them was in a deleted file. The replay skips these entries. They are not needed, because either a snapshot
+of their partition follows, or the replica was deleted.
 
-Messages are missing if the log was damaged. A replica then ends before the first missing entry, unless a later snapshot
-restores it. Each message is checked as a follower would check it, and a malformed message counts as missing.
+Messages are missing if the write-ahead log was damaged. A replica then ends before the first missing entry, unless a
+later snapshot restores the replica. Each message is checked as a follower would check it, and a malformed message
+counts as missing.
 """
 
 from typing import Final
@@ -94,7 +95,9 @@ class StoredReplica:
     def append(self, prev: int, prev_epoch: int, entries: tuple[Entry, ...], commit: int) -> bool:
         """Replace all entries after entry `prev` by `entries`, and apply the log up to `commit`.
 
-        Returns False, and changes nothing, if the log has no entry `prev` of the epoch `prev_epoch`.
+        Returns False, and changes nothing, if the log has no entry `prev` of the epoch `prev_epoch`. That is not
+        checked if `prev` is before the last applied entry: applied entries are never replaced, so only the later ones
+        of `entries` are used, if there are any.
         """
         kept = prev - self.commit
         if kept >= 0:

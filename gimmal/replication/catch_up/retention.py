@@ -27,11 +27,18 @@ class LogRetention:
         self._bytes_max = bytes_max
 
     def is_exceeded(self, uncommitted_bytes: int) -> bool:
-        """Return whether the committed entries of all logs exceed `bytes_max`, so that `shorten` should be called."""
+        """Return whether the committed entries of all logs exceed `bytes_max`, so that `shorten` should be called.
+
+        `uncommitted_bytes` is the size of the uncommitted entries of this node's leaders, which do not count.
+        """
         return self.memory.size_bytes - uncommitted_bytes > self._bytes_max
 
     def shorten(self, replicas: Collection[Replica], catch_ups: Collection[CatchUp], uncommitted_bytes: int) -> None:
-        """Compact logs until they are within the limits."""
+        """Drop old committed entries from the logs of `replicas` until the logs are within the limits.
+
+        `catch_ups` has the followers that are catching up, whose entries are kept as long as the limits allow.
+        `uncommitted_bytes` is the size of the uncommitted entries of this node's leaders, which do not count.
+        """
         needed = _furthest_behind(catch_ups)
         for replica, catch_up in needed.items():
             replica.log.compact(min(_middle_committed_seq(replica), catch_up.needs_after))

@@ -37,7 +37,8 @@ from gimmal.replication.snapshot_transfer import CatchUpRestarts, OutgoingSnapsh
 class CatchUp:
     """The leader's record of one follower that is catching up with `replica`.
 
-    The follower first receives `snapshot`, or only log entries if `snapshot` is None.
+    The follower first receives `snapshot`, or only log entries if `snapshot` is None. It still needs the log entries
+    after the entry `needs_after`. `state_bytes` is the memory that the partition had when the catch-up began.
     """
 
     def __init__(self, replica: Replica, progress: Progress, snapshot: OutgoingSnapshot | None, now_s: float) -> None:
@@ -80,7 +81,11 @@ class CatchUp:
         return now_s - self._last_progress_at_s < THROTTLE_WITHOUT_PROGRESS_S + storing_s
 
     def on_received(self, size_bytes: int, write_allowance_bytes: int, now_s: float) -> None:
-        """Record that the follower has acknowledged more of the snapshot or the log."""
+        """Record that the follower has acknowledged another `size_bytes` of the snapshot or the log.
+
+        That allows clients to write more. `write_allowance_bytes` is the `excess_bytes` above which writes are delayed.
+        If the follower had stopped making progress, the excess is first lowered to that amount.
+        """
         if not self.is_moving(now_s):
             # Forgive what was written while the follower made no progress. Otherwise the writers would now be stopped
             # for a long time.
@@ -204,7 +209,12 @@ class CatchUpTracker:
                     catch_up.snapshot.restart_timeouts(now_s)
 
     def check(self, now_s: float) -> None:
-        """Handle the timeouts. Call it several times a second while a follower is `active`."""
+        """Handle the timeouts: resume commits that were paused for too long, and forget finished catch-ups.
+
+        A catch-up is also forgotten when its follower has been fenced for `FENCED_CATCH_UP_KEPT_S`.
+
+        Call it several times a second while `active` has a follower.
+        """
         for progress, catch_up in list(self.active.items()):
             if catch_up.is_over or now_s - catch_up.fenced_since_s >= FENCED_CATCH_UP_KEPT_S:
                 self._stop_tracking(progress, now_s)
