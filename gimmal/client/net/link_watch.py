@@ -12,7 +12,7 @@ from typing import Final
 
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.net.diagnosis import Diagnosis, WrongKey
-from gimmal.client.net.handshakes import Handshakes
+from gimmal.client.net.handshakes import Event, Handshakes
 from gimmal.client.net.monitor import HANDSHAKES, NOTHING, REFUSALS
 from gimmal.client.net.sockets import NodeSockets
 from gimmal.client.parameters import HANDSHAKE_RETRY_S
@@ -54,7 +54,10 @@ class LinkWatch:
                 core.problem_by_address.pop(address, None)
         for address in unconnected:
             for event in sockets.take_events(address):
-                handshakes.on_event(address, event, now)
+                # After the first table, only a search for the node's key reports a beginning. That says nothing about
+                # the socket, and repeated searches would postpone the replacement of a dead socket for ever.
+                if self.is_connecting or event is not Event.BEGAN:
+                    handshakes.on_event(address, event, now)
             if core.table is not None and isinstance(reason := self.diagnosis.reason(address), WrongKey):
                 core.problem_by_address[address] = f"{address}: {reason}"
         for address in handshakes.take_to_search(now, sees_handshakes_end=self.is_connecting):
