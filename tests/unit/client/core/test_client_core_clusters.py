@@ -63,6 +63,22 @@ def test_a_write_without_a_reply_is_not_retried_in_the_new_cluster() -> None:
     assert renewed == [OTHER]
 
 
+def test_a_read_keeps_its_deadline_in_the_new_cluster() -> None:
+    """The time of its unsuccessful direct read is deducted only once."""
+    world = begun_anew()
+    client = world.writer()
+    world.fate = only_towards(Request, DROP)
+    call = world.commands.get("a", None, "linearizable")
+    call.spent_s = 0.1
+    client.call(lambda _: call)
+    deadline = call.deadline
+    world.become(three_nodes(cluster=OTHER))
+    world.run(2.0)
+    assert client.core.table is not None
+    assert client.core.table.cluster == OTHER
+    assert call.deadline == pytest.approx(deadline)
+
+
 def test_a_waiting_consume_ends_and_its_queue_is_declared_in_the_new_cluster() -> None:
     world = begun_anew()
     client = world.writer()
