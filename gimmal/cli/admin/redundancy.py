@@ -172,8 +172,10 @@ def _will_need(partition: "PartitionInfo", names: Set[str], cluster: "Cluster") 
     target = set(partition.holders).difference(partition.removing)
     usable = {node.name for node in cluster.nodes if node.weight}
     count = len(target)
-    if cluster.rebalancing == REBALANCE_ALL:
-        count = min(cluster.replication_factor, len(usable | target))
+    wanted = min(cluster.replication_factor, len(usable | target))
+    # To add a missing replica counts as a repair, but to remove a surplus replica does not.
+    if cluster.rebalancing == REBALANCE_ALL or (cluster.rebalancing != REBALANCE_NONE and wanted > count):
+        count = wanted
     added = min(max(0, count - len(target)), len((usable & names) - target))
     is_changing = count != len(target) or target != set(partition.replicas)
     return is_changing and 2 * (len(names & target) + added) >= count

@@ -122,6 +122,8 @@ _FIVE = partition(*"abdeg")
         pytest.param(_FIVE, 5, REBALANCE_ALL, "", id="no change"),
         pytest.param(_FIVE, 4, REBALANCE_ALL, "xy", id="fewer replicas"),
         pytest.param(partition(*"adg"), 4, REBALANCE_ALL, "xyz", id="more replicas"),
+        pytest.param(partition(*"adg"), 4, REBALANCE_REPAIRS, "xyz", id="more replicas count as repairs"),
+        pytest.param(partition(*"adg"), 4, REBALANCE_NONE, "", id="more replicas, but paused"),
         pytest.param(_FIVE, 4, REBALANCE_NONE, "", id="fewer replicas, but paused"),
         pytest.param(_FIVE, 4, REBALANCE_REPAIRS, "", id="fewer replicas, but only repairs"),
         pytest.param(replace(_FIVE, adding=("c",), removing=("g",)), 5, REBALANCE_ALL, "x", id="a move into one zone"),
