@@ -131,7 +131,7 @@ class ConnectionLimits:
                 del self._by_network[connection.accepted.network]
 
 
-def _is_slow(descriptor: int) -> bool:
+def is_slow_subscriber(descriptor: int) -> bool:
     """Return whether much waits in the send buffer of a connection, or that buffer is full.
 
     The second condition is needed because the other side can keep the buffer small, with a small segment size.
@@ -325,7 +325,7 @@ class Connections:
 
     def slow_subscribers(self, relayed: Iterable[int]) -> list[int]:
         """Return the descriptors of the subscribers for which messages wait in the operating system."""
-        return [descriptor for descriptor in (*self._subscribers.descriptors, *relayed) if _is_slow(descriptor)]
+        return list(filter(is_slow_subscriber, (*self._subscribers.descriptors, *relayed)))
 
     def end_client(self, descriptor: int) -> None:
         """End the connection of a client for requests."""

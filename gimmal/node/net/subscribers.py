@@ -1,6 +1,6 @@
 """Limits the memory that pub/sub subscribers occupy on a node, with unsent messages and with subscribed topics."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from gimmal.node.clients import Usage
@@ -9,6 +9,7 @@ from gimmal.wire import limits, topics
 
 _CHECK_AFTER_BYTES: Final = 4 * 1024 * 1024
 _CHECK_AFTER_BYTES_PER_LINK: Final = 8 * 1024
+_RECHECK_EVERY_S: Final = 0.1
 
 GRACE_S: Final = 1.0
 """For this long, a slow subscriber may only be behind after a burst. `SubscriberBacklog` says when that spares it."""
@@ -56,6 +57,7 @@ class SubscriberBacklog:
         self._total_bytes_max = 2 * each_bytes
         self._burst_bytes_max = max(self._total_bytes_max, _BURST_BYTES_MIN)
         self._slow: dict[int, _Slow] = {}  # the subscriber that has been slow for longest is first
+        self._recheck_at_s = 0.0
 
     @property
     def size_bytes(self) -> int:
@@ -81,6 +83,16 @@ class SubscriberBacklog:
             del self._slow[subscriber]
             ended.append(subscriber)
         return ended
+
+    def forget_caught_up(self, is_slow: Callable[[int], bool], now_s: float) -> None:
+        """Forget the subscribers that are no longer slow. Call this before the node sends more messages.
+
+        `check` runs just after much was sent, when even a healthy subscriber is behind. Without this method, a
+        subscriber that catches up after each burst would count as slow from the first burst on.
+        """
+        if self._slow and now_s >= self._recheck_at_s:
+            self._recheck_at_s = now_s + _RECHECK_EVERY_S  # `is_slow` takes a system call
+            self._slow = {subscriber: slow for subscriber, slow in self._slow.items() if is_slow(subscriber)}
 
     def _queue_bytes(self, slow: _Slow) -> int:
         return min(self._each_bytes, slow.sent.one_queue_bytes)

@@ -11,6 +11,7 @@ import gimmal
 from gimmal.admin.requests import ask_status
 from gimmal.testing import LocalCluster
 from tests.integration.channels.listener import accounts_of, listening
+from tests.integration.channels.raw_links import subscribers_with_small_buffers
 from tests.integration.security.test_hostile import MB, memory_bytes
 
 BACKLOG = 8 * MB
@@ -92,6 +93,22 @@ def test_a_subscriber_that_stops_reading_costs_its_node_and_the_others_little(
     assert int(slow_subscribers) > 0
     check_exact(account, total)
     assert not full or p99_ms < SLOWER_MAX * p99_before_ms
+
+
+@pytest.mark.slow
+def test_subscribers_that_catch_up_after_each_burst_stay_connected(cluster: LocalCluster) -> None:
+    """Whenever the node has sent enough to look for slow subscribers, all of them are behind."""
+    with cluster.connect(timeout=LONG_S) as db, subscribers_with_small_buffers(db, ["news"] * 6) as sockets:
+        for _ in range(8):
+            for _ in range(12):
+                assert db.publish("news", bytes(MB // 4)) == len(sockets)
+            for socket in sockets:
+                received_bytes = 0
+                while received_bytes < 3 * MB or socket.poll(50):
+                    assert socket.poll(int(1_000 * LONG_S)), "the burst is incomplete"
+                    received_bytes += sum(map(len, socket.recv_multipart()))
+            time.sleep(0.2)
+    assert "subscriber disconnected" not in cluster.logs("n1")
 
 
 def check_exact(account: list[list[int] | int | None], total: int) -> None:

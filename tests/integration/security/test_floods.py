@@ -4,9 +4,8 @@ import asyncio
 import os
 import socket
 import struct
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from itertools import count
 
 import pytest
@@ -19,10 +18,10 @@ from gimmal.store import keys as kv
 from gimmal.store.queues import Settings, commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.testing import LocalCluster
-from gimmal.wire import limits, topics
+from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Reply, Request
-from tests.integration.channels.raw_links import open_link
+from tests.integration.channels.raw_links import subscribers_with_small_buffers
 from tests.integration.security.test_connections import GREETING, ready
 from tests.integration.security.test_hostile import LONG_MS, LONG_S, MB, Enemy, memory_bytes, normal_use
 from tests.integration.waiting import wait_until
@@ -126,19 +125,7 @@ def test_a_message_that_never_ends(cluster: LocalCluster) -> None:
 @contextmanager
 def subscribers_that_do_not_read(cluster: LocalCluster, names: Sequence[str]) -> Iterator[gimmal.Client]:
     """Connect a subscriber for each channel name, and yield a publisher. The node has to disconnect some of them."""
-    address = pubsub_address(cluster)
-    with zmq.Context() as context, ExitStack() as sleepers, cluster.connect(timeout=LONG_S) as db:
-        for name in names:
-            sleeper = sleepers.enter_context(context.socket(zmq.XSUB))
-            sleeper.setsockopt(zmq.RCVHWM, 1)
-            sleeper.setsockopt(zmq.RCVBUF, 4_096)
-            sleeper.setsockopt(zmq.LINGER, 0)
-            topic = topics.topic_of(topics.CHANNEL, name.encode())
-            sleeper.connect(f"tcp://{address}")
-            link = open_link(sleeper)
-            sleeper.send(link + topics.SUBSCRIBED + topics.receiver_of(os.urandom(topics.TOKEN_BYTES), topic))
-        counts = Counter(names)
-        wait_until(lambda: all(db.publish(name, b"") == counts[name] for name in counts), "all have subscribed")
+    with cluster.connect(timeout=LONG_S) as db, subscribers_with_small_buffers(db, names):
         yield db
         wait_until(lambda: "too many messages wait for it" in cluster.logs("n1"), "a subscriber is disconnected")
 

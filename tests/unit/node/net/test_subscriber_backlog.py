@@ -52,3 +52,12 @@ def test_a_low_limit_does_not_disconnect_subscribers_at_the_start_of_a_burst() -
     for _ in range(4):
         assert backlog.check(range(10), SHARED, 0.0) == []
     assert len(backlog.check(range(10), SHARED, GRACE_S)) == 8
+
+
+def test_only_the_subscribers_that_do_not_catch_up_between_bursts_are_disconnected() -> None:
+    backlog, hanging, ended = SubscriberBacklog(64 * MB), {0, 1, 2}, set[int]()
+    for burst in range(100):
+        backlog.forget_caught_up(hanging.__contains__, burst * GRACE_S)
+        ended.update(backlog.check(set(range(10)) - ended, SHARED, burst * GRACE_S))
+    assert ended
+    assert ended <= hanging
