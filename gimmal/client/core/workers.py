@@ -48,7 +48,9 @@ def become_worker() -> None:
 def as_worker() -> Iterator[None]:
     """Let the writes in a `with` block use the memory that a full node reserves for workers.
 
-    The handler of a consumer has this role already, and so has a thread or task that is handling a consumed message.
+    A *worker* is a thread or task that is handling a job. You do not need this block in the handler of a consumer, or
+    while you handle a message that your own thread or task has consumed, because gimmal recognizes these as workers.
+
     Use the block where gimmal cannot see that you handle a job: in a thread pool to which you pass messages, or for
     jobs that you pop from a list. It applies to all clients in the current thread or task. Do not use it in producers,
     because their writes would then use up the memory that the workers need.

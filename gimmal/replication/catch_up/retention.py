@@ -20,7 +20,10 @@ from gimmal.replication.replica import Replica
 
 
 class LogRetention:
-    """Keeps the total size of a node's logs within the limits. The logs count their entries in `memory`."""
+    """Keeps the total size of a node's logs within the limits.
+
+    `memory` is the counter of that size. All logs share it, and each log updates it when its entries change.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self.memory = LogMemory()
