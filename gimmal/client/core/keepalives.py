@@ -164,12 +164,12 @@ class Keepalives:
     def _pick_node_with_newest_table(self, table: Table) -> list[str]:
         """Choose the node to ask for the cluster table: a node that has reported the highest table version.
 
-        Returns a list with its address, or an empty list. At most one node is chosen per round of keepalives.
+        Returns a list with the node's address. The list is empty if no node has reported a version newer than the
+        version of `table`, or if a node was already chosen in this round of keepalives.
 
-        When this method chooses a node, it forgets all versions that nodes have reported so far. A node is asked again
-        only after it has reported a newer version again. This keeps the client from requesting a large table twice
-        while that table is in transit: the node's next report arrives only after the table, because both use the same
-        connection.
+        Choosing a node discards the reports of all nodes, so the next request needs a new report. This keeps the client
+        from asking a node again while a large table from that node is still in transit. The node's next report cannot
+        overtake the table, because both use the same connection.
         """
         if self._has_requested_table_in_round or not self._announced_version_by_address:
             return []

@@ -33,8 +33,10 @@ A larger batch would hardly reduce the cost per write.
 def may_linger(queue: list[Operation], call_by_number: dict[int, Call[Any]]) -> bool:
     """Return whether the operations in a node's send queue may wait for a larger batch.
 
-    `call_by_number` has all unanswered operations of the client. Operations must keep their order, so if any operation
-    in the queue must not wait, the whole queue is sent now. These operations must not wait:
+    They may wait only if the client is busy (`BUSY_OPERATIONS`), and the batch is not full yet (`FULL_BATCH`).
+    `call_by_number` has all unanswered operations of the client.
+
+    Operations must keep their order. So each of the following operations keeps the whole queue from waiting:
 
     - a read;
     - an operation whose call does not have `may_linger` set, or has already ended;

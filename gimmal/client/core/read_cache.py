@@ -120,9 +120,10 @@ class ReadCache:
                     entries.pop(key, None)
 
     def _get_or_create_entry(self, key: bytes) -> CacheEntry:
-        """Return the entry of a key in the newer of the cache's two generations, and create the entry if necessary.
+        """Return the cache entry in which a new read of a key will store its reply. Create the entry if necessary.
 
-        If that generation is full, it first replaces the old generation, and an empty young generation begins.
+        The cache has a young and an old generation of entries, and this entry is always in the young generation. If the
+        young generation is full, it becomes the old generation, and the entry goes into a new young generation.
 
         Concurrent reads of a key share this entry. If each read created a new entry, a key that is read constantly
         would never be cached: the next read would always replace an entry before the reply for that entry has arrived.

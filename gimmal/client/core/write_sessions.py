@@ -287,7 +287,7 @@ class WriteSessions:
         self.pause(session)
 
     def on_expired(self, session: WriteSession, in_flight: Iterable[int]) -> None:
-        """Mark a session as expired, and record its writes in flight in `stale`, because their outcome is unknown."""
+        """Mark a session as expired. The writes that are in flight become stale, because their outcome is unknown."""
         session.id = 0
         session.is_open = False
         session.abandoned = []
