@@ -32,12 +32,14 @@ class Connector(Generic[T]):
         self._failed_connects = FailedConnects()
 
     def connect(self, connect: Callable[[], T], timeout: float = 0.0) -> T:
-        """Call `connect` and return its result. If an attempt is already in progress, wait for its result instead.
+        """Call the given function to connect, and return its result. If an attempt is in progress, share its result.
 
-        `timeout` does not limit an attempt. It says for how many seconds attempts must have been failing before callers
-        fail early; by default, one failed attempt is enough. This method then waits only briefly, and raises `NoRoute`
-        if the attempt has not ended. The attempt continues in the background, and may succeed when no thread is waiting
-        for its result. The function `connect` therefore has to store the new connection itself.
+        Normally this method waits until the attempt ends, even if that takes longer than `timeout` seconds.
+
+        During an outage, this method waits only briefly, and raises `NoRoute` if the attempt has not ended by then. An
+        outage begins when attempts have been failing for `timeout` seconds; by default, after one failed attempt. The
+        attempt continues in the background, and may succeed when no thread is waiting for its result. The given
+        function therefore has to store the new connection itself.
         """
         own = Future[T]()
         with self._lock:

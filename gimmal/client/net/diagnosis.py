@@ -173,9 +173,10 @@ def _other_endpoint_accepts_credentials(key: ClientKey, address: str, refusing: 
 def _try_handshakes(endpoint: Endpoint, key: ClientKey) -> set[int]:
     """Try several handshakes with an endpoint, and return the set of ZeroMQ events with which they have ended.
 
-    A closed connection has two possible causes. The node may not have the public key that the client expects, and then
-    every handshake fails. Or a load balancer may have chosen a failed process, and then only some handshakes fail. To
-    tell these causes apart, this function makes extra attempts if every connection so far was closed.
+    If the peer has closed every connection so far, this function makes extra attempts to tell two causes apart:
+
+    - The node has a different public key than the client expects. Then every handshake fails.
+    - A load balancer has chosen a failed process. Then only some handshakes fail.
 
     Raises NoRoute if the client's process has no free file descriptor.
     """
@@ -344,7 +345,9 @@ class FirstTable:
         return not awaited or now >= min(until, self._began_at + self._timeout)
 
     def check(self) -> float:
-        """Check whether the wait for the first table has failed. Return the `time.monotonic` at which to check again.
+        """Raise an error if the wait for the first table has failed. Otherwise return the time of the next check.
+
+        The result is in monotonic seconds. Shortly before the timeout, this method also starts to examine the seeds.
 
         Raises:
             AuthenticationFailed: the client's credentials are refused, or are missing.

@@ -94,7 +94,8 @@ class Port:
     def connect(self, client_port: Endpoint, ticket: Ticket, *, has_credentials: bool) -> None:
         """Open a connection and add it to the pool, or record why that has failed. This method blocks.
 
-        `client_port` is the endpoint of the node's ZeroMQ socket. The ticket says how far from it the read port is.
+        `client_port` is the endpoint of the node's ZeroMQ socket. The read port is at the same IP address. Its number
+        is the number of the client port plus `ticket.distance`.
         """
         host, port, *others = client_port.address
         endpoint = Endpoint(client_port.family, (host, port + ticket.distance, *others))

@@ -118,9 +118,9 @@ class Handshakes:
         After each lookup, the client opens a connection to test the IP addresses that it has found. Because these
         connections add to the load of the node, the pauses between lookups double, up to a maximum.
 
-        By default, a lookup is also deferred while a handshake is in progress and not overdue. Pass False for
-        `sees_handshakes_end` if the caller's monitors do not report the end of every handshake. The last `BEGAN` may
-        then be from a connection that was lost since, so it does not defer the lookup.
+        A handshake in progress also defers the lookup, until the handshake ends or is overdue. This requires monitors
+        that report the end of every handshake. Without such monitors, a lost connection can look like a handshake in
+        progress. In that case, pass `sees_handshakes_end=False`, so that no handshake defers a lookup.
         """
         due = {
             address: outage

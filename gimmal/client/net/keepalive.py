@@ -81,7 +81,10 @@ class Keepalive:
         self._deliveries_and_core: tuple[weakref.ref[Deliveries], weakref.ref[ClientCore]] | None = None
 
     def watch(self, deliveries: Deliveries, core: "ClientCore") -> None:
-        """Set the objects that tell the thread from which partitions the client consumes, and where the nodes are."""
+        """Give the thread the objects that it needs to decide which nodes get keepalives.
+
+        `deliveries` knows the partitions from which the client consumes. `core` knows where the nodes are.
+        """
         self._deliveries_and_core = weakref.ref(deliveries), weakref.ref(core)
 
     def start(self) -> None:

@@ -157,8 +157,7 @@ class _HostNameCheck(NamedTuple):
     """Records when to resolve a host name again, while the connection to that name may lead to the wrong node.
 
     - `cluster` and `incarnation` identify the node process that replies on the connection.
-    - `since` is the time of the first lookup that a reply of this node process has caused. The longer ago that is, the
-      longer the interval between lookups becomes.
+    - `since` is the time of the first lookup for this node process. The pause between lookups grows from then on.
     - `next_at` is the earliest time for the next lookup.
     """
 
@@ -436,8 +435,10 @@ def _run_search(
 ) -> None:
     """Look for the node at `address` until it is found or its socket is closed. This runs in a background thread.
 
-    `preferred` is the result of the previous search, and is tried first. `is_connected` says that the socket still has
-    a connection there. The search then takes place only if the host name now resolves to other IP addresses.
+    `preferred` is the result of the previous search. Its IP address is tried first.
+
+    `is_connected` says that the socket is still connected to that IP address. In that case, the search ends at once if
+    the host name still resolves to that IP address, or cannot be resolved.
     """
 
     def report(event: Event) -> None:
