@@ -55,7 +55,7 @@ _DigestsFields: TypeAlias = tuple[int, tuple[_ReplicaDigest, ...], bool]
 class _Comparison:
     """The progress of one `FetchMarkedDigests` request on this node.
 
-    Each requested replica is in `unfinished` until its digest is complete, and then in `rows`.
+    The dict `unfinished` has the digests that are not complete yet. A complete digest moves to the list `rows`.
     """
 
     def __init__(self, mark: int) -> None:
@@ -86,8 +86,11 @@ class MarkedDigests(Component):
     def answer(self, request: FetchMarkedDigests) -> _DigestsFields:
         """Begin or continue to compute the digests of a request, and return the fields of the reply.
 
-        The reply has no digests until all are complete. The node then forgets the request. While `DIGESTS_MAX` other
-        requests are in progress, a new request is not begun, and its reply says that no work is in progress.
+        The reply has no digests until all of them are complete. When the node returns the digests, it forgets the
+        request.
+
+        If the node already works on `DIGESTS_MAX` requests, it does not begin a new request. The reply then has no
+        digests, and says that the node is not working on this request.
         """
         comparison = self._comparisons.get(request.mark)
         if comparison is None:
@@ -119,8 +122,11 @@ class MarkedDigests(Component):
     def _propose_mark_or_stop_waiting(self, comparison: _Comparison, partition: int, *, may_log: bool) -> None:
         """Propose the log entry at which all replicas take their digests (the *mark*), if this node is the leader.
 
-        If the replica cannot expect that entry any more, begin the digest of its current state instead. Neither happens
-        without `may_log`, which the client sets after it has told all nodes to expect the mark.
+        If the mark is overdue or unlikely to arrive, the replica stops waiting for the mark, and digests its current
+        state instead.
+
+        The client sets the flag `may_log` after it has told all nodes to expect the mark. Without that flag, no mark is
+        proposed, and the replica keeps waiting.
         """
         replica = self._current_replica_or_cancel(comparison, partition)
         if replica is None or not may_log or comparison.unfinished[partition].digest is not None:
@@ -206,7 +212,10 @@ class MarkedDigests(Component):
 
 
 class _UnfinishedDigest(NamedTuple):
-    """A digest in progress, of a replica's state after entry `commit`. `asked_at_s` is the time of the last request."""
+    """The digest of a replica while it is being computed.
+
+    The field `commit` is the last log entry that the digest includes. `asked_at_s` is the time of the last request.
+    """
 
     epoch: int
     commit: int

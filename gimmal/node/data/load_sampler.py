@@ -80,7 +80,10 @@ class LoadSample:
 
 
 class LoadSampler:
-    """Manages the running `samples`, one for each connection that has asked. Times are seconds of a monotonic clock."""
+    """Counts a node's operations for `gimmal top`, in one `LoadSample` for each connection that has requested a sample.
+
+    Times are seconds of a monotonic clock.
+    """
 
     def __init__(self) -> None:
         self.samples: Final[dict[bytes, LoadSample]] = {}
