@@ -51,8 +51,10 @@ def position_of(replica: Replica) -> LogPosition:
 def has_diverged(history: History, position: LogPosition, leader: Replica) -> bool:
     """Return whether a follower's log provably has committed entries that are missing from the leader's log.
 
-    Entries from an epoch that the meta group has forgotten count as committed, because any of them may be.
-    `history` and `position` are what the follower has reported about its log.
+    The arguments `history` and `position` are what the follower has reported about its log.
+
+    If the follower's log has an epoch that the meta group has forgotten, it is unknown which entries of that epoch were
+    committed. All of them therefore count as committed.
     """
     assert leader.view is not None, "a leader has a partition state"
     reset_epoch = leader.view.reset_epoch  # the loss of earlier entries was accepted

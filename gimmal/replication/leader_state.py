@@ -24,12 +24,12 @@ class Progress:
 
         aligning    `aligns_at` is set: the leader searches the last common entry, where the follower truncates its log
         streaming   the logs agree up to `match`: the leader sends entries without waiting for acknowledgements
-        installing  `is_installing`: the log no longer has the next entry, so the leader sends a snapshot and no entries
+        installing  `is_installing` is set: the leader has compacted the next entry, so it sends only a snapshot
 
             aligning --acknowledged--> streaming
             aligning, streaming --next entry compacted--> installing --complete--> streaming
 
-    The leader sends nothing to a follower with `has_diverged`: see `gimmal.replication.divergence`.
+    If `has_diverged` is set, the leader sends the follower nothing: see `gimmal.replication.divergence`.
 
     To *align* a follower, the leader finds the last entry that both logs share. Its first guess is the entry that was
     last in its own log when the epoch began. That guess is usually right, so the leader sends entries without waiting
@@ -261,7 +261,7 @@ class LeaderState:
         )
 
     def may_drop(self, member: Incarnation) -> bool:
-        """Return whether the leader may request to remove a replica from the ISR."""
+        """Return whether the leader is allowed to ask the meta group to remove a replica from the ISR."""
         in_sync = self.view.in_sync
         return self.pending_isr is None and member in in_sync and len(in_sync) > self.view.min_in_sync
 

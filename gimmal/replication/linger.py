@@ -27,7 +27,7 @@ TURNS_MAX: Final = 100  # this many turns take about as long as `LINGER_S`
 
 
 class Linger:
-    """Decides when the next batch of a node is sent. A batch has the new entries of all partitions that it leads.
+    """Decides when a node sends its next batch: the new entries of all partitions that the node leads.
 
     `is_lingering` says whether the last call of `should_send` has decided to wait.
     """
