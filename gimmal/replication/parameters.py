@@ -5,7 +5,7 @@ This is what a leader does when a follower stops replying, counted from the firs
     0.3 s       PROBE_AFTER_S     it sends empty Appends, to find out whether entries were lost
     0.3 to 1 s  SLOW_AFTER_S      it asks the meta group to remove the follower from the ISR, so that writes continue
     2 s         SILENT_AFTER_S    it may give up the partitions that cannot commit without the follower
-    10 s        RESTART_AFTER_S   it begins the follower's catch-up again, if only the probes get through
+    10 s        RESTART_AFTER_S   it restarts the follower's catch-up, if the probes arrive but the data does not
 
 If one constant depends on another, it is either computed from the other constant, or followed by an assertion that
 states the relation. Some constants also depend on the timeouts of Raft, leases and fencing.

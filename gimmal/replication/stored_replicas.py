@@ -93,11 +93,12 @@ class StoredReplica:
         return log
 
     def append(self, prev: int, prev_epoch: int, entries: tuple[Entry, ...], commit: int) -> bool:
-        """Replace all entries after entry `prev` by `entries`, and apply the log up to `commit`.
+        """Replace the end of the log, after entry `prev`, by the given entries. Then apply the log up to `commit`.
 
-        Returns False, and changes nothing, if the log has no entry `prev` of the epoch `prev_epoch`. That is not
-        checked if `prev` is before the last applied entry: applied entries are never replaced, so only the later ones
-        of `entries` are used, if there are any.
+        Returns False, and changes nothing, if the log has no entry `prev` of the epoch `prev_epoch`.
+
+        Applied entries are never replaced. So if `prev` is before the last applied entry, `prev_epoch` is not checked,
+        and the given entries that are already applied are skipped. If that skips them all, the log keeps its end.
         """
         kept = prev - self.commit
         if kept >= 0:

@@ -83,8 +83,10 @@ class CatchUp:
     def on_received(self, size_bytes: int, write_allowance_bytes: int, now_s: float) -> None:
         """Record that the follower has acknowledged another `size_bytes` of the snapshot or the log.
 
-        That allows clients to write more. `write_allowance_bytes` is the `excess_bytes` above which writes are delayed.
-        If the follower had stopped making progress, the excess is first lowered to that amount.
+        This progress lowers `excess_bytes`, so that clients may write more.
+
+        `write_allowance_bytes` is the limit for `excess_bytes`: above the limit, writes are delayed. If the follower
+        had stopped making progress, any excess above the limit is first forgiven.
         """
         if not self.is_moving(now_s):
             # Forgive what was written while the follower made no progress. Otherwise the writers would now be stopped
@@ -146,7 +148,7 @@ class CatchUpTracker:
     def on_chunks_received(self, progress: Progress, now_s: float, *, is_prompt: bool) -> None:
         """Record that a follower has acknowledged snapshot chunks.
 
-        The chunks count as progress only if the follower `is_prompt`, which means fast enough for the ISR.
+        `is_prompt` says whether the follower replies fast enough for the ISR. Only then do chunks count as progress.
         """
         catch_up = self.active.get(progress)
         if catch_up is None or catch_up.snapshot is None:
@@ -160,8 +162,11 @@ class CatchUpTracker:
     def on_entries_received(self, replica: Replica, progress: Progress, now_s: float, *, is_prompt: bool) -> None:
         """Record that a follower outside the ISR has acknowledged more entries.
 
-        The caller first checks whether the follower may join the ISR. `is_prompt` says whether the follower replies
-        fast enough for the ISR.
+        If the follower now has all committed entries, its catch-up ends. The caller must already have checked whether
+        the follower may join the ISR.
+
+        `is_prompt` says whether the follower replies fast enough for the ISR. Only then do the entries count as
+        progress, and only then may this method pause commits, so that the follower can reach the commit position.
         """
         if progress.match >= replica.commit:
             self._stop_tracking(progress, now_s)
@@ -222,7 +227,7 @@ class CatchUpTracker:
                 self._resume_commits(catch_up, now_s)
 
     def _stop_tracking(self, progress: Progress, now_s: float) -> None:
-        """Stop tracking a follower, if it is `active`."""
+        """Forget the catch-up of a follower, if there is one, and resume the commits that were paused for it."""
         catch_up = self.active.pop(progress, None)
         if catch_up is not None:
             progress.is_fenced_during_catch_up = False
