@@ -22,18 +22,20 @@ from gimmal.types import Incarnation
 class Progress:
     """The leader's view of the log of follower `member` in one leader epoch, like `Progress` in etcd's Raft.
 
-        aligning    `aligns_at` is set: the leader searches the last common entry, where the follower truncates its log
-        streaming   the logs agree up to `match`: the leader sends entries without waiting for acknowledgements
+    To *align* a follower, the leader finds the last entry that both logs share. Its first guess is the entry that was
+    last in its own log when the epoch began. That guess is usually right, so the leader sends entries without waiting
+    for the follower to confirm the guess.
+
+    A follower is in one of three states:
+
+        aligning    `aligns_at` is set: the follower has yet to truncate its log after that entry, and to acknowledge
+        streaming   the follower has confirmed that the logs agree up to `match`
         installing  `is_installing` is set: the leader has compacted the next entry, so it sends only a snapshot
 
             aligning --acknowledged--> streaming
             aligning, streaming --next entry compacted--> installing --complete--> streaming
 
     If `has_diverged` is set, the leader sends the follower nothing: see `gimmal.replication.divergence`.
-
-    To *align* a follower, the leader finds the last entry that both logs share. Its first guess is the entry that was
-    last in its own log when the epoch began. That guess is usually right, so the leader sends entries without waiting
-    for the follower to confirm the guess.
 
     Each new epoch starts with a new `Progress`. The class also tracks how much of a replica's log the node's own disk
     has: see `Replica.disk`.

@@ -67,7 +67,7 @@ reply wastes about as much time as 1,000 successful direct reads save.
 """
 
 # Larger than a TLS record, because `poll` does not report the unread rest of a record.
-_RECEIVED_BYTES_MAX: Final = 32 * 1024
+_BYTES_PER_RECV: Final = 32 * 1024
 
 NOT_TRIED: Final = "the client has not connected to the read port yet"
 NOT_REACHED: Final = "the client does not reach the node"
@@ -160,7 +160,7 @@ class Connection:
     def _receive(self, max_bytes: int) -> bytes | None:
         """Return the body of the reply, or None if it is not complete yet."""
         try:
-            data = self._socket.recv(_RECEIVED_BYTES_MAX)
+            data = self._socket.recv(_BYTES_PER_RECV)
         except tls.WOULD_BLOCK:
             return None
         if not data:

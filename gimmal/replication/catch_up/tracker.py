@@ -55,7 +55,8 @@ class CatchUp:
         self.commits_paused_since_s = inf
         self.next_commit_pause_at_s = now_s + PAUSE_COMMITS_AFTER_S
         self._last_progress_at_s = -inf
-        self._allowed_appended_bytes = replica.log.appended_bytes
+        # The value of `log.appended_bytes` above which the growth of the log counts as excess.
+        self._excess_begins_at_bytes = replica.log.appended_bytes
 
     @property
     def excess_bytes(self) -> int:
@@ -64,7 +65,7 @@ class CatchUp:
         The log may grow by one byte for every two bytes that the follower receives. For example, if the follower has
         received 10 MB and clients have written 7 MB, the excess is 2 MB.
         """
-        return self.replica.log.appended_bytes - self._allowed_appended_bytes
+        return self.replica.log.appended_bytes - self._excess_begins_at_bytes
 
     @property
     def is_over(self) -> bool:
@@ -91,8 +92,8 @@ class CatchUp:
         if not self.is_moving(now_s):
             # Forgive what was written while the follower made no progress. Otherwise the writers would now be stopped
             # for a long time.
-            self._allowed_appended_bytes += max(0, self.excess_bytes - write_allowance_bytes)
-        self._allowed_appended_bytes += size_bytes // RECEIVED_PER_WRITTEN
+            self._excess_begins_at_bytes += max(0, self.excess_bytes - write_allowance_bytes)
+        self._excess_begins_at_bytes += size_bytes // RECEIVED_PER_WRITTEN
         self._last_progress_at_s = now_s
 
 
