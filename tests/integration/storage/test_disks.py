@@ -3,6 +3,7 @@
 `tests/integration/power/sitecustomize.py` limits the disks.
 """
 
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 
 from gimmal.admin.requests import ask_status
 from gimmal.errors import GimmalError, OutOfDisk
+from gimmal.node.storage.flusher import CONFIRM_AFTER_S
 from gimmal.testing import LocalCluster
 from tests.integration.cluster.test_replicas import has_all_in_sync
 from tests.integration.power_loss import PowerLosses
@@ -47,6 +49,13 @@ def wait_for_writes(writes: Writes, count: int) -> None:
     wait_until(lambda: writes.acknowledged.total() >= enough, f"{count} more increments")
 
 
+def are_logs_at_rest(cluster: LocalCluster) -> bool:
+    """Return whether no log grows. After its start, each node still stores its commit positions."""
+    before = [fact(cluster, name, "disk_bytes") for name in cluster.names]
+    time.sleep(1.5 * CONFIRM_AFTER_S)
+    return before == [fact(cluster, name, "disk_bytes") for name in cluster.names]
+
+
 def accepts_data(cluster: LocalCluster) -> bool:
     try:
         with cluster.connect(timeout=30.0) as client:
@@ -58,6 +67,7 @@ def accepts_data(cluster: LocalCluster) -> bool:
 
 @pytest.mark.alone
 def test_slow_disks_of_all_nodes_delay_only_writes(cluster: LocalCluster, power: PowerLosses) -> None:
+    wait_until(lambda: are_logs_at_rest(cluster), "the nodes have finished the writes of their start")
     reads, term = 0, fact(cluster, "n1", "meta_term")
     power.limit("slow", SLOW_S)  # between two writes, so that the first slow one is that of all nodes
     with Writes(cluster.connect).running() as writes, cluster.connect(timeout=30.0) as client:
@@ -70,7 +80,7 @@ def test_slow_disks_of_all_nodes_delay_only_writes(cluster: LocalCluster, power:
             client.get_many(COUNTERS)
             reads += 1
         power.lift("slow")
-    assert fact(cluster, "n1", "meta_term") == term
+    assert fact(cluster, "n1", "meta_term") == term, "\n".join(map(cluster.logs, cluster.names))
     assert reads >= READS_PER_WRITE * SLOW_WRITES
     assert not any("fenced" in cluster.logs(name) for name in cluster.names)
 
