@@ -1,5 +1,6 @@
 """Waiting for what real processes do: for a condition, never for a while."""
 
+import math
 import subprocess
 import sys
 import time
@@ -29,10 +30,14 @@ def watches_waiting(cluster: LocalCluster) -> int:
     return sum(int(status["watches_waiting"]) for status in statuses)
 
 
-def state_of(pid: int) -> str:
-    """The state of a process as the kernel names it ("S", "T", ...); "" when it has ended."""
+def state_of(pid: int, seen_at_s: float = math.inf) -> str:
+    """The state of a process as the kernel names it ("S", "T", ...); "" when it has ended.
+
+    Windows reuses the id of a process within seconds. There, a process that began after the Unix time `seen_at_s` is
+    another one.
+    """
     if sys.platform == "win32":
-        state = "R" if _runs_on_windows(pid) else ""
+        state = "R" if _runs_on_windows(pid, seen_at_s) else ""
     elif not HAS_PROC:
         state = subprocess.run(
             ["ps", "-o", "state=", "-p", str(pid)], capture_output=True, text=True, check=False
@@ -48,13 +53,20 @@ def state_of(pid: int) -> str:
 
 if sys.platform == "win32":
     import _winapi
+    import ctypes
 
-    def _runs_on_windows(pid: int) -> bool:
+    _PROCESS_QUERY_LIMITED_INFORMATION = 0x1000
+    _UNIX_EPOCH_S = 11_644_473_600  # Windows counts steps of 100 ns from the year 1601
+
+    def _runs_on_windows(pid: int, seen_at_s: float) -> bool:
         try:
-            handle = _winapi.OpenProcess(_winapi.SYNCHRONIZE, False, pid)
+            handle = _winapi.OpenProcess(_winapi.SYNCHRONIZE | _PROCESS_QUERY_LIMITED_INFORMATION, False, pid)
         except OSError:
             return False
         try:
-            return _winapi.WaitForSingleObject(handle, 0) == _winapi.WAIT_TIMEOUT
+            times = [ctypes.c_uint64() for _ in range(4)]  # the first is that of its creation
+            assert ctypes.windll.kernel32.GetProcessTimes(ctypes.c_void_p(handle), *map(ctypes.byref, times))
+            is_same = times[0].value / 1e7 - _UNIX_EPOCH_S <= seen_at_s
+            return is_same and _winapi.WaitForSingleObject(handle, 0) == _winapi.WAIT_TIMEOUT
         finally:
             _winapi.CloseHandle(handle)

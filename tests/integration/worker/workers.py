@@ -1,11 +1,14 @@
 """Runs `gimmal worker` for a test."""
 
+import math
 import os
 import re
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Self
 from uuid import uuid4
@@ -33,6 +36,10 @@ def store_in(directory: Path) -> Iterator[str]:
             yield f"gimmal://{cluster.seeds}"
 
 
+def _has_exited(pid: int, seen_at_s: float) -> bool:
+    return not state_of(pid, seen_at_s)
+
+
 class Worker:
     """The command with its log. Leaving the `with` block kills the supervisor, and checks that no process stays."""
 
@@ -52,8 +59,12 @@ class Worker:
         self.process.kill()
         self.process.wait()
         print(self.log[-20_000:])
-        pids = set(map(int, re.findall(r"[A-Z] \[(\d+)\] ", self.log)))
-        wait_until(lambda: not any(map(state_of, pids)), "all processes have exited")
+        seen_at_s = {
+            int(pid): datetime.fromisoformat(time).timestamp() if time else math.inf
+            for time, pid in re.findall(r"(?:(\d{4}-\d\d-\d\d [\d:,]{12}) )?[A-Z]+ \[(\d+)\] ", self.log)
+        }
+        for pid, at_s in seen_at_s.items():
+            wait_until(partial(_has_exited, pid, at_s), f"process {pid} has exited")
 
     @property
     def log(self) -> str:
