@@ -13,6 +13,7 @@ import typer
 
 from gimmal.cli.app import Json, app, print_json
 from gimmal.cli.help_text import GENERAL
+from gimmal.errors import ConfigError
 from gimmal.node.config import SETTINGS, Setting, flag_of, load_config
 from gimmal.system.posix import require_posix
 
@@ -52,9 +53,11 @@ def node(
 ) -> None:
     """Run a node until SIGTERM or Ctrl-C.
 
-    Without options, the node is a cluster of one. To form a cluster of three, start each node with its address as
-    --listen, --expect 3, --join with the hosts of all three, a --data-dir, and a --cluster-key-file. Later nodes need
-    no --expect.
+    A node needs a --data-dir, or --storage memory if it is a cache. With an empty data directory, it joins a cluster
+    if it finds one, and otherwise waits for gimmal init.
+
+    For a cluster of three, start each node with its address as --listen, --expect 3, --join with the hosts of all
+    three, and a --cluster-key-file. Later nodes need no --expect.
 
     Order of precedence: flag, environment variable (GIMMAL_MAX_ENTRIES for --max-entries), file (--config or
     GIMMAL_CONFIG), default.
@@ -65,6 +68,11 @@ def node(
 
     # The context has the flags as they were typed. In `flags`, typer has turned an empty path into ".".
     settings = load_config({name: context.params[name] for name in flags}, file=config, own_address=own_address)
+    if settings.data_dir is None and settings.storage is None:
+        raise ConfigError(
+            "the node has no place for its data: set --data-dir DIRECTORY, or --storage memory for a cache that is "
+            "empty after a restart. To try gimmal out, run gimmal dev"
+        )
     name = launch(settings, testing_faults, notify_socket=os.environ.get("NOTIFY_SOCKET", ""))
     if as_json:
         print_json({"node": name, "stopped": True})

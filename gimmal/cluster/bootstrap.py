@@ -11,6 +11,10 @@ the smaller name continues. A node that finds a cluster joins it. `expect` must 
 and should be their number. Reasons and limits: `docs/explanation/consensus.md`,
 `docs/explanation/decisions.md#bootstrap`.
 
+Only nodes that keep their replicas in memory start an attempt by themselves. An empty data directory does not show
+whether the cluster is new or its volume is missing. So if any of the nodes stores replicas, an attempt needs an
+operator's `gimmal init`. That starts one attempt, at once or not at all, so it cannot take effect later.
+
 `Bootstrapper` is the side of a node without a cluster. `JoinResponder` is the side of a member:
 
 - **Hello** of a new node: the reply is ClusterInfo, with the cluster id and peer addresses. If the node belongs to the
@@ -35,8 +39,10 @@ from gimmal.cluster.raft import Configuration, Snapshot
 from gimmal.cluster.table import FENCED, NodeRow, Table
 from gimmal.errors import ConfigError, RemoteProtocolError
 from gimmal.hashing import Member, plan
+from gimmal.types import Command, NodeStatus
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import BLANK, ClusterInfo, Genesis, Hello, Lock, Locked, PeerMessage, Release, ToPeer
+from gimmal.wire.schema import NATURAL, TEXT, Row
 
 if TYPE_CHECKING:
     from random import Random
@@ -49,6 +55,25 @@ INVITED_WITHIN_S: Final = 0.5
 _INFO_EVERY_S: Final = 1.0
 _GENESIS_EVERY_S: Final = 0.2
 _PEERS_MAX: Final = 8
+
+INIT: Final = "init"
+"""The code of the one admin command that is not for the meta group: there is none yet."""
+INIT_VALID_S: Final = 10.0
+"""How long after the status of a node an `init_command` may arrive there."""
+_INIT_ARGUMENTS: Final = Row(TEXT, NATURAL)
+
+
+def init_command(status: NodeStatus) -> Command:
+    """Return the command of `gimmal init` for the node that has reported this status.
+
+    It names the process and its uptime, so that a late copy cannot create a cluster after the data has been lost.
+    """
+    return INIT, status.get("process", ""), status["uptime_s"]
+
+
+def is_init_command(command: Command) -> bool:
+    """Return whether a command has the shape of an `init_command`."""
+    return command[:1] == (INIT,) and _INIT_ARGUMENTS.accepts(command[1:])
 
 
 class SecondCluster(ConfigError):
@@ -288,16 +313,43 @@ class Bootstrapper:
         self._seeds_until = now + _SEEDS_TIMEOUT_S
         self._is_first = not seeds  # only the messages of its cluster can show that it has had one
         self._claim: _Claim | None = None
-        self._hello_at = now + INVITED_WITHIN_S if self._is_first else now  # an attempt starts with a Hello
+        self._listens_until = now + INVITED_WITHIN_S if self._is_first else now
+        self._hello_at = self._listens_until  # an attempt without `init` starts with a Hello
+        self._is_new_directory = False
         self._now = now
         self._outbox: list[ToPeer] = []
 
     def expect_no_invitation(self) -> None:
         """Bootstrap without the wait for an invitation."""
-        self._hello_at = self._now
+        self._hello_at = self._listens_until = self._now
+
+    def expect_no_init(self) -> None:
+        """Bootstrap without `init`, because the caller knows that the data directory has never had a cluster."""
+        self._is_new_directory = True
+
+    def init(self, now: float) -> tuple[str, list[Event]]:
+        """Start an attempt for an operator, unless one runs. Return why this node cannot, or else the events."""
+        self._now = now
+        if self._attempt is not None:
+            return "", []
+        if not self._may_coordinate():
+            return self._obstacle() or "waiting for its seeds to reply", []
+        return "", self._start_attempt()
 
     def status_reason(self) -> str:
         """Return what this node waits for, as a text for operators."""
+        obstacle = self._obstacle()
+        if not self._needs_init() or self._attempt is not None or self._locked_by is not None or self._recent_claim():
+            return obstacle or "waiting for the other nodes to start the bootstrap"
+        name = next(node.name for node in self._members() if node.stores_replicas)
+        text = (
+            f"{'its data directory' if name == self._me.name else f'the data directory of {name}'} is empty. If that "
+            "has had data, start the node with the right directory or volume. To create a new, empty cluster, run "
+            "gimmal init"
+        )
+        return f"{obstacle}; {text}" if obstacle else text
+
+    def _obstacle(self) -> str:
         conflicts = [text for text, detected_at in self._conflicts.values() if self._now - detected_at < _RECENT_S]
         if conflicts:
             return conflicts[-1]
@@ -314,9 +366,9 @@ class Bootstrapper:
         missing = self._expect - 1 - len(self._recent())
         if missing > 0:
             return f"waiting for {missing} more node{'s' if missing > 1 else ''} (--expect {self._expect})"
-        if self._expect == 1 and self._is_first:
+        if self._now < self._listens_until:
             return f"waiting {INVITED_WITHIN_S:g} s for an invitation of a cluster that has this node"
-        return "waiting for the other nodes to start the bootstrap"
+        return ""
 
     def _recent_claim(self) -> _Claim | None:
         return self._claim if self._claim is not None and self._now - self._claim.heard_at <= _RECENT_S else None
@@ -559,16 +611,28 @@ class Bootstrapper:
         return Hello(*BLANK, tuple(self._me), self._expect, is_answer, reason)
 
     def _start_attempt_if_possible(self) -> list[Event]:
-        recent = self._recent()
-        if not self._expect or self._attempt is not None or self._locked_by is not None:
+        if self._needs_init() or not self._may_coordinate():
             return []
-        if self._waits_for_seeds() or (self._is_first and self._recent_claim()):
-            return []  # this node may belong to a cluster
-        if any(candidate.expect and candidate.registration.name < self._me.name for candidate in recent):
+        if any(candidate.expect and candidate.registration.name < self._me.name for candidate in self._recent()):
             return []  # the node with the smallest name coordinates
-        if not self._has_enough(1 + len(recent)):
-            return []
-        members = {node.name: node for node in (self._me, *(candidate.registration for candidate in recent))}
+        return self._start_attempt()
+
+    def _needs_init(self) -> bool:
+        return not self._is_new_directory and any(node.stores_replicas for node in self._members())
+
+    def _may_coordinate(self) -> bool:
+        if not self._expect or self._attempt is not None or self._locked_by is not None:
+            return False
+        if self._now < self._listens_until or self._waits_for_seeds() or (self._is_first and self._recent_claim()):
+            return False  # this node may belong to a cluster
+        return self._has_enough(len(self._members()))
+
+    def _members(self) -> list[Registration]:
+        """Return the nodes that an attempt would have now, beginning with this one."""
+        return [self._me, *(candidate.registration for candidate in self._recent())]
+
+    def _start_attempt(self) -> list[Event]:
+        members = {node.name: node for node in self._members()}
         number = self._rng.getrandbits(128).to_bytes(16, "big")
         attempt = self._attempt = _Attempt(number, members, self._now + _ATTEMPT_TIMEOUT_S, self._now)
         self._send_locks(attempt)

@@ -302,7 +302,10 @@ class NodeConfig:
         None, _COUNT, "Wait for this many nodes before forming a new cluster. Implies --bootstrap.", unset="1"
     )
     bootstrap: bool | None = setting(
-        None, _SWITCH, "Form a new cluster if no node in --join has one.", unset="yes if --expect or no --join"
+        None,
+        _SWITCH,
+        "Let this node form a new cluster: after gimmal init, or by itself if all nodes are in memory.",
+        unset="yes if --expect or no --join",
     )
     cluster_key_file: Path | None = setting(
         None,
@@ -318,7 +321,7 @@ class NodeConfig:
         None,
         _FILE._replace(metavar="DIRECTORY"),
         "Where to store keys, queues, the node's vote and the cluster's metadata.",
-        unset="in memory",
+        unset="none; required unless --storage is memory",
         heading="Storage",
     )
     storage: str | None = setting(

@@ -247,6 +247,8 @@ class LocalCluster(ControlledCluster):
             for name in self.names:
                 self._launch(name, cluster_flags)
             try:
+                if self._has_data_dirs:
+                    self._checks.wait(self._checks.check_created, START_TIMEOUT_S)
                 self.wait_healthy(START_TIMEOUT_S)
                 if self._checks.are_own_nodes(START_TIMEOUT_S):
                     return

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
 from gimmal.admin.balance import imbalance
+from gimmal.admin.init import request_cluster
 from gimmal.admin.requests import ask_status, send_admin_command
 from gimmal.client.cluster_info import Cluster
 from gimmal.client.numbers import Duration, seconds
@@ -111,17 +112,29 @@ class NodeChecks:
 
     def check_serving(self, name: str) -> NodeStatus:
         """Return the status of a node if it serves."""
+        status = self._status_of(name)
+        if status["state"] != "serving":
+            raise NotYet(name, "did not serve", f"it is {status['state']}: {status['why']}")
+        if status.get("slow"):
+            self._on_slow()
+        return status
+
+    def _status_of(self, name: str) -> NodeStatus:
         status = None
         with contextlib.suppress(GimmalError):
             status = ask_status(self._places[name].client, _ASK_TIMEOUT_S, self._key)
         self.check_lives(name)  # otherwise another process may have replied
         if status is None or status["name"] != name:
             raise NotYet(name, "did not reply")
-        if status["state"] != "serving":
-            raise NotYet(name, "did not serve", f"it is {status['state']}: {status['why']}")
-        if status.get("slow"):
-            self._on_slow()
         return status
+
+    def check_created(self) -> None:
+        """Check that new nodes have a cluster. If all reply and none has one, ask for it as `gimmal init` does."""
+        statuses = {self._places[name].client: self._status_of(name) for name in self._processes}
+        if any(status["cluster"] for status in statuses.values()):
+            return
+        problem, _ = request_cluster(statuses, _ADMIN_TIMEOUT_S, self._key)
+        raise NotYet(next(iter(self._processes)), "did not create a cluster", problem)
 
     def check_access(self, digest: str) -> None:
         """Check that all running nodes use the access file with this digest."""

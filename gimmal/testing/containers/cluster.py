@@ -97,6 +97,7 @@ class ContainerCluster(ControlledCluster):
             "policy": policy,
             "lost-after-s": None if lost_after_s is None else seconds("lost_after_s", lost_after_s),
             "data-dir": "/data" if data_dir else None,
+            "storage": "disk" if data_dir else "memory",
             "log-level": log_level,
         }
         self._flags = [f"--{name}={value}" for name, value in settings.items() if value is not None]
@@ -110,6 +111,8 @@ class ContainerCluster(ControlledCluster):
             self._network = self._engine.create_network()
             for name in self.names:
                 self._launch(name, f"--expect={nodes}")
+            if data_dir:
+                self._wait_for_start(self.names, self._checks.check_created)
             self._wait_for_start(self.names, self._checks.check_healthy)
         except BaseException:
             self.close()

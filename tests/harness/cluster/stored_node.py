@@ -101,6 +101,7 @@ class StoredNode:
             **self.settings,
         )
         self.core = NodeCore(config, content, self.rng, self.instant(), uuid=self.rng.randbytes(16))
+        self.core.control.lifecycle.expect_no_init()  # as in a local store
 
     def restore(self) -> None:
         """Read the log, and write it anew."""

@@ -355,7 +355,8 @@ def clean_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def node_command(client: str, peer: str, pubsub: str) -> list[str]:
     """Return a command that needs none of the default ports, because the cluster of `make up` may have them."""
-    return [sys.executable, "-m", "gimmal", "node", "--client", client, "--peer", peer, "--pubsub", pubsub]
+    addresses = "--client", client, "--peer", peer, "--pubsub", pubsub
+    return [sys.executable, "-m", "gimmal", "node", "--storage=memory", *addresses]
 
 
 def is_serving(address: str) -> bool:

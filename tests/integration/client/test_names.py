@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import gimmal
+from gimmal.admin.init import init_cluster
 from gimmal.client.net import sockets
 from gimmal.errors import SEE_DISASTER_RECOVERY, NoRoute, OperationTimeout, Unavailable
 from gimmal.testing import LocalCluster
@@ -59,6 +60,7 @@ def test_a_client_finds_the_node_behind_a_name_again(names: Names, tmp_path: Pat
 
     for host in ("127.0.0.1", "127.0.0.2"):  # a container that is started again can have another address
         with node(tmp_path, *flags(host, ports, tmp_path)):
+            init_cluster(lambda: [f"{host}:{ports[0]}"], LONG_S)  # noqa: B023 - it is called at once
             db = db or stack.enter_context(gimmal.connect(seed, timeout=LONG_S))
             assert db.set("key", 1)
             assert db.queue("tasks").consume(timeout=0) is None

@@ -16,6 +16,7 @@ import typer
 
 import gimmal
 from gimmal import cli
+from gimmal.admin.init import init_cluster
 from gimmal.errors import GimmalError, NoRoute
 from gimmal.testing import LocalCluster
 from tests.integration.node.test_node_process import free_addresses, node
@@ -79,7 +80,7 @@ def test_only_clients_without_a_cluster_id_follow_a_node_that_has_lost_its_direc
         def start(name: str) -> None:
             stack.close()
             stack.enter_context(node(tmp_path, f"--client={seed}", f"--data-dir={tmp_path / name}"))
-            wait_until(lambda: _succeeds(lambda: gimmal.connect(seed).close()), "the node serves")
+            assert init_cluster(lambda: [seed], PATIENCE_S).is_new
 
         start("first")
         check_clients_of_replaced_node(seed, lambda: start("second"))

@@ -97,7 +97,7 @@ class Stranger:
 
     def __init__(self, folder: Path, **flags: str) -> None:
         client, peer, pubsub = free_addresses(3)
-        settings = {"client": client, "peer": peer, "pubsub": pubsub} | flags
+        settings = {"client": client, "peer": peer, "pubsub": pubsub, "storage": "memory"} | flags
         self.client = settings["client"]
         self._log = folder / f"{settings['name']}.log"
         arguments = [f"--{name.replace('_', '-')}={value}" for name, value in settings.items() if name != "bootstrap"]

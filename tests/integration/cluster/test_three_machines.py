@@ -33,8 +33,8 @@ def blocks(tag: str, page: str = PAGE) -> list[str]:
     return [block.text for block in doc_pages.blocks_of(page) if block.tag == tag]
 
 
-def test_a_node_needs_six_flags_or_seven_on_all_interfaces() -> None:
-    assert [text.count(" --") for text in blocks("bash") if text.startswith("gimmal node")] == [6, 7]
+def test_a_node_needs_seven_flags_or_eight_on_all_interfaces() -> None:
+    assert [text.count(" --") for text in blocks("bash") if text.startswith("gimmal node")] == [7, 8]
 
 
 @pytest.mark.slow
@@ -55,10 +55,9 @@ def test_the_commands_of_the_page_form_a_cluster(tmp_path: Path) -> None:
             for name in ("cluster.key", "access.toml"):
                 shutil.copy(tmp_path / name, tmp_path / number)
             (tmp_path / number / "gimmal.toml").write_text(settings, encoding="utf-8")
-            reader.run(f"(cd {number} && exec ip netns exec m{number} {command.strip()}) &")
-        look, write = (doc_pages.Command(0, *pair) for pair in zip(uses, blocks("text"), strict=True))
-        reader.repeat(look)
-        assert doc_pages.complaint_about_output(write, *reader.run(write.text)) is None
+            reader.run(f"(cd {number} && HOME=$PWD && exec ip netns exec m{number} {command.strip()}) &")
+        for command in (doc_pages.Command(0, *pair) for pair in zip(uses, blocks("text"), strict=True)):
+            assert doc_pages.complaint_about_output(command, *reader.run(command.text)) is None
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs: apt-get install systemd")

@@ -244,7 +244,8 @@ def test_two_nodes_join_without_a_stale_read_and_serve_all_data_after_the_last_c
         db.set_many(values)
         watched = list(reader.get_many(values))[::50]  # all keys are in shared memory now
         for name, seed in zip(("n2", "n3"), seeds, strict=True):
-            flags = f"--name={name}", f"--listen={seed}", f"--join=127.0.0.1:{port_of(directory) + 1}"
+            join = f"--join=127.0.0.1:{port_of(directory) + 1}"
+            flags = f"--name={name}", f"--listen={seed}", join, "--storage=memory"
             start(processes, "-m", "gimmal", "node", *flags, f"--cluster-key-file={key}", "--log-level=error")
         doctor = "doctor", "--seeds", url_of(directory), "--timeout=30"
         wait_until(has_grown, "the cluster has grown", 200)
@@ -397,6 +398,7 @@ def test_a_store_keeps_its_number_of_partitions_without_a_setting(
     with gimmal.open(directory, timeout=LONG_S) as db:
         flags = (
             "--name=n2",
+            "--storage=memory",
             f"--listen=127.0.0.1:{free_run(NODE_PORT_COUNT)}",
             f"--join=127.0.0.1:{port_of(directory) + 1}",
         )

@@ -14,7 +14,9 @@ import pytest
 import zmq
 
 import gimmal
+from gimmal.admin.init import request_cluster
 from gimmal.admin.requests import ask_status
+from gimmal.cli import main
 from gimmal.errors import GimmalError, NoRoute
 from gimmal.system.ports import free_places
 from gimmal.wire.codec import VERSION, encode
@@ -27,6 +29,13 @@ def free_addresses(count: int) -> list[str]:
     return [place.client for place in free_places(count)]
 
 
+def init_if_awaited(address: str, status: dict[str, int | str]) -> int | str | None:
+    """Send `gimmal init` to a node whose status asks for it. Return its state."""
+    if "gimmal init" in str(status.get("why")):
+        request_cluster({address: status}, 10.0, None)
+    return status.get("state")
+
+
 class Node:
     """A node of a test's own, and what it logs."""
 
@@ -35,6 +44,8 @@ class Node:
         self._log = folder / "node.log"
         limited = ["/bin/sh", "-c", f'ulimit -f {file_blocks_max}; exec "$@"', "gimmal"]
         addresses = [f"--client={self.client}", f"--peer={self.peer}", f"--pubsub={pubsub}"]
+        if not any(flag.startswith("--data-dir") for flag in flags):
+            flags = ("--storage=memory", *flags)
         # Without -B, the limit would cut the bytecode files that the node writes, and later processes could not import.
         command = [sys.executable, "-B", "-m", "gimmal", "node", *addresses, *flags]  # the later of two flags counts
         with self._log.open("ab") as output:
@@ -50,7 +61,8 @@ class Node:
             return {}
 
     def wait_until_serving(self) -> None:
-        wait_until(lambda: self.status().get("state") == "serving", "the node serves")
+        """Wait until the node serves. If it waits for `gimmal init`, send that."""
+        wait_until(lambda: init_if_awaited(self.client, self.status()) == "serving", "the node serves")
 
     def end(self) -> int:
         """Wait until the node has ended by itself."""
@@ -70,15 +82,11 @@ def node(folder: Path, *flags: str, file_blocks_max: str = "unlimited") -> Itera
 # --- the data directory
 
 
-def test_a_node_without_a_data_directory_says_so_at_its_start(tmp_path: Path) -> None:
-    with node(tmp_path) as one:
-        one.wait_until_serving()
-        assert "has no data directory" in one.log().partition("started")[0]
-
-
 @pytest.mark.slow
 def test_a_node_that_cannot_keep_its_promises_any_more_ends(tmp_path: Path) -> None:
     with node(tmp_path, f"--data-dir={tmp_path / 'data'}", "--partitions=256", file_blocks_max="8") as one:
+        wait_until(lambda: str(one.status().get("why")).endswith("gimmal init"), "it waits")
+        main(["init", "--seeds", one.client, "--timeout=2"])
         assert one.end() == 1
         assert (
             f"JournalError: cannot replace {tmp_path / 'data' / 'journal'}: File too large. The node stops" in one.log()

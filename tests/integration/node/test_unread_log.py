@@ -37,7 +37,7 @@ def with_full_stderr(ends: tuple[int, ...], *arguments: str) -> Iterator["subpro
 
 
 def node(client: str, peer: str, pubsub: str) -> list[str]:
-    return ["-m", "gimmal", "node", f"--client={client}", f"--peer={peer}", f"--pubsub={pubsub}"]
+    return ["-m", "gimmal", "node", "--storage=memory", f"--client={client}", f"--peer={peer}", f"--pubsub={pubsub}"]
 
 
 def test_a_node_serves_and_exits_on_sigterm_and_one_that_fails_exits_too() -> None:

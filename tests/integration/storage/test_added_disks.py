@@ -11,7 +11,7 @@ PEERS = "127.0.0.1:7701,127.0.0.1:7711,127.0.0.1:7721"
 
 def start(number: int, *, has_disk: bool) -> str:
     flags = f"--name n{number} --listen 127.0.0.1:77{number}0 --expect 3 --join {PEERS}"
-    return f"gimmal node {flags}{f' --data-dir n{number}' if has_disk else ''} &\nn{number}=$!\n"
+    return f"gimmal node {flags}{f' --data-dir n{number}' if has_disk else ' --storage memory'} &\nn{number}=$!\n"
 
 
 def block(tag: str, text: str) -> str:

@@ -87,8 +87,6 @@ def follow(text: str, reader: Reader) -> None:
         if following.tag == "text":
             command = doc_pages.Command(block.line, block.text, following.text)
             assert doc_pages.complaint_about_output(command, status, output) is None, output
-        if "gimmal node" in block.text:
-            wait_until(lambda: reader.run("gimmal status")[1].count(" serving ") == 3, "the new nodes serve")
 
 
 @pytest.mark.slow

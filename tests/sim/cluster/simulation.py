@@ -25,6 +25,7 @@ from tests.sim.cluster.client import DEFAULT_TIMEOUT_S, Clients, FollowedSecondC
 from tests.sim.cluster.clocks import HostClock
 from tests.sim.cluster.faults import Faults
 from tests.sim.cluster.host import HOME, Host, Settings
+from tests.sim.cluster.inits import Inits
 from tests.sim.cluster.intruders import Intruders
 from tests.sim.cluster.limits.backlog_workload import DRAINS, BacklogWorkload
 from tests.sim.cluster.limits.cache_workload import MAKES_ROOM, CacheWorkload
@@ -89,6 +90,7 @@ class Simulation:
         self.faults = Faults(self.world, plan, self.budget, self.clients.machines)
         self.intruders = Intruders(self.world, plan, self.budget)
         self.operator = Operator(self.world, plan, self.budget)
+        self.inits = Inits(self.world, plan)
         self.workload = Workload(self.world, plan, self.clients)
         self.queues = QueueWorkload(self.world, plan, self.clients)
         self.quiet_holders = QuietHolders(self.world, plan, self.clients)
@@ -196,6 +198,8 @@ class Simulation:
             if self.world.tolerated:
                 self.world.checks.check_all_logs(self.world.hosts)
                 raise self.world.tolerated[0]
+            if self.plan.has_logs and not self.disasters.kind:
+                self.inits.check_missing_volumes()
         except FollowedSecondCluster:
             self.world.counts["second_clusters_followed"] += 1
         except Violation as violation:

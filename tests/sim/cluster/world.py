@@ -201,6 +201,10 @@ class World:
     def plan_in(self, seconds: float, step: Callable[[], None]) -> None:
         self.plan(self.now + seconds, step)
 
+    def forget_events(self) -> None:
+        """Drop all planned steps and all messages on their way. No process may run."""
+        self._heap.clear()
+
     def note(self, text: str) -> None:
         """Record an event in the trace, if there is one."""
         if self.trace is not None:

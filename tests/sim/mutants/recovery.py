@@ -6,6 +6,7 @@ from random import Random
 from typing import Any, Final
 
 from gimmal.client.core import machine
+from gimmal.cluster.bootstrap import Bootstrapper
 from gimmal.cluster.raft import Raft
 from gimmal.node.control.lifecycle import NodeLifecycle
 from gimmal.node.control.meta_member import MetaMember
@@ -15,6 +16,7 @@ from gimmal.replication import replica_manager
 from gimmal.replication.cut_off import CutOffLeaders
 from gimmal.replication.replica_manager import ReplicaManager
 from tests.sim.cluster import plan as kinds
+from tests.sim.cluster.checks.table_checks import NO_SECOND_CLUSTER
 from tests.sim.cluster.client import KEEPS_NAMED_CLUSTER
 from tests.sim.cluster.network import NetworkConditions
 from tests.sim.cluster.plan import Machine, Plan, with_rare_faults
@@ -23,7 +25,7 @@ from tests.sim.mutants.directed import with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
 from tests.sim.violation import RECOVERY
 from tests.unit.client.core import test_cluster_id
-from tests.unit.node.control import test_lone_restart, test_new_addresses, test_second_cluster
+from tests.unit.node.control import test_init, test_lone_restart, test_new_addresses, test_second_cluster
 from tests.unit.node.storage import test_salvage
 from tests.unit.replication import test_broken_links, test_divergence
 
@@ -45,8 +47,13 @@ def _with_lagging_replicas(plan: Plan) -> Plan:
     return replace(_only(kinds.JOURNALS_DAMAGED)(plan), weights={kinds.PARTITION: 1.0, kinds.CRASH: 1.0})
 
 
+def _lone_first_in_memory(plan: Plan) -> Plan:
+    plan = _only(kinds.LONE_FIRST)(plan)
+    return replace(plan, machines=tuple(replace(machine, stores_replicas=False) for machine in plan.machines))
+
+
 def _with_named_cluster(plan: Plan) -> Plan:
-    return replace(_only(kinds.LONE_FIRST)(plan), names_cluster=True, heal_at=30.0, ends_at=33.0)
+    return replace(_lone_first_in_memory(plan), names_cluster=True, heal_at=30.0, ends_at=33.0)
 
 
 def _shortest(original: Any) -> Any:
@@ -91,6 +98,20 @@ RECOVERY_RULES: Final = (
         ((NodeLifecycle, "_is_alone", always(False)),),
         test=test_second_cluster.test_a_second_cluster_stops_at_a_late_invitation_and_does_not_serve_after_a_restart,
         detected_by=("one cluster, never two",),
+        workload=_lone_first_in_memory,
+    ),
+    Mutant(
+        "nodes with empty directories bootstrap unasked",
+        ((Bootstrapper, "_needs_init", always(False)),),
+        test=with_fixtures(test_init.test_nodes_with_empty_directories_wait_and_say_why, names="abc"),
+        detected_by=(NO_SECOND_CLUSTER,),
+        workload=_only(kinds.LONE_FIRST),
+    ),
+    Mutant(
+        "init of an earlier process accepted",
+        ((NodeLifecycle, "_is_recent", always(True)),),
+        test=test_init.test_a_command_for_an_earlier_process_creates_no_cluster,
+        detected_by=(NO_SECOND_CLUSTER,),
         workload=_only(kinds.LONE_FIRST),
     ),
     Mutant(

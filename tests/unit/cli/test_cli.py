@@ -23,7 +23,7 @@ from gimmal.cli.keys import value_of
 from gimmal.errors import NoRoute
 from gimmal.node.config import SETTINGS, NodeConfig, load_config
 
-COMMANDS = ["node", "demo", "status", "health", "recover", "unsafe-elect", "verify", "bench", "get"]
+COMMANDS = ["node", "init", "demo", "status", "health", "recover", "unsafe-elect", "verify", "bench", "get"]
 COMMANDS += ["set", "del", "incr", "ttl", "watch", "count", "publish"]
 COMMANDS += ["subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor", "preflight"]
 COMMANDS += ["features", "backup", "restore", "export", "import", "redis", "dev", "keys", "worker", "dashboard", "top"]
@@ -374,3 +374,9 @@ def test_bars_are_in_proportion() -> None:
     report.bars({"n1": 20, "n2": 10, "n3": 0})
     assert [line.count("█") for line in output.getvalue().splitlines()] == [40, 20, 0]
     report.bars({})
+
+
+def test_a_node_without_a_place_for_its_data_does_not_start(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["node"]) == 2
+    error = capsys.readouterr().err
+    assert all(way in error for way in ("--data-dir", "--storage memory", "gimmal dev"))

@@ -125,8 +125,10 @@ class Checks:
             raise Violation("voter identity is stable", f"{host.voter} is now {inspector.voter}")
         identity = inspector.identity()
         if identity is not host.identity and identity != host.identity:
-            if identity.cluster and inspector.voters():
-                self._founders.setdefault(identity.cluster, (*inspector.voters(), *inspector.learners()))
+            if identity.cluster and inspector.voters() and identity.cluster not in self._founders:
+                self._founders[identity.cluster] = (*inspector.voters(), *inspector.learners())
+                if (first := inspector.table()) is not None:
+                    self.tables.on_created(host, first)
             self.tables.on_identity(host, identity)
         table = inspector.table()
         is_new_table = table is not host.table

@@ -5,13 +5,13 @@
 - On each process the table version never decreases, and the cluster never changes.
 - One incarnation per name: no two processes have the same (name, incarnation), in a table or by their own state.
 - One leader per partition and epoch.
-- One bootstrap creates one cluster. Only a node that bootstraps alone may create another one later.
+- One bootstrap creates one cluster. Only a node in memory that bootstraps alone may create another one later.
 - Only an operator reduces the voters to one.
 """
 
 from bisect import bisect_left
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow, Table
 from tests.sim.cluster.host import HOME, SECOND
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
     from tests.sim.cluster.host import Host
     from tests.sim.cluster.subject import Identity
+
+NO_SECOND_CLUSTER: Final = "nodes with disks form no second cluster"
 
 
 class TableHistory:
@@ -61,6 +63,16 @@ class TableChecks:
         """Return the newest table of a cluster."""
         history = self._histories.get(cluster)
         return history.newest if history is not None else None
+
+    def has_members(self, group: str) -> bool:
+        """Return whether a node was registered in the cluster of a group of machines."""
+        return self.cluster_by_group.get(group) in self._with_members
+
+    def on_created(self, host: "Host", table: Table) -> None:
+        """Check the first table of a cluster, in the turn in which a process has created it."""
+        names = [row.name for row in table.nodes if row.stores_replicas]
+        if names and host.group == HOME and self.has_members(HOME):
+            raise Violation(NO_SECOND_CLUSTER, f"{host.name} has created {table.cluster.hex()} with {', '.join(names)}")
 
     # -- identities -------------------------------------------------------------------------------------------
 

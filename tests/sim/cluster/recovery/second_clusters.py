@@ -1,5 +1,6 @@
 """Second clusters: a node that bootstraps alone has restarted empty, while its cluster could not reach it.
 
+If it stores its replicas, it has to wait. Otherwise it creates a cluster.
 Its machine leaves the group of the planned cluster, and so does each machine that joins it. A lone node must stop when
 its cluster reaches it again. The operator then follows docs/how-to/recovery.md: an empty directory, and `--join`.
 

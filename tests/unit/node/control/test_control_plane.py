@@ -44,6 +44,7 @@ def test_a_single_node_serves_after_the_wait_for_an_invitation() -> None:
 def test_a_turn_saves_and_writes_before_it_sends(monkeypatch: pytest.MonkeyPatch) -> None:
     """The turns of a node that stores its replicas, from its start until it serves."""
     node = Node(is_durable=True, storage="disk")
+    node.core.control.lifecycle.expect_no_init()
     node.core.on_restored({}, node.instant)
     calls: list[str] = []
 
