@@ -109,6 +109,22 @@ services:
       - "127.0.0.1:${NODE3_READ_PORT:-7724}:7704"
     volumes: ["node3:/data", *secrets]
 
+  # Creates the cluster at the first start, and exits. Afterwards only a person does: docker compose exec node1 gimmal init
+  init:
+    <<: *container
+    entrypoint: [sh, /init.sh]
+    read_only: false
+    environment:
+      <<: *settings
+    healthcheck:
+      disable: true
+    volumes: ["./init.sh:/init.sh:ro", "init:/data", *secrets]
+    depends_on:
+      node1: &started
+        condition: service_started
+      node2: *started
+      node3: *started
+
   # Further nodes: extra-1, extra-2, ... They share a volume, with a directory each. Docker's name server has the number of
   # a container: PROJECT-extra-2.NETWORK. They advertise this name, because the host name changes with each new container.
   # Clients on the host use the container's address in the bridge network, which Linux routes. Docker Desktop does not:
@@ -128,6 +144,10 @@ services:
       <<: *settings
     ports: ["127.0.0.1::7700"]
     volumes: ["extra:/data", *secrets]
+    # With this, `up` returns only when the cluster exists, and `up --wait` accepts that `init` exits.
+    depends_on:
+      init:
+        condition: service_completed_successfully
 
   # Makes the key file and the password of the gateway, and exits. Without the profile, the cluster has no such client.
   redis-auth:
@@ -155,12 +175,12 @@ services:
     depends_on:
       redis-auth:
         condition: service_completed_successfully
-      node1: &started
-        condition: service_started
+      node1: *started
       node2: *started
       node3: *started
 
 volumes:
+  init:
   node1:
   node2:
   node3:

@@ -103,6 +103,14 @@ class Application:
         found = await self._db.get_many(expected, timeout=60)
         return [key for key, value in expected.items() if found.get(key) != value]
 
+    async def refusal(self) -> str:
+        """Return the error of a read; empty if it is answered."""
+        try:
+            await self._db.get("any")
+        except gimmal.GimmalError as error:
+            return str(error)
+        return ""
+
     async def seed_addresses(self) -> list[str]:
         found = await asyncio.get_running_loop().getaddrinfo("gimmal", 7700, type=socket.SOCK_STREAM)
         return sorted(str(address[0]) for *_, address in found)

@@ -29,7 +29,7 @@ def namespace(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFact
         namespace.run(uninstall)
         namespace.run("kubectl get pvc/data-gimmal-0 secret/gimmal-nodes")
         namespace.run(delete_data)
-        assert namespace.read("kubectl get pvc,secret --output json")["items"] == []
+        assert namespace.read("kubectl get pvc,secret,job --output json")["items"] == []
 
 
 @pytest.fixture(scope="module")

@@ -91,6 +91,17 @@ class Load:
         self.check()
         self.events["writes_in_outage"] += self.events.pop("failed_writes", [])
 
+    def forget_data(self) -> None:
+        """Expect none of the writes so far, because all volumes are lost."""
+        self.take_new_keys()
+        self.keys, self.jobs = {}, {}
+
+    def take_new_keys(self) -> list[str]:
+        """Return the keys that were acknowledged since the last check."""
+        before = set(self.keys)
+        self._take_events(self._pods[-1])
+        return sorted(self.keys.keys() - before)
+
     def _take_events(self, pod: ApplicationPod) -> None:
         for kind, events in pod.call("take_events").items():
             self.events[kind] += events

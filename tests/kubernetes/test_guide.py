@@ -213,6 +213,29 @@ def test_backup_and_restore(namespace: Namespace, load: Load) -> None:
     load.start()
 
 
+def test_all_volumes_lost(namespace: Namespace, load: Load) -> None:
+    """Neither new pods, nor an upgrade, nor a rollback to the installation create a cluster."""
+    (init,) = GUIDE["Recover after all volumes are lost"]
+    load.check()
+    namespace.run(UPGRADE)
+    last = revision(namespace)
+    lose_volumes(namespace, "gimmal-0", "gimmal-1", "gimmal-2")
+    namespace.run("helm rollback gimmal 1 --no-hooks")
+    namespace.run("kubectl wait job gimmal-init --for condition=Complete --timeout 5m")
+    namespace.run(f"helm rollback gimmal {last} --no-hooks && {UPGRADE} --no-hooks")
+    # This reason has no other part, so the nodes have found each other.
+    namespace.wait_for_output("kubectl exec gimmal-0 -- gimmal health", "no cluster yet: its data directory is empty")
+    wait_until(lambda: "data directory is empty" in load.call("refusal"), "the running client gets the reason")
+    load.forget_data()
+    assert "data directory is empty" in load.call("refusal")
+    assert (load.take_new_keys(), namespace.ready()) == ([], [])
+    assert "created cluster" in namespace.run(init)
+    wait_until(lambda: not load.call("refusal"), "the running client continues")
+    assert "nothing was changed" in namespace.run(init, status=3)
+    wait_for_dns(namespace, load)
+    load.accept_outage()
+
+
 def test_two_lost_volumes(namespace: Namespace, load: Load) -> None:
     stop, rescue, recreate, restore = GUIDE["Recover after two lost volumes"]
     load.check()

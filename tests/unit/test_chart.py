@@ -170,7 +170,9 @@ def test_only_nodes_are_seeds_and_count_for_the_budget() -> None:
     assert [name for name in labels if selector.items() <= labels[name].items()] == ["StatefulSet/store"]
 
 
-@pytest.mark.parametrize("name", ["Job/store-pre-upgrade", "Job/store-pre-rollback", "Deployment/store-redis"])
+@pytest.mark.parametrize(
+    "name", ["Job/store-init", "Job/store-pre-upgrade", "Job/store-pre-rollback", "Deployment/store-redis"]
+)
 def test_the_command_of_a_pod_exists(name: str) -> None:
     command = shlex.join(["gimmal", *container_of(rendered(EVERYTHING), name)["args"]])
     assert complaint_about(Command(0, command, None)) is None
@@ -190,6 +192,20 @@ def test_a_failed_check_stops_helm(tmp_path: Path, action: str) -> None:
     assert re.findall(r"--keep=(\S+)", done.stdout) == [f"store-{number}" for number in range(5)]
     withdraw = GUIDE["Roll back"][-1].strip().replace("gimmal", "store")
     assert ("--only-removals" in done.stdout) == (f"{withdraw} --namespace db" in done.stdout) == (action == "rollback")
+
+
+def test_only_an_installation_may_create_a_cluster(tmp_path: Path) -> None:
+    upgrade = yaml.safe_load_all(helm("template", "store", "--set=image=gimmal:test", "--is-upgrade").stdout)
+    (permit,) = (one for one in upgrade if one and one["metadata"]["name"] == "store-init")
+    assert (permit["data"], "helm.sh/hook" in permit["metadata"]["annotations"]) == ({"installing": "no"}, False)
+    assert rendered()["ConfigMap/store-init"]["metadata"]["annotations"]["helm.sh/hook"] == "pre-install"
+    container = container_of(rendered(), "Job/store-init")
+    (tmp_path / "gimmal").write_text('#!/bin/sh\necho "$@"\nexit 3\n', encoding="utf-8")
+    (tmp_path / "gimmal").chmod(0o700)
+    asked = "init --seeds=store-0.store.db.svc,store-1.store.db.svc,store-2.store.db.svc\n"
+    for variables, output in (({"INSTALLING": "yes"}, asked), ({"INSTALLING": "no"}, ""), ({}, "")):
+        environment = {"PATH": f"{tmp_path}:{os.defpath}", **variables}
+        assert subprocess.check_output(container["command"] + container["args"], env=environment, text=True) == output
 
 
 def test_no_volume_is_deleted_and_one_node_is_evicted_at_a_time() -> None:

@@ -65,6 +65,6 @@ def test_a_node_of_compose_has_keys_and_a_memory_limit(name: str) -> None:
 
 def test_only_a_check_that_restarts_no_container_needs_a_majority() -> None:
     assert '"health", "--live"]' in (COMPOSE / "Dockerfile").read_text(encoding="utf-8")
-    for name in ("node1", "extra"):
+    for name, awaited in (("node1", "auth"), ("extra", "init")):
         assert services()[name]["healthcheck"]["test"][-2:] == ["gimmal", "health"]
-        assert list(services()[name]["depends_on"]) == ["auth"]
+        assert list(services()[name]["depends_on"]) == [awaited]

@@ -24,6 +24,7 @@ from gimmal.security.access import Access
 from gimmal.security.key_pairs import KeyPair, encode, shown
 from gimmal.system.ports import NODE_PORT_COUNT, free_ports, free_run
 from tests.docker.images import BUILD_S, ROOT, Images
+from tests.integration.cluster.test_init import wait_for_empty_directory
 from tests.integration.writes import Writes
 
 UP_WITHIN_S = 120.0
@@ -334,3 +335,33 @@ def test_a_stopping_node_transfers_its_leaderships(project: Project) -> None:
         assert all(partition.leader not in (None, "node2") for partition in db.cluster().partitions)
     project.run("start", "node2")
     project.wait()
+
+
+def test_only_the_first_start_and_a_person_create_a_cluster(project: Project, images: Images) -> None:
+    def empty(*services: str) -> None:
+        mounts = [f"--volume={project.name}_{service}:/lost/{service}" for service in services]
+        docker("run", "--rm", *mounts, images.base, "find", "/lost", "-mindepth", "2", "-delete")
+
+    def check_refusal() -> None:
+        wait_for_empty_directory(project.seeds)
+        for call in (db.get, db.incr):
+            with pytest.raises(gimmal.NoRoute, match="run gimmal init"):
+                call("invoice", timeout=5)
+
+    with gimmal.connect(project.seeds, timeout=CALL_S) as db:
+        db.incr("invoice", 1_000)
+        empty(*NODES, "init")
+        containers = project.run("ps", "--quiet", *NODES).split()
+        docker("restart", "--time=0", *containers)  # as after a reboot
+        check_refusal()
+        project.run("restart")
+        docker("wait", project.run("ps", "--all", "--quiet", "init").strip())
+        check_refusal()
+        project.run("down")
+        project.run("up", "-d")
+        check_refusal()
+        assert project.run("exec", "-T", "node1", "gimmal", "init").startswith("created cluster")
+        assert db.incr("invoice") == 1
+    project.run("--profile", "redis", "down", "--volumes")
+    project.run("up", "-d")
+    assert project.run("exec", "-T", "node1", "gimmal", "set", "greeting", "hello") == "OK\n"

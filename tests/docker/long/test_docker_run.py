@@ -14,6 +14,7 @@ from gimmal.system.ports import free_ports
 from tests.docker.images import BUILD_S, Images
 from tests.docker.test_as_a_user import docker
 from tests.integration.client.test_replaced_cluster import check_clients_of_replaced_node
+from tests.integration.cluster.test_init import wait_for_empty_directory
 from tests.integration.waiting import PATIENCE_S
 
 pytestmark = pytest.mark.timeout(BUILD_S + 300)
@@ -57,6 +58,7 @@ def test_a_container_serves_the_host_and_other_containers(images: Images, option
         stack.callback(docker, "volume", "rm", name)
         stack.callback(docker, "rm", "--force", name)
         environment = {**os.environ, "GIMMAL_URL": run_node()}
+        assert docker("exec", name, "gimmal", "init").startswith("created cluster")
         subprocess.run([sys.executable, *program], cwd=tmp_path, env=environment, check=True)
         docker("exec", name, "gimmal", "health")
         docker("rm", "--force", name)
@@ -67,12 +69,16 @@ def test_a_container_serves_the_host_and_other_containers(images: Images, option
             assert db.get("visits") == 2
 
 
-def test_clients_continue_when_a_container_is_replaced_without_its_volume(images: Images) -> None:
+@pytest.mark.parametrize("storage", ["disk", "memory"])
+def test_clients_continue_when_a_container_is_replaced_without_its_volume(images: Images, storage: str) -> None:
     name, (port,) = f"gimmal-tests-{uuid.uuid4().hex[:8]}", free_ports(1)
 
     def run_node(*more: str) -> None:
         usual = "-e", "GIMMAL_INSECURE=true", "-p", f"127.0.0.1:{port}:7700"
-        docker("run", "--detach", "--name", name, *usual, *more, images.node)
+        docker("run", "--detach", "--name", name, *usual, f"--env=GIMMAL_STORAGE={storage}", *more, images.node)
+        if storage == "disk":
+            wait_for_empty_directory(f"127.0.0.1:{port}")
+            docker("exec", name, "gimmal", "init")
         gimmal.connect(f"127.0.0.1:{port}", timeout=PATIENCE_S).close()
 
     def replace_node() -> None:

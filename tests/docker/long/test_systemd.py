@@ -82,6 +82,7 @@ def machines_with(settings: str, installation: str) -> Iterator[list[Machine]]:
             machine.run(f"cat >gimmal.toml <<'END'\n{own}\nEND")
             machine.run(service)
             machines.append(machine)
+        machines[0].run("GIMMAL_KEY_FILE=ops.key gimmal init --seeds m5,m6,m7 --timeout 180")
         yield machines
 
 
@@ -101,8 +102,8 @@ def machines(installed: list[Machine]) -> list[Machine]:
 
 def test_any_host_with_four_nodes_may_fail_after_another_has_rebooted() -> None:
     page = (ROOT / "docs" / "how-to" / "large-hosts.md").read_text(encoding="utf-8")
-    (installation, doctor), (settings,), (output,) = (blocks(tag, page) for tag in ("bash", "toml", "text"))
-    doctor = doctor.replace("10.0.0.", "m").strip()
+    (installation, _, doctor), (settings,), (output,) = (blocks(tag, page) for tag in ("bash", "toml", "text"))
+    doctor = f"GIMMAL_URL=m5,m6,m7 GIMMAL_KEY_FILE=ops.key {doctor.strip()}"
     with machines_with(settings, installation) as hosts:
         for host in hosts:
             host.wait_for(doctor)

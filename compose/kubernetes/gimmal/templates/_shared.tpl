@@ -10,6 +10,11 @@ app.kubernetes.io/component: {{ last . }}
 {{ .Release.Name }}.{{ .Release.Namespace }}.svc
 {{- end }}
 
+{{/* The host names of all nodes, separated by commas. */}}
+{{- define "gimmal.podHosts" -}}
+{{- range until (int .Values.nodes) }}{{ if . }},{{ end }}{{ $.Release.Name }}-{{ . }}.{{ include "gimmal.host" $ }}{{ end }}
+{{- end }}
+
 {{/* The metadata of a pod. Takes (list $ COMPONENT). */}}
 {{- define "gimmal.podMetadata" -}}
 labels: {{- include "gimmal.labels" . | nindent 2 }}

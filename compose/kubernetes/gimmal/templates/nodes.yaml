@@ -1,8 +1,4 @@
 {{- $labels := include "gimmal.labels" (list . "node") }}
-{{- $peers := list }}
-{{- range until (int .Values.nodes) }}
-{{- $peers = append $peers (printf "%s-%d.%s" $.Release.Name . (include "gimmal.host" $)) }}
-{{- end }}
 # The settings that depend on the number of nodes. In the pod template, scaling would restart all nodes.
 apiVersion: v1
 kind: ConfigMap
@@ -10,9 +6,9 @@ metadata:
   name: {{ .Release.Name }}-members
   labels: {{- $labels | nindent 4 }}
 data:
-  # All of them, so that some pods with empty volumes cannot form a second cluster.
+  # All of them, so that `gimmal init` creates no cluster while any pod has one.
   expect: {{ quote .Values.nodes }}
-  join: {{ join "," $peers }}
+  join: {{ include "gimmal.podHosts" . }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
