@@ -20,7 +20,7 @@ from gimmal.client.sync.client import Client
 from gimmal.client.sync.queue import Queue
 from gimmal.monitoring.cluster_view import ClusterView
 from gimmal.monitoring.http_server import HttpError, Request, Response, listen, serve
-from gimmal.monitoring.queue_view import ClientThreads, Selection, overview
+from gimmal.monitoring.queue_view import ClientThreads, Selection, jobs, overview
 from gimmal.monitoring.routes import on_queue, page_handlers
 
 _THREADS: Final = 8  # so that a click does not wait behind reads of a partition that is down
@@ -49,6 +49,7 @@ class Dashboard:
         self._cluster = ClusterView(lambda: None, self._core.address_book.address_of)  # the key is in the environment
         self._client = ClientThreads(lambda: db, _THREADS)
         self._handlers = page_handlers(self._client, self._nodes, partial(self._client.run, overview))
+        self._handlers["POST", "/api/jobs"] = on_queue(self._client, jobs)
         for name, action in _ACTIONS.items():
             self._handlers["POST", f"/api/{name}"] = on_queue(self._client, action)
 

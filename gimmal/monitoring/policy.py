@@ -1,6 +1,7 @@
 """Access control for the HTTP endpoints of a node. Health probes need no permission.
 
-- Names, counts and messages need the password. A node with a key and without a password does not serve them.
+- Names and counts need the password. A node with a key and without a password does not serve them.
+- Only a node without a key serves messages (`gimmal.monitoring.routes`).
 - Without a password, a request must name this node as its host. Otherwise a web site could point its own name at the
   node, and read from it through the browser of an operator (DNS rebinding).
 - No request changes anything, and browsers show no response to another site. So there is no check of the origin.

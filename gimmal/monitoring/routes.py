@@ -64,6 +64,8 @@ class Routes:
             ("GET", "/readyz"): partial(self._probe, why_not_ready),
             ("GET", "/syncz"): partial(self._probe, why_not_in_sync),
             ("GET", "/metrics"): _Shared(self._metrics),
+            # The node reads with the key of the cluster, which the password must not lend to the monitoring system.
+            ("POST", "/api/jobs"): on_queue(self._client, jobs) if access is None else _refuse_jobs,
         }
 
     async def respond(self, request: Request) -> Response:
@@ -99,7 +101,7 @@ class Routes:
 def page_handlers(
     client: ClientThreads, cluster: Callable[[], Awaitable[Any]], queues: Callable[[], Awaitable[Any]]
 ) -> dict[tuple[str, str], Handler]:
-    """Return the handlers of the live page by method and path, for a node or the dashboard. None changes anything."""
+    """Return the handlers of the live page by method and path. None changes anything, or shows the content of a job."""
     return {
         ("GET", "/"): _file("index.html", "text/html"),
         ("GET", "/page.css"): _file("page.css", "text/css"),
@@ -108,7 +110,6 @@ def page_handlers(
         ("GET", "/api/cluster"): _Shared(lambda: _json(cluster())),
         ("GET", "/api/queues"): _Shared(lambda: _json(queues())),
         ("POST", "/api/counts"): on_queue(client, lambda queue, wanted: queue.stats(wanted.group)),
-        ("POST", "/api/jobs"): on_queue(client, jobs),
     }
 
 
@@ -145,6 +146,11 @@ class _Shared:
                 now_s = time.monotonic()
                 self._reuse_until_s = now_s + min((now_s - began_at_s) * _REUSE_FACTOR, _REUSE_S_MAX)
             return self._response
+
+
+async def _refuse_jobs(request: Request) -> Response:
+    text = "This page shows only counts, because the cluster has credentials. To see the jobs, run: gimmal dashboard"
+    raise HttpError(HTTPStatus.FORBIDDEN, text)
 
 
 def _constant(response: Response) -> Handler:

@@ -295,10 +295,13 @@ async function loadQueue() {
   const own = (latestLoad = Symbol());
   const outdated = new Set(["states", "jobs", "pages"]);
   const loadJobs = async (count) => {
-    const reply = await request("api/jobs", wanted);
+    const reply = await request("api/jobs", wanted).catch((error) => {
+      if (error.cause !== 403) throw error;
+      return { jobs: [], refusal: error.message }; // the counts are still current
+    });
     if (own !== latestLoad) return;
     update($("jobs"), reply.jobs.map(jobArticle));
-    update($("pages"), wanted.id ? [] : pager(reply, count));
+    update($("pages"), reply.refusal ? [note(reply.refusal)] : wanted.id ? [] : pager(reply, count));
     outdated.delete("jobs");
   };
   let problem = "";

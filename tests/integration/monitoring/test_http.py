@@ -190,8 +190,24 @@ def test_a_node_with_a_key_needs_the_password() -> None:
         wait_until(lambda: fetch(url, "/syncz")[0] == 200, "no probe needs the password")
         for path in ("/", "/metrics", "/api/cluster", "/api/queues"):
             assert [fetch(url, path, headers)[0] for headers in ({}, login("wrong"), viewer)] == [401, 401, 200]
-        for path in ("/api/counts", "/api/jobs"):
-            assert [fetch(url, path, headers, group_of(b"jobs"))[0] for headers in ({}, viewer)] == [401, 200]
+        for path, status in (("/api/counts", 200), ("/api/jobs", 403)):
+            assert [fetch(url, path, headers, group_of(b"jobs"))[0] for headers in ({}, viewer)] == [401, status]
+
+
+def test_the_password_of_a_node_with_a_key_reads_no_payload() -> None:
+    with LocalCluster(1, partitions=16, http=True, auth=True) as cluster, cluster.connect(timeout=30) as db:
+        url, viewer, queue = cluster.urls["n1"], login(HTTP_PASSWORD), db.queue("jobs")
+        add_dead_letter(queue, "reset-token")
+        queue.schedule("nightly", "reset-token", cron="@daily")
+        job_id = queue.produce("reset-token")
+        texts = [fetch(url, path, viewer)[1] for path in ("/metrics", "/api/cluster", "/api/queues")]
+        for selection in ({"state": "dead"}, {"state": "waiting"}, {"id": job_id}):
+            counts, jobs = (
+                fetch(url, f"/api/{name}", viewer, group_of(b"jobs") | selection) for name in ("counts", "jobs")
+            )
+            assert (json.loads(counts[1])["dead_letter"], jobs[0], "gimmal dashboard" in jobs[1]) == (1, 403, True)
+            texts += [counts[1], jobs[1]]
+        assert "reset-token" not in "".join(texts)
 
 
 @pytest.mark.slow

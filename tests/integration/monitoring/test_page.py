@@ -65,13 +65,25 @@ def test_the_page_follows_a_killed_node_and_a_filling_queue(browser: Chrome) -> 
         wait_for_text(browser, "#health", "Out of date: no reply")
 
 
+def test_a_node_with_credentials_shows_counts_and_refers_to_the_dashboard(browser: Chrome) -> None:
+    with LocalCluster(1, partitions=16, http=True, auth=True) as cluster, cluster.connect(timeout=30) as db:
+        add_dead_letter(db.queue("emails"), "reset-token")
+        browser.get(cluster.urls["n1"].replace("//", f"//any:{HTTP_PASSWORD}@"))
+        wait_for_text(browser, "#queues", "emails")
+        click(browser, "#queues a.bad")
+        wait_for_text(browser, "#pages", "gimmal dashboard")
+        wait_for_text(browser, "#dead", "1")
+        assert browser.find_elements(CSS, ".stale") == []
+        assert "reset-token" not in browser.page_source
+
+
 def test_markup_stays_text(browser: Chrome) -> None:
     markup = '"><img class=injected src=x onerror=alert(1)>'
-    with LocalCluster(1, partitions=16, http=True, auth=True) as cluster, cluster.connect(timeout=30) as db:
+    with LocalCluster(1, partitions=16, http=True) as cluster, cluster.connect(timeout=30) as db:
         add_dead_letter(db.queue(markup), markup, markup)
         db.queue("no groups", retention=0.5).create_group("default")
         db.queue("no groups").delete_group("default")
-        browser.get(cluster.urls["n1"].replace("//", f"//any:{HTTP_PASSWORD}@"))
+        browser.get(cluster.urls["n1"])
         wait_for_text(browser, "#queues", markup)
         wait_for_text(browser, "#queues", "retains 0.5 s")
         click(browser, "#queues a.bad")
