@@ -12,6 +12,7 @@ from gimmal.cli.app import DEFAULT_SEEDS, Json, Seeds, app, print_json, print_li
 from gimmal.cli.help_text import CONNECTION
 from gimmal.errors import ConfigError
 from gimmal.security.key_pairs import ClientKey
+from gimmal.system.files import decoded
 from gimmal.system.posix import require_posix
 
 OnePartition = Annotated[
@@ -139,9 +140,12 @@ def _password(file: Path | None) -> bytes | None:
     """Return the password. It is not an option, because all users of a machine can read its command lines."""
     if file is None:
         password = os.environ.get("GIMMAL_REDIS_PASSWORD")
-        return None if password is None else os.fsencode(password)
+        return None if password is None else os.fsencode(password.rstrip("\r\n"))
     try:
-        return file.read_bytes().rstrip(b"\r\n")
+        # A password may be any bytes.
+        return decoded(file.read_bytes(), "surrogateescape").rstrip("\r\n").encode(errors="surrogateescape")
+    except UnicodeError:
+        raise ConfigError(f"the password file {file} begins like UTF-16, but is not: save it as UTF-8") from None
     except OSError as error:
         raise ConfigError(f"cannot read the password file {file}: {error.strerror}") from None
 

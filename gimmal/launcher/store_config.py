@@ -14,6 +14,7 @@ from gimmal.node.config import NodeConfig, load_config
 from gimmal.security.key_files import cluster_key_text, write_new
 from gimmal.security.key_pairs import ClusterKey, KeyPair
 from gimmal.system.calls import sync_path
+from gimmal.system.files import decoded
 from gimmal.system.ports import NODE_PORT_COUNT, PORTS, can_listen, free_run
 from gimmal.wire.journal_records import JOURNAL
 
@@ -48,7 +49,7 @@ def prepare(directory: StoreDirectory) -> NodeConfig:
     config = load_config({}, {}, file)
     if config.data_dir is None:
         raise ConfigError(f"{file} has no setting 'data_dir': correct the file, or delete it to get the defaults")
-    text = file.read_text(encoding="utf-8")
+    text = decoded(file.read_bytes())
     found = _OWN_PORT.search(text)
     if not found or (port := int(found[0])) not in PORTS:
         return config

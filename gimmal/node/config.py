@@ -20,12 +20,15 @@ import tomllib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
+from decimal import Decimal
 from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from gimmal.errors import ConfigError
 from gimmal.hashing import PARTITIONS_DEFAULT, WEIGHT_MAX, check_partitions
+from gimmal.system.files import bare, decoded, meant_path
+from gimmal.timing.units import in_seconds
 from gimmal.wire import limits
 
 _T = TypeVar("_T")
@@ -67,7 +70,7 @@ _BOOLEANS: Final = {
     "off": False,
     "0": False,
 }
-_UNITS: Final = {"": 1, "k": 1024, "m": 1024**2, "g": 1024**3}
+_UNITS: Final = {"": 1, "k": 1024, "m": 1024**2, "g": 1024**3, "t": 1024**4}
 
 
 def parse_address(value: Any) -> str:
@@ -110,7 +113,7 @@ def _parse_http(value: Any) -> str | None:
 
 def _parse_read_port(value: Any) -> int:
     """Parse a port, or `off`, for which it returns 0."""
-    if value == "off":
+    if str(value).lower() == "off":
         return 0
     if not re.fullmatch(r"[0-9]{1,5}", str(value)) or not 0 < int(value) < 65_536:
         raise ValueError("expected a port from 1 to 65535, or off")
@@ -127,13 +130,14 @@ def is_loopback(address: str) -> bool:
 
 
 def _parse_name(value: Any) -> str:
+    value = str(value) if type(value) is int else value  # as in `zone = 1`
     if not isinstance(value, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", value):
         raise ValueError("a name must be 1 to 63 letters, digits, dots, dashes and underscores")
     return value
 
 
 def _parse_zone(value: Any) -> str:
-    return _parse_name(value) if value else ""
+    return "" if value == "" else _parse_name(value)
 
 
 def _parse_count(value: Any) -> int:
@@ -143,9 +147,10 @@ def _parse_count(value: Any) -> int:
 
 
 def _parse_seconds(value: Any) -> float:
-    if isinstance(value, bool) or not re.fullmatch(r"[0-9]{1,4}(\.[0-9]{1,3})?", str(value)) or float(value) > 3_600:
-        raise ValueError("expected 0 to 3600 seconds")
-    return float(value)
+    text = in_seconds(str(value))
+    if not re.fullmatch(r"[0-9]{1,4}(\.[0-9]{1,3})?", text) or float(text) > 3_600:
+        raise ValueError("expected 0 to 3600 seconds, such as 60, 60s or 25ms")
+    return float(text)
 
 
 def _parse_weight(value: Any) -> int:
@@ -155,9 +160,13 @@ def _parse_weight(value: Any) -> int:
     return weight
 
 
+def _items_of(text: str) -> list[str]:
+    return [item for item in text.split(",") if item.strip()]
+
+
 def _parse_peers(value: Any) -> tuple[str, ...]:
     """Refuse an empty list, which is often a mistake: the node would bootstrap a cluster of its own."""
-    texts = value.split(",") if isinstance(value, str) else value
+    texts = _items_of(value) if isinstance(value, str) else value
     if not (isinstance(texts, list) and texts):
         raise ValueError("expected one address or more")
     peers = [parse_host(text.strip() if isinstance(text, str) else text) for text in texts]
@@ -172,7 +181,7 @@ def _parse_flag(value: Any) -> bool:
 
 
 def _parse_path(value: Any) -> Path:
-    if not isinstance(value, str | Path) or not str(value) or "\0" in str(value):
+    if not isinstance(value, str | Path) or not bare(str(value)) or "\0" in str(value):
         raise ValueError("expected the name of a file or directory")
     return Path(value)
 
@@ -185,7 +194,7 @@ def _parse_networks(value: Any) -> Networks:
         given = [(name, ends["client"], ends["pubsub"]) for name, ends in value.items()]
     else:
         given = []
-        for part in str(value).split(","):
+        for part in _items_of(str(value)) or [""]:
             name, is_named, ends = part.partition("=")
             client, is_pair, pubsub = ends.partition("/")
             if not (is_named and is_pair):
@@ -203,10 +212,12 @@ def _parse_networks(value: Any) -> Networks:
 
 
 def _parse_bytes(value: Any) -> int:
-    match = re.fullmatch(r"([0-9]+)\s*([kmg]?)i?b?", str(value).strip().lower())
-    if isinstance(value, bool) or match is None or int(match[1]) < 1:
-        raise ValueError("expected bytes, such as 1073741824, 512mb or 2gb")
-    return int(match[1]) * _UNITS[match[2]]
+    """Parse a size. A fraction needs a unit, and `1.500mb` is refused because its dot may separate thousands."""
+    match = re.fullmatch(r"([0-9]+(?:\.[0-9]{1,2}(?=\s*[kmgt]))?)\s*([kmgt]?)i?b?", str(value).lower())
+    size = int(Decimal(match[1]) * _UNITS[match[2]]) if match is not None else 0
+    if size < 1:
+        raise ValueError("expected bytes, such as 1073741824, 512mb or 1.5gb")
+    return size
 
 
 def _parse_replicas(value: Any) -> int:
@@ -234,9 +245,10 @@ class Parser(NamedTuple):
 
 def _one_of(*choices: str) -> Parser:
     def parse(value: Any) -> str:
-        if value not in choices:
+        choice = str(value).lower()
+        if choice not in choices:
             raise ValueError(f"expected one of {', '.join(choices)}")
-        return str(value)
+        return choice
 
     return Parser("|".join(choices), parse)
 
@@ -549,7 +561,8 @@ def _addresses_of_single_node(settings: Mapping[str, Any], own_address: Callable
 def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file: Path | None) -> dict[str, Any]:
     """Return the fields of `NodeConfig` that the sources set. This checks each value, but not their combination."""
     given: dict[str, _Given] = {}
-    file = file or (Path(environment["GIMMAL_CONFIG"]) if environment.get("GIMMAL_CONFIG") else None)
+    named = file or bare(environment.get("GIMMAL_CONFIG", ""))
+    file = meant_path(named) if named else None
     if file is not None:
         for name, value in _read_toml(file).items():
             given[name] = _Given(value, f"in {file}", 1)
@@ -562,12 +575,14 @@ def read_settings(flags: Mapping[str, Any], environment: Mapping[str, str], file
     for name, (value, where, precedence) in given.items():
         if name not in SETTINGS:
             raise ConfigError(f"unknown setting {name!r} {where}; known settings: {', '.join(SETTINGS)}")
+        parser = SETTINGS[name].parser
         try:
-            settings[name] = SETTINGS[name].parser.parse(value)
+            if parser.flag_type is Path:
+                settings[name] = meant_path(parser.parse(value), file.parent if file and precedence == 1 else None)
+            else:
+                settings[name] = parser.parse(bare(value) if isinstance(value, str) else value)
         except (ValueError, TypeError) as reason:
             raise ConfigError(f"setting {name!r} {where} cannot be {value!r}: {reason}") from None
-        if file is not None and precedence == 1 and isinstance(settings[name], Path):
-            settings[name] = file.parent / settings[name]
     _expand_short_forms(settings, given)
     return settings
 
@@ -613,9 +628,11 @@ def _default_name(config: NodeConfig) -> str:
 
 def _read_toml(file: Path) -> dict[str, Any]:
     try:
-        return tomllib.loads(file.read_text())
+        return tomllib.loads(decoded(file.read_bytes()))
     except OSError as reason:
         raise ConfigError(f"cannot read the configuration file {file}: {reason.strerror}") from None
+    except UnicodeDecodeError:
+        raise ConfigError(f"the configuration file {file} is neither UTF-8 nor UTF-16: save it as UTF-8") from None
     except (ValueError, RecursionError) as reason:
         raise ConfigError(f"the configuration file {file} is not TOML: {reason}") from None
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from gimmal.errors import ConfigError
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, check_support, decode_public, encode, hide_secrets
-from gimmal.system.files import create_private
+from gimmal.system.files import create_private, decoded, meant_path
 
 _CLUSTER_FIELDS: Final = frozenset(["secrets"])
 _CLIENT_FIELDS: Final = frozenset(["name", "secret", "cluster"])
@@ -59,11 +59,11 @@ def read_text(file: Path, what: str) -> str:
     if hide_secrets(str(file)) != str(file):
         raise ConfigError(f"cannot read the {what}: a secret was given as its name; give the name of a file")
     try:
-        return file.read_text(encoding="utf-8")
+        return decoded(meant_path(file).read_bytes()).replace("\r\n", "\n")
     except OSError as reason:
         raise ConfigError(f"cannot read the {what} {file}: {reason.strerror}") from None
     except UnicodeDecodeError:
-        raise ConfigError(f"the {what} {file} is not UTF-8") from None
+        raise ConfigError(f"the {what} {file} is neither UTF-8 nor UTF-16: save it as UTF-8") from None
 
 
 def parse_cluster_key(text: str, source: str) -> ClusterKey:
@@ -91,7 +91,7 @@ def parse_client_key(text: str, source: str) -> ClientKey:
 def _parse(text: str, source: str) -> ClientKey | ClusterKey:
     check_support()
     try:
-        tree = tomllib.loads(text)
+        tree = tomllib.loads(text.removeprefix("\ufeff").strip())  # a variable has these, if it was filled from a file
         if tree.keys() - {"switched"} == _CLUSTER_FIELDS:
             secrets = tuple([KeyPair.parse(secret) for secret in _texts(tree["secrets"])])
             has_switched = tree.get("switched", False)

@@ -209,7 +209,7 @@ class LocalCluster(ControlledCluster):
         self._listen = listen
         self._has_http = http
         self._has_data_dirs = bool(data_dir)
-        self._kept_data = None if isinstance(data_dir, bool) else Path(data_dir).absolute()
+        self._kept_data = None if isinstance(data_dir, bool) else Path(data_dir).expanduser().absolute()
         settings = {
             "partitions": partitions,
             "replicas": replicas,

@@ -27,6 +27,13 @@ _ZONE: Final = re.compile(r"[A-Za-z][A-Za-z0-9_+-]*(/[A-Za-z][A-Za-z0-9_+-]*){0,
 
 _MONTHS: Final = "january february march april may june july august september october november december"
 _WEEKDAYS: Final = "sunday monday tuesday wednesday thursday friday saturday"
+_MACROS: Final = {
+    **dict.fromkeys(("@yearly", "@annually"), "0 0 1 1 *"),
+    "@monthly": "0 0 1 * *",
+    "@weekly": "0 0 * * 0",
+    **dict.fromkeys(("@daily", "@midnight"), "0 0 * * *"),
+    "@hourly": "0 * * * *",
+}
 
 _EPOCH: Final = datetime(1970, 1, 1)  # noqa: DTZ001 - local times have no zone
 _JUMP_S_MAX: Final = 2 * 3600
@@ -64,7 +71,8 @@ def recurrence_of(cron: str | None, every_s: float | None, timezone: str | None)
         if timezone is not None:
             raise InvalidArgument("timezone applies to cron only: every fires at multiples of itself since 1970")
         return Recurrence(_interval_ms(every_s), b"", b"")
-    zone = "" if timezone in (None, "UTC") else _checked_text("timezone", timezone)
+    zone = "UTC" if timezone is None else _checked_text("timezone", timezone).strip() or timezone
+    zone = "" if zone.upper() == "UTC" else zone
     recurrence = Recurrence(0, _in_numbers(_checked_text("cron", cron)).encode(), zone.encode())
     recurrence.next_ms(0)  # a rule has no year, so one that matches after 1970 matches after any time
     return recurrence
@@ -88,8 +96,8 @@ def _checked_text(what: str, text: object) -> str:
 
 
 def _in_numbers(rule: str) -> str:
-    """Return a rule without the names of months and weekdays, because nodes accept only numbers."""
-    fields = rule.split()
+    """Return a rule without macros and the names of months and weekdays, because nodes accept only numbers."""
+    fields = _MACROS.get(rule.strip().lower(), rule).split()
     if len(fields) != 5:
         return rule
     minute, hour, day, month, weekday = fields
@@ -110,7 +118,7 @@ def _fields_of(rule: str) -> list[str]:
     if len(fields) != 5 or not all(map(_FIELD.fullmatch, fields)):
         raise InvalidArgument(
             "a cron rule must have five fields (minute, hour, day, month, weekday) of numbers and * , - /, or "
-            f"names such as jan and mon in the last two, not {rule!r}"
+            f"names such as jan and mon in the last two, or be one of {', '.join(_MACROS)}, not {rule!r}"
         )
     for place, every_day in ((2, "1-31"), (4, "0-7")):
         if fields[place] not in ("*", "*/1"):

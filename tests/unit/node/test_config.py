@@ -160,43 +160,43 @@ def test_other_variables_with_the_prefix_are_errors(name: str) -> None:
 
 
 BAD: dict[str, list[Any]] = {
-    "listen": ["", "7700", 7700, ":7700", "h:", "h:0", "h:65534", "::1", "h:1,h:2", "a b", "tcp://h", "h\n", True],
+    "listen": ["", "7700", 7700, ":7700", "h:", "h:0", "h:65534", "::1", "h:1,h:2", "a b", "tcp://h", "h\ni", True],
     "advertise": ["", "0.0.0.0", "*:7700", "[::]", "::", "0::0", "fd00:5:", 5, "h:65534", ["h"]],
-    "name": ["", "a b", "-a", "a" * 64, "ä", "a\n", "a/b", 5, True],
+    "name": ["", "a b", "-a", "a" * 64, "ä", "a\nb", "a/b", 5.0, True],
     "client": ["", "localhost", ":7700", "h:", "h:0", "h:65536", "h:-1", "h:+1", "h:1.5", "h:x", "h:\uff17", "h: 1"],
     "peer": ["tcp://127.0.0.1:7701", "a b:1", " :1", "h\n:1", 7701, None.__class__, ["h:1"], "h:" + "9" * 5_000],
     "pubsub": ["h:1,h:2", "h:1/"],
     "read_port": ["", 0, 65_536, -1, True, False, "h:7704", "no"],
     "http": ["host", ":7703", 0, True, "http://h:1"],
     "http_password_file": ["", 5],
-    "zone": ["a b", "-", 5],
+    "zone": ["a b", "-", -5],
     "weight": [0, -1, "0", "-1", "", "x", 1.5, "1.5", True, False, [1], 1_001, "9" * 30, "9" * 5_000],
     "partitions": [0, 3, 1_000, "1000", 2**15, True, "", "x", 16.0],
     "replicas": [0, 6, "6", True, "", "x", 3.0],
-    "on_total_loss": ["", "EMPTY", "panic", True, ["empty"]],
+    "on_total_loss": ["", "panic", True, ["empty"]],
     "max_entries": [0, -5, "", "x", "1k", 1.0, True],
-    "max_memory": [0, -1, "", "0", "0mb", "-1", "1.5gb", "1tb", "mb", "one", True, 1.5, "1 2"],
+    "max_memory": [0, -1, "", "0", "0mb", "-1", "1pb", "mb", "one", True, 1.5, "1 2"],
     "subscriber_backlog": [0, "", "many", True],
     "copy_rate": [0, "", "fast", True],
     "connections_max": [0, "", "many", True],
     "connections_per_address": [0, -1, "1k"],
-    "policy": ["", "LRU", "evict", 1, None.__class__, ["lru"]],
+    "policy": ["", "evict", 1, None.__class__, ["lru"]],
     "tolerated_latency_s": [-1, "", "far", True, 3_601],
-    "lost_after_s": [-1, "", "soon", True, "1m", 3_601, "nan"],
-    "log_level": ["", "INFO", "loud", "trace", 10],
+    "lost_after_s": [-1, "", "soon", True, "2h", 3_601, "nan"],
+    "log_level": ["", "loud", "trace", 10],
     "advertise_client": ["", "h", 5],
     "advertise_peer": ["", "h:0", "h:1,h:2"],
     "advertise_pubsub": ["", "h:1/h:2", None.__class__],
     "networks": [
         *("", 5, True, "lan", "lan=", "lan=h:1", "lan=h:1/", "lan=h:1/h:x", "=h:1/h:2", "a b=h:1/h:2"),
-        *("default=h:1/h:2", "lan=h:1/h:2,", "lan=h:1/h:2,lan=h:3/h:4"),
+        *("default=h:1/h:2", "lan=h:1/h:2,lan=h:3/h:4"),
         ",".join(f"n{number}=h:1/h:2" for number in range(16)),
         *({"lan": "h:1"}, {"lan": {"client": "h:1"}}, {"lan": {"client": "h:1", "pubsub": "h:2", "peer": "h:3"}}),
         *({"lan": {"client": "h:1", "pubsub": 5}}, {"default": {"client": "h:1", "pubsub": "h:2"}}),
     ],
     "bootstrap": ["", "maybe", 2, 1.0, [True], None.__class__],
     "expect": [0, -1, "", "x", True, 2.0],
-    "join": ["", " ", ",", "h:1,", "7701", "::1", [], ["h:1", ""], [5], 5, True, {"h:1": 1}],
+    "join": ["", " ", ",", "7701", "::1", [], ["h:1", ""], [5], 5, True, {"h:1": 1}],
     "cluster_key_file": ["", 5, ["cluster.key"]],
     "access_file": ["", 5, ["access.toml"]],
     "insecure": ["", 5, "maybe"],
@@ -256,8 +256,8 @@ def test_an_unreadable_or_malformed_file_is_an_error(tmp_path: Path) -> None:
     assert "missing.toml" in complaint(env={"GIMMAL_CONFIG": str(tmp_path / "missing.toml")})
     assert "cannot read" in complaint(file=tmp_path)
     assert "is not TOML" in complaint(file=toml(tmp_path, "name = \n"))
-    (tmp_path / "binary.toml").write_bytes(b"\xff\xfe")
-    assert "is not TOML" in complaint(file=tmp_path / "binary.toml")
+    (tmp_path / "binary.toml").write_bytes(b"\xff\xff")
+    assert "is neither UTF-8 nor UTF-16" in complaint(file=tmp_path / "binary.toml")
 
 
 # --- what settings mean together
