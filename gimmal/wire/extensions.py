@@ -81,7 +81,8 @@ def _split(text: str) -> tuple[str, ZoneInfo | None, int]:
 def _require_equal(plain: object, value: object) -> None:
     """Refuse an object of a subclass that holds more than its base class, as those of pandas with nanoseconds do."""
     if plain != value:
-        raise ValueError(f"{value!r} is not equal to any {type(plain).__name__}: round it to microseconds")
+        advice = "round it to microseconds" if value == value else "store None for a missing time"  # noqa: PLR0124
+        raise ValueError(f"{value!r} is not equal to any {type(plain).__name__}: {advice}")
 
 
 def _datetime_text(value: datetime) -> str:

@@ -8,14 +8,17 @@ requests need no lock, and a caller that dies holds up nobody. The worker delete
 The key is only a hint. If it expires or is evicted, a second job may wait, but no request is dropped.
 """
 
-import dataclasses
 import hashlib
+import inspect
 import os
 import pickle
+from collections import deque
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from gimmal.client.deliveries import Message, MessageInfo, id_suffix, without_suffix
+from gimmal.client.objects import is_object
 from gimmal.client.sync.client import Client
 from gimmal.client.sync.queue import Queue
 from gimmal.errors import GimmalError, OutOfMemory, QueueFull
@@ -25,26 +28,39 @@ _CLAIMED_S: Final = 60.0  # for a key whose job is not produced yet, and may nev
 _HEADER: Final = "gimmal-unique"  # tells the worker the digest and the dedup id, which a delivery does not have
 
 
-def digest_of(value: Any) -> str:
-    """Return a text that identifies arguments, whatever the order of their sets and dicts."""
+def without_defaults(arguments: dict[str, Any], signature: inspect.Signature) -> dict[str, Any]:
+    """Return the arguments without those that the function would also get if they were left out."""
+
+    def is_default(value: Any, default: Any) -> bool:
+        may_have_dicts = isinstance(value, dict | list | tuple) or is_object(value)
+        return value == default and (not may_have_dicts or digest_of(value) == digest_of(default))
+
+    return {name: one for name, one in arguments.items() if not is_default(one, signature.parameters[name].default)}
+
+
+def digest_of(value: Any, *, ignores_order: bool = False) -> str:
+    """Return a text that identifies arguments, whatever the order of their sets; on request also that of dicts."""
+    digest = partial(digest_of, ignores_order=ignores_order)
     if isinstance(value, dict):
-        content: Any = sorted(map(digest_of, value.items()))
+        content: Any = (sorted if ignores_order else list)(map(digest, value.items()))
     elif isinstance(value, set | frozenset):
-        content = sorted(map(digest_of, value))
-    elif isinstance(value, list | tuple):
-        content = list(map(digest_of, value))
-    elif dataclasses.is_dataclass(value) or hasattr(value, "model_fields_set"):
-        content = digest_of(value.__getstate__())
+        content = sorted(map(digest, value))
+    elif isinstance(value, list | tuple | deque):
+        content = list(map(digest, value))
+    elif is_object(value):
+        content = digest(value.__getstate__())
     else:
         content = value
     # Nothing is unpickled. `repr` would not do, because it may hide a difference, as that of a secret does.
     return hashlib.blake2b(pickle.dumps((type(value).__name__, content), protocol=5), digest_size=16).hexdigest()
 
 
-def produce_unique(db: Client, queue: Queue, digest: str, delay_s: float, request: dict[str, Any]) -> str:
+def produce_unique(db: Client, queue: Queue, arguments: dict[str, Any], delay_s: float, request: dict[str, Any]) -> str:
     """Return the id of a job that starts after this call has begun. `request` has the arguments of `Queue.produce`."""
+    digest = digest_of(arguments)
     key, own, timeout = f"{queue.name}:unique:{digest}", None, request.get("timeout")
-    request = {"group_key": digest, **request}  # so the next job does not run beside the one that has started
+    # So the next job with equal arguments does not run beside the one that has started.
+    request = {"group_key": digest_of(arguments, ignores_order=True), **request}
     while True:
         (dedup_id, job_id), version = db.get_versioned(key, timeout=timeout) or ((b"", ""), 0)
         if dedup_id and not job_id:

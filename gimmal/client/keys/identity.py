@@ -14,26 +14,32 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from gimmal.client.commands import encode_key
+from gimmal.client.plain import SCALARS, is_array_type, python_number, type_name
 from gimmal.client.values import Values
 from gimmal.errors import CommandError
 from gimmal.system.signatures import signature_of
-from gimmal.wire.extensions import EXTENSION_TYPES
 
 _HASH_BYTES: Final = 16
-_SCALARS: Final = frozenset([type(None), bool, float, str, bytes, *EXTENSION_TYPES])
 _MAIN: Final = ("__main__", "__mp_main__")  # a script has the second name in the workers of multiprocessing
 _MSGPACK: Final = Values()
 
 
-class CallId(NamedTuple):
-    """The key of a call, and for a function below another decorator the parameters that the call has `omitted`.
+VARIANT_NOTES: Final = ("omitted", "form")
 
-    That decorator may supply other values than their defaults. So a result is only for calls that omit the same ones.
-    They are no part of the key, so that `invalidate` finds the result in any case.
+
+class CallId(NamedTuple):
+    """The key of a call, and what tells it from other calls with equal arguments.
+
+    A result is only for calls with the same `variant`. That is no part of the key, so that `invalidate` finds the
+    result in any case. Most calls have none of its notes:
+
+    - `omitted`: for a function below another decorator, the parameters that the call has left out. That decorator may
+      supply other values than their defaults.
+    - `form`: a digest of what `==` ignores: the order of dicts, and the types of numpy's numbers.
     """
 
     key: bytes
-    omitted: list[str]
+    variant: dict[str, Any]
 
 
 class Names:
@@ -110,15 +116,20 @@ class CallIds:
     def of(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> CallId:
         """Return the id of a call. Its key does not depend on whether an argument has a position, name or default."""
         identity, omitted = ([self._key(*arguments, **options)], []) if self._key else self._bind(arguments, options)
+        fingerprint = _Fingerprint(is_exact=False)
         try:
-            data = _fingerprint([self._version, identity])
+            data = fingerprint.of([self._version, identity])
         except (TypeError, CommandError, RecursionError) as reason:
             what = "the result of key=" if self._key else "its arguments"
             raise TypeError(
                 f"cannot cache a call of {self._name}: no key can be made from {what} ({reason}). "
                 "Pass key= a function that returns plain values which identify the call"
             ) from None
-        return CallId(self.prefix + blake2b(data, digest_size=_HASH_BYTES).hexdigest().encode(), omitted)
+        variant: dict[str, Any] = {"omitted": omitted} if omitted else {}
+        has_parameters_in_order = type(identity) is dict and len(identity) > 1  # the function's order, in each call
+        if fingerprint.omissions > has_parameters_in_order:
+            variant["form"] = blake2b(_Fingerprint(is_exact=True).of(identity), digest_size=_HASH_BYTES).digest()
+        return CallId(self.prefix + blake2b(data, digest_size=_HASH_BYTES).hexdigest().encode(), variant)
 
     def _bind(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> tuple[Any, list[str]]:
         try:
@@ -132,21 +143,41 @@ class CallIds:
         return bound.arguments, omitted
 
 
-def _fingerprint(value: Any) -> bytes:
-    """Return bytes that only equal values of the same types have. A subclass may hide any state, so it is refused."""
-    kind = type(value)
-    if kind in _SCALARS:
-        return b"=" + _MSGPACK.encode(value)
-    if kind is int:
-        return b"int %x;" % value  # of any size
-    if kind in (list, tuple):
-        parts = list(map(_fingerprint, value))
-    elif kind in (set, frozenset):
-        parts = sorted(map(_fingerprint, value))
-    elif kind is dict:
-        parts = sorted(map(_fingerprint, value.items()))
-    elif isinstance(value, Enum) and (name := _qualified_name(kind)):
-        return b"enum" + _fingerprint([name, value.value if isinstance(value, Flag) else value.name])
-    else:
-        raise TypeError(f"{kind.__qualname__} is not a plain type")
-    return b"%s(%s)" % (kind.__name__.encode(), b"".join(parts))
+class _Fingerprint:
+    """Makes bytes that only equal values of the same types have. A subclass may hide any state, so it is refused.
+
+    Unless it `is_exact`, they leave out the order of dicts, and take a number of numpy for Python's. `omissions` counts
+    these.
+    """
+
+    def __init__(self, *, is_exact: bool) -> None:
+        self._is_exact = is_exact
+        self.omissions = 0
+
+    def of(self, value: Any) -> bytes:
+        kind = type(value)
+        if kind is int:
+            return b"int %x;" % value  # of any size
+        if kind in SCALARS:
+            return b"=" + _MSGPACK.encode(value)
+        if kind in (list, tuple):
+            parts = list(map(self.of, value))
+        elif kind in (set, frozenset):
+            parts = sorted(map(self.of, value))
+        elif kind is dict:
+            parts = list(map(self.of, value.items()))
+            if len(parts) > 1 and not self._is_exact:
+                self.omissions += 1
+                parts.sort()
+        elif isinstance(value, Enum) and (name := _qualified_name(kind)):
+            return b"enum" + self.of([name, value.value if isinstance(value, Flag) else value.name])
+        elif type(number := python_number(value)) is not kind:
+            if not self._is_exact:
+                self.omissions += 1
+                return self.of(number)
+            parts = [self.of(number)]
+        elif is_array_type(kind):
+            raise TypeError("(array.dtype.str, array.shape, array.tobytes()) identifies an array of numbers")
+        else:
+            raise TypeError(f"{type_name(kind)} is not a plain type")
+        return b"%s(%s)" % (kind.__name__.encode(), b"".join(parts))

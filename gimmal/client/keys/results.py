@@ -7,7 +7,7 @@ The stored form is a msgpack list: the result, and a map of notes if it needs an
 | `tuples` | one byte for each list in the result, depth first: 1 if it was a tuple |
 | `typed` | the result has other types than plain ones, and pydantic builds them from the return annotation |
 | `fields` | the fields of the objects in the result, so that a reader notices if its classes have further ones |
-| `omitted` | for a function below another decorator, the parameters that the call has left out (`CallId`) |
+| `omitted`, `form` | what tells its call from others with the same key (`CallId.variant`) |
 
 A cache hit must return the same as the call that computed the result. So the encoder decodes each result again, and
 refuses to store it if the annotation or the serializer has changed it. It also refuses a result that does not fit the
@@ -16,13 +16,15 @@ function's return annotation.
 
 import inspect
 from collections.abc import Callable, Iterator
-from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final
 
 from gimmal.client.keys.annotations import Check, check_for
-from gimmal.client.typed import ValueType, check_unchanged, field_names, value_type
-from gimmal.client.values import Values
+from gimmal.client.keys.identity import VARIANT_NOTES
+from gimmal.client.objects import check_unchanged, field_names
+from gimmal.client.plain import Copier, is_array_type
+from gimmal.client.typed import ValueType, storable, value_type
+from gimmal.client.values import Values, encode_copy, with_simplified_retry
 from gimmal.errors import TooLarge, TypeMismatch
 from gimmal.system.signatures import evaluate, signature_of
 from gimmal.wire import limits
@@ -45,25 +47,32 @@ class Results:
         self._name = name
         self._values = values
 
-    def encode(self, result: Any, omitted: list[str]) -> bytes:
+    def encode(self, result: Any, variant: dict[str, Any]) -> bytes:
         """Return the stored form of a result. Raises TypeError if it would change, and the errors of `Values`."""
-        if not self._fits(result):
-            raise self._refusal(result, f"it does not fit the return annotation {self._annotation!r}")
-        notes: dict[str, Any] = {"omitted": omitted} if omitted else {}
-        with suppress(TypeError, RecursionError):
-            return self._encode_exactly(result, result, notes)
         try:
-            plain = self._type.dump(result, as_json=self._values.has_serializer)
-            return self._encode_exactly(result, plain, {**notes, "typed": True})
+            return with_simplified_retry(partial(self._encode, variant), result, keeps_types=True)
         except (TypeError, RecursionError) as reason:
-            raise self._refusal(result, str(reason)) from reason
+            name = type(result).__name__
+            raise TypeError(f"cannot cache the {name} that {self._name} returned: {reason}") from reason
 
-    def decode(self, stored: bytes) -> tuple[Any, list[str]]:
-        """Return a result, and the parameters that its call has omitted. Raises what a serializer or a type raises."""
+    def _encode(self, notes: dict[str, Any], result: Any) -> bytes:
+        if not self._fits(result):
+            raise TypeError(f"it does not fit the return annotation {self._annotation!r}")
+        try:
+            return self._encode_exactly(result, result, Copier(), notes)
+        except (TypeError, RecursionError) as reason:
+            if self._annotation is inspect.Signature.empty:
+                advice = "" if is_array_type(type(result)) else ". Return plain values, or annotate the result's type"
+                raise TypeError(f"{reason}{advice}") from None
+        dumped = self._type.dump(result, as_json=self._values.has_serializer)
+        return self._encode_exactly(result, dumped, Copier(storable), {**notes, "typed": True})
+
+    def decode(self, stored: bytes) -> tuple[Any, dict[str, Any]]:
+        """Return a result, and the variant of its call. Raises what a serializer or a type raises."""
         result, notes = self._read(stored)
         if self._may_have_objects(notes) and (missing := field_names(result).difference(notes.get("fields", ()))):
             raise TypeMismatch(f"it was stored without {', '.join(sorted(missing))}")  # a default would be made up
-        return result, notes.get("omitted", [])
+        return result, {name: notes[name] for name in VARIANT_NOTES if name in notes}
 
     def _read(self, stored: bytes) -> tuple[Any, dict[str, Any]]:
         encoded, *more = _MSGPACK.decode(stored)
@@ -80,12 +89,13 @@ class Results:
     def _may_have_objects(self, notes: dict[str, Any]) -> bool:
         return "typed" in notes or self._values.has_serializer
 
-    def _refusal(self, result: Any, reason: str) -> TypeError:
-        return TypeError(f"cannot cache the {type(result).__name__} that {self._name} returned: {reason}")
-
-    def _encode_exactly(self, result: Any, plain: Any, notes: dict[str, Any]) -> bytes:
-        encoded = self._values.encode(plain)
-        if any(tuples := bytes(_are_tuples(plain))):
+    def _encode_exactly(self, result: Any, dumped: Any, copier: Copier, notes: dict[str, Any]) -> bytes:
+        if self._values.has_serializer:
+            plain, encoded = dumped, self._values.encode(dumped)
+        else:
+            plain = copier.copy(dumped)
+            encoded = encode_copy(copier, plain)
+        if (copier.has_tuples or self._values.has_serializer) and any(tuples := bytes(_are_tuples(plain))):
             notes = {**notes, "tuples": tuples}
         if self._may_have_objects(notes) and (fields := field_names(result)):
             notes = {**notes, "fields": sorted(fields)}
@@ -108,7 +118,7 @@ class Results:
     def _resolved(self, *, include_extras: bool) -> Any:
         """Return the annotation with its names resolved. Not before a call: it may name a class defined later."""
         if self._annotation is inspect.Signature.empty:
-            raise TypeError("it would not return as it is. Return plain values, or annotate the type of the result")
+            raise TypeError("it has no annotation")
         try:
             return evaluate(self._annotation, self._function, include_extras=include_extras)
         except (NameError, AttributeError, SyntaxError) as reason:

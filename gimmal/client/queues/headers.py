@@ -8,6 +8,7 @@ No msgpack value begins with 0xC1. So a message without headers is only its payl
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
+from gimmal.client.plain import entries
 from gimmal.client.values import Values
 from gimmal.errors import RemoteProtocolError, TooLarge
 from gimmal.wire import limits
@@ -28,7 +29,7 @@ def encode_headers(headers: Mapping[str, str] | None) -> bytes:
         return b""
     if not _are_headers(headers):
         raise TypeError("headers must be a mapping from str to str")
-    data = _MSGPACK.encode(dict(headers))
+    data = _MSGPACK.encode(entries(headers))
     if len(data) > HEADERS_BYTES_MAX:
         raise TooLarge(f"the headers take {len(data)} bytes; the limit is {HEADERS_BYTES_MAX}")
     return _MARK + len(data).to_bytes(2) + data if headers else b""

@@ -86,7 +86,7 @@ def cache_results(client: Callable[[], _Client], function: Callable[P, T], entri
             with renewing(db, found):
                 result = function(*arguments, **options)
                 try:
-                    stored = entries.results.encode(result, call_id.omitted)
+                    stored = entries.results.encode(result, call_id.variant)
                 except Exception as error:  # noqa: BLE001 - a user's serializer or validator may raise anything
                     entries.warn("result cannot be cached", repr(error))
                     give_up(db, found, error)

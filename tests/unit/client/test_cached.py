@@ -169,7 +169,7 @@ def results_of(annotation: Any, values: Values = VALUES) -> Results:
 
 def hit_for(result: Any, annotation: Any = None, values: Values = VALUES) -> Any:
     results = results_of(annotation, values)
-    return results.decode(results.encode(result, []))[0]
+    return results.decode(results.encode(result, {}))[0]
 
 
 def nested(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
@@ -250,7 +250,7 @@ def test_a_result_that_contradicts_the_annotation_is_neither_stored_nor_a_hit(
     with pytest.raises(TypeError, match="does not fit the return annotation"):
         hit_for(result, annotation)
     with pytest.raises(TypeMismatch):
-        results_of(annotation).decode(results_of(None).encode(result, []))
+        results_of(annotation).decode(results_of(None).encode(result, {}))
 
 
 @pytest.mark.parametrize(

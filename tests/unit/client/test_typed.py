@@ -18,7 +18,7 @@ import pytest
 from hypothesis import given, settings, strategies as st
 from typing_extensions import TypedDict
 
-from gimmal.client.typed import is_object
+from gimmal.client.objects import is_object
 from gimmal.client.values import Values
 from gimmal.errors import TypeMismatch
 

@@ -34,7 +34,7 @@ def in_a_queue(value: Any) -> Any:
 
 def in_a_cache(value: Any) -> Any:
     results = results_of(type(value))
-    return results.decode(results.encode(value, []))[0]
+    return results.decode(results.encode(value, {}))[0]
 
 
 each_way = pytest.mark.parametrize("way", [in_a_key, in_a_queue, in_a_cache])
@@ -100,12 +100,12 @@ def test_an_equal_value_of_another_type_is_accepted(way: Callable[[Any], Any]) -
 
 @pytest.mark.parametrize("serializer", [None, pickle])
 def test_a_stored_result_without_a_new_field_is_a_miss(serializer: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    old, stored = results_of(Pet), results_of(Pet, serializer).encode(Pet("Rex"), [])
+    old, stored = results_of(Pet), results_of(Pet, serializer).encode(Pet("Rex"), {})
     newer = make_dataclass("Pet", [("name", str), ("is_blocked", bool, field(default=False))])
     monkeypatch.setitem(globals(), "Pet", newer)
     with pytest.raises(TypeMismatch, match=r"without Pet\.is_blocked"):
         results_of(newer, serializer).decode(stored)
-    assert old.decode(results_of(newer).encode(newer("Rex"), []))[0].name == "Rex", "the two do not take turns"
+    assert old.decode(results_of(newer).encode(newer("Rex"), {}))[0].name == "Rex", "the two do not take turns"
 
 
 class Comment(TypedDict):
@@ -115,6 +115,6 @@ class Comment(TypedDict):
 
 def test_a_stored_dict_without_a_required_key_is_a_miss() -> None:
     old, new = results_of(Any), results_of(Comment)
-    assert new.decode(old.encode({"likes": 1}, []))[0] == {"likes": 1}
+    assert new.decode(old.encode({"likes": 1}, {}))[0] == {"likes": 1}
     with pytest.raises(TypeMismatch):
-        new.decode(old.encode({"likes": 1, "replies": [{}]}, []))
+        new.decode(old.encode({"likes": 1, "replies": [{}]}, {}))

@@ -199,4 +199,6 @@ class Login:
 def test_only_equal_arguments_make_the_same_unique_job() -> None:
     different = [1, True, "1", b"1", [1], [[1]], {1: 2}, {2: 1}, [1, 2], [2, 1], None, Login("a"), Login("b")]
     assert len(set(map(digest_of, different))) == len(different)
-    assert digest_of({"a": {0, 8}, "b": Login("a")}) == digest_of({"b": Login("a"), "a": {8, 0}})
+    one, reordered = {"a": {0, 8}, "b": Login("a")}, {"b": Login("a"), "a": {8, 0}}
+    assert digest_of(one) == digest_of({"a": {8, 0}, "b": Login("a")}) != digest_of(reordered)
+    assert digest_of(one, ignores_order=True) == digest_of(reordered, ignores_order=True)
