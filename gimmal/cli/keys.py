@@ -105,10 +105,14 @@ def value_of(word: str) -> int | str | bytes:
 
 def _read_any_kind(client: "Client", key: str | bytes) -> dict[str, Any] | None:
     """Return the `value` of a key, and its `version` or the `type` of its collection. None if it does not exist."""
+    from gimmal.client.arguments import key_text  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.client.commands import encode_key  # noqa: PLC0415
+
+    data = encode_key(key)  # so that binary fields and members are returned too
     readers: dict[str, Callable[[], Any]] = {
-        "hash": lambda: client.hgetall(key),
-        "set": lambda: sorted(client.smembers(key), key=os.fsencode),
-        "zset": lambda: client.zrange(key, 0, -1, withscores=True),
+        "hash": lambda: {key_text(field): value for field, value in client.hgetall(data).items()},
+        "set": lambda: list(map(key_text, sorted(client.smembers(data)))),
+        "zset": lambda: [(key_text(name), score) for name, score in client.zrange(data, 0, -1, withscores=True)],
         "list": lambda: client.lrange(key, 0, -1),
     }
     while True:

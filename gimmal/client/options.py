@@ -57,11 +57,11 @@ def parse_seeds(seeds: Seeds) -> tuple[str, ...]:
     """
     given = [seeds] if isinstance(seeds, str) or not isinstance(seeds, Iterable) else list(seeds)
     if not all(isinstance(text, str) for text in given):
-        raise TypeError(f"seeds must be str, such as '127.0.0.1:{_PORT}', not {seeds!r}")
+        raise TypeError(f"seeds must be str, such as '127.0.0.1:{_PORT}', not {type(seeds).__name__}")
     addresses = [address for text in given for address in _split(text.strip())]
     for address in addresses:
         if not _is_address(address):
-            shown = re.sub(r"[^/@]*@", "***@", hide_secrets(address))  # it may have a password
+            shown = _without_password(address, ",".join(given))
             raise InvalidArgument(f"a seed must be host:port, such as 127.0.0.1:{_PORT}, not {shown!r}{_advice(shown)}")
     if not addresses:
         raise InvalidArgument("no seeds: pass the client address of at least one node")
@@ -136,6 +136,13 @@ def _split(text: str) -> list[str]:
     if text.startswith(SCHEME):
         text = text.removeprefix(SCHEME).partition("?")[0].removesuffix("/")
     return [_with_port(address.strip()) for address in text.split(",")]
+
+
+def _without_password(address: str, seeds: str) -> str:
+    """Return an invalid address for an error. A password may have any character, also those that end an address."""
+    if "@" in seeds:
+        address = "***@" + seeds.rpartition("@")[2]
+    return hide_secrets(re.sub(r"(?s)[?#].*", "", address))
 
 
 def _with_port(address: str) -> str:

@@ -26,13 +26,14 @@ from gimmal.client.numbers import integer, timeout_or_infinity
 from gimmal.client.transactions.advisory_locks import AdvisoryLock, random_id, with_ack_mark
 from gimmal.client.transactions.commit import commit
 from gimmal.client.values import Values
-from gimmal.errors import Conflict, GimmalError, InvalidArgument, OperationTimeout, Unavailable
+from gimmal.errors import Conflict, GimmalError, InvalidArgument, OperationTimeout, Unavailable, with_advice
 from gimmal.store import lists
 from gimmal.store.cache import as_cache
 from gimmal.store.collection import DIGEST_BYTES
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.codec import unpack_tree
+from gimmal.wire.codec import DamagedValue, unpack_tree
+from gimmal.wire.quoting import quoted, with_key
 
 Decode: TypeAlias = Callable[[Key, bytes], Any]
 """Returns the value of a stored item of a key."""
@@ -106,13 +107,25 @@ class _Pop:
                 while has_more and len(self._items) < count:
                     has_more = yield from self._remove(min(count - len(self._items), limits.MEMBERS_MAX))
                     self._raise_interrupt()
-                return list(map(decode, self._items))
+                return self._decoded(decode)
             except GeneratorExit:
                 raise
             except BaseException:
                 yield from self._put_back()
                 self._raise_interrupt()
                 raise
+
+    def _decoded(self, decode: Callable[[bytes], Any]) -> list[Any]:
+        """Return the values of the items. A damaged item is not put back, because it would stop each later pop."""
+        values = []
+        for index, item in enumerate(self._items):
+            try:
+                values.append(decode(item))
+            except DamagedValue as error:
+                error.stored = self._items.pop(index)
+                with_advice(error, "The item was removed from the list, and the error's `stored` has its bytes")
+                raise
+        return values
 
     def _raise_interrupt(self) -> None:
         if self._interrupt is not None:
@@ -174,7 +187,7 @@ class _Pop:
                     raise
                 yield BackgroundStep(call.compensation)
                 text = f"{error}. If a reply still arrives, this client puts the items back"
-                raise PopTimeout(text, maybe_applied=True) from None
+                raise with_key(PopTimeout(text, maybe_applied=True), self._key) from None
             except BaseException as interrupt:
                 self._interrupt = self._interrupt or interrupt
                 if not call.first or time.monotonic() > started_at + call.timeout:
@@ -211,7 +224,7 @@ class _Pop:
         return self._undoing(items[::-1], ttl_ms) if items else None
 
     def _warn(self, error: GimmalError) -> None:
-        logger.warning("items of a failed pop may be lost: key %r: %s", self._key, error)
+        logger.warning("items of a failed pop may be lost: key %s: %s", quoted(self._key), error)
 
 
 # -- moves --------------------------------------------------------------------------------------------------------

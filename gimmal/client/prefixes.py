@@ -5,6 +5,7 @@ has a full page. So a prefix without keys takes one message for each node. A pre
 in one partition, and the sweep visits only that one.
 """
 
+import logging
 from collections import Counter
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
@@ -17,6 +18,9 @@ from gimmal.hashing import partition_of, prefix_slot
 from gimmal.store import keys as kv
 from gimmal.store.scan_cursors import stamp_of
 from gimmal.wire import limits
+from gimmal.wire.quoting import quoted
+
+logger = logging.getLogger("gimmal.client")
 
 _START: Final = 0, 0
 _DELETED_AT_ONCE: Final = 4_096
@@ -109,6 +113,8 @@ def delete(prefix: bytes, core: ClientCore) -> Flow[int]:
     core.read_cache.drop_prefix(prefix)  # also those that others have deleted: they cause no write
     counts = yield from _count_by_partition(prefix, core)
     cursors = {partition: _START for partition, number in counts.items() if number}
+    if not cursors and prefix.endswith(b"*"):
+        logger.warning("delete_prefix has found no key: it takes no pattern, so leave out the * of %s", quoted(prefix))
     deleted = 0
     while cursors:
         sizes = accumulate(min(counts[partition], limits.SCAN_EXAMINED_MAX) for partition in cursors)

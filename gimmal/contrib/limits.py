@@ -58,11 +58,11 @@ class _Hit(NamedTuple):
     at_s: float
 
     @staticmethod
-    def name(before: int, cost: int) -> str:
-        return f"{before:020d} {before + cost:020d}"
+    def name(before: int, cost: int) -> bytes:
+        return b"%020d %020d" % (before, before + cost)
 
     @staticmethod
-    def of(name: str, at_s: float) -> "_Hit":
+    def of(name: bytes, at_s: float) -> "_Hit":
         before, after = name.split()
         return _Hit(int(before), int(after), at_s)
 

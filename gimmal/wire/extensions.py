@@ -39,14 +39,14 @@ class Extension(NamedTuple):
         """Return the object of a text. Raises ValueError, which says what is wrong with it."""
         try:
             return self.parse(text)
-        except _UnknownZone:
+        except UnknownHere:
             raise
         except (ValueError, ArithmeticError):
             raise ValueError(f"{text[:_SHOWN_MAX]!r} is not a valid {self.name}") from None
 
 
-class _UnknownZone(ValueError):
-    """The database of this machine lacks a time zone."""
+class UnknownHere(ValueError):
+    """This machine lacks a time zone, or this release an extension type. Another reader may have it."""
 
 
 _zone_keys: Final = cache(available_timezones)
@@ -54,7 +54,7 @@ _zone_keys: Final = cache(available_timezones)
 
 def _known(key: str) -> str:
     if key not in _zone_keys():
-        raise _UnknownZone(
+        raise UnknownHere(
             f"the time zone {key[:_SHOWN_MAX]!r} is unknown on this machine; if it is an IANA name, install or "
             "upgrade the package tzdata"
         )
@@ -157,5 +157,5 @@ def unpack_extension(code: int, data: bytes) -> Any:
     """Return the object of a msgpack extension type. Raises ValueError for an unknown code or malformed data."""
     extension = _BY_CODE.get(code)
     if extension is None:
-        raise ValueError(f"it has the unknown extension type {code}")
+        raise UnknownHere(f"it has the unknown extension type {code}")
     return extension.from_text(data.decode("ascii", "replace"))

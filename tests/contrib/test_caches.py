@@ -51,6 +51,19 @@ def test_clearing_a_cache_keeps_other_keys(url: str) -> None:
         cachelib.GimmalCache(url, key_prefix="")
 
 
+def test_clearing_a_cache_keeps_a_namespace_that_begins_with_its_own(url, monkeypatch):
+    configured = {"OPTIONS": {"namespace": "shop:carts:"}}  # another process uses it
+    monkeypatch.setattr("gimmal.contrib.django.options._setting", {"CACHES": {"carts": configured}}.get)
+    gimmal.shared(url).set("shop:carts::1:ada", 1)
+    pages, sessions = (django.GimmalCache(url, {"OPTIONS": {"namespace": name}}) for name in ("shop:", "shop:users:"))
+    for cache in pages, sessions:
+        cache.set("ada", 1)
+    pages.clear()
+    assert sorted(gimmal.shared(url).scan("shop:")) == ["shop:carts::1:ada", "shop:users::1:ada"]
+    with pytest.raises(ImproperlyConfigured, match="KEY_PREFIX"):
+        django.GimmalCache(url, {"KEY_PREFIX": "users", "OPTIONS": {"namespace": "shop:"}}).clear()
+
+
 def check_marks(url: str, prefix: str, cache: set[str], kept: set[str], *, keep: bool) -> None:
     """Check the names of all keys with a prefix, and which of them are marked as cache."""
     db = gimmal.shared(url)

@@ -27,12 +27,15 @@ class AsyncCollections(AsyncKeys):
     As in Redis, each collection is stored under one key. A missing key counts as an empty collection, and removing the
     last member deletes the key. A call on a key that contains another kind of data raises `WrongType`.
 
-    Set members and hash fields are str or bytes, up to 8 MiB long. They are returned as str, or as bytes if they
-    are not UTF-8. Hash values and list items can be anything that `set` accepts, and the calls that return them take a
-    `type`, as `get` does. Two list items are equal if they are stored as the same bytes. So 1 is not equal to 1.0, and
-    the order of a dict matters.
+    Members and fields have the type of their key, str or bytes, and are up to 8 MiB long. Adding one of the other type
+    raises `TypeError`. Reading one that is not UTF-8 raises `InvalidArgument`, unless the key is given as bytes.
 
-    A write is atomic, and can name 1 to 1,000 members. Its `ttl`, in seconds, applies only if it creates the key.
+    Hash values and list items can be anything that `set` accepts, and the calls that return them take a `type`, as
+    `get` does. Two list items are equal if they are stored as the same bytes. So 1 is not equal to 1.0, and the order
+    of a dict matters.
+
+    A write is atomic, and can name 1 to 1,000 members. Its `ttl`, in seconds, applies if the key has no time to live,
+    and never extends one.
 
     A read of a whole collection or of a range returns a consistent snapshot. For up to 100,000 members, this works
     however busy the writers are. A larger read raises `Conflict` if the key keeps changing. In that case, use
@@ -91,7 +94,7 @@ class AsyncCollections(AsyncKeys):
         """Set one field of a hash, or all the fields in `mapping`. Return the number of fields that were added.
 
         A value can be anything that `set` accepts. With `nx=True`, existing fields keep their values. `ttl` is in
-        seconds, and applies only if the call creates the key. The call is atomic, and takes up to 1,000 fields and
+        seconds, and applies if the key has no time to live. The call is atomic, and takes up to 1,000 fields and
         15 MiB.
 
         Raises:
@@ -144,7 +147,7 @@ class AsyncCollections(AsyncKeys):
     async def hgetall(
         self, key: Key, *, type: TypeForm[Value] = ANY, timeout: Duration | None = None
     ) -> dict[Any, Value]:
-        """Return a snapshot of a hash as a dict, sorted by field. Fields are str, or bytes if they are not UTF-8."""
+        """Return a snapshot of a hash as a dict, sorted by field. Fields have the type of `key`."""
         return await self._run_pages(reads.hgetall(self._commands, self._values.typed(type), key), timeout)
 
     def hscan_iter(
@@ -178,7 +181,7 @@ class AsyncCollections(AsyncKeys):
     async def sadd(self, key: Key, *members: Key, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
         """Add up to 1,000 members to a set, and return how many were new. `ttl` works as in `hset`.
 
-        A member is a str or bytes, up to 8 MiB long.
+        A member has the type of `key`, str or bytes, and is up to 8 MiB long.
 
         Raises:
             WrongType: the key contains something other than a set.
@@ -201,7 +204,7 @@ class AsyncCollections(AsyncKeys):
         return await self._run(call, timeout)
 
     async def smembers(self, key: Key, *, timeout: Duration | None = None) -> Members:
-        """Return a snapshot of a set. Its members are str, or bytes if they are not UTF-8."""
+        """Return a snapshot of a set. Its members have the type of `key`."""
         return await self._run_pages(reads.smembers(self._commands, key), timeout)
 
     def sscan_iter(self, key: Key, *, timeout: Duration | None = None) -> AsyncIterator[Any]:
@@ -249,7 +252,7 @@ class AsyncCollections(AsyncKeys):
             ch: also count the members whose scores have changed.
             gt: change a score only to a greater one.
             lt: change a score only to a lower one.
-            ttl: seconds after which the key expires, if the call creates it.
+            ttl: seconds after which the key expires, if it has no time to live.
             timeout: seconds to wait for the reply.
 
         Raises:
@@ -412,7 +415,8 @@ class AsyncCollections(AsyncKeys):
         `read` and the `write` permission.
 
         If the call is interrupted, or cannot decode an item (for example with `TypeMismatch`), it waits for the reply
-        and pushes the items back. Other clients may have popped later items in the meantime.
+        and pushes the items back. Other clients may have popped later items in the meantime. Only a damaged item,
+        which no client can decode, stays removed: the call raises `RemoteProtocolError` for it once.
 
         Raises:
             OperationTimeout: with `maybe_applied`, the items may have been removed. The client keeps asking for the

@@ -49,8 +49,6 @@ def push(values: Values, key: object, items: Iterable[Any], *, is_right: bool, x
     if not 0 < len(stored) <= limits.MEMBERS_MAX:
         advice = "; use several calls" if stored else ""
         raise InvalidArgument(f"a push must have 1 to {limits.MEMBERS_MAX} items, not {len(stored)}{advice}")
-    if xx and ttl is not None:
-        raise InvalidArgument("ttl applies only to a new list, and xx creates none: use expire")
     return lists.push_command(
         encode_key(key), _checked_size(stored), ttl_ms=new_ttl_to_ms(ttl), is_right=is_right, must_exist=bool(xx)
     )

@@ -22,6 +22,7 @@ from gimmal.store.collection import HASH, LIST, SCORE_BYTES, SET, SORTED_SET, ST
 from gimmal.store.sorted_map import Columns
 from gimmal.store.transactions.bulk import REMOVE_RANGE_AT_ONCE
 from gimmal.wire import limits
+from gimmal.wire.quoting import quoted, with_key
 
 T = TypeVar("T")
 
@@ -134,12 +135,23 @@ def rank(commands: Commands, key: object, member: object, *, desc: bool) -> Call
     return commands.one((members.RANK, encode_key(key), SORTED_SET, encode_member(member)), decode)
 
 
+def names_for(key: object, stored: Iterable[bytes]) -> list[Any]:
+    """Return stored fields or members in the type of their key, which is the one in which they were written."""
+    if isinstance(key, bytes):
+        return list(stored)
+    try:
+        return list(map(bytes.decode, stored))
+    except UnicodeDecodeError:
+        problem = f"cannot read key {quoted(key)}: a field or member of it is not UTF-8"
+        raise with_key(InvalidArgument(f"{problem}; pass the key as bytes, to get all of them as bytes"), key) from None
+
+
 def field_value(values: Values, key: object, field: object, default: Any, data: bytes | None) -> Any:
     """Return the value of a field from its stored bytes, or the default if it has none."""
     try:
         return default if data is None else values.decode(data)
     except GimmalError as error:
-        raise unreadable(f"field {field!r} of key {key!r}", error) from error
+        raise with_key(unreadable(f"field {quoted(field)} of key {quoted(key)}", error), key) from error
 
 
 def item_value(values: Values, key: object, data: bytes) -> Any:
@@ -147,7 +159,7 @@ def item_value(values: Values, key: object, data: bytes) -> Any:
     try:
         return values.decode(data)
     except GimmalError as error:
-        raise unreadable(f"an item of key {key!r}", error) from error
+        raise with_key(unreadable(f"an item of key {quoted(key)}", error), key) from error
 
 
 # -- several commands ---------------------------------------------------------------------------------------------
@@ -177,10 +189,11 @@ def stored_items(commands: Commands, key: object, kind: int, member_range: Membe
         else:
             return sort_keys, values
     advice = "" if kind == LIST else ", or use hscan_iter, sscan_iter or zscan_iter"
-    raise Conflict(
-        f"read of {total:,} members of key {key!r}: it has changed during each of {_ATTEMPTS_MAX} attempts; read at "
-        f"most {limits.SNAPSHOT_MEMBERS_MAX:,} members at once{advice}"
+    error = Conflict(
+        f"read of {total:,} members of key {quoted(key)}: it has changed during each of {_ATTEMPTS_MAX} attempts; read "
+        f"at most {limits.SNAPSHOT_MEMBERS_MAX:,} members at once{advice}"
     )
+    raise with_key(error, key)
 
 
 def hmget(commands: Commands, values: Values, key: object, fields: Any, more: tuple[object, ...]) -> Flow[list[Any]]:
@@ -193,20 +206,21 @@ def hmget(commands: Commands, values: Values, key: object, fields: Any, more: tu
 def hgetall(commands: Commands, values: Values, key: object, kind: int = HASH) -> Flow[dict[Any, Any]]:
     """Return the fields of a hash with their values, or the ids of a stream with their entries."""
     fields, stored = yield from stored_items(commands, key, kind, ALL)
-    pairs = zip(map(key_text, fields), stored, strict=True)
+    pairs = zip(names_for(key, fields), stored, strict=True)
     return {field: field_value(values, key, field, None, data) for field, data in pairs}
 
 
 def smembers(commands: Commands, key: object) -> Flow[set[Any]]:
     """Return the members of a set."""
     names, _ = yield from stored_items(commands, key, SET, ALL)
-    return set(map(key_text, names))
+    return set(names_for(key, names))
 
 
 def scored(commands: Commands, key: object, member_range: MemberRange) -> Flow[dict[Any, float]]:
     """Return the members in a range with their scores, in its order."""
     sort_keys, _ = yield from stored_items(commands, key, SORTED_SET, member_range)
-    return {key_text(sort_key[SCORE_BYTES:]): score_of(sort_key) for sort_key in sort_keys}
+    names = names_for(key, [sort_key[SCORE_BYTES:] for sort_key in sort_keys])
+    return dict(zip(names, map(score_of, sort_keys), strict=True))
 
 
 def zrange(commands: Commands, key: object, member_range: MemberRange, *, withscores: bool) -> Flow[list[Any]]:
@@ -222,7 +236,11 @@ def lrange(commands: Commands, values: Values, key: object, member_range: Member
 
 
 def contents(commands: Commands, values: Values, key: object) -> Flow[Contents | None]:
-    """Return all that a key of any kind contains, or None. The version is that before the members were read."""
+    """Return all that a key of any kind contains, or None. The version is that before the members were read.
+
+    It is for tools that show any key. So each field or member is a str, or bytes if it is not UTF-8.
+    """
+    key = encode_key(key)
     found: Contents | None = yield header(commands, key)
     if found is None or not found.kind:
         return found
@@ -235,7 +253,7 @@ def contents(commands: Commands, values: Values, key: object) -> Flow[Contents |
         value = yield from lrange(commands, values, key, ALL)
     else:
         value = yield from scored(commands, key, ALL)
-    return found._replace(value=value) if value else None
+    return found._replace(value=with_text_names(value)) if value else None
 
 
 def scanned_contents(commands: Commands, values: Values, key: object) -> Flow[Contents | None]:
@@ -246,11 +264,18 @@ def scanned_contents(commands: Commands, values: Values, key: object) -> Flow[Co
         found: Contents | None = yield header(commands, key)
     if found is None or not found.kind:
         return found
-    scan, items = Scan(commands, values, key, found.kind), []
+    scan, items = Scan(commands, values, encode_key(key), found.kind), []
     while scan.is_open:
         items += scan.take((yield scan.next_call()))
     value = items if found.kind == LIST else set(items) if found.kind == SET else dict(items)
-    return found._replace(value=value) if items else None
+    return found._replace(value=with_text_names(value)) if items else None
+
+
+def with_text_names(collection: Any) -> Any:
+    """Return a collection that was read with its key as bytes, with a str for each name that is UTF-8."""
+    if isinstance(collection, dict):
+        return {key_text(name): value for name, value in collection.items()}
+    return set(map(key_text, collection)) if isinstance(collection, set) else collection
 
 
 def remove_range(commands: Commands, key: object, member_range: MemberRange, kind: int = SORTED_SET) -> Flow[int]:
@@ -316,10 +341,10 @@ class Scan:
 
     def _decode(self, names: Sequence[bytes], stored: Sequence[bytes]) -> list[Any]:
         if self._kind == SET:
-            return list(map(key_text, names))
+            return names_for(self._key, names)
         if self._kind == LIST:
             return [item_value(self._values, self._key, data) for data in stored]
-        pairs = zip(map(key_text, names), stored, strict=True)
+        pairs = zip(names_for(self._key, names), stored, strict=True)
         if self._kind in (HASH, STREAM):
             return [(field, field_value(self._values, self._key, field, None, data)) for field, data in pairs]
         return [(member, score_of(data)) for member, data in pairs]

@@ -22,6 +22,7 @@ from gimmal.client.typed import Value_co
 from gimmal.client.values import Values, unreadable
 from gimmal.errors import InvalidArgument
 from gimmal.wire import limits, topics
+from gimmal.wire.quoting import quoted
 
 
 class ChannelMessage(NamedTuple, Generic[Value_co]):
@@ -245,5 +246,5 @@ def take_event(inbox: Inbox, values: Values) -> ChannelMessage | Gap | None:
     try:
         return _make_message((channel, values.decode(data)))
     except Exception as error:  # noqa: BLE001 - a user's serializer may raise anything
-        logger.warning("message dropped: %s", unreadable(f"a message of channel {channel!r}", error))
+        logger.warning("message dropped: %s", unreadable(f"a message of channel {quoted(channel)}", error))
         return Gap(inbox.name, 1)

@@ -10,7 +10,6 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from gimmal.client.arguments import name_text
 from gimmal.client.core.calls import Call
 from gimmal.client.core.retry import ACTION_BY_REFUSAL, UNKNOWN_REFUSAL
 from gimmal.client.flows import Flow
@@ -19,6 +18,7 @@ from gimmal.store.keys import CHECK, EXISTS
 from gimmal.store.transactions.read_versions import EXACT_CHECK, VALIDATE, VERSIONED, VersionedResult
 from gimmal.types import PlacedCommand
 from gimmal.wire.commands import keys_of, name_of
+from gimmal.wire.quoting import quoted, with_key
 
 T = TypeVar("T")
 
@@ -44,7 +44,8 @@ class VersionedRead(NamedTuple, Generic[T]):
         for (_, command), (_, refusal, _), reason in zip(self.read.parts, self.replies, results, strict=True):
             if refusal:
                 _, kind = ACTION_BY_REFUSAL.get(refusal, UNKNOWN_REFUSAL)
-                raise kind(f"{name_of(command)} {name_text(command[1])!r}: {reason.decode(errors='replace')}")
+                text = f"{name_of(command)} {quoted(command[1])}: {reason.decode(errors='replace')}"
+                raise with_key(kind(text), command[1])
         return self.read.decode(results)
 
 
@@ -94,5 +95,10 @@ def _new_read_versions(versions: Sequence[tuple[int, bytes, int]]) -> Flow[list[
     )
     for (_, key, expected), (_, (_, _, version, _)) in zip(versions, found.checks, strict=True):
         if version != expected:
-            raise Conflict(f"check {name_text(key)!r} in a transaction: the key has changed; nothing was applied")
+            raise changed("check", key)
     return found.checks
+
+
+def changed(step: str, key: bytes) -> Conflict:
+    """Return the error for a read or a check of a key that has changed since the transaction first saw it."""
+    return with_key(Conflict(f"{step} {quoted(key)} in a transaction: the key has changed; nothing was applied"), key)

@@ -19,19 +19,24 @@ import gimmal
 from gimmal.contrib.django.lock import CacheLock
 from gimmal.contrib.django.options import (
     check_options,
+    configured_prefixes,
     ignores_errors,
     logger_for_ignored_errors,
     max_age_of,
+    namespace_of,
     serializer_of,
 )
-from gimmal.contrib.entries import Namespace, dump, load
+from gimmal.contrib.entries import dump, load
 from gimmal.contrib.outages import LenientCache, ignorable
 from gimmal.wire.limits import CHANNEL_BYTES_MAX, TTL_MS_MAX
 from gimmal.wire.patterns import Patterns
+from gimmal.wire.quoting import quoted
 
 _DELETED_AT_ONCE: Final = 1_000
 _KEPT_NAMES: Final = re.compile(r"django\.contrib\.sessions\.cache(?!d_db)|throttle_")
 """The start of sessions that have no copy in a database, and of the rate limits of Django REST framework."""
+_used_prefixes: Final[set[bytes]] = set()
+"""The namespaces of this process, also of the caches that were created without an entry in `CACHES`."""
 
 
 class GimmalCache(LenientCache, BaseCache):
@@ -51,7 +56,8 @@ class GimmalCache(LenientCache, BaseCache):
         options = params.get("OPTIONS", {})
         check_options(options)
         self._serializer = serializer_of(options)
-        self._namespace = Namespace(options.get("namespace", "django:"))
+        self._namespace = namespace_of(options)
+        _used_prefixes.add(self._namespace.prefix)
         self._max_age_s = max_age_of(options)
         self._keeps_all = bool(options.get("keep"))
         self.ignore_errors = ignores_errors(options)
@@ -157,7 +163,7 @@ class GimmalCache(LenientCache, BaseCache):
         try:
             value = db.incr(stored_key, delta) if ignore_key_check else db.incr(stored_key, delta, xx=True)
         except (gimmal.NotAnInteger, gimmal.WrongType) as error:
-            raise TypeError(f"cannot increment key {key!r}: its value is not an integer of 64 bits") from error
+            raise TypeError(f"cannot increment key {quoted(key)}: its value is not an integer of 64 bits") from error
         if value is None:
             raise ValueError(f"Key '{key}' not found")
         return value
@@ -204,8 +210,24 @@ class GimmalCache(LenientCache, BaseCache):
 
     @ignorable
     def clear(self) -> None:
-        """Delete all keys of the namespace. Locks stay held."""
-        self.client.delete_prefix(self._namespace.prefix)
+        """Delete all keys of the namespace, except those of another cache whose namespace begins with it.
+
+        Locks stay held.
+        """
+        own = self._namespace.prefix
+        known = {*_used_prefixes, *configured_prefixes()}
+        inner = tuple(prefix for prefix in known if prefix != own and prefix.startswith(own))
+        if not inner:
+            self.client.delete_prefix(own)
+        elif self._key("", None).startswith(inner):
+            raise ImproperlyConfigured(
+                "cannot clear the cache: with its KEY_PREFIX, its keys are in the namespace of another cache. "
+                "Give it a namespace with which no other begins"
+            )
+        else:
+            keys = (key for key in self.client.scan(own) if not key.startswith(inner))
+            while batch := list(islice(keys, _DELETED_AT_ONCE)):
+                self.client.delete_many(batch)
 
     # The base class builds these from `aget` and `aset`: not atomically, and with one request for each key.
     aincr = sync_to_async(incr)
@@ -226,7 +248,7 @@ class GimmalCache(LenientCache, BaseCache):
     def expire(self, key: str, timeout: float | timedelta, version: int | None = None) -> bool | None:
         """Make a key expire in `timeout` seconds, and return whether it exists."""
         if timeout is None:
-            raise TypeError(f"cannot set the expiry of key {key!r} to None: use `persist`")
+            raise TypeError(f"cannot set the expiry of key {quoted(key)} to None: use `persist`")
         return self.touch(key, timeout.total_seconds() if isinstance(timeout, timedelta) else timeout, version)
 
     @ignorable

@@ -7,6 +7,7 @@ from typing import Self
 
 import gimmal
 from gimmal.contrib.entries import ENDLESS_LEASE_S, lock_key
+from gimmal.wire.quoting import quoted
 
 
 class CacheLock:
@@ -34,7 +35,7 @@ class CacheLock:
 
     def __enter__(self) -> Self:
         if not self.acquire():
-            raise gimmal.LockNotAvailable(f"lock {self.name!r}: not acquired in time: others hold it; retry")
+            raise gimmal.LockNotAvailable(f"lock {quoted(self.name)}: not acquired in time: others hold it; retry")
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -45,7 +46,7 @@ class CacheLock:
         """The fencing token, which is higher for each new holder. Raises StaleLease if the lock is not held here."""
         token: int | None = getattr(self._holder, "token", None)
         if token is None:
-            raise gimmal.StaleLease(f"lock {self.name!r} is not held here: acquire it first")
+            raise gimmal.StaleLease(f"lock {quoted(self.name)} is not held here: acquire it first")
         return token
 
     def acquire(
@@ -74,7 +75,7 @@ class CacheLock:
     def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:  # noqa: FBT001, FBT002
         """Add seconds to the lease, or replace it with `replace_ttl`; return True. Raises StaleLease as `release`."""
         if not self.timeout:
-            raise gimmal.InvalidArgument(f"cannot extend lock {self.name!r}: it has no timeout")
+            raise gimmal.InvalidArgument(f"cannot extend lock {quoted(self.name)}: it has no timeout")
         left_s = 0.0 if replace_ttl else max(0.0, self._client().ttl(self._key))
         if not self._client().expire(self._key, left_s + additional_time, if_version=self.token):
             raise self._lost()
@@ -95,5 +96,6 @@ class CacheLock:
 
     def _lost(self) -> gimmal.StaleLease:
         return gimmal.StaleLease(
-            f"lock {self.name!r} is not held here: it was released, or its timeout has passed; use a longer timeout"
+            f"lock {quoted(self.name)} is not held here: it was released, or its timeout has passed; "
+            "use a longer timeout"
         )

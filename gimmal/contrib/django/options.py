@@ -10,6 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from gimmal.client.numbers import seconds
+from gimmal.contrib.entries import Namespace
 from gimmal.errors import InvalidArgument
 
 _OPTIONS: Final = ("namespace", "max_age", "keep", "serializer", "SERIALIZER", "IGNORE_EXCEPTIONS")
@@ -39,6 +40,17 @@ def check_options(options: Mapping[str, Any]) -> None:
 
 def _advice(name: str) -> str:
     return next((_ADVICE_BY_WORD[word] for word in name.lower().split("_") if word in _ADVICE_BY_WORD), "remove it")
+
+
+def namespace_of(options: Mapping[str, Any]) -> Namespace:
+    """Return the keys of a cache."""
+    return Namespace(options.get("namespace", "django:"))
+
+
+def configured_prefixes() -> list[bytes]:
+    """Return the namespaces that the entries of `CACHES` name. No other backend has this option."""
+    options = [cache.get("OPTIONS", {}) for cache in (_setting("CACHES") or {}).values()]
+    return [namespace_of(one).prefix for one in options if "namespace" in one]
 
 
 def serializer_of(options: Mapping[str, Any]) -> Any:

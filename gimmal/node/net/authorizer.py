@@ -33,6 +33,7 @@ from gimmal.wire.messages import (
     Request,
 )
 from gimmal.wire.permissions import ADMIN, CONSUME, PRODUCE, WRITE
+from gimmal.wire.quoting import quoted
 
 if TYPE_CHECKING:
     from gimmal.node.core import NodeCore
@@ -157,8 +158,7 @@ class Authorizer:
         action, name, permissions = (
             (spec.name, spec.names(step)[0], spec.permissions) if key is None else ("lock", key, (WRITE,))
         )
-        text = name[:64].decode(errors="backslashreplace")
-        return f"{action} {text!r} in a transaction: {self._explain(client, permissions)}"
+        return f"{action} {quoted(name)} in a transaction: {self._explain(client, permissions)}"
 
     def _explain(self, client: Principal, permissions: Sequence[str]) -> str:
         return f"{client.explain(permissions)[:_TEXT_MAX]} (access file of node {self._core.name})"

@@ -139,11 +139,10 @@ def test_an_amount_is_within_64_bits(number: int) -> None:
     assert COMMANDS.incr("k", number).parts[0][1] == (kv.INCR, b"k", number, 0, 0)
 
 
-def test_an_increment_accepts_a_ttl_or_xx() -> None:
+def test_an_increment_accepts_a_ttl_and_xx() -> None:
     assert COMMANDS.incr("k", 1, 1.5).parts[0][1] == (kv.INCR, b"k", 1, 1_500, 0)
     assert COMMANDS.decr("k", 1, xx=True).parts[0][1] == (kv.INCR, b"k", -1, 0, kv.XX)
-    with pytest.raises(InvalidArgument, match=r"xx .* and ttl"):
-        COMMANDS.incr("k", 1, 5, xx=True)
+    assert COMMANDS.incr("k", 1, 5, xx=True).parts[0][1] == (kv.INCR, b"k", 1, 5_000, kv.XX)
 
 
 def test_delete_and_expire_accept_a_version() -> None:

@@ -271,7 +271,7 @@ def test_a_pop_whose_reply_never_arrives_is_logged(
     lose_replies(world, lists.POP, math.inf)
     start_pop(db)
     world.run(5.0)
-    assert "items of a failed pop may be lost: key b'k'" in caplog.text
+    assert "items of a failed pop may be lost: key 'k'" in caplog.text
     assert not db.client.core.compensations.calls
 
 

@@ -239,3 +239,30 @@ def test_stored_bytes_that_are_no_value_are_a_protocol_error() -> None:
         for data in (b"\xc1", b"\x92\x01", b"\x01\x02", b"\xa5abc"):
             with pytest.raises(RemoteProtocolError, match="not msgpack"):
                 values.decode(data)
+
+
+@pytest.mark.slow
+def test_a_value_that_repeats_its_parts_is_refused_before_it_is_encoded():
+    doubling = [None]
+    for _ in range(40):
+        doubling = [doubling, doubling]
+    for value in doubling, ["x" * 2**20] * 100_000:
+        with pytest.raises(TooLarge):
+            Values().encode(value)
+
+
+def test_a_list_that_changes_during_its_encoding_is_stored_as_it_was():
+    class Zone(datetime.tzinfo):
+        def utcoffset(self, _):
+            items.append("late")
+
+    items = [datetime.time(tzinfo=Zone())]
+    assert back(items) == [datetime.time()]
+
+
+def test_two_keys_that_would_become_one_are_refused():
+    class Unique(str):
+        __hash__, __eq__ = object.__hash__, object.__eq__
+
+    with pytest.raises(TypeError, match="two of its keys"):
+        Values().encode({Unique("a"): 1, "a": 2})

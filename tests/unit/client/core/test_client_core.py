@@ -259,7 +259,7 @@ def test_an_operation_that_was_never_sent_fails_with_no_route(world: World) -> N
     for outcome, name in zip(outcomes, ("incr", "get"), strict=True):
         error = outcome.error()
         assert type(error) is NoRoute
-        for part in (f"{name} 'lost'", f"node {leader} at {world.leader_address('lost')}", "2 s", "nothing was sent"):
+        for part in (f"{name} (", f"node {leader} at {world.leader_address('lost')}", "2 s", "nothing was sent"):
             assert part in str(error)
         assert outcome.ended_at == [pytest.approx(outcome.started_at + 2.0)]
     assert client.sent(Request) == []
@@ -273,7 +273,7 @@ def test_a_write_without_a_reply_may_have_been_applied(world: World) -> None:
     error = outcome.error()
     assert isinstance(error, OperationTimeout)
     assert error.maybe_applied is True
-    assert "incr 'key'" in str(error)
+    assert "incr (partition" in str(error)
     assert "may have been applied" in str(error)
     assert outcome.ended_at == [pytest.approx(outcome.started_at + 10.0)]
     world.fate = lambda address, message: 0.001
@@ -407,7 +407,7 @@ def test_operations_on_a_partition_without_a_leader_wait_for_one(world: World) -
     world.run(2.0)
     assert type(outcome.error()) is NoRoute
     partition = f"partition {world.partition(key)}, no leader: its only replica is on failed node n1"
-    assert str(outcome.error()).startswith(f"incr 'key' ({partition}): no reply within 1 s, nothing was sent")
+    assert str(outcome.error()).startswith(f"incr ({partition}): no reply within 1 s, nothing was sent")
     outcome = client.incr(key)
     world.run(1.0)
     world.become(with_leaders(world.table, {world.partition(key): "n2"}))

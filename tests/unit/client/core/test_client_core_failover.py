@@ -138,7 +138,7 @@ def test_writes_fail_with_the_error_of_their_session(trio: Trio) -> None:
         outcome = client.incr("key", timeout=3.0)
         trio.run(4.0)
         assert type(outcome.error()) is kind
-        assert "incr 'key' (partition" in str(outcome.error())
+        assert "incr (partition" in str(outcome.error())
         assert outcome.ended_at == [pytest.approx(outcome.started_at + 3.0)]
     assert len(client.operations(OPEN_SESSION)) < 40
     trio.refuse = lambda number: None
@@ -493,7 +493,7 @@ def test_not_enough_replicas_does_not_end_a_write_of_unknown_outcome(trio: Trio)
     error = outcome.error()
     assert isinstance(error, OperationTimeout)
     assert error.maybe_applied
-    assert "last refusal: incr 'key'" in str(error)
+    assert "last refusal: incr (" in str(error)
     assert outcome.ended_at == [pytest.approx(outcome.started_at + 5.0)]
 
 

@@ -144,7 +144,7 @@ def test_requests_to_an_overloaded_node_are_retried_with_growing_pauses(world: W
         world.run(4.9)
         error = outcome.error()
         assert isinstance(error, Overloaded)
-        assert "incr 'key'" in str(error)
+        assert "incr (partition" in str(error)
         assert f"node {world.table.partitions[world.partition('key')].leader} at " in str(error)
         pauses.append([later - earlier for earlier, later in pairwise(sent_at[:9])])
     means = [sum(column) / len(pauses) for column in zip(*pauses, strict=True)]
