@@ -143,7 +143,7 @@ def _password(file: Path | None) -> bytes | None:
         return None if password is None else os.fsencode(password.rstrip("\r\n"))
     try:
         # A password may be any bytes.
-        return decoded(file.read_bytes(), "surrogateescape").rstrip("\r\n").encode(errors="surrogateescape")
+        return decoded(file.read_bytes(), "surrogateescape", "").rstrip("\r\n").encode(errors="surrogateescape")
     except UnicodeError:
         raise ConfigError(f"the password file {file} begins like UTF-16, but is not: save it as UTF-8") from None
     except OSError as error:

@@ -59,7 +59,7 @@ def read_text(file: Path, what: str) -> str:
     if hide_secrets(str(file)) != str(file):
         raise ConfigError(f"cannot read the {what}: a secret was given as its name; give the name of a file")
     try:
-        return decoded(meant_path(file).read_bytes()).replace("\r\n", "\n")
+        return decoded(meant_path(file).read_bytes())
     except OSError as reason:
         raise ConfigError(f"cannot read the {what} {file}: {reason.strerror}") from None
     except UnicodeDecodeError:

@@ -36,13 +36,15 @@ def copy_owner(source: Path, target: Path) -> None:
             os.chown(target, found.st_uid, found.st_gid)
 
 
-def decoded(data: bytes, errors: str = "strict") -> str:
+def decoded(data: bytes, errors: str = "strict", newline: str | None = None) -> str:
     """Return the text of a file as editors and PowerShell save it: UTF-8 or UTF-16, with or without a byte order mark.
+
+    `errors` and `newline` are those of `open`.
 
     Raises:
         UnicodeDecodeError: it has another encoding.
     """
-    return data.decode(json.detect_encoding(data), errors)
+    return io.TextIOWrapper(io.BytesIO(data), json.detect_encoding(data), errors, newline).read()
 
 
 def bare(text: str) -> str:
