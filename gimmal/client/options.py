@@ -21,6 +21,7 @@ from gimmal.errors import ConfigError, InvalidArgument
 from gimmal.security.key_files import parse_client_key, read_text
 from gimmal.security.key_pairs import SECRET_PREFIX, ClientKey, hide_secrets
 from gimmal.system.posix import require_posix
+from gimmal.timing.units import in_seconds
 
 SCHEME: Final = "gimmal://"
 _OPEN_STORE: Final = "open a local store"
@@ -135,7 +136,7 @@ def _split(text: str) -> list[str]:
         raise InvalidArgument(f"a URL without a host names a local store, {SCHEME}/path: give it alone, not in a list")
     if text.startswith(SCHEME):
         text = text.removeprefix(SCHEME).partition("?")[0].removesuffix("/")
-    return [_with_port(address.strip()) for address in text.split(",")]
+    return [_with_port(address.strip()) for address in text.split(",") if address.strip()]
 
 
 def _without_password(address: str, seeds: str) -> str:
@@ -170,6 +171,9 @@ def _is_ipv6(host: str) -> bool:
 
 def _advice(address: str) -> str:
     """Return the right form of an address, if it can be guessed."""
+    if address.startswith(("./", "../", "~", "/")):
+        path = os.path.abspath(os.path.expanduser(address))
+        return f": for a local store, use {SCHEME}{quote(path, errors='surrogateescape')}"
     bare = re.sub(r"^\w+://", "", address)
     bare = re.sub(r"^.*@|[/?#].*$", "", bare).strip().rstrip(":")
     if bare.isdigit():
@@ -275,7 +279,7 @@ def options_of(
     addresses, in_url = () if is_local else parse_seeds(seeds), options_in(seeds)
     if timeout is None:
         try:
-            timeout = float(in_url.get("timeout", DEFAULT_TIMEOUT_S))
+            timeout = float(in_seconds(in_url["timeout"])) if "timeout" in in_url else DEFAULT_TIMEOUT_S
         except ValueError:
             raise InvalidArgument("the timeout in the URL is not a number: use seconds, such as ?timeout=2.5") from None
     network = in_url.get("network") if network is None else network

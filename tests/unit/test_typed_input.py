@@ -9,7 +9,7 @@ import typer
 
 from gimmal.cli import application, main, redis
 from gimmal.client.local.directory import StoreDirectory
-from gimmal.client.options import find_key
+from gimmal.client.options import find_key, options_of, parse_seeds
 from gimmal.errors import ConfigError, InvalidArgument
 from gimmal.launcher import store_config
 from gimmal.monitoring.http_server import Request
@@ -165,6 +165,18 @@ def test_only_options_in_seconds_take_units(words, meant):
 )
 def test_a_cron_macro(macro, rule):
     assert recurrence_of(macro, None, "utc") == recurrence_of(rule, None, None)
+
+
+def test_a_url_as_it_is_typed():
+    options = options_of("gimmal://a:1, b:2,/?timeout=1500ms ", None, None, "")
+    assert (options.seeds, options.timeout) == (("a:1", "b:2"), 1.5)
+
+
+@pytest.mark.parametrize(("typed", "meant"), [("gimmal://./state", "state"), ("~/state", "home/state")])
+def test_a_path_as_a_seed_gets_the_url_of_its_store(typed, meant):
+    with pytest.raises(InvalidArgument) as refusal:
+        parse_seeds(typed)
+    assert str(refusal.value).endswith(f"local store, use gimmal://{Path(meant).absolute()}")
 
 
 def test_a_macro_that_is_no_time_is_refused():

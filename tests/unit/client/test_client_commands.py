@@ -345,8 +345,6 @@ def test_seeds_are_addresses(seeds: Any, addresses: tuple[str, ...]) -> None:
             "a:0",
             "a:65536",
             "a:-1",
-            "a:1,",
-            "a:1,,b:2",
             "a:1.5",
             "a:²",
             "a b:1",
