@@ -109,16 +109,24 @@ services:
       - "127.0.0.1:${NODE3_READ_PORT:-7724}:7704"
     volumes: ["node3:/data", *secrets]
 
-  # Creates the cluster at the first start, and exits. Afterwards only a person does: docker compose exec node1 gimmal init
+  # Creates the cluster at the first start, and exits. Nodes that are empty later have lost their volumes, and wait for a
+  # person: docker compose exec node1 gimmal init. So the first run leaves two marks. The one in its volume outlasts
+  # `down` and `up`. The one in its container covers `restart` after a loss of all volumes.
   init:
     <<: *container
-    entrypoint: [sh, /init.sh]
+    entrypoint: [sh, -ec]
+    command:
+      - |
+        if [ ! -e /data/done ] && [ ! -e /tmp/done ]; then
+            gimmal init --timeout 120 || [ $$? -eq 3 ] # 3: the nodes have a cluster
+        fi
+        touch /data/done /tmp/done
     read_only: false
     environment:
       <<: *settings
     healthcheck:
       disable: true
-    volumes: ["./init.sh:/init.sh:ro", "init:/data", *secrets]
+    volumes: ["init:/data", *secrets]
     depends_on:
       node1: &started
         condition: service_started

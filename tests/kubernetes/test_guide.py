@@ -28,7 +28,10 @@ def revision(namespace: Namespace) -> int:
 
 def lose_volumes(namespace: Namespace, *pods: str) -> None:
     namespace.run(f"kubectl delete pvc --wait=false {' '.join(f'data-{pod}' for pod in pods)}")
-    namespace.run(f"kubectl delete pod {' '.join(pods)}")
+    old = {namespace.pods()[pod]["metadata"]["uid"] for pod in pods}
+    # kubectl may wait for ever, if a pod is replaced while it waits for another one.
+    namespace.run(f"kubectl delete pod --wait=false {' '.join(pods)}")
+    wait_until(lambda: old.isdisjoint(pod["metadata"]["uid"] for pod in namespace.pods().values()), "the pods are gone")
     for pod in pods:
         namespace.wait_for_output(f"kubectl exec {pod} -- gimmal health --live", f"node {pod} at")
 
@@ -211,6 +214,17 @@ def test_backup_and_restore(namespace: Namespace, load: Load) -> None:
     namespace.run(restore)
     load.keys, load.jobs = before_backup
     load.start()
+
+
+def test_reinstallation(namespace: Namespace, load: Load) -> None:
+    """The Job of the new installation finds the cluster on the volumes."""
+    uninstall, _ = GUIDE["Uninstall"]
+    namespace.run(f"helm get values gimmal --output yaml > values.yaml && {uninstall}")
+    namespace.run('helm install gimmal "$CHART" --values values.yaml --wait --wait-for-jobs')
+    assert "nothing was changed" in namespace.run("kubectl logs job/gimmal-init")
+    namespace.wait_until_in_sync()
+    wait_for_dns(namespace, load)
+    load.accept_outage()
 
 
 def test_all_volumes_lost(namespace: Namespace, load: Load) -> None:

@@ -361,7 +361,7 @@ def test_only_the_first_start_and_a_person_create_a_cluster(project: Project, im
         project.run("up", "-d")
         check_refusal()
         assert project.run("exec", "-T", "node1", "gimmal", "init").startswith("created cluster")
-        assert db.incr("invoice") == 1
+        assert (db.get("invoice"), db.incr("invoice")) == (None, 1)
     project.run("--profile", "redis", "down", "--volumes")
     project.run("up", "-d")
     assert project.run("exec", "-T", "node1", "gimmal", "set", "greeting", "hello") == "OK\n"

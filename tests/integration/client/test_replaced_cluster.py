@@ -153,6 +153,8 @@ def test_each_command_refuses_another_cluster_than_its_url_names(
     commands = dict(_commands(typer.main.get_command(cli.application())))
     assert {("set",), ("health",), ("drain",)} <= commands.keys()
     del commands["redis",]  # it waits for its cluster, as the next test shows
+    del commands["init",]
+    assert "Omit cluster_id" in shell("init", "--seeds", right_url)[2]
 
     def refuses(words: tuple[str, ...], timeout: str) -> str:
         parameters = commands[words].params

@@ -69,7 +69,7 @@ def test_empty_directories_answer_no_call_until_the_data_returns_or_a_person_ask
             assert db.incr("invoice") == 1_001
         with running(places, tmp_path / "elsewhere"):
             assert Shell(capsys)(*init)[0] == 0
-            assert db.incr("invoice") == 1
+            assert (db.get("invoice"), db.incr("invoice")) == (None, 1)
 
 
 def test_two_commands_at_once_create_one_cluster(tmp_path):
