@@ -210,11 +210,6 @@ class Settings(NamedTuple):
         """The limit on unsettled messages of one shard, which takes an equal part of `max_length`; 0: no limit."""
         return -(-self.max_length // self.shards)
 
-    @property
-    def expects_workers(self) -> bool:
-        """Whether a queue that begins with these settings retains messages, and is not only a log."""
-        return bool(self.retention_ms) and not self.log_only
-
     def updated(self, given: Given, seq: int) -> "Settings":
         """Return these settings with the given ones instead. `seq` is their version if none is given."""
         values = [old if new is None else new for old, new in zip_longest(self, given)]

@@ -20,6 +20,7 @@ from gimmal.store.engine import Engine, backup_chunks, highest_number
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.declaring import COLLECT_DEATHS
+from gimmal.store.queues.default_group import DECLARE_GROUPS
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.backups import PAUSE
 from gimmal.store.transactions.commands import commit_command, prepare_command
@@ -112,6 +113,10 @@ def _add_rare_states(node: StoredNode) -> None:
     node.ask((queue_commands.UPDATE, queue, given_of(rate=10, max_in_flight=5, idle_ttl=10**10)))
     node.ask((queue_commands.DECLARE, queue_commands.notices_key(queue), given_of()))
     node.ask((COLLECT_DEATHS, queue_commands.notices_key(queue), True))
+    dormant = queue + b"dormant/"
+    node.ask((queue_commands.DECLARE, dormant, given_of()))
+    node.ask(queue_commands.produce_command(dormant, messages))
+    node.ask((DECLARE_GROUPS, dormant, (b"audit",), True))
     session = node.ask((OPEN_SESSION,), partition=_DECIDED)
     for key in (queue + b"count", queue + b"set"):  # the session keeps a reply and a refusal
         node.ask(kv.incr_command(key, 1), session)

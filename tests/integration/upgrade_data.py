@@ -49,6 +49,9 @@ def write(db: gimmal.Client) -> None:
     queue.produce("urgent", priority=5, expires=_DAY_S)
     queue.produce("later", delay=_DAY_S)
     db.queue("scheduled", shards=2).schedule("yearly", "report", cron="0 0 1 1 *")
+    named = db.queue("named", shards=2)
+    named.create_group("audit")
+    named.produce_many(range(4))
 
 
 def check(db: gimmal.Client) -> None:
@@ -72,6 +75,11 @@ def check(db: gimmal.Client) -> None:
     assert (urgent.payload, once.payload, once.headers) == ("urgent", "once", {"trace": "7"})
     queue.ack_many([urgent, once])
     assert list(db.queue("scheduled").schedules()) == ["yearly"]
+
+    named = db.queue("named")
+    named.create_group("billing")
+    named.produce_many(range(4))
+    assert [named.stats(group)["pending"] for group in ("default", "audit", "billing")] == [0, 8, 4]
 
 
 if __name__ == "__main__":

@@ -226,6 +226,19 @@ groups:
           summary: "Jobs of queue {{ $labels.queue }} keep failing in group {{ $labels.group }}."
           description: "Run gimmal dashboard, or gimmal queue peek --status delayed, and read their errors."
 
+      - alert: GimmalUnreadDefaultGroup
+        expr: |
+          sum by (job, queue) (gimmal_queue_pending{group="default"}) > 0
+          and max by (job, queue) (gimmal_queue_consumers{group="default"}) == 0
+          and sum by (job, queue) (gimmal_queue_completed_total{group="default"}) == 0
+          and sum by (job, queue) (gimmal_queue_completed_total{group!="default"}) > 0
+          unless on (job, queue) gimmal_queue_log_only == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Nobody consumes the group default of queue {{ $labels.queue }}, which keeps {{ $value }} messages."
+          description: "Start its worker. If it has none, run gimmal queue delete-group {{ $labels.queue }} default."
+
       # The delay covers a deployment, and the time until a busy worker asks a new leader for jobs.
       - alert: GimmalNoConsumers
         expr: |

@@ -246,6 +246,7 @@ def doctor(
     For a local store, it says whether they come from shared memory.
     It warns if the process of a node is close to the memory limit of its container or machine.
     It names each facility that the system of a node lacks, as in a sandbox, if that weakens a promise.
+    It names each queue whose group `default` fills while only other groups are consumed.
 
     Exits with status 1 if it is not safe to stop a node: the cluster has no majority, a partition has no leader, or
     losing a node would stop writes or lose data. The status is also 1 while the nodes' clocks disagree, a node is
@@ -269,10 +270,12 @@ def doctor(
     about_zones = zone_advice(zones, report.cluster) if nodes_may_fail else []
     url = context.meta.get("store_url", seeds)  # only a client that opens a local store has its shared memory
     problems = {} if _needs_recovery(report) else _fetch_read_problems(report, url, timeout)
+    unread = [] if _needs_recovery(report) else _fetch_unread_groups(url, timeout)
     if as_json:
         nodes = [asdict(loss) for loss in found]
         fields = {"safe": is_safe, "outage": report.outage, "nodes": nodes, "zones": list(map(asdict, zones))}
         fields["read_problems"] = problems
+        fields["unread_groups"] = unread
         fields["system_warnings"] = _system_warnings(report)
         print_json(
             {**fields, "clocks": clocks, "shut_out": report.shut_out, "notes": about_zones + layout + notes(report)}
@@ -289,7 +292,7 @@ def doctor(
         for text, names in _system_warnings(report).items():
             print_text(f"the system of {', '.join(names)} has {text}")
         advice = _advice(found, zones, about_zones, report)
-        for text in process_sizes(report) + read_ports.described(problems) + layout + advice:
+        for text in process_sizes(report) + read_ports.described(problems) + unread + layout + advice:
             print_text(text)
         for text in clocks:
             print_text(f"{text}. Check the time synchronisation (NTP) and the connections of the nodes")
@@ -313,6 +316,16 @@ def _fetch_read_problems(report: ClusterReport, seeds: str, timeout: float) -> d
             return read_problems(db, timeout)
     except GimmalError as error:  # the rest of the diagnosis is more important
         return {node.name: f"a client has failed to try the read port: {error}" for node in report.nodes}
+
+
+def _fetch_unread_groups(seeds: str, timeout: float) -> list[str]:
+    from gimmal.cli.admin.unread_groups import unread_groups  # noqa: PLC0415
+
+    try:
+        with connected(seeds, timeout) as db:
+            return unread_groups(db.queues(timeout=timeout))
+    except GimmalError:  # the credentials may cover no queue, and the rest of the diagnosis names an outage
+        return []
 
 
 def _needs_recovery(report: ClusterReport) -> bool:

@@ -18,6 +18,7 @@ from gimmal.client.arguments import (
     accepts_name_at,
     check_declaration,
     check_function,
+    group_names,
     parse_queue_name,
     settings_of,
     wait_seconds,
@@ -76,12 +77,23 @@ class AsyncOperations(AsyncCollections):
     # -- queues -----------------------------------------------------------------------------------------------
 
     @overload
-    def queue(self, name: Key, **settings: Unpack[QueueSettings]) -> AsyncQueue: ...
+    def queue(
+        self, name: Key, *, groups: Iterable[Key] | None = None, **settings: Unpack[QueueSettings]
+    ) -> AsyncQueue: ...
 
     @overload
-    def queue(self, name: Key, *, type: TypeForm[Value], **settings: Unpack[QueueSettings]) -> AsyncQueue[Value]: ...
+    def queue(
+        self,
+        name: Key,
+        *,
+        type: TypeForm[Value],
+        groups: Iterable[Key] | None = None,
+        **settings: Unpack[QueueSettings],
+    ) -> AsyncQueue[Value]: ...
 
-    def queue(self, name: Key, *, type: Any = ANY, **settings: Unpack[QueueSettings]) -> AsyncQueue:
+    def queue(
+        self, name: Key, *, type: Any = ANY, groups: Iterable[Key] | None = None, **settings: Unpack[QueueSettings]
+    ) -> AsyncQueue:
         """Return the queue with this name. Nothing is sent yet: the first `produce` or `consume` creates the queue.
 
         The keyword arguments are the queue's settings, which the cluster stores for all clients. The defaults are
@@ -91,6 +103,9 @@ class AsyncOperations(AsyncCollections):
         differ from an earlier explicit choice, calls raise `QueueSettingsMismatch`.
 
         After `max_attempts` failed attempts, a message becomes a dead letter.
+
+        The consumer group `default` receives every message. If you consume only in named groups, list all of them in
+        `groups`. They are then created before the first message, and `default` is removed unless it has been used.
 
         Pass a `type`, such as a dataclass, to produce and consume objects of that type.
         The cluster stores plain values and does not know the type, so a payload that does not fit is noticed when it is
@@ -120,15 +135,22 @@ class AsyncOperations(AsyncCollections):
         given = settings_of(queue_name, **settings)
         check_declaration(queue_name, given)
         client = QueueClient(self._run_flow, self._values, self._consumers)
-        return AsyncQueue(client, QueueShards(queue_name, given, self._queue_cache), self._producer, type)
+        shards = QueueShards(queue_name, given, self._queue_cache, group_names(groups))
+        return AsyncQueue(client, shards, self._producer, type)
 
     async def declare_queue(
-        self, name: Key, *, timeout: Duration | None = None, **settings: Unpack[QueueSettings]
+        self,
+        name: Key,
+        *,
+        groups: Iterable[Key] | None = None,
+        timeout: Duration | None = None,
+        **settings: Unpack[QueueSettings],
     ) -> None:
         """Create a queue or apply its settings now, from the one place in your code that lists all of them.
 
         The rules are those of `queue`, with one addition for rollbacks: a setting that an earlier `declare_queue` has
-        given, and that this one omits, returns to its default. Shards, retention and a value from `update` stay.
+        given, and that this one omits, returns to its default. Shards, retention, groups and a value from `update`
+        stay.
 
         Raises:
             InvalidArgument: a setting is out of its range, or needs `shards=1` or a `retention`.
@@ -141,7 +163,7 @@ class AsyncOperations(AsyncCollections):
             assert (await db.queues())[0].settings["rate"] is None
             ```
         """
-        await self._run_flow(self.queue(name, **settings)._shards.declare_completely(), timeout)
+        await self._run_flow(self.queue(name, groups=groups, **settings)._shards.declare_completely(), timeout)
 
     async def queues(self, *, timeout: Duration | None = None) -> list[QueueSummary]:
         """Return a summary of each queue, with its settings and message counts, ordered by name.

@@ -14,6 +14,7 @@ from gimmal.store.queues.commands import (
     REDRIVE,
 )
 from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING, Chooser
+from gimmal.store.queues.default_group import DECLARE_GROUPS
 from gimmal.store.queues.peek import LIST_MESSAGES, PEEK
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE, READ_RETAINED
 from gimmal.store.queues.schedules import SCHEDULE
@@ -28,6 +29,11 @@ def choose_command(given: Given, *, will_produce: bool, chooser: Chooser) -> Com
 
 def declare_sibling_command(settings: Settings, *, groups: tuple[bytes, ...]) -> Command:
     return DECLARE_SIBLING, tuple(settings), groups
+
+
+def declare_groups_command(groups: tuple[bytes, ...]) -> Command:
+    may_change = True  # the node corrects this by the client's permissions
+    return DECLARE_GROUPS, groups, may_change
 
 
 def create_group_command(group: bytes, *, since_ms: int | None = None) -> Command:

@@ -12,6 +12,7 @@ from gimmal.client.arguments import (
     accepts_name_at,
     check_declaration,
     check_function,
+    group_names,
     parse_queue_name,
     settings_of,
     wait_seconds,
@@ -77,12 +78,21 @@ class Operations(Collections):
     # -- queues -----------------------------------------------------------------------------------------------
 
     @overload
-    def queue(self, name: Key, **settings: Unpack[QueueSettings]) -> Queue: ...
+    def queue(self, name: Key, *, groups: Iterable[Key] | None = None, **settings: Unpack[QueueSettings]) -> Queue: ...
 
     @overload
-    def queue(self, name: Key, *, type: TypeForm[Value], **settings: Unpack[QueueSettings]) -> Queue[Value]: ...
+    def queue(
+        self,
+        name: Key,
+        *,
+        type: TypeForm[Value],
+        groups: Iterable[Key] | None = None,
+        **settings: Unpack[QueueSettings],
+    ) -> Queue[Value]: ...
 
-    def queue(self, name: Key, *, type: Any = ANY, **settings: Unpack[QueueSettings]) -> Queue:
+    def queue(
+        self, name: Key, *, type: Any = ANY, groups: Iterable[Key] | None = None, **settings: Unpack[QueueSettings]
+    ) -> Queue:
         """Return the queue with this name. Nothing is sent yet: the first `produce` or `consume` creates the queue.
 
         The keyword arguments are the queue's settings, which the cluster stores for all clients. The defaults are
@@ -92,6 +102,9 @@ class Operations(Collections):
         differ from an earlier explicit choice, calls raise `QueueSettingsMismatch`.
 
         After `max_attempts` failed attempts, a message becomes a dead letter.
+
+        The consumer group `default` receives every message. If you consume only in named groups, list all of them in
+        `groups`. They are then created before the first message, and `default` is removed unless it has been used.
 
         Pass a `type`, such as a dataclass, to produce and consume objects of that type.
         The cluster stores plain values and does not know the type, so a payload that does not fit is noticed when it is
@@ -121,13 +134,22 @@ class Operations(Collections):
         given = settings_of(queue_name, **settings)
         check_declaration(queue_name, given)
         client = QueueClient(self._run_flow, self._values, self._consumers)
-        return Queue(client, QueueShards(queue_name, given, self._queue_cache), self._producer, type)
+        shards = QueueShards(queue_name, given, self._queue_cache, group_names(groups))
+        return Queue(client, shards, self._producer, type)
 
-    def declare_queue(self, name: Key, *, timeout: Duration | None = None, **settings: Unpack[QueueSettings]) -> None:
+    def declare_queue(
+        self,
+        name: Key,
+        *,
+        groups: Iterable[Key] | None = None,
+        timeout: Duration | None = None,
+        **settings: Unpack[QueueSettings],
+    ) -> None:
         """Create a queue or apply its settings now, from the one place in your code that lists all of them.
 
         The rules are those of `queue`, with one addition for rollbacks: a setting that an earlier `declare_queue` has
-        given, and that this one omits, returns to its default. Shards, retention and a value from `update` stay.
+        given, and that this one omits, returns to its default. Shards, retention, groups and a value from `update`
+        stay.
 
         Raises:
             InvalidArgument: a setting is out of its range, or needs `shards=1` or a `retention`.
@@ -140,7 +162,7 @@ class Operations(Collections):
             assert (db.queues())[0].settings["rate"] is None
             ```
         """
-        self._run_flow(self.queue(name, **settings)._shards.declare_completely(), timeout)
+        self._run_flow(self.queue(name, groups=groups, **settings)._shards.declare_completely(), timeout)
 
     def queues(self, *, timeout: Duration | None = None) -> list[QueueSummary]:
         """Return a summary of each queue, with its settings and message counts, ordered by name.

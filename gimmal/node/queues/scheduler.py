@@ -41,6 +41,7 @@ _KNOWN_AFTER_MS: Final = 60_000
 
 _SKIPPED_BECAUSE: Final = {
     int(Fired.QUEUE_FULL): "the queue has reached max_length",
+    int(Fired.NO_RECEIVER): "the queue has no consumer group",
     int(Fired.NODE_FULL): "the node is out of memory or disk",
 }
 

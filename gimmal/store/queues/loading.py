@@ -27,7 +27,7 @@ from gimmal.store.queues.finished import BLOCK_BYTES, BLOCK_LENGTH, BLOCKS_MAX
 from gimmal.store.queues.group import TOTALS, Group
 from gimmal.store.queues.message import CAUSES, Delivery, DeliveryOptions, Failure, Message
 from gimmal.store.queues.schedules import LOAD_SCHEDULE
-from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Queues, Shard, dedup_bytes, message_bytes
+from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, DefaultRule, Queues, Shard, dedup_bytes, message_bytes
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import ENTRY_BYTES, VALUE, Added
@@ -61,7 +61,8 @@ Place: TypeAlias = tuple[int, int, tuple[int, ...], tuple[Any, ...]]
 def queue_command(key: bytes, shard: Shard) -> Command:
     """Return the command that creates a shard with its groups."""
     groups = tuple((name, group.is_claimed, group.totals()) for name, group in shard.groups.items())
-    return LOAD_QUEUE, key, tuple(shard.settings), shard.base, groups, shard.expects_workers
+    is_default_fed = shard.default_rule is not DefaultRule.IF_ALONE and not shard.is_default_dormant
+    return LOAD_QUEUE, key, tuple(shard.settings), shard.base, groups, is_default_fed
 
 
 def content_commands(key: bytes, shard: Shard, payload_of: PayloadOf = _OWN_PAYLOAD) -> Iterator[Command]:
@@ -159,17 +160,21 @@ def _place(position: int, group: Group, message: Message) -> Place:
 
 def _load_queue(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
     """Create a shard with its groups. Return False if it exists."""
-    _, key, given, base, groups, expects_workers = command
+    _, key, given, base, groups, is_default_fed = command
     settings = Settings(*given)
     if key in queues.shards:
         return False
     if base > seq or settings.problem():
         return Refused(Refusal.INVALID, settings.problem() or f"its base {base} is not below {seq}: SKIP_NUMBERS first")
-    shard = queues.shards[key] = Shard(settings, base, queues.footprint)
+    rule = DefaultRule.IF_ALONE
+    if is_default_fed:
+        rule = DefaultRule.ALWAYS if queues.keeps_default_groups else DefaultRule.IF_RETAINED
+    shard = queues.shards[key] = Shard(settings, base, queues.footprint, rule)
     shard.last = max(seq, queues.deleted_last)
     for name, is_claimed, totals in groups:
         shard.add_group(name, is_claimed=is_claimed).restore_totals(totals)
-    shard.expects_workers = expects_workers
+    if queues.keeps_default_groups:
+        shard.settle_default_rule()
     if settings.idle_ttl_ms:
         shard.used_until_ms = min(now_ms + _IN_USE_FOR_MS, limits.INTEGER_MAX)
     return True

@@ -32,6 +32,7 @@ class Fired(IntEnum):
     PRODUCED = 2
     QUEUE_FULL = 3
     NODE_FULL = 4
+    NO_RECEIVER = 5
 
 
 NAME: Final[Name] = Name(1, limits.QUEUE_NAME_BYTES_MAX)
@@ -186,6 +187,8 @@ def _fire(queues: Queues, seq: int, now_ms: int, command: Command) -> int:
 def _produce(shard: Shard, schedule: Schedule, now_ms: int, due_ms: int, date_ms: int) -> int:
     payload, group_key, expires_ms, priority = schedule.template
     messages = ((payload, group_key, b""),)
+    if shard.has_no_receiver:
+        return int(Fired.NO_RECEIVER)
     if shard.is_full_for(messages, now_ms):
         return int(Fired.QUEUE_FULL)
     (number,) = shard.produce(messages, DeliveryOptions(0, now_ms + expires_ms if expires_ms else 0, priority), due_ms)

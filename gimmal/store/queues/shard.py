@@ -2,6 +2,7 @@
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from enum import Enum
 from typing import Final
 
 from gimmal.store.footprint import Deleted, Footprint, shrink
@@ -43,6 +44,23 @@ _NO_SCHEDULES: Final[dict[bytes, Schedule]] = {}
 """Shared by all shards that never had a dedup id or a schedule, and never changed."""
 
 
+class DefaultRule(Enum):
+    """Whether the group `default` receives messages beside other groups before its first use.
+
+    A partition has the last two until `Queues.keep_default_groups`, and only the first two afterwards.
+    """
+
+    ALWAYS = "always"
+    DORMANT = "dormant"  # it was declared away while it had messages, or did not receive any under an old rule
+    IF_ALONE = "if alone"
+    IF_RETAINED = "if retained"  # for a queue that has begun with a retention and without `log_only`
+
+
+def old_rule(settings: Settings) -> DefaultRule:
+    """Return the rule for a queue that begins with these settings before `Queues.keep_default_groups`."""
+    return DefaultRule.IF_RETAINED if settings.retention_ms and not settings.log_only else DefaultRule.IF_ALONE
+
+
 class Shard:
     """One shard of a queue.
 
@@ -54,9 +72,6 @@ class Shard:
     `configure`.
 
     Deleted groups are freed later. Until then, `messages` may have some that no group needs. `unfreed` counts them.
-
-    `expects_workers`: DECLARE has created it with a retention and without `log_only`. While it has a
-    retention, its default group receives messages before its first use also beside other groups.
 
     The commands of `gimmal.store.queues.declaring` set three more fields. `choices` has the values that code has
     given for settings. `is_provisional`: no client relies on the number of shards yet. `records_endings`: each group
@@ -73,7 +88,7 @@ class Shard:
         "choices",
         "collects_deaths",
         "dedup",
-        "expects_workers",
+        "default_rule",
         "footprint",
         "groups",
         "is_provisional",
@@ -87,7 +102,7 @@ class Shard:
         "used_until_ms",
     )
 
-    def __init__(self, settings: Settings, base: int, footprint: Footprint) -> None:
+    def __init__(self, settings: Settings, base: int, footprint: Footprint, default_rule: DefaultRule) -> None:
         self.settings = settings
         self.base = self.last = base
         self.messages: dict[int, Message] = {}
@@ -95,7 +110,7 @@ class Shard:
         self.retained = RetainedMessages(self.messages) if settings.retention_ms else None
         self.dedup = _NO_IDS
         self.schedules = _NO_SCHEDULES
-        self.expects_workers = False
+        self.default_rule = default_rule
         self.choices: tuple[int, ...] = ()
         self.collects_deaths = False
         self.is_provisional = False
@@ -142,24 +157,58 @@ class Shard:
             for group in self.groups.values():
                 group.endings = Endings()
 
+    # -- the default group ----------------------------------------------------------------------------------------
+
+    @property
+    def unused_default(self) -> Group | None:
+        """The group `default`, unless a client has asked for it or deleted it."""
+        group = self.groups.get(DEFAULT_GROUP)
+        return None if group is None or group.is_claimed else group
+
+    @property
+    def has_old_rule(self) -> bool:
+        """Whether its partition has not applied `Queues.keep_default_groups` yet."""
+        return self.default_rule is DefaultRule.IF_ALONE or self.default_rule is DefaultRule.IF_RETAINED
+
+    @property
+    def is_default_dormant(self) -> bool:
+        """Whether the group `default` misses new messages until its first use."""
+        rule = self.default_rule
+        if rule is DefaultRule.ALWAYS or (rule is DefaultRule.IF_RETAINED and self.retained is not None):
+            return False
+        return len(self.groups) > 1 and self.unused_default is not None
+
+    def settle_default_rule(self) -> None:
+        """Let the group `default` receive every message from now on, unless it is dormant."""
+        self.default_rule = DefaultRule.DORMANT if self.is_default_dormant else DefaultRule.ALWAYS
+
+    def dismiss_unused_default(self, deleted: Deleted) -> None:
+        """Delete an unused `default` beside other groups. If it has messages, it keeps them and becomes dormant."""
+        group = self.unused_default
+        if group is not None and group.unsettled_count:
+            self.default_rule = DefaultRule.DORMANT
+        elif group is not None:
+            self.delete_group(DEFAULT_GROUP, deleted)
+
     def detach_unused_group(self) -> None:
         """In a queue that is only a log, let an unused default group take later messages from the retained ones."""
-        group = self.groups.get(DEFAULT_GROUP)
-        is_log = self.settings.log_only and self.retained is not None
-        if is_log and group is not None and not (group.is_claimed or group.cursor):
+        group = self.unused_default
+        if self.settings.log_only and self.retained is not None and group is not None and not group.cursor:
             group.cursor = self.last + 1
 
     # -- messages -------------------------------------------------------------------------------------------------
 
     def receivers(self) -> Mapping[bytes, Group]:
-        """Return the groups that receive new messages: none with a cursor, and an unused one only if it is expected."""
-        is_alone = len(self.groups) == 1
-        if is_alone and self.retained is None:
+        """Return the groups that receive new messages: all but a dormant one, and those with a cursor."""
+        if len(self.groups) == 1 and self.retained is None:
             return self.groups
-        is_expected = is_alone or (self.expects_workers and self.retained is not None)
-        return {
-            name: group for name, group in self.groups.items() if (is_expected or group.is_claimed) and not group.cursor
-        }
+        dormant = self.unused_default if self.is_default_dormant else None
+        return {name: group for name, group in self.groups.items() if group is not dormant and not group.cursor}
+
+    @property
+    def has_no_receiver(self) -> bool:
+        """Whether the shard refuses messages because nothing would keep them. Under an old rule, it drops them."""
+        return not self.groups and self.retained is None and not self.has_old_rule
 
     def longest(self) -> tuple[int, bytes]:
         """Return the largest number of unsettled messages in a group that receives new ones, and its name."""
@@ -505,6 +554,8 @@ class Shard:
         if group is None:
             return False
         self._free_later(group.free(), GROUP_BYTES, deleted)
+        if self.default_rule is DefaultRule.DORMANT:
+            self.settle_default_rule()
         return True
 
     def _free_later(
@@ -551,21 +602,29 @@ class Queues:
     no message of a deleted queue with the same name.
     """
 
-    __slots__ = ("deleted", "deleted_last", "footprint", "shards")
+    __slots__ = ("deleted", "deleted_last", "footprint", "keeps_default_groups", "shards")
 
     def __init__(self, footprint: Footprint) -> None:
         self.shards: dict[bytes, Shard] = {}
         self.deleted_last = 0
+        self.keeps_default_groups = False
         self.deleted = Deleted()
         self.footprint = footprint
 
     def create(self, key: bytes, settings: Settings, seq: int) -> Shard:
         """Create a shard with the default group, in the entry with sequence number `seq`."""
-        shard = self.shards[key] = Shard(settings, max(seq, self.deleted_last), self.footprint)
-        shard.expects_workers = settings.expects_workers
+        rule = DefaultRule.ALWAYS if self.keeps_default_groups else old_rule(settings)
+        shard = self.shards[key] = Shard(settings, max(seq, self.deleted_last), self.footprint, rule)
         shard.add_group(DEFAULT_GROUP, is_claimed=False)
         shard.detach_unused_group()
         return shard
+
+    def keep_default_groups(self) -> None:
+        """End the old rules of `DefaultRule`. A default group that is dormant now stays so, and does not fill."""
+        if not self.keeps_default_groups:
+            self.keeps_default_groups = True
+            for shard in self.shards.values():
+                shard.settle_default_rule()
 
     def receiver_count(self, key: bytes) -> int:
         """Return how many groups of a shard receive a new message, with retention as one more; at least 1."""

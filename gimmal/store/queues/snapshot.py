@@ -2,9 +2,10 @@
 
 Derived state and tombstones are left out. These are the items:
 
+KEEPS_DEFAULT      no fields; before all shards, and only with `Queues.keeps_default_groups`
 SHARD     key, settings, base, last message number            followed by the items of the shard:
 USED      `Shard.used_until_ms`, if it is not 0
-WORKERS   no fields; only with `Shard.expects_workers`
+WORKERS, DORMANT   no fields; only for the `DefaultRule` IF_RETAINED, and DORMANT
 DEATHS    no fields; only with `Shard.collects_deaths`
 DECLARED  `Shard.choices`, `Shard.is_provisional`; only with `Shard.records_endings`
 SCHEDULE  name, and the fields of a `Schedule`; `fired` only if it is not empty
@@ -38,7 +39,7 @@ from gimmal.store.queues.finished import BLOCK_LENGTH, FinishedMessages
 from gimmal.store.queues.group import FINISHED_MAX, TOTALS, Group
 from gimmal.store.queues.message import CAUSES, Delivery, DeliveryOptions, Failure, Message, Schedule
 from gimmal.store.queues.ordering import FrozenMessageGroups, FrozenReady, ascending, ready_numbers
-from gimmal.store.queues.shard import PER_GROUP_BYTES, Queues, Shard, schedule_bytes
+from gimmal.store.queues.shard import PER_GROUP_BYTES, DefaultRule, Queues, Shard, schedule_bytes
 from gimmal.store.queues.time_index import times_and_numbers
 from gimmal.wire import limits
 from gimmal.wire.commands import KEY, VALUE
@@ -64,6 +65,8 @@ USED: Final = 31
 DECLARED: Final = 48
 ENDINGS: Final = 49
 DEATHS: Final = 50
+KEEPS_DEFAULT: Final = 51
+DORMANT: Final = 52
 
 _COUNTS: Final = ("token", "grants", "attempts", "retries", "lost", "lease", "lease_ms", "is_redriven")
 _counts: Final = attrgetter(*_COUNTS)
@@ -122,7 +125,7 @@ class FrozenShard(NamedTuple):
     groups: list[FrozenGroup]
     schedules: dict[bytes, Schedule]
     used_until_ms: int
-    expects_workers: bool
+    default_rule: DefaultRule
     collects_deaths: bool
     declared: tuple[tuple[int, ...], bool] | None
 
@@ -142,7 +145,7 @@ def freeze(queues: Queues) -> list[FrozenShard]:
             groups=[_freeze_group(name, group) for name, group in shard.groups.items()],
             schedules=shard.schedules.copy(),
             used_until_ms=shard.used_until_ms,
-            expects_workers=shard.expects_workers,
+            default_rule=shard.default_rule,
             collects_deaths=shard.collects_deaths,
             declared=(shard.choices, shard.is_provisional) if shard.records_endings else None,
         )
@@ -188,8 +191,10 @@ def _delivery_tree(number: int, place: int, delivery: Delivery) -> tuple[Any, ..
 # -- sending ------------------------------------------------------------------------------------------------------
 
 
-def items(shards: Iterable[FrozenShard]) -> Iterator[tuple[Wire, int]]:
+def items(shards: Iterable[FrozenShard], *, keeps_default_groups: bool) -> Iterator[tuple[Wire, int]]:
     """Yield each item with its approximate size in bytes."""
+    if keeps_default_groups:
+        yield (KEEPS_DEFAULT,), _ITEM_BYTES
     for shard in shards:
         count = 1
         for item in _shard_items(shard):
@@ -202,8 +207,10 @@ def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
     yield (SHARD, shard.key, shard.settings.to_wire(), shard.base, shard.last), 2 * _ITEM_BYTES + len(shard.key)
     if shard.used_until_ms:
         yield (USED, shard.used_until_ms), _ITEM_BYTES
-    if shard.expects_workers:
+    if shard.default_rule is DefaultRule.IF_RETAINED:
         yield (WORKERS,), _ITEM_BYTES
+    if shard.default_rule is DefaultRule.DORMANT:
+        yield (DORMANT,), _ITEM_BYTES
     if shard.collects_deaths:
         yield (DEATHS,), _ITEM_BYTES
     if shard.declared is not None:
@@ -317,13 +324,19 @@ class SnapshotReader:
 
     # -- shards
 
+    def _take_keeps_default(self, item: Wire) -> None:
+        (_,) = item
+        require(not (self.queues.shards or self.queues.keeps_default_groups), "KEEPS_DEFAULT out of place")
+        self.queues.keeps_default_groups = True
+
     def _take_shard(self, item: Wire) -> None:
         require(self._shard is None, "SHARD before the END of another shard")
         _, key, settings, base, last = item
         require(queue_commands.SHARD.accepts(key) and STORED.accepts(settings), "malformed shard")
         require(_COUNT_OR_TIME.accepts(base) and POSITIVE.accepts(last) and base <= last, "malformed shard")
         require(key not in self.queues.shards, "malformed shard")
-        self._shard = self.queues.shards[key] = Shard(Settings(*settings), base, self.queues.footprint)
+        rule = DefaultRule.ALWAYS if self.queues.keeps_default_groups else DefaultRule.IF_ALONE
+        self._shard = self.queues.shards[key] = Shard(Settings(*settings), base, self.queues.footprint, rule)
         self._shard.last = last
         self._count = 1
 
@@ -336,8 +349,14 @@ class SnapshotReader:
     def _take_workers(self, item: Wire) -> None:
         (_,) = item
         shard = self._whole_shard()
-        require(not shard.expects_workers, "workers are expected twice")
-        shard.expects_workers = True
+        require(shard.default_rule is DefaultRule.IF_ALONE, "WORKERS out of place")
+        shard.default_rule = DefaultRule.IF_RETAINED
+
+    def _take_dormant(self, item: Wire) -> None:
+        (_,) = item
+        shard = self._whole_shard()
+        require(shard.default_rule is DefaultRule.ALWAYS, "DORMANT out of place")
+        shard.default_rule = DefaultRule.DORMANT
 
     def _take_deaths(self, item: Wire) -> None:
         (_,) = item
@@ -562,9 +581,11 @@ class SnapshotReader:
     # Functions, not bound methods: a reference cycle would keep the snapshot reader alive until the next garbage
     # collection.
     _TAKE: Final[dict[int, Callable[["SnapshotReader", Wire], None]]] = {
+        KEEPS_DEFAULT: _take_keeps_default,
         SHARD: _take_shard,
         USED: _take_used,
         WORKERS: _take_workers,
+        DORMANT: _take_dormant,
         DEATHS: _take_deaths,
         DECLARED: _take_declared,
         SCHEDULE: _take_schedule,

@@ -71,7 +71,10 @@ def test_queue_alerts_fire_for_jobs_that_fail_or_wait(tmp_path: Path) -> None:
 
     old = {series("oldest_age_seconds"): "0+15x120", series("completed_total"): "0+0x120"}
     waiting = {series("pending"): "5+0x120", series("consumers"): "0+0x120"}
+    audit = {series("completed_total").replace("default", "audit"): "0+1x120"}
     cases: list[tuple[dict[str, str], set[str]]] = [
+        (waiting | audit | {series("completed_total"): "0+0x120"}, {"GimmalNoConsumers", "GimmalUnreadDefaultGroup"}),
+        (waiting | audit | {series("completed_total"): "1+0x120"}, {"GimmalNoConsumers"}),
         ({series("dead_letters"): "3+0x100 4+0x20"}, {"GimmalNewDeadLetters"}),
         ({series("dead_letters"): "_x100 1+0x20"}, {"GimmalNewDeadLetters"}),
         ({series("dead_letters"): "3+0x100 stale", series("dead_letters", "b"): "_x104 3+0x20"}, set()),

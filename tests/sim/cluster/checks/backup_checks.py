@@ -157,7 +157,7 @@ def _queue_items(queues: Queues) -> list[Wire]:
     """Return the messages, groups and settings, without what a backup omits: times of use, and ids of clients."""
     shards = queue_snapshot.without_uses(queue_snapshot.freeze(queues))
     found: list[Wire] = []
-    for item, _ in queue_snapshot.items(shards):
+    for item, _ in queue_snapshot.items(shards, keeps_default_groups=queues.keeps_default_groups):
         match item:
             case (queue_snapshot.DELIVERY, number, place, counts, (_client, consumer, request), failures):
                 found.append((queue_snapshot.DELIVERY, number, place, counts, consumer, request, failures))

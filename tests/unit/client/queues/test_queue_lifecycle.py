@@ -220,20 +220,6 @@ def test_listing_all_queues_takes_one_message_per_node(world: QueueWorld, client
 # -- the default group -------------------------------------------------------------------------------------------
 
 
-def test_an_unused_default_group_keeps_no_messages(world: QueueWorld, client: QueueClient) -> None:
-    queue = client.queue("q", max_length=5)
-    first = queue.now(queue.produce("first"))
-    for group in ("billing", "shipping"):
-        assert do(world, queue, admin.create_group(queue.shards, group.encode())) is True
-    for turn in range(20):
-        queue.now(queue.produce(turn))
-        for group in ("billing", "shipping"):
-            queue.now(queue.ack(queue.now(queue.consume(group=group))[0]))
-    assert [message.id for message in queue.now(queue.consume(most=9))] == [first], "it was the only group at that time"
-    queue.now(queue.produce("next"))
-    assert queue.counts()[0] == 1, "after its first use it gets all messages"
-
-
 def test_the_error_of_a_full_queue_names_the_group_with_the_most_messages(
     world: QueueWorld, client: QueueClient
 ) -> None:

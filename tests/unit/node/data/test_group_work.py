@@ -23,6 +23,7 @@ BATCH = limits.GROUP_WORK_MAX // GROUPS
 def with_groups(planes: DataPlanes) -> DataPlanes:
     planes.call("n1", (queue_commands.DECLARE, SHARD, (None,) * len(Settings._fields)))
     planes.call("n1", *[(queue_commands.CREATE_GROUP, SHARD, b"%d" % number) for number in range(GROUPS)])
+    planes.call("n1", (queue_commands.DELETE_GROUP, SHARD, b"default"))
     return planes
 
 
@@ -142,7 +143,7 @@ def test_a_client_sends_the_messages_again_that_the_leader_left_out() -> None:
     world = QueueWorld()
     client = world.client()
     queue = client.queue("q")
-    for number in range(20):
+    for number in range(19):  # and `default`
         queue.now(queue.begin(admin.create_group(queue.shards, b"%d" % number)))
     ids = queue.now(queue.produce_many(range(1_000)))
     assert [len(messages) for *_, messages in client.sent_commands(queue_commands.PRODUCE)] == [1_000, 200]

@@ -33,6 +33,7 @@ from gimmal.node.leader.shared_reads import SharedReads
 from gimmal.node.leader.throttle import Throttle
 from gimmal.node.pubsub.broadcaster import REPEAT_S
 from gimmal.node.pubsub.publisher import Publisher
+from gimmal.node.queues.default_groups import DefaultGroups
 from gimmal.node.queues.dispatcher import QueueDispatcher
 from gimmal.node.queues.retention import Retention
 from gimmal.node.queues.scheduler import Scheduler
@@ -45,6 +46,7 @@ from gimmal.store.members import PUT_MEMBERS, READ_RANGE
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.peek import PEEK
 from gimmal.store.queues.schedules import SCHEDULE
+from gimmal.store.queues.unread import UNREAD_AFTER_S
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.advisory_locks import RESERVE, TOKEN_BYTES
 from gimmal.system.shared_records import HITS_BYTES, TABLE_BYTES, RecordWriter
@@ -220,7 +222,7 @@ def test_the_commit_of_a_large_write_makes_room_for_the_next_one() -> None:
     """The admission follows no command, and the large write has used up its budget."""
     queue = ReplicatedQueue()
     planes = queue.planes
-    planes.call("n1", *[(queue_commands.CREATE_GROUP, SHARD, b"%d" % number) for number in range(32)])
+    planes.call("n1", *[(queue_commands.CREATE_GROUP, SHARD, b"%d" % number) for number in range(31)])
     produce = queue_commands.produce_command(SHARD, ((b"x", b"", b""),) * (limits.GROUP_WORK_MAX // 32))
     planes.call("n1", produce)
     planes.send("n1", produce)
@@ -366,6 +368,17 @@ def test_a_retained_message_is_dropped() -> None:
     queue.produce(b"x")
     wait(queue.planes, 0.5)
     assert not queue.planes.replica("n1", SHARD).engine.queues.shards[SHARD].messages
+
+
+@needs(DefaultGroups)
+def test_an_unread_default_group_is_reported() -> None:
+    queue = ReplicatedQueue()
+    queue.call(queue_commands.CREATE_GROUP, b"audit")
+    queue.produce(b"x")
+    ((number, token, *_),) = queue.call(queue_commands.CONSUME, b"audit", (ANNA, b""), 1, (1, 0, 0, 0))
+    queue.call(queue_commands.ACK, b"audit", ANNA, ((number, token),))
+    wait(queue.planes, 2 * UNREAD_AFTER_S)
+    assert any("unread group" in text for _, text in queue.planes["n1"].log_lines())
 
 
 @needs(Publisher)

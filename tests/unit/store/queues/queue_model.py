@@ -73,7 +73,9 @@ class Group:
 class Shard:
     """The whole of it. `settings` are those of the store without their version."""
 
-    def __init__(self, settings: tuple[int, ...], last: int) -> None:
+    def __init__(self, settings: tuple[int, ...], last: int, is_level_8: bool = False) -> None:
+        self.is_level_8 = is_level_8
+        self.is_dormant = False  # at level 8: whether an unused default group gets no messages beside others
         self.update(settings)
         self.last = last
         self.sent: dict[int, Sent] = {}
@@ -88,7 +90,25 @@ class Shard:
 
     def receivers(self) -> list[Group]:
         groups = list(self.groups.values())
-        return groups if len(groups) == 1 else [group for group in groups if group.is_claimed]
+        is_for_all = len(groups) == 1 or (self.is_level_8 and not self.is_dormant)
+        return groups if is_for_all else [group for group in groups if group.is_claimed]
+
+    def reach_level_8(self) -> None:
+        if not self.is_level_8:
+            self.is_dormant, self.is_level_8 = len(self.receivers()) < len(self.groups), True
+
+    def delete_group(self, name: bytes) -> None:
+        self.groups.pop(name, None)
+        self.is_dormant &= len(self.groups) > 1
+
+    def declare_groups(self, names: list[bytes]) -> None:
+        for name in names:
+            self.groups.setdefault(name, Group()).is_claimed = True
+        default = self.groups.get(b"default")
+        if default is not None and not default.is_claimed:
+            self.is_dormant = True
+            if not default.having(WAITING):
+                self.delete_group(b"default")
 
     def is_first(self, group: Group, number: int) -> bool:
         return group.message_groups.get(self.sent[number].key, [number])[0] == number

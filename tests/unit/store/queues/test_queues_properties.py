@@ -18,6 +18,7 @@ from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.keys import Refused
 from gimmal.store.queues import Settings, commands as queue_commands
+from gimmal.store.queues.default_group import DECLARE_GROUPS, KEEP_DEFAULT_GROUPS
 from gimmal.store.queues.finished import FINISHED_BYTES
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
@@ -82,6 +83,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
         self.seq = self.deleted_last = 0
         self.now_ms = 1_000
         self.request = 0
+        self.is_level_8 = False
 
     def finished_bytes(self) -> int:
         shards = self.engine.queues.shards.values()
@@ -162,8 +164,10 @@ class QueuesAgainstModel(RuleBasedStateMachine):
 
     # rules
 
-    @initialize(given=SETTINGS)
-    def first_queue(self, given: Any) -> None:
+    @initialize(given=SETTINGS, is_level_8=st.booleans())
+    def first_queue(self, given: Any, is_level_8: bool) -> None:
+        if is_level_8:
+            self.keep_default_groups()
         self.declare(b"{q/0}", given)
         self.produce(b"{q/0}", [(b"0", b"", b""), (b"1", b"a", b""), (b"2", b"a", b""), (b"3", b"", b"")], (0, 0, 0))
 
@@ -171,7 +175,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
     def declare(self, name: bytes, given: Any) -> None:
         result = self.apply(queue_commands.DECLARE, name, (*given, None))
         if name not in self.model:
-            self.model[name] = queue_model.Shard(given, max(self.seq, self.deleted_last))
+            self.model[name] = queue_model.Shard(given, max(self.seq, self.deleted_last), self.is_level_8)
             assert result == Settings(*given)._replace(version=self.seq).to_wire()
         elif isinstance(result, Refused):
             assert result.refusal is Refusal.SETTINGS_MISMATCH
@@ -183,7 +187,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
         if from_first_shard:
             result = self.apply(queue_commands.DECLARE, name, (*given, self.seq + 1))
             if name not in self.model:
-                self.model[name] = queue_model.Shard(given, max(self.seq, self.deleted_last))
+                self.model[name] = queue_model.Shard(given, max(self.seq, self.deleted_last), self.is_level_8)
         else:
             result = self.apply(queue_commands.UPDATE, name, (*given, None))
             if name not in self.model:
@@ -238,6 +242,10 @@ class QueuesAgainstModel(RuleBasedStateMachine):
         result = self.apply(queue_commands.PRODUCE, name, options, tuple(messages))
         if name not in self.model:
             assert result.refusal is Refusal.NO_QUEUE
+            return
+        if self.is_level_8 and not self.model[name].groups:
+            assert result.refusal is Refusal.NO_GROUP
+            self.model[name].produce([], options, self.now_ms)  # it forgets old dedup ids
             return
         numbers = self.model[name].produce(messages, options, self.now_ms)
         if numbers is None:
@@ -381,6 +389,29 @@ class QueuesAgainstModel(RuleBasedStateMachine):
             assert result is (group not in shard.groups)
             shard.groups.setdefault(group, queue_model.Group()).is_claimed = True
 
+    @precondition(lambda self: self.seq % 5 == 0)
+    @rule()
+    def keep_default_groups(self) -> None:
+        self.apply(KEEP_DEFAULT_GROUPS)
+        self.reach_level_8()
+
+    def reach_level_8(self) -> None:
+        self.is_level_8 = True
+        for shard in self.model.values():
+            shard.reach_level_8()
+
+    @precondition(lambda self: self.seq % 3 == 1)
+    @rule(name=SHARDS, groups=st.lists(st.sampled_from([b"default", b"g", b"g", b"h"]), min_size=1, max_size=2))
+    def declare_groups(self, name: bytes, groups: list[bytes]) -> None:
+        result = self.apply(DECLARE_GROUPS, name, tuple(groups), True)
+        shard = self.model.get(name)
+        if shard is None or len({*shard.groups, *groups}) > limits.GROUPS_MAX:
+            assert result.refusal is (Refusal.NO_QUEUE if shard is None else Refusal.INVALID)
+            return
+        assert result is None
+        self.reach_level_8()
+        shard.declare_groups(groups)
+
     @precondition(lambda self: self.seq % 4 == 0)
     @rule(name=SHARDS, group=GROUPS)
     def delete_group(self, name: bytes, group: bytes) -> None:
@@ -390,7 +421,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
             assert result.refusal is Refusal.NO_QUEUE
             return
         assert result is (group in shard.groups)
-        shard.groups.pop(group, None)
+        shard.delete_group(group)
         self.handed.pop((name, group), None)
         self.extended.pop((name, group), None)
         self.acked = {at for at in self.acked if at[:2] != (name, group)}
