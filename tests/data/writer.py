@@ -113,7 +113,7 @@ def _add_rare_states(node: StoredNode) -> None:
     node.ask((queue_commands.UPDATE, queue, given_of(rate=10, max_in_flight=5, idle_ttl=10**10)))
     node.ask((queue_commands.DECLARE, queue_commands.notices_key(queue), given_of()))
     node.ask((COLLECT_DEATHS, queue_commands.notices_key(queue), True))
-    dormant = queue + b"dormant/"
+    dormant = SHARD + b"dormant/"  # in another partition, so that this one keeps the old rules for `default`
     node.ask((queue_commands.DECLARE, dormant, given_of()))
     node.ask(queue_commands.produce_command(dormant, messages))
     node.ask((DECLARE_GROUPS, dormant, (b"audit",), True))

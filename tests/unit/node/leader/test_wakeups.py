@@ -57,7 +57,7 @@ from gimmal.wire.messages import FetchDigests, FetchMarkedDigests, Refusal
 from tests.harness.cluster import plane_turns
 from tests.harness.cluster.data_planes import CLUSTER, ONE, START, TABLE, DataPlanes, execute, get, home, new_core, set_
 from tests.harness.cluster.leaderships import component_of
-from tests.harness.cluster.replicated_queue import SHARD, ReplicatedQueue
+from tests.harness.cluster.replicated_queue import ANNA, SHARD, ReplicatedQueue
 from tests.unit.node.leader import test_throttle
 
 _Test = TypeVar("_Test", bound=Callable[[], None])
