@@ -73,9 +73,10 @@ async def fan_out(trial: Trial) -> None:
 
     subscriptions = [await subscribe(number) for number in range(count)]
     await pass_message()
-    trial.begin("exceed")
     subscriptions.append(await subscribe(count))
-    await pass_message()
+    with trial.exceeding(TooLarge):
+        await trial.db.publish(channel, message)
+    await subscriptions.pop().unsubscribe()
     await _fail_over(trial, channel, subscriptions)
     await pass_message()
     await _unsubscribe(trial, subscriptions)

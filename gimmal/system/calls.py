@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple, cast
 
 from gimmal.system.linux import fcntl, os, select, selectors, socket, time
-from gimmal.system.posix import IS_POSIX, resource, termios
+from gimmal.system.posix import IS_POSIX, resource
 
 IS_LINUX: Final[bool] = sys.platform == "linux"
 
@@ -301,7 +301,6 @@ _SO_COOKIE: Final = 57
 _TCP_INFO: Final = struct.Struct("=44xI4xI64xQQ")
 """Of `struct tcp_info` in linux/tcp.h: milliseconds since data was sent and received; bytes acknowledged, received."""
 
-_SO_NWRITE: Final = 0x1024
 _TCP_CONNECTION_INFO: Final = 0x106
 _CONNECTION_INFO: Final = struct.Struct("=64xQ16xQ")
 """Of `struct tcp_connection_info` in netinet/tcp.h of macOS: bytes sent and received."""
@@ -338,24 +337,6 @@ def read_traffic(connection: socket.SocketType) -> Traffic:
         return Traffic(cookie_of(connection), min(sent_ms, received_ms) / 1000, sent_bytes, received_bytes)
     info = connection.getsockopt(socket.IPPROTO_TCP, _TCP_CONNECTION_INFO, _CONNECTION_INFO.size)
     return Traffic(cookie_of(connection), None, *_CONNECTION_INFO.unpack(info))
-
-
-def unsent_bytes(descriptor: int) -> int:
-    """Return how much waits in the send buffer of a connection; 0 if it has ended, or if the system does not tell."""
-    try:
-        if IS_LINUX:
-            return int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
-        with socket.socket(fileno=os.dup(descriptor)) as connection:
-            return int(connection.getsockopt(socket.SOL_SOCKET, _SO_NWRITE))
-    except OSError:
-        return 0
-
-
-def is_send_buffer_full(descriptor: int) -> bool:
-    """Return whether a write to a connection would have to wait."""
-    poll = select.poll()
-    poll.register(descriptor, select.POLLOUT)
-    return not poll.poll(0)
 
 
 class Arrivals:

@@ -19,7 +19,6 @@ from gimmal.system.memory import SpareMemory
 
 _TIMEOUT_S: Final = 5.0
 _BUFFER_BYTES: Final = 4_096
-_OVERFLOW_BYTES: Final = 256 * 1024
 
 
 class TcpSupport(NamedTuple):
@@ -27,7 +26,6 @@ class TcpSupport(NamedTuple):
 
     can_close: bool  # recognise it by `calls.cookie_of`, and shut it down
     has_counters: bool  # `calls.read_traffic`
-    reports_unsent: bool  # `calls.unsent_bytes`
     can_pause: bool  # `calls.pause_input`
 
 
@@ -36,11 +34,11 @@ def tcp_support() -> TcpSupport:
     """Try each facility on a connection over loopback. The first call needs free descriptors."""
     try:
         with _connection() as (accepted, peer):
-            trials = _has_counters, _reports_unsent, _can_pause, _can_close  # the last one ends the connection
-            has_counters, reports_unsent, can_pause, can_close = (_passes(one, accepted, peer) for one in trials)
+            trials = _has_counters, _can_pause, _can_close  # the last one ends the connection
+            has_counters, can_pause, can_close = (_passes(one, accepted, peer) for one in trials)
     except OSError:  # there is no loopback, or a call that `_connection` needs is refused
-        return TcpSupport(can_close=_can_close_pair(), has_counters=False, reports_unsent=False, can_pause=False)
-    return TcpSupport(can_close, has_counters, reports_unsent, can_pause)
+        return TcpSupport(can_close=_can_close_pair(), has_counters=False, can_pause=False)
+    return TcpSupport(can_close, has_counters, can_pause)
 
 
 @contextmanager
@@ -75,11 +73,6 @@ def _has_counters(accepted: socket.socket, peer: socket.socket) -> bool:
         receiver.recv(1)
     traffic = calls.read_traffic(accepted)
     return traffic.sent_bytes > 0 and traffic.received_bytes > 0
-
-
-def _reports_unsent(accepted: socket.socket, _peer: socket.socket) -> bool:
-    accepted.send(bytes(_OVERFLOW_BYTES))  # more than the peer takes
-    return calls.unsent_bytes(accepted.fileno()) > 0
 
 
 def _can_pause(accepted: socket.socket, _peer: socket.socket) -> bool:

@@ -24,7 +24,6 @@ __all__ = [
     "select",
     "signal",
     "socket",
-    "termios",
     "time",
 ]
 
@@ -38,7 +37,6 @@ if sys.platform == "win32":
     time: Any = import_module("time")
     fcntl: Any = None
     resource: Any = None
-    termios: Any = None
 else:
     import fcntl
     import os
@@ -46,7 +44,6 @@ else:
     import select
     import signal
     import socket
-    import termios
     import time
 
 

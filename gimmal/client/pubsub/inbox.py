@@ -48,6 +48,10 @@ logger = logging.getLogger("gimmal.client")
 Overflow: TypeAlias = Literal["drop_oldest", "drop_newest"]
 
 PENDING_MAX: Final = 10_000_000
+_PENDING_DEFAULT: Final = 250_000
+"""The objects of so many messages take about 30 MiB besides their payloads."""
+_BATCH_DEFAULT: Final = 100
+
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes of the unread payloads of one subscription."""
 
@@ -62,10 +66,14 @@ class Inbox:
     One thread adds events, other threads take them. `wake` is called after each change. `on_half_full` is called when
     more than half of the room is used, and again only after the inbox has been empty. Messages are taken in batches,
     which needs the lock once for each batch. A message in the batch still counts, but is not dropped any more.
+
+    Without a `max_pending`, it is *lossless* for a reader that keeps reading: the client pauses for it as long as
+    `was_read`, and `on_half_full` is called again whenever it was.
     """
 
-    def __init__(self, name: str | bytes, max_pending: int, overflow: Overflow) -> None:
-        max_pending = integer("max_pending", max_pending, 1, PENDING_MAX)
+    def __init__(self, name: str | bytes, max_pending: int | None, overflow: Overflow) -> None:
+        self._is_lossless = max_pending is None
+        max_pending = _PENDING_DEFAULT if max_pending is None else integer("max_pending", max_pending, 1, PENDING_MAX)
         if overflow not in ("drop_oldest", "drop_newest"):
             raise InvalidArgument(f"overflow must be 'drop_oldest' or 'drop_newest', not {overflow!r}")
         self.name = name
@@ -79,7 +87,9 @@ class Inbox:
         self._events: deque[Any] = deque()
         self._gaps = 0  # among the events
         self._batch: deque[Any] = deque()
-        self._batch_size = max(1, max_pending // _BATCHES)
+        self._batch_size = _BATCH_DEFAULT if self._is_lossless else max(1, max_pending // _BATCHES)
+        self._batched_count = 0  # messages that were ever moved to the batch
+        self._seen_read_count = 0
         self._events_bytes = 0
         self._batch_bytes = 0  # when it was filled
         self._was_half_full = False
@@ -97,6 +107,11 @@ class Inbox:
     @property
     def _pending_bytes(self) -> int:
         return self._events_bytes + (self._batch_bytes if self._batch else 0)
+
+    def was_read(self) -> bool:
+        """Return whether a lossless inbox has given out a message since the last call."""
+        before, self._seen_read_count = self._seen_read_count, self._batched_count - len(self._batch)
+        return self._is_lossless and self._seen_read_count != before
 
     def __bool__(self) -> bool:
         return bool(self._batch or self._events)
@@ -118,7 +133,7 @@ class Inbox:
             self._events_bytes += size_bytes
             if missed:
                 self._put_gap(missed)
-        if not self._was_half_full and self.is_half_full:
+        if self.is_half_full and (self.was_read() or not self._was_half_full):
             self._was_half_full = True
             self.on_half_full(self)
         self.wake()
@@ -169,6 +184,7 @@ class Inbox:
                     self._batch_bytes = sum(map(len, map(_payload_of, islice(events, count))))
                     moved = map(deque.popleft, repeat(events, count))
                     self._events_bytes -= self._batch_bytes
+                    self._batched_count += count
                     self._batch.extend(moved)
 
     def _put_gap(self, missed: int | None) -> None:
@@ -220,7 +236,7 @@ def channel_bytes(channel: Key) -> bytes:
     return name_bytes("a channel name", channel, max_bytes=limits.CHANNEL_BYTES_MAX)
 
 
-def inbox_for(channel: Key, max_pending: int, overflow: Overflow, *, pattern: bool) -> tuple[bytes, Inbox]:
+def inbox_for(channel: Key, max_pending: int | None, overflow: Overflow, *, pattern: bool) -> tuple[bytes, Inbox]:
     """Return the topic of a channel or pattern, and an inbox for its messages."""
     name = channel_bytes(channel)
     topic = topics.topic_of(topics.PATTERN if pattern else topics.CHANNEL, name)

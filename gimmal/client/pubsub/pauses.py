@@ -3,7 +3,8 @@
 While an inbox is more than half full, further messages wait at the nodes instead of being dropped. That delays all
 subscriptions of the client, and is in vain if the inbox's reader is stuck. So each pause has a limit, and each recent
 pause that has reached its limit halves that of the next one. Any number of stuck readers thus cause less than twice
-`PAUSE_MAX_S` of pauses within `_REMEMBER_S`.
+`PAUSE_MAX_S` of pauses within `_REMEMBER_S`. A pause for a lossless inbox continues while its reader takes messages,
+so that the nodes slow its publishers down.
 """
 
 from collections import deque
@@ -32,6 +33,9 @@ class Pauses:
 
     def is_paused(self, now: float) -> bool:
         unread = {inbox: until for inbox, until in self.deadlines.items() if inbox}
+        for inbox, until in unread.items():
+            if until <= now and inbox.was_read():
+                unread[inbox] = now + PAUSE_MAX_S
         self.deadlines = {inbox: until for inbox, until in unread.items() if now < until}
         if len(self.deadlines) < len(unread):
             self._expired_at.append(now)

@@ -287,9 +287,10 @@ class Operations(Collections):
 
         `channel` is a str or bytes, 1 to 256 bytes long. `message` is any value that you could store under a key. A
         message is never published twice: the client retries only after a refusal, when no subscriber can have it.
+        The call waits while subscribers that still read are far behind with this channel.
 
         Raises:
-            TooLarge: the message exceeds 8 MiB.
+            TooLarge: the message exceeds 8 MiB, or the limit for a channel that very many patterns match.
             OperationTimeout: no reply arrived, or the channel's leader has failed. With `maybe_applied`, some or all
                 subscribers may have the message. It may also still arrive, even after this client's later messages.
         """
@@ -307,7 +308,7 @@ class Operations(Collections):
         *,
         pattern: bool = False,
         on_gap: Callable[[Gap], Any] | None = None,
-        max_pending: int = 10_000,
+        max_pending: int | None = None,
         overflow: Overflow = "drop_oldest",
         timeout: Duration | None = None,
     ) -> Subscription[Any]: ...
@@ -321,7 +322,7 @@ class Operations(Collections):
         type: TypeForm[Value],
         pattern: bool = False,
         on_gap: Callable[[Gap], Any] | None = None,
-        max_pending: int = 10_000,
+        max_pending: int | None = None,
         overflow: Overflow = "drop_oldest",
         timeout: Duration | None = None,
     ) -> Subscription[Value]: ...
@@ -334,7 +335,7 @@ class Operations(Collections):
         type: Any = ANY,
         pattern: bool = False,
         on_gap: Callable[[Gap], Any] | None = None,
-        max_pending: int = 10_000,
+        max_pending: int | None = None,
         overflow: Overflow = "drop_oldest",
         timeout: Duration | None = None,
     ) -> Subscription[Any]:
@@ -351,7 +352,8 @@ class Operations(Collections):
             pattern: treat `channel` as a glob pattern, with `*`, `?` and `[a-z]`.
             on_gap: a function to call with each `Gap`. Without it, gaps appear in the iteration, or are logged if there
                 is a `callback`.
-            max_pending: the maximum number of unread messages that the client buffers. They may take up to 64 MiB.
+            max_pending: drop messages when so many are unread. By default, none is dropped while you keep reading:
+                the client buffers up to 250,000 messages or 64 MiB, and then the publishers slow down.
             overflow: which messages to drop when the buffer is full: "drop_oldest" or "drop_newest". A `Gap` takes
                 their place.
             timeout: how long to wait for the subscription to be set up, in seconds.

@@ -9,6 +9,7 @@ the publisher repeats a message that the failed leader has not confirmed: see `C
 
 import asyncio
 import logging
+import time
 from typing import Final
 
 from gimmal.client.aio.subscription import AsyncSubscription, ignore_failovers
@@ -71,6 +72,8 @@ async def unsubscribe(kind: bytes, context: CommandContext, *names: bytes) -> No
 
 async def end_subscriptions(connection: Connection) -> None:
     """End all subscriptions of a connection that is closed."""
+    if connection.reader is not None and connection.is_behind:
+        connection.reader.on_left_behind(time.monotonic())
     while connection.subscriptions:
         _, (subscription, forwarder) = connection.subscriptions.popitem()
         forwarder.cancel()
@@ -84,6 +87,7 @@ async def _forward(connection: Connection, subscription: AsyncSubscription, star
             if isinstance(event, Gap):
                 connection.disconnect(f"it may have missed messages of {event.channel!r}")
             elif has_string_form(event.payload):
+                await connection.wait_for_room()
                 connection.push(*start, string_of(event.channel), string_of(event.payload))
             elif not has_warned:
                 has_warned = True

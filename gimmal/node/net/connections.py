@@ -9,7 +9,7 @@ import logging
 import struct
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from typing import Final
 
@@ -23,7 +23,7 @@ from gimmal.node.net.peers import LINKS_MAX
 from gimmal.node.net.sockets import BoundSocket, ReceivingSocket, SubscriberSocket
 from gimmal.node.net.subscriber_pacing import SubscriberPacing
 from gimmal.node.pubsub.routes import NO_CONNECTION
-from gimmal.system.calls import OwnProcess, Traffic, is_send_buffer_full, unsent_bytes
+from gimmal.system.calls import OwnProcess, Traffic
 from gimmal.system.facilities import tcp_support
 from gimmal.system.posix import resource
 from gimmal.wire import limits
@@ -35,7 +35,6 @@ _ACCEPTED: Final = int(zmq.EVENT_ACCEPTED)
 _DISCONNECTED: Final = int(zmq.EVENT_DISCONNECTED)
 _NOBLOCK: Final = int(zmq.NOBLOCK)
 _SILENT_S: Final = 3.0
-_SLOW_BYTES: Final = 64 * 1024
 _DESCRIPTORS_PER_LINK: Final = 5
 _OTHER_DESCRIPTORS: Final = 64
 
@@ -129,17 +128,6 @@ class ConnectionLimits:
                 group.new.pop(connection, None)
             if not own.all:
                 del self._by_network[connection.accepted.network]
-
-
-def is_slow_subscriber(descriptor: int) -> bool:
-    """Return whether much waits in the send buffer of a connection, or that buffer is full.
-
-    The second condition is needed because the other side can keep the buffer small, with a small segment size.
-    """
-    if not tcp_support().reports_unsent:
-        return is_send_buffer_full(descriptor)
-    size_bytes = unsent_bytes(descriptor)
-    return size_bytes > _SLOW_BYTES or (size_bytes > 0 and is_send_buffer_full(descriptor))
 
 
 def shares(descriptors: int) -> tuple[int, int]:
@@ -322,10 +310,6 @@ class Connections:
     def room_for_direct_reads(self) -> int:
         """Return how many connections the read port may have. Clients can do without them, so the others come first."""
         return min(self._connections_max, (self._possible - len(self._clients)) // 2)
-
-    def slow_subscribers(self, relayed: Iterable[int]) -> list[int]:
-        """Return the descriptors of the subscribers for which messages wait in the operating system."""
-        return list(filter(is_slow_subscriber, (*self._subscribers.descriptors, *relayed)))
 
     def end_client(self, descriptor: int) -> None:
         """End the connection of a client for requests."""

@@ -18,7 +18,9 @@ from gimmal.node.net.authenticator import AccessControl, Authenticator
 from gimmal.node.net.sockets import BoundSocket, ClientSocket, KeyedClientSocket, SubscriberSocket
 from gimmal.security.curve import CLIENTS, NODES, SUBSCRIBERS, listening_options
 from gimmal.system.endpoints import NO_ADDRESS, bindable, look_up, numeric
-from gimmal.wire import limits
+
+_WAITING_MAX: Final = 16_384
+"""Frames in the queue of one subscriber. A window has far fewer, so only a flood of refusals reaches this."""
 
 logger = logging.getLogger("gimmal.node")
 
@@ -61,7 +63,6 @@ def open_listeners(context: _Context, config: NodeConfig, access: AccessControl 
     Raises:
         ConfigError: the node cannot listen on one of them. The context has ended.
     """
-    waiting_max = max(1, config.subscriber_backlog // limits.PUBLICATION_BYTES_MAX)
 
     def listen(setting: str, bind: Callable[[_Context, str], _Socket]) -> _Socket:
         address = getattr(config, setting)
@@ -79,7 +80,7 @@ def open_listeners(context: _Context, config: NodeConfig, access: AccessControl 
         return Listeners(
             listen("client", ClientSocket),
             listen("peer", ClientSocket),
-            listen("pubsub", partial(SubscriberSocket, waiting_max=waiting_max)),
+            listen("pubsub", partial(SubscriberSocket, waiting_max=_WAITING_MAX)),
         )
     context.set(zmq.IO_THREADS, 2)
     context.setsockopt(zmq.AFFINITY, _SHARED_THREAD)  # the default of all sockets, also of the first link to a node
@@ -89,6 +90,6 @@ def open_listeners(context: _Context, config: NodeConfig, access: AccessControl 
     return Listeners(
         listen("client", partial(KeyedClientSocket, keys=options(CLIENTS))),
         listen("peer", partial(ClientSocket, keys=options(NODES))),
-        listen("pubsub", partial(SubscriberSocket, waiting_max=waiting_max, keys=options(SUBSCRIBERS))),
+        listen("pubsub", partial(SubscriberSocket, waiting_max=_WAITING_MAX, keys=options(SUBSCRIBERS))),
         authenticator,
     )

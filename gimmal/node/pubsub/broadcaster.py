@@ -15,7 +15,9 @@ from collections.abc import Callable, Iterator
 from itertools import count
 from typing import Final
 
+from gimmal.errors import TooLarge
 from gimmal.hashing import SLOTS, key_slot
+from gimmal.node.pubsub.backlog import Backlog
 from gimmal.wire import limits, topics
 from gimmal.wire.component_messages import ChannelsLastSent
 from gimmal.wire.messages import ErrorCode, ErrorReply, Group, LastSent, Publication, ToClient
@@ -83,18 +85,36 @@ class Stream:
             groups.append((partition, epoch, channel, list(payloads)))
             self.size_bytes += len(channel)
 
-    def take(self) -> "Iterator[tuple[int, int, int, tuple[Group, ...]]]":
-        """Remove the payloads and yield them as publications: (first number, part, parts, groups)."""
+    def take(
+        self, parts_by_payload: dict[bytes, list[bytes]] | None
+    ) -> "Iterator[tuple[int, int, int, tuple[Group, ...]]]":
+        """Remove the payloads and yield them as publications: (first number, part, parts, groups).
+
+        Streams with the same `parts_by_payload` share the parts of a long payload, instead of each making a copy.
+        """
         groups, self.groups = self.groups, []
         size_bytes, self.size_bytes = self.size_bytes, 0
         whole = tuple([(partition, epoch, channel, tuple(payloads)) for partition, epoch, channel, payloads in groups])
-        for part, parts, some in ((0, 1, whole),) if size_bytes <= limits.PUBLICATION_BYTES_MAX else _cut(whole):
+        fits = size_bytes <= limits.PUBLICATION_BYTES_MAX
+        for part, parts, some in ((0, 1, whole),) if fits else _cut(whole, parts_by_payload):
             yield self.number + 1, part, parts, some
             if part + 1 == parts:
                 self.number += sum([len(payloads) for _, _, _, payloads in some])
 
 
-def _cut(groups: tuple[Group, ...]) -> "Iterator[tuple[int, int, tuple[Group, ...]]]":
+def _parts_of(payload: bytes, parts_by_payload: dict[bytes, list[bytes]] | None) -> list[bytes]:
+    parts = None if parts_by_payload is None else parts_by_payload.get(payload)
+    if parts is None:
+        max_bytes = limits.PUBLICATION_BYTES_MAX
+        parts = [payload[begin : begin + max_bytes] for begin in range(0, len(payload), max_bytes)]
+        if parts_by_payload is not None:
+            parts_by_payload[payload] = parts
+    return parts
+
+
+def _cut(
+    groups: tuple[Group, ...], parts_by_payload: dict[bytes, list[bytes]] | None
+) -> "Iterator[tuple[int, int, tuple[Group, ...]]]":
     """Yield (part, parts, groups) of publications with at most `PUBLICATION_BYTES_MAX` each."""
     max_bytes = limits.PUBLICATION_BYTES_MAX
     batch: list[Group] = []
@@ -113,10 +133,9 @@ def _cut(groups: tuple[Group, ...]) -> "Iterator[tuple[int, int, tuple[Group, ..
                 yield 0, 1, tuple(batch)
             batch, begin, room = [], index, max_bytes - len(channel) - size_bytes
             if size_bytes > max_bytes:
-                parts = -(-len(payload) // max_bytes)
-                for part in range(parts):
-                    chunk = payload[part * max_bytes : (part + 1) * max_bytes]
-                    yield part, parts, ((partition, epoch, channel, (chunk,)),)
+                chunks = _parts_of(payload, parts_by_payload)
+                for part, chunk in enumerate(chunks):
+                    yield part, len(chunks), ((partition, epoch, channel, (chunk,)),)
                 begin, room = index + 1, max_bytes - len(channel)
         if begin < len(payloads):
             batch.append((partition, epoch, channel, payloads[begin:]))
@@ -139,7 +158,7 @@ _LEASE_CHECK_INTERVAL_S: Final = 0.1
 _GRAIN_S: Final = 0.1  # timers are rounded up to this, so that many streams share one wake-up
 _KNOWN_CHANNELS_MAX: Final = 65_536
 _LEADS_PER_MESSAGE: Final = 1_000
-_FEW_STREAMS: Final = limits.FAN_OUT_BYTES_MAX // limits.MESSAGE_BYTES_MAX
+_FEW_STREAMS: Final = 8
 _BYTES_PER_COST: Final = 16
 _COST_PER_PAYLOAD: Final = 50
 _SENT_BYTES_PER_COST: Final = 256
@@ -153,7 +172,8 @@ class Broadcaster:
         self.now_s = 0.0
         self.slots_per_partition = SLOTS
         self.receivers = 0
-        self.is_fan_out_behind = False  # the caller sets it while too many drained messages are unsent
+        self.backlog = Backlog()  # the caller counts the drained messages in it, until they are sent
+        self._undrained: dict[bytes, int] = {}  # what this class has counted there, by channel
         self._turn_cost = 0  # of matching and of fan-out in this turn, in the unit of `Patterns.cost_of`
         self._led: dict[int, int] = {}  # epochs by partition
         self._newly_led: dict[int, None] = {}
@@ -322,15 +342,19 @@ class Broadcaster:
         """Whether this turn has time for another message.
 
         The first message on a channel is compared with all patterns, which takes up to 5 ms. Each matching pattern
-        needs its own publication. Publishers also wait for the fan-out, whose queue would otherwise have no limit.
+        needs its own publication.
         """
-        return self._turn_cost < limits.MATCHING_TURN_MAX and not self.is_fan_out_behind
+        return self._turn_cost < limits.MATCHING_TURN_MAX
 
     def reset_turn_limits(self) -> None:
         self._turn_cost = 0
 
     def publish(self, partition: int, channel: bytes, payloads: tuple[bytes, ...]) -> int:
-        """Queue payloads for the next `drain`. Return the number of receivers. The node must lead the partition."""
+        """Queue payloads for the next `drain`. Return the number of receivers. The node must lead the partition.
+
+        Raises:
+            TooLarge: so many patterns match that their publications would stall the node. Nothing is published.
+        """
         if partition in self._newly_led:  # subscribers need the announcement first
             del self._newly_led[partition]
             self._announce_leaderships({partition: None})
@@ -340,8 +364,9 @@ class Broadcaster:
         if not payloads:
             self._turn_cost += len(streams)
             return sum([len(stream.receivers) for stream in streams])
+        size_bytes = sum(map(len, payloads))
         if len(streams) > _FEW_STREAMS:
-            streams = self._limit_fan_out(streams, payloads)
+            self._charge_patterns(streams, len(payloads), size_bytes)
         receivers = 0
         for stream in streams:
             if stream.receivers:
@@ -352,21 +377,21 @@ class Broadcaster:
             else:
                 stream.number += len(payloads)  # a receiver that reconnects detects these as lost
         if receivers > _FEW_STREAMS:
-            self._turn_cost += receivers * sum(map(len, payloads)) // _SENT_BYTES_PER_COST
+            self._turn_cost += receivers * size_bytes // _SENT_BYTES_PER_COST
+        if receivers:
+            self.backlog.add(channel, size_bytes)
+            self._undrained[channel] = self._undrained.get(channel, 0) + size_bytes
         return receivers
 
-    def _limit_fan_out(self, streams: tuple[Stream, ...], payloads: tuple[bytes, ...]) -> tuple[Stream, ...]:
-        """Return the streams that get payloads, and count the cost. The others skip the numbers, which is a gap."""
-        size_bytes = max(1, sum(map(len, payloads)))
-        self._turn_cost += len(streams) * (_COST_PER_PAYLOAD * len(payloads) + size_bytes // _BYTES_PER_COST)
-        max_streams = limits.FAN_OUT_BYTES_MAX // size_bytes
-        if len(streams) <= max_streams:
-            return streams
-        self._send_busy()  # earlier messages get their numbers first
-        used_first = sorted(streams, key=lambda stream: not stream.receivers)
-        for stream in used_first[max_streams:]:
-            stream.number += len(payloads)
-        return tuple(used_first[:max_streams])
+    def _charge_patterns(self, streams: tuple[Stream, ...], payload_count: int, size_bytes: int) -> None:
+        """Count the cost of a publication for each stream, or raise TooLarge."""
+        count = len([stream for stream in streams if stream.receivers])
+        if count * size_bytes > limits.FAN_OUT_BYTES_MAX:
+            raise TooLarge(
+                f"{count} subscribed patterns match the channel, so one call can publish at most "
+                f"{limits.FAN_OUT_BYTES_MAX // count} bytes, not {size_bytes}: publish less at once"
+            )
+        self._turn_cost += len(streams) * (_COST_PER_PAYLOAD * payload_count + size_bytes // _BYTES_PER_COST)
 
     def _look_up(self, channel: bytes) -> tuple[Stream, ...]:
         """Return the streams of a channel and of all matching patterns, and cache them."""
@@ -397,7 +422,7 @@ class Broadcaster:
         self.now_s = now_s
         if is_leased and (self._newly_led or self._unconfirmed or self._last_sent):
             self._announce_leaders()
-        timers_left = 0 if self.is_fan_out_behind else _TIMERS_PER_TURN  # else repetitions could starve publishers
+        timers_left = _TIMERS_PER_TURN
         while self._due and self._due[0][0] <= now_s and timers_left:
             timers_left -= 1
             due_s, _, stream = heapq.heappop(self._due)
@@ -490,11 +515,12 @@ class Broadcaster:
 
     def _send_busy(self) -> None:
         """Queue the publications of all streams with new messages."""
+        parts_by_payload: dict[bytes, list[bytes]] | None = {} if len(self._busy) > 1 else None
         for stream in self._busy:
             stream.published_at_s = self.now_s
             if stream.receivers:
                 self._schedule(stream, REPEAT_S)
-            for publication in stream.take():
+            for publication in stream.take(parts_by_payload):
                 self._outbox.append((stream.topic, (stream.series, *publication, ())))
         self._busy = []
 
@@ -502,6 +528,9 @@ class Broadcaster:
         """Remove and return the (topic, message) pairs to send."""
         if self._busy:
             self._send_busy()
+        while self._undrained:
+            channel, size_bytes = self._undrained.popitem()
+            self.backlog.add(channel, -size_bytes)
         if not self._outbox and not self._refused:
             return []
         cluster, source, destination, version = header()

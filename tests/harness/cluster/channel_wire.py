@@ -172,7 +172,7 @@ class Wire:
         for address, node in self.nodes.items():
             node.report_receivers()
             node.routes.publish(node.turn(self.now))
-            replies, deliveries = node.routes.take_replies(), node.routes.take_deliveries()
+            replies, deliveries = node.routes.take_replies(), list(node.routes.take_deliveries())
             has_sent |= bool(replies or deliveries)
             for topic, message, links in replies if self.loses else replies + deliveries:
                 for first in [link.name + topic for link in links]:

@@ -11,7 +11,7 @@ import gimmal
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore
-from gimmal.node.pubsub import routes
+from gimmal.node.pubsub import outboxes
 from gimmal.node.run import serve
 from gimmal.node.server import Server
 from gimmal.system.ports import free_places
@@ -56,21 +56,6 @@ def test_a_client_at_its_limit_keeps_its_subscriptions(is_relayed: bool, monkeyp
     asyncio.run(use())
 
 
-def test_a_publisher_waits_for_a_long_fan_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(routes, "SENDS_PER_TURN", 1)
-    parts = 50
-    long = bytes((parts - 1) * limits.PUBLICATION_BYTES_MAX)
-
-    async def use() -> None:
-        async with node() as (server, db), await db.subscribe("news") as news:
-            for _ in range(4):
-                await db.publish("news", long)
-                assert len(server._routes._unsent) <= parts + 2
-            assert [await news.get(PATIENCE_S) for _ in range(4)] == [("news", long)] * 4
-
-    asyncio.run(use())
-
-
 def test_a_link_that_misses_a_refusal_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LINK_RECEIVERS_MAX", 1)
 
@@ -78,7 +63,7 @@ def test_a_link_that_misses_a_refusal_is_closed(monkeypatch: pytest.MonkeyPatch)
         async with node() as (server, db), await db.subscribe("first"):
             send = server._fan_out.send
 
-            def lose_once(delivery: routes.Delivery) -> list[routes.Link]:
+            def lose_once(delivery: outboxes.Delivery) -> list[outboxes.Link]:
                 is_lost = type(delivery.message) is ErrorReply and not server._ended_subscribers
                 return delivery.links if is_lost else send(delivery)
 
@@ -93,7 +78,7 @@ def test_each_message_that_a_full_queue_drops_is_reported(is_relayed: bool) -> N
     async def use() -> None:
         async with node() as (server, db), await db.subscribe("news"):
             (link,) = server._routes._routes[topics.HEARTBEAT]
-            refusal = routes.Delivery(topics.RECEIVER, ErrorReply(b"", 0, 0, 0, 0, "x" * 4_000), [link])
+            refusal = outboxes.Delivery(topics.RECEIVER, ErrorReply(b"", 0, 0, 0, 0, "x" * 4_000), [link])
             while not server._fan_out.send(refusal):  # the client shares this thread, so it does not read
                 pass
             assert is_relayed or server._fan_out.send(refusal) == [link]

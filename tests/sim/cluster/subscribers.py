@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Final
 from gimmal.client.core.calls import Call
 from gimmal.client.pubsub.sequence_check import MessageSink
 from gimmal.client.pubsub.subscriber import Action, Subscriber, SubscriptionState
-from gimmal.node.pubsub.routes import NO_CONNECTION, Delivery, Routes
+from gimmal.node.pubsub.outboxes import Delivery
+from gimmal.node.pubsub.routes import NO_CONNECTION, Routes
 from gimmal.wire import topics
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Message, SubscribeReply
@@ -281,7 +282,7 @@ class Subscribers:
             self.on_publication(host, topic, message)
         if (routes := self._routes.get(host)) is not None:
             routes.publish(publications)
-            while deliveries := routes.take_deliveries():
+            while deliveries := list(routes.take_deliveries()):
                 self._fan_out(host, deliveries, at)
 
     def _fan_out(self, host: Host, deliveries: list[Delivery], at: float) -> None:

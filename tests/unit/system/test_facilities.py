@@ -26,19 +26,9 @@ def test_a_node_relies_on_socket_filters_exactly_if_they_drop_data() -> None:
     assert has_arrived is not tcp_support().can_pause
 
 
-@pytest.mark.parametrize("unsent_bytes", [0, 1])
-def test_a_send_buffer_that_always_looks_empty_is_not_trusted(
-    unsent_bytes: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(calls, "unsent_bytes", lambda _: unsent_bytes)
-    assert tcp_support.__wrapped__().reports_unsent is bool(unsent_bytes)
-
-
 def test_without_loopback_a_node_relies_only_on_posix(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "create_server", Mock(side_effect=OSError))
-    assert tcp_support.__wrapped__() == TcpSupport(
-        can_close=True, has_counters=False, reports_unsent=False, can_pause=False
-    )
+    assert tcp_support.__wrapped__() == TcpSupport(can_close=True, has_counters=False, can_pause=False)
 
 
 @pytest.mark.parametrize("has_loopback", [True, False])

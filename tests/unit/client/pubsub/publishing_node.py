@@ -68,7 +68,7 @@ class PublishingNode:
             routes.on_direct(frame, descriptor)
         self._node.report_receivers()
         routes.publish(self._node.turn(time.monotonic()))
-        for topic, message, links in routes.take_replies() + routes.take_deliveries():
+        for topic, message, links in [*routes.take_replies(), *routes.take_deliveries()]:
             for link in links:
                 self._socket.send(link.name + topic, encode(message))
 

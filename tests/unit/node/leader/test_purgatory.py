@@ -3,7 +3,7 @@
 import pytest
 
 from gimmal.node.clients import Caller, PeerMemory
-from gimmal.node.leader.purgatory import _CHECK_EVERY_S, FREE_MEMORY, NEXT_TURN, OPERATION_BYTES_MIN, Purgatory
+from gimmal.node.leader.purgatory import _CHECK_EVERY_S, FREE_MEMORY, OPERATION_BYTES_MIN, REST, Purgatory
 from gimmal.store import keys as kv
 from gimmal.types import Operation
 from gimmal.wire import limits
@@ -78,9 +78,9 @@ def test_operations_are_removed_at_the_timeout_of_their_client() -> None:
 def test_all_conditions_share_the_limit_of_a_client() -> None:
     memory = PeerMemory().delayed
     purgatory = Purgatory(memory)
-    conditions: list[int | str] = [3, FREE_MEMORY, NEXT_TURN]
+    conditions: list[int | str] = [3, FREE_MEMORY, REST]
     assert all(add(purgatory, conditions[number % 3], b"a", operation(number)) for number in range(MOST))
     assert not any(add(purgatory, condition, b"a", operation(0)) for condition in conditions)
-    assert purgatory.pop(NEXT_TURN).operation == operation(2)
+    assert purgatory.pop(REST).operation == operation(2)
     assert sum(len(purgatory.take(condition)) for condition in conditions) == MOST - 1
     assert (purgatory.waiting, memory.size_bytes) == ({}, 0)

@@ -5,8 +5,7 @@ import socket
 import struct
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
-from unittest.mock import Mock
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 import zmq
@@ -67,34 +66,6 @@ def test_without_counters_a_connection_does_not_look_silent(monkeypatch: pytest.
     monkeypatch.setattr("gimmal.node.net.accepted.tcp_support", lambda: support)
     with accepted_from("127.0.0.1", "127.0.0.1") as (connection, _):
         assert [connection.idle_s(10.0), connection.idle_s(20.0)] == [None, None]
-
-
-@pytest.mark.parametrize("reports_unsent", [tcp_support().reports_unsent, False], ids=["as it is", "alternative"])
-def test_a_subscriber_that_does_not_read_is_slow(reports_unsent: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    support = tcp_support()._replace(reports_unsent=reports_unsent)
-    monkeypatch.setattr("gimmal.node.net.connections.tcp_support", lambda: support)
-    if not reports_unsent:
-        monkeypatch.setattr("gimmal.node.net.connections.unsent_bytes", lambda _: 0)
-    connections = Mock(_subscribers=Mock(descriptors=[]))
-    with accepted_from("127.0.0.1", "127.0.0.1") as (slow, _), accepted_from("127.0.0.1", "127.0.0.1") as (other, _):
-        os.set_blocking(slow.descriptor, False)
-        while not (found := Connections.slow_subscribers(connections, [slow.descriptor, other.descriptor])):
-            os.write(slow.descriptor, bytes(16_384))  # raises BlockingIOError if a full buffer is not noticed
-        assert found == [slow.descriptor]
-
-
-def test_a_subscriber_with_a_small_send_buffer_is_slow_when_that_buffer_is_full() -> None:
-    """The other side can cause that by its segment size, from which Linux derives the size of the buffer."""
-    connections = Mock(_subscribers=Mock(descriptors=[]))
-    with accepted_from("127.0.0.1", "127.0.0.1") as (slow, _), socket.socket(fileno=os.dup(slow.descriptor)) as sender:
-        sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4_096)
-        sender.setblocking(False)
-        for _ in range(100_000):
-            if Connections.slow_subscribers(connections, [slow.descriptor]):
-                return
-            with suppress(BlockingIOError):
-                sender.send(bytes(1_024))
-        pytest.fail("the full buffer was not noticed")
 
 
 def test_another_socket_with_the_same_descriptor_is_left_alone() -> None:

@@ -2,9 +2,9 @@
 
 import pytest
 
+from gimmal.errors import TooLarge
 from gimmal.node.pubsub.broadcaster import Broadcaster
 from gimmal.wire import limits, topics
-from gimmal.wire.messages import Publication
 
 PATTERNS = [topics.topic_of(topics.PATTERN, b"*" * length) for length in range(1, 21)]
 
@@ -18,14 +18,21 @@ def node() -> Broadcaster:
     return node
 
 
-def test_patterns_beyond_the_limit_skip_the_number(node: Broadcaster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_message_for_too_many_patterns_is_refused_for_all(node: Broadcaster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FAN_OUT_BYTES_MAX", 1_500)
-    assert [node.publish(0, b"news", (payload,)) for payload in (b"a", bytes(100), b"c")] == [20, 15, 20]
-    numbers: dict[bytes, list[int]] = {topic: [] for topic in PATTERNS}
-    for topic, message in node.drain(lambda: (b"", 0, 0, 0)):
-        assert isinstance(message, Publication)
-        numbers[topic] += range(message.first, message.first + len(message.groups[0][3]))
-    assert sorted(numbers.values()) == 15 * [[1, 2, 3]] + 5 * [[1, 3]]
+    assert node.publish(0, b"news", (b"a",)) == 20
+    with pytest.raises(TooLarge, match="at most 75 bytes"):
+        node.publish(0, b"news", (bytes(100),))
+    assert node.publish(0, b"news", (b"c",)) == 20
+    sent = [(message.first, message.groups[0][3]) for _, message in node.drain(lambda: (b"", 0, 0, 0))]
+    assert sent == 20 * [(1, (b"a", b"c"))]
+
+
+def test_patterns_share_the_parts_of_a_long_message(node: Broadcaster) -> None:
+    node.publish(0, b"news", (b"ab" * limits.PUBLICATION_BYTES_MAX,))
+    sent = node.drain(lambda: (b"", 0, 0, 0))
+    assert len(sent) == 40
+    assert len({id(message.groups[0][3][0]) for _, message in sent}) == 2
 
 
 def test_messages_for_many_patterns_use_up_the_turn(node: Broadcaster) -> None:

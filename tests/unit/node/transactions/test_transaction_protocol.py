@@ -496,7 +496,7 @@ def test_transactions_wait_for_the_work_of_consumer_groups(
     add = GroupWork.add
     monkeypatch.setattr(GroupWork, "add", lambda self, replica, work: (works.append(work), add(self, replica, work)))  # type: ignore[func-returns-value]
     tasks.now(Steps(client).produce("tasks", 1).produce("tasks", 2).commit())
-    assert (works, tasks.counts("b")) == ([4], Counts(pending=2))
+    assert (works, tasks.counts("b")) == ([6], Counts(pending=2))
 
 
 def test_a_leader_refuses_a_partition_that_does_not_exist(world: QueueWorld, client: QueueClient) -> None:
