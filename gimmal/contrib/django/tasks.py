@@ -36,6 +36,8 @@ from django.utils.module_loading import import_string
 import gimmal
 from gimmal.client.deliveries import without_suffix
 from gimmal.client.queues.consumer_core import choice_in, store_fault_in
+from gimmal.client.queues.produce import delivery_options_of, encode_message
+from gimmal.contrib.django.dry_run import try_produce
 from gimmal.worker.definition import in_seconds
 
 _tasks = import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks")
@@ -118,7 +120,7 @@ class GimmalBackend(_Backend):
         )
 
         def send() -> Any:
-            delay_s = max(0, task.run_after.timestamp() - timezone.now().timestamp()) if task.run_after else 0
+            delay_s = _delay_s(task)
             ttl_s = delay_s + self._unfinished_ttl_s
             self._save(record, ttl_s)  # first, so that no task runs if this fails
             try:
@@ -133,9 +135,28 @@ class GimmalBackend(_Backend):
 
         if not record.has_link:
             return send()
-        self._save(record, _UNCOMMITTED_S)  # if the store is down, this raises while the caller can still roll back
-        _after_commits(in_transaction, send)
+        # These raise while the caller can still roll back.
+        self._try_to_enqueue(job.using(delay=_delay_s(task)), record, in_transaction)
+        self._save(record, _UNCOMMITTED_S)
+        # What is refused after the commit is lost, so a node that has filled since has to use the room for workers.
+        _after_commits(in_transaction, job.queue.name, gimmal.as_worker()(send))
         return self._result(record, "", "READY")
+
+    def _try_to_enqueue(self, job: Any, record: _Record, in_transaction: list[BaseDatabaseWrapper]) -> None:
+        """Raise what `enqueue` would raise now, if the earlier tasks of the SQL transaction had been sent."""
+        queue, request = job.queue, job._request((record.stored(),), {})
+        options = delivery_options_of(request["delay"], None, request["priority"])
+        message = encode_message(queue._values, request["payload"], None, None, request["headers"])
+        queue._client.run(try_produce(queue._shards, options, message, f"{self.app.name}.task:"), None)
+        max_length = queue._shards.settings.max_length
+        if max_length and (unsent := _unsent_count(in_transaction, queue.name)):
+            counts = [queue.stats(group) for group in queue.groups()]
+            length = max((one["pending"] + one["delayed"] + one["in_progress"] for one in counts), default=0)
+            if length + unsent >= max_length:
+                raise gimmal.QueueFull(
+                    f"queue {queue.name!r} would exceed max_length={max_length}: it has {length} tasks, and this SQL "
+                    f"transaction {unsent} more"
+                )
 
     def get_result(self, result_id: str) -> Any:
         """Return the current `TaskResult` of a task, or raise `TaskResultDoesNotExist`."""
@@ -251,7 +272,25 @@ class GimmalBackend(_Backend):
         return result
 
 
-def _after_commits(in_transaction: list[BaseDatabaseWrapper], action: Callable[[], object]) -> None:
+def _delay_s(task: Any) -> float:
+    return max(0.0, float(task.run_after.timestamp() - timezone.now().timestamp())) if task.run_after else 0.0
+
+
+class _OnCommit(partial[None]):
+    """The callback that sends a task to the queue `queue_name`."""
+
+    queue_name: str
+
+
+def _unsent_count(in_transaction: list[BaseDatabaseWrapper], queue_name: str) -> int:
+    """Count the tasks that wait for a commit. Django drops the callbacks of a savepoint that is rolled back."""
+    return max(
+        sum(isinstance(call, _OnCommit) and call.queue_name == queue_name for _, call, *_ in connection.run_on_commit)
+        for connection in in_transaction
+    )
+
+
+def _after_commits(in_transaction: list[BaseDatabaseWrapper], queue_name: str, action: Callable[[], object]) -> None:
     """Call a function when the last of these connections commits, and never if one of them rolls back."""
     uncommitted = set(in_transaction)
 
@@ -261,7 +300,9 @@ def _after_commits(in_transaction: list[BaseDatabaseWrapper], action: Callable[[
             action()
 
     for connection in in_transaction:
-        connection.on_commit(partial(on_commit, connection))
+        callback = _OnCommit(on_commit, connection)
+        callback.queue_name = queue_name
+        connection.on_commit(callback)
 
 
 def _will_commit(connection: BaseDatabaseWrapper) -> bool:

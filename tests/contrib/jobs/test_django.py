@@ -19,3 +19,7 @@ def test_a_django_project(selection: str) -> None:
     suite = str(Path(__file__).with_name("django_suite.py"))
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", suite, "-k", selection]
     subprocess.run(command, cwd=ROOT, check=True)
+
+
+def test_a_task_that_the_store_would_refuse_is_refused_before_the_sql_commit() -> None:
+    subprocess.run([sys.executable, str(Path(__file__).with_name("refused_tasks.py"))], cwd=ROOT, check=True)
