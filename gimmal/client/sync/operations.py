@@ -98,8 +98,8 @@ class Operations(Collections):
         The keyword arguments are the queue's settings, which the cluster stores for all clients. The defaults are
         `max_attempts=20`, `lease=30.0`, `backoff=0.5`, `backoff_max=300.0` (all times in seconds), `shards=1`,
         `max_lost_consumers=10`, and no limits. A setting that you omit stays as it is. A value that you change in your
-        code is applied and logged at the first use. Only if `shards`, `retention`, `retention_length` or `log_only`
-        differ from an earlier explicit choice, calls raise `QueueSettingsMismatch`.
+        code is applied and logged at the first use. Calls raise `QueueSettingsMismatch` if the queue cannot get a
+        limit, or if `shards`, `retention`, `retention_length` or `log_only` differ from an earlier explicit choice.
 
         After `max_attempts` failed attempts, a message becomes a dead letter.
 
@@ -153,7 +153,7 @@ class Operations(Collections):
 
         Raises:
             InvalidArgument: a setting is out of its range, or needs `shards=1` or a `retention`.
-            QueueSettingsMismatch: someone has chosen other shards or another retention.
+            QueueSettingsMismatch: someone has chosen other shards or another retention, or a setting cannot be applied.
 
         Example:
             ```python

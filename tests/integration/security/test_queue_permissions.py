@@ -4,6 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import gimmal
 from gimmal import PermissionDenied
 from gimmal.admin.requests import ask_status
 from gimmal.client.core.calls import Call
@@ -97,3 +98,20 @@ def test_a_consume_that_waits_ends_when_its_permission_is_withdrawn() -> None:
         with pytest.raises(PermissionDenied):
             waiting.result()
         assert worker.get("motd") is None
+
+
+@pytest.mark.slow
+def test_a_limit_that_a_client_may_not_set_is_an_error_unless_someone_has_chosen_another() -> None:
+    with LocalCluster(1, partitions=4, auth=True) as cluster, cluster.connect() as db:
+        db.queue("plain").produce_many(range(20))
+        db.queue("limited", max_in_flight=2).produce_many(range(20))
+        with gimmal.connect(cluster.seeds, key_file=cluster.new_key_file("worker", consume=["*"])) as worker:
+            with pytest.raises(gimmal.QueueSettingsMismatch, match="gimmal queue update"):
+                worker.queue("plain", max_in_flight=1).consume()
+            assert len(worker.queue("limited", max_in_flight=3).consume_many(20)) == 2
+            db.queue("plain").update(max_in_flight=1)
+            assert len(worker.queue("plain", max_in_flight=1).consume_many(20)) == 1
+        with gimmal.connect(cluster.seeds, key_file=cluster.new_key_file("web", produce=["*"])) as web:
+            with pytest.raises(gimmal.QueueSettingsMismatch):
+                web.queue("plain", max_length=5).produce("more")
+            assert web.queue("plain", max_attempts=5).produce("deployed before the workers")

@@ -115,13 +115,19 @@ def test_old_and_new_code_run_after_an_update_of_the_retention(world: QueueWorld
     assert [stored(producer(world, retention=value), "retention") for value in (60, 120, 60)] == [120] * 3
 
 
-@pytest.mark.parametrize(("first", "name", "kept"), [({}, "shards", 1), ({"shards": 2}, "rate", None)])
-def test_a_setting_that_cannot_be_applied_is_logged(
-    world: QueueWorld, first: dict[str, int], name: str, kept: int | None, caplog: pytest.LogCaptureFixture
-) -> None:
-    producer(world, **first)
-    assert stored(producer(world, **{name: 4}), name) == kept
-    assert f"keeps {name}={kept} in place of 4" in caplog.text
+def test_shards_that_come_too_late_are_logged(world: QueueWorld, caplog: pytest.LogCaptureFixture) -> None:
+    producer(world)
+    assert stored(producer(world, shards=4), "shards") == 1
+    assert "keeps shards=1 in place of 4" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["rate", "max_in_flight", "idle_ttl"])
+def test_a_limit_that_does_not_fit_the_queue_fails_each_call(world: QueueWorld, name: str) -> None:
+    producer(world, shards=2)
+    queue = world.client().queue("q", **{name: 4})
+    for call in (queue.consume, queue.consume, lambda: queue.produce("job")):
+        with pytest.raises(QueueSettingsMismatch, match=f"has {name}=None, and cannot get 4"):
+            queue.now(call())
 
 
 def test_an_old_process_that_comes_late_changes_nothing(world: QueueWorld, caplog: pytest.LogCaptureFixture) -> None:
