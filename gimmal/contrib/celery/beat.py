@@ -1,7 +1,10 @@
 """A scheduler for `celery beat` of which several processes may run. No time of an entry is sent twice.
 
-One process holds a lock and sends the tasks. The others wait for the lock. The last run of each entry is a key, so the
-next holder continues where the one before has ended.
+Several applications may share the broker. An application is known by its name and its default queue, and has its own
+lock and its own list of entries. An entry that is not in that list is new or was removed before, and counts from now.
+
+One process holds the lock and sends the tasks. The others wait for the lock. The last run of each entry is a key, so
+the next holder continues where the one before has ended.
 
 The holder sends a task first, and stores the run afterwards. If it ends or loses the lock in between, the next one
 sends the task again. Both derive the task's id and its `dedup_id` from the entry and its last run, so the queue adds it
@@ -32,6 +35,8 @@ class Scheduler(beat.Scheduler):
     """The scheduler for `beat_scheduler = "gimmal.contrib.celery.beat:Scheduler"`. gimmal must be the broker."""
 
     _is_active = False
+    _is_waiting = False
+    _keys: dict[str, str]  # of the last runs, by the names of the entries
 
     @cached_property
     def _db(self) -> gimmal.Client:
@@ -42,8 +47,13 @@ class Scheduler(beat.Scheduler):
         return f"{self.app.conf.broker_transport_options.get('global_keyprefix') or ''}celery-beat"
 
     @cached_property
+    def _name(self) -> str:
+        """The name of this application's lock, and the key of its list of entries."""
+        return f"{self._prefix}/{self.app.main or ''}/{self.app.conf.task_default_queue}"
+
+    @cached_property
     def _lock(self) -> gimmal.Lock:
-        return self._db.lock(self._prefix, lease=_LEASE_S)
+        return self._db.lock(self._name, lease=_LEASE_S)
 
     def tick(self, *_: Any, **__: Any) -> float:
         """Send a task that is due if this process has the lock; return the seconds until the next call."""
@@ -54,6 +64,7 @@ class Scheduler(beat.Scheduler):
                 self._is_active = True  # first, so that the lock is released after an error
                 self._take_over()
             else:
+                self._report_waiting()
                 return 0.0
             return min(float(super().tick()), _LEASE_S / 3)
         except (StaleLease, *TRANSIENT_ERRORS) as error:
@@ -63,16 +74,42 @@ class Scheduler(beat.Scheduler):
 
     def _take_over(self) -> None:
         """Continue after the stored runs. A new entry counts from now, in all processes."""
+        listed: dict[str, str] | None = self._db.get(self._name)
+        self._keys, self._is_waiting = {}, False
         for entry in self.schedule.values():
-            self._db.set(self._key_of(entry), _ms_of(entry.default_now()), nx=True)
-            entry.last_run_at = datetime.fromtimestamp(self._db.get(self._key_of(entry)) / 1000, self.app.timezone)
+            key = self._keys[entry.name] = self._claim_key(entry.name)
+            self._db.set(key, _ms_of(entry.default_now()), nx=listed is None or entry.name in listed)
+            entry.last_run_at = datetime.fromtimestamp(self._db.get(key) / 1000, self.app.timezone)
+        for name, key in (listed or {}).items():
+            if name not in self._keys:
+                self._db.delete(key)
+        self._db.set(self._name, self._keys)
         self._heap = None
         logger.info("beat: acquired the lock, sending tasks")
 
+    def _claim_key(self, name: str) -> str:
+        """Return the key for the last run of an entry. The first application with such an entry gets the plain one."""
+        owner_key = f"{self._prefix}-owner:{name}"
+        self._db.set(owner_key, self._name, nx=True)
+        return f"{self._prefix}:{name}" if self._db.get(owner_key) == self._name else f"{self._name}:{name}"
+
+    def _report_waiting(self) -> None:
+        """Log once that another process sends the tasks, and warn if it lacks some: it may be another application."""
+        if self._is_waiting or (listed := self._db.get(self._name)) is None:
+            return
+        self._is_waiting = True
+        logger.info("beat: waiting for the lock, which is held by %s", self._db.get(f"lock:{self._name}"))
+        if missing := sorted(self.schedule.keys() - listed.keys()):
+            logger.warning(
+                "beat: the process with the lock does not send %s. Stop it if it is an older version. If it is another "
+                "application, give each its own name or task_default_queue",
+                ", ".join(missing),
+            )
+
     def apply_entry(self, entry: Any, producer: Any = None) -> None:
         """Send the task for the time after the last run of an entry, and store this run."""
-        key = self._key_of(entry)
-        last_ms, version = self._db.get_versioned(key) or (None, 0)
+        key = self._keys.get(entry.name, "")
+        last_ms, version = (key and self._db.get_versioned(key)) or (None, 0)
         if last_ms != _ms_of(entry.last_run_at):
             raise StaleLease(f"another process has run {entry.name!r}")
         with deduplication.repeatable(f"{key} {last_ms}".encode()):
@@ -90,9 +127,6 @@ class Scheduler(beat.Scheduler):
             self._is_active = False
             with suppress(GimmalError):  # its lease ends it
                 self._lock.release()
-
-    def _key_of(self, entry: Any) -> str:
-        return f"{self._prefix}:{entry.name}"
 
 
 def _ms_of(moment: datetime) -> int:
