@@ -24,6 +24,7 @@ from gimmal.client.sync.queue import Queue
 from gimmal.client.sync.transaction import Transaction
 from gimmal.errors import InvalidArgument
 from gimmal.system.signatures import evaluate, signature_of
+from gimmal.timing.recurrence import Recurrence, recurrence_of
 from gimmal.wire.limits import RETRIES_MAX, TTL_MS_MAX
 from gimmal.worker.advice import advice_for
 from gimmal.worker.origins import origin_of
@@ -33,6 +34,7 @@ Q = TypeVar("Q", bound=Queue[Any] | AsyncQueue[Any])
 Around = Callable[[Message], AbstractContextManager[object]]
 
 TIME_LIMIT_S: Final = 600.0
+PERIODIC_SUFFIX: Final = ".periodic"
 
 
 class JobOptions(QueueSettings, total=False):
@@ -97,7 +99,7 @@ class Definition:
         self.name: str = settings.pop("name", None) or function.__name__
         self.route = str(settings.pop("route", self.name))
         # A function may stop being periodic. It must then inherit neither the schedule nor the limit of one message.
-        self.queue_name = f"{app.name}.{self.name}{'.periodic' if schedule else ''}"
+        self.queue_name = f"{app.name}.{self.name}{PERIODIC_SUFFIX if schedule else ''}"
         self.concurrency: int | None = settings.pop("concurrency", None)
         self.time_limit_s: float | None = in_seconds(settings.pop("time_limit", TIME_LIMIT_S))
         self.result_ttl_s: float | None = in_seconds(settings.pop("result_ttl", None))
@@ -155,6 +157,12 @@ class Definition:
         except NameError as error:
             raise TypeError(f"the job {self.name!r} needs its annotations at run time: {error}") from None
         return Any if hint is NoneType else hint
+
+    @cached_property
+    def recurrence(self) -> Recurrence:
+        """The rule of a periodic job."""
+        assert self.schedule is not None, "the job is periodic"
+        return recurrence_of(self.schedule["cron"], in_seconds(self.schedule["every"]), self.schedule["timezone"])
 
     @cached_property
     def result_type(self) -> Any:

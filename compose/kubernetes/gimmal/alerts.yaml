@@ -208,9 +208,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A message of queue {{ $labels.queue }} has waited {{ $value | humanizeDuration }} for group {{ $labels.group }}."
-          description: >-
-            Run gimmal queue peek, and check that the workers run and keep up.
-            If the queue belongs to a periodic job that you have removed, run gimmal queue delete.
+          description: "Run gimmal queue peek, and check that the workers run and keep up."
 
       # A job is not counted as retrying while an attempt runs, so the rule looks back over such gaps.
       # Attempts must go on, or further jobs fail: one failure with a long backoff is no reason for an alert.
