@@ -86,7 +86,7 @@ class Stream:
             self.size_bytes += len(channel)
 
     def take(
-        self, parts_by_payload: dict[bytes, list[bytes]] | None
+        self, parts_by_payload: dict[bytes, list[bytes]] | None = None
     ) -> "Iterator[tuple[int, int, int, tuple[Group, ...]]]":
         """Remove the payloads and yield them as publications: (first number, part, parts, groups).
 

@@ -99,7 +99,7 @@ def fact(cluster: LocalCluster, which: str) -> int:
 def test_somebody_who_subscribes_to_everything_and_reads_nothing(cluster: LocalCluster, address: str) -> None:
     with normal_use(cluster), enemy(address, zmq.SUB, receives_at_most=1) as raw:
         raw.subscribe(b"")
-        assert raw.poll(LONG_MS), "it is sent what everybody is"
+        wait_until(lambda: "subscribed to the connections of others" in cluster.logs("n1"), "it is disconnected")
         before = memory_bytes(cluster)
         with cluster.connect(timeout=LONG_S) as db, db.subscribe("other") as subscription:
             for _ in range(32):
@@ -107,7 +107,7 @@ def test_somebody_who_subscribes_to_everything_and_reads_nothing(cluster: LocalC
                 for _ in range(1_000):
                     assert isinstance(subscription.get(LONG_S), gimmal.ChannelMessage)
         assert memory_bytes(cluster) - before < 4 * MB + 8 * MB, "the backlog it may have, and buffers"
-        assert fact(cluster, "slow_subscribers") > 0
+        assert fact(cluster, "slow_subscribers") == 0
 
 
 @pytest.mark.slow

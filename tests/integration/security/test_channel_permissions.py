@@ -170,17 +170,17 @@ def test_a_new_connection_gets_all_subscriptions(
 
 @pytest.mark.slow
 def test_relayed_subscribers_that_do_not_read_are_disconnected() -> None:
-    with LocalCluster(nodes=1, auth=True, partitions=16) as cluster, ExitStack() as stack:
+    with LocalCluster(nodes=1, auth=True, partitions=16, subscriber_backlog="8mb") as cluster, ExitStack() as stack:
         key = cluster.new_key_file("slow", subscribe=["f"])
         admin = stack.enter_context(cluster.connect(timeout=PATIENCE_S))
-        for number in range(4):
+        for number in range(40):
             socket = stack.enter_context(raw_socket(zmq.DEALER, key))
             socket.setsockopt(zmq.RCVHWM, 1)
             socket.connect(f"tcp://{cluster.addresses['n1']}")
             receiver = topics.receiver_of(number.to_bytes(topics.TOKEN_BYTES), topics.topic_of(topics.CHANNEL, b"f"))
             socket.send(encode(Subscribe(b"", 0, 0, 0, (b"\1" + receiver,))))
-        wait_until(lambda: admin.publish("f", "") == 4, "all have subscribed")
-        wait_until(lambda: admin.publish("f", bytes(2**21)) < 4, "a subscriber is disconnected")
+        wait_until(lambda: admin.publish("f", "") == 40, "all have subscribed")
+        wait_until(lambda: admin.publish("f", bytes(2**21)) < 40, "a subscriber is disconnected")
         assert ask_status(cluster.addresses["n1"], PATIENCE_S, key)["slow_subscribers"]
 
 

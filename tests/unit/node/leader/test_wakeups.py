@@ -370,7 +370,7 @@ def test_a_retained_message_is_dropped() -> None:
     assert not queue.planes.replica("n1", SHARD).engine.queues.shards[SHARD].messages
 
 
-@needs(DefaultGroups)
+@needs(DefaultGroups, wakes_with_all=True)
 def test_an_unread_default_group_is_reported() -> None:
     queue = ReplicatedQueue()
     queue.call(queue_commands.CREATE_GROUP, b"audit")

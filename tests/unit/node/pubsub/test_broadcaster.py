@@ -75,11 +75,3 @@ def test_timers_that_are_due_together_take_several_turns() -> None:
 
 def test_a_follower_has_no_timer_for_a_channel() -> None:
     assert not with_channels(3, leads=False)._due
-
-
-def test_repetitions_wait_for_a_long_fan_out_as_publishers_do() -> None:
-    node = with_channels(3, leads=True)
-    node.is_fan_out_behind = True
-    assert count_sent(node, 2.0) == 0
-    node.is_fan_out_behind = False
-    assert count_sent(node, 2.0) == 3

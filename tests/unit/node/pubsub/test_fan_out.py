@@ -15,6 +15,8 @@ def node() -> Broadcaster:
     node.lead(0, 1)
     for topic in PATTERNS:
         node.on_event(b"\1" + topics.receiver_of(bytes(topics.TOKEN_BYTES), topic))
+    node.tick(0.0, is_leased=True)
+    node.drain(lambda: (b"", 0, 0, 0))
     return node
 
 
