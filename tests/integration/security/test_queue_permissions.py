@@ -31,8 +31,10 @@ def test_a_producer_cannot_replace_settings_with_a_declaration(caplog: pytest.Lo
         deleting = tuple(Settings(shards=2, idle_ttl_ms=1, version=limits.INTEGER_MAX))
         web._run(Call([(0, (DECLARE, shard, deleting)) for shard in shards], list), None)
         web._run(Call([(0, (DECLARE_SIBLING, shard, deleting, ())) for shard in shards], list), None)
-        web.queue("jobs", max_attempts=6, max_length=1).produce("accepted")
-        assert caplog.text.count("a change needs the permissions produce and consume") == 2
+        web.queue("jobs", max_attempts=6).produce("accepted")
+        assert "a change needs the permissions produce and consume" in caplog.text
+        with pytest.raises(gimmal.QueueSettingsMismatch):
+            web.queue("jobs", max_length=1).produce("refused")
         assert [queue.settings for queue in ops.queues()] == [before]
         ops.queue("jobs").update(max_attempts=7)
         found = ops._run(Call([(0, (DESCRIBE, shard)) for shard in shards], list), None)

@@ -14,9 +14,11 @@ from gimmal.store.engine import Engine
 from gimmal.store.numbers import NOOP
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.group import Group
+from gimmal.store.queues.shard import Queues
 from gimmal.store.sessions import Sessions
 from gimmal.types import Entry
 from tests.changes import Change
+from tests.harness.cluster.queue_world import QueueWorld
 from tests.harness.cluster.replicated_queue import ReplicatedQueue
 from tests.sim.cluster import plan as kinds, queue_workload
 from tests.sim.cluster.plan import Machine, Plan, short_plan
@@ -24,7 +26,7 @@ from tests.sim.cluster.quiet_holders import FOLLOW
 from tests.sim.mutants.directed import of_test, with_fixtures
 from tests.sim.mutants.mutant import Mutant, always
 from tests.unit.client.core import test_keepalives
-from tests.unit.client.queues import test_consumer as consumer, test_queue_flows
+from tests.unit.client.queues import test_consumer as consumer, test_default_group, test_queue_flows
 from tests.unit.node.queues import test_lost_before_failover as failover, test_queue_dispatcher as dispatcher
 
 _LEDGER: Final = ("queue messages are neither lost nor duplicated",)
@@ -116,6 +118,17 @@ QUEUES: Final = (
         ((Engine, "apply", _without_memory),),
         "queues_failover",
         detected_by=("deliveries are exclusive",),
+        workload=_consumer_faults,
+    ),
+    Mutant(
+        "the default group stops receiving beside another one",
+        ((Queues, "keep_default_groups", always(None)),),
+        test=with_fixtures(
+            test_default_group.test_a_worker_that_starts_after_another_group_misses_nothing,
+            fixtures={"world": lambda _: QueueWorld()},
+            shards=1,
+        ),
+        detected_by=_LEDGER,
         workload=_consumer_faults,
     ),
     Mutant(

@@ -148,7 +148,9 @@ def test_a_handle_in_use_follows_a_queue_that_was_created_again_with_other_setti
     assert message.payload == "new"
     queue.now(queue.produce("newer"))
     assert other.counts()[0] == 1
-    assert [record.levelname for record in caplog.records] == ["WARNING"]
+    assert "was created again with other settings" in caplog.text
+    settings = other.now(other.begin(other.shards.find())).settings
+    assert (settings.shards, settings.max_attempts) == (1, 10)
 
 
 def test_a_client_with_an_outdated_number_of_shards_does_not_declare_more(
