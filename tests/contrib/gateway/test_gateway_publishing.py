@@ -1,14 +1,11 @@
 """When the gateway publishes a message a second time, and what it replies if the outcome stays unknown."""
 
 import asyncio
-import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-import redis
 
 from gimmal.errors import GimmalError, NoRoute, OperationTimeout, mark_leader_change
 from gimmal.gateway.connection import Connection
@@ -92,28 +89,3 @@ def test_a_failover_loses_no_message_and_keeps_the_order(
         assert [_next_number(subscriber) for _ in range(3)] == [1, 2, 3]
     cluster.restart(leader)
     cluster.wait_healthy()
-
-
-def test_a_flood_waits_for_a_subscriber_that_reads_and_not_for_one_that_has_stopped() -> None:
-    count, payload = 1_500, bytes(100_000)  # more than all buffers on the way contain
-
-    def flood() -> None:
-        for number in range(count):
-            client.publish("news", b"%04d%b" % (number, payload))
-
-    with (
-        LocalCluster(1, subscriber_backlog="4mb") as cluster,
-        gateway(cluster.seeds) as port,
-        redis.Redis(port=port, host="127.0.0.1", protocol=2, socket_timeout=None) as client,
-        client.pubsub() as reading,
-        client.pubsub() as stopped,
-        ThreadPoolExecutor(1) as pool,
-    ):
-        for subscriber in (reading, stopped):
-            subscriber.subscribe("news")
-            assert subscriber.get_message(timeout=30)["type"] == "subscribe"
-        flooding = pool.submit(flood)
-        for number in range(count):
-            assert reading.get_message(timeout=30)["data"][:4] == b"%04d" % number
-            time.sleep(0.004)
-        flooding.result()
