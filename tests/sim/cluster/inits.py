@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster.world import World
 
 _RETRY_AFTER_S: Final = 0.1
+_AT_ONCE_S: Final = 1e-6
 _LATE_S: Final = 25.0
 _EMPTY_FOR_S: Final = 4.0  # longer than a node waits for its seeds, or for an invitation
 
@@ -33,16 +34,21 @@ class Inits:
         self._rng = Random(f"init {plan.seed}")
         self._sent: list[tuple[Host, Command]] = []
         if plan.has_logs:
-            world.plan(0.0, self._round)
+            world.plan(0.0, self._repeat)
+            for machine in plan.machines:
+                if machine.expect == 1:  # before it hears of others, so that its cluster has to grow
+                    world.plan(machine.starts_at + _AT_ONCE_S, self._round)
 
     def _hosts(self) -> list[Host]:
         return [host for host in self._world.hosts if host.group == HOME and not (host.retired or host.is_impostor)]
 
+    def _repeat(self) -> None:
+        if not self._world.checks.tables.has_members(HOME):
+            self._world.plan_in(_RETRY_AFTER_S, self._repeat)
+            self._round()
+
     def _round(self) -> None:
         world = self._world
-        if world.checks.tables.has_members(HOME):
-            return
-        world.plan_in(_RETRY_AFTER_S, self._round)
         seeds = {host.client_address: host for host in self._hosts() if host.generation}
         if not all(host.is_up and host.stopped_until <= world.now for host in seeds.values()):
             return

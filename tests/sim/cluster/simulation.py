@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Final
 
@@ -198,7 +199,7 @@ class Simulation:
             if self.world.tolerated:
                 self.world.checks.check_all_logs(self.world.hosts)
                 raise self.world.tolerated[0]
-            if self.plan.has_logs and not self.disasters.kind:
+            if self.plan.ends_without_volumes and not self.disasters.kind:
                 self.inits.check_missing_volumes()
         except FollowedSecondCluster:
             self.world.counts["second_clusters_followed"] += 1
@@ -576,4 +577,4 @@ def run(seed: int, start: "Start", trace: "Trace | None" = None) -> Counter[str]
     Raises:
         Violation: a check failed.
     """
-    return Simulation(draw_plan(seed), start, trace).run()
+    return Simulation(replace(draw_plan(seed), ends_without_volumes=True), start, trace).run()

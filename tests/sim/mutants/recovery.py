@@ -112,7 +112,7 @@ RECOVERY_RULES: Final = (
         ((NodeLifecycle, "_is_recent", always(True)),),
         test=test_init.test_a_command_for_an_earlier_process_creates_no_cluster,
         detected_by=(NO_SECOND_CLUSTER,),
-        workload=_only(kinds.LONE_FIRST),
+        workload=lambda plan: replace(_only(kinds.LONE_FIRST)(plan), ends_without_volumes=True),
     ),
     Mutant(
         "client with a cluster id follows another cluster",
