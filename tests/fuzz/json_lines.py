@@ -7,7 +7,7 @@ from random import Random
 from typing import Any, Final
 
 from gimmal.cli.app import to_json
-from gimmal.cli.json_lines.transfer import writes_of
+from gimmal.cli.json_lines.lines import line_of
 from gimmal.client.values import Values
 from gimmal.errors import InvalidArgument
 from gimmal.store.keys import SET
@@ -16,7 +16,9 @@ from tests.fuzz.mutations import ODD_VALUES, mutated, mutated_bytes
 
 _VALUE: Final = {"name": "Ada", "base64:/w==": [1, 2.5, None, {"base64": "AP8="}, {"float": "inf"}]}
 _TIMES: Final = [{"$datetime": "2026-10-25T02:30:00+01:00[Europe/Berlin][fold=1]"}, {"$timedelta": "PT1.5S"}]
+_NOW: Final = 1_800_000_000.0
 _VALID: Final = (
+    {"key": "token", "value": 1, "expires_at": _NOW + 60.5},
     {"key": "order:7", "value": {"$dict": [[{"$date": "2026-07-01"}, {"$decimal": "1.50"}], [7, _TIMES]]}},
     {"key": "user:7", "value": _VALUE, "ttl": 3599.2},
     {"key": "user:7", "type": "hash", "value": [["profile", _VALUE], [{"base64": "/w=="}, 1]], "ttl": 3599.2},
@@ -35,10 +37,11 @@ def case(rng: Random, note: Callable[[str], None]) -> Counter[str]:
     line = _changed_line(rng)
     note(repr(line[:1_000]))
     try:
-        writes = writes_of(7, line)
+        found = line_of(7, line.decode(errors="replace"), _NOW)
     except InvalidArgument as error:
         assert str(error).startswith("import: line 7: "), "the error does not name the line"  # noqa: PT017
         return Counter(["InvalidArgument"])
+    writes = found.writes(found.ttl_ms_at(_NOW) or 0)
     assert all(map(commands.is_request, writes)), "a node refuses the key"
     if writes[0][0] == SET:
         _, _, value, *_ = writes[0]

@@ -5,14 +5,13 @@ from typing import Any
 from hypothesis import example, given
 
 from gimmal.cli.app import to_json
-from gimmal.cli.json_lines.transfer import writes_of
+from gimmal.cli.json_lines.lines import line_of
 from gimmal.client.values import Values
 from tests.harness.values import VALUES
 
 
 def imported(line: str) -> Any:
-    ((_, _, data, *_),) = writes_of(1, line.encode())
-    return Values().decode(data)
+    return Values().decode(line_of(1, line, 0.0).value)
 
 
 @given(VALUES)
