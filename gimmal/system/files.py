@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
-from gimmal.system.posix import IS_POSIX
+from gimmal.system.posix import IS_POSIX, fcntl
 
 
 def create_private(path: Path) -> int:
@@ -62,6 +62,16 @@ def meant_path(name: str | Path, directory: Path | None = None) -> Path:
     if os.path.lexists(base / name):
         return base / name
     return base / os.path.expanduser(bare(str(name)))
+
+
+def keep_from_cleaners(directory: int) -> None:
+    """Tell cleaners of temporary files to skip a directory and all that is in it, while this descriptor is open.
+
+    `systemd-tmpfiles` skips a directory that has a lock. The lock is shared, and an error is ignored: a node has to
+    start also if another program has locked the directory.
+    """
+    with suppress(OSError):
+        fcntl.flock(directory, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
 
 def use_utf8_output() -> None:
