@@ -5,6 +5,7 @@ from collections.abc import Container, Iterable, Set
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from gimmal.cli.admin.disk_sizes import small_disks
 from gimmal.cli.admin.process_memory import processes_near_limit
 from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.cli.app import counted, shown_bytes
@@ -273,7 +274,7 @@ def notes(report: ClusterReport) -> list[str]:
         for node in report.nodes
         if (percent := int(node.status.get("kept_percent", 0))) >= _SHORT_OF_MEMORY_PERCENT
     ]
-    found += processes_near_limit(report)
+    found += processes_near_limit(report) + small_disks(report)
     found += _moves(report, cluster)
     if cluster.rebalancing != REBALANCE_ALL:
         state = "paused" if cluster.rebalancing == REBALANCE_NONE else "limited to repairs"

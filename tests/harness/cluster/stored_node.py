@@ -208,6 +208,14 @@ class StoredNode:
         self.turn()
         return self.answers.get(number, "nothing")
 
+    def ask_patiently(self, command: Command) -> Any:
+        """Return the result of an operation. Repeat it while the node is overloaded, as a client does."""
+        for _ in range(50):
+            if (reply := self.ask(command)) != Refusal.OVERLOADED:
+                return reply
+            self.wait(0.1)
+        raise AssertionError("the node was overloaded for 5 s")
+
     def digests(self) -> list[bytes]:
         """Return the digests of all replicas."""
         replicas = self.core.data.serving.replica_manager.replicas

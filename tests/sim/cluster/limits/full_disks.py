@@ -7,7 +7,7 @@ because it owns some space. The log behaves as if it had used up its own, and `L
 from random import Random
 from typing import Final
 
-from gimmal.replication.disk_stream import _SMALL_DISK_RESERVE_DIVISOR
+from gimmal.replication.disk_space import _SMALL_DISK_RESERVE_DIVISOR
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.disk import NEVER
 from tests.sim.cluster.host import Host

@@ -57,7 +57,7 @@ def test_a_node_starts_on_a_nearly_full_disk_and_deletes_free_it(
     node.start()
     assert node.ask((kv.EXISTS, b"99")) is True
     assert node.ask(set_large(101)) == Refusal.OUT_OF_DISK
-    assert all(node.ask(kv.delete_command(b"%d" % number)) is True for number in range(95))
+    assert all(node.ask_patiently(kv.delete_command(b"%d" % number)) is True for number in range(95))
     node.wait(2.0)
     assert node.segments.space()[0] > 100_000
     assert node.ask(set_large(101)) is True

@@ -222,7 +222,7 @@ def test_a_rewrite_rests_unless_it_has_a_reason_to_hurry(group: StoredFollower, 
     assert first.begins_rewrite
     list(disk.on_written(first.number, 100.001))
     if cause == "writers outrun it":
-        disk.rewrite.on_write([bytes(10 * _CHUNK_BYTES)], is_paused=False)
+        disk.rewrite.on_write(10 * _CHUNK_BYTES, is_paused=False)
         disk._changed_replicas[replicas[1]] = None
     second = disk.take(replicas, 100.001)
     assert (second is not None and len(second.frames) > 2) == bool(cause)

@@ -96,6 +96,7 @@ def test_a_leadership_transfer_does_not_wait_for_a_slow_disk(waits_s: float) -> 
 
 def test_a_node_with_a_slow_or_nearly_full_disk_has_no_room_for_replicas() -> None:
     node = StoredNode()
+    assert node.ask(kv.set_command(b"data", bytes(100_000))) is True
     assert node.core.data.replicas_max == PARTITIONS_MAX
     node.disk_s = 1.5
     node.ask(kv.incr_command(b"count", 1))

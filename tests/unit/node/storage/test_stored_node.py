@@ -469,7 +469,7 @@ def test_a_full_disk_refuses_new_data_until_there_is_space(monkeypatch: pytest.M
     assert node.ask((kv.EXISTS, b"0")) is True
     assert node.ask((OPEN_SESSION,)) > 0
     for number in range(count):
-        assert node.ask(kv.delete_command(b"%d" % number)) is True
+        assert node.ask_patiently(kv.delete_command(b"%d" % number)) is True
     node.wait(1.0)
     assert node.ask(set_large(0)) is True
     assert node.ask(kv.delete_command(b"0")) is True

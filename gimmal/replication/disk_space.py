@@ -1,0 +1,105 @@
+"""Keeps the disk space that a node needs to rewrite its log, however fast clients write.
+
+A rewrite (`gimmal.replication.disk_stream`) writes a copy of all data before it deletes the old log. A node without the
+space for that copy could never shorten its log again. So each write has to fit into the *room*: the free space, less
+the part of the copy that is not written yet, and less a reserve. The node measures its disk once a second, and counts
+its own writes in between.
+
+As the room shrinks:
+
+1. A rewrite begins early, while clients can still write at full speed during it.
+2. A write that does not fit has to wait for a rewrite. A leader lets its client retry. A follower drops the message,
+   and the leader sends it again.
+3. If no rewrite would help, the data is too large for the disk, and a leader refuses new data. Writes that free space
+   may use the reserve. Followers accept everything then, because they cannot tell these writes from others.
+"""
+
+from typing import Final
+
+from gimmal.wire import limits
+
+_RESERVE_BYTES: Final = 256 * 1024 * 1024
+"""The disk space that must stay free, in addition to the space that is needed to compact the write-ahead log."""
+
+_SMALL_DISK_RESERVE_DIVISOR: Final = 20
+"""The reserve of free space on a small disk is the disk's size divided by this number.
+
+The reserve is never more than `_RESERVE_BYTES`. For example, a disk of 1 GB has a reserve of 50 MB.
+"""
+
+_EXHAUSTED_BELOW_BYTES: Final = 1024 * 1024
+"""With less free space than this, the node refuses every command that writes, so that pending writes can finish.
+
+The limit is lower on a small disk.
+"""
+
+GROWTH: Final = 2
+"""A write takes up to this many times its size of the room: once in the log, and once in the copy."""
+
+_BURST_BYTES: Final = 512 * 1024 * 1024
+"""With more room than this, no turn can use it up, so single writes need no check."""
+
+
+class DiskSpace:
+    """The figures of one disk in bytes, as last measured and as changed since. They are unlimited until `measure`.
+
+    `live_bytes` is the memory of the data, and `copy_bytes` what a rewrite has yet to write of it. `accepted_bytes`
+    counts the entries of other leaders that are not part of a disk write yet.
+    """
+
+    def __init__(self) -> None:
+        self.free_bytes = limits.INTEGER_MAX
+        self.log_bytes = self.live_bytes = self.copy_bytes = self.reserve_bytes = self.accepted_bytes = 0
+
+    def measure(self, free_bytes: int, disk_bytes: int, log_bytes: int) -> None:
+        """Take the free space, the size of the disk, and that of the write-ahead log."""
+        self.free_bytes, self.log_bytes, self.accepted_bytes = free_bytes, log_bytes, 0
+        self.reserve_bytes = min(_RESERVE_BYTES, disk_bytes // _SMALL_DISK_RESERVE_DIVISOR)
+
+    def on_write(self, size_bytes: int) -> None:
+        """Count a write to the log. Until the caller knows better, all of it counts as new data."""
+        self.free_bytes -= size_bytes
+        self.log_bytes += size_bytes
+        self.copy_bytes += size_bytes
+
+    @property
+    def room_bytes(self) -> int:
+        """The space for new writes. It is negative if the reserve is in use."""
+        return self.free_bytes - self.copy_bytes - self.reserve_bytes - GROWTH * self.accepted_bytes
+
+    @property
+    def is_getting_short(self) -> bool:
+        """Whether a rewrite should begin now. Writers add a third of the data during it, and need room for that."""
+        return self.room_bytes < self.live_bytes // 2 + self.reserve_bytes
+
+    @property
+    def is_tight(self) -> bool:
+        """Whether each write needs a check."""
+        return self.room_bytes < self.live_bytes // 2 + _BURST_BYTES
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether there is no space even for a delete."""
+        return self.free_bytes < min(_EXHAUSTED_BELOW_BYTES, self.reserve_bytes // 8)
+
+    def fits(self, size_bytes: int) -> bool:
+        """Return whether there is room for new data."""
+        return GROWTH * size_bytes <= self.room_bytes
+
+    def fits_with_reserve(self, size_bytes: int) -> bool:
+        """Return whether a write leaves at least the copy and half of the reserve."""
+        return size_bytes <= self.room_bytes + self.reserve_bytes // 2
+
+    def refusal(self, size_bytes: int = 0) -> str:
+        """Return why the node refuses new data of this size, if no rewrite can make room for it."""
+        needed_bytes = self.free_bytes - self.room_bytes + GROWTH * size_bytes
+        if self.is_exhausted:
+            text = "the disk is full: it has no space even to log a delete or a delivery. Free disk space"
+        else:
+            text = (
+                f"the disk is full: {self.free_bytes >> 20} MiB are free, and {needed_bytes >> 20} MiB are needed to "
+                "write the log anew. Free disk space"
+            )
+            if self.free_bytes + self.log_bytes > self.reserve_bytes:  # else other files have filled the disk
+                text += ", or delete data until the rest fits into the free space"
+        return f"{text}. See docs/how-to/recovery.md#a-disk-is-full"
