@@ -23,7 +23,7 @@ from gimmal.admin.requests import ReplicaDigests
 from gimmal.client.options import KeySource
 from gimmal.errors import NoRoute
 from gimmal.wire import limits
-from gimmal.wire.messages import MARKED_DIGESTS_LEVEL, FetchMarkedDigests
+from gimmal.wire.messages import FetchMarkedDigests
 
 _TRIES_MAX: Final = 10
 _TRY_EVERY_S: Final = 0.1
@@ -74,7 +74,7 @@ def compare_replicas(
     """
     nodes = _Nodes(address_by_name, timeout, key)
     partitions_per_mark = nodes.partitions_per_mark()
-    wanted = nodes.partitions() if partitions_per_mark else []
+    wanted = nodes.partitions()
     compared: _DigestsByPartition = {}
 
     def on_digests(count: int) -> None:
@@ -82,16 +82,12 @@ def compare_replicas(
 
     for attempt in range(1, _TRIES_MAX + 1):
         progress.begin("verify" if attempt == 1 else f"verify, attempt {attempt}", "replica")
-        if partitions_per_mark:
-            digests_by_node = nodes.marked_digests(wanted, partitions_per_mark, on_digests)
-        else:
-            digests_by_node = nodes.present_digests(on_digests)
+        digests_by_node = nodes.marked_digests(wanted, partitions_per_mark, on_digests)
         report = _compare(digests_by_node, compared)
         if report.is_good or attempt == _TRIES_MAX:
             break
-        if partitions_per_mark:
-            wanted = sorted([*report.differing, *report.unsettled])
-            replicas = sum(partition in held for held in digests_by_node.values() for partition in wanted)
+        wanted = sorted([*report.differing, *report.unsettled])
+        replicas = sum(partition in held for held in digests_by_node.values() for partition in wanted)
         time.sleep(_TRY_EVERY_S)
     return report
 
@@ -105,12 +101,10 @@ class _Nodes:
     key: KeySource
 
     def partitions_per_mark(self) -> int:
-        """Return how many partitions to compare at a time; 0 if a node cannot compare at a mark."""
+        """Return how many partitions to compare at a time."""
         count = limits.MARKED_PARTITIONS_MAX
         for address in self.address_by_name.values():
             status = requests.ask_status(address, self.timeout, self.key)
-            if int(status.get("feature_level", 0)) < MARKED_DIGESTS_LEVEL:
-                return 0
             replica_bytes = int(status.get("memory_bytes", 0)) // max(1, int(status.get("partitions_held", 0)))
             count = min(count, max(1, _FROZEN_BYTES // max(1, replica_bytes)))
         return count
@@ -119,15 +113,6 @@ class _Nodes:
         """Return the partitions that have a replica on one of the nodes."""
         replies = [requests.ask_log_ends(address, self.timeout, self.key) for address in self.address_by_name.values()]
         return sorted({partition for reply in replies for partition, _, _ in reply.ends})
-
-    def present_digests(self, on_digests: Callable[[int], None]) -> _DigestsByNode:
-        """Return the digests of all replicas, each at the entry that it has when its turn comes."""
-        found: _DigestsByNode = {}
-        for name, address in self.address_by_name.items():
-            found[name] = requests.ask_digests(
-                address, self.timeout, self.key, lambda count: on_digests(count + _count(found))
-            )
-        return found
 
     def marked_digests(
         self, partitions: Sequence[int], per_mark: int, on_digests: Callable[[int], None]

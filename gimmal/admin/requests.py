@@ -17,7 +17,6 @@ import zmq
 from gimmal.client.net.sockets import NodeSockets, Socket
 from gimmal.client.options import KeySource, find_key
 from gimmal.errors import NoRoute, OperationTimeout, PermissionDenied, RemoteProtocolError
-from gimmal.timing.backoff import QUICK_RETRY_S
 from gimmal.types import Command, NodeStatus
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
@@ -28,7 +27,6 @@ from gimmal.wire.messages import (
     Digests,
     ErrorCode,
     ErrorReply,
-    FetchDigests,
     FetchLoad,
     FetchLogEnds,
     FetchMarkedDigests,
@@ -69,36 +67,6 @@ def ask_status_of(name: str, cluster_id: str, address: str, timeout: float, key:
             "see gimmal status"
         )
     return status
-
-
-def ask_digests(
-    address: str, timeout: float, key: KeySource = None, on_page: Callable[[int], None] = lambda _: None
-) -> ReplicaDigests:
-    """Return (log position, digest of the present state) of each replica on a node, by partition.
-
-    `on_page` gets the number of digests that have arrived so far.
-
-    Raises:
-        NoRoute: the node did not reply within `timeout` seconds.
-        RemoteProtocolError: the reply is not that of a gimmal node of this version.
-    """
-    found: ReplicaDigests = {}
-    upcoming = 0
-    give_up_at = time.monotonic() + timeout
-    while upcoming >= 0:
-        message = _ask(address, FetchDigests(b"", 0, 0, 0, upcoming), timeout, key)
-        if not isinstance(message, Digests) or 0 <= message.upcoming < upcoming + bool(message.digests):
-            raise RemoteProtocolError(f"digest request to {address}: unexpected reply {message}")
-        if message.digests or message.is_working:
-            found |= {partition: (commit, digest) for partition, _, commit, digest in message.digests}
-            on_page(len(found))
-            give_up_at = time.monotonic() + timeout
-        elif message.upcoming >= 0:  # the node has too many digest requests
-            if time.monotonic() > give_up_at:
-                raise NoRoute(f"digest request to {address}: the node was busy for {timeout:g} s; retry")
-            time.sleep(QUICK_RETRY_S)
-        upcoming = message.upcoming
-    return found
 
 
 def ask_marked_digests(address: str, request: FetchMarkedDigests, timeout: float, key: KeySource = None) -> Digests:

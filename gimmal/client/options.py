@@ -37,10 +37,8 @@ def url_from_environment() -> str:
     """Return the store that the environment names.
 
     Raises:
-        ConfigError: it names none, or has the earlier name of the variable.
+        ConfigError: it names none.
     """
-    if os.environ.get("GIMMAL_SEEDS"):  # ignoring it could send writes to another store
-        raise ConfigError("GIMMAL_SEEDS is no longer supported: unset it, and set GIMMAL_URL")
     url = os.environ.get("GIMMAL_URL")
     if not url:
         raise ConfigError(

@@ -54,7 +54,7 @@ _WILDCARDS: Final = ("0.0.0.0", "*", "[::]")  # noqa: S104 - the node refuses th
 CLUSTER_KEY: Final = "GIMMAL_CLUSTER_KEY"
 """The environment variable with the content of the cluster's key file. A secret is never a flag or a setting."""
 
-_NOT_SETTINGS: Final = ("config", "seeds", "url", "key", "key_file", "cluster_key")
+_NOT_SETTINGS: Final = ("config", "url", "key", "key_file", "cluster_key")
 """Environment variables of the `gimmal` command and of clients that are not settings of a node, and `CLUSTER_KEY`."""
 _OF_SERVICE: Final = re.compile(
     r"_(SERVICE_HOST|SERVICE_PORT(_[A-Z0-9_]+)?|PORT(_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)"

@@ -36,7 +36,6 @@ from gimmal.wire.messages import (
     Disconnect,
     ErrorCode,
     ErrorReply,
-    FetchDigests,
     FetchMarkedDigests,
     FetchStatus,
     FetchTable,
@@ -193,7 +192,6 @@ class FuzzedNode(StoredNode):
     def _other_message(self, peer: bytes) -> Message:
         header = self.core.control.cluster, 0, 0, self._choose.choice((0, 1, 2**62))
         messages = [KeepAlive(*header, CLIENT), Disconnect(*header, CLIENT), FetchStatus(*header), FetchTable(*header)]
-        messages.append(FetchDigests(*header, self._choose.choice(NUMBERS)))
         partitions = _HOME, self._choose.choice(NUMBERS)
         messages.append(FetchMarkedDigests(*header, self._choose.randint(1, 6), partitions, may_log=True))
         if peer != _ADMIN:  # an administrator may remove the node

@@ -35,8 +35,6 @@ from gimmal.cli.app import (
 from gimmal.cluster.table import FENCED, REBALANCE_ALL, REBALANCE_NONE, REBALANCE_REPAIRS
 from gimmal.errors import InvalidArgument, NoRoute, OperationTimeout
 from gimmal.hashing import WEIGHT_MAX
-from gimmal.types import Command
-from gimmal.version import OLDEST_LEVEL, not_enabled
 
 if TYPE_CHECKING:
     from gimmal.admin.balance import NodePlan
@@ -82,7 +80,7 @@ def drain(
     names = list(dict.fromkeys(nodes))
     report = fetch_report(seeds, timeout)
     command = drain_command(names, accepts_fewer_replicas=fewer_replicas)
-    if refusal := _why_refused(names, command, report, accepts_fewer_replicas=fewer_replicas):
+    if refusal := _why_refused(names, report, accepts_fewer_replicas=fewer_replicas):
         return print_result(refusal, is_done=False, as_json=as_json, nodes=names, drained=False)
     reply = send_command(seeds, command, timeout)
     if reply.outcome != Outcome.DONE:
@@ -98,17 +96,11 @@ def drain(
     return print_result(problem or text, is_done=is_done, as_json=as_json, nodes=names, drained=not rows)
 
 
-def _why_refused(names: list[str], command: Command, report: ClusterReport, *, accepts_fewer_replicas: bool) -> str:
+def _why_refused(names: list[str], report: ClusterReport, *, accepts_fewer_replicas: bool) -> str:
     """Return why a drain must not be sent to the meta group, or an empty text."""
-    from gimmal.cluster.meta.commands import COMMANDS  # noqa: PLC0415 - see gimmal.cli
-
     known = [] if report.cluster is None else [row.name for row in report.cluster.nodes]
     if known and (unknown := [name for name in names if name not in known]):
         return f"there is no node {' or '.join(map(repr, unknown))}; nodes: {', '.join(sorted(known))}"
-    level = COMMANDS[command[0]].level
-    if report.cluster is not None and level > max(report.cluster.feature_level, OLDEST_LEVEL):
-        # A node of the earlier release would only reply that the command is malformed.
-        return not_enabled("a drain of several nodes", level, report.cluster.feature_level)
     problem = "" if accepts_fewer_replicas else why_not_drained(set(names), report)
     return problem and f"cannot drain {', '.join(names)}: {problem}. Add a node, or raise max_memory"
 

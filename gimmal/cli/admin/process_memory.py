@@ -1,7 +1,7 @@
 """What `gimmal status` and `gimmal doctor` say about the memory of the nodes' processes.
 
-A process can be much larger than the data that `max_memory` counts, and the system kills it by its own limit. Nodes
-before 0.8.0 do not report their size, and neither do those on some systems. There is no line about these nodes.
+A process can be much larger than the data that `max_memory` counts, and the system kills it by its own limit. On
+some systems, nodes do not report their size. There is no line about these nodes.
 """
 
 from typing import Final

@@ -300,7 +300,7 @@ def doctor(
 
 
 def _system_warnings(report: ClusterReport) -> dict[str, list[str]]:
-    """Return the names of the nodes by each warning about their systems. Nodes before 0.8.0 report none."""
+    """Return the names of the nodes by each warning about their systems."""
     names_by_text: dict[str, list[str]] = {}
     for node in report.nodes:
         for text in str(node.status.get("system_warnings", "")).splitlines():

@@ -93,13 +93,7 @@ def top(
 
 
 def _why_not_sampled(node: NodeReport) -> str:
-    from gimmal.wire.messages import LOAD_LEVEL  # noqa: PLC0415 - see gimmal.cli
-
-    if node.row is None or "version" not in node.status:
-        return f"it is {node.state}"
-    if node.row.max_feature_level < LOAD_LEVEL:
-        return f"it runs gimmal {node.status['version']}, which cannot sample its load. Upgrade it"
-    return ""
+    return f"it is {node.state}" if node.row is None or "version" not in node.status else ""
 
 
 def _verdicts(load: "ClusterLoad") -> Iterator[str]:

@@ -4,9 +4,7 @@ Two digests can only be compared if both were taken at the same log entry. But w
 hardly ever at the same entry. The leader therefore logs an entry for this purpose, the *mark*, and each replica freezes
 its state when it applies that entry. CockroachDB checks its replicas in the same way.
 
-- `MarkedDigests` computes the digests at a mark. `gimmal.admin.comparison` is the client's side of its protocol.
-- `DigestResponder` uses no mark, and digests the current state of each replica. It exists for the tools of gimmal
-  0.7.0, and for clusters whose feature level is too low to log a mark.
+`gimmal.admin.comparison` is the client's side of the protocol.
 
 Each digest is reported together with the log entry at which it was taken. A mark that is lost, late or logged twice can
 therefore only prevent the comparison of a partition. It cannot make equal replicas look different.
@@ -15,23 +13,18 @@ A replica that is not assigned to the node any more has no digest, because it ge
 """
 
 import math
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, TypeAlias
 
-from gimmal.node.leader.background import TurnBudget
 from gimmal.node.leader.component import Component
 from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
-from gimmal.store.engine import AwaitedDigest, Digest
+from gimmal.store.engine import AwaitedDigest
 from gimmal.store.numbers import DIGEST_MARK
 from gimmal.timing.pace import Pace
-from gimmal.wire import limits
 from gimmal.wire.messages import MARKED_DIGESTS_LEVEL, FetchMarkedDigests
 
 DIGESTS_MAX: Final = 4
-"""Limits the digest computations that are in progress on a node.
-
-`MarkedDigests` works on at most this many requests, and `DigestResponder` on at most this many replicas.
-"""
+"""The maximum number of requests for digests on which a node works."""
 
 DIGEST_KEPT_S: Final = 5.0
 """How long a node keeps a request for digests. The time starts again whenever the client repeats the request."""
@@ -42,14 +35,13 @@ MARK_WAIT_S: Final = 2.0
 After this time, the replica takes the digest of its current state instead.
 """
 
-_SNAPSHOT_ITEMS_PER_WORK_UNIT: Final = 16  # a snapshot of this many items costs one unit of the turn's budget
 _WORK_UNITS_PER_KEY: Final = 8  # the work that `Digest.advance` reports for one small key
 
 _ReplicaDigest: TypeAlias = tuple[int, int, int, bytes]
 """The digest of one replica: (partition, leader epoch, log entry at which it was taken, digest)."""
 
 _DigestsFields: TypeAlias = tuple[int, tuple[_ReplicaDigest, ...], bool]
-"""The fields of a `Digests` message: (next partition to request or -1, digests, whether work is in progress)."""
+"""The fields of a `Digests` message: (-1 if complete or else 0, digests, whether work is in progress)."""
 
 
 class _Comparison:
@@ -209,63 +201,3 @@ class MarkedDigests(Component):
             if digest.result:
                 comparison.rows.append((partition, replica.epoch, awaited.seq, digest.result))
                 del comparison.unfinished[partition]
-
-
-class _UnfinishedDigest(NamedTuple):
-    """The digest of a replica while it is being computed.
-
-    The field `commit` is the last log entry that the digest includes. `asked_at_s` is the time of the last request.
-    """
-
-    epoch: int
-    commit: int
-    digest: Digest
-    asked_at_s: float
-
-
-class DigestResponder(Component):
-    """Handles `FetchDigests`, which asks for digests of the replicas' current states, with limited work per turn.
-
-    A large replica takes several requests, each of which continues its digest. At most `DIGESTS_MAX` digests are in
-    progress, and each is dropped after `DIGEST_KEPT_S` without a request.
-    """
-
-    def __init__(self, leadership: Leadership) -> None:
-        super().__init__(leadership)
-        self._replica_manager = leadership.replica_manager
-        self._turn_budget = TurnBudget(leadership, limits.DIGEST_TURN_MAX)
-        self._unfinished_digests: dict[int, _UnfinishedDigest] = {}  # by partition
-
-    def tick(self) -> None:
-        """Drop the unfinished digests that no client has requested for `DIGEST_KEPT_S`."""
-        if not self._unfinished_digests:
-            return
-        now_s = self.leadership.now.seconds
-        for partition in [
-            key for key, one in self._unfinished_digests.items() if one.asked_at_s + DIGEST_KEPT_S <= now_s
-        ]:
-            del self._unfinished_digests[partition]
-
-    def digests(self, first: int, now_s: float) -> _DigestsFields:
-        """Digest the replicas from partition `first` on, as far as this turn allows. Return the fields of the reply."""
-        found: list[_ReplicaDigest] = []
-        replicas, unassigned = self._replica_manager.replicas, self._replica_manager.unassigned
-        for partition in sorted(number for number in replicas if number >= first and number not in unassigned):
-            if self._turn_budget.left <= 0 or (
-                partition not in self._unfinished_digests and len(self._unfinished_digests) >= DIGESTS_MAX
-            ):
-                return partition if found else first, tuple(found), False
-            if partition not in self._unfinished_digests:
-                self._unfinished_digests[partition] = self._begin(replicas[partition], now_s)
-            epoch, commit, digest, _ = self._unfinished_digests.pop(partition)
-            while self._turn_budget.left > 0 and not digest.result:
-                self._turn_budget.spend(digest.advance())
-            if not digest.result:
-                self._unfinished_digests[partition] = _UnfinishedDigest(epoch, commit, digest, now_s)
-                return partition, tuple(found), True
-            found.append((partition, epoch, commit, digest.result))
-        return -1, tuple(found), False
-
-    def _begin(self, replica: Replica, now_s: float) -> _UnfinishedDigest:
-        self._turn_budget.spend(1 + replica.engine.item_count // _SNAPSHOT_ITEMS_PER_WORK_UNIT)
-        return _UnfinishedDigest(replica.epoch, replica.commit, Digest(replica.engine), now_s)

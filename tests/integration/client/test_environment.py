@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 import gimmal
-from gimmal import cli
 from gimmal.testing import LocalCluster
 
 
@@ -22,16 +21,3 @@ def test_clients_without_an_address_read_the_environment(
     monkeypatch.setenv("GIMMAL_URL", f"gimmal://{gimmal_cluster.seeds}/?timeout=60")
     with gimmal.connect() as db, gimmal.shared() as shared:
         assert [db.incr(key), shared.incr(key), asyncio.run(increment())] == [1, 2, 3]
-
-
-@pytest.mark.parametrize("url", ["", "127.0.0.1:2"])
-def test_the_earlier_variable_is_refused(
-    url: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """A script that sets GIMMAL_SEEDS must not write to another store."""
-    monkeypatch.setenv("GIMMAL_URL", url)
-    monkeypatch.setenv("GIMMAL_SEEDS", "127.0.0.1:1")
-    with pytest.raises(gimmal.ConfigError, match="unset it, and set GIMMAL_URL"):
-        gimmal.connect()
-    assert cli.main(["set", "key", "value"]) == 2
-    assert "unset it, and set GIMMAL_URL" in capsys.readouterr().err

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import gimmal
-from gimmal.admin.requests import ask_digests, ask_status
+from gimmal.admin.requests import ask_log_ends, ask_status
 from gimmal.cli import main
 from gimmal.cli.admin.redundancy import notes
 from gimmal.cli.admin.report import fetch_report
@@ -40,7 +40,7 @@ def test_a_client_has_the_permissions_of_the_access_file(cluster: LocalCluster) 
             lambda: web.queue("emails").consume(timeout=0.0),
             lambda: web.queue("others").produce("x"),
             lambda: web.publish("news", "x"),
-            lambda: ask_digests(next(iter(cluster.addresses.values())), 5.0, key),
+            lambda: ask_log_ends(next(iter(cluster.addresses.values())), 5.0, key),
         ):
             with pytest.raises(PermissionDenied, match="client 'web'"):
                 refused()

@@ -12,7 +12,7 @@ import pytest
 import zmq
 
 import gimmal
-from gimmal.admin.requests import ask_digests, ask_status
+from gimmal.admin.requests import ask_log_ends, ask_status
 from gimmal.client.options import NO_KEY
 from gimmal.security.curve import connecting_options
 from gimmal.security.key_pairs import ClientKey, KeyPair, encode, shown
@@ -43,9 +43,9 @@ def cluster() -> Iterator[LocalCluster]:
         one.connect(timeout=LONG_S) as db,
     ):
         db.set("key", "value")
-        before = one.pids, ask_digests(one.seeds, LONG_S, one._key)
+        before = one.pids, ask_log_ends(one.seeds, LONG_S, one._key).ends
         yield one
-        assert (one.pids, ask_digests(one.seeds, LONG_S, one._key)) == before
+        assert (one.pids, ask_log_ends(one.seeds, LONG_S, one._key).ends) == before
         assert [member.name for member in db.cluster().nodes] == ["n1"]
         assert db.get("key") == "value"
 

@@ -215,12 +215,11 @@ def test_no_mark_is_logged_below_its_feature_level(cluster: Cluster) -> None:
     cluster.planes.table = replace(cluster.planes.change(), level=MARKED_DIGESTS_LEVEL - 1)
     cluster.planes.adopt()
     last = cluster.planes.replica("n1", b"k").log.last
-    assert (cluster.compare(), cluster.marks()) == (ALL_EQUAL, 0)
-    cluster.ask("n1", FetchMarkedDigests(b"", 0, 0, 0, 1, (HOME,), may_log=True))
+    assert cluster.compare() == ALL_EQUAL
     assert cluster.planes.replica("n1", b"k").log.last == last
 
 
-# -- attempts without a mark
+# -- several attempts
 
 SAME, AHEAD = (1, b"same"), (2, b"ahead")
 
@@ -231,11 +230,11 @@ def compare_with(
     """Compare a node whose replicas are all `SAME` with one that reports `first`, and then always `later`."""
     replies = iter([first])
 
-    def ask_digests(address: str, *_: object) -> dict[int, tuple[int, bytes]]:
-        return dict.fromkeys(later, SAME) if address == "a" else next(replies, later)
+    def marked_digests(*_: object) -> dict[str, dict[int, tuple[int, bytes]]]:
+        return {"a": dict.fromkeys(later, SAME), "b": next(replies, later)}
 
-    monkeypatch.setattr(requests, "ask_status", lambda *_: {"feature_level": MARKED_DIGESTS_LEVEL - 1})
-    monkeypatch.setattr(requests, "ask_digests", ask_digests)
+    nodes = SimpleNamespace(partitions_per_mark=lambda: 1, partitions=list, marked_digests=marked_digests)
+    monkeypatch.setattr(comparison, "_Nodes", lambda *_: nodes)
     monkeypatch.setattr(comparison, "_TRY_EVERY_S", 0.0)
     return compare_replicas({"a": "a", "b": "b"}, 5.0)
 

@@ -21,7 +21,7 @@ from gimmal.cli.help_text import COMMANDS_BY_SUBJECT
 from gimmal.cli.json_values import jsonable
 from gimmal.cli.keys import value_of
 from gimmal.errors import NoRoute
-from gimmal.node.config import SETTINGS, NodeConfig, load_config
+from gimmal.node.config import SETTINGS, NodeConfig
 
 COMMANDS = ["node", "init", "demo", "status", "health", "recover", "unsafe-elect", "verify", "bench", "get"]
 COMMANDS += ["set", "del", "incr", "ttl", "watch", "count", "publish"]
@@ -268,10 +268,6 @@ def test_a_wrong_setting_is_one_line_and_status_2(
     output, error = capsys.readouterr()
     assert (output, error.count("\n")) == ("", 1)
     assert error.startswith(f"ConfigError: {message}")
-
-
-def test_seeds_are_not_a_setting_of_a_node() -> None:
-    assert load_config({}, {"GIMMAL_SEEDS": "127.0.0.1:7700"}) == NodeConfig()
 
 
 # --- values

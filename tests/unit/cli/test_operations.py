@@ -227,8 +227,6 @@ def test_a_drain_to_two_nodes_warns_of_the_only_vote(meta: Meta, capsys: pytest.
 def test_several_nodes_are_drained_by_one_command(
     meta: Meta, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    status, _, error = run(capsys, "drain", "n4", "n5")
-    assert (status, meta.sent, "gimmal features --enable 6" in error) == (1, [], True)
     monkeypatch.setattr(
         nodes, "fetch_report", lambda addresses, timeout: reported(replace(WITH_EMPTY_NODES, feature_level=6))
     )

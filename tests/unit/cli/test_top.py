@@ -14,7 +14,7 @@ from gimmal.hashing import key_slot, partition_of
 from gimmal.node.data.load_sampler import LoadSample
 from gimmal.store.queues.commands import shard_key
 from gimmal.types import NodeStatus
-from gimmal.wire.messages import LOAD_LEVEL, Load, NameKind
+from gimmal.wire.messages import Load, NameKind
 from tests.integration.shell import Shell
 
 KEY, QUEUE, CHANNEL, _ = NameKind
@@ -27,7 +27,7 @@ class Nodes:
     """Three nodes, which each sample for a second."""
 
     def __init__(self) -> None:
-        rows = [NodeInfo(name, {}, "alive", 1, "", "", 1, 0, 0, max_feature_level=LOAD_LEVEL) for name in NAMES]
+        rows = [NodeInfo(name, {}, "alive", 1, "", "", 1, 0, 0) for name in NAMES]
         self.rows = {row.name: row for row in rows}
         self.statuses = dict.fromkeys(NAMES, STATUS)
         self.samples = {name: LoadSample(0.0, 1.0) for name in NAMES}
@@ -142,12 +142,10 @@ def test_hostile_names_are_escaped_and_shortened(nodes: Nodes, gimmal: Shell) ->
 
 
 def test_without_all_nodes_there_is_no_conclusion(nodes: Nodes, gimmal: Shell) -> None:
-    nodes.rows["n1"] = replace(nodes.rows["n1"], max_feature_level=LOAD_LEVEL - 1)
     nodes.statuses["n2"] = {}
     del nodes.samples["n3"]
-    assert (gimmal("top")[0], nodes.asked) == (1, ["n3"])
+    assert (gimmal("top")[0], nodes.asked) == (1, ["n1", "n3"])
     assert notes(gimmal) == [
-        "n1 was not sampled: it runs gimmal 0.6.0, which cannot sample its load. Upgrade it",
         "n2 was not sampled: it is unreachable",
         "n3 was not sampled: no reply",
         "The shares lack a part of the load, so they allow no conclusion.",

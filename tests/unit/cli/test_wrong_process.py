@@ -42,7 +42,6 @@ def test_an_admin_command_does_not_go_to_it(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_verify_does_not_take_its_replicas_for_those_of_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "ask_digests", lambda *_: {0: (1, b"same")})
     with pytest.raises(NoRoute, match="h2:1 does not lead to node n2"):
         status.verify(seeds="h1:1")
 

@@ -276,10 +276,10 @@ def test_messages_are_immutable_and_equal_by_their_ids() -> None:
     assert DeadLetter.__dataclass_fields__["status"].default is MessageStatus.FAILED
 
 
-def test_a_queue_accepts_the_former_name_of_max_attempts() -> None:
+def test_a_queue_accepts_max_retries_for_max_attempts() -> None:
     name = parse_queue_name("q")
     assert settings_of(name, max_retries=3) == settings_of(name, max_attempts=3) != settings_of(name)
-    with pytest.raises(TypeError, match="give only max_attempts"):
+    with pytest.raises(TypeError, match="give only one of them"):
         settings_of(name, max_retries=3, max_attempts=4)
 
 

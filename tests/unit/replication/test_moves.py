@@ -12,7 +12,7 @@ from gimmal.replication.parameters import RESEND_HISTORY_AFTER_S
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.replication.snapshot_transfer import UNACKED_CHUNKS_MAX
 from gimmal.timing.pace import HURRIED_STEPS, STEP_ITEMS
-from gimmal.wire.peer_messages import BLANK, HasClients, SnapshotChunk
+from gimmal.wire.peer_messages import SnapshotChunk
 from tests.harness.replicas.replica_group import Packet, ReplicaGroup, first_incarnation, set_, state_of
 
 KEYS = 400
@@ -104,12 +104,6 @@ def test_a_move_sends_a_small_chunk_in_four_round_trips() -> None:
     move = begun()
     assert move.finish() == pytest.approx(KEYS / SMALL_ITEMS * 4 * 2 * NEAR_S)
     assert move.largest_chunk == SMALL_ITEMS
-
-
-def test_the_report_of_an_older_node_about_its_clients_changes_nothing() -> None:
-    move = begun()
-    move["a"].receive(HasClients(*BLANK, 4), first_incarnation("c"), move.instant())
-    assert move.finish() == pytest.approx(begun().finish())
 
 
 def test_a_new_replica_does_not_repeat_the_histories_of_the_others() -> None:

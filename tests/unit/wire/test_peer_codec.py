@@ -38,7 +38,6 @@ from gimmal.wire.peer_messages import (
     FindVoters,
     Genesis,
     Gossip,
-    HasClients,
     Heartbeat,
     HeartbeatReply,
     Hello,
@@ -224,7 +223,6 @@ GOLDEN: dict[str, tuple[PeerMessage, str]] = {
         SnapshotAck(*HEADER, 3, 2, 40, 1, True),
         "04749ac410000102030405060708090a0b0c0d0e0fcd012c0007a26e3103022801c3",
     ),
-    "has clients": (HasClients(*HEADER, 3), "047a96c410000102030405060708090a0b0c0d0e0fcd012c0007a26e3103"),
     "verify leader": (
         VerifyLeader(*HEADER, 9, ((3, 2),)),
         "047597c410000102030405060708090a0b0c0d0e0fcd012c0007a26e310991920302",

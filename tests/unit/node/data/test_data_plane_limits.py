@@ -1,7 +1,6 @@
 """Limits for all clients of a node together: scans of a turn and unread replies."""
 
 import random
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -17,10 +16,8 @@ from gimmal.timing import pace
 from gimmal.types import Command, Instant
 from gimmal.wire import limits
 from gimmal.wire.messages import (
-    Digests,
     ErrorCode,
     ErrorReply,
-    FetchDigests,
     FetchStatus,
     FetchTable,
     Refusal,
@@ -98,44 +95,6 @@ def test_reads_of_queues_share_the_budget_of_scans(monkeypatch: pytest.MonkeyPat
     assert (len(reply.results), len(reply.refusals)) == (4, 5)
     engine = core.serving.replica_manager.replicas[home(peek)].engine
     assert engine.item_count >= 2 * 31, "the digest has several steps"
-
-
-def test_digests_of_one_turn_have_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise many digest requests would delay heartbeats for too long."""
-    monkeypatch.setattr(limits, "DIGEST_TURN_MAX", 10)
-    core = new_core()
-    execute(core, *[set_(b"%d" % number) for number in range(100)])
-    question = FetchDigests(CLUSTER, 0, 0, 0, 0)
-    for number in range(200):
-        core.receive(b"peer %d" % number, question, START)
-    replies = [message for _, message in core.drain() if isinstance(message, Digests)]
-    assert len(replies) == 200
-    assert sum(len(message.digests) + message.is_working for message in replies) == 1
-    assert {message.upcoming for message in replies[1:]} == {0}, "retry"
-    found, upcoming = [], 0
-    while upcoming >= 0:  # each turn has its own budget
-        core.receive(b"peer", replace(question, first=upcoming), START)
-        ((_, message),) = core.drain()
-        assert isinstance(message, Digests)
-        assert message.digests or message.is_working
-        found += [partition for partition, *_ in message.digests]
-        upcoming = message.upcoming
-    assert found == sorted(core.serving.replica_manager.replicas)
-
-
-def test_a_large_digest_takes_several_turns_and_is_of_one_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "DIGEST_TURN_MAX", 10)
-    core = new_core()
-    execute(core, *[kv.set_command(b"{a}%d" % number, bytes(70_000)) for number in range(5)])
-    replica = core.serving.replica_manager.replicas[home(get(b"{a}"))]
-    expected = replica.partition, replica.epoch, replica.commit, replica.engine.digest()
-    replies = list[Digests]()
-    while not replies or (replies[-1].is_working and not replies[-1].digests):
-        core.receive(b"peer", FetchDigests(CLUSTER, 0, 0, 0, replica.partition), START)
-        replies += [message for _, message in core.drain() if isinstance(message, Digests)]
-        execute(core, incr(b"{a}"))
-    assert len(replies) > 5
-    assert replies[-1].digests[0] == expected
 
 
 def test_the_unread_replies_of_all_clients_are_limited() -> None:

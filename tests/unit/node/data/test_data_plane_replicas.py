@@ -8,7 +8,7 @@ from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.store import keys as kv
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.wire import commands, limits
-from gimmal.wire.messages import Refusal, Request
+from gimmal.wire.messages import FetchMarkedDigests, Refusal, Request
 from tests.harness.cluster.data_planes import CLUSTER, ONE, PARTITIONS, DataPlanes, get, home, incr, set_
 from tests.harness.commands import scan_command
 
@@ -380,8 +380,9 @@ def test_an_unassigned_leader_refuses_its_requests() -> None:
 def test_the_digests_omit_unassigned_followers() -> None:
     planes = DataPlanes()
     planes.run(0.1)
-    assert len(planes["n3"].serving.components.digest_responder.digests(0, 0.0)[1]) == PARTITIONS
+    digests = planes["n3"].serving.components.marked_digests
+    assert digests.answer(FetchMarkedDigests(b"", 0, 0, 0, 1, (0,), may_log=False)) == (0, (), True)
     planes.change(replicas=("n1", "n2"), in_sync=planes.in_sync("n1", "n2"))
     planes.adopt()
-    assert planes["n3"].serving.components.digest_responder.digests(0, 0.0) == (-1, (), False)
+    assert digests.answer(FetchMarkedDigests(b"", 0, 0, 0, 2, (0,), may_log=False)) == (-1, (), False)
     assert planes["n3"].status()["partitions_held"] == 0

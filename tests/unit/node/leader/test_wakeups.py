@@ -14,11 +14,11 @@ from unittest.mock import patch
 import pytest
 
 from gimmal.client.collections.reads import ALL as ALL_MEMBERS
-from gimmal.node.data import digests, listings, read_snapshots, scans
+from gimmal.node.data import listings, read_snapshots, scans
 from gimmal.node.data.admission import Admission
 from gimmal.node.data.backups import Backups
 from gimmal.node.data.bulk_requests import BulkRequests
-from gimmal.node.data.digests import DigestResponder, MarkedDigests
+from gimmal.node.data.digests import MarkedDigests
 from gimmal.node.data.eviction import Eviction
 from gimmal.node.data.expiry import Expiry
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
@@ -53,7 +53,7 @@ from gimmal.system.shared_records import HITS_BYTES, TABLE_BYTES, RecordWriter
 from gimmal.timing import pace
 from gimmal.types import Command
 from gimmal.wire import limits, topics
-from gimmal.wire.messages import FetchDigests, FetchMarkedDigests, Refusal
+from gimmal.wire.messages import FetchMarkedDigests, Refusal
 from tests.harness.cluster import plane_turns
 from tests.harness.cluster.data_planes import CLUSTER, ONE, START, TABLE, DataPlanes, execute, get, home, new_core, set_
 from tests.harness.cluster.leaderships import component_of
@@ -329,17 +329,6 @@ def test_a_follower_computes_its_digest_when_it_has_applied_the_mark() -> None:
     wait(planes, 0.2)
     _, found, _ = component_of(planes["n2"], MarkedDigests).answer(request)
     assert len(found) == 1
-
-
-@needs(DigestResponder, wakes_with_all=True)
-def test_an_abandoned_digest_is_freed() -> None:
-    with patch.object(limits, "DIGEST_TURN_MAX", 1):
-        plane = new_core()
-    plane.receive(b"tool", FetchDigests(CLUSTER, 0, 0, 0, 0), START)
-    plane_turns.end_turn(plane, START)
-    assert component_of(plane, DigestResponder)._unfinished_digests
-    plane_turns.end_turn(plane, START._replace(seconds=START.seconds + digests.DIGEST_KEPT_S))
-    assert not component_of(plane, DigestResponder)._unfinished_digests
 
 
 # -- queues and channels
