@@ -2,6 +2,8 @@
 
 Loading the keys of the layouts (`gimmal.gateway.layouts`) is not enough. A client may have deleted one of them. And
 a gateway that runs during a restore stores its layout again, which the restore would keep as the write of a client.
+
+In a cluster that began at feature level 1, database 0 is shared unless a key says otherwise.
 """
 
 import re
@@ -32,7 +34,8 @@ _LAYOUT_BY_VALUE: Final = {pack_value(layout.value): layout for layout in Layout
 class BackupLayouts:
     """Collects the layouts in the partitions of a backup."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, began_at_first_level: bool) -> None:
+        self._defaults = {b"redis-db:0:": Layout.SHARED} if began_at_first_level else {}
         self._stored: dict[bytes, Layout] = {}
         self._key_counts = Counter[tuple[bytes, Layout]]()
 
@@ -49,6 +52,6 @@ class BackupLayouts:
     def restore(self, client: Client, timeout: float) -> None:
         """Store the layouts in a cluster."""
         by_most_keys = dict(sorted(self._key_counts, key=self._key_counts.__getitem__))
-        for key, layout in (by_most_keys | self._stored).items():
+        for key, layout in (self._defaults | by_most_keys | self._stored).items():
             if client.get(key, timeout=timeout) != layout:
                 client.set(key, layout.value, timeout=timeout)

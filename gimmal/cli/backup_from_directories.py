@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gimmal import version
-from gimmal.admin.backup import Contents, new_writer, now_ms
+from gimmal.admin.backup import Contents, check_replaced_file, new_writer, now_ms
 from gimmal.admin.backup_files import BackupError, destination, is_replaced
 from gimmal.admin.progress import BYTES, Progress
 from gimmal.cli.app import counted
@@ -126,7 +126,8 @@ def back_up_directories(directories: Sequence[Path], path: Path, progress: Progr
     Raises:
         ConfigError: a directory is missing or in use, none has a replica, or they belong to several clusters.
         LogError: a log cannot be read.
-        BackupError: the backup cannot be written, or it may lack writes and would replace a file.
+        BackupError: the backup cannot be written, or would replace a file although it may lack writes or has
+            another cluster.
     """
     logging.getLogger("gimmal.node").addHandler(logging.NullHandler())  # its lines describe the start of a node
     with StoppedNodes(directories) as nodes, destination(path) as write:
@@ -136,6 +137,7 @@ def back_up_directories(directories: Sequence[Path], path: Path, progress: Progr
             raise BackupError(
                 f"cannot write backup {path}: the file exists, and the new backup may lack writes. Choose another name"
             )
+        check_replaced_file(path, salvage.cluster)
         progress.begin("backup", BYTES)
         writer = new_writer(write, salvage.cluster)
         outcomes, done = Outcomes(salvage, nodes.decisions), 0
@@ -147,7 +149,8 @@ def back_up_directories(directories: Sequence[Path], path: Path, progress: Progr
             done += 1  # noqa: SIM113 - `enumerate` would keep the engine
             progress.update(writer.size_bytes, done / len(salvage.sources))
         # Without any journal, the replicas may have whatever this release can read.
-        level = max((one.membership.level for one in nodes.surveys if one.membership), default=version.FEATURE_LEVEL)
+        memberships = [one.membership for one in nodes.surveys if one.membership]
+        level = max((one.level for one in memberships), default=version.FEATURE_LEVEL)
         contents = writer.finish(
             now_ms(),
             salvage.partition_count,
@@ -155,5 +158,6 @@ def back_up_directories(directories: Sequence[Path], path: Path, progress: Progr
             is_one_instant=salvage.is_complete,
             offset_ms=salvage.offset_ms,
             level=level,
+            began_at_first_level=any(one.table and one.table.began_at_first_level for one in memberships),
         )
         return contents, Findings(salvage, nodes.surveys, outcomes)

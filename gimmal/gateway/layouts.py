@@ -20,6 +20,7 @@ from typing import Final
 
 from gimmal.admin.redis_layouts import Layout
 from gimmal.client.aio.client import AsyncClient
+from gimmal.client.low_level import AsyncLowLevelClient
 from gimmal.errors import CommandError
 from gimmal.gateway.databases import Database
 from gimmal.gateway.resp import ReplyError, Unsupported
@@ -53,8 +54,14 @@ class Layouts:
     def _is_valid(self, number: int, now: float) -> bool:
         return number in self._lease_ends and now < self._lease_ends[number]
 
+    def _default_layout(self, number: int) -> Layout:
+        """The releases of feature level 1 kept database 0 among the keys of gimmal's clients, and stored no layout."""
+        table = AsyncLowLevelClient(self._db).core.table
+        is_shared = not number and table is not None and table.began_at_first_level
+        return Layout.SHARED if is_shared else Layout.ONE_PARTITION
+
     async def _read(self, number: int) -> None:
-        default = Database(self._db, number)
+        default = Database(self._db, number, self._default_layout(number))
         until = time.monotonic() + LEASE_S
         layout = await self._db.get(default.layout_key) or await self._choose(default)
         if layout == _CHANGING:
@@ -97,7 +104,7 @@ class Layouts:
     async def _try_change(self, present: Database, wanted: Database) -> None:
         db, key = self._db, present.layout_key
         layout, version = await db.get_versioned(key) or (None, 0)
-        if (layout or Layout.ONE_PARTITION) != present.layout:
+        if (layout or self._default_layout(present.number)) != present.layout:
             return
         if not await db.set(key, _CHANGING, ttl=_CHANGE_S_MAX, if_version=version):
             return

@@ -4,7 +4,8 @@
     frame    mark (4 bytes), length of the payload u32, CRC-32, number u64, synced u64, payload
 
 - `format` is the version of everything in a segment: frames, messages, commands and snapshots. All formats have this
-  header, so that an earlier version does not take a segment for a damaged one.
+  header, so that an earlier version does not take a segment for a damaged one. A log may begin with segments of
+  earlier formats, which get no further frames.
 - Frames are numbered from 1 over all segments. `first` is the number of the first frame of a segment.
 - `synced` is the last frame that was known to be on the disk when this header or frame was written. So a reader can
   distinguish an incomplete write from damage.
@@ -27,6 +28,7 @@ from zlib import crc32
 
 from gimmal.errors import ConfigError
 from gimmal.version import unreadable_format
+from gimmal.wire.old_shapes import FIRST_LOG_FORMAT
 
 MARK_BYTES: Final = 4
 
@@ -98,7 +100,7 @@ def read_header(segment: bytes) -> Header | None:
     magic, number, cluster, first, synced, oldest, mark = _HEADER.unpack_from(segment)
     if magic != _MAGIC:
         return None
-    if number != FORMAT:
+    if not FIRST_LOG_FORMAT <= number <= FORMAT:
         reason = unreadable_format(number, FORMAT)
         raise ConfigError(f"cannot read the stored replicas: their log has {reason}")
     return Header(cluster, first, synced, oldest, mark, number) if max(first, synced, oldest) <= _NUMBER_MAX else None
@@ -158,8 +160,8 @@ class LogReader:
         clusters = {header.cluster for header in valid}
         if len(clusters) > 1:
             raise ConfigError(
-                "cannot read the stored replicas: their files belong to several clusters. Remove those that were "
-                "copied from another data directory"
+                "cannot read the stored replicas: their files belong to several clusters. Move those that were "
+                "copied from another data directory to another place"
             )
         self.oldest = valid[-1].oldest if valid else 1
         self.next = self.oldest

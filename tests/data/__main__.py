@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -23,6 +24,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as written:  # an error leaves no incomplete release
         write_release(Path(written))
         shutil.copy(formats.PATH, written)
+        subprocess.run([sys.executable, DIRECTORY / "crash.py", Path(written) / "crashed"], check=True)
         shutil.copytree(written, folder)
 
 

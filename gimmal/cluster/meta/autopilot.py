@@ -13,6 +13,8 @@ A removed node may return: it registers as a new node.
 
 After all replicas of a partition have failed, those that return wait for the others, which may have more writes. If
 more than half of the replicas are back, the wait ends after `return_within_s`.
+
+A cluster that an old release has stored below `OLDEST_LEVEL` gets that level as soon as all its nodes support it.
 """
 
 from gimmal.cluster.meta import commands, rows
@@ -22,6 +24,7 @@ from gimmal.cluster.meta.rebalancer import Rebalancer
 from gimmal.cluster.meta.voters import Voters, voters_wanted
 from gimmal.cluster.raft import Configuration
 from gimmal.cluster.table import ALIVE, FENCED, NodeRow, Table
+from gimmal.version import OLDEST_LEVEL
 
 
 class ReturnedElections:
@@ -86,6 +89,12 @@ class Autopilot:
     def next_deadline(self) -> float:
         """Return when to ask for proposals next."""
         return min(self.fencing.next_deadline(), self.rebalancer.next_deadline())
+
+    def level_commands(self, view: FencingInput) -> list[tuple[object, ...]]:
+        """Return the ENABLE_LEVEL command if it has to be proposed now."""
+        table = view.table
+        is_due = table.level < OLDEST_LEVEL and all(row.max_level >= OLDEST_LEVEL for row in table.nodes)
+        return [(commands.ENABLE_LEVEL, OLDEST_LEVEL)] if is_due and view.is_settled else []
 
     def removal_commands(
         self, view: FencingInput, configuration: Configuration, now: float

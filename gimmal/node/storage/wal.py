@@ -25,7 +25,7 @@ from gimmal.node.event_log import named_partitions
 from gimmal.node.storage.files import UNREADABLE, VOID, DiskFull
 from gimmal.replication.disk_stream import DiskWrite, append_frame, is_long, size_of, state_parts
 from gimmal.replication.stored_replicas import NEXT_PROCESS, StoredReplica, StoredReplicas
-from gimmal.wire.segments import HEADER_BYTES, MARK_BYTES, Content, LogReader, LogWriter, Tail, read_header
+from gimmal.wire.segments import FORMAT, HEADER_BYTES, MARK_BYTES, Content, LogReader, LogWriter, Tail, read_header
 
 logger = logging.getLogger("gimmal.node")
 
@@ -115,7 +115,8 @@ class WriteAheadLog:
         if reader.cluster not in (b"", cluster):
             raise ConfigError(
                 f"the replicas in {files.directory} belong to cluster {reader.cluster.hex()}, and the journal of the "
-                f"node to {cluster.hex() or 'none'}. Restore the journal of that cluster, or delete {files.directory}"
+                f"node to {cluster.hex() or 'none'}. Put the journal of that cluster back, or save the replicas with: "
+                f"gimmal backup FILE --from-data-dir {files.directory.parent}"
             )
         reader.synced = max(reader.synced, last_frame)
         self._last_frame = last_frame
@@ -303,6 +304,11 @@ class WriteAheadLog:
         self._writer = LogWriter(reader.next, reader.next - 1, reader.oldest)
         self._writer.continue_segment(tail)
         self._first_frames = [append_frame([], NEXT_PROCESS)]
+        if tail.header.format != FORMAT:  # its header must stay true of all its messages
+            if tail.valid_bytes == HEADER_BYTES:  # only a segment with a frame can end
+                self._write(tail.header.cluster, [])
+                self.sync()
+            self._writer.end_segment()
 
     def _drop_earlier(self, cluster: bytes, *, gradually: bool = False) -> None:
         """Write a header which says that the segments before `_rewritten_from` are not needed, and delete them."""

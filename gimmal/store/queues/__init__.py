@@ -6,9 +6,20 @@ Queues          the shards of a partition, by their keys
     └ Delivery  the deliveries of one message so far: lease, attempts, failures
 """
 
-from gimmal.store.queues import declaring, default_group, loading, peek, replay
+from gimmal.store.queues import declaring, default_group, loading, old_commands, peek, replay
 from gimmal.store.queues.commands import PART
 from gimmal.store.queues.shard import Queues, Shard
 from gimmal.wire.queue_settings import Settings
 
-__all__ = ["PART", "Queues", "Settings", "Shard", "declaring", "default_group", "loading", "peek", "replay"]
+__all__ = [
+    "PART",
+    "Queues",
+    "Settings",
+    "Shard",
+    "declaring",
+    "default_group",
+    "loading",
+    "old_commands",
+    "peek",
+    "replay",
+]

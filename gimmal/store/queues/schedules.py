@@ -181,10 +181,10 @@ def _fire(queues: Queues, seq: int, now_ms: int, command: Command) -> int:
         return int(Fired.PLANNED)
     fired = with_fired(schedule.fired, date_ms)
     shard.put_schedule(name, schedule._replace(version=seq, last_ms=due_ms, next_ms=next_ms, fired=fired))
-    return int(Fired.NODE_FULL) if is_node_full else _produce(shard, schedule, now_ms, due_ms, date_ms)
+    return int(Fired.NODE_FULL) if is_node_full else produce_scheduled(shard, schedule, now_ms, due_ms, date_ms)
 
 
-def _produce(shard: Shard, schedule: Schedule, now_ms: int, due_ms: int, date_ms: int) -> int:
+def produce_scheduled(shard: Shard, schedule: Schedule, now_ms: int, due_ms: int, date_ms: int) -> int:
     payload, group_key, expires_ms, priority = schedule.template
     messages = ((payload, group_key, b""),)
     if shard.has_no_receiver:

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from gimmal import cli
 from gimmal.admin.backup import BackupWriter, back_up
 from gimmal.admin.backup_files import BackupError
 from gimmal.admin.restore import check_backup, restore_backup
@@ -219,3 +220,19 @@ def test_a_backup_is_restored_although_workers_have_exceeded_the_limit(tmp_path:
         back_up(db, tmp_path / "file", 30.0)
         restore_backup(db, tmp_path / "file", 30.0, replace=True)
         assert (db.exists("result:{b}"), db.llen("{a}jobs")) == (True, length)
+
+
+@pytest.mark.parametrize("from_data_dir", [False, True])
+def test_a_backup_does_not_replace_that_of_another_cluster(
+    gimmal: Shell, tmp_path: Path, capsys: pytest.CaptureFixture[str], from_data_dir: bool
+) -> None:
+    file = tmp_path / "night.gimmal"
+    assert [gimmal("backup", str(file))[0] for _ in range(2)] == [0, 0], "a cluster replaces its own backup"
+    before = file.read_bytes()
+    with LocalCluster(1, partitions=4, data_dir=tmp_path) as empty:
+        if from_data_dir:
+            empty.stop("n1")
+        source = ["--from-data-dir", str(tmp_path / "n1")] if from_data_dir else ["--seeds", empty.seeds]
+        assert cli.main(["backup", str(file), *source]) == 1
+    assert "the file has a backup of cluster" in capsys.readouterr().err
+    assert file.read_bytes() == before

@@ -484,7 +484,7 @@ def test_a_backup_of_a_later_format_is_refused(monkeypatch: pytest.MonkeyPatch) 
     with monkeypatch.context() as patch:
         patch.setattr("gimmal.admin.backup._FORMAT", 3)
         data = small_backup()
-    with pytest.raises(BackupError, match=r"it has format 3, and this version of gimmal reads format 2\. Use"):
+    with pytest.raises(BackupError, match=r"it has format 3, and this version of gimmal reads formats up to 2\. Use"):
         Backup(data)
     with pytest.raises(BackupError, match="not a gimmal backup"):
         Backup(b"PK\3\4 some other file")

@@ -120,7 +120,7 @@ def test_a_journal_that_does_not_start_with_its_format_is_refused() -> None:
 
 @pytest.mark.parametrize("number", [1, 4])
 def test_a_journal_of_an_unknown_format_is_refused(number: int) -> None:
-    with pytest.raises(ConfigError, match=rf"it has format {number}, .* format 3\. Use the version") as refused:
+    with pytest.raises(ConfigError, match=rf"it has format {number}, .* up to 3\. Use the version") as refused:
         read_journal(record_of(records.FORMAT, number, "anything"))
     assert not isinstance(refused.value, JournalCorrupt)
 

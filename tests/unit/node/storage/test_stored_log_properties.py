@@ -161,5 +161,5 @@ def test_segments_of_two_clusters_do_not_fit() -> None:
 def test_an_unknown_format_is_refused(number: int) -> None:
     header = encode_header(Header(CLUSTER, 1, 0, 1, b"mark", number))
     assert len(header) == HEADER_BYTES
-    with pytest.raises(ConfigError, match=f"their log has format {number}, and this version .* reads format 2"):
+    with pytest.raises(ConfigError, match=f"their log has format {number}, and this version .* reads formats up to 2"):
         read({1: header})
