@@ -48,9 +48,8 @@ class Inits:
             self._round()
 
     def _round(self) -> None:
-        world = self._world
         seeds = {host.client_address: host for host in self._hosts() if host.generation}
-        if not all(host.is_up and host.stopped_until <= world.now for host in seeds.values()):
+        if not all(host.is_up for host in seeds.values()):
             return
         statuses = {address: self._status_of(host) for address, host in seeds.items()}
         address = choose_coordinator(statuses)
