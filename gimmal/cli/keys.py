@@ -10,7 +10,6 @@ from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
-from typer.core import TyperCommand
 
 from gimmal.cli.app import (
     DEFAULT_SEEDS,
@@ -29,6 +28,7 @@ from gimmal.cli.app import (
     print_value,
 )
 from gimmal.cli.confirmation import Yes, cluster_of, confirm, should_ask
+from gimmal.cli.typed_values import TakesTypedValues
 from gimmal.errors import InvalidArgument, WrongType
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ _NEGATIVE = re.compile(r"-([0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?|inf)")
 Key = Annotated[str, typer.Argument(metavar="KEY")]
 
 
-class TakesNegativeNumbers(TyperCommand):
+class TakesNegativeNumbers(TakesTypedValues):
     """A command that takes `-5` as an argument, not as an option."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:

@@ -19,13 +19,16 @@ _PATHS: Final = ("FILE", "DIRECTORY", "[DIR]...")
 def accept_typed_values(application: typer.Typer) -> None:
     """Apply this to the commands of an application, and to those of its groups."""
     for command in application.registered_commands:
-        command.cls = _Command
+        if command.cls in (None, TyperCommand):  # any other class has it as its base
+            command.cls = TakesTypedValues
     for group in application.registered_groups:
         if group.typer_instance is not None:
             accept_typed_values(group.typer_instance)
 
 
-class _Command(TyperCommand):
+class TakesTypedValues(TyperCommand):
+    """A command whose durations may have units, and whose paths may begin with `~`."""
+
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         rest = super().parse_args(ctx, list(_with_seconds(self.params, args)))
         for parameter in self.params:

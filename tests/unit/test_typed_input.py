@@ -152,6 +152,7 @@ def test_a_directory_that_exists_as_it_is_typed_keeps_its_node(name):
     [
         (["key", "1h", "--ttl", "1h"], {"value": "1h", "ttl": 3_600}),
         (["--ttl=1.5s", "--timeout", "500ms", "key", "value"], {"ttl": 1.5, "timeout": 0.5}),
+        (["key", "-5", "--ttl", "2m"], {"value": "-5", "ttl": 120}),
         (["--", "--ttl", "1h"], {"key": "--ttl", "value": "1h", "ttl": None}),
     ],
 )
