@@ -12,8 +12,8 @@ from gimmal.cli.app import DEFAULT_SEEDS, Json, Seeds, app, print_json, print_li
 from gimmal.cli.help_text import CONNECTION
 from gimmal.errors import ConfigError
 from gimmal.security.key_pairs import ClientKey
-from gimmal.system.files import decoded
 from gimmal.system.posix import require_posix
+from gimmal.system.user_input import decoded
 
 OnePartition = Annotated[
     list[int] | None,

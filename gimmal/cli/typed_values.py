@@ -10,7 +10,7 @@ from typing import Any, Final
 import typer
 from typer.core import TyperCommand
 
-from gimmal.system.files import meant_path
+from gimmal.system.user_input import meant_path
 from gimmal.timing.units import in_seconds
 
 _PATHS: Final = ("FILE", "DIRECTORY", "[DIR]...")

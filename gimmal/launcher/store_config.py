@@ -14,8 +14,8 @@ from gimmal.node.config import NodeConfig, load_config
 from gimmal.security.key_files import cluster_key_text, write_new
 from gimmal.security.key_pairs import ClusterKey, KeyPair
 from gimmal.system.calls import sync_path
-from gimmal.system.files import decoded
 from gimmal.system.ports import NODE_PORT_COUNT, PORTS, can_listen, free_run
+from gimmal.system.user_input import decoded
 from gimmal.wire.journal_records import JOURNAL
 
 _NEEDED_PORT_COUNT: Final = 3  # the node can do without its read port

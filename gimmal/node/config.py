@@ -27,7 +27,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from gimmal.errors import ConfigError
 from gimmal.hashing import PARTITIONS_DEFAULT, WEIGHT_MAX, check_partitions
-from gimmal.system.files import bare, decoded, meant_path
+from gimmal.system.user_input import bare, decoded, meant_path
 from gimmal.timing.units import in_seconds
 from gimmal.wire import limits
 

@@ -14,7 +14,8 @@ from typing import Any, Final
 
 from gimmal.errors import ConfigError
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, check_support, decode_public, encode, hide_secrets
-from gimmal.system.files import create_private, decoded, meant_path
+from gimmal.system.files import create_private
+from gimmal.system.user_input import decoded, meant_path
 
 _CLUSTER_FIELDS: Final = frozenset(["secrets"])
 _CLIENT_FIELDS: Final = frozenset(["name", "secret", "cluster"])

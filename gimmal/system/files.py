@@ -1,8 +1,7 @@
-"""Creates private files, reads the files and paths of users, and prepares the standard streams, on all systems."""
+"""Creates files with the right permissions, and prepares the standard streams, on POSIX and on Windows."""
 
 import errno
 import io
-import json
 import os
 import sys
 from contextlib import suppress
@@ -34,34 +33,6 @@ def copy_owner(source: Path, target: Path) -> None:
         with suppress(FileNotFoundError, PermissionError):
             found = source.stat()
             os.chown(target, found.st_uid, found.st_gid)
-
-
-def decoded(data: bytes, errors: str = "strict", newline: str | None = None) -> str:
-    """Return the text of a file as editors and PowerShell save it: UTF-8 or UTF-16, with or without a byte order mark.
-
-    `errors` and `newline` are those of `open`.
-
-    Raises:
-        UnicodeDecodeError: it has another encoding.
-    """
-    return io.TextIOWrapper(io.BytesIO(data), json.detect_encoding(data), errors, newline).read()
-
-
-def bare(text: str) -> str:
-    """Return a value without the spaces, line end or quotes that a file of variables may leave around it."""
-    text = text.strip()
-    return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'" else text
-
-
-def meant_path(name: str | Path, directory: Path | None = None) -> Path:
-    """Return the path that a user means by a name, relative to `directory`: `bare`, and with `~` as the home directory.
-
-    A name that exists exactly as it is typed stays so, because it may have the data of a node.
-    """
-    base = directory or Path()
-    if os.path.lexists(base / name):
-        return base / name
-    return base / os.path.expanduser(bare(str(name)))
 
 
 def keep_from_cleaners(directory: int) -> None:
