@@ -130,7 +130,8 @@ def _probe(pipe: Connection, server: _Server) -> None:
 @contextmanager
 def _process(target: Any, *arguments: object) -> Iterator[Connection]:
     """Run a function in a process, and yield the pipe to it when it is ready."""
-    context = multiprocessing.get_context("spawn")
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["benchmarks.connections", "gimmal.testing"])  # these imports take seconds
     ours, theirs = context.Pipe()
     process = context.Process(target=target, args=(theirs, *arguments), daemon=True)
     process.start()

@@ -19,7 +19,7 @@ from gimmal.node.pubsub.backlog import Backlog
 from gimmal.timing.patience import Patience, Reader
 from gimmal.wire.messages import Message, Publication
 
-SENDS_PER_TURN = 2_048
+SENDS_PER_TURN: Final = 2_048
 _SENDS_PER_ENCODING: Final = 10  # to encode a message takes about as long as to send it so often
 
 _WINDOWS_BYTES: Final = 8 * 1024 * 1024

@@ -36,6 +36,8 @@ def test_frozen_subscribers_fail_no_publish_and_cause_no_gap_for_a_healthy_one(f
             longest_s = max(longest_s, time.monotonic() - began_at)
         assert accounts_of(healthy) == [[[0, count - 1]]]
         assert memory_bytes(cluster) - before < 128 * MB
+        cluster.stop("n1")  # libzmq still has tracked frames for the frozen ones
+        assert "Traceback" not in cluster.logs("n1")
     assert not full or longest_s <= 2
 
 
