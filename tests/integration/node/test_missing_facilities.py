@@ -29,7 +29,6 @@ WAYS = {
     "shutdown": ["refused"],
     "SO_COOKIE": ["refused", "zeros"],
     "TCP_INFO": ["refused", "zeros"],
-    "TIOCOUTQ": ["refused"],
     "SO_ATTACH_FILTER": ["refused", "zeros"],
     "/proc/self/statm": ["absent", "zeros"],
     "/proc/meminfo": ["absent", "zeros"],

@@ -14,7 +14,6 @@ import re
 import select
 import selectors
 import socket
-import termios
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -109,7 +108,6 @@ TAKE_AWAY: dict[str, Callable[[], object]] = {
     "shutdown": lambda: _replace(socket.socket, "shutdown"),
     "SO_COOKIE": lambda: _socket_option(socket.SOL_SOCKET, 57, bytes(8)),
     "TCP_INFO": lambda: _socket_option(socket.IPPROTO_TCP, socket.TCP_INFO, bytes(4)),  # as short as that of qemu
-    "TIOCOUTQ": lambda: _replace(fcntl, "ioctl", bytes(4), lambda _, request, *__: request == termios.TIOCOUTQ),
     "SO_ATTACH_FILTER": lambda: _socket_option(socket.SOL_SOCKET, 26, b""),
     "/proc/self/statm": lambda: _files("/proc/self/statm", "/proc/self/status"),
     "/proc/meminfo": lambda: _files("/proc/meminfo"),

@@ -124,10 +124,9 @@ def test_a_message_that_never_ends(cluster: LocalCluster) -> None:
 
 @contextmanager
 def subscribers_that_do_not_read(cluster: LocalCluster, names: Sequence[str]) -> Iterator[gimmal.Client]:
-    """Connect a subscriber for each channel name, and yield a publisher. The node has to disconnect some of them."""
+    """Connect a subscriber for each channel name, and yield a publisher. They must fail none of its calls."""
     with cluster.connect(timeout=LONG_S) as db, subscribers_with_small_buffers(db, names):
         yield db
-        wait_until(lambda: "too many messages wait for it" in cluster.logs("n1"), "a subscriber is disconnected")
 
 
 def test_many_subscribers_that_do_not_read(cluster: LocalCluster) -> None:
@@ -137,10 +136,11 @@ def test_many_subscribers_that_do_not_read(cluster: LocalCluster) -> None:
         for _ in range(16):
             for name in names:
                 db.publish(name, os.urandom(1 * MB))
+    assert ask_status(cluster.addresses["n1"], LONG_S)["slow_subscribers"]
 
 
 def test_short_messages_to_many_subscribers_that_do_not_read(cluster: LocalCluster) -> None:
-    """All listen to the same channel, and the node copies each message for each of them."""
+    """All listen to the same channel, and libzmq has a copy of each message in flight for each of them."""
     with subscribers_that_do_not_read(cluster, ["channel"] * 80) as db:
         for _ in range(4_000):
             db.publish("channel", bytes(900))
