@@ -387,7 +387,7 @@ class NodeConfig:
         _one_of("refuse", "lru"),
         "What a full node evicts: refuse for only the keys marked as cache, lru for any key.",
     )
-    subscriber_backlog: int = setting(64 * 1024**2, _BYTES, "Maximum buffer for each slow subscriber, such as 8mb.")
+    subscriber_backlog: int = setting(64 * 1024**2, _BYTES, "Buffer for all slow subscribers, such as 8mb.")
     copy_rate: int = setting(
         32 * 1024**2,
         _BYTES,
