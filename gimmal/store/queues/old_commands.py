@@ -78,5 +78,7 @@ def _fire_without_date(queues: Queues, seq: int, now_ms: int, command: Command) 
 PART.internal(40, "declare", _declare_as_log, SHARD, _GIVEN, may_free=False)
 PART.internal(50, "update queue", _update, SHARD, _GIVEN)
 PART.internal(53, "load queue", _load_queue, SHARD, _STORED, NATURAL, _GROUPS, may_free=False)
-PART.internal(141, "load schedule", _load_schedule, *_DEFINITION, NATURAL, NATURAL, may_free=False)
+PART.internal(
+    141, "load schedule", _load_schedule, *_DEFINITION, NATURAL, NATURAL, may_free=False, rule=schedules.is_definition
+)
 PART.internal(143, "fire schedule (timer)", _fire_without_date, *_NAMED, POSITIVE, BOOL, may_free=False)

@@ -75,7 +75,7 @@ def is_rule(rule: tuple[int, bytes, bytes]) -> bool:
     return not every_ms if cron else every_ms >= limits.SCHEDULE_EVERY_MS_MIN
 
 
-def _is_definition(command: Command) -> bool:
+def is_definition(command: Command) -> bool:
     _, key, _, rule, *_ = command
     return shard_number(key) == b"0" and is_rule(rule)
 
@@ -123,7 +123,7 @@ SCHEDULE: Final = PART.write(
     *_DEFINITION,
     permission=permissions.PRODUCE,
     growth=_schedule_growth,
-    rule=_is_definition,
+    rule=is_definition,
 )
 
 
@@ -134,7 +134,7 @@ def _load_schedule(queues: Queues, seq: int, now_ms: int, command: Command) -> b
 
 def _is_loadable(command: Command) -> bool:
     *_, fired = command
-    return _is_definition(command) and is_in_order(fired)
+    return is_definition(command) and is_in_order(fired)
 
 
 LOAD_SCHEDULE: Final = PART.write(
