@@ -11,8 +11,9 @@ from typing import Any, Final
 from gimmal.store import lists, members
 from gimmal.store.footprint import CACHE_OVERHEAD_BYTES
 from gimmal.store.keys import EVICT, INCR, LOAD, PART, SET, SET_MANY, Keys
+from gimmal.store.missing_ttl import TTL_VARIANTS
 from gimmal.types import Command
-from gimmal.wire.commands import COMMANDS, KEY, Added, Write, also_need, as_step, keys_of
+from gimmal.wire.commands import COMMANDS, KEY, Added, Write, also_need, as_step, keys_of, since
 from gimmal.wire.permissions import READ, WRITE
 from gimmal.wire.schema import NATURAL
 
@@ -33,7 +34,7 @@ def _variant_of(plain_code: int, code: int, handler: Write) -> int:
         entries, size_bytes = plain.growth(keys, command)
         return entries, size_bytes + CACHE_OVERHEAD_BYTES * len(keys_of(command))
 
-    return PART.write(
+    PART.write(
         code,
         f"{plain.name} (cache)",
         handler,
@@ -44,6 +45,8 @@ def _variant_of(plain_code: int, code: int, handler: Write) -> int:
         check=plain.accepts,
         size=plain.size,
     )
+    since(plain.level, code)
+    return code
 
 
 def _set_cache(keys: Keys, seq: int, now_ms: int, command: Command) -> object:
@@ -94,6 +97,10 @@ CACHE_VARIANTS: Final = {SET: SET_CACHE, SET_MANY: SET_MANY_CACHE} | {
         (37, members.LOAD_COLLECTION),
         (38, lists.PUSH),
         (39, lists.MOVE),
+        (214, TTL_VARIANTS[INCR]),
+        (215, TTL_VARIANTS[members.PUT_MEMBERS]),
+        (216, TTL_VARIANTS[members.INCR_MEMBER]),
+        (217, TTL_VARIANTS[lists.PUSH]),
     )
 }
 """The code of the variant of each write that creates keys. With it, a key is cache from its first moment on."""

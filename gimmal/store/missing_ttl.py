@@ -1,0 +1,46 @@
+"""The writes to counters and collections that give their time to live to any key without one.
+
+INCR, PUT_MEMBERS, INCR_MEMBER and PUSH apply it only to a key that they create, and must keep doing so, because logs
+have them. So each has a variant here. Clients send the plain command, and the leader logs the variant in its place once
+the cluster has enabled `LEVEL`: `gimmal.node.data.ttl_writes`.
+"""
+
+from typing import Any, Final
+
+from gimmal.store import lists, members
+from gimmal.store.keys import INCR, PART, Keys, Refused
+from gimmal.types import Command
+from gimmal.wire.commands import COMMANDS, as_step, since
+
+LEVEL: Final = 8
+
+
+def give_missing_ttl(keys: Keys, key: bytes, at_ms: int) -> None:
+    """Set the expiry time of a key, if it exists and has none."""
+    if key in keys.records and key not in keys.expires_at_ms:
+        keys.set_expiry(key, at_ms)
+        keys.on_amended(key)  # the write may have changed no member, and so have kept the version
+
+
+def _variant_of(plain_code: int, code: int) -> int:
+    plain = COMMANDS[plain_code]
+
+    def write(keys: Keys, seq: int, now_ms: int, command: Command) -> Any:
+        assert plain.write is not None, "the command is logged"
+        result = plain.write(keys, seq, now_ms, command)
+        if type(result) is not Refused and (ttl_ms := plain.ttl_ms(command)):
+            give_missing_ttl(keys, command[1], now_ms + ttl_ms)
+        return result
+
+    name = f"{plain.name} (ttl)"
+    PART.write(code, name, write, *plain.shapes, permission=plain.permissions, growth=plain.growth, rule=plain.rule)
+    since(LEVEL, code)
+    as_step(code)
+    return code
+
+
+TTL_VARIANTS: Final = {
+    plain_code: _variant_of(plain_code, code)
+    for code, plain_code in ((210, INCR), (211, members.PUT_MEMBERS), (212, members.INCR_MEMBER), (213, lists.PUSH))
+}
+"""The code of the variant by that of the plain write."""
