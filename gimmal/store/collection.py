@@ -191,7 +191,7 @@ class Collection:
             return []
         start = high - skipped - count if is_reverse else low + skipped
         found, _ = self.by_item.between(start, start + count)
-        indexes = self.members.ranks([entry[DIGEST_BYTES:] for entry in found])
+        indexes = [self.members.rank(entry[DIGEST_BYTES:]) for entry in found]
         return indexes[::-1] if is_reverse else indexes
 
     def free(self) -> Iterator[None]:
