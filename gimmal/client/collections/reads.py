@@ -7,6 +7,7 @@ each of its pages continues after the last member of the one before.
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from gimmal.client.arguments import key_text
@@ -156,10 +157,31 @@ def field_value(values: Values, key: object, field: object, default: Any, data: 
 
 def item_value(values: Values, key: object, data: bytes) -> Any:
     """Return an item of a list from its stored bytes."""
+    (item,) = item_values(values, key, [data])
+    return item
+
+
+def field_values(values: Values, key: object, fields: Sequence[object], stored: Sequence[bytes]) -> list[Any]:
+    """Return the values of fields from their stored bytes."""
+    with suppress(GimmalError):
+        return decoded(values, stored)
+    return [field_value(values, key, field, None, data) for field, data in zip(fields, stored, strict=True)]  # names it
+
+
+def item_values(values: Values, key: object, stored: Sequence[bytes]) -> list[Any]:
+    """Return the items of a list from their stored bytes."""
     try:
-        return values.decode(data)
+        return decoded(values, stored)
     except GimmalError as error:
         raise with_key(unreadable(f"an item of key {quoted(key)}", error), key) from error
+
+
+def decoded(values: Values, stored: Sequence[bytes]) -> list[Any]:
+    """Return many values. They are read in pages: more would exceed the limits of one value, and the CPU's cache."""
+    found = values.decode_all(stored[: limits.MEMBERS_MAX])
+    for start in range(limits.MEMBERS_MAX, len(stored), limits.MEMBERS_MAX):
+        found += values.decode_all(stored[start : start + limits.MEMBERS_MAX])
+    return found
 
 
 # -- several commands ---------------------------------------------------------------------------------------------
@@ -205,9 +227,8 @@ def hmget(commands: Commands, values: Values, key: object, fields: Any, more: tu
 
 def hgetall(commands: Commands, values: Values, key: object, kind: int = HASH) -> Flow[dict[Any, Any]]:
     """Return the fields of a hash with their values, or the ids of a stream with their entries."""
-    fields, stored = yield from stored_items(commands, key, kind, ALL)
-    pairs = zip(names_for(key, fields), stored, strict=True)
-    return {field: field_value(values, key, field, None, data) for field, data in pairs}
+    names, stored = yield from stored_items(commands, key, kind, ALL)
+    return dict(zip(names_for(key, names), field_values(values, key, names, stored), strict=True))
 
 
 def smembers(commands: Commands, key: object) -> Flow[set[Any]]:
@@ -218,21 +239,20 @@ def smembers(commands: Commands, key: object) -> Flow[set[Any]]:
 
 def scored(commands: Commands, key: object, member_range: MemberRange) -> Flow[dict[Any, float]]:
     """Return the members in a range with their scores, in its order."""
-    sort_keys, _ = yield from stored_items(commands, key, SORTED_SET, member_range)
-    names = names_for(key, [sort_key[SCORE_BYTES:] for sort_key in sort_keys])
-    return dict(zip(names, map(score_of, sort_keys), strict=True))
+    return dict((yield from zrange(commands, key, member_range, withscores=True)))
 
 
 def zrange(commands: Commands, key: object, member_range: MemberRange, *, withscores: bool) -> Flow[list[Any]]:
     """Return the members in a range of a sorted set, or (member, score) for each."""
-    scores = yield from scored(commands, key, member_range)
-    return list(scores.items() if withscores else scores)
+    sort_keys, _ = yield from stored_items(commands, key, SORTED_SET, member_range)
+    names = names_for(key, [sort_key[SCORE_BYTES:] for sort_key in sort_keys])
+    return list(zip(names, map(score_of, sort_keys), strict=True)) if withscores else names
 
 
 def lrange(commands: Commands, values: Values, key: object, member_range: MemberRange) -> Flow[list[Any]]:
     """Return the items in a range of a list."""
     _, stored = yield from stored_items(commands, key, LIST, member_range)
-    return [item_value(values, key, data) for data in stored]
+    return item_values(values, key, stored)
 
 
 def contents(commands: Commands, values: Values, key: object) -> Flow[Contents | None]:
@@ -343,8 +363,7 @@ class Scan:
         if self._kind == SET:
             return names_for(self._key, names)
         if self._kind == LIST:
-            return [item_value(self._values, self._key, data) for data in stored]
-        pairs = zip(names_for(self._key, names), stored, strict=True)
-        if self._kind in (HASH, STREAM):
-            return [(field, field_value(self._values, self._key, field, None, data)) for field, data in pairs]
-        return [(member, score_of(data)) for member, data in pairs]
+            return item_values(self._values, self._key, stored)
+        is_scored = self._kind == SORTED_SET
+        found = map(score_of, stored) if is_scored else field_values(self._values, self._key, names, stored)
+        return list(zip(names_for(self._key, names), found, strict=True))
