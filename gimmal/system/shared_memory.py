@@ -37,11 +37,12 @@ _inherited: Final[set[mmap.mmap]] = set()
 call_after_fork(lambda: _inherited.update(_attached))
 
 
-def create(name: str, size_bytes: int, *, others_may_write: bool = False) -> mmap.mmap:
-    """Return new memory that is filled with zeros. Raises OSError."""
+def create(name: str, size_bytes: int, *, reserve_bytes: int = 0, others_may_write: bool = False) -> mmap.mmap:
+    """Return new memory that is filled with zeros. Its last `reserve_bytes` are not allocated yet. Raises OSError."""
     descriptor = create_memfd(_full_name(name))
     try:
-        os.posix_fallocate(descriptor, 0, size_bytes)  # a lack of memory is an error now, and not a signal later
+        os.ftruncate(descriptor, size_bytes)
+        os.posix_fallocate(descriptor, 0, size_bytes - reserve_bytes)  # a lack is an error now, and not a signal later
         memory = mmap.mmap(descriptor, size_bytes)  # it keeps a duplicate of the descriptor
         seals = _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_SEAL
         fcntl.fcntl(descriptor, _F_ADD_SEALS, seals if others_may_write else seals | _F_SEAL_FUTURE_WRITE)

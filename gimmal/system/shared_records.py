@@ -3,9 +3,11 @@
     header    the mutex that the node holds while it lives, its lease, a count of additions, and its cluster
     slots     in buckets of four; each has the hash of a key, and the position, size and checksum of its entry
     entries   one after the other; each has the time until which it is valid, a key and its record
+    large     the same for large records, so that these do not displace the many small ones
 
-An entry never changes. When the memory is full, the writer clears all slots and begins again. A reader copies an entry,
-and then compares it with the checksum that its slot has *now*. So it notices one that was overwritten or damaged.
+An entry never changes. When its area is full, the writer clears the slots of that area and begins again. A reader
+copies an entry, and then compares it with the checksum that its slot has *now*. So it notices one that was overwritten
+or damaged.
 
 A second memory has a byte for each slot, which readers set at a hit. It only affects the order of eviction.
 
@@ -16,7 +18,7 @@ import struct
 from typing import Any, Final
 from zlib import crc32
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 
 # Positions in the header, in words of eight bytes.
 _MUTEX: Final = 0
@@ -39,8 +41,10 @@ _SLOTS: Final = _BUCKETS * _BUCKET_SLOTS
 _NO_SLOT: Final = -1
 
 ENTRIES_AT: Final = HEADER_BYTES + 4 * _SLOT_WORDS * _SLOTS
-TABLE_BYTES: Final = ENTRIES_AT + 8 * 1024 * 1024
-RECORD_BYTES_MAX: Final = 128 * 1024
+LARGE_AT: Final = (ENTRIES_AT // 4_096 + 2_048) * 4_096  # 8 MiB later, at the start of a page
+TABLE_BYTES: Final = LARGE_AT + 17 * 1024 * 1024  # for two of the largest values
+SMALL_RECORD_BYTES_MAX: Final = 128 * 1024
+_MADV_POPULATE_WRITE: Final = 23  # since Linux 5.14
 
 _ANY_HIT: Final = _SLOTS  # this byte saves the writer a search of the others
 HITS_BYTES: Final = _SLOTS + 1
@@ -82,20 +86,29 @@ class _Table:
         key_hash = _hash_of(key)
         return self._slot_with(key_hash, _first_slot(key_hash))
 
-    def _entry_in(self, slot: int) -> bytes | None:
+    def _key_in(self, slot: int) -> bytes | None:
+        """Return the key of a slot, without the time that it takes to verify a large record."""
+        at = slot * _SLOT_WORDS
+        key_at: int = self._slots[at + _POSITION] + _PREFIX_BYTES
+        if not ENTRIES_AT < key_at < TABLE_BYTES:
+            return None
+        _, key_bytes = _unpack_prefix(self._memory, key_at - _PREFIX_BYTES)
+        key: bytes = self._memory[key_at : key_at + key_bytes]
+        return key if _hash_of(key) == self._slots[at + _KEY_HASH] else None
+
+    def _record_in(self, slot: int, key: bytes, now_s: float) -> bytes | None:
+        if slot == _NO_SLOT:
+            return None
         slots, at = self._slots, slot * _SLOT_WORDS
         position: int = slots[at + _POSITION]
         size: int = slots[at + _SIZE]
-        entry: bytes = self._memory[position : position + size]
-        return entry if len(entry) > _PREFIX_BYTES and crc32(entry) == slots[at + _CHECKSUM] else None
-
-    def _record_in(self, slot: int, key: bytes, now_s: float) -> bytes | None:
-        entry = None if slot == _NO_SLOT else self._entry_in(slot)
-        if entry is None:
+        record_at = position + _PREFIX_BYTES + len(key)
+        front: bytes = self._memory[position:record_at]
+        record: bytes = self._memory[record_at : position + size]
+        if len(front) <= _PREFIX_BYTES or crc32(record, crc32(front)) != slots[at + _CHECKSUM]:
             return None
-        until_s, key_bytes = _unpack_prefix(entry)
-        record_at: int = _PREFIX_BYTES + key_bytes
-        return entry[record_at:] if now_s < until_s and entry[_PREFIX_BYTES:record_at] == key else None
+        until_s, key_bytes = _unpack_prefix(front)
+        return record if now_s < until_s and key_bytes == len(key) and front[_PREFIX_BYTES:] == key else None
 
 
 class RecordReader(_Table):
@@ -147,6 +160,9 @@ class RecordWriter(_Table):
         super().__init__(memory, hits)
         self._header[_HELD_MUTEX] = self._header[_MUTEX]
         self._end = ENTRIES_AT
+        self._large_end = LARGE_AT
+        self._large_keys: list[bytes] = []
+        self._allocated_end = LARGE_AT
         self._additions = 0
 
     def set_lease(self, cluster: bytes, until_s: float) -> None:
@@ -159,24 +175,49 @@ class RecordWriter(_Table):
         return self._record_in(self._slot_of(key), key, now_s) is not None
 
     def add(self, key: bytes, record: bytes, until_s: float) -> None:
-        """Let readers find a record of at most `RECORD_BYTES_MAX` until a time. It may displace others."""
-        entry = _PREFIX.pack(until_s, len(key)) + key + record
-        if self._end + len(entry) > TABLE_BYTES:
-            self.clear()
+        """Let readers find a record until a time, if there is memory for it. It may displace others."""
+        front = _PREFIX.pack(until_s, len(key)) + key
+        size = len(front) + len(record)
         self.drop(key)
+        position = self._place_small(size) if len(record) <= SMALL_RECORD_BYTES_MAX else self._place_large(key, size)
+        if not position:
+            return
         self._additions += 1
         self._header[_ADDITIONS] = self._additions
-        position, key_hash = self._end, _hash_of(key)
-        self._end += len(entry)
-        self._memory[position : self._end] = entry
+        key_hash, record_at = _hash_of(key), position + len(front)
+        self._memory[position:record_at] = front
+        self._memory[record_at : position + size] = record
         slot = self._slot_with(0, _first_slot(key_hash))
         if slot == _NO_SLOT:
             slot = _first_slot(key_hash) + self._additions % _BUCKET_SLOTS
         slots, at = self._slots, slot * _SLOT_WORDS
         slots[at + _POSITION] = position
-        slots[at + _SIZE] = len(entry)
-        slots[at + _CHECKSUM] = crc32(entry)
+        slots[at + _SIZE] = size
+        slots[at + _CHECKSUM] = crc32(record, crc32(front))
         slots[at + _KEY_HASH] = key_hash
+
+    def _place_small(self, size: int) -> int:
+        if self._end + size > LARGE_AT:
+            self.clear()
+        self._end += size
+        return self._end - size
+
+    def _place_large(self, key: bytes, size: int) -> int:
+        """Return the position for a large entry, or 0. Few stores have any, so their memory is allocated on demand."""
+        if self._large_end + size > TABLE_BYTES:
+            for earlier in self._large_keys:
+                self.drop(earlier)
+            self._large_end, self._large_keys = LARGE_AT, []
+        end = self._large_end + size
+        if end > self._allocated_end:
+            try:  # a lack of memory is an error now, and not a signal later
+                self._memory.madvise(_MADV_POPULATE_WRITE, LARGE_AT, end - LARGE_AT)
+            except OSError:
+                return 0
+            self._allocated_end = end
+        self._large_end = end
+        self._large_keys.append(key)
+        return end - size
 
     def drop(self, key: bytes) -> bool:
         """Let readers no longer find a key. Return whether it had a slot."""
@@ -189,9 +230,9 @@ class RecordWriter(_Table):
 
     def clear(self) -> None:
         """Drop all keys."""
-        if self._end > ENTRIES_AT:
+        if self._end > ENTRIES_AT or self._large_keys:
             self._memory[HEADER_BYTES:ENTRIES_AT] = bytes(ENTRIES_AT - HEADER_BYTES)
-            self._end = ENTRIES_AT
+            self._end, self._large_end, self._large_keys = ENTRIES_AT, LARGE_AT, []
 
     def take_hits(self) -> list[bytes]:
         """Return the keys that readers have found since the last call, and that are still in the table."""
@@ -203,9 +244,7 @@ class RecordWriter(_Table):
         slot = hits.find(1)
         while slot >= 0:
             self._hits[slot] = 0
-            entry = self._entry_in(slot)
-            if entry is not None:
-                _, key_bytes = _unpack_prefix(entry)
-                keys.append(entry[_PREFIX_BYTES : _PREFIX_BYTES + key_bytes])
+            if (key := self._key_in(slot)) is not None:
+                keys.append(key)
             slot = hits.find(1, slot + 1)
         return keys

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from gimmal.system import shared_memory
-from gimmal.system.shared_records import FORMAT, HITS_BYTES, TABLE_BYTES, RecordReader, RecordWriter
+from gimmal.system.shared_records import FORMAT, HITS_BYTES, LARGE_AT, TABLE_BYTES, RecordReader, RecordWriter
 
 
 def memory_names(store_id: str) -> tuple[str, str]:
@@ -24,7 +24,7 @@ def offering_records(store_id: str) -> Iterator[RecordWriter | None]:
         records = None
         try:
             if shared_memory.CAN_SHARE_MEMORY:
-                memory = shared_memory.create(table_name, TABLE_BYTES)
+                memory = shared_memory.create(table_name, TABLE_BYTES, reserve_bytes=TABLE_BYTES - LARGE_AT)
                 hits = shared_memory.create(hits_name, HITS_BYTES, others_may_write=True)
                 stack.enter_context(shared_memory.owning(memory))
                 records = RecordWriter(memory, hits)

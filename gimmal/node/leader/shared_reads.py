@@ -20,7 +20,7 @@ from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
 from gimmal.store.transactions.commands import PREPARE
-from gimmal.system.shared_records import ABSENT, RECORD_BYTES_MAX, RecordWriter
+from gimmal.system.shared_records import ABSENT, SMALL_RECORD_BYTES_MAX, RecordWriter
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS
 
@@ -73,11 +73,14 @@ class SharedReads(Component):
                 self._dropped.append(key)
 
     def after_commits(self) -> None:
-        """Share the new records of the keys that were shared: they are likely to be read again."""
+        """Share the new records of the keys that were shared: they are likely to be read again.
+
+        A large one waits for its next read, because the copy would slow each write.
+        """
         while self._dropped:
             key = self._dropped.pop()
             replica = self.leadership.served.get(key_slot(key) // self.leadership.slots_per_partition)
-            if replica is not None:
+            if replica is not None and len(replica.engine.keys.records.get(key, ABSENT)) <= SMALL_RECORD_BYTES_MAX:
                 self._share(replica, key)
 
     def _share(self, replica: Replica, key: bytes) -> None:
@@ -91,6 +94,6 @@ class SharedReads(Component):
         left_s = math.inf
         if expires_at_ms is not None:
             left_s = (expires_at_ms - max(now_ms, replica.log.now_ms) - 1) / 1000  # `now_ms` is rounded down
-        if left_s > 0 and len(record) <= RECORD_BYTES_MAX and not self._records.has(key, now_s):
+        if left_s > 0 and not self._records.has(key, now_s):
             self._turn_bytes += _BYTES_PER_KEY + len(record)
             self._records.add(key, record, now_s + _SHARE_OF_TTL * left_s)

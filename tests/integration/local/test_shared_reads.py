@@ -20,7 +20,7 @@ from gimmal.client.local.directory import StoreDirectory
 from gimmal.client.local.sharing import find_records, memory_names
 from gimmal.client.options import url_of
 from gimmal.system.shared_memory import CAN_SHARE_MEMORY
-from gimmal.system.shared_records import ENTRIES_AT, HEADER_BYTES, HITS_BYTES, TABLE_BYTES
+from gimmal.system.shared_records import ENTRIES_AT, HEADER_BYTES, HITS_BYTES, LARGE_AT
 from tests.integration.local.stores import node_processes, operations_sent, serving_node
 from tests.integration.waiting import wait_until
 
@@ -143,7 +143,7 @@ def damage(directory: Path, pid: int, rng: Random) -> None:
     with open(f"/proc/{pid}/mem", "r+b", buffering=0) as memory:
         for name, first, end in (
             (table, HEADER_BYTES, ENTRIES_AT),
-            (table, ENTRIES_AT, TABLE_BYTES),
+            (table, ENTRIES_AT, LARGE_AT),
             (hits, 0, HITS_BYTES),
         ):
             (address,) = [int(line.partition("-")[0], 16) for line in mappings if name in line]

@@ -16,11 +16,12 @@ from gimmal.system import shared_memory
 from gimmal.system.shared_records import (
     ENTRIES_AT,
     HITS_BYTES,
-    RECORD_BYTES_MAX,
+    SMALL_RECORD_BYTES_MAX,
     TABLE_BYTES,
     RecordReader,
     RecordWriter,
 )
+from gimmal.wire.limits import VALUE_BYTES_MAX
 
 needs_memfd = pytest.mark.skipif(not shared_memory.CAN_SHARE_MEMORY, reason="this system shares no memory")
 
@@ -51,15 +52,36 @@ def test_a_reader_finds_the_present_record_or_none(is_damaged: bool) -> None:
             writer.drop(key)
             present.pop(key, None)
         else:
-            present[key] = (b"%d" % number).ljust(rng.choice([0, 10, 100, 1_000, RECORD_BYTES_MAX]))
+            present[key] = (b"%d" % number).ljust(rng.choice([0, 10, 100, 1_000, SMALL_RECORD_BYTES_MAX, 200_000]))
             writer.add(key, present[key], math.inf)
-            assert reader.find(key, 0.0) == present[key]
+            assert reader.find(key, 0.0) == present[key] or (len(present[key]) == 200_000 and not shares_large())
         if is_damaged:
             at = rng.randrange(rng.choice([ENTRIES_AT, TABLE_BYTES - 4_096]))
             memory[at : at + 4_096] = rng.choice([rng.randbytes(4_096), bytes(4_096), b"\xff" * 4_096])
         for key in rng.sample(keys, 3):
             assert reader.find(key, 0.0) in (None, present.get(key))
         assert set(writer.take_hits()) <= set(keys)
+
+
+def shares_large():
+    try:
+        mmap.mmap(-1, 4_096).madvise(23)
+    except OSError:
+        return False
+    return True
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shares_large(), reason="this system cannot allocate shared memory on demand")
+def test_the_largest_records_displace_only_each_other():
+    _, writer, reader = new_table()
+    writer.add(b"small", b"record", math.inf)
+    records = {b"%d" % number: bytes([number]) * (VALUE_BYTES_MAX + 8) for number in range(3)}
+    for key, record in records.items():
+        writer.add(key, record, math.inf)
+    assert [reader.find(key, 0.0) for key in (b"small", *records)] == [b"record", None, None, records[b"2"]]
+    writer.clear()
+    assert reader.find(b"2", 0.0) is None
 
 
 def test_an_entry_that_is_overwritten_during_its_read_is_not_used() -> None:
@@ -84,7 +106,7 @@ def test_several_keys_are_of_one_moment() -> None:
         writer.add(b"first", b"new", math.inf)
         writer.add(b"last", b"new", math.inf)
 
-    memory.interruptions = iter([lambda: None, write])
+    memory.interruptions = iter([lambda: None, lambda: None, write])
     assert reader.find_all(keys, 0.0) is None
     assert reader.find_all(keys, 0.0) == [b"new", b"old", b"new"]
 
