@@ -1,4 +1,4 @@
-"""The protocol of *direct reads*: reads of one key that bypass ZeroMQ, whose threads take most of the time of a call.
+"""The protocol of *direct reads*: small reads that bypass ZeroMQ, whose threads take most of the time of a call.
 
 A node has a *read port* for them, which is plain TCP. It replies at once, with the result or with "not now". After that
 reply, or any trouble, the client makes the ordinary call. The port changes no data, so it needs no sessions or retries.
@@ -11,6 +11,7 @@ A frame is four bytes of length, and a body. Each frame of the client gets one r
     client                              node
     name and secret of the ticket       its proof, which a stranger at this port would not know
     a `DirectRead` in msgpack           the result in msgpack, or an empty body for "not now"
+    an array of two or more of them     the array of their results, or "not now" for all
 
 The node closes the connection after anything else.
 """
@@ -31,6 +32,9 @@ LENGTH_BYTES: Final = 4
 REQUEST_BYTES_MAX: Final = 4 * 1024
 RESULT_BYTES_MAX: Final = 64 * 1024
 """Larger reads take the ordinary way, which has flow control."""
+
+READS_MAX: Final = 64
+"""In one frame, and in one call."""
 
 CONNECTIONS_MAX: Final = 8
 """Between one client and one node. A connection serves one thread at a time."""
@@ -63,8 +67,8 @@ def body_of(received: bytes, max_bytes: int) -> bytes | None:
     return None if missing_bytes else received[LENGTH_BYTES:]
 
 
-def decode_read(body: bytes) -> DirectRead | None:
-    """Return the read in a frame; None unless this release can answer it directly. The ordinary way then says why.
+def decode_reads(body: bytes) -> list[DirectRead]:
+    """Return the reads in a frame; none unless this release can answer each directly. The ordinary way then says why.
 
     Raises:
         RemoteProtocolError: the body is not msgpack.
@@ -72,7 +76,18 @@ def decode_read(body: bytes) -> DirectRead | None:
     size_bytes = len(body)
     if size_bytes > CLIENT_LISTS_MAX and has_more_items(body, size_bytes, 0, CLIENT_LISTS_MAX):
         raise RemoteProtocolError("malformed read: its arrays declare more items than the frame has bytes")
-    fields: Any = unpack_tree(body)
+    tree: Any = unpack_tree(body)
+    is_array = type(tree) is tuple and 1 < len(tree) <= READS_MAX and type(tree[0]) is tuple
+    reads: list[DirectRead] = []
+    for fields in tree if is_array else (tree,):
+        read = _checked(fields)
+        if read is None:
+            return []
+        reads.append(read)
+    return reads
+
+
+def _checked(fields: Any) -> DirectRead | None:
     try:
         table_version, partition, epoch, command = fields
         has_types = type(table_version) is type(partition) is type(epoch) is type(command[0]) is int

@@ -10,12 +10,13 @@ from typing import Any, NamedTuple
 
 from gimmal.client import parameters
 from gimmal.client.core.calls import Call
+from gimmal.client.core.split_reads import Share
 from gimmal.client.net.direct_reads import Connection
 from gimmal.system.readers import readers_of
 
 
 class _Read(NamedTuple):
-    call: Call[Any]
+    call: Call[Any] | Share
     over: "asyncio.Future[None]"
     until: float  # in the time of the loop
 
@@ -35,20 +36,25 @@ class DirectWaits:
         # Not later than `until` of any read. All reads wait equally long, so a new one never needs an earlier timer.
         self._timer: asyncio.Handle | None = None
 
-    async def wait(self, connection: Connection, call: Call[Any]) -> None:
-        """Return when the direct read of a call is over, with or without a result."""
+    async def wait(self, sent: list[tuple[Connection, Call[Any] | Share]]) -> None:
+        """Return when the direct read of a call is over on each of its connections, with or without a result."""
         loop = self._loop
-        read = _Read(call, loop.create_future(), loop.time() + parameters.DIRECT_READ_WAIT_S)
-        if connection not in self._read_by_connection:
-            self._readers.add_reader(connection.descriptor, partial(self._on_readable, connection))
-        self._read_by_connection[connection] = read
+        until = loop.time() + parameters.DIRECT_READ_WAIT_S
+        reads = []
+        for connection, call in sent:
+            if connection not in self._read_by_connection:
+                self._readers.add_reader(connection.descriptor, partial(self._on_readable, connection))
+            read = self._read_by_connection[connection] = _Read(call, loop.create_future(), until)
+            reads.append((connection, read))
         if self._timer is None:
-            self._timer = loop.call_at(read.until, self._check)
+            self._timer = loop.call_at(until, self._check)
         try:
-            await read.over
+            for _, read in reversed(reads):  # the last one is likely to end last, so the task wakes once
+                await read.over
         finally:
-            if self._read_by_connection.get(connection) is read:  # cancelled: nobody may get the reply
-                self._forget(connection)
+            for connection, read in reads:
+                if self._read_by_connection.get(connection) is read:  # cancelled: nobody may get the reply
+                    self._forget(connection)
 
     def close(self) -> None:
         """End all reads without a result."""

@@ -1,6 +1,6 @@
 """The client's connections to the read ports of nodes. `gimmal.wire.direct_reads` has the protocol.
 
-A *direct read* is a read of one key that goes over plain TCP to the read port of a node, which is faster than ZeroMQ.
+A *direct read* is a small read that goes over plain TCP to the read ports of its leaders, which is faster than ZeroMQ.
 
 The client has a pool of connections for each node. A caller takes a connection out of the pool for one read, and puts
 it back only after the whole reply has arrived. Threads need no lock, because only one caller has a connection at a
@@ -25,6 +25,7 @@ from typing import Any, Final
 from gimmal.client import parameters
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
+from gimmal.client.core.split_reads import Share
 from gimmal.client.net.resolver import start_without_waiting
 from gimmal.errors import RemoteProtocolError
 from gimmal.security import tls
@@ -179,7 +180,7 @@ class Connection:
             return False
         return True
 
-    def receive(self, call: Call[Any]) -> bool:
+    def receive(self, call: Call[Any] | Share) -> bool:
         """Read from the socket, and return whether the direct read has ended, with or without a result.
 
         If the node has sent a result, `call` is completed with it.
@@ -198,20 +199,26 @@ class Connection:
             port.free.append(self)
         return True
 
-    def wait(self, call: Call[Any]) -> None:
+    def wait(self, call: Call[Any] | Share, began_at: float) -> None:
         """Block until the reply to a direct read has arrived. If the reply has a result, complete `call` with it.
 
-        If no reply arrives within `DIRECT_READ_WAIT_S`, close the connection: see `give_up`.
+        If no reply arrives within `DIRECT_READ_WAIT_S` of `began_at`, close the connection: see `give_up`.
         """
-        until = time.monotonic() + parameters.DIRECT_READ_WAIT_S
-        left_s = parameters.DIRECT_READ_WAIT_S
+        until = began_at + parameters.DIRECT_READ_WAIT_S
         # Created for each wait, because a poll object of gevent works only in the thread that has created it.
         poll = poll_of(self.descriptor)
-        while left_s > 0 and poll.poll(1000 * left_s):
-            if self.receive(call):
-                return
+        while True:
             left_s = until - time.monotonic()
-        self.give_up()
+            if poll.poll(1000 * left_s if left_s > 0 else 0) and self.receive(call):
+                return
+            if left_s <= 0:
+                self.give_up()
+                return
+
+    def put_back(self) -> None:
+        """Return the connection to its pool, without a reply outstanding."""
+        if (port := self._port()) is not None:
+            port.free.append(self)
 
     def give_up(self) -> None:
         """Close the connection because its reply is late, and pause the use of this read port."""
@@ -245,25 +252,33 @@ class DirectReads:
         self._is_supported = tls.HAS_PSK or not has_credentials
         self._port_by_address: dict[str, Port] = {}
 
-    def start(self, call: Call[Any], timeout: float, now: float) -> Connection | None:
-        """Send a call as a direct read, and return its connection; None if that is not possible now."""
-        has_time = timeout >= parameters.DIRECT_READ_TIMEOUT_MIN_S
-        route = self._core.route_directly(call, now) if self._is_supported and has_time else None
-        if route is None:
-            return None
-        address, read = route
-        request = frame_of(read)
-        if len(request) > LENGTH_BYTES + REQUEST_BYTES_MAX:
-            return None
-        port = self._port_by_address.get(address) or self._port_by_address.setdefault(address, Port())
-        try:
-            connection = port.free.pop()
-        except IndexError:
-            port.misses += 1
-            if port.misses >= MISSES_PER_CONNECTION and len(port.open) < CONNECTIONS_MAX:
-                self._request_ticket(address, port, now)
-            return None
-        return connection if connection.send(request) else None
+    def start(self, call: Call[Any], timeout: float, now: float) -> list[tuple[Connection, Call[Any] | Share]]:
+        """Send a call as a direct read. Return each connection with what gets its reply; none if that is not possible.
+
+        A call for several leaders is sent only if it has a connection to each.
+        """
+        if not self._is_supported or timeout < parameters.DIRECT_READ_TIMEOUT_MIN_S:
+            return []
+        routes = self._core.route_directly(call, now)
+        taken = []
+        for address, read, receiver in routes:
+            request = frame_of(read)
+            if len(request) > LENGTH_BYTES + REQUEST_BYTES_MAX:
+                break
+            port = self._port_by_address.get(address) or self._port_by_address.setdefault(address, Port())
+            try:
+                taken.append((port.free.pop(), request, receiver))
+            except IndexError:
+                port.misses += 1
+                if port.misses >= MISSES_PER_CONNECTION and len(port.open) < CONNECTIONS_MAX:
+                    self._request_ticket(address, port, now)
+        sent = []
+        for connection, request, receiver in taken:
+            if len(taken) < len(routes):
+                connection.put_back()
+            elif connection.send(request):
+                sent.append((connection, receiver))
+        return sent
 
     def finish(self, call: Call[Any], began_at: float) -> bool:
         """Update the statistics after a direct read has ended, and return whether the call has its result.

@@ -32,7 +32,7 @@ class Obstacle(Enum):
 def first_obstacle(leadership: Leadership, partition: int, epoch: int, command: Command, spec: Spec) -> Obstacle | None:
     """Return the first reason why an operation cannot be executed now, or None if there is no such reason.
 
-    A read with `epoch` 0 accepts stale data. For a read of single keys (`Spec.is_point_read`), None means that it can
+    A read with `epoch` 0 accepts stale data. For a read that `is_point_read` or `is_direct`, None means that it can
     be served from the committed state at once. For other operations, the caller has further checks.
     """
     replica = leadership.served.get(partition)
@@ -42,7 +42,7 @@ def first_obstacle(leadership: Leadership, partition: int, epoch: int, command: 
         return Obstacle.WRONG_PARTITION
     if (level_of(command)[0] if spec.has_steps else spec.level) > leadership.level:
         return Obstacle.NOT_ENABLED
-    if not spec.is_point_read:
+    if not (spec.is_point_read or spec.is_direct):
         return None
     if epoch and not leadership.is_leased:
         return Obstacle.NO_LEASE

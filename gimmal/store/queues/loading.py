@@ -192,7 +192,7 @@ def _groups_differ(command: Command) -> bool:
 
 _GROUPS: Final = Many(Row(GROUP, BOOL, TOTALS), low=0, high=limits.GROUPS_MAX)
 
-LOAD_QUEUE: Final = PART.write(
+LOAD_QUEUE: Final[int] = PART.write(
     59,
     "load shard",
     _load_queue,

@@ -108,9 +108,9 @@ def is_refused(cluster: LocalCluster, for_tls: Ticket, first_frame: bytes) -> bo
 
 def request_for(cluster: LocalCluster, key: str) -> bytes:
     with cluster.connect(timeout=PATIENCE_S) as db:
-        route = db._current_core().route_directly(db._commands.get(key, None, "linearizable"), float("-inf"))
-    assert route is not None
-    return frame_of(route[1])
+        call = db._commands.get(key, None, "linearizable")
+        ((_, read, _),) = db._current_core().route_directly(call, float("-inf"))
+    return frame_of(read)
 
 
 def test_a_stranger_learns_nothing(cluster: LocalCluster, ticket: Ticket) -> None:

@@ -29,7 +29,7 @@ from gimmal.cluster.table import Table
 from gimmal.errors import GimmalError, RemoteProtocolError
 from gimmal.security.access import CLUSTER_CLIENT
 from gimmal.wire.codec import decode, encode, unpack_tree
-from gimmal.wire.direct_reads import LENGTH_BYTES, NOT_NOW, DirectRead, frame_of
+from gimmal.wire.direct_reads import LENGTH_BYTES, NOT_NOW, frame_of
 from gimmal.wire.messages import FROM_CLIENTS, TO_CLIENTS, Inquiry, Message, Missing
 from tests.sim.cluster.checks.liveness import members
 from tests.sim.cluster.host import HOME, NEVER, Host
@@ -120,33 +120,41 @@ class _DirectRead:
         self._began_at = world.now
         self._is_over = False
 
-    def send(self, address: str, read: DirectRead) -> None:
-        self._world.plan_in(DIRECT_READ_WAIT_S, lambda: self._end(NOT_NOW))
-        connection = self._machine.connections.get(address)
-        if connection is not None and (arrival := self._clients.arrival(self._machine, connection.host.address)):
-            self._world.plan(arrival, lambda: self._answer(connection, frame_of(read)[LENGTH_BYTES:]))
+    def send(self, routes) -> None:
+        self._world.plan_in(DIRECT_READ_WAIT_S, self._end)
+        self._open_count = len(routes)
+        for address, read, receiver in routes:
+            connection = self._machine.connections.get(address)
+            if connection is not None and (arrival := self._clients.arrival(self._machine, connection.host.address)):
+                self._world.plan(arrival, partial(self._answer, connection, frame_of(read)[LENGTH_BYTES:], receiver))
 
-    def _answer(self, connection: Connection, body: bytes) -> None:
+    def _answer(self, connection: Connection, body: bytes, receiver) -> None:
         world, host = self._world, connection.host
         if host.core is None or host.generation != connection.generation:
             return  # the ticket has ended with its process
         if world.now <= host.stopped_until:
-            world.plan(host.stopped_until + _AFTER_PAUSE_S, lambda: self._answer(connection, body))
+            world.plan(host.stopped_until + _AFTER_PAUSE_S, lambda: self._answer(connection, body, receiver))
             return
         reply = host.core.answer_directly(body, CLUSTER_CLIENT, host.clock.instant(world.now, 0.0))
         world.counts["direct_reads_not_now" if reply == NOT_NOW else "direct_reads"] += 1
         if (arrival := self._clients.arrival(host, self._machine.address)) is not None:
-            world.plan(arrival, lambda: self._end(reply))
+            world.plan(arrival, lambda: self._on_reply(reply, receiver))
 
-    def _end(self, reply: bytes) -> None:
+    def _on_reply(self, reply: bytes, receiver) -> None:
+        if not self._is_over and reply != NOT_NOW:
+            receiver.complete([unpack_tree(reply[LENGTH_BYTES:])])
+        self._open_count -= 1
+        if not self._open_count:
+            self._end()
+
+    def _end(self) -> None:
         if self._is_over:
             return
         self._is_over = True
-        if reply == NOT_NOW:
+        if not self._call.is_done:
             self._call.spent_s = self._world.now - self._began_at
             self._clients.start(self._machine, [self._call], self._timeout_s)
         else:
-            self._call.complete([unpack_tree(reply[LENGTH_BYTES:])])
             self._machine.on_done(self._call, self._world.now)
 
 
@@ -252,9 +260,9 @@ class Clients:
         """As `start`, but try some calls as direct reads first. The caller must not `forget` them."""
         ordinary = []
         for call in calls:
-            route = machine.core.route_directly(call, self._world.now)
-            if route is not None and self._rng.random() < _DIRECT_SHARE:
-                _DirectRead(self, self._world, machine, call, timeout_s).send(*route)
+            routes = machine.core.route_directly(call, self._world.now)
+            if routes and self._rng.random() < _DIRECT_SHARE:
+                _DirectRead(self, self._world, machine, call, timeout_s).send(routes)
             else:
                 ordinary.append(call)
         self.start(machine, ordinary, timeout_s)

@@ -14,17 +14,21 @@ from tests.sim.mutants.mutant import Mutant, always
 from tests.unit.node.data import test_direct_reads as direct
 
 
-def _ignoring(ignored: Obstacle) -> Change:
+def _ignoring(ignored: Obstacle, *, only_in_collections: bool = False) -> Change:
     """The handler has imported the function by its name, so only direct reads get this replacement."""
 
     def instead(original: Any) -> Any:
-        return lambda *arguments: None if (obstacle := original(*arguments)) is ignored else obstacle
+        def first_obstacle(*arguments):
+            obstacle, spec = original(*arguments), arguments[-1]
+            return None if obstacle is ignored and not (only_in_collections and spec.is_point_read) else obstacle
+
+        return first_obstacle
 
     return obstacles, "first_obstacle", instead
 
 
 def _with_any_table(original: Any) -> Any:
-    return lambda plane, read, now: original(plane, (limits.INTEGER_MAX, *read[1:]), now)
+    return lambda plane, reads, now: original(plane, [(limits.INTEGER_MAX, *read[1:]) for read in reads], now)
 
 
 DIRECT_READS: Final = (
@@ -38,6 +42,11 @@ DIRECT_READS: Final = (
         "direct reads at any level", _ignoring(Obstacle.NOT_ENABLED), direct.test_a_command_needs_its_feature_level
     ),
     of_test("direct reads ignore locks", _ignoring(Obstacle.LOCKED), direct.test_a_lock_stops_reads_of_its_key_only),
+    of_test(
+        "direct reads of collections ignore locks",
+        _ignoring(Obstacle.LOCKED, only_in_collections=True),
+        direct.test_a_lock_stops_each_kind_of_read,
+    ),
     of_test("direct reads ignore expiry", _ignoring(Obstacle.EXPIRED), direct.test_an_expiry_has_to_commit_first),
     of_test(
         "direct reads of untracked versions",
@@ -52,4 +61,11 @@ DIRECT_READS: Final = (
     ),
 )
 
-DIRECT_LEASES: Final = (Mutant("direct reads without a lease", (_ignoring(Obstacle.NO_LEASE),), detected_by=(CHECK,)),)
+DIRECT_LEASES: Final = (
+    Mutant("direct reads without a lease", (_ignoring(Obstacle.NO_LEASE),), detected_by=(CHECK,)),
+    Mutant(
+        "direct reads of collections without a lease",
+        (_ignoring(Obstacle.NO_LEASE, only_in_collections=True),),
+        detected_by=(CHECK,),
+    ),
+)

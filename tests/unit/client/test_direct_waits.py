@@ -38,7 +38,7 @@ class _Connection:
         self.outcomes.append("silence")
 
     def read(self, waits: DirectWaits) -> "asyncio.Task[None]":
-        return asyncio.create_task(waits.wait(cast(Connection, self), Mock()))
+        return asyncio.create_task(waits.wait([(cast(Connection, self), Mock())]))
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from gimmal.errors import CommandError, OperationTimeout, RemoteProtocolError, T
 from gimmal.store.keys import GET
 from gimmal.wire import items
 from gimmal.wire.codec import decode, encode, pack_tree
-from gimmal.wire.direct_reads import REQUEST_BYTES_MAX, decode_read
+from gimmal.wire.direct_reads import REQUEST_BYTES_MAX, decode_reads
 from gimmal.wire.items import has_more_items
 from gimmal.wire.limits import VALUE_BYTES_MAX, VALUE_ITEMS_MAX
 from gimmal.wire.messages import Request
@@ -206,9 +206,9 @@ def test_small_frames_of_clients_are_checked_before_msgpack_allocates_their_list
     with pytest.raises(RemoteProtocolError, match="declare more items"):
         decode(encode(Request(bytes(16), 0, 0, 0, 0, 0, ()))[:2] + bomb)
     with pytest.raises(RemoteProtocolError, match="declare more items"):
-        decode_read(bomb)
+        decode_reads(bomb)
 
 
 def test_a_key_of_a_direct_read_may_look_like_long_lists() -> None:
     read = 1, 0, 1, (GET, b"\xdc" * 500)
-    assert decode_read(pack_tree(read)) == read
+    assert decode_reads(pack_tree(read)) == [read]

@@ -10,7 +10,9 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from gimmal.hashing import key_slot, partition_of
-from gimmal.store.keys import GET
+from gimmal.store.collection import HASH
+from gimmal.store.keys import GET, GET_MANY
+from gimmal.store.members import RANGE, READ_RANGE
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Reply, Request
@@ -25,6 +27,13 @@ KEYS: Final = tuple(
     for partition in range(PARTITIONS)
 )
 _AGAIN_AFTER_S: Final = (0.0, 0.001, 0.004, 0.012, 0.03, 0.1, 0.3, 0.6)
+
+
+def _direct_commands(key):
+    """Return what a frame has, for each kind of direct read: of keys, of a collection, and several at once."""
+    everything = b"", None, 0, None, False
+    count, page = (RANGE, key, HASH, everything, 0), (READ_RANGE, key, HASH, everything, 0, 0)
+    return [[(GET, key)], [(GET_MANY, (key,))], [count], [page], [(GET, key), page]]
 
 
 class _Read(NamedTuple):
@@ -84,7 +93,9 @@ class ReadChecks:
             number = self.counts["reads"]
             read = _Read(partition, replica.epoch, host.time)
             self._reads[host.name, number] = self._reads[host.name, -number] = read
-            body = pack_tree((limits.INTEGER_MAX, partition, replica.epoch, (GET, KEYS[partition])))
+            commands = _direct_commands(KEYS[partition])[number % 5]
+            reads = [(limits.INTEGER_MAX, partition, replica.epoch, command) for command in commands]
+            body = pack_tree(reads if len(reads) > 1 else reads[0])
             host.from_clients.waiting.append((_CLIENT, SentDirectly(-number, body)))
             operation = (number, partition, replica.epoch, 0, 0, (GET, KEYS[partition]))
             request = Request(CLUSTER, 0, 0, 0, self._flow_tokens[host.name], 500, (operation,))

@@ -41,7 +41,7 @@ def test_a_client_waits_for_its_cluster_while_another_one_is_at_its_seeds() -> N
         for call in calls:
             assert isinstance(call.error(), NoRoute)
             assert all(part in str(call.error()) for part in (CLUSTER.hex(), OTHER.hex(), "update cluster_id"))
-        assert client.core.route_directly(world.commands.get("a", None, "linearizable"), world.now) is None
+        assert client.core.route_directly(world.commands.get("a", None, "linearizable"), world.now) == []
     assert OTHER.hex() in warnings[0]
     read = world.connect().get("a")
     world.run(1.0)
