@@ -6,7 +6,7 @@ from typing import TypeAlias
 
 from benchmarks.harness.rows import Load, Session, WrongReplyError
 from benchmarks.processes import LOOPBACK
-from gimmal.gateway.resp import encode
+from gimmal.gateway.encoding import encode
 
 Streams: TypeAlias = list[tuple[asyncio.StreamReader, asyncio.StreamWriter]]
 

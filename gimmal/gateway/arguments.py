@@ -52,6 +52,11 @@ def string_of(value: Any) -> bytes | None:
     return str(value).encode()
 
 
+def strings_of(values: Iterable[Any]) -> list[bytes | None]:
+    """Return `string_of` for each value."""
+    return [value if type(value) is bytes else string_of(value) for value in values]
+
+
 def integer(argument: bytes) -> int:
     """Return an argument as an integer."""
     if isinstance(value := value_of(argument), bytes):

@@ -32,13 +32,14 @@ from gimmal.gateway.lua import ScriptAborted
 from gimmal.gateway.misses import MAY_MISS
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_reply
 from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, REQUEST_BYTES_MAX, NoArray, Reply, ReplyError, Unsupported
+from gimmal.gateway.shared_rounds import in_rounds, outcomes_of
 from gimmal.security.escaping import escaped
 from gimmal.store.cache import as_cache
 from gimmal.store.channels import PUBLISH
 from gimmal.store.collection import LIST
-from gimmal.store.keys import DELETE, SET_TTL, check_command
+from gimmal.store.keys import DELETE, INCR, SET_TTL, check_command
 from gimmal.store.lists import PUSH, TRIM
-from gimmal.store.members import KIND, PUT_MEMBERS, REMOVE_MEMBERS
+from gimmal.store.members import INCR_MEMBER, KIND, PUT_MEMBERS, REMOVE_MEMBERS
 from gimmal.store.transactions.bulk import TRIM_AT_ONCE
 from gimmal.store.transactions.steps import REPORT
 from gimmal.types import Command, PlacedCommand
@@ -68,6 +69,7 @@ _JOB_BYTES_MAX: Final = 16 * 1024
 """Redis has no command that ends a job. So after a pop, a connection is a worker until it has written this much."""
 
 _CREATING_NO_KEY: Final = DELETE, SET_TTL, REMOVE_MEMBERS, TRIM
+_INCREMENTS: Final = INCR, INCR_MEMBER
 _WRITE_BYTES_MIN: Final = 256
 _PART_WRITES_MAX: Final = 1_000
 
@@ -77,6 +79,10 @@ _REPORT: Final = REPORT, bytes(limits.KEY_BYTES_MAX)
 
 Request: TypeAlias = Callable[["CommandContext"], Awaitable[Outcome]]
 """A handler with its arguments. It may raise a `ReplyError`, or an error of the client."""
+
+
+class MissedError(Exception):
+    """A script may have run on after an error, because it did not wait for a reply. It has to begin again, and wait."""
 
 
 class CommandContext:
@@ -93,9 +99,11 @@ class CommandContext:
         self.written: list[Command] = []
         self.may_assume_success = False  # of writes whose reply a script ignores; see `defer_ignored`
         self._assumed_kinds: dict[bytes, int | None] = {}  # of the keys of these writes
+        self._has_assumed_integers = False
         self._watched = watched
         self._view: View | None = None
         self.read_count = 0
+        self._shares_rounds = False
         self._is_divided = False
         self.has_popped = False
         self._may_remove_job = False
@@ -139,7 +147,10 @@ class CommandContext:
         """Return the result of a read of the client. In a transaction, it sees the earlier writes."""
         self.read_count += 1
         try:
-            return await self.connection.run(read if self._view is None else self._view.read(read))
+            if self._view is None:
+                return await self.connection.run(read)
+            flow = self._view.read(read)
+            return await (in_rounds(flow) if self._shares_rounds else self.connection.run(flow))
         except errors.TooLarge:
             self.read_count -= 1  # it has returned nothing, so the handler may still isolate smaller reads
             raise
@@ -186,6 +197,14 @@ class CommandContext:
             return error_reply(error)
         return outcome
 
+    async def outcomes_together(self, requests: Iterable[Request]) -> "list[Outcome | Exception]":
+        """Run handlers in a transaction side by side. Return the outcome or the error of each."""
+        self._shares_rounds = True
+        try:
+            return await outcomes_of([self.outcome_of(request) for request in requests], self.connection.run)
+        finally:
+            self._shares_rounds = False
+
     def defer(self, outcome: Outcome) -> Callable[[], Any]:
         """Add an outcome to the commit, and return the function that gives its reply afterwards. This reads nothing."""
         if isinstance(outcome, Publication):
@@ -211,11 +230,13 @@ class CommandContext:
         """Add writes whose reply a script ignores, if they are sure to succeed in a commit. Return whether they are.
 
         A read of their key would take a round trip, and conflict with all other scripts that add to it. So additions
-        are assumed to succeed where that is allowed, and the whole commit then fails if a write is refused.
+        and increments are assumed to succeed where that is allowed, and the whole commit fails if one is refused.
         """
         if not isinstance(outcome, Writes):
             return False
-        if self.may_assume_success and all(map(_added_kind, outcome.commands)):
+        if self.may_assume_success and all(command[0] in _INCREMENTS for command in outcome.commands):
+            self._has_assumed_integers = True
+        elif self.may_assume_success and all(map(_added_kind, outcome.commands)):
             self._assumed_kinds |= {key: _added_kind(one) for one in outcome.commands for key in keys_of(one)}
         elif not all(map(self._isolated().is_accepted, outcome.commands)):
             return False
@@ -260,6 +281,8 @@ class CommandContext:
 
     async def check_assumptions(self) -> None:
         """Raise Conflict if `defer_ignored` may have hidden an error from an attempt that does not commit."""
+        if self._has_assumed_integers:
+            raise MissedError
         assumed = self._assumed_kinds
         creating = [(code, *arguments) for code, *arguments in self.written if code not in _CREATING_NO_KEY]
         kinds = [(key, _added_kind(command)) for command in creating for key in keys_of(command) if key in assumed]
@@ -299,7 +322,7 @@ class CommandContext:
             steps = [(partition, self._as_sent(step)) for partition, step in self._view.buffer.key_steps]
             low_level = self.connection.shared.low_level
             with await low_level.commit_slot(self._view.buffer.spread_step_count) as left_s:
-                if self._assumed_kinds:
+                if self._assumed_kinds or self._has_assumed_integers:
                     await low_level.run_flow(_commit_unless_refused(steps, advisory_lock), left_s)
                 else:
                     commit = commit_with_results(steps, random_id, advisory_lock)

@@ -18,12 +18,13 @@ from gimmal.client.transactions.advisory_locks import AdvisoryLock, random_id
 from gimmal.client.transactions.read_versions import validation
 from gimmal.gateway.arguments import WRONG_TYPE, has_string_form, string_of
 from gimmal.gateway.connection import Connection
-from gimmal.gateway.context import OVER_LIMIT, CommandContext, Request
+from gimmal.gateway.context import OVER_LIMIT, CommandContext, MissedError, Request
 from gimmal.gateway.databases import Database, number_of
+from gimmal.gateway.encoding import encode
 from gimmal.gateway.layouts import LEASE_S
 from gimmal.gateway.lua import ScriptAborted
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_reply
-from gimmal.gateway.resp import REPLY_BYTES_MAX, NoArray, Reply, ReplyError, Unsupported, encode, too_large
+from gimmal.gateway.resp import REPLY_BYTES_MAX, NoArray, Reply, ReplyError, Unsupported, too_large
 from gimmal.types import PlacedCommand
 
 _T = TypeVar("_T")
@@ -103,6 +104,8 @@ async def _until_committed(
         began_at = time.monotonic()
         try:
             return context, await _attempt(context, requests, advisory_lock, is_first=not next(attempts))
+        except MissedError:
+            return await attempt(advisory_lock)
         except errors.Conflict as conflict:
             if watched and not await connection.run(validation(watched.values())):
                 return context, NoArray()

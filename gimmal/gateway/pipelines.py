@@ -7,7 +7,6 @@ The client has not asked for a transaction. So if that fails without an effect, 
 includes a conflict, because transactions on a busy key take turns, whereas plain commands of many clients overlap.
 """
 
-import asyncio
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -17,9 +16,11 @@ from itertools import takewhile
 from typing import Final
 
 from gimmal import errors
+from gimmal.gateway.arguments import string_of
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.context import CommandContext, Request
-from gimmal.gateway.execution import execute_uncontended
+from gimmal.gateway.execution import execute_plain, execute_uncontended
+from gimmal.gateway.handlers.strings import values_of
 from gimmal.gateway.outcomes import Outcome, Writes, error_reply
 from gimmal.gateway.resp import Reply, ReplyError
 from gimmal.gateway.scope import Parsed, Use, parse
@@ -56,6 +57,25 @@ async def execute_batch(connection: Connection, requests: Sequence[Parsed]) -> l
         return None
 
 
+def leading_gets(arrived: Iterable[list[bytes]]) -> list[bytes]:
+    """Return the names that the first requests read, as long as each is a GET."""
+    return [name for _, name in takewhile(lambda argv: len(argv) == 2 and argv[0].upper() == b"GET", arrived)]
+
+
+async def execute_gets(connection: Connection, names: Sequence[bytes]) -> list[Reply] | None:
+    """Return the replies to `leading_gets`, which are read as by one MGET; None if any of them would be an error."""
+
+    async def request(context: CommandContext) -> Outcome:
+        keys = list(map((await context.database()).key_of, names))
+        found, has_collection = await values_of(context, keys)
+        return None if has_collection else [string_of(found.get(key)) for key in keys]
+
+    with suppress(ReplyError, errors.GimmalError):
+        if isinstance(replies := await execute_plain(connection, request), list):
+            return replies
+    return None
+
+
 async def _without_headroom(request: Request, context: CommandContext) -> Outcome:
     """Run a request, but do not let its neighbours use the headroom of a full node because it may remove a job."""
     outcome = await request(context)
@@ -73,7 +93,7 @@ class _ReadAhead:
 
     def __init__(self, requests: Sequence[Parsed]) -> None:
         self._requests = requests
-        self._ahead: deque[Outcome | BaseException] = deque()
+        self._ahead: deque[Outcome | Exception] = deque()
         self._written: set[bytes | None] = set()  # the names of the keys, since the handlers of `_ahead` ran
 
     async def outcome(self, at: int, context: CommandContext) -> Outcome:
@@ -81,14 +101,14 @@ class _ReadAhead:
         if not context.read_count:
             self._ahead.clear()  # what an earlier attempt has left
         elif not self._ahead:
-            handlers = map(context.outcome_of, takewhile(_is_simple, self._requests[at : at + _AT_ONCE]))
-            self._ahead, self._written = deque(await asyncio.gather(*handlers, return_exceptions=True)), set()
+            handlers = takewhile(_is_simple, self._requests[at : at + _AT_ONCE])
+            self._ahead, self._written = deque(await context.outcomes_together(handlers)), set()
         if not self._ahead:
             return await request(context)
         outcome = self._ahead.popleft()
         if not self._written.isdisjoint(request.arguments):  # any argument may be a key, as in ZUNIONSTORE
             outcome = await request(context)
-        if isinstance(outcome, BaseException):
+        if isinstance(outcome, Exception):
             raise outcome
         if isinstance(outcome, Writes):
             keys = [key for command in outcome.commands for key in keys_of(command)]

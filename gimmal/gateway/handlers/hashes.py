@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from gimmal import errors
 from gimmal.client.collections import reads, writes
-from gimmal.gateway.arguments import decimal_of, decimal_sum, integer, pairs_of, string_of, value_of
+from gimmal.gateway.arguments import decimal_of, decimal_sum, integer, pairs_of, string_of, strings_of, value_of
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.handlers.members import putting
 from gimmal.gateway.outcomes import Outcome, Writes
@@ -51,7 +51,7 @@ async def hexists(context: CommandContext, key: bytes, field: bytes) -> Reply:
 async def hgetall(context: CommandContext, key: bytes) -> dict[bytes, Reply]:
     """Return all fields with their values."""
     fields, stored = await context.read_items(key, HASH)
-    return {field: string_of(context.values.decode(data)) for field, data in zip(fields, stored, strict=True)}
+    return dict(zip(fields, strings_of(reads.decoded(context.values, stored)), strict=True))
 
 
 async def hkeys(context: CommandContext, key: bytes) -> Reply:

@@ -7,6 +7,7 @@ from itertools import zip_longest
 
 from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key, ttl_to_ms
+from gimmal.client.core.calls import Call
 from gimmal.client.transactions.commit import check_size
 from gimmal.client.transactions.read_versions import versioned
 from gimmal.gateway.arguments import batches, one_of, options_of, seconds_until
@@ -148,8 +149,9 @@ async def watch(context: CommandContext, key: bytes, *more: bytes) -> Reply:
         raise Unsupported(
             f"ERR cannot watch the keys: a transaction has at most {limits.TRANSACTION_STEPS_MAX:,} steps"
         )
-    for name in new:
-        (watched[name],) = (await context.read(versioned(context.commands.exists(name, "linearizable")))).checks
+    for names in batches(new):
+        found = await context.read(versioned(Call([context.commands.part((kv.EXISTS, name)) for name in names], list)))
+        watched.update(zip(names, found.checks, strict=True))
     return OK
 
 

@@ -23,6 +23,7 @@ from gimmal.gateway.arguments import (
     integer,
     options_of,
     string_of,
+    strings_of,
     value_of,
     wait_seconds,
 )
@@ -235,11 +236,11 @@ async def _move(
 # -- any place of a list ----------------------------------------------------------------------------------------
 
 
-async def lrange(context: CommandContext, key: bytes, first: bytes, last: bytes) -> list[Reply]:
+async def lrange(context: CommandContext, key: bytes, first: bytes, last: bytes) -> list[bytes | None]:
     """Return the items in a range of indexes."""
     member_range = reads.by_rank(integer(first), integer(last))
     _, items = await context.read_items(key, LIST, member_range)
-    return [_element(context, key, item) for item in items]
+    return strings_of(reads.item_values(context.values, key, items))
 
 
 async def lindex(context: CommandContext, key: bytes, index: bytes) -> Reply:

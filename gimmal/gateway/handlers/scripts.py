@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from gimmal.gateway.arguments import integer, options_of
-from gimmal.gateway.context import CommandContext, Request
+from gimmal.gateway.context import CommandContext, MissedError, Request
 from gimmal.gateway.lua import InvalidScript, is_read_only
 from gimmal.gateway.outcomes import Publication, Writes
 from gimmal.gateway.resp import OK, Reply, ReplyError
@@ -35,9 +35,14 @@ async def eval_(
         context.connection.log_refusal(argv[0], reply)
         return reply
 
+    async def post(argv: list[bytes], protocol: int) -> None:
+        if isinstance(await call(argv, protocol, True), ReplyError):  # noqa: FBT003
+            raise MissedError
+
     outside = context.protocol, context.database_number
     try:
-        reply = await shared.interpreters.run(text, rest[:count], rest[count:], call)
+        keys, arguments = rest[:count], rest[count:]
+        reply = await shared.interpreters.run(text, keys, arguments, call, post if context.may_assume_success else None)
     finally:
         context.protocol, context.database_number = outside
     if not isinstance(reply, InvalidScript):

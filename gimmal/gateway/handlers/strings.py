@@ -1,6 +1,6 @@
 """The gateway's handlers for Redis strings and counters, such as GET, SET and INCR."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from gimmal.client.collections import reads
@@ -44,10 +44,17 @@ async def get(context: CommandContext, key: bytes) -> bytes | None:
 
 async def mget(context: CommandContext, key: bytes, *more: bytes) -> Reply:
     """Return several values. As in Redis, a value of another type is nil."""
-    keys, size = list(dict.fromkeys((key, *more))), limits.OPERATIONS_MAX
+    found, _ = await values_of(context, (key, *more))
+    string_by_key = {name: string_of(value) for name, value in found.items() if has_string_form(value)}
+    return [string_by_key.get(name) for name in (key, *more)]
+
+
+async def values_of(context: CommandContext, wanted: Iterable[bytes]) -> tuple[dict[bytes, Any], bool]:
+    """Return the values that keys have at one moment, and whether any key is a collection instead."""
+    keys, size = list(dict.fromkeys(wanted)), limits.OPERATIONS_MAX
     pages = [keys[start : start + size] for start in range(0, len(keys), size)]
     found: dict[Any, Any] = {}
-    size_bytes = 0
+    size_bytes, has_collection = 0, False
     while pages:
         call = context.commands.get_many(page := pages.pop(), "linearizable")
         if not context.read_count and (pages or len(call.parts) > 1):
@@ -62,11 +69,11 @@ async def mget(context: CommandContext, key: bytes, *more: bytes) -> Reply:
             if other := next((one for one in error.failed.values() if not isinstance(one, WrongType)), None):
                 raise other from None
             found.update(error.done)
+            has_collection = True
         size_bytes += sum([len(value) for value in map(found.get, page) if isinstance(value, bytes | str)])
         if size_bytes > REPLY_BYTES_MAX:
             raise too_large()
-    string_by_key = {name: string_of(value) for name, value in found.items() if has_string_form(value)}
-    return [string_by_key.get(name) for name in (key, *more)]
+    return found, has_collection
 
 
 async def strlen(context: CommandContext, key: bytes) -> Reply:

@@ -5,6 +5,7 @@ The first string says what it is:
 
     call PROTOCOL ARG...    execute a command; the answer is its reply, or STOP, which ends the script silently
     do PROTOCOL ARG...      the same, but the script ignores the reply unless it is an error
+    post PROTOCOL ARG...    the same without an answer: the script runs on. Only if the request allows that
     code                    the script is not in the cache; the answer is its code
     sha1 DATA, log LEVEL TEXT
     reply ITEM...           the script has ended; an item is a marker of RESP, and a value or a number of elements
@@ -22,11 +23,14 @@ import socket
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self, TypeAlias
 
 from gimmal.errors import ConfigError, RemoteProtocolError
+from gimmal.gateway.encoding import encode
 from gimmal.gateway.lua.shebang import split_shebang
+from gimmal.gateway.requests import RequestParser, read_request
 from gimmal.gateway.resp import (
     REPLY_BYTES_MAX,
     BigNumber,
@@ -34,12 +38,9 @@ from gimmal.gateway.resp import (
     Pairs,
     Reply,
     ReplyError,
-    RequestParser,
     Unordered,
     Unsupported,
     Verbatim,
-    encode,
-    read_request,
 )
 from gimmal.security.escaping import escaped
 
@@ -48,10 +49,14 @@ Call: TypeAlias = Callable[[list[bytes], int, bool], Awaitable[Reply]]
 
 The last argument says whether the script ignores any other reply."""
 
+Post: TypeAlias = Callable[[list[bytes], int], Awaitable[None]]
+"""Executes a command for which the script does not wait. It raises an exception if the script should have ended."""
+
 WORKERS_MAX: Final = 16
 """Further scripts wait. A script also keeps its worker while it waits for the cluster."""
 
 _START_TIMEOUT_S: Final = 30.0
+_CATCH_UP_S: Final = 0.05  # a new worker costs about as much
 _STOP: Final = b"!\r\n"
 _LOG_LEVELS: Final = {b"0": logging.DEBUG, b"1": logging.DEBUG, b"2": logging.INFO, b"3": logging.WARNING}
 _INHERITED: Final = ("LD_LIBRARY_PATH",)  # some builds of Python do not start without it
@@ -113,19 +118,22 @@ class Interpreters:
         Raises:
             ReplyError: the script is invalid.
         """
-        reply = await self._serve([b"check"], text, None)
+        reply = await self._serve([b"check"], text, None, None)
         if isinstance(reply, ReplyError):
             raise reply
 
-    async def run(self, text: bytes, keys: Sequence[bytes], arguments: Sequence[bytes], call: Call) -> Reply:
-        """Run a script, and return its reply or its error. An exception of `call` ends the script, and propagates.
+    async def run(
+        self, text: bytes, keys: Sequence[bytes], arguments: Sequence[bytes], call: Call, post: Post | None = None
+    ) -> Reply:
+        """Run a script, and return its reply or its error. An exception of a callback ends the script, and propagates.
 
         Raises:
             ScriptAborted: the script has exceeded a limit, or its worker has died.
         """
-        return await self._serve([b"run", keys, arguments, secrets.randbits(31), self._seconds_max], text, call)
+        request: list[Reply] = [b"run", keys, arguments, secrets.randbits(31), self._seconds_max, post and 1]
+        return await self._serve(request, text, call, post)
 
-    async def _serve(self, request: list[Reply], text: bytes, call: Call | None) -> Reply:
+    async def _serve(self, request: list[Reply], text: bytes, call: Call | None, post: Post | None) -> Reply:
         try:
             _, code = split_shebang(text)
         except ReplyError as error:
@@ -134,7 +142,9 @@ class Interpreters:
             worker = await self._take()
             try:
                 request = [_sha1(text), *request]
-                return await worker.serve(request, code, call, self._seconds_max, self._total_seconds_max)
+                return await worker.serve(
+                    request, code, call, post, seconds_max=self._seconds_max, total_max=self._total_seconds_max
+                )
             finally:
                 if worker.is_idle:
                     self._idle.append(worker)
@@ -211,46 +221,73 @@ class _Worker:
         if timeout_s <= 0:  # a message that has arrived already would be returned in spite of the timeout
             raise TimeoutError
         self._writer.write(data)
-        async with asyncio.timeout(timeout_s):
-            try:
+        try:
+            if (message := self._parser.take(REPLY_BYTES_MAX)) is not None:  # without the cost of a timer
+                return message
+            async with asyncio.timeout(timeout_s):
                 return await read_request(self._reader, self._parser, REPLY_BYTES_MAX)
-            except RemoteProtocolError:
-                raise _aborted(f"its reply or one of its commands exceeds {REPLY_BYTES_MAX >> 20} MiB") from None
-            except (EOFError, OSError):
-                raise _aborted("its interpreter has died") from None
+        except RemoteProtocolError:
+            raise _aborted(f"its reply or one of its commands exceeds {REPLY_BYTES_MAX >> 20} MiB") from None
+        except TimeoutError:
+            raise
+        except (EOFError, OSError):
+            raise _aborted("its interpreter has died") from None
+
+    async def _answer(self, message: list[bytes], call: Call, post: Post | None) -> bytes:
+        """Execute a command of the script, and return what the worker waits for."""
+        verb, version, *argv = message
+        protocol = 3 if version == b"3" else 2
+        try:
+            if post and verb == b"post":
+                await post(argv, protocol)
+                return b""
+            return encode(await call(argv, protocol, verb == b"do"), protocol)
+        except BaseException:
+            await self._stop(message)
+            raise
+
+    async def _stop(self, message: list[bytes]) -> None:
+        """End a script whose last message was this one. If it has run on and does not wait soon, it is not idle."""
+        with suppress(TimeoutError, ScriptAborted):
+            while message[:1] == [b"post"]:
+                message = await self.exchange(b"", _CATCH_UP_S)
+            if is_waiting := message[:1] in ([b"call"], [b"do"], [b"sha1"], [b"log"]):
+                self._writer.write(_STOP)
+            self.is_idle = is_waiting or message[:1] == [b"reply"]
 
     async def serve(
-        self, request: Reply, code: bytes, call: Call | None, seconds_max: float, total_max: float
+        self,
+        request: Reply,
+        code: bytes,
+        call: Call | None,
+        post: Post | None,
+        *,
+        seconds_max: float,
+        total_max: float,
     ) -> Reply:
         """Send a request, and answer the messages of the worker until it has the reply."""
         clock = asyncio.get_running_loop().time
         deadline_s, last_call_s = clock() + seconds_max, clock() + total_max
         self.is_idle = False
-        answer, protocol = request, 2
+        data = encode(request, 2)
         while True:
             try:
-                message = await self.exchange(encode(answer, protocol), deadline_s - clock())
+                message = await self.exchange(data, deadline_s - clock())
             except TimeoutError:
                 raise _aborted(f"it ran for more than {seconds_max:g} s") from None
             match message:
-                case [b"call" | b"do" as verb, version, *argv] if call and argv:
-                    protocol, called_s = 3 if version == b"3" else 2, clock()
-                    if called_s > last_call_s:  # a loop around a slow command would use up its own time only in hours
+                case [b"call" | b"do" | b"post", _protocol, _name, *_] if call:
+                    if clock() > last_call_s:  # a loop around a slow command would use up its own time only in hours
                         raise _aborted(f"it ran for more than {total_max:g} s with its commands")
-                    try:
-                        answer = await call(argv, protocol, verb == b"do")
-                    except BaseException:
-                        self._writer.write(_STOP)
-                        self.is_idle = True
-                        raise
+                    data = await self._answer(message, call, post)
                     deadline_s = clock() + seconds_max  # the worker adds up its CPU time, which a busy gateway cannot
                 case [b"code"]:
-                    answer = code
-                case [b"sha1", data]:
-                    answer = _sha1(data)
+                    data = encode(code, 2)
+                case [b"sha1", text]:
+                    data = encode(_sha1(text), 2)
                 case [b"log", level, line] if level in _LOG_LEVELS:
                     log.log(_LOG_LEVELS[level], "a script says: %s", escaped(_text(line)))
-                    answer = None
+                    data = encode(None, 2)
                 case [b"reply", *items]:
                     reply = _reply(iter(items))
                     self.is_idle = True

@@ -11,7 +11,9 @@ string.dump = nil -- it would be reachable as a method of each string
 local SOURCE = "@user_script" -- this reference also keeps the name alive for the parser (CVE-2025-49844)
 local NO_MEMORY = "not enough memory"
 local REPLY_DEPTH_MAX, LOG_LINES_MAX, LOG_BYTES_MAX, PARAMETERS_MAX = 100, 100, 1000, 4
+local POSTS_MAX = 128 -- in a row; the gateway can stop a script only when that waits
 
+local posts_left -- or false, if the script has to wait for each command
 local protocol, random_state, log_lines -- of the running script
 local result_registers -- for each of its lines, the highest register of a call whose result is used
 local began_s, seconds_max -- its CPU time; without a maximum while it is only compiled
@@ -84,7 +86,7 @@ local function ask(words)
   local data = message(words)
   is_exchanging = true
   send(data)
-  local answer = receive()
+  local answer = words[1] ~= "post" and receive()
   is_exchanging = false
   return answer
 end
@@ -281,7 +283,7 @@ local function refuse(text) error({ err = "ERR " .. text }) end
 
 -- Sends a command, and says whether the script ignores the reply. Lua does not tell which call of a line is running.
 -- But its caller has only the registers below it, so a call above all that use their result is none of them.
-local function execute(...)
+local function execute(may_post, ...)
   local caller = debug.getinfo(3, "Sl") -- of `redis.call` or `redis.pcall`
   local is_ignored = caller and caller.source == SOURCE
   local register = is_ignored and result_registers[caller.currentline]
@@ -295,13 +297,17 @@ local function execute(...)
       return { err = "ERR Lua redis lib command arguments must be strings or integers" }
     end
   end
+  if is_ignored and may_post and posts_left then
+    if posts_left > 0 then words[1] = "post" end
+    posts_left = posts_left > 0 and posts_left - 1 or POSTS_MAX
+  end
   return ask(words)
 end
 
-function redis.pcall(...) return (execute(...)) end
+function redis.pcall(...) return (execute(false, ...)) end -- its errors are expected, and a post repeats the script
 
 function redis.call(...)
-  local reply = execute(...)
+  local reply = execute(true, ...)
   if field(reply, "err", "string") then error(reply) end
   return reply
 end
@@ -486,7 +492,8 @@ end
 
 local function serve_one()
   is_stopped, is_exchanging = false, false
-  local sha, action, keys, arguments, seed, limit_s = unpack(receive())
+  local sha, action, keys, arguments, seed, limit_s, may_post = unpack(receive())
+  posts_left = may_post and POSTS_MAX
   began_s, seconds_max = os.clock(), tonumber(limit_s or "")
   local reply, problem
   if not cache[sha] then cache[sha], problem = compile(ask({ "code" })) end

@@ -8,7 +8,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from gimmal.gateway.resp import encode
+from gimmal.gateway.encoding import encode
 
 
 def connect(port: int, **options: Any) -> Any:

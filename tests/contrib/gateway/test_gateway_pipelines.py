@@ -50,10 +50,16 @@ def test_commands_share_round_trips(
 ) -> None:
     async def use(connection: Connection) -> None:
         monkeypatch.setattr("gimmal.client.core.machine.Request", sent := Mock(wraps=Request))
+        monkeypatch.setattr("gimmal.client.core.machine.ClientCore.route_directly", Mock(return_value=[]))
         await replies_to(connection, *around.format("; ".join(map(commands.format, range(100)))).split("; "))
         assert 0 < sent.call_count < 30
 
     in_process(cluster, use)
+
+
+def test_each_get_of_a_pipeline_has_its_own_error(port):
+    assert_replies(port, "set a 1; sadd s x", "+OK|:1")
+    assert_replies(port, "get a; get s; get b", "$1|1|-WRONGTYPE...|$-1")
 
 
 def test_each_command_sees_the_earlier_ones_and_has_its_own_error(port: int) -> None:
@@ -108,9 +114,9 @@ def test_commands_run_one_at_a_time_if_their_transaction_is_refused(
 
 def test_only_repeated_conflicts_suspend_batches(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     async def use(connection: Connection) -> None:
-        await replies_to(connection, *["get a", "get b", "get c", "get d", "ping"] * 2)
+        await replies_to(connection, *["get a", "get b", "get c", "ttl d", "ping"] * 2)
         assert refusing.call_count == 2
-        await replies_to(connection, *["get a", "get b", "get c", "get d", "ping"] * 20)
+        await replies_to(connection, *["get a", "get b", "get c", "ttl d", "ping"] * 20)
         assert refusing.call_count < 10
 
     monkeypatch.setattr(pipelines, "execute_uncontended", refusing := Mock(side_effect=errors.Conflict("busy")))

@@ -10,8 +10,8 @@ import pytest
 from gimmal.errors import GimmalError, NoRoute, OperationTimeout, mark_leader_change
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.context import CommandContext
+from gimmal.gateway.encoding import encode
 from gimmal.gateway.outcomes import Publication
-from gimmal.gateway.resp import encode
 from gimmal.testing import LocalCluster
 from tests.contrib.gateway.gateway_process import gateway
 from tests.contrib.gateway.talking import connect

@@ -8,12 +8,13 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from io import BufferedIOBase
+from itertools import islice
 from random import Random
 from typing import Any, NamedTuple
 
 import pytest
 
-from gimmal.gateway.resp import encode
+from gimmal.gateway.encoding import encode
 from gimmal.gateway.scope import COMMANDS, Use
 from gimmal.testing import LocalCluster
 from tests.contrib.gateway.gateway_process import gateway
@@ -196,6 +197,14 @@ def ports() -> Iterator[tuple[int, int]]:
         yield port, other
 
 
+PURE_READS = "get", "hget", "hgetall", "smembers", "zrange", "zrank", "lrange", "llen", "exists", "type", "xrange"
+
+
+def reads_of(source, names, count):
+    drawn = iter(lambda: source.draw(may_block=False), None)
+    return list(islice((words for words in drawn if words[0] in names), count))
+
+
 def test_each_data_command_is_drawn() -> None:
     names = {name.decode().lower() for name, command in COMMANDS.items() if command.use is Use.ANYWHERE}
     without_data = {"command", "echo", "info", "ping", "publish", "select", "time"}
@@ -223,6 +232,8 @@ def test_random_commands_get_the_replies_of_redis(
                 way = rng.choice(WAYS)
                 may_block = "script" not in way.__name__  # Redis 7.0 refuses it there; the gateway tries once
                 commands = [source.draw(may_block=may_block) for _ in range(rng.randint(1, 7))]
+                if way is Server.in_pipeline and rng.random() < 0.5:
+                    commands = reads_of(source, rng.choice([("get",), PURE_READS]), rng.randint(2, 40))
                 counts[way.__name__.replace("_", " ")] += len(commands)
                 for words, expected, found in zip(commands, way(redis, commands), way(ours, commands), strict=True):
                     if found != expected:

@@ -11,8 +11,9 @@ from typing import TypeAlias
 
 import pytest
 
+from gimmal.gateway.encoding import encode
 from gimmal.gateway.lua import Interpreters
-from gimmal.gateway.resp import OK, NoArray, Reply, ReplyError, Unordered, encode
+from gimmal.gateway.resp import OK, NoArray, Reply, ReplyError, Unordered
 from tests.contrib.gateway.redis_process import NEEDS_REDIS, redis_server
 
 pytestmark = NEEDS_REDIS
