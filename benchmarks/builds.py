@@ -77,14 +77,19 @@ def serve(fsync: str, access: str) -> None:
             runner.run(clients.aclose())
 
 
+def environment_for(stack: ExitStack, directory: Path) -> dict[str, str]:
+    """Return the environment of a process that runs the benchmarks of this checkout with the package of a build."""
+    alone = Path(stack.enter_context(tempfile.TemporaryDirectory()))  # a checkout also has its own benchmarks
+    (alone / "gimmal").symlink_to(directory.resolve() / "gimmal")
+    search_path = os.pathsep.join(map(str, [alone, Path(__file__).parent.parent]))
+    return {**os.environ, "PYTHONPATH": search_path, "PYTHONSAFEPATH": "1"}
+
+
 class Build:
     """The process of one build, whose command behaves like `serve`. It ends with its input."""
 
     def __init__(self, stack: ExitStack, directory: Path, command: Sequence[str]) -> None:
-        alone = Path(stack.enter_context(tempfile.TemporaryDirectory()))  # a checkout also has its own benchmarks
-        (alone / "gimmal").symlink_to(directory.resolve() / "gimmal")
-        search_path = os.pathsep.join(map(str, [alone, Path(__file__).parent.parent]))
-        environment = {**os.environ, "PYTHONPATH": search_path, "PYTHONSAFEPATH": "1"}
+        environment = environment_for(stack, directory)
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, text=True)
         stack.enter_context(process)
         assert process.stdin is not None
