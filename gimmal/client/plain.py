@@ -6,7 +6,9 @@ whose methods disagree, nor a thread that changes the original meanwhile, can ma
 
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from decimal import Decimal
+from enum import Enum
 from itertools import islice
 from typing import Any, Final
 
@@ -165,6 +167,9 @@ class Copier:
     def _replacement(self, value: Any) -> Any:
         """Return what is stored for a value of another type. No method of a scalar's subclass has a say in it."""
         kind = type(value)
+        if issubclass(kind, Enum) and issubclass(kind, (str, int, float, bytes)) and value.value != value:
+            with suppress(TypeError):  # a reader with its type finds a member by its value, and others cannot
+                return self._convert(value)
         if issubclass(kind, str):
             return str.__str__(value)
         if issubclass(kind, int):

@@ -177,3 +177,26 @@ def test_objects_are_recognised_while_another_thread_imports_pydantic(monkeypatc
         monkeypatch.setitem(sys.modules, name, ModuleType(name))  # as at the start of its import
     assert not is_object(b"page")
     assert is_object(Email("ada"))
+
+
+class Priority(int, enum.Enum):
+    """As an int, each member is 0."""
+
+    def __new__(cls, value, label):
+        member = int.__new__(cls)
+        member._value_, member.label = value, label
+        return member
+
+    HIGH = 5, "high"
+
+
+def test_a_member_of_an_enum_is_stored_as_its_value_even_if_it_differs_from_that():
+    data = PLAIN.typed(list[Priority]).encode([Priority.HIGH])
+    assert PLAIN.decode(data) == [5]
+
+
+@pytest.mark.parametrize("serializer", [None, json])
+def test_pure_paths_are_stored_as_text(serializer):
+    values, paths = Values(serializer), {PurePosixPath("/from"): PurePosixPath("/to")}
+    data = values.typed(dict[PurePosixPath, PurePosixPath]).encode(paths)
+    assert values.decode(data) == {"/from": "/to"}
