@@ -86,7 +86,8 @@ def test_1000_tasks_wait_for_a_node_that_hangs(trio: LocalCluster, gimmal_prefix
             assert not any(getattr(error, "maybe_applied", False) for error in errors[:500])
             assert all(isinstance(error, OperationTimeout) and error.maybe_applied for error in errors[500:])
             for key, error in zip(hanging, errors, strict=True):
-                assert f"{key!r} (partition " in str(error)
+                assert error.key == key
+                assert " (partition " in str(error)
                 assert "node n1 at " in str(error) or "only replica is on failed node n1" in str(error)
             totals = await db.get_many(
                 hanging[500:]
@@ -167,8 +168,9 @@ def test_keys_of_a_dead_node_have_no_route_and_others_are_served(gimmal_prefix: 
             "the cluster has declared the node dead",
         )
         last_seen = r"no leader: its only replica is on failed node n3\)"
-        with pytest.raises(NoRoute, match=rf"'{min(dead)}' \(partition \d+, {last_seen}"):
+        with pytest.raises(NoRoute, match=rf"^get \(partition \d+, {last_seen}") as caught:
             db.get(min(dead), timeout=0.2)
+        assert caught.value.key == min(dead)
         with pytest.raises(NoRoute) as caught:
             db.get_many(mapping, timeout=TIMEOUT_S)
         assert set(caught.value.failed) == dead

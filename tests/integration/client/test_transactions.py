@@ -78,8 +78,9 @@ def test_a_changed_key_is_a_conflict_and_transact_raises_it_at_the_timeout(db: C
         db.hincrby(names[0], "field")
         tx.set(names[1], 1)
 
-    with pytest.raises(Conflict, match=f"check '{names[0]}' in a transaction"), db.transaction() as tx:
+    with pytest.raises(Conflict, match=r"check .* in a transaction") as raised, db.transaction() as tx:
         disturbed(tx)
+    assert raised.value.key == names[0]
 
     def slow(tx: Transaction) -> None:
         tx.check(names[0], 0)

@@ -71,8 +71,9 @@ def write(db: Any, key: str, value: object) -> tuple[str, str]:
 @pytest.mark.parametrize("name", sorted(with_a_type(Client) - {"queue", "subscribe"} | {"get: max_age"}))
 def test_a_read_returns_the_object_or_names_the_field(db: Client, key: str, name: str) -> None:
     assert READS[name](db, *write(db, key, ADA)) == ADA
-    with pytest.raises(TypeMismatch, match=f"{key}.*{NO_ADDRESS}"):
+    with pytest.raises(TypeMismatch, match=f"key '{key[:8]}.*{NO_ADDRESS}") as raised:
         READS[name](db, *write(db, key, WRONG))
+    assert raised.value.key in (key, f"{key}:hash", f"{key}:list")
     assert db.get(key) == WRONG
 
 

@@ -172,7 +172,7 @@ def test_backups_keep_members_and_ttl_with_another_number_of_partitions(tmp_path
         with cluster.connect(timeout=PATIENCE_S) as db:
             fill(db, "board", 4_500)
             db.expire("board", 3_600)
-            db.hset("files", mapping={"a": bytes(2 * MIB), "b": bytes(2 * MIB), b"\xff": None}, ttl=7_200)
+            db.hset(b"files", mapping={b"a": bytes(2 * MIB), b"b": bytes(2 * MIB), b"\xff": None}, ttl=7_200)
             for number in range(50):
                 db.sadd(f"tags:{number}", "red", str(number))
             db.set("plain", 1)

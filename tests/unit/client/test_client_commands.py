@@ -283,7 +283,7 @@ def test_the_size_of_set_many_is_limited_for_each_partition() -> None:
     large = bytes(VALUE_BYTES_MAX - 5)
     assert COMMANDS.set_many({"{t}a": large}, None).parts
     assert COMMANDS.set_many({"{t}a": large, "{u}b": large}, None).parts
-    with pytest.raises(TooLarge, match=rf"2 keys, such as b'{{t}}a'.*{SET_MANY_BYTES_MAX}"):
+    with pytest.raises(TooLarge, match=rf"2 keys, such as '{{t}}a'.*{SET_MANY_BYTES_MAX}"):
         COMMANDS.set_many({"{t}a": large, "{t}b": large}, None)
 
 
