@@ -229,7 +229,7 @@ def incr(
     amount: Annotated[int, typer.Argument(metavar="AMOUNT")] = 1,
     *,
     ttl: Annotated[
-        float | None, typer.Option(metavar="SECONDS", help="If this creates the counter, expire it after this time.")
+        float | None, typer.Option(metavar="SECONDS", help="Expire the counter after this time, if it has no TTL.")
     ] = None,
     as_json: Json = False,
 ) -> None:
