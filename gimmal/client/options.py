@@ -139,9 +139,10 @@ def _split(text: str) -> list[str]:
 
 def _without_password(address: str, seeds: str) -> str:
     """Return an invalid address for an error. A password may have any character, also those that end an address."""
-    if "@" in seeds:
-        address = "***@" + seeds.rpartition("@")[2]
-    return hide_secrets(re.sub(r"(?s)[?#].*", "", address))
+    before, at, after = seeds.rpartition("@")
+    if at:
+        address = "***" if "=" in before else f"***@{after}"  # the @ may be a part of `password=...`
+    return hide_secrets(re.sub(r"(?s)=.*", "=***", re.sub(r"(?s)[?#].*", "", address)))
 
 
 def _with_port(address: str) -> str:
@@ -174,6 +175,8 @@ def _advice(address: str) -> str:
         return f": for a local store, use {SCHEME}{quote(path, errors='surrogateescape')}"
     bare = re.sub(r"^\w+://", "", address)
     bare = re.sub(r"^.*@|[/?#].*$", "", bare).strip().rstrip(":")
+    if "***" in bare:
+        return ""
     if bare.isdigit():
         bare = f"127.0.0.1:{bare}"
     host, _, port = bare.rpartition(":")

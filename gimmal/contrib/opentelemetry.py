@@ -50,7 +50,7 @@ class Tracing:
             attributes |= {"server.address": host.strip("[]"), "server.port": int(port)}
         start_ns = int(call.started_at * 1e9)
         span = self._tracer.start_span(call.name, None, trace.SpanKind.CLIENT, attributes, start_time=start_ns)
-        if call.error is not None:  # its text names the key
+        if call.error is not None:  # its text may show a part of the key
             span.set_attribute("error.type", type(call.error).__name__)
             span.set_status(trace.StatusCode.ERROR)
         span.end(start_ns + int(call.seconds * 1e9))

@@ -20,7 +20,7 @@ from gimmal.client.keys import claims
 from gimmal.client.keys.watch import wait_for_records
 from gimmal.client.numbers import Duration, seconds
 from gimmal.errors import GimmalError, LockNotAvailable, StaleLease
-from gimmal.wire.quoting import quoted
+from gimmal.wire.quoting import quoted, with_key
 
 _PREFIX: Final = b"lock:"
 _WATCH_S: Final = 10.0
@@ -72,9 +72,8 @@ class AsyncLock(ProcessBound):
 
     async def __aenter__(self) -> Self:
         if not await self.acquire():
-            raise LockNotAvailable(
-                f"lock {quoted(self.name)}: not acquired within {self._timeout:g} s: others hold it; retry"
-            )
+            text = f"lock {quoted(self.name)}: not acquired within {self._timeout:g} s: others hold it; retry"
+            raise with_key(LockNotAvailable(text), self.name)
         return self
 
     async def __aexit__(
@@ -103,7 +102,7 @@ class AsyncLock(ProcessBound):
         if not token:
             unclear = "the call may be meant for an earlier holder, so use the lock where it was acquired"
             advice = unclear if self._token_by_holder else "acquire it first"
-            raise StaleLease(f"lock {quoted(self.name)} is not held here: {advice}")
+            raise with_key(StaleLease(f"lock {quoted(self.name)} is not held here: {advice}"), self.name)
         return token
 
     async def acquire(self, timeout: Duration | None = None) -> bool:
@@ -201,6 +200,5 @@ class AsyncLock(ProcessBound):
         return tokens[0] if len(tokens) == 1 and not self._has_lost_holder else 0
 
     def _lost(self) -> StaleLease:
-        return StaleLease(
-            f"lock {quoted(self.name)}: its lease has expired, and others may hold it; use a longer lease"
-        )
+        text = f"lock {quoted(self.name)}: its lease has expired, and others may hold it; use a longer lease"
+        return with_key(StaleLease(text), self.name)

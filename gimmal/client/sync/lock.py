@@ -21,7 +21,7 @@ from gimmal.client.keys import claims
 from gimmal.client.keys.watch import wait_for_records
 from gimmal.client.numbers import Duration, seconds
 from gimmal.errors import GimmalError, LockNotAvailable, StaleLease
-from gimmal.wire.quoting import quoted
+from gimmal.wire.quoting import quoted, with_key
 
 _PREFIX: Final = b"lock:"
 _WATCH_S: Final = 10.0
@@ -71,9 +71,8 @@ class Lock(ProcessBound):
 
     def __enter__(self) -> Self:
         if not self.acquire():
-            raise LockNotAvailable(
-                f"lock {quoted(self.name)}: not acquired within {self._timeout:g} s: others hold it; retry"
-            )
+            text = f"lock {quoted(self.name)}: not acquired within {self._timeout:g} s: others hold it; retry"
+            raise with_key(LockNotAvailable(text), self.name)
         return self
 
     def __exit__(
@@ -102,7 +101,7 @@ class Lock(ProcessBound):
         if not token:
             unclear = "the call may be meant for an earlier holder, so use the lock where it was acquired"
             advice = unclear if self._token_by_holder else "acquire it first"
-            raise StaleLease(f"lock {quoted(self.name)} is not held here: {advice}")
+            raise with_key(StaleLease(f"lock {quoted(self.name)} is not held here: {advice}"), self.name)
         return token
 
     def acquire(self, timeout: Duration | None = None) -> bool:
@@ -200,6 +199,5 @@ class Lock(ProcessBound):
         return tokens[0] if len(tokens) == 1 and not self._has_lost_holder else 0
 
     def _lost(self) -> StaleLease:
-        return StaleLease(
-            f"lock {quoted(self.name)}: its lease has expired, and others may hold it; use a longer lease"
-        )
+        text = f"lock {quoted(self.name)}: its lease has expired, and others may hold it; use a longer lease"
+        return with_key(StaleLease(text), self.name)

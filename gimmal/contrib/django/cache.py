@@ -165,7 +165,7 @@ class GimmalCache(LenientCache, BaseCache):
         except (gimmal.NotAnInteger, gimmal.WrongType) as error:
             raise TypeError(f"cannot increment key {quoted(key)}: its value is not an integer of 64 bits") from error
         if value is None:
-            raise ValueError(f"Key '{key}' not found")
+            raise ValueError(f"Key {quoted(key)} not found")
         return value
 
     @ignorable
@@ -178,7 +178,7 @@ class GimmalCache(LenientCache, BaseCache):
         db, stored_key = self.client, self._key(key, version)
         stored, left_s = db.get(stored_key), db.ttl(stored_key)
         if stored is None or left_s in (0, -2):
-            raise ValueError(f"Key '{key}' not found")
+            raise ValueError(f"Key {quoted(key)} not found")
         is_cache = db.is_cache(stored_key)
         db.set(self._key(key, version + delta), stored, cache=is_cache, ttl=None if left_s == -1 else left_s)
         db.delete(stored_key)

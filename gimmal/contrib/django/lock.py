@@ -7,7 +7,7 @@ from typing import Self
 
 import gimmal
 from gimmal.contrib.entries import ENDLESS_LEASE_S, lock_key
-from gimmal.wire.quoting import quoted
+from gimmal.wire.quoting import quoted, with_key
 
 
 class CacheLock:
@@ -35,7 +35,8 @@ class CacheLock:
 
     def __enter__(self) -> Self:
         if not self.acquire():
-            raise gimmal.LockNotAvailable(f"lock {quoted(self.name)}: not acquired in time: others hold it; retry")
+            text = f"lock {quoted(self.name)}: not acquired in time: others hold it; retry"
+            raise with_key(gimmal.LockNotAvailable(text), self.name)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -46,7 +47,8 @@ class CacheLock:
         """The fencing token, which is higher for each new holder. Raises StaleLease if the lock is not held here."""
         token: int | None = getattr(self._holder, "token", None)
         if token is None:
-            raise gimmal.StaleLease(f"lock {quoted(self.name)} is not held here: acquire it first")
+            text = f"lock {quoted(self.name)} is not held here: acquire it first"
+            raise with_key(gimmal.StaleLease(text), self.name)
         return token
 
     def acquire(
@@ -75,7 +77,8 @@ class CacheLock:
     def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:  # noqa: FBT001, FBT002
         """Add seconds to the lease, or replace it with `replace_ttl`; return True. Raises StaleLease as `release`."""
         if not self.timeout:
-            raise gimmal.InvalidArgument(f"cannot extend lock {quoted(self.name)}: it has no timeout")
+            text = f"cannot extend lock {quoted(self.name)}: it has no timeout"
+            raise with_key(gimmal.InvalidArgument(text), self.name)
         left_s = 0.0 if replace_ttl else max(0.0, self._client().ttl(self._key))
         if not self._client().expire(self._key, left_s + additional_time, if_version=self.token):
             raise self._lost()
@@ -95,7 +98,5 @@ class CacheLock:
         return found is not None and found[1] == getattr(self._holder, "token", None)
 
     def _lost(self) -> gimmal.StaleLease:
-        return gimmal.StaleLease(
-            f"lock {quoted(self.name)} is not held here: it was released, or its timeout has passed; "
-            "use a longer timeout"
-        )
+        problem = "it was released, or its timeout has passed; use a longer timeout"
+        return with_key(gimmal.StaleLease(f"lock {quoted(self.name)} is not held here: {problem}"), self.name)

@@ -138,6 +138,16 @@ def test_an_error_that_a_key_causes_shows_only_its_beginning(db):
         assert raised.value.key == pickle.loads(pickle.dumps(raised.value)).key == key
 
 
+def test_the_error_of_a_lock_has_its_whole_name_as_an_attribute(db):
+    name = f"session:{secrets.token_hex(16)}"
+    with pytest.raises(gimmal.StaleLease) as stale:
+        db.lock(name).release()
+    with db.lock(name), pytest.raises(gimmal.LockNotAvailable) as taken, db.lock(name, timeout=0.01):
+        pass
+    assert stale.value.key == taken.value.key == name
+    assert name not in f"{stale.value} {taken.value}"
+
+
 @pytest.mark.slow
 def test_an_outage_shows_nothing_of_a_key():
     with LocalCluster(nodes=1) as cluster, gimmal.connect(cluster.seeds) as db:
@@ -156,6 +166,9 @@ def test_an_outage_shows_nothing_of_a_key():
         *(f"gimmal://ada:Hunter2{mark}Hunter3@127.0.0.1:1/0" for mark in "/?,#@ "),
         ["gimmal://:Hunter2", "Hunter3@127.0.0.1:1"],
         "redis://127.0.0.1:1/0?password=Hunter2",
+        "redis://127.0.0.1:1/0?password=Hunter2@Hunter3",
+        "127.0.0.1:1,password=Hunter2,ssl=True",
+        "127.0.0.1:1;password=Hunter2",
         b"gimmal://:Hunter2@127.0.0.1:1",
     ],
 )
