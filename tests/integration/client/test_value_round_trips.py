@@ -56,8 +56,9 @@ def test_values_return_unchanged(
         assert (status, errors) == (0, "")
 
         db.delete_many(list(db.scan("")))
-        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(lines.encode())))
-        assert shell.json("import") == (0, {"imported": len(values) + 1, "kept": 0})
+        with monkeypatch.context() as patch:  # the import closes its input
+            patch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(lines.encode())))
+            assert shell.json("import") == (0, {"imported": len(values) + 1, "kept": 0, "expired": 0})
         assert_stored(db, values)
 
         db.delete_many(list(db.scan("")))
