@@ -35,7 +35,7 @@ class Backlog:
 
     def admits(self, channel: bytes, payloads: tuple[bytes, ...]) -> bool:
         """Return whether payloads may be published now."""
-        if not (self.is_far_behind or self.is_full):
+        if self.size_bytes < self.limit_bytes and not self.is_far_behind:
             return True
         if self._by_channel.get(channel, 0) > QUIET_BYTES or self.has_no_reserve:
             return False

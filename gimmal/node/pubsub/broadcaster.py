@@ -17,7 +17,7 @@ from typing import Final
 
 from gimmal.errors import TooLarge
 from gimmal.hashing import SLOTS, key_slot
-from gimmal.node.pubsub.backlog import Backlog
+from gimmal.node.pubsub.backlog import QUIET_BYTES, Backlog
 from gimmal.wire import limits, topics
 from gimmal.wire.component_messages import ChannelsLastSent
 from gimmal.wire.messages import ErrorCode, ErrorReply, Group, LastSent, Publication, ToClient
@@ -75,9 +75,9 @@ class Stream:
         self.number = 0
         self.last_sent = ()
 
-    def add(self, partition: int, epoch: int, channel: bytes, payloads: tuple[bytes, ...]) -> None:
-        """Add payloads for the next `take`."""
-        self.size_bytes += sum(map(len, payloads)) + PAYLOAD_BYTES * len(payloads)
+    def add(self, partition: int, epoch: int, channel: bytes, payloads: tuple[bytes, ...], size_bytes: int) -> None:
+        """Add payloads, which have `size_bytes` together, for the next `take`."""
+        self.size_bytes += size_bytes + PAYLOAD_BYTES * len(payloads)
         groups = self.groups
         if groups and groups[-1][2] == channel and groups[-1][1] == epoch:
             groups[-1][3].extend(payloads)
@@ -174,6 +174,7 @@ class Broadcaster:
         self.receivers = 0
         self.backlog = Backlog()  # the caller counts the drained messages in it, until they are sent
         self._undrained: dict[bytes, int] = {}  # what this class has counted there, by channel
+        self._uncounted_bytes = 0  # published since then
         self._turn_cost = 0  # of matching and of fan-out in this turn, in the unit of `Patterns.cost_of`
         self._led: dict[int, int] = {}  # epochs by partition
         self._newly_led: dict[int, None] = {}
@@ -373,15 +374,22 @@ class Broadcaster:
                 receivers += len(stream.receivers)
                 if not stream.groups:
                     self._busy.append(stream)
-                stream.add(partition, self._led[partition], channel, payloads)
+                stream.add(partition, self._led[partition], channel, payloads, size_bytes)
             else:
                 stream.number += len(payloads)  # a receiver that reconnects detects these as lost
         if receivers > _FEW_STREAMS:
             self._turn_cost += receivers * size_bytes // _SENT_BYTES_PER_COST
         if receivers:
-            self.backlog.add(channel, size_bytes)
-            self._undrained[channel] = self._undrained.get(channel, 0) + size_bytes
+            self._uncounted_bytes += size_bytes
+            if self._uncounted_bytes > QUIET_BYTES:  # measured: counting each short message costs a tenth of its time
+                self._count_undrained(channel)
         return receivers
+
+    def _count_undrained(self, channel: bytes) -> None:
+        """Count the latest payloads in the backlog. Until `drain`, those of other channels count for this one too."""
+        self.backlog.add(channel, self._uncounted_bytes)
+        self._undrained[channel] = self._undrained.get(channel, 0) + self._uncounted_bytes
+        self._uncounted_bytes = 0
 
     def _charge_patterns(self, streams: tuple[Stream, ...], payload_count: int, size_bytes: int) -> None:
         """Count the cost of a publication for each stream, or raise TooLarge."""
@@ -528,6 +536,7 @@ class Broadcaster:
         """Remove and return the (topic, message) pairs to send."""
         if self._busy:
             self._send_busy()
+        self._uncounted_bytes = 0
         while self._undrained:
             channel, size_bytes = self._undrained.popitem()
             self.backlog.add(channel, -size_bytes)

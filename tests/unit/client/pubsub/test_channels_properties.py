@@ -108,7 +108,7 @@ def test_whatever_is_published_fits_into_publications(batches: list[list[int]]) 
     stream = Stream(b"topic", CHANNEL, 1, 1)
     payloads = [[bytes([index]) * size for index, size in enumerate(batch)] for batch in batches]
     for batch in payloads:
-        stream.add(partition_of(CHANNEL), 1, CHANNEL, tuple(batch))
+        stream.add(partition_of(CHANNEL), 1, CHANNEL, tuple(batch), sum(map(len, batch)))
     got: list[bytes] = []
     for first, part, _, groups in stream.take():
         sent = [payload for *_, some in groups for payload in some]

@@ -2,6 +2,7 @@
 
 import pytest
 
+from gimmal.node.pubsub.backlog import Backlog
 from gimmal.node.pubsub.broadcaster import DROP_AFTER_S, Broadcaster
 from gimmal.wire import limits, topics
 
@@ -75,3 +76,15 @@ def test_timers_that_are_due_together_take_several_turns() -> None:
 
 def test_a_follower_has_no_timer_for_a_channel() -> None:
     assert not with_channels(3, leads=False)._due
+
+
+def test_short_messages_fill_the_backlog_within_one_turn_and_leave_it_when_they_are_drained() -> None:
+    node, payloads = with_channels(1, leads=True), (bytes(100),)
+    node.backlog = Backlog(1_000_000)
+    count = 0
+    while node.backlog.admits(b"0", payloads) and count < 20_000:
+        count += node.publish(0, b"0", payloads)
+    assert 10_000 <= count < 11_000
+    assert node.backlog.admits(b"quiet", payloads)
+    count_sent(node, 0.0)
+    assert node.backlog.size_bytes == 0
