@@ -46,7 +46,7 @@ async def set_schedule(job: Definition) -> bool:
 
 
 async def _cancel_runs(job: Definition, rule: Recurrence) -> None:
-    if await _cancel_scheduled((await job.app.db_async()).queue(job.queue_name), rule):
+    if await _cancel_scheduled((await job.app.db_async()).queue(job.queue_name), rule, job.recurrence):
         logger.info("run of %s skipped: it was due by an earlier rule", job.name)
 
 
@@ -75,11 +75,16 @@ async def _rule_of(queue: AsyncQueue[Any], name: str) -> Recurrence | None:
     return await queue._client.run(schedules.rule_of(queue._shards, schedules.schedule_name(name)), None)
 
 
-async def _cancel_scheduled(queue: AsyncQueue[Any], rule: Recurrence) -> int:
-    """Cancel the runs that a rule has caused and that have not begun, but none that somebody has enqueued."""
+async def _cancel_scheduled(queue: AsyncQueue[Any], rule: Recurrence, new_rule: Recurrence | None = None) -> int:
+    """Cancel the waiting runs that a rule has caused, but none that somebody has enqueued, or that a new rule wants."""
     count = 0
     for message in await queue.peek(CONSUME_MAX, status="waiting"):
         at_ms = round(1000 * message.created_at)
-        if message.payload == _EMPTY_PAYLOAD and not message.attempts and rule.next_ms(at_ms - 1) == at_ms:
+        is_scheduled = message.payload == _EMPTY_PAYLOAD and not message.attempts and _has_time(rule, at_ms)
+        if is_scheduled and not (new_rule is not None and _has_time(new_rule, at_ms)):
             count += await queue.cancel(message.id)
     return count
+
+
+def _has_time(rule: Recurrence, at_ms: int) -> bool:
+    return rule.next_ms(at_ms - 1) == at_ms

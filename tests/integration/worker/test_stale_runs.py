@@ -65,6 +65,14 @@ def test_a_run_waits_for_workers_that_were_only_down(db, deploy):
     queue.delete()
 
 
+def test_a_run_stays_if_the_new_rule_has_its_time_too(db, deploy):
+    queue = with_a_run(db, deploy)
+    due = {message.id for message in queue.peek()}
+    deploy({"every": 0.5})
+    assert due <= {message.id for message in queue.peek()}
+    queue.delete()
+
+
 @pytest.mark.parametrize("case", ["removed", "recent", "has a worker"])
 def test_workers_end_the_schedule_of_a_job_that_nobody_runs(db, deploy, monkeypatch, case):
     queue = with_a_run(db, deploy)
