@@ -6,6 +6,7 @@ Also checks the arguments of `publish` and `subscribe`.
 """
 
 import logging
+import math
 import threading
 from bisect import bisect_right
 from collections import deque
@@ -55,6 +56,11 @@ _BATCH_DEFAULT: Final = 100
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
 """Bytes of the unread payloads of one subscription."""
 
+_PACE_BYTES_PER_S: Final = 1024 * 1024
+"""A node does not wait for a client that is slower, so a pause for such a reader would slow no publisher down."""
+_PACE_MESSAGE_BYTES: Final = 512  # what each message counts besides its payload
+_PACE_SLACK_S: Final = 2.0
+
 _BATCHES: Final = 100
 _BATCH_BYTES: Final = PENDING_BYTES_MAX // _BATCHES
 _payload_of: Final = itemgetter(1)
@@ -90,6 +96,8 @@ class Inbox:
         self._batch_size = _BATCH_DEFAULT if self._is_lossless else max(1, max_pending // _BATCHES)
         self._batched_count = 0  # messages that were ever moved to the batch
         self._seen_read_count = 0
+        self._unpaced_bytes = 0  # moved to the batch since `keeps_pace`
+        self._in_pace_until = math.inf
         self._events_bytes = 0
         self._batch_bytes = 0  # when it was filled
         self._was_half_full = False
@@ -113,6 +121,14 @@ class Inbox:
         before, self._seen_read_count = self._seen_read_count, self._batched_count - len(self._batch)
         return self._is_lossless and self._seen_read_count != before
 
+    def keeps_pace(self, now: float) -> bool:
+        """Return whether the reader has been fast enough lately that other subscriptions may wait for it."""
+        with self._lock:
+            read_bytes, self._unpaced_bytes = self._unpaced_bytes, 0
+        until = self._in_pace_until + read_bytes / _PACE_BYTES_PER_S
+        self._in_pace_until = min(max(until, now - _PACE_SLACK_S), now + _PACE_SLACK_S)
+        return now < until
+
     def __bool__(self) -> bool:
         return bool(self._batch or self._events)
 
@@ -121,7 +137,7 @@ class Inbox:
         size_bytes, missed = sum(map(len, payloads)), 0
         with self._lock:
             if not self:
-                self._was_half_full = False
+                self._was_half_full, self._in_pace_until = False, math.inf
             if not self._has_room(len(payloads), size_bytes):
                 if self._drops_newest:
                     count = self._count_fitting(payloads)
@@ -185,6 +201,7 @@ class Inbox:
                     moved = map(deque.popleft, repeat(events, count))
                     self._events_bytes -= self._batch_bytes
                     self._batched_count += count
+                    self._unpaced_bytes += self._batch_bytes + _PACE_MESSAGE_BYTES * count
                     self._batch.extend(moved)
 
     def _put_gap(self, missed: int | None) -> None:

@@ -4,7 +4,8 @@ While an inbox is more than half full, further messages wait at the nodes instea
 subscriptions of the client, and is in vain if the inbox's reader is stuck. So each pause has a limit, and each recent
 pause that has reached its limit halves that of the next one. Any number of stuck readers thus cause less than twice
 `PAUSE_MAX_S` of pauses within `_REMEMBER_S`. A pause for a lossless inbox continues while its reader takes messages,
-so that the nodes slow its publishers down.
+so that the nodes slow its publishers down. If the client has other subscriptions, the reader must also keep a pace:
+behind the buffers of a slower one, their messages would wait for hours.
 """
 
 from collections import deque
@@ -31,7 +32,8 @@ class Pauses:
     def forget(self, ended: object) -> None:
         self.deadlines = {inbox: until for inbox, until in self.deadlines.items() if inbox is not ended}
 
-    def is_paused(self, now: float) -> bool:
+    def is_paused(self, now: float, *, is_shared: bool = False) -> bool:
+        """Return whether the client has to pause. It `is_shared` if it has several subscriptions."""
         unread = {inbox: until for inbox, until in self.deadlines.items() if inbox}
         for inbox, until in unread.items():
             if until <= now and inbox.was_read():
@@ -39,4 +41,4 @@ class Pauses:
         self.deadlines = {inbox: until for inbox, until in unread.items() if now < until}
         if len(self.deadlines) < len(unread):
             self._expired_at.append(now)
-        return any(inbox.is_half_full for inbox in self.deadlines)
+        return any(inbox.is_half_full and (inbox.keeps_pace(now) or not is_shared) for inbox in self.deadlines)

@@ -73,3 +73,21 @@ def test_only_a_reader_that_has_caught_up_gets_another_pause() -> None:
     inbox.take()
     client.fill(inbox)
     assert client.paused_s() == 0
+
+
+@pytest.mark.parametrize(
+    ("per_s", "is_shared", "pauses_for_good"), [(50, True, False), (50, False, True), (2_000, True, True)]
+)
+def test_only_a_reader_that_keeps_pace_delays_other_subscriptions_for_long(
+    per_s: int, is_shared: bool, pauses_for_good: bool
+) -> None:
+    client, inbox, payload = Client(), Inbox("news", None, "drop_oldest"), bytes(1_000)
+    inbox.on_half_full = lambda one: client.pauses.on_half_full(one, client.now)
+    inbox.put(NEWS, (payload,) * 50_000)
+    paused = []
+    for step in range(100):
+        client.now = step / 10
+        inbox.put(NEWS, tuple(inbox.take()[1] for _ in range(per_s // 10)))
+        paused.append(client.pauses.is_paused(client.now, is_shared=is_shared))
+    assert all(paused[:10])
+    assert set(paused[30:]) == {pauses_for_good}
