@@ -69,7 +69,7 @@ def then(reply: Reply, *commands: Command) -> Writes:
 
 
 def error_reply(error: errors.GimmalError, *, may_retry: bool = True) -> ReplyError:
-    """Return the reply for an error. Clients retry after TRYAGAIN, so a write that may be applied has another code."""
+    """Return the reply for an error. Clients retry after LOADING, so a write that may be applied has another code."""
     kind = type(error).__name__
     match error:
         case errors.NotAnInteger():
@@ -83,5 +83,6 @@ def error_reply(error: errors.GimmalError, *, may_retry: bool = True) -> ReplyEr
         case errors.OutOfMemory():
             return Unsupported(f"OOM {error}", kind=kind)
         case errors.Unavailable() | errors.OperationTimeout(maybe_applied=False) if may_retry:
-            return Unsupported(f"TRYAGAIN {error}", kind=kind)
+            # Workers recover from this as from a lost connection. After TRYAGAIN, that of Celery exits.
+            return Unsupported(f"LOADING {error}", kind=kind)
     return Unsupported(f"ERR {kind}: {error}", kind=kind)

@@ -360,7 +360,8 @@ def test_a_subscriber_that_does_not_read_is_disconnected(port: int, client: Any)
 
 def test_a_write_that_may_be_applied_is_not_retried() -> None:
     assert str(error_reply(gimmal.OperationTimeout("late", maybe_applied=True))) == "ERR OperationTimeout: late"
-    assert str(error_reply(gimmal.OperationTimeout("late", maybe_applied=False))) == "TRYAGAIN late"
+    not_applied = str(error_reply(gimmal.OperationTimeout("late", maybe_applied=False)))
+    assert isinstance(redis.connection.DefaultParser.parse_error(not_applied), redis.ConnectionError)
 
 
 @pytest.mark.parametrize(

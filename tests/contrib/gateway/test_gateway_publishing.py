@@ -30,7 +30,7 @@ NOT_SENT = NoRoute("nothing was sent")
         ([2], b":2"),
         ([FAILOVER, 2], b":2"),
         ([TIMEOUT], b"-ERR OperationTimeout"),
-        ([NOT_SENT], b"-TRYAGAIN"),
+        ([NOT_SENT], b"-LOADING"),
         ([FAILOVER, FAILOVER], b"-ERR OperationTimeout"),
         ([FAILOVER, NOT_SENT], b"-ERR OperationTimeout"),
     ],
