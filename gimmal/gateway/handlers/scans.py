@@ -6,6 +6,7 @@ adds or deletes meanwhile causes no conflict.
 
 import asyncio
 from collections.abc import Sequence
+from typing import Final
 
 from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key
@@ -13,12 +14,15 @@ from gimmal.gateway.arguments import integer, options_of, string_of
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.databases import Pattern, clear_all, scan_page
 from gimmal.gateway.handlers.keys import deletion, exists, type_
+from gimmal.gateway.handlers.sets import in_order_of_redis
 from gimmal.gateway.outcomes import Outcome, then
 from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, OK, REPLY_BYTES_MAX, Reply, ReplyError, digits_of, too_large
 from gimmal.store import members
-from gimmal.store.collection import HASH, SCORE_BYTES, SORTED_SET, score_of
+from gimmal.store.collection import HASH, SCORE_BYTES, SET, SORTED_SET, score_of
 from gimmal.wire import limits
 from gimmal.wire.commands import keys_of
+
+_ORDERED_BY_SCORE_MAX: Final = 128  # the default of zset-max-listpack-entries
 
 
 def _arguments(cursor: bytes, rest: Sequence[bytes], *more: bytes) -> tuple[int, Pattern, int, dict[bytes, bytes]]:
@@ -118,6 +122,12 @@ async def scan_members(kind: int, context: CommandContext, key: bytes, cursor: b
         names, values = await context.read_items(key, kind, member_range)
         has_more = len(names) == limits.MEMBERS_MAX
     after = position.after(names, has_more)
+    if not number and after is None:  # Redis has an order for small collections, on which packages rely
+        if kind == SET:
+            names = in_order_of_redis(list(names))
+        elif kind == SORTED_SET and len(names) <= _ORDERED_BY_SCORE_MAX:
+            rows = sorted(zip(values, names, strict=True))
+            values, names = [value for value, _ in rows], [name for _, name in rows]
     number = 0 if after is None else cursors.keep(key, after, len(key) + len(after.low) + len(after.last or b""))
     page: list[Reply] = []
     for index, name in enumerate(names):

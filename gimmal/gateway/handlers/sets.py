@@ -1,12 +1,16 @@
 """The gateway's handlers for Redis sets, such as SADD and SMEMBERS."""
 
+from typing import Final
+
 from gimmal.client.collections import reads
-from gimmal.gateway.arguments import at_least, integer
+from gimmal.gateway.arguments import at_least, integer, value_of
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.handlers.members import drawn, putting, removing
 from gimmal.gateway.outcomes import Outcome, then
 from gimmal.gateway.resp import Reply, Unordered
 from gimmal.store.collection import SET
+
+_ORDERED_INTEGERS_MAX: Final = 512  # the default of set-max-intset-entries
 
 
 async def sadd(context: CommandContext, key: bytes, member: bytes, *more: bytes) -> Outcome:
@@ -31,9 +35,15 @@ async def members_of(context: CommandContext, key: bytes) -> list[bytes]:
     return names
 
 
+def in_order_of_redis(names: list[bytes]) -> list[bytes]:
+    """Return all members of a set: by their value if they are few integers. Programs rely on that order."""
+    are_integers = len(names) <= _ORDERED_INTEGERS_MAX and all(isinstance(value_of(name), int) for name in names)
+    return sorted(names, key=int) if are_integers else names
+
+
 async def smembers(context: CommandContext, key: bytes) -> Reply:
     """Return all members."""
-    return Unordered(await members_of(context, key))
+    return Unordered(in_order_of_redis(await members_of(context, key)))
 
 
 async def srandmember(context: CommandContext, key: bytes, count: bytes | None = None) -> Reply:

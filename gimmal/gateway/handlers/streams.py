@@ -20,6 +20,7 @@ from gimmal.gateway.handlers.members import putting, remove_range, removing
 from gimmal.gateway.outcomes import Blocked, Outcome, then
 from gimmal.gateway.resp import NoArray, Reply, ReplyError
 from gimmal.store.collection import STREAM
+from gimmal.store.transactions.bulk import REMOVE_RANGE_AT_ONCE
 
 _ID_BYTES: Final = 16
 _SEQUENCES: Final = 2**64
@@ -31,7 +32,7 @@ _INVALID_ID: Final = "ERR Invalid stream ID specified as stream command argument
 
 _TRIMMED_TOGETHER: Final = 100
 _TRIMMED_MAX: Final = 500
-"""With `~`, entries are removed in hundreds as in Redis, and no more at once than fit well into a transaction."""
+"""With `~`, a transaction removes entries in hundreds as Redis does, and no more than fit well into it."""
 
 
 def _id_of(argument: bytes, missing_sequence: int = 0) -> int:
@@ -71,6 +72,7 @@ class _Options:
     max_length: int | None = None
     min_id: int | None = None
     limit: int | None = None
+    given_limit: int = 0  # by LIMIT; 0 for none
 
     def read_threshold(self, name: bytes, rest: Iterator[bytes]) -> None:
         """Take the arguments after MAXLEN or MINID."""
@@ -114,7 +116,7 @@ def _options(arguments: Sequence[bytes]) -> tuple[_Options, list[bytes]]:
     if limit is not None:
         if options.limit is None:
             raise ReplyError("ERR syntax error, LIMIT cannot be used without the special ~ option")
-        options.limit = min(options.limit, limit or options.limit)
+        options.limit, options.given_limit = min(options.limit, limit or options.limit), limit
     return options, others
 
 
@@ -168,10 +170,17 @@ async def xtrim(context: CommandContext, key: bytes, first: bytes, second: bytes
     options, others = _options((first, second, *more))
     if others or not options.creates or (member_range := options.member_range(0)) is None:
         raise ReplyError("ERR syntax error: expected MAXLEN or MINID")
-    if options.limit is None:
+    if options.limit is None or (context.is_plain and not options.given_limit):  # `~` allows an exact trim too
         return await remove_range(context, key, STREAM, member_range)
-    context.isolate()
-    return removing(key, STREAM, await _trimmed(context, key, options, 0))
+    if not context.is_plain:
+        return removing(key, STREAM, await _trimmed(context, key, options, 0))
+    total = 0
+    while step := min(_TRIMMED_MAX, options.given_limit - total):
+        call = context.commands.one((REMOVE_RANGE_AT_ONCE, key, STREAM, tuple(member_range), step))
+        total += (removed := await context.connection.run(call))
+        if removed < step:
+            break
+    return total
 
 
 async def xdel(context: CommandContext, key: bytes, entry_id: bytes, *more: bytes) -> Outcome:

@@ -125,3 +125,21 @@ def test_a_script_that_outlasts_the_timeout_of_its_client_is_applied(port: int, 
         return bool(client.exists("done"))
 
     wait_until(try_once, "the script is applied")
+
+
+@pytest.mark.parametrize(("limit", "left"), [(None, 100), (0, 100), (5_000, 100), (700, 500)])
+def test_an_approximate_trim_removes_as_much_as_in_redis(client, limit, left):
+    pipeline = client.pipeline(transaction=False)
+    for number in range(1, 1_201):
+        pipeline.xadd("events", {"n": number}, id=number)
+    pipeline.execute()
+    assert (client.xtrim("events", maxlen=100, limit=limit), client.xlen("events")) == (1_200 - left, left)
+
+
+@pytest.mark.parametrize("is_block", [False, True])
+def test_small_collections_have_the_order_of_redis(client, is_block):
+    client.zadd("board", {"ada": 3, "bob": -1, "eve": 2})
+    client.sadd("ids", 10, 9, -2)
+    (_, scored), (_, ids) = client.pipeline(transaction=is_block).zscan("board").sscan("ids").execute()
+    assert (scored, ids) == ([(b"bob", -1), (b"eve", 2), (b"ada", 3)], [b"-2", b"9", b"10"])
+    assert client.eval("return redis.call('smembers', 'ids')", 0) == ids
