@@ -9,8 +9,10 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
+from itertools import dropwhile
 from typing import Final
 
+from gimmal.gateway.arguments import at_least
 from gimmal.gateway.context import CommandContext, Request
 from gimmal.gateway.handlers import (
     channels,
@@ -118,14 +120,30 @@ def _of_script(argv: list[bytes]) -> Request:
 
 
 async def _describe(context: CommandContext) -> Reply:
-    """Return the name, arity and key positions of each command. Clients of Redis Cluster route by them."""
+    """Return the name, arity, flags and key positions of each command. Clients of Redis Cluster route by them."""
     rows: list[Reply] = []
     for name, command in COMMANDS.items():
         if b" " not in name:
             counts = command.argument_counts
             arity = (1 + counts.start) * (1 if len(counts) == 1 else -1)
-            rows.append([name.lower(), arity, [], *command.key_positions, [], [], [], []])
+            flags = ["movablekeys"] * (name in _KEY_COUNT_AT or name == b"XREAD") + ["pubsub"] * (name in _OF_CHANNELS)
+            rows.append([name.lower(), arity, flags, *command.key_positions, [], [], [], []])
     return rows
+
+
+async def _keys_in(context: CommandContext, name: bytes, *arguments: bytes) -> Reply:
+    """Return the keys of a request. Clients of Redis Cluster ask for those that have no fixed positions."""
+    request = parse([name, *arguments])
+    found = request.keys if request.name in COMMANDS else []
+    if request.name in _KEY_COUNT_AT:
+        count, *rest = arguments[_KEY_COUNT_AT[request.name] :]
+        found += rest[: at_least(0, count, "numkeys")]
+    elif request.name == b"XREAD":
+        _, *rest = list(dropwhile(lambda word: word.upper() != b"STREAMS", arguments)) or [b""]
+        found += rest[: len(rest) // 2]
+    if not found:
+        raise ReplyError("ERR The command has no key arguments")
+    return found
 
 
 COMMANDS: Final[dict[bytes, Command]] = {
@@ -299,7 +317,15 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"CLUSTER KEYSLOT": Command(topology.keyslot),
     b"CLUSTER INFO": Command(topology.info),
     b"COMMAND": Command(_describe),
+    b"COMMAND GETKEYS": Command(_keys_in, use=Use.NOT_IN_SCRIPTS),
 }
+_KEY_COUNT_AT: Final = {
+    **dict.fromkeys(b"LMPOP ZMPOP SINTERCARD ZINTERCARD ZUNION ZINTER ZDIFF".split(), 0),
+    **dict.fromkeys(b"BLMPOP BZMPOP ZUNIONSTORE ZINTERSTORE ZDIFFSTORE EVAL EVALSHA EVAL_RO EVALSHA_RO".split(), 1),
+}
+"""The index of the argument that has the number of the keys after it."""
+
+_OF_CHANNELS: Final = (b"PUBLISH", b"SUBSCRIBE", b"PSUBSCRIBE", b"UNSUBSCRIBE", b"PUNSUBSCRIBE")
 BLOCK_COMMANDS: Final = (b"MULTI", b"EXEC", b"DISCARD")
 """These have no handler: `dispatch` executes them."""
 

@@ -454,6 +454,8 @@ def test_a_cluster_client_routes_to_leaders_and_continues_after_a_failure() -> N
 
         wait_until(routes_to_leaders, "each key goes to the gateway beside its leader")
         assert {client.incr(key) for key in keys} == {1}
+        assert (client.publish("news", 1), client.lmpop(1, "list", direction="LEFT")) == (0, None)
+        assert not client.xread({"events": 0})
         subscriber = stack.enter_context(raw(ports["n1"]))
         subscriber.sendall(requests("PSUBSCRIBE *"))
         assert b"psubscribe" in subscriber.recv(100)
