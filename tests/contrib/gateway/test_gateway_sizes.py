@@ -143,3 +143,13 @@ def test_small_collections_have_the_order_of_redis(client, is_block):
     (_, scored), (_, ids) = client.pipeline(transaction=is_block).zscan("board").sscan("ids").execute()
     assert (scored, ids) == ([(b"bob", -1), (b"eve", 2), (b"ada", 3)], [b"-2", b"9", b"10"])
     assert client.eval("return redis.call('smembers', 'ids')", 0) == ids
+
+
+def test_a_pipeline_with_too_many_unread_replies_ends(port, client):
+    client.set("page", page := bytes(4_000_000))
+    with redis.Redis("127.0.0.1", port, socket_timeout=60, retry=None) as hasty:
+        pipeline = hasty.pipeline(transaction=False)
+        for _ in range(25):
+            pipeline.get("page").set("copy", page).ping()
+        with pytest.raises(redis.ConnectionError):
+            pipeline.execute()

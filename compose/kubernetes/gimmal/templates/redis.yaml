@@ -7,6 +7,7 @@ metadata:
   labels: {{- $labels | nindent 4 }}
 spec:
   selector: {{- $labels | nindent 4 }}
+  sessionAffinity: ClientIP  # each gateway has its own cursors, and a pool continues a scan on any of its connections
   ports:
     - {name: redis, port: 6379}
 ---
