@@ -20,6 +20,7 @@ from gimmal.gateway.connection import Connection
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.outcomes import Outcome, Publication
 from gimmal.gateway.resp import Unsupported, shown
+from gimmal.wire.quoting import quoted
 
 logger = logging.getLogger("gimmal.gateway")
 
@@ -85,14 +86,14 @@ async def _forward(connection: Connection, subscription: AsyncSubscription, star
     try:
         async for event in subscription:
             if isinstance(event, Gap):
-                connection.disconnect(f"it may have missed messages of {event.channel!r}")
+                connection.disconnect(f"it may have missed messages of {quoted(event.channel)}")
             elif has_string_form(event.payload):
                 await connection.wait_for_room()
                 connection.push(*start, string_of(event.channel), string_of(event.payload))
             elif not has_warned:
                 has_warned = True
                 logger.warning(
-                    "messages skipped: channel %r has payloads other than text, bytes or numbers", event.channel
+                    "messages skipped: channel %s has payloads other than text, bytes or numbers", quoted(event.channel)
                 )
     except GimmalError as error:
         connection.disconnect(f"its subscription has ended: {error}")
