@@ -9,14 +9,17 @@ A waiter watches the key until it does not exist, and then tries again. Waiters 
 import asyncio
 import math
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from types import TracebackType
 from typing import Final, Self
 
 from gimmal.client.arguments import ProcessBound
 from gimmal.client.commands import Commands, Key, encode_key
-from gimmal.client.flows import BACKGROUND_TIMEOUT_S, AsyncFlowRunner, Flow, as_flow
+from gimmal.client.flows import BACKGROUND_TIMEOUT_S, AsyncFlowRunner, Flow
 from gimmal.client.keys import claims
+from gimmal.client.keys.leases import Lease
 from gimmal.client.keys.watch import wait_for_records
 from gimmal.client.numbers import Duration, seconds
 from gimmal.errors import GimmalError, LockNotAvailable, StaleLease
@@ -26,8 +29,10 @@ _PREFIX: Final = b"lock:"
 _WATCH_S: Final = 10.0
 """The longest wait of one request. A waiter notices an outage after it, and raises the error."""
 
-_ACQUIRED: Final = ContextVar[tuple[tuple[bytes, int], ...]]("gimmal_acquired_locks", default=())
-"""The key and token of the latest locks that were acquired in this context. Helpers of a holder inherit them."""
+_LEASE_S: Final = 30.0
+
+_ACQUIRED: Final = ContextVar[tuple[tuple[object, int], ...]]("gimmal_acquired_locks", default=())
+"""The id of the lock object and the token, or 0, for this context's latest calls of `acquire`. Helpers inherit them."""
 _ACQUIRED_MAX: Final = 32
 
 
@@ -37,14 +42,17 @@ class AsyncLock(ProcessBound):
     Use `async with`, or call `acquire` and `release`. Several tasks can share this object, and each of them acquires
     the lock for itself. The lock is not reentrant.
 
-    The lock expires when its lease runs out. So a holder that is paused for longer than the lease loses the lock
-    without noticing. If that could do harm, pass `token` to the resource that the lock protects, and have the resource
-    refuse any token that is lower than one it has seen.
+    The lock expires when its lease runs out. So even a holder whose lease is renewed loses the lock if it is paused or
+    cut off for that long. `is_held` turns false before that. A pause can also come right after this check. If that
+    could do harm, pass `token` to the resource that the lock protects, and have the resource refuse any token that is
+    lower than one it has seen.
+
+    Renewals end with the release, when the client is closed, or when nothing refers to this object any more.
 
     A task can also release or extend a lock that another one has acquired through this object. If it has inherited
     the holder's `contextvars`, as with `shield` or `to_thread` of asyncio, it acts for that holder until its release.
     Otherwise the call is refused if it could be meant for an earlier holder: once a holder has lost its lease, and for
-    30 s after a `release` that got no reply and may be repeated.
+    30 s after a `release` that got no reply and may be repeated. It is also refused if its own `acquire` has failed.
 
     Example:
         ```python
@@ -58,13 +66,23 @@ class AsyncLock(ProcessBound):
     """
 
     def __init__(
-        self, run_flow: AsyncFlowRunner, commands: Commands, name: Key, lease: Duration, timeout: Duration
+        self,
+        run_flow: AsyncFlowRunner,
+        commands: Commands,
+        name: Key,
+        lease: Duration | None,
+        timeout: Duration,
+        *,
+        keep_renewed: Callable[[Lease], None] | None,
     ) -> None:
         self.name = name
         self._run_flow = run_flow
         self._commands = commands
         self._key = encode_key(_PREFIX + encode_key(name))
-        self._lease_s = seconds("lease", lease, above_zero=True)
+        self._lease_s = _LEASE_S if lease is None else seconds("lease", lease, above_zero=True)
+        self._keep_renewed = keep_renewed
+        self._id = object()  # for contexts, which must not keep this object and its leases alive
+        self._lease_by_token: dict[int, Lease] = {}
         self._timeout = seconds("timeout", timeout, may_be_infinite=True)
         self._token_by_holder: dict[object, int] = {}
         self._has_lost_holder = False
@@ -100,10 +118,19 @@ class AsyncLock(ProcessBound):
         """
         token = self._token_of_caller()
         if not token:
-            unclear = "the call may be meant for an earlier holder, so use the lock where it was acquired"
+            unclear = "the call may be meant for another holder, so use the lock where it was acquired"
             advice = unclear if self._token_by_holder else "acquire it first"
             raise with_key(StaleLease(f"lock {quoted(self.name)} is not held here: {advice}"), self.name)
         return token
+
+    @property
+    def is_held(self) -> bool:
+        """Whether you hold the lock for certain. It asks no node, and turns false before the lease can have run out.
+
+        It turns true again if a late renewal still finds the lock.
+        """
+        lease = self._lease_by_token.get(self._token_of_caller())
+        return lease is not None and lease.is_certain(time.monotonic())
 
     async def acquire(self, timeout: Duration | None = None) -> bool:
         """Acquire the lock. Return True, or False if it did not become free within `timeout` seconds.
@@ -126,22 +153,33 @@ class AsyncLock(ProcessBound):
             ```
         """
         wait_s = self._timeout if timeout is None else seconds("timeout", timeout, may_be_infinite=True)
-        token = await self._run_flow(self._claim(time.monotonic() + wait_s), None, extra_s=wait_s)
-        if token:
-            self._has_lost_holder |= any(held not in self._releasing for held in self._token_by_holder.copy().values())
-            self._token_by_holder[asyncio.current_task()] = token
-            _ACQUIRED.set((*_ACQUIRED.get(), (self._key, token))[-_ACQUIRED_MAX:])
-        return bool(token)
+        lease = None
+        try:
+            lease = await self._run_flow(self._claim(time.monotonic() + wait_s), None, extra_s=wait_s)
+        finally:
+            if lease is not None or asyncio.current_task() not in self._token_by_holder:
+                _ACQUIRED.set((*_ACQUIRED.get(), (self._id, lease.version if lease else 0))[-_ACQUIRED_MAX:])
+        if lease is None:
+            return False
+        self._has_lost_holder |= any(held not in self._releasing for held in self._token_by_holder.copy().values())
+        self._lease_by_token.pop(self._token_by_holder.get(asyncio.current_task(), 0), None)
+        self._lease_by_token[lease.version] = lease
+        self._token_by_holder[asyncio.current_task()] = lease.version
+        if self._keep_renewed is not None:
+            self._keep_renewed(lease)
+        return True
 
-    def _claim(self, give_up_at: float) -> Flow[int]:
-        """Return the token, or 0 if others have held the lock until `give_up_at`."""
-        while not (token := (yield from claims.claim(self._commands, self._key, self._lease_s))):
+    def _claim(self, give_up_at: float) -> Flow[Lease | None]:
+        """Return the lease, whose version is the token; None if others have held the lock until `give_up_at`."""
+        while True:
+            sent_at = time.monotonic()
+            if token := (yield from claims.claim(self._commands, self._key, self._lease_s)):
+                return Lease(self._commands, self._key, token, self._lease_s, sent_at)
             is_free = False
             while not is_free:
                 if (left_s := give_up_at - time.monotonic()) <= 0:
-                    return 0
+                    return None
                 is_free = bool((yield from wait_for_records(self._commands, {self._key: None}, min(left_s, _WATCH_S))))
-        return token
 
     async def release(self) -> None:
         """Release the lock.
@@ -155,6 +193,8 @@ class AsyncLock(ProcessBound):
         token = self.token
         is_repeated = token in self._releasing
         self._releasing[token] = math.inf
+        if (lease := self._lease_by_token.pop(token, None)) is not None:
+            lease.is_renewed = False
         try:
             is_deleted = await self._run_flow(claims.free(self._commands, self._key, token), None)
         except BaseException:
@@ -181,19 +221,24 @@ class AsyncLock(ProcessBound):
     async def extend(self, lease: Duration | None = None) -> None:
         """Make the lease run out `lease` seconds from now. The default is the `lease` given to `db.lock`.
 
+        A lease that is renewed needs this only before a long pause of its client, and is never shortened by it.
+
         Raises:
             StaleLease: you do not hold the lock, or its lease has expired.
         """
         lease_s = self._lease_s if lease is None else seconds("lease", lease, above_zero=True)
-        if not await self._run_flow(as_flow(self._commands.expire(self._key, lease_s, self.token)), None):
+        held = self._lease_by_token.get(self.token)
+        if held is None or not await self._run_flow(held.extend(lease_s, time.monotonic()), None):
             raise self._lost()
 
     def _token_of_caller(self) -> int:
         """Return the token that a call is about: that of its task, of its context, or the only one. 0 if unclear."""
         token_by_holder = self._token_by_holder.copy()
         tokens = list(token_by_holder.values())
-        own = token_by_holder.get(asyncio.current_task()) or dict(_ACQUIRED.get()).get(self._key, 0)
-        if own in tokens:
+        own = dict(_ACQUIRED.get()).get(self._id)
+        with suppress(RuntimeError):  # a helper of asyncio's `to_thread` has only the context
+            own = token_by_holder.get(asyncio.current_task()) or own
+        if own is not None and (not own or own in tokens):
             return own
         if len(tokens) > 1:
             tokens = [token for token in tokens if time.monotonic() < self._releasing.get(token, math.inf)]

@@ -5,15 +5,16 @@
 """
 
 import functools
-from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, ParamSpec, Protocol, TypeVar, cast
 
 from gimmal.client.commands import Commands, Key
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import FlowRunner
 from gimmal.client.keys.cached import Entries, Hit, Miss
-from gimmal.errors import CLUSTER_ERRORS, ClientClosed, GimmalError
+from gimmal.client.keys.leases import Lease
+from gimmal.errors import CLUSTER_ERRORS, ClientClosed
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -57,11 +58,20 @@ class _Client(Protocol):
 
     def _current_core(self, timeout: float | None) -> ClientCore: ...
 
-    def _repeating(self, step: Callable[[], None], every_s: float) -> AbstractContextManager[None]: ...
+    def _keep_renewed(self, lease: Lease) -> None: ...
 
     def delete(self, key: Key, *, timeout: float | None = None) -> bool: ...
 
     def delete_prefix(self, prefix: Key, *, timeout: float | None = None) -> int: ...
+
+
+@contextmanager
+def _renewing(db: _Client, lease: Lease) -> Iterator[None]:
+    try:
+        db._keep_renewed(lease)
+        yield
+    finally:
+        lease.is_renewed = False
 
 
 def cache_results(client: Callable[[], _Client], function: Callable[P, T], entries: Entries) -> CachedFunction[P, T]:
@@ -83,7 +93,7 @@ def cache_results(client: Callable[[], _Client], function: Callable[P, T], entri
         if isinstance(found, Hit):
             return found.result
         try:
-            with renewing(db, found):
+            with _renewing(db, found.lease):
                 result = function(*arguments, **options)
                 try:
                     stored = entries.results.encode(result, call_id.variant)
@@ -96,14 +106,6 @@ def cache_results(client: Callable[[], _Client], function: Callable[P, T], entri
             give_up(db, found, error)
             raise
         return result
-
-    def renewing(db: _Client, miss: Miss) -> AbstractContextManager[None]:
-        def renew() -> None:
-            if not miss.is_lost:
-                with suppress(GimmalError):  # the next renewal may succeed
-                    db._run_flow(entries.renew(db._commands, miss), timeout)
-
-        return db._repeating(renew, entries.settings.renew_every_s)
 
     def store(db: _Client, miss: Miss, stored: bytes) -> None:
         try:

@@ -10,14 +10,17 @@ A waiter watches the key until it does not exist, and then tries again. Waiters 
 import math
 import threading
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from types import TracebackType
 from typing import Final, Self
 
 from gimmal.client.arguments import ProcessBound
 from gimmal.client.commands import Commands, Key, encode_key
-from gimmal.client.flows import BACKGROUND_TIMEOUT_S, Flow, FlowRunner, as_flow
+from gimmal.client.flows import BACKGROUND_TIMEOUT_S, Flow, FlowRunner
 from gimmal.client.keys import claims
+from gimmal.client.keys.leases import Lease
 from gimmal.client.keys.watch import wait_for_records
 from gimmal.client.numbers import Duration, seconds
 from gimmal.errors import GimmalError, LockNotAvailable, StaleLease
@@ -27,8 +30,10 @@ _PREFIX: Final = b"lock:"
 _WATCH_S: Final = 10.0
 """The longest wait of one request. A waiter notices an outage after it, and raises the error."""
 
-_ACQUIRED: Final = ContextVar[tuple[tuple[bytes, int], ...]]("gimmal_acquired_locks", default=())
-"""The key and token of the latest locks that were acquired in this context. Helpers of a holder inherit them."""
+_LEASE_S: Final = 30.0
+
+_ACQUIRED: Final = ContextVar[tuple[tuple[object, int], ...]]("gimmal_acquired_locks", default=())
+"""The id of the lock object and the token, or 0, for this context's latest calls of `acquire`. Helpers inherit them."""
 _ACQUIRED_MAX: Final = 32
 
 
@@ -38,14 +43,17 @@ class Lock(ProcessBound):
     Use `with`, or call `acquire` and `release`. Several threads can share this object, and each of them acquires
     the lock for itself. The lock is not reentrant.
 
-    The lock expires when its lease runs out. So a holder that is paused for longer than the lease loses the lock
-    without noticing. If that could do harm, pass `token` to the resource that the lock protects, and have the resource
-    refuse any token that is lower than one it has seen.
+    The lock expires when its lease runs out. So even a holder whose lease is renewed loses the lock if it is paused or
+    cut off for that long. `is_held` turns false before that. A pause can also come right after this check. If that
+    could do harm, pass `token` to the resource that the lock protects, and have the resource refuse any token that is
+    lower than one it has seen.
+
+    Renewals end with the release, when the client is closed, or when nothing refers to this object any more.
 
     A thread can also release or extend a lock that another one has acquired through this object. If it has inherited
     the holder's `contextvars`, as with `shield` or `to_thread` of asyncio, it acts for that holder until its release.
     Otherwise the call is refused if it could be meant for an earlier holder: once a holder has lost its lease, and for
-    30 s after a `release` that got no reply and may be repeated.
+    30 s after a `release` that got no reply and may be repeated. It is also refused if its own `acquire` has failed.
 
     Example:
         ```python
@@ -58,12 +66,24 @@ class Lock(ProcessBound):
         ```
     """
 
-    def __init__(self, run_flow: FlowRunner, commands: Commands, name: Key, lease: Duration, timeout: Duration) -> None:
+    def __init__(
+        self,
+        run_flow: FlowRunner,
+        commands: Commands,
+        name: Key,
+        lease: Duration | None,
+        timeout: Duration,
+        *,
+        keep_renewed: Callable[[Lease], None] | None,
+    ) -> None:
         self.name = name
         self._run_flow = run_flow
         self._commands = commands
         self._key = encode_key(_PREFIX + encode_key(name))
-        self._lease_s = seconds("lease", lease, above_zero=True)
+        self._lease_s = _LEASE_S if lease is None else seconds("lease", lease, above_zero=True)
+        self._keep_renewed = keep_renewed
+        self._id = object()  # for contexts, which must not keep this object and its leases alive
+        self._lease_by_token: dict[int, Lease] = {}
         self._timeout = seconds("timeout", timeout, may_be_infinite=True)
         self._token_by_holder: dict[object, int] = {}
         self._has_lost_holder = False
@@ -99,10 +119,19 @@ class Lock(ProcessBound):
         """
         token = self._token_of_caller()
         if not token:
-            unclear = "the call may be meant for an earlier holder, so use the lock where it was acquired"
+            unclear = "the call may be meant for another holder, so use the lock where it was acquired"
             advice = unclear if self._token_by_holder else "acquire it first"
             raise with_key(StaleLease(f"lock {quoted(self.name)} is not held here: {advice}"), self.name)
         return token
+
+    @property
+    def is_held(self) -> bool:
+        """Whether you hold the lock for certain. It asks no node, and turns false before the lease can have run out.
+
+        It turns true again if a late renewal still finds the lock.
+        """
+        lease = self._lease_by_token.get(self._token_of_caller())
+        return lease is not None and lease.is_certain(time.monotonic())
 
     def acquire(self, timeout: Duration | None = None) -> bool:
         """Acquire the lock. Return True, or False if it did not become free within `timeout` seconds.
@@ -125,22 +154,33 @@ class Lock(ProcessBound):
             ```
         """
         wait_s = self._timeout if timeout is None else seconds("timeout", timeout, may_be_infinite=True)
-        token = self._run_flow(self._claim(time.monotonic() + wait_s), None, extra_s=wait_s)
-        if token:
-            self._has_lost_holder |= any(held not in self._releasing for held in self._token_by_holder.copy().values())
-            self._token_by_holder[threading.get_ident()] = token
-            _ACQUIRED.set((*_ACQUIRED.get(), (self._key, token))[-_ACQUIRED_MAX:])
-        return bool(token)
+        lease = None
+        try:
+            lease = self._run_flow(self._claim(time.monotonic() + wait_s), None, extra_s=wait_s)
+        finally:
+            if lease is not None or threading.get_ident() not in self._token_by_holder:
+                _ACQUIRED.set((*_ACQUIRED.get(), (self._id, lease.version if lease else 0))[-_ACQUIRED_MAX:])
+        if lease is None:
+            return False
+        self._has_lost_holder |= any(held not in self._releasing for held in self._token_by_holder.copy().values())
+        self._lease_by_token.pop(self._token_by_holder.get(threading.get_ident(), 0), None)
+        self._lease_by_token[lease.version] = lease
+        self._token_by_holder[threading.get_ident()] = lease.version
+        if self._keep_renewed is not None:
+            self._keep_renewed(lease)
+        return True
 
-    def _claim(self, give_up_at: float) -> Flow[int]:
-        """Return the token, or 0 if others have held the lock until `give_up_at`."""
-        while not (token := (yield from claims.claim(self._commands, self._key, self._lease_s))):
+    def _claim(self, give_up_at: float) -> Flow[Lease | None]:
+        """Return the lease, whose version is the token; None if others have held the lock until `give_up_at`."""
+        while True:
+            sent_at = time.monotonic()
+            if token := (yield from claims.claim(self._commands, self._key, self._lease_s)):
+                return Lease(self._commands, self._key, token, self._lease_s, sent_at)
             is_free = False
             while not is_free:
                 if (left_s := give_up_at - time.monotonic()) <= 0:
-                    return 0
+                    return None
                 is_free = bool((yield from wait_for_records(self._commands, {self._key: None}, min(left_s, _WATCH_S))))
-        return token
 
     def release(self) -> None:
         """Release the lock.
@@ -154,6 +194,8 @@ class Lock(ProcessBound):
         token = self.token
         is_repeated = token in self._releasing
         self._releasing[token] = math.inf
+        if (lease := self._lease_by_token.pop(token, None)) is not None:
+            lease.is_renewed = False
         try:
             is_deleted = self._run_flow(claims.free(self._commands, self._key, token), None)
         except BaseException:
@@ -180,19 +222,24 @@ class Lock(ProcessBound):
     def extend(self, lease: Duration | None = None) -> None:
         """Make the lease run out `lease` seconds from now. The default is the `lease` given to `db.lock`.
 
+        A lease that is renewed needs this only before a long pause of its client, and is never shortened by it.
+
         Raises:
             StaleLease: you do not hold the lock, or its lease has expired.
         """
         lease_s = self._lease_s if lease is None else seconds("lease", lease, above_zero=True)
-        if not self._run_flow(as_flow(self._commands.expire(self._key, lease_s, self.token)), None):
+        held = self._lease_by_token.get(self.token)
+        if held is None or not self._run_flow(held.extend(lease_s, time.monotonic()), None):
             raise self._lost()
 
     def _token_of_caller(self) -> int:
         """Return the token that a call is about: that of its thread, of its context, or the only one. 0 if unclear."""
         token_by_holder = self._token_by_holder.copy()
         tokens = list(token_by_holder.values())
-        own = token_by_holder.get(threading.get_ident()) or dict(_ACQUIRED.get()).get(self._key, 0)
-        if own in tokens:
+        own = dict(_ACQUIRED.get()).get(self._id)
+        with suppress(RuntimeError):  # a helper of asyncio's `to_thread` has only the context
+            own = token_by_holder.get(threading.get_ident()) or own
+        if own is not None and (not own or own in tokens):
             return own
         if len(tokens) > 1:
             tokens = [token for token in tokens if time.monotonic() < self._releasing.get(token, math.inf)]

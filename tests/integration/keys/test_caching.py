@@ -137,11 +137,10 @@ def wait_for_a_renewal(db: Client, name: str) -> int:
 def test_the_lease_is_renewed_while_the_function_runs(
     gimmal_cluster: LocalCluster, db: Client, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gimmal.client.keys.cached._RENEWALS_PER_LEASE", 10_000)
+    monkeypatch.setattr("gimmal.client.keys.leases._RENEWALS_PER_LEASE", 10_000)
     name, source = key.replace(":", ""), mock.Mock(side_effect=partial(wait_for_a_renewal, db))
     price = db.cached(name=name, lease=timedelta(minutes=10))(named(key, source))
     assert (price(name), price(name), source.call_count, price.cache_clear()) == (3, 3, 1, 1)
-    wait_until(lambda: "gimmal-renewal" not in {thread.name for thread in threading.enumerate()}, "the renewals end")
 
     async def use() -> None:
         async with gimmal_cluster.connect_async(timeout=60.0) as client:

@@ -140,3 +140,53 @@ def test_the_error_of_the_block_comes_first(db: gimmal.Client, gimmal_prefix: st
         assert 1 / db.delete(f"lock:{gimmal_prefix}") / 0
     with pytest.raises(StaleLease), db.lock(gimmal_prefix):
         db.delete(f"lock:{gimmal_prefix}")
+
+
+def renewed_again(db, key):
+    assert db.expire(key, 20)
+    wait_until(lambda: db.ttl(key) > 20, "the lease is renewed")
+
+
+@pytest.fixture
+def _quick_renewals(monkeypatch):
+    monkeypatch.setattr("gimmal.client.keys.leases._RENEWALS_PER_LEASE", 1_000)
+
+
+@pytest.mark.usefixtures("_quick_renewals")
+def test_a_lock_is_renewed_unless_it_has_a_fixed_lease(db, gimmal_prefix):
+    with db.lock(f"{gimmal_prefix}fixed", lease=30), db.lock(gimmal_prefix) as lock:
+        assert db.expire(f"lock:{gimmal_prefix}fixed", 20)
+        renewed_again(db, f"lock:{gimmal_prefix}")
+        renewed_again(db, f"lock:{gimmal_prefix}")
+        assert lock.is_held
+        assert db.ttl(f"lock:{gimmal_prefix}fixed") <= 20
+    assert not lock.is_held
+
+
+@pytest.mark.usefixtures("_quick_renewals")
+def test_the_holder_of_an_asyncio_lock_learns_of_its_loss(gimmal_cluster, db, gimmal_prefix):
+    async def hold():
+        async with gimmal_cluster.connect_async(timeout=60.0) as client:
+            lock = client.lock(gimmal_prefix, lease=40, renew=True)
+            assert await lock.acquire()
+            await asyncio.to_thread(renewed_again, db, f"lock:{gimmal_prefix}")
+            assert lock.is_held
+            db.delete(f"lock:{gimmal_prefix}")
+            await asyncio.to_thread(wait_until, lambda: not lock.is_held, "the holder knows")
+            with pytest.raises(StaleLease):
+                await lock.release()
+
+    asyncio.run(hold())
+
+
+def test_a_caller_that_was_refused_cannot_act_for_the_holder(db, gimmal_prefix):
+    def intrude():
+        assert not lock.acquire(timeout=0)
+        assert not lock.is_held
+        for act in (lock.release, lock.extend):
+            with pytest.raises(StaleLease):
+                act()
+
+    with db.lock(gimmal_prefix) as lock, ThreadPoolExecutor(1) as pool:
+        pool.submit(intrude).result()
+        assert db.exists(f"lock:{gimmal_prefix}")
