@@ -118,9 +118,10 @@ def _rare_calls() -> Iterator[Row]:
 
     def handled(queue: Any) -> None:
         seen: SimpleQueue[object] = SimpleQueue()
-        with queue.start_consumer(seen.put):
-            queue.produce(VALUE)
-            seen.get(timeout=30)
+        consumer = queue.start_consumer(seen.put)
+        queue.produce(VALUE)
+        seen.get(timeout=30)
+        consumer.stop()
 
     calls: dict[str, tuple[Step, ...]] = {
         "extend+release": (extended,),
