@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
+from operator import methodcaller
 from queue import SimpleQueue
 from typing import Any
 
@@ -105,7 +106,7 @@ def _rare_calls() -> Iterator[Row]:
 
     def dead(queue: Any) -> Any:
         queue.nack(taken(queue), requeue=False)
-        return queue.dead_letters()[0]
+        return queue.dead_letters()[0].id
 
     def extended(queue: Any) -> None:
         queue.extend(message := taken(queue), 60)
@@ -141,7 +142,7 @@ def _rare_calls() -> Iterator[Row]:
         ),
     }
     for number, (title, steps) in enumerate(calls.items()):
-        yield Row(title, _on(f"rare{number}", *steps))
+        yield Row(title, _on(f"rare{number}", *steps, fill=methodcaller("declare_queue", f"rare{number}")))
     fill: Step = lambda db: _queue(db, "kept").produce_many(_PAYLOADS)
     theirs = call(lambda redis: redis.xrange("kept", count=100), fill=lambda redis: _append(redis, "kept", 1_000))
     yield Row("read-100", _on("kept", lambda queue: queue.read(limit=100), fill=fill), theirs)
