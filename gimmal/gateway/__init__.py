@@ -2,7 +2,7 @@
 
 A request travels through these modules:
 
-    server       accepts the connection, and reads the request (`requests`)
+    server       accepts the connection, and reads the request (`request_parser`)
     dispatch     checks the state of the connection, and collects the commands between MULTI and EXEC
     scope        has the table of all commands, whose `handlers` read keys and describe writes (`outcomes`)
     context      applies these writes: as a plain call, or as one transaction for a block or a script (`lua`)

@@ -30,7 +30,8 @@ from typing import Final, Self, TypeAlias
 from gimmal.errors import ConfigError, RemoteProtocolError
 from gimmal.gateway.encoding import encode
 from gimmal.gateway.lua.shebang import split_shebang
-from gimmal.gateway.requests import RequestParser, read_request
+from gimmal.gateway.request_parser import RequestParser
+from gimmal.gateway.requests import read_request
 from gimmal.gateway.resp import (
     REPLY_BYTES_MAX,
     BigNumber,

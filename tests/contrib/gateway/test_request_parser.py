@@ -3,7 +3,7 @@
 import pytest
 
 from gimmal.errors import RemoteProtocolError
-from gimmal.gateway.requests import RequestParser
+from gimmal.gateway.request_parser import RequestParser
 from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES
 
 _BYTES_MAX = 1_000
