@@ -60,8 +60,10 @@ def test_clearing_a_cache_keeps_a_namespace_that_begins_with_its_own(url, monkey
         cache.set("ada", 1)
     pages.clear()
     assert sorted(gimmal.shared(url).scan("shop:")) == ["shop:carts::1:ada", "shop:users::1:ada"]
-    with pytest.raises(ImproperlyConfigured, match="KEY_PREFIX"):
-        django.GimmalCache(url, {"KEY_PREFIX": "users", "OPTIONS": {"namespace": "shop:"}}).clear()
+    overlapping = django.GimmalCache(url, {"KEY_PREFIX": "users", "OPTIONS": {"namespace": "shop:"}})
+    overlapping.set("ada", 1, version=2)
+    overlapping.clear()
+    assert sorted(gimmal.shared(url).scan("shop:")) == ["shop:carts::1:ada", "shop:users::1:ada"]
 
 
 def check_marks(url: str, prefix: str, cache: set[str], kept: set[str], *, keep: bool) -> None:

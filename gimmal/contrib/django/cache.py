@@ -32,6 +32,7 @@ from gimmal.wire.limits import CHANNEL_BYTES_MAX, TTL_MS_MAX
 from gimmal.wire.patterns import Patterns
 from gimmal.wire.quoting import quoted
 
+_SOME_VERSION: Final = 918_273_645  # shows where a KEY_FUNCTION puts the version
 _DELETED_AT_ONCE: Final = 1_000
 _KEPT_NAMES: Final = re.compile(r"django\.contrib\.sessions\.cache(?!d_db)|throttle_")
 """The start of sessions that have no copy in a database, and of the rate limits of Django REST framework."""
@@ -219,13 +220,12 @@ class GimmalCache(LenientCache, BaseCache):
         inner = tuple(prefix for prefix in known if prefix != own and prefix.startswith(own))
         if not inner:
             self.client.delete_prefix(own)
-        elif self._key("", None).startswith(inner):
-            raise ImproperlyConfigured(
-                "cannot clear the cache: with its KEY_PREFIX, its keys are in the namespace of another cache. "
-                "Give it a namespace with which no other begins"
-            )
         else:
-            keys = (key for key in self.client.scan(own) if not key.startswith(inner))
+            # With its KEY_PREFIX, the keys of this cache may in turn be in such a namespace. Their version shows them.
+            start, _, _ = self._key("", _SOME_VERSION).partition(b"%d" % _SOME_VERSION)
+            starts = (self._key("", None), *[b"%b%d" % (start, digit) for digit in range(10)])
+            within = starts if start.startswith(inner) else ()
+            keys = (key for key in self.client.scan(own) if not key.startswith(inner) or key.startswith(within))
             while batch := list(islice(keys, _DELETED_AT_ONCE)):
                 self.client.delete_many(batch)
 
