@@ -43,13 +43,15 @@ _BURST_BYTES: Final = 512 * 1024 * 1024
 class DiskSpace:
     """The figures of one disk in bytes, as last measured and as changed since. They are unlimited until `measure`.
 
-    `live_bytes` is the memory of the data, and `copy_bytes` what a rewrite has yet to write of it. `accepted_bytes`
-    counts the entries of other leaders that are not part of a disk write yet.
+    `live_bytes` is the memory of the data, and `unapplied_bytes` that of the entries which are not committed yet. A
+    rewrite copies both, and `copy_bytes` is what it has yet to write. `accepted_bytes` counts the entries of other
+    leaders that are not part of a disk write yet.
     """
 
     def __init__(self) -> None:
         self.free_bytes = limits.INTEGER_MAX
         self.log_bytes = self.live_bytes = self.copy_bytes = self.reserve_bytes = self.accepted_bytes = 0
+        self.unapplied_bytes = 0
 
     def measure(self, free_bytes: int, disk_bytes: int, log_bytes: int) -> None:
         """Take the free space, the size of the disk, and that of the write-ahead log."""

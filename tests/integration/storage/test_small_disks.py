@@ -20,7 +20,8 @@ from tests.integration.waiting import PATIENCE_S, wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 DISK_MIB, DATA_MIB = 100, 20
-WRITERS = 4
+WRITERS = 48
+"""So many that the uncommitted entries of a follower exceed the reserve of its disk."""
 
 
 @pytest.mark.skipif(not shutil.which("unshare"), reason="needs the namespaces of Linux")

@@ -58,6 +58,15 @@ def test_many_writes_in_one_turn_leave_the_room(node):
     assert has_room_for_a_rewrite(node)
 
 
+def test_the_room_for_a_rewrite_includes_the_entries_that_are_not_committed(node):
+    space = node.core.data.disk.space
+    before_bytes, node.is_unconfirmed = space.room_bytes, True
+    assert node.ask(kv.set_command(b"key", bytes(100_000))) == "nothing"
+    for seconds in (0.0, 1.0):  # as counted, and as measured
+        node.wait(seconds)
+        assert before_bytes - space.room_bytes >= 200_000, "once in the log, and once in the copy"
+
+
 def test_data_that_outgrows_the_disk_is_refused_until_some_is_deleted(node):
     count = 0
     while (reply := write(node, b"%d" % count, bytes(10_000))) is True:

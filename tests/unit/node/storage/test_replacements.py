@@ -138,7 +138,7 @@ def test_a_rewrite_waits_for_a_snapshot_that_is_being_written(group: StoredFollo
     assert disk is not None
     group.store()
     disk.rewrite.repair()
-    disk.on_space(INTEGER_MAX, INTEGER_MAX, 0, 0)
+    disk.on_space(INTEGER_MAX, INTEGER_MAX, 0, 0, 0)
     while group.store():
         assert group.stored_keys() in (1, KEYS + 1)
     assert disk.rewrite.count == 1
@@ -215,7 +215,7 @@ def test_a_rewrite_rests_unless_it_has_a_reason_to_hurry(group: StoredFollower, 
     if cause == "the log is damaged":
         disk.rewrite.repair()
     for _ in range(10):
-        disk.on_space(INTEGER_MAX, INTEGER_MAX, 2**40, 0)
+        disk.on_space(INTEGER_MAX, INTEGER_MAX, 2**40, 0, 0)
     disk.is_short = cause == "the disk is short"
     first = disk.take(replicas, 100.0)
     assert first is not None
