@@ -122,8 +122,10 @@ def test_a_local_store_without_its_data_waits(tmp_path, capsys):
         db.incr("invoice", 1_000)
     wait_until(lambda: StoreDirectory(tmp_path).find_node() is None, "the node has ended")
     shutil.rmtree(tmp_path / "data")
-    with pytest.raises(gimmal.NoRoute, match="its data directory is empty"):
+    with pytest.raises(gimmal.NoRoute, match="its data directory is empty") as refusal:
         gimmal.open(tmp_path, timeout=15)
+    assert f"gimmal init --seeds gimmal://{tmp_path}" in str(refusal.value)
+    assert "network" not in str(refusal.value)
     assert Shell(capsys)("init", "--seeds", f"gimmal://{tmp_path}")[0] == 0
     with gimmal.open(tmp_path, timeout=PATIENCE_S) as db:
         assert db.incr("invoice") == 1
