@@ -11,6 +11,7 @@ Nothing is visible to other clients before `commit`, so an attempt that raises `
 
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from operator import itemgetter
 from typing import Any, Final, TypeAlias, TypeVar
 
 from gimmal import errors
@@ -132,6 +133,11 @@ class CommandContext:
         if (number := at_least(1, count, "numkeys")) > len(arguments):
             raise ReplyError("ERR syntax error: there are fewer keys than numkeys")
         return list(map((await self.database()).key_of, arguments[:number])), arguments[number:]
+
+    @property
+    def is_direct(self) -> bool:
+        """Whether the attempt is no transaction so far."""
+        return self._view is None
 
     def isolate(self) -> None:
         """Make a plain command a transaction. A handler calls this before reads on which its writes depend."""
@@ -337,17 +343,17 @@ class CommandContext:
 
     async def _write_directly(self, command: Command) -> Any:
         code, *_ = sent = self._as_sent(command)
-        misses = self.connection.shared.misses
-        return await self.connection.run(
-            misses.write(self.commands, sent) if code in MAY_MISS else self.commands.one(sent)
-        )
+        if code in MAY_MISS:
+            return await self.connection.run(self.connection.shared.misses.write(self.commands, sent))
+        partition, _ = self.commands.part((KIND, keys_of(sent)[0]))  # a SET_MANY does not begin with a key
+        return await self.connection.run(Call(((partition, sent),), itemgetter(0)))
 
     def _as_sent(self, command: Command) -> Command:
         """Return what the cluster gets for a command of a handler. Its variant for cache has the same result."""
         code, *arguments = command
         if code == TRIM:  # no handler uses the result of a trim
             return TRIM_AT_ONCE, *arguments
-        return as_cache(command) if self.is_cache(command[1]) else command
+        return as_cache(command) if self.is_cache(keys_of(command)[0]) else command
 
     async def _write_in_parts(self) -> None:
         for commands in _independent(map(self._as_sent, self.written)):

@@ -34,6 +34,7 @@ PAGE_KEYS_MAX: Final = 1_000
 _CURSOR_MAX: Final = 10**14 - 1  # Lua prints it exactly
 _CURSOR_BYTES: Final = 512  # without its position
 _RESERVED: Final = b"redis-db:"
+_RESERVED_TAG: Final = b"{%b" % _RESERVED
 
 
 @dataclass(frozen=True)
@@ -71,7 +72,7 @@ class Database:
     def name_of(self, key: bytes) -> bytes | None:
         """Return the name for a key of the cluster; None if it is not in this database."""
         name = key.removeprefix(self.prefix)
-        reserved = b"{%b" % _RESERVED if self.prefix else _RESERVED
+        reserved = _RESERVED_TAG if self.prefix else _RESERVED
         return name if name and key.startswith(self.prefix) and not name.startswith(reserved) else None
 
     async def count(self) -> int:
@@ -140,12 +141,13 @@ class Pattern:
         if len(text) > limits.CHANNEL_BYTES_MAX:
             raise Unsupported(f"ERR cannot use the pattern: it exceeds {limits.CHANNEL_BYTES_MAX} bytes")
         self.start = re.split(rb"[*?\[\\]", text)[0]
+        self._is_prefix = text == self.start + b"*"
         self._patterns = Patterns[bytes]()
         self._patterns.add(text, text)
 
     def matches(self, name: bytes) -> bool:
         """Return whether a name matches."""
-        return bool(self._patterns.matching(name))
+        return name.startswith(self.start) if self._is_prefix else bool(self._patterns.matching(name))
 
 
 class ScanPosition(NamedTuple):

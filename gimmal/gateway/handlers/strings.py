@@ -122,6 +122,11 @@ async def setnx(context: CommandContext, key: bytes, string: bytes) -> Outcome:
 async def mset(context: CommandContext, key: bytes, string: bytes, *more: bytes) -> Writes:
     """Set several keys."""
     pairs = dict(pairs_of("mset", (key, string, *more)))
+    size_bytes = len(key) + len(string) + sum(map(len, more))
+    if context.is_direct and len(pairs) <= limits.OPERATIONS_MAX and size_bytes < limits.SET_MANY_BYTES_MAX // 2:
+        call = context.commands.set_many({name: value_of(given) for name, given in pairs.items()}, None)
+        if len(call.parts) == 1:  # one command is atomic without a transaction
+            return then(OK, _command(call))
     return Writes([_setting(context, name, given) for name, given in pairs.items()], lambda _: OK, is_divisible=True)
 
 
