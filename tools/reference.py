@@ -26,6 +26,7 @@ from gimmal.cli.help_text import CONNECTION, GENERAL
 from gimmal.client import cluster_info, deliveries
 from gimmal.node.config import SETTINGS
 from gimmal.store.cache import CACHE_VARIANTS
+from gimmal.store.missing_ttl import TTL_VARIANTS
 from gimmal.store.transactions.read_versions import VERSIONED
 from gimmal.wire import commands, limits, schema
 from gimmal.wire.queue_settings import DEFAULTS, TABLE
@@ -319,7 +320,9 @@ def _argument_names() -> dict[int, list[str]]:
                 is_named = name.isidentifier() and name not in ("BOOL", "NATURAL", "POSITIVE")
                 assert is_named, f"{spec.name!r}: unpack its arguments in the handler, or give {name} a constant"
                 names.append(name.strip("_").lower())
-    return names_by_code | {variant: names_by_code[plain] for plain, variant in (VERSIONED | CACHE_VARIANTS).items()}
+    for variants in (VERSIONED, TTL_VARIANTS, CACHE_VARIANTS):
+        names_by_code |= {variant: names_by_code[plain] for plain, variant in variants.items()}
+    return names_by_code
 
 
 def wire_commands() -> str:
