@@ -25,7 +25,7 @@ class Holder:
 
     def __init__(self, world: QueueWorld) -> None:
         self.world, self.client, self.interrupts = world, world.client(), False
-        self.lock = Lock(self.run, Commands(len(world.table.partitions), VALUES), "job", 600, 0)
+        self.lock = Lock(self.run, Commands(len(world.table.partitions), VALUES), "job", 600, 0, keep_renewed=None)
         with self.lock:  # opens the write session
             pass
 
