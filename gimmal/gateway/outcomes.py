@@ -86,3 +86,10 @@ def error_reply(error: errors.GimmalError, *, may_retry: bool = True) -> ReplyEr
             # Workers recover from this as from a lost connection. After TRYAGAIN, that of Celery exits.
             return Unsupported(f"LOADING {error}", kind=kind)
     return Unsupported(f"ERR {kind}: {error}", kind=kind)
+
+
+def in_pipeline(reply: Reply) -> Reply:
+    """Return the reply to a command among others. After LOADING, redis-py would repeat those that were applied too."""
+    if isinstance(reply, Unsupported) and str(reply).startswith("LOADING "):
+        return Unsupported(str(reply).replace("LOADING", "TRYAGAIN", 1), kind=reply.kind)
+    return reply

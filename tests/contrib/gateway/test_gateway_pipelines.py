@@ -22,6 +22,7 @@ from gimmal.gateway.settings import Settings
 from gimmal.store.keys import DELETE
 from gimmal.testing import LocalCluster
 from gimmal.wire.messages import Request
+from tests.contrib.gateway.gateway_process import gateway
 from tests.contrib.gateway.talking import assert_replies, raw, requests
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("client")]
@@ -259,3 +260,13 @@ def test_a_write_that_has_missed_needs_no_permission_to_read() -> None:
     list(misses.write(commands, deletion))
     next(flow := misses.write(commands, deletion))
     assert [flow.throw(errors.PermissionDenied("no")), *misses.write(commands, deletion)] == [deletion] * 2
+
+
+@pytest.mark.slow
+def test_an_outage_makes_no_client_repeat_a_whole_pipeline():
+    with LocalCluster(nodes=1, partitions=4) as cluster, gateway(cluster.seeds, "--timeout=1") as port:
+        assert_replies(port, "GET a", "$-1")
+        cluster.kill("n1")
+        assert_replies(port, "GET a", "-LOADING...")
+        assert_replies(port, "MULTI; GET a; EXEC", "+OK|+QUEUED|-LOADING...")
+        assert_replies(port, "STRLEN a; PING; STRLEN b", "-TRYAGAIN...|+PONG|-TRYAGAIN...")
