@@ -35,6 +35,11 @@ CLOCK_WITH_SLEEP: Final[int] = _clock_with_sleep()
 """A clock that continues while the machine sleeps. On macOS, CLOCK_MONOTONIC does; `time.monotonic` does on neither."""
 
 
+def read_clock_with_sleep() -> float:
+    """Return the seconds of `CLOCK_WITH_SLEEP`. On Windows, `time.monotonic` is such a clock."""
+    return time.clock_gettime(CLOCK_WITH_SLEEP) if IS_POSIX else time.monotonic()
+
+
 def read_boot_id() -> str:
     """Return the id that the kernel has chosen when the machine was started, or an empty text."""
     try:

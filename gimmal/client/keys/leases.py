@@ -2,6 +2,8 @@
 
 Nobody waits for a renewal: the client sends it in the background, and a lease looks at the call when it is asked. So
 one timer serves all leases, and a partition that does not reply delays only its own.
+
+All times are those of `read_clock_with_sleep`, because a lease also runs out while the holder's machine is suspended.
 """
 
 import heapq

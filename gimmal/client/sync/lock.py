@@ -24,6 +24,7 @@ from gimmal.client.keys.leases import Lease
 from gimmal.client.keys.watch import wait_for_records
 from gimmal.client.numbers import Duration, seconds
 from gimmal.errors import GimmalError, LockNotAvailable, StaleLease
+from gimmal.system.calls import read_clock_with_sleep
 from gimmal.wire.quoting import quoted, with_key
 
 _PREFIX: Final = b"lock:"
@@ -131,7 +132,7 @@ class Lock(ProcessBound):
         It turns true again if a late renewal still finds the lock.
         """
         lease = self._lease_by_token.get(self._token_of_caller())
-        return lease is not None and lease.is_certain(time.monotonic())
+        return lease is not None and lease.is_certain(read_clock_with_sleep())
 
     def acquire(self, timeout: Duration | None = None) -> bool:
         """Acquire the lock. Return True, or False if it did not become free within `timeout` seconds.
@@ -173,7 +174,7 @@ class Lock(ProcessBound):
     def _claim(self, give_up_at: float) -> Flow[Lease | None]:
         """Return the lease, whose version is the token; None if others have held the lock until `give_up_at`."""
         while True:
-            sent_at = time.monotonic()
+            sent_at = read_clock_with_sleep()
             if token := (yield from claims.claim(self._commands, self._key, self._lease_s)):
                 return Lease(self._commands, self._key, token, self._lease_s, sent_at)
             is_free = False
@@ -229,7 +230,7 @@ class Lock(ProcessBound):
         """
         lease_s = self._lease_s if lease is None else seconds("lease", lease, above_zero=True)
         held = self._lease_by_token.get(self.token)
-        if held is None or not self._run_flow(held.extend(lease_s, time.monotonic()), None):
+        if held is None or not self._run_flow(held.extend(lease_s, read_clock_with_sleep()), None):
             raise self._lost()
 
     def _token_of_caller(self) -> int:

@@ -29,12 +29,30 @@ with gimmal.connect(sys.argv[1]) as db:
     reads = db._network_client.direct_reads
     wait_until(lambda: db.get("missing") or reads.answered > 100, "reads are direct", every_s=0.001)
 """
+
+_LOCK_AFTER_A_LATE_PATCH = """
+import sys
+from gimmal import Client, connect
+from tests.integration.waiting import wait_until
+from gevent import monkey
+monkey.patch_all()
+
+with connect(sys.argv[1]) as db, db.lock("late patch", lease=9, renew=True):
+    assert db.expire("lock:late patch", 600)
+    wait_until(lambda: db.ttl("lock:late patch") <= 9, "the lease is renewed")
+"""
 _ROOT = Path(__file__).parents[3]
 
 
 def test_keys_queues_and_channels_leave_no_running_event_loop(gimmal_cluster: LocalCluster) -> None:
     application = Path(__file__).with_name("gevent_application.py")
     subprocess.run([sys.executable, "-m", "gevent.monkey", application, gimmal_cluster.seeds], check=True)
+
+
+def test_a_lock_is_renewed_if_gimmal_was_imported_before_the_patch(gimmal_cluster: LocalCluster) -> None:
+    """That is the order with `gunicorn --preload`."""
+    command = sys.executable, "-c", _LOCK_AFTER_A_LATE_PATCH, gimmal_cluster.seeds
+    subprocess.run(command, env=os.environ | {"PYTHONPATH": _path_with_tests()}, check=True, timeout=60)
 
 
 def test_nothing_under_the_lock_of_a_client_switches_greenlets() -> None:

@@ -1,14 +1,18 @@
 """Locks between threads, tasks and clients, and what is left of them when a lease has ended."""
 
 import asyncio
+import sys
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 
 import gimmal
 from gimmal.errors import LockNotAvailable, StaleLease
+from gimmal.system.calls import CLOCK_WITH_SLEEP
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import wait_until
 
@@ -190,3 +194,23 @@ def test_a_caller_that_was_refused_cannot_act_for_the_holder(db, gimmal_prefix):
     with db.lock(gimmal_prefix) as lock, ThreadPoolExecutor(1) as pool:
         pool.submit(intrude).result()
         assert db.exists(f"lock:{gimmal_prefix}")
+
+
+@pytest.mark.usefixtures("_quick_renewals")
+def test_a_lock_works_while_no_thread_can_start(gimmal_cluster, gimmal_prefix, caplog):
+    with gimmal_cluster.connect() as db:
+        lock = db.lock(gimmal_prefix)
+        with mock.patch("threading.Thread.start", side_effect=RuntimeError("can't start new thread")):
+            assert lock.acquire()
+        assert "is not renewed: can't start new thread" in caplog.text
+        with db.lock(f"{gimmal_prefix}next"):
+            renewed_again(db, f"lock:{gimmal_prefix}")
+        lock.release()
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has only one clock")
+def test_a_lock_is_not_held_for_certain_after_the_machine_has_slept(db, gimmal_prefix):
+    with db.lock(gimmal_prefix, lease=30) as lock:
+        assert lock.is_held
+        with mock.patch("time.clock_gettime", return_value=time.clock_gettime(CLOCK_WITH_SLEEP) + 30):
+            assert not lock.is_held
