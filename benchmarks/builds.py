@@ -30,6 +30,7 @@ from benchmarks.keys import rows as keys
 from benchmarks.processes import python_call
 from benchmarks.queues import rows as queues
 from benchmarks.servers import Gimmal
+from benchmarks.summary import rows as summary
 from benchmarks.workers import rows as workers
 
 NOTES = """\
@@ -54,8 +55,12 @@ COMPARISONS = {
     "queue-cycle": Comparison(TOTAL_CPU),
     "transaction-steps": Comparison(SERVER_CPU, 0.91),  # at most 10 % more
     "celery-results": Comparison(RATE, 1.25),
+    **dict.fromkeys(
+        ("get-200", "set-200-wait", "transaction-3", "consumer", "channel-200", "enqueue", "worker"),
+        Comparison(RATE, 0.9),
+    ),
 }
-ROWS = {row.name: row for suite in (keys.SUITE, queues.SUITE, workers.SUITE) for row in suite.rows}
+ROWS = {row.name: row for suite in (keys.SUITE, queues.SUITE, workers.SUITE) for row in suite.rows} | summary.ROWS
 ROWS["transaction-steps"] = Row("transaction-steps", "incr + produce + ack", structures.Steps(), structures.STEPS[1:])
 
 
