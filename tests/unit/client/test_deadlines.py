@@ -156,7 +156,7 @@ def test_the_steps_of_a_lock_share_the_timeout(network: SlowNetwork, db: Any) ->
 
 @pytest.mark.slow
 def test_a_waiter_for_a_lock_sends_two_requests(network: SlowNetwork, db: Any) -> None:
-    assert done(db.lock("l").acquire())
+    assert done(db.lock("l", lease=30).acquire())
     with mock.patch.object(network, "run", wraps=network.run) as run:
         assert not done(db.lock("l").acquire(timeout=5))
     assert [call.args[0].name for call in run.call_args_list] == ["set", "watch"]
