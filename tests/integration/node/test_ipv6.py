@@ -48,7 +48,7 @@ def test_one_address_serves_ipv4_and_ipv6(tmp_path: Path, monkeypatch: pytest.Mo
             stack.enter_context(process)
             stack.callback(process.terminate)
 
-        start(f"node --listen [::]:{first} --http [::]:{http} --advertise {advertised} --partitions 4")
+        start(f"node --listen [::]:{first} --http [::]:{http} --advertise {advertised} --partitions 4 --storage memory")
         start(f"redis --listen [::]:{gateway} --seeds 127.0.0.1:{first}", GIMMAL_REDIS_PASSWORD=password)
         wait_until(lambda: all(accepts("127.0.0.1", port) for port in ports), "all ports accept IPv4")
         assert {accepts("::1", port) for port in ports} == {has_ipv6}
