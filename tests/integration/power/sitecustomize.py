@@ -27,9 +27,10 @@ def _record(*fields: object) -> None:
 
 def _limit(name: str, path: str) -> float | None:
     """Return the number in a file, if its pattern matches a path."""
-    if not (_directory / name).exists():
+    try:
+        number, pattern = _read_text(_directory / name).split("\t")
+    except FileNotFoundError:  # the test may lift the limit at any moment
         return None
-    number, pattern = _read_text(_directory / name).split("\t")
     return float(number) if fnmatch(path, pattern) else None
 
 
