@@ -57,13 +57,13 @@ class KeyModel(Model):
             raise Raised
         if name == "get_many":
             return {one: self.on_get(one) for one in key if one in self.data}
-        options, is_new = dict(options), key not in self.data
+        options = dict(options)
         ttl = options.pop("ttl", None)
         handler = partial(self._on_list, name) if name in list_model.NAMES else getattr(self, f"on_{name}", None)
         result = handler(key, *arguments, **options) if handler else self.call(name, key, *arguments, **options)
         if key not in self.data:
             self.hours.pop(key, None)
-        elif ttl and (is_new or name in ("set", "expire")):
+        elif ttl and (key not in self.hours or name in ("set", "expire")):
             self.hours[key] = ttl // HOUR_S
         return result
 
