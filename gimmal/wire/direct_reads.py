@@ -67,7 +67,7 @@ def body_of(received: bytes, max_bytes: int) -> bytes | None:
     return None if missing_bytes else received[LENGTH_BYTES:]
 
 
-def decode_reads(body: bytes) -> list[DirectRead]:
+def decode_reads(body: bytes) -> tuple[DirectRead, ...]:
     """Return the reads in a frame; none unless this release can answer each directly. The ordinary way then says why.
 
     Raises:
@@ -77,23 +77,14 @@ def decode_reads(body: bytes) -> list[DirectRead]:
     if size_bytes > CLIENT_LISTS_MAX and has_more_items(body, size_bytes, 0, CLIENT_LISTS_MAX):
         raise RemoteProtocolError("malformed read: its arrays declare more items than the frame has bytes")
     tree: Any = unpack_tree(body)
-    is_array = type(tree) is tuple and 1 < len(tree) <= READS_MAX and type(tree[0]) is tuple
-    reads: list[DirectRead] = []
-    for fields in tree if is_array else (tree,):
-        read = _checked(fields)
-        if read is None:
-            return []
-        reads.append(read)
-    return reads
-
-
-def _checked(fields: Any) -> DirectRead | None:
     try:
-        table_version, partition, epoch, command = fields
-        has_types = type(table_version) is type(partition) is type(epoch) is type(command[0]) is int
-        is_direct = has_types and type(command) is tuple and COMMANDS[command[0]].is_direct
-        if is_direct and epoch > 0 and is_request(command):  # epoch 0 would accept stale data
-            return table_version, partition, epoch, command
+        reads: Any = tree if type(tree[0]) is tuple and 1 < len(tree) <= READS_MAX else (tree,)
+        for table_version, partition, epoch, command in reads:
+            has_types = type(table_version) is type(partition) is type(epoch) is type(command[0]) is int
+            is_direct = has_types and type(command) is tuple and COMMANDS[command[0]].is_direct
+            if not (is_direct and epoch > 0 and is_request(command)):  # epoch 0 would accept stale data
+                return ()
     except (ValueError, TypeError, LookupError):
-        pass
-    return None
+        return ()
+    checked: tuple[DirectRead, ...] = reads
+    return checked

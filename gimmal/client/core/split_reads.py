@@ -45,3 +45,16 @@ class Share:
             found[index] = results[position]
         if len(found) == len(call.parts):
             call.complete([found[index] for index in range(len(found))])
+
+
+def by_leader(
+    call: Call[Any], routes: list[tuple[str, Any, Call[Any] | Share]]
+) -> list[tuple[str, object, Call[Any] | Share]]:
+    """Join the address and the read of each part of a call into one request for each address."""
+    whole = SplitRead(call)
+    share_by_address: dict[str, Share] = {}
+    for index, (address, read, _) in enumerate(routes):
+        if address not in share_by_address:
+            share_by_address[address] = Share(whole)
+        share_by_address[address].add(index, read)
+    return [(address, share.request, share) for address, share in share_by_address.items()]

@@ -211,4 +211,4 @@ def test_small_frames_of_clients_are_checked_before_msgpack_allocates_their_list
 
 def test_a_key_of_a_direct_read_may_look_like_long_lists() -> None:
     read = 1, 0, 1, (GET, b"\xdc" * 500)
-    assert decode_reads(pack_tree(read)) == [read]
+    assert decode_reads(pack_tree(read)) == (read,)

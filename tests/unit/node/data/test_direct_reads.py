@@ -148,9 +148,9 @@ def test_only_the_present_leader_answers(world: QueueWorld, client: QueueClient)
     write(client, "k", 1)
     assert directly(client, get(world, "k")) == 1
     leader, (version, partition, epoch, command) = route(client, get(world, "k"))
-    assert world.cores[leader].answer_directly([(version, partition, epoch + 1, command)], world.instant()) is None
+    assert world.cores[leader].answer_directly(((version, partition, epoch + 1, command),), world.instant()) is None
     for follower in world.cores.keys() - {leader}:
-        assert world.cores[follower].answer_directly([(version, partition, epoch, command)], world.instant()) is None
+        assert world.cores[follower].answer_directly(((version, partition, epoch, command),), world.instant()) is None
 
 
 def test_a_leader_needs_its_lease(world: QueueWorld, client: QueueClient) -> None:
