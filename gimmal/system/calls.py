@@ -37,7 +37,7 @@ CLOCK_WITH_SLEEP: Final[int] = _clock_with_sleep()
 
 def read_clock_with_sleep() -> float:
     """Return the seconds of `CLOCK_WITH_SLEEP`. On Windows, `time.monotonic` is such a clock."""
-    return time.clock_gettime(CLOCK_WITH_SLEEP) if IS_POSIX else time.monotonic()
+    return float(time.clock_gettime(CLOCK_WITH_SLEEP) if IS_POSIX else time.monotonic())
 
 
 def read_boot_id() -> str:
