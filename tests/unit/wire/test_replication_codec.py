@@ -181,7 +181,7 @@ def test_the_sections_for_two_followers_are_packed_once(monkeypatch: pytest.Monk
         Append(*HEADER, 3, (), (section_of(SET),)),
         Append(*HEADER, 4, (), ()),
     ]
-    expected, packed, pack = [[encode(message)] for message in messages], list[Any](), codec._pack
+    expected, packed, pack = [[encode(message)] for message in messages], list[Any](), codec.pack_tree
 
     def recording(tree: Any) -> bytes:
         packed.append(tree)
@@ -189,7 +189,7 @@ def test_the_sections_for_two_followers_are_packed_once(monkeypatch: pytest.Monk
 
     encoder = PeerEncoder()
     assert [encoder.frames(message) for message in messages] == expected
-    monkeypatch.setattr(codec, "_pack", recording)
+    monkeypatch.setattr(codec, "pack_tree", recording)
     assert [encoder.frames(message) for message in messages] == expected
     assert packed.count((SECTION,)) == 1
 
