@@ -79,7 +79,7 @@ def _build(stack: ExitStack, name: str) -> Path:
     if Path(name, "gimmal").is_dir():
         return Path(name)
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-"))
-    archive = subprocess.check_output(["git", "archive", name, "gimmal"], cwd=RESULTS.parent)
+    archive = subprocess.check_output(["git", "archive", name, "gimmal"], cwd=Path(__file__).parents[2])
     subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
     return Path(directory)
 
