@@ -104,6 +104,7 @@ _SCRIPTS = {
     "rate-limit": "local n = redis.call('incr', KEYS[1]) if n == 1 then redis.call('expire', KEYS[1], 60) end return n",
     "100-calls": "for n = 1, 100 do redis.call('hincrby', KEYS[1], 'f' .. n, 1) end return 1",
 }
+_READ_EACH = "local found = {} for n, key in ipairs(KEYS) do found[n] = redis.call('get', key) end return found"
 
 
 def gateway(large: int) -> Iterator[Row]:
@@ -118,7 +119,8 @@ def gateway(large: int) -> Iterator[Row]:
     yield Row("pipeline-mixed-5", None, call(pipelined(mixed)), "gw", "after")
     yield Row("multi-mixed-5", None, call(pipelined(mixed, transaction=True)), "gw", "after")
     for name, script in _SCRIPTS.items():
-        yield Row(f"lua-{name}", None, call(_running(name, script)), "gw", "after")
+        yield Row(f"lua-{name}", None, call(_running([name], script)), "gw", "after")
+    yield Row("lua-read-10-keys", None, call(_running([f"key{n}" for n in range(10)], _READ_EACH)), "gw", "after")
 
 
 def _pipelines(keys: list[str]) -> Iterator[Row]:
@@ -133,9 +135,9 @@ def _pipelines(keys: list[str]) -> Iterator[Row]:
     yield Row(f"pipeline-hgetall-{len(keys)}", None, call(get_hashes, fill=put_hashes), "gw")
 
 
-def _running(key: str, script: str) -> Step:
+def _running(keys: list[str], script: str) -> Step:
     registered = cache(lambda redis: redis.register_script(script))
-    return lambda redis: registered(redis)([key])
+    return lambda redis: registered(redis)(keys)
 
 
 def django(large: int) -> Iterator[Row]:

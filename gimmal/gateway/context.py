@@ -32,6 +32,7 @@ from gimmal.gateway.databases import Database, is_shared, number_of
 from gimmal.gateway.lua import ScriptAborted
 from gimmal.gateway.misses import MAY_MISS
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_reply
+from gimmal.gateway.prefetch import Prefetch
 from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, REQUEST_BYTES_MAX, NoArray, Reply, ReplyError, Unsupported
 from gimmal.gateway.shared_rounds import in_rounds, outcomes_of
 from gimmal.security.escaping import escaped
@@ -99,6 +100,7 @@ class CommandContext:
         self.databases: dict[int, Database] = {}  # those used so far; the layout of each is fixed for the attempt
         self.written: list[Command] = []
         self.may_assume_success = False  # of writes whose reply a script ignores; see `defer_ignored`
+        self.prefetch: Prefetch | None = None  # while a script with several keys runs
         self._assumed_kinds: dict[bytes, int | None] = {}  # of the keys of these writes
         self._has_assumed_integers = False
         self._watched = watched
@@ -156,7 +158,7 @@ class CommandContext:
             if self._view is None:
                 return await self.connection.run(read)
             flow = self._view.read(read)
-            return await (in_rounds(flow) if self._shares_rounds else self.connection.run(flow))
+            return await (in_rounds(flow) if self._shares_rounds else self._run_in_view(flow))
         except errors.TooLarge:
             self.read_count -= 1  # it has returned nothing, so the handler may still isolate smaller reads
             raise
@@ -175,6 +177,9 @@ class CommandContext:
         """Let this attempt and the next writes use the headroom of a full node: the client may have taken a job."""
         self.has_popped = self._may_remove_job = True
         self.connection.job_bytes_left = _JOB_BYTES_MAX
+
+    def _run_in_view(self, flow: Flow[_T]) -> Awaitable[_T]:
+        return self.connection.run(flow if self.prefetch is None else self.prefetch.serving(flow))
 
     def _isolated(self) -> View:
         if self._view is None:
@@ -261,7 +266,7 @@ class CommandContext:
         if not isinstance(outcome, Writes):
             return outcome
         self.written += outcome.commands
-        view, run = self._isolated(), self.connection.run
+        view, run = self._isolated(), self._run_in_view
         reply = outcome.reply_to([await run(view.apply(self.commands.one(command))) for command in outcome.commands])
         self._may_remove_job |= outcome.may_remove_job and reply != 0  # producers remove jobs that do not exist
         return reply

@@ -1,12 +1,14 @@
 """The gateway's handlers for EVAL, EVALSHA and SCRIPT. A script runs in `gimmal.gateway.lua`, as one transaction."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TypeAlias
 
 from gimmal.gateway.arguments import integer, options_of
 from gimmal.gateway.context import CommandContext, MissedError, Request
 from gimmal.gateway.lua import InvalidScript, is_read_only
 from gimmal.gateway.outcomes import Publication, Writes
+from gimmal.gateway.prefetch import Prefetch
 from gimmal.gateway.resp import OK, Reply, ReplyError
 
 Parse: TypeAlias = Callable[[list[bytes]], Request]
@@ -39,12 +41,15 @@ async def eval_(
         if isinstance(await call(argv, protocol, True), ReplyError):  # noqa: FBT003
             raise MissedError
 
-    outside = context.protocol, context.database_number
+    keys, arguments = rest[:count], rest[count:]
+    outside = context.protocol, context.database_number, context.prefetch
+    if count > 1:
+        with suppress(ReplyError):  # a name that is no valid key is an error only if the script uses it
+            context.prefetch = Prefetch(context.commands, map((await context.database()).key_of, keys))
     try:
-        keys, arguments = rest[:count], rest[count:]
         reply = await shared.interpreters.run(text, keys, arguments, call, post if context.may_assume_success else None)
     finally:
-        context.protocol, context.database_number = outside
+        context.protocol, context.database_number, context.prefetch = outside
     if not isinstance(reply, InvalidScript):
         shared.scripts.add(text)
     return reply

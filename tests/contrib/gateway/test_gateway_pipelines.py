@@ -13,11 +13,14 @@ from gimmal import errors
 from gimmal.client.transactions.advisory_locks import AdvisoryLock
 from gimmal.gateway import pipelines
 from gimmal.gateway.connection import Connection, EndOfInput, Shared
+from gimmal.gateway.context import CommandContext
 from gimmal.gateway.dispatch import Dispatcher
 from gimmal.gateway.execution import execute_uncontended
 from gimmal.gateway.lua import Interpreters
 from gimmal.gateway.misses import Misses
+from gimmal.gateway.prefetch import Prefetch
 from gimmal.gateway.resp import ReplyError
+from gimmal.gateway.scope import parse
 from gimmal.gateway.settings import Settings
 from gimmal.store.keys import DELETE
 from gimmal.testing import LocalCluster
@@ -56,6 +59,48 @@ def test_commands_share_round_trips(
         assert 0 < sent.call_count < 30
 
     in_process(cluster, use)
+
+
+@pytest.mark.source_only
+@pytest.mark.parametrize("command", ["get", "incr"])
+def test_a_script_fetches_its_declared_keys_together(cluster, command, monkeypatch):
+    script = f"local n = 0 for _, key in ipairs(KEYS) do n = n + redis.call('{command}', key) end return n"
+    keys = [f"k{number}" for number in range(100)]
+
+    async def use(connection):
+        await replies_to(connection, *[f"set {key} 1" for key in keys])
+        monkeypatch.setattr("gimmal.client.core.machine.Request", sent := Mock(wraps=Request))
+        monkeypatch.setattr("gimmal.client.core.machine.ClientCore.route_directly", Mock(return_value=[]))
+        reply = await Dispatcher(connection).reply_to([one.encode() for one in ("eval", script, "100", *keys)])
+        assert reply == (b":100\r\n" if command == "get" else b":200\r\n")
+        assert 0 < sent.call_count < 30
+
+    in_process(cluster, use)
+
+
+@pytest.mark.parametrize(("is_used", "expected"), [(True, b"2"), (False, None)])
+def test_a_declared_key_that_changes_after_its_fetch_matters_only_if_it_is_used(cluster, is_used, expected):
+    async def use(connection):
+        await replies_to(connection, "set b 1")
+        context = CommandContext(connection, is_plain=False, watched={})
+        context.prefetch = Prefetch(context.commands, map((await context.database()).key_of, [b"a", b"b"]))
+        await parse([b"get", b"a"])(context)
+        await replies_to(connection, "set b 2")
+        found = await parse([b"get", b"b" if is_used else b"c"])(context)
+        try:
+            await context.check_reads()
+        except errors.Conflict:
+            assert is_used
+        else:
+            assert found == expected
+
+    in_process(cluster, use)
+
+
+def test_a_declared_key_that_is_not_used_causes_no_error(client):
+    client.set("a", 1)
+    for unused in ("", "x" * 100_000):
+        assert client.eval("return redis.call('get', KEYS[1])", 2, "a", unused) == b"1"
 
 
 def test_each_get_of_a_pipeline_has_its_own_error(port):
