@@ -4,9 +4,10 @@
 
 import random
 from collections.abc import Callable, Iterator, Sequence
+from functools import cache
 from typing import Any, NamedTuple
 
-from benchmarks.matrix.rows import Row, Step, batches, call
+from benchmarks.matrix.rows import VALUE, Row, Step, batches, call, with_wait
 
 _Add = Callable[[Any, str, Sequence[int]], Any]
 
@@ -133,7 +134,19 @@ def lists(large: int) -> Iterator[Row]:
             },
         )
 
-    return _rows(large, "rpush", lambda db, key, numbers: db.rpush(key, *[f"m{n}" for n in numbers]), calls_for)
+    yield from _rows(large, "rpush", lambda db, key, numbers: db.rpush(key, *[f"m{n}" for n in numbers]), calls_for)
+    yield _followed()
+
+
+def _followed() -> Row:
+    entries = cache(lambda db: db.follow("log"))
+    last_ids = {"log": b"0"}
+
+    def read(redis: Any) -> None:
+        ((_, ((last_ids["log"], _),)),) = redis.xread(last_ids, 1, 5_000)
+
+    ours = call(lambda db: db.rpush("log", VALUE), lambda db: next(entries(db)))
+    return Row("rpush+follow", ours, call(with_wait(lambda redis: redis.xadd("log", {"value": VALUE})), read))
 
 
 def _moving_back(key: str) -> Step:

@@ -3,6 +3,8 @@
 INCR, PUT_MEMBERS, INCR_MEMBER and PUSH apply it only to a key that they create, and must keep doing so, because logs
 have them. So each has a variant here. Clients send the plain command, and the leader logs the variant in its place once
 the cluster has enabled `LEVEL`: `gimmal.node.data.ttl_writes`.
+
+The variant of PUSH also lets a new list begin as a log (`gimmal.store.logs`), so the leader logs it for every push.
 """
 
 from typing import Any, Final
@@ -24,10 +26,11 @@ def give_missing_ttl(keys: Keys, key: bytes, at_ms: int) -> None:
 
 def _variant_of(plain_code: int, code: int) -> int:
     plain = COMMANDS[plain_code]
+    handler = lists.push_to_log if plain_code == lists.PUSH else plain.write
 
     def write(keys: Keys, seq: int, now_ms: int, command: Command) -> Any:
-        assert plain.write is not None, "the command is logged"
-        result = plain.write(keys, seq, now_ms, command)
+        assert handler is not None, "the command is logged"
+        result = handler(keys, seq, now_ms, command)
         if type(result) is not Refused and (ttl_ms := plain.ttl_ms(command)):
             give_missing_ttl(keys, command[1], now_ms + ttl_ms)
         return result

@@ -74,7 +74,7 @@ class Blocking:
             result = getattr(self._target, name)(*arguments, **options)
             if name == "scan" or name.endswith("scan_iter"):
                 return [key async for key in result]
-            if name == "watch":
+            if name in ("watch", "follow"):
                 return iter([await anext(result)])
             result = await result if inspect.isawaitable(result) else result
             return Blocking(result, self._runner) if type(result).__name__.startswith("Async") else result
@@ -356,6 +356,8 @@ COLLECTION_SCENARIOS = [
     Scenario("Client.blpop, Client.brpop", lambda c: (on_list(c).blpop(c.c)[1], c.db.brpop(c.c)[1]), ("x", "y")),
     Scenario("Client.lmove", lambda c: on_list(c).lmove(c.c, c.c), "x", keys={"c": ["y", "x"]}),
     Scenario("Client.blmove", lambda c: on_list(c).blmove(c.c, c.c), "x", keys={"c": ["y", "x"]}),
+    Scenario("Client.follow", lambda c: next(on_list(c).follow(c.c)).value, "x", keys={"c": ["x", "y"]}),
+    Scenario("Client.rpush: offset", lambda c: on_list(c).rpush(c.c, 1, 2, offset=1), 3, keys={"c": ["x", "y", 2]}),
     Scenario("Client.lset", lambda c: on_list(c).lset(c.c, -1, [2]), True, keys={"c": ["x", [2]]}),
     Scenario("Client.linsert", lambda c: on_list(c).linsert(c.c, "AFTER", "x", 1), 3, keys={"c": ["x", 1, "y"]}),
     Scenario("Client.lrem", lambda c: on_list(c).lrem(c.c, 0, "x"), 1, keys={"c": ["y"]}),

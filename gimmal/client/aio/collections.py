@@ -8,6 +8,7 @@ from gimmal.client import pops
 from gimmal.client.aio.keys import AsyncKeys
 from gimmal.client.aio.pages import AsyncPages, Page
 from gimmal.client.collections import lists, reads, writes
+from gimmal.client.collections.follow import Follower, LogEntry
 from gimmal.client.collections.lists import End, Side
 from gimmal.client.collections.reads import KeyType
 from gimmal.client.commands import Key
@@ -368,15 +369,26 @@ class AsyncCollections(AsyncKeys):
     # -- lists ------------------------------------------------------------------------------------------------
 
     async def rpush(
-        self, key: Key, *items: Any, xx: bool = False, ttl: Duration | None = None, timeout: Duration | None = None
+        self,
+        key: Key,
+        *items: Any,
+        xx: bool = False,
+        offset: int | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Append items at the right end of a list, and return its new length.
 
         An item can be anything that `set` accepts, and one call takes up to 1,000 items and 15 MiB. With `xx=True`, a
         missing list is not created, and the result is 0. `ttl` works as in `hset`.
 
+        With `offset`, a writer that runs twice adds each item once. It is the number of items that were appended before
+        the first one, including those that are removed by now. The list skips the items that it has had already, and
+        the result is 0 if that leaves none.
+
         Raises:
             WrongType: the key contains something other than a list.
+            InvalidArgument: the `offset` would leave a gap, for example because the list has expired.
 
         Example:
             ```python
@@ -385,7 +397,40 @@ class AsyncCollections(AsyncKeys):
             assert await db.lrange("steps", 0, -1) == ["dry", {"fold": 3}]
             ```
         """
-        return await self._write_members(lists.push(self._values, key, items, is_right=True, xx=xx, ttl=ttl), timeout)
+        command = lists.push(self._values, key, items, is_right=True, xx=xx, ttl=ttl)
+        return await self._write_members(command if offset is None else lists.at_offset(command, offset), timeout)
+
+    def follow(
+        self, key: Key, *, after: str | None = None, type: TypeForm[Value] = ANY, timeout: Duration | None = None
+    ) -> AsyncIterator[LogEntry[Value]]:
+        """Follow a list as a log: iterate over its items, and then wait for each one that `rpush` appends.
+
+        Each is a `LogEntry` with an id and the value, and arrives once and in order, even across a failover. The
+        iteration begins behind the entry whose id is `after`. With None or "", it begins at the oldest item, and the
+        list need not exist yet.
+
+        After `timeout` seconds from this call, the iteration ends as soon as it has caught up. With None it never does.
+        Until then, the client keeps retrying while the cluster is unavailable.
+
+        Raises:
+            EntriesRemoved: the next entries were removed, or the list has expired or was deleted.
+            WrongType: the key contains something other than a list.
+            Unavailable: the list could not be read when the time was up. `OperationTimeout` means the same here.
+
+        Example:
+            ```python
+            await db.rpush("answer", "Hel", "lo", offset=0, ttl=3600)
+            first = await anext(db.follow("answer"))
+            assert [entry.value async for entry in db.follow("answer", after=first.id, timeout=0)] == ["lo"]
+            ```
+        """
+        follower = Follower(self._commands, self._values.typed(type), key, after, timeout)
+
+        async def fetch() -> Page[LogEntry[Value]]:
+            page = await self._run_flow(follower.next_page(), None, extra_s=follower.left_s)
+            return None if page is None else follower.take(page)
+
+        return AsyncPages(fetch)
 
     async def lpush(
         self, key: Key, *items: Any, xx: bool = False, ttl: Duration | None = None, timeout: Duration | None = None

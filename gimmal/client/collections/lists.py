@@ -14,7 +14,7 @@ from gimmal.client.flows import Flow
 from gimmal.client.numbers import integer
 from gimmal.client.values import Values
 from gimmal.errors import InvalidArgument, TooLarge
-from gimmal.store import lists, members
+from gimmal.store import lists, logs, members
 from gimmal.store.collection import LIST
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -52,6 +52,14 @@ def push(values: Values, key: object, items: Iterable[Any], *, is_right: bool, x
     return lists.push_command(
         encode_key(key), _checked_size(stored), ttl_ms=new_ttl_to_ms(ttl), is_right=is_right, must_exist=bool(xx)
     )
+
+
+def at_offset(command: Command, offset: object) -> Command:
+    """Return the write that does a `push` at the right end, without the items before the list's next offset."""
+    _, key, items, ttl_ms, _, must_exist = command
+    if must_exist:
+        raise InvalidArgument("xx and offset cannot be combined: an offset above 0 already needs the list to exist")
+    return logs.APPEND, key, items, ttl_ms, integer("offset", offset, 0)
 
 
 def lset(values: Values, key: object, index: object, item: Any) -> Command:

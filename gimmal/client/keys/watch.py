@@ -7,7 +7,7 @@ then the client sends another request. Requests that the client gives up are can
 
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from itertools import count
 from typing import Any, Final, Generic, NamedTuple
 
@@ -19,6 +19,7 @@ from gimmal.client.typed import Value_co
 from gimmal.errors import GimmalError, InvalidArgument, OperationTimeout, Unavailable
 from gimmal.store import keys as kv
 from gimmal.store.collection import kind_in
+from gimmal.types import Command
 from gimmal.wire import limits
 
 KEYS_MAX: Final = 1_000
@@ -96,11 +97,26 @@ def wait_for_records(
     With the version None, a request waits until its key does not exist. The wait is at most 60 s.
     `in_line` is for absent lists, whose items each wake only one request.
     """
-    wait_ms = math.ceil(min(wait_s, _WAIT_S) * 1000)
     fronts = [
         (kv.WATCH_LIST, encode_key(key)) if in_line else (kv.WATCH, encode_key(key), version)
         for key, version in versions.items()
     ]
+    replies = yield from long_poll(commands, fronts, wait_s)
+    records = {
+        key: reply for key, reply in zip(versions, replies, strict=True) if reply is None or type(reply) is bytes
+    }
+    errors = [reply for reply in replies if isinstance(reply, GimmalError)]
+    if errors and not records:
+        raise errors[0]
+    return records
+
+
+def long_poll(commands: Commands, fronts: Sequence[Command], wait_s: float) -> Flow[list[Any]]:
+    """Send requests that wait, given without their last two arguments, until one has a reply.
+
+    Return the result or the error of each, or `UNANSWERED`.
+    """
+    wait_ms = math.ceil(min(wait_s, _WAIT_S) * 1000)
     parts = [commands.part((*front, next(_watchers), wait_ms)) for front in fronts]
     call = GatherCall(parts, wait_ms / 1000, is_race=wait_ms > 0)
     try:
@@ -111,14 +127,9 @@ def wait_for_records(
         yield from _cancel_unanswered(call)
         raise
     replies = call.outcome()
-    yield from _cancel_unanswered(call)
-    records = {
-        key: reply for key, reply in zip(versions, replies, strict=True) if reply is None or type(reply) is bytes
-    }
-    errors = [reply for reply in replies if isinstance(reply, GimmalError)]
-    if errors and not records:
-        raise errors[0]
-    return records
+    if len(parts) > 1:
+        yield from _cancel_unanswered(call)
+    return replies
 
 
 def _cancel_unanswered(call: GatherCall) -> Flow[None]:

@@ -51,6 +51,7 @@ WRONG: dict[str, tuple[Any, ...]] = {
     "max_age": (*NO_DURATIONS, math.inf),
     **dict.fromkeys(("amount", "start", "end", "num", "min", "max", "index", "count"), NO_INTEGERS),
     "rank": (*NO_INTEGERS, 0),
+    "offset": (*NO_INTEGERS, -1),
     "maxlen": (*NO_INTEGERS, -1),
     "n": (*NO_INTEGERS, 0),
     "limit": (*NO_INTEGERS, 0),
