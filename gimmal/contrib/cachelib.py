@@ -7,7 +7,8 @@ from typing import Any, Final, TypeAlias
 from cachelib import BaseCache
 
 import gimmal
-from gimmal.contrib.entries import Namespace, dump, load
+from gimmal.client.halving import read_all
+from gimmal.contrib.entries import Namespace, dump, load, store
 from gimmal.contrib.outages import LenientCache
 
 _Timeout: TypeAlias = int | timedelta | None
@@ -61,7 +62,7 @@ class GimmalCache(LenientCache, BaseCache):
     def get_many(self, *keys: str) -> list[Any]:
         """Return a value or None for each key."""
         stored_keys = [self._namespace.key(key) for key in keys]
-        found = self.attempt(lambda: self.client.get_many(stored_keys)) or {}
+        found = self.attempt(lambda: read_all(self.client.get_many, stored_keys)) or {}
         return [load(found.get(key), self.serializer) for key in stored_keys]
 
     def has(self, key: str) -> bool:
@@ -78,7 +79,7 @@ class GimmalCache(LenientCache, BaseCache):
             return self.delete_many(*mapping)
         entries = {self._namespace.key(key): dump(value, self.serializer) for key, value in mapping.items()}
         kept = {key for key in entries if self._keeps_all or key.startswith(self._namespace.prefix + _SESSION_PREFIX)}
-        return list(mapping) if self.attempt(lambda: self.client._set_entries(entries, ttl or None, kept=kept)) else []
+        return list(mapping) if self.attempt(lambda: store(self.client, entries, ttl or None, kept=kept)) else []
 
     def add(self, key: str, value: Any, timeout: _Timeout = None) -> bool:
         """Store a value only if the key does not exist. Return whether it was stored."""

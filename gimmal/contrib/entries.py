@@ -4,9 +4,12 @@ The adapters mark their entries as cache, which a full node evicts. They keep se
 They also keep what `add` and increments create, because applications build locks and rate limits from these.
 """
 
+from collections.abc import Container, Mapping
 from hashlib import sha256
 from typing import Any, Final
 
+from gimmal.client.halving import in_pages
+from gimmal.client.sync.client import Client
 from gimmal.errors import ConfigError
 from gimmal.wire.limits import TTL_MS_MAX
 
@@ -54,3 +57,9 @@ def dump(value: Any, serializer: Any) -> Any:
 def load(stored: Any, serializer: Any) -> Any:
     """Return the value for a result of `dump`. None, for a missing key, stays None."""
     return serializer.loads(stored) if isinstance(stored, bytes) else stored
+
+
+def store(client: Client, entries: Mapping[bytes, Any], ttl: float | None, *, kept: Container[bytes]) -> int:
+    """Set keys, however large their values are together, and return their number. Those not in `kept` are cache."""
+    counts = in_pages(lambda page: client._set_entries(dict(page), ttl, kept=kept), list(entries.items()))
+    return sum(counts)

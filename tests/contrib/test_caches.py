@@ -8,6 +8,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from celery import Celery
 from django.contrib.sessions.backends.cache import KEY_PREFIX as SESSION_PREFIX
 from django.core.exceptions import ImproperlyConfigured
 from flask import Flask
@@ -19,6 +20,7 @@ from limits.storage import storage_from_string
 from limits.strategies import STRATEGIES
 
 import gimmal
+import gimmal.contrib.celery
 from gimmal.contrib import cachelib, django, limits
 from gimmal.contrib.entries import ENDLESS_LEASE_S, Namespace
 from gimmal.system.ports import free_ports
@@ -39,6 +41,20 @@ def test_every_name_has_its_own_key(url: str) -> None:
     names: list[str | bytes] = ["", "\ud800", long, long + "y", key(long).removeprefix(b"p:")]
     gimmal.shared(url).set_many({key(name): 1 for name in names})
     assert gimmal.shared(url).count("p:") == len(names)
+
+
+def test_many_large_values_of_one_partition_are_written_and_read_in_one_call(url):
+    data = {f"{{large}}{number}": bytes([number]) * 6_000_000 for number in range(3)}
+    pages, flask = django.GimmalCache(url, {}), cachelib.GimmalCache(url)
+    assert (pages.set_many(data), flask.set_many(data)) == ([], list(data))
+    assert pages.get_many([*data, "missing"]) == data
+    assert flask.get_many(*data) == list(data.values())
+    backend = Celery(backend=url).backend
+    for key, value in data.items():
+        backend.set(key, value)
+    assert backend.mget([*data, "missing"]) == [*data.values(), None]
+    with pytest.raises(gimmal.TooLarge):
+        pages.set_many({"small": 1, "huge": bytes(9_000_000)})
 
 
 def test_clearing_a_cache_keeps_other_keys(url: str) -> None:

@@ -26,6 +26,7 @@ from kombu.utils.encoding import bytes_to_str
 from kombu.utils.functional import retry_over_time
 
 import gimmal
+from gimmal.client.halving import read_all
 from gimmal.contrib.celery import deduplication
 from gimmal.contrib.celery.chords import Chord, Header, Part, ids_in
 from gimmal.contrib.celery.options import check_backend
@@ -80,7 +81,7 @@ class Backend(KeyValueStoreBackend):
 
     def mget(self, keys: list[bytes]) -> list[Any]:
         """Return the value of each key, or None in its place."""
-        return list(map(self._db.get_many(keys).get, keys))
+        return list(map(read_all(self._db.get_many, keys).get, keys))
 
     def set(self, key: bytes, value: str | bytes) -> None:
         """Store a value until `result_expires`."""

@@ -23,7 +23,8 @@ empty one. So the counter only says when to read all slots. Their distinct tasks
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from gimmal import Client, TooLarge
+from gimmal import Client
+from gimmal.client.halving import in_pages
 from gimmal.contrib.celery import deduplication
 
 _SLOTS_MAX: Final = 2**32
@@ -163,14 +164,7 @@ class Chord:
 
     def _in_batches(self, run: int, count: int, step: Callable[[list[bytes]], object]) -> None:
         """Call `step` with the keys of all slots, in order, and with fewer at a time if their values are too large."""
-        slots, length = range(run + 1, count + 1), _BATCH_MAX
-        while batch := slots[:length]:
-            try:
-                step(list(map(self._slot_key, batch)))
-                slots = slots[length:]
-            except TooLarge:
-                if not (length := len(batch) // 2):
-                    raise
+        in_pages(lambda slots: step(list(map(self._slot_key, slots))), range(run + 1, count + 1), _BATCH_MAX)
 
     def _key(self, run: int, name: str) -> bytes:
         return b"%s%x.%s" % (self._prefix, run, name.encode())

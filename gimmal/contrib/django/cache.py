@@ -16,6 +16,7 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, get_key_
 from django.core.exceptions import ImproperlyConfigured
 
 import gimmal
+from gimmal.client.halving import read_all
 from gimmal.contrib.django.lock import CacheLock
 from gimmal.contrib.django.options import (
     check_options,
@@ -26,7 +27,7 @@ from gimmal.contrib.django.options import (
     namespace_of,
     serializer_of,
 )
-from gimmal.contrib.entries import dump, load
+from gimmal.contrib.entries import dump, load, store
 from gimmal.contrib.outages import LenientCache, ignorable
 from gimmal.wire.limits import CHANNEL_BYTES_MAX, TTL_MS_MAX
 from gimmal.wire.patterns import Patterns
@@ -188,7 +189,7 @@ class GimmalCache(LenientCache, BaseCache):
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
         """Return the values of the keys that exist."""
         names = {self._key(key, version): key for key in keys}
-        found = self.attempt(lambda: self.client.get_many(names)) or {}
+        found = self.attempt(lambda: read_all(self.client.get_many, names)) or {}
         return {name: load(found[key], self._serializer) for key, name in names.items() if key in found}
 
     @ignorable
@@ -200,7 +201,7 @@ class GimmalCache(LenientCache, BaseCache):
             self.client.delete_many([self._key(key, version) for key in data])
         else:
             entries = {self._key(key, version): dump(value, self._serializer) for key, value in data.items()}
-            self.client._set_entries(entries, ttl, kept={self._key(key, version) for key in data if self._keeps(key)})
+            store(self.client, entries, ttl, kept={self._key(key, version) for key in data if self._keeps(key)})
         return []
 
     @ignorable

@@ -6,7 +6,8 @@ from typing import Any
 from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key
 from gimmal.client.core.calls import Call
-from gimmal.errors import TooLarge, WrongType
+from gimmal.client.halving import Pages
+from gimmal.errors import WrongType
 from gimmal.gateway.arguments import (
     TIME_UNITS,
     WRONG_TYPE,
@@ -20,7 +21,7 @@ from gimmal.gateway.arguments import (
     string_of,
     value_of,
 )
-from gimmal.gateway.context import OVER_LIMIT, CommandContext
+from gimmal.gateway.context import CommandContext
 from gimmal.gateway.handlers.keys import deletion, exists, expiry
 from gimmal.gateway.outcomes import Outcome, Writes, then
 from gimmal.gateway.resp import OK, REPLY_BYTES_MAX, Reply, ReplyError, too_large
@@ -51,25 +52,22 @@ async def mget(context: CommandContext, key: bytes, *more: bytes) -> Reply:
 
 async def values_of(context: CommandContext, wanted: Iterable[bytes]) -> tuple[dict[bytes, Any], bool]:
     """Return the values that keys have at one moment, and whether any key is a collection instead."""
-    keys, size = list(dict.fromkeys(wanted)), limits.OPERATIONS_MAX
-    pages = [keys[start : start + size] for start in range(0, len(keys), size)]
+    keys = list(dict.fromkeys(wanted))
+    pages = Pages(keys)  # a reply of a node has a lower limit than one of the gateway
     found: dict[Any, Any] = {}
     size_bytes, has_collection = 0, False
-    while pages:
-        call = context.commands.get_many(page := pages.pop(), "linearizable")
-        if not context.read_count and (pages or len(call.parts) > 1):
+    for page in pages:
+        call = context.commands.get_many(page, "linearizable")
+        if not context.read_count and (len(page) < len(keys) or len(call.parts) > 1):
             context.isolate_reads(keys)
-        try:
-            found |= await context.read(call)
-        except TooLarge as error:  # a reply of a node has a lower limit than one of the gateway
-            if len(page) == 1 or isinstance(error, OVER_LIMIT):
-                raise
-            pages += page[::2], page[1::2]
-        except WrongType as error:
-            if other := next((one for one in error.failed.values() if not isinstance(one, WrongType)), None):
-                raise other from None
-            found.update(error.done)
-            has_collection = True
+        with pages.halving():
+            try:
+                found |= await context.read(call)
+            except WrongType as error:
+                if other := next((one for one in error.failed.values() if not isinstance(one, WrongType)), None):
+                    raise other from None
+                found.update(error.done)
+                has_collection = True
         size_bytes += sum([len(value) for value in map(found.get, page) if isinstance(value, bytes | str)])
         if size_bytes > REPLY_BYTES_MAX:
             raise too_large()
