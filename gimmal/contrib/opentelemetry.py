@@ -3,14 +3,22 @@
 Attributes follow the semantic conventions for databases and messaging. Spans contain no keys and no values.
 """
 
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
-from opentelemetry import propagate, trace
+from opentelemetry import context, propagate, trace
 
 import gimmal
 
 _SYSTEM: Final = "gimmal"
+_OPERATION_TYPES: Final = {
+    "produce": "send",
+    "publish": "send",
+    "consume": "receive",
+    "ack": "settle",
+    "nack": "settle",
+}
 
 
 class Tracing:
@@ -30,21 +38,23 @@ class Tracing:
         propagate.inject(headers)
         return headers
 
-    def process(self, message: gimmal.Message) -> AbstractContextManager[trace.Span]:
-        """Return a span for handling a message, as part of the producer's trace. Use it in a `with` statement."""
-        attributes = {
-            "messaging.system": _SYSTEM,
-            "messaging.operation.type": "process",
-            "messaging.destination.name": str(message.queue),
-            "messaging.message.id": message.id,
-        }
-        parent = propagate.extract(message.headers)
-        return self._tracer.start_as_current_span(
-            f"process {message.queue}", parent, trace.SpanKind.CONSUMER, attributes
-        )
+    @contextmanager
+    def process(self, message: gimmal.Message) -> Iterator[trace.Span]:
+        """Return a span for handling a message, with the producer's trace and baggage. Use it in a `with` statement."""
+        attributes = _messaging("process", "process")
+        attributes |= {"messaging.destination.name": str(message.queue), "messaging.message.id": message.id}
+        token = context.attach(propagate.extract(message.headers))
+        try:
+            name = f"process {message.queue}"
+            with self._tracer.start_as_current_span(name, None, trace.SpanKind.CONSUMER, attributes) as span:
+                yield span
+        finally:
+            context.detach(token)
 
     def _record(self, call: gimmal.FinishedCall) -> None:
         attributes: dict[str, str | int] = {"db.system.name": _SYSTEM, "db.operation.name": call.name}
+        if call.name in _OPERATION_TYPES:
+            attributes = _messaging(call.name, _OPERATION_TYPES[call.name])
         if len(call.nodes) == 1:
             host, _, port = call.nodes[0].rpartition(":")
             attributes |= {"server.address": host.strip("[]"), "server.port": int(port)}
@@ -54,3 +64,7 @@ class Tracing:
             span.set_attribute("error.type", type(call.error).__name__)
             span.set_status(trace.StatusCode.ERROR)
         span.end(start_ns + int(call.seconds * 1e9))
+
+
+def _messaging(name: str, kind: str) -> dict[str, str | int]:
+    return {"messaging.system": _SYSTEM, "messaging.operation.name": name, "messaging.operation.type": kind}

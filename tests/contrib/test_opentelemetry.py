@@ -3,6 +3,7 @@
 from contextlib import closing
 
 import pytest
+from opentelemetry import baggage, context
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -30,4 +31,19 @@ def test_a_trace_leads_from_the_producer_to_the_consumer(gimmal_cluster: LocalCl
     spans = [span for span in exporter.get_finished_spans() if span.context.trace_id == trace_id]
     assert [span.name for span in spans] == ["produce", "request", "incr", process, process]
     assert (spans[2].attributes or {})["error.type"] == "NotAnInteger"
+    for span, name, kind in (spans[0], "produce", "send"), (spans[3], "process", "process"):
+        assert span.attributes["messaging.operation.name"] == name
+        assert span.attributes["messaging.operation.type"] == kind
+        assert "db.system.name" not in span.attributes
     assert not any(key in span.to_json() for span in spans)
+
+
+def test_a_handler_has_the_baggage_of_the_producer_and_passes_it_on(gimmal_cluster, gimmal_prefix):
+    with gimmal_cluster.connect() as db, closing(Tracing(TracerProvider())) as tracing:
+        queue, token = db.queue(gimmal_prefix), context.attach(baggage.set_baggage("tenant", "acme"))
+        queue.produce(1, headers=tracing.headers())
+        context.detach(token)
+        with tracing.process(queue.consume()):
+            assert baggage.get_baggage("tenant") == "acme"
+            assert tracing.headers()["baggage"] == "tenant=acme"
+        assert baggage.get_baggage("tenant") is None
