@@ -183,6 +183,7 @@ class GimmalBackend(_Backend):
         record = _Record(**stored)
         if status == "FAILED" and not record.finished_at:
             record.errors.append(("gimmal.JobFailed", found.last_error or found.state))
+            record.finished_at = record.last_attempted_at or record.enqueued_at  # the last time that it has stored
         return self._result(record, job_id, status)
 
     def _run(self, tx: gimmal.Transaction, record: Any) -> Any:  # any other annotation would validate each record
