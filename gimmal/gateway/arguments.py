@@ -64,10 +64,10 @@ def integer(argument: bytes) -> int:
     return value
 
 
-def score(argument: bytes, otherwise: str = _NOT_A_FLOAT) -> float:
-    """Return an argument as the score of a member."""
+def score(argument: bytes, otherwise: str = _NOT_A_FLOAT, *, may_overflow: bool = False) -> float:
+    """Return an argument as the score of a member. With `may_overflow`, too large a number stands for infinity."""
     found = _SCORE.fullmatch(argument)
-    if found is None or (found["digits"] and math.isinf(float(argument))):
+    if found is None or (found["digits"] and not may_overflow and math.isinf(float(argument))):
         raise ReplyError(otherwise)
     return float(argument)
 

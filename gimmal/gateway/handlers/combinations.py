@@ -12,7 +12,7 @@ from gimmal.client.collections import reads
 from gimmal.gateway.arguments import at_least, options_of, score
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.handlers.keys import replacing
-from gimmal.gateway.handlers.sets import members_of
+from gimmal.gateway.handlers.sets import in_order_of_redis, members_of
 from gimmal.gateway.handlers.sorted_sets import Scored, range_reply, scored, storing
 from gimmal.gateway.outcomes import Outcome
 from gimmal.gateway.resp import Reply, ReplyError, Unordered
@@ -34,7 +34,7 @@ async def _of_sets(operation: Operation, context: CommandContext, keys: Sequence
 
 async def sets(operation: Operation, context: CommandContext, key: bytes, *more: bytes) -> Reply:
     """Return the members of a combination of sets."""
-    return Unordered(await _of_sets(operation, context, (key, *more)))
+    return Unordered(in_order_of_redis(await _of_sets(operation, context, (key, *more))))
 
 
 async def store_sets(
@@ -75,7 +75,8 @@ async def _of_sorted_sets(
         operation(set(score_by_key[keys[0]]), *[score_by_key[key] for key in keys[1:]]),
         dict[bytes, float](),
     )
-    for key, weight in zip(keys, weights, strict=True):
+    # Redis begins with the smallest set, and the last bit of a sum depends on the order.
+    for key, weight in sorted(zip(keys, weights, strict=True), key=lambda pair: len(score_by_key[pair[0]])):
         for name in names.intersection(score_by_key[key]):
             weighted = _or_zero(score_by_key[key][name] * weight)
             totals[name] = _or_zero(aggregate(totals[name], weighted)) if name in totals else weighted

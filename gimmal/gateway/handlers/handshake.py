@@ -24,9 +24,10 @@ _USER: Final = b"default"
 async def auth(context: CommandContext, first: bytes, second: bytes | None = None) -> Reply:
     """Check a password, which may follow the user name `default`."""
     user, password = (_USER, first) if second is None else (first, second)
-    if context.connection.settings.password is None:
+    expected = context.connection.settings.password
+    if expected is None and second is None:  # as in Redis, a user without a password accepts any after its name
         raise ReplyError("ERR Client sent AUTH, but no password is set")
-    if not hmac.compare_digest(password, context.connection.settings.password) or user != _USER:
+    if not (expected is None or hmac.compare_digest(password, expected)) or user != _USER:
         raise ReplyError("WRONGPASS invalid username-password pair")
     context.connection.has_sent_password = True
     return OK

@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Sequence
 from itertools import zip_longest
+from typing import Final
 
 from gimmal.client.collections import reads
 from gimmal.client.commands import encode_key, ttl_to_ms
@@ -22,6 +23,9 @@ from gimmal.store.lists import push_command
 from gimmal.store.transactions.bulk import RENAME
 from gimmal.types import Command
 from gimmal.wire import limits
+
+_LATE_BY_S_MAX: Final = 0.5
+"""Nodes get a time to live, so a key expires a round trip after its EXPIREAT. It is still the same second."""
 
 
 def deletion(key: bytes) -> Command:
@@ -119,6 +123,8 @@ async def expire(unit: bytes, context: CommandContext, key: bytes, when: bytes, 
             return 0
         old_s = math.inf if old_s == -1 else old_s
         new_s = seconds_until(unit, when)
+        if unit == b"EXAT" and 0 < old_s - new_s < _LATE_BY_S_MAX:
+            old_s = new_s
         is_met = {b"NX": old_s == math.inf, b"XX": old_s < math.inf, b"GT": new_s > old_s, b"LT": new_s < old_s}
         if not all(is_met[name] for name in conditions):
             return 0

@@ -94,7 +94,8 @@ def _by_score(low: bytes, high: bytes) -> MemberRange:
     """Return the range between two scores. One that begins with `(` is excluded."""
 
     def bound(argument: bytes, *, is_above: bool) -> bytes:
-        packed = pack_score(score(argument.removeprefix(b"("), "ERR min or max is not a float"))
+        text = argument.removeprefix(b"(") or b"0"
+        packed = pack_score(score(text, "ERR min or max is not a float", may_overflow=True))
         return (int.from_bytes(packed) + 1).to_bytes(SCORE_BYTES) if is_above else packed
 
     return MemberRange(bound(low, is_above=low.startswith(b"(")), bound(high, is_above=not high.startswith(b"(")))
@@ -217,7 +218,7 @@ async def _range(
         low, high = (last, first) if desc else (first, last)
         member_range = _by_score(low, high) if order == b"BYSCORE" else await _by_name(context, key, low, high)
         member_range = member_range._replace(start=offset, stop=stop)
-    elif limit is None:
+    elif limit is None or limit[1] == -1:  # Redis then ignores the offset
         member_range = reads.by_rank(integer(first), integer(last))
     else:
         raise ReplyError("ERR syntax error, LIMIT is only supported in combination with BYSCORE or BYLEX")
