@@ -24,7 +24,7 @@ jobs:
           persist-credentials: false
       - uses: docker://rhysd/actionlint:1.7.12
 
-  # The job is not root, so .ci/run installs nothing. The runner has make, a compiler, Docker, Helm, PHP, PostgreSQL and Chrome.
+  # The job is not root, so .ci/run installs no system package. The runner has make, a compiler, Docker, Helm, PHP, PostgreSQL and Chrome.
   # Together, these stages are `.ci/run --all`.
   tests:
     runs-on: ubuntu-24.04
@@ -47,7 +47,7 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server etcd-server nats-server prometheus php-redis
       - if: matrix.stage == 'windows'
         run: sudo apt-get install --yes --no-install-recommends wine wine64
-      - if: matrix.stage == 'windows'
+      - if: matrix.stage == 'windows' || matrix.stage == 'periphery'
         uses: mamba-org/setup-micromamba@v2
       - run: make .venv/.dev && .venv/bin/pip install uwsgi
       # Some tests build a network in a user namespace, which Ubuntu forbids by default.

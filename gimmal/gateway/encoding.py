@@ -36,6 +36,9 @@ def _append(data: bytearray, replies: Iterable[Reply], protocol: int, bytes_max:
     for reply in replies:
         if type(reply) is bytes:
             data += _string(reply)
+        elif type(reply) is list or type(reply) is tuple:  # such as the entries of a stream
+            data += b"*%d\r\n" % len(reply)
+            _append(data, reply, protocol, bytes_max)
         elif (scalar := _scalar(reply, protocol)) is not None:
             data += scalar
         else:

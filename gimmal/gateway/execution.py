@@ -5,6 +5,7 @@ any other conflict the next attempt first reserves its keys, and other writers t
 """
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Coroutine, Mapping, Sequence
 from itertools import count
@@ -184,15 +185,29 @@ async def _wait(context: CommandContext, blocked: Blocked) -> Reply:
         return outcome
 
     watch = KeyWatch(context.commands, dict.fromkeys(blocked.keys), blocked.wait_s)
-    reply = await execute_plain(connection, attempt)
-    while reply is None:
-        if not await while_connected(context, connection.run(watch.next_changes())):
-            return NoArray()
-        await _check_layouts(context)
-        reply = await execute_plain(connection, attempt)
-        if isinstance(reply, ReplyError) and str(reply) == WRONG_TYPE:
-            reply = None  # as in Redis, a key that gets another type during the wait does not end it
+    if (reply := await execute_plain(connection, attempt)) is not None:
+        return reply
+    async with contextlib.AsyncExitStack() as turn:
+        if blocked.line is not None:
+            line = connection.shared.lines.setdefault(blocked.line, asyncio.Lock())
+            if not await while_connected(context, _enter_within(turn, line, watch.left_s)):
+                return NoArray()
+        while reply is None:
+            if not await while_connected(context, connection.run(watch.next_changes())):
+                return NoArray()
+            await _check_layouts(context)
+            reply = await execute_plain(connection, attempt)
+            if isinstance(reply, ReplyError) and str(reply) == WRONG_TYPE and blocked.line is None:
+                reply = None  # as in Redis, a key that gets another type ends only the wait of a consumer group
     return reply
+
+
+async def _enter_within(stack: contextlib.AsyncExitStack, lock: asyncio.Lock, wait_s: float) -> bool:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(wait_s):
+            await stack.enter_async_context(lock)
+            return True
+    return False
 
 
 async def while_connected(context: CommandContext, wait: Coroutine[Any, Any, _T]) -> _T:

@@ -58,6 +58,8 @@ class Blocked:
     keys: Sequence[bytes]
     attempt: "Callable[[Any], Awaitable[Outcome]]"  # a `Request` of `gimmal.gateway.context`
     wait_s: float
+    line: tuple[bytes, ...] | None = None
+    """Commands with the same line compete for the same items. So only the first of them in a gateway is tried."""
 
 
 Outcome: TypeAlias = "Reply | Writes | Publication | Blocked"

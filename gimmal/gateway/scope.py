@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
-from itertools import dropwhile
 from typing import Final
 
 from gimmal.gateway.arguments import at_least
@@ -26,6 +25,8 @@ from gimmal.gateway.handlers import (
     scripts,
     sets,
     sorted_sets,
+    stream_groups,
+    stream_info,
     streams,
     strings,
     topology,
@@ -121,14 +122,21 @@ def _of_script(argv: list[bytes]) -> Request:
 
 async def _describe(context: CommandContext) -> Reply:
     """Return the name, arity, flags and key positions of each command. Clients of Redis Cluster route by them."""
-    rows: list[Reply] = []
-    for name, command in COMMANDS.items():
-        if b" " not in name:
-            counts = command.argument_counts
-            arity = (1 + counts.start) * (1 if len(counts) == 1 else -1)
-            flags = ["movablekeys"] * (name in _KEY_COUNT_AT or name == b"XREAD") + ["pubsub"] * (name in _OF_CHANNELS)
-            rows.append([name.lower(), arity, flags, *command.key_positions, [], [], [], []])
+    rows = [_row(name) for name in COMMANDS if b" " not in name]
+    for parent in _WITH_SUBCOMMANDS:
+        if parent not in COMMANDS:
+            children = [_row(name) for name in COMMANDS if name.startswith(parent + b" ")]
+            rows.append([parent.lower(), -2, [], *_NONE, [], [], [], children])
     return rows
+
+
+def _row(name: bytes) -> Reply:
+    command, depth = COMMANDS[name], name.count(b" ")
+    arity = (1 + depth + command.argument_counts.start) * (1 if len(command.argument_counts) == 1 else -1)
+    flags = ["movablekeys"] * (name in _KEY_COUNT_AT or name in _WITH_STREAMS) + ["pubsub"] * (name in _OF_CHANNELS)
+    first, last, step = command.key_positions
+    positions = [position + depth * (position > 0) for position in (first, last)]
+    return [name.lower().replace(b" ", b"|"), arity, flags, *positions, step, [], [], [], []]
 
 
 async def _keys_in(context: CommandContext, name: bytes, *arguments: bytes) -> Reply:
@@ -138,8 +146,8 @@ async def _keys_in(context: CommandContext, name: bytes, *arguments: bytes) -> R
     if request.name in _KEY_COUNT_AT:
         count, *rest = arguments[_KEY_COUNT_AT[request.name] :]
         found += rest[: at_least(0, count, "numkeys")]
-    elif request.name == b"XREAD":
-        _, *rest = list(dropwhile(lambda word: word.upper() != b"STREAMS", arguments)) or [b""]
+    elif request.name in _WITH_STREAMS:
+        _, rest = streams.split_at_streams(arguments, is_of_group=request.name == b"XREADGROUP")
         found += rest[: len(rest) // 2]
     if not found:
         raise ReplyError("ERR The command has no key arguments")
@@ -263,6 +271,20 @@ COMMANDS: Final[dict[bytes, Command]] = {
     b"XRANGE": Command(streams.xrange, _FIRST),
     b"XREVRANGE": Command(partial(streams.xrange, desc=True), _FIRST),
     b"XREAD": Command(streams.xread),
+    b"XSETID": Command(streams.xsetid, _FIRST),
+    b"XGROUP CREATE": Command(stream_groups.create, _FIRST),
+    b"XGROUP SETID": Command(stream_groups.set_id, _FIRST),
+    b"XGROUP DESTROY": Command(stream_groups.destroy, _FIRST),
+    b"XGROUP CREATECONSUMER": Command(stream_groups.create_consumer, _FIRST),
+    b"XGROUP DELCONSUMER": Command(stream_groups.delete_consumer, _FIRST),
+    b"XREADGROUP": Command(stream_groups.xreadgroup),
+    b"XACK": Command(stream_groups.xack, _FIRST),
+    b"XCLAIM": Command(stream_groups.xclaim, _FIRST),
+    b"XAUTOCLAIM": Command(stream_groups.xautoclaim, _FIRST),
+    b"XPENDING": Command(stream_info.xpending, _FIRST),
+    b"XINFO STREAM": Command(stream_info.stream, _FIRST),
+    b"XINFO GROUPS": Command(stream_info.groups, _FIRST),
+    b"XINFO CONSUMERS": Command(stream_info.consumers, _FIRST),
     b"EXPIRE": Command(partial(keys.expire, b"EX"), _FIRST),
     b"PEXPIRE": Command(partial(keys.expire, b"PX"), _FIRST),
     b"EXPIREAT": Command(partial(keys.expire, b"EXAT"), _FIRST),
@@ -325,12 +347,12 @@ _KEY_COUNT_AT: Final = {
 }
 """The index of the argument that has the number of the keys after it."""
 
+_WITH_STREAMS: Final = b"XREAD", b"XREADGROUP"
 _OF_CHANNELS: Final = (b"PUBLISH", b"SUBSCRIBE", b"PSUBSCRIBE", b"UNSUBSCRIBE", b"PUNSUBSCRIBE")
 BLOCK_COMMANDS: Final = (b"MULTI", b"EXEC", b"DISCARD")
 """These have no handler: `dispatch` executes them."""
 
-_WITH_SUBCOMMANDS: Final = (b"CLIENT", b"CLUSTER", b"COMMAND", b"CONFIG", b"GIMMAL", b"SCRIPT")
-_OF_GROUPS: Final = (b"XACK", b"XAUTOCLAIM", b"XCLAIM", b"XGROUP", b"XINFO", b"XPENDING", b"XREADGROUP")
+_WITH_SUBCOMMANDS: Final = (b"CLIENT", b"CLUSTER", b"COMMAND", b"CONFIG", b"GIMMAL", b"SCRIPT", b"XGROUP", b"XINFO")
 _OF_FUNCTIONS: Final = (b"FCALL", b"FCALL_RO", b"FUNCTION")
 
 
@@ -348,8 +370,6 @@ def parse(argv: list[bytes]) -> Parsed:
 
 
 def _lack_of(name: bytes) -> str:
-    if name in _OF_GROUPS:
-        return "has no consumer groups of streams; the queues of gimmal have consumer groups"
     if name in _OF_FUNCTIONS:
         return "has no functions; use EVAL"
     if name == b"MODULE" or b"." in name:

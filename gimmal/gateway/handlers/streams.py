@@ -1,64 +1,49 @@
-"""The gateway's handlers for Redis streams, such as XADD and XREAD. Consumer groups are not supported.
+"""The gateway's handlers for the entries of Redis streams, such as XADD and XREAD.
 
-A stream is a collection whose members are ids: 8 bytes of milliseconds and 8 of a sequence number, so that their order
-is that of the entries. The value of each is the list of its fields and values. The empty member has the highest id that
-was ever added. It also keeps a stream without entries in existence, as in Redis.
+`stream_records` says how a stream is stored, and `stream_groups` has its consumer groups.
 """
 
-import re
-import time
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final
+from itertools import chain
+from typing import Final, NamedTuple
 
-from gimmal.client.collections import reads
 from gimmal.client.collections.reads import MemberRange
-from gimmal.gateway.arguments import TTL_MAX_S, integer, options_of, pairs_of
+from gimmal.gateway.arguments import TTL_MAX_S, at_least, integer, options_of, pairs_of
 from gimmal.gateway.context import CommandContext
+from gimmal.gateway.execution import execute_plain
 from gimmal.gateway.handlers.members import putting, remove_range, removing
-from gimmal.gateway.outcomes import Blocked, Outcome, then
-from gimmal.gateway.resp import NoArray, Reply, ReplyError
+from gimmal.gateway.handlers.stream_records import (
+    ENTRIES,
+    ID,
+    ID_MAX,
+    SEQUENCES,
+    Stream,
+    between,
+    bound_of,
+    id_of,
+    member_of,
+    now_ms,
+    read_entries,
+    read_last_id,
+    read_records,
+    read_stream,
+    text_of,
+)
+from gimmal.gateway.outcomes import Blocked, Outcome, Writes, then
+from gimmal.gateway.resp import OK, NoArray, Pairs, Reply, ReplyError, Unsupported, shown
 from gimmal.store.collection import STREAM
 from gimmal.store.transactions.bulk import REMOVE_RANGE_AT_ONCE
-
-_ID_BYTES: Final = 16
-_SEQUENCES: Final = 2**64
-_ID_MAX: Final = _SEQUENCES**2 - 1
-_LAST_ID: Final = b""
-_ENTRIES: Final = MemberRange(bytes(_ID_BYTES))
-_ID: Final = re.compile(rb"(\d{1,20})(?:-(\d{1,20}))?")
-_INVALID_ID: Final = "ERR Invalid stream ID specified as stream command argument"
+from gimmal.types import Command
+from gimmal.wire import limits
 
 _TRIMMED_TOGETHER: Final = 100
 _TRIMMED_MAX: Final = 500
-"""With `~`, a transaction removes entries in hundreds as Redis does, and no more than fit well into it."""
+"""With `~`, XADD removes entries in hundreds as Redis does, and no more than fit well into its transaction."""
 
-
-def _id_of(argument: bytes, missing_sequence: int = 0) -> int:
-    found = _ID.fullmatch(argument)
-    if found is None or max(int(part) for part in found.groups(b"0")) >= _SEQUENCES:
-        raise ReplyError(_INVALID_ID)
-    return int(found[1]) * _SEQUENCES + (missing_sequence if found[2] is None else int(found[2]))
-
-
-def _text(entry_id: int) -> bytes:
-    return b"%d-%d" % divmod(entry_id, _SEQUENCES)
-
-
-def _member(entry_id: int) -> bytes:
-    return entry_id.to_bytes(_ID_BYTES)
-
-
-async def _last_id(context: CommandContext, key: bytes) -> int | None:
-    """Return the highest id that a stream has ever had; None if the key does not exist."""
-    (data,) = await context.read(reads.stored_values(context.commands, key, STREAM, [_LAST_ID]))
-    return None if data is None else int.from_bytes(context.values.decode(data))
-
-
-async def _entries(context: CommandContext, key: bytes, member_range: MemberRange) -> list[Reply]:
-    ids, stored = await context.read_items(key, STREAM, member_range)
-    return [[_text(int.from_bytes(one)), context.values.decode(data)] for one, data in zip(ids, stored, strict=True)]
+_DEFAULT_LIMIT: Final = 10_000  # of `~` in Redis
+_DELETED_AT_ONCE_MAX: Final = 45_000  # about what fits into a transaction
 
 
 # -- adding and removing ----------------------------------------------------------------------------------------
@@ -72,7 +57,7 @@ class _Options:
     max_length: int | None = None
     min_id: int | None = None
     limit: int | None = None
-    given_limit: int = 0  # by LIMIT; 0 for none
+    given_limit: int | None = None  # by LIMIT; 0 for no limit
 
     def read_threshold(self, name: bytes, rest: Iterator[bytes]) -> None:
         """Take the arguments after MAXLEN or MINID."""
@@ -81,7 +66,7 @@ class _Options:
         if (threshold := _argument(rest)) in (b"~", b"="):
             self.limit, threshold = _TRIMMED_MAX if threshold == b"~" else None, _argument(rest)
         if name == b"MINID":
-            self.min_id = _id_of(threshold)
+            self.min_id = id_of(threshold)
         elif integer(threshold) < 0:
             raise ReplyError("ERR The MAXLEN argument must be >= 0.")
         else:
@@ -90,8 +75,8 @@ class _Options:
     def member_range(self, added: int) -> MemberRange | None:
         """Return the entries to remove, if so many are about to be added."""
         if self.max_length is not None:
-            return _ENTRIES._replace(stop=min(0, added - self.max_length) or None)
-        return None if self.min_id is None else _ENTRIES._replace(high=_member(self.min_id))
+            return ENTRIES._replace(stop=min(0, added - self.max_length) or None)
+        return None if self.min_id is None else ENTRIES._replace(high=member_of(self.min_id))
 
 
 def _argument(rest: Iterator[bytes]) -> bytes:
@@ -120,26 +105,26 @@ def _options(arguments: Sequence[bytes]) -> tuple[_Options, list[bytes]]:
     return options, others
 
 
-async def _trimmed(context: CommandContext, key: bytes, options: _Options, added: int) -> list[bytes]:
-    """Return the members that the options remove."""
-    if (member_range := options.member_range(added)) is None:
+async def _trimmed(context: CommandContext, key: bytes, options: _Options) -> list[bytes]:
+    """Return the members that the options of XADD remove."""
+    if (member_range := options.member_range(1)) is None:
         return []
     if options.limit is not None:
         count = min(options.limit, await context.count_members(key, STREAM, member_range))
         if count < _TRIMMED_TOGETHER:
             return []
-        member_range = _ENTRIES._replace(stop=count - count % _TRIMMED_TOGETHER)
+        member_range = ENTRIES._replace(stop=count - count % _TRIMMED_TOGETHER)
     ids, _ = await context.read_items(key, STREAM, member_range)
     return ids
 
 
 def _new_id(argument: bytes, last: int) -> int:
-    if last == _ID_MAX:
+    if last == ID_MAX:
         raise ReplyError("ERR The stream has exhausted the last possible ID, unable to add more items")
     if argument == b"*":
-        return max(last + 1, time.time_ns() // 1_000_000 * _SEQUENCES)
-    new = _id_of(argument.removesuffix(b"-*"))
-    if argument.endswith(b"-*") and new // _SEQUENCES == (last + 1) // _SEQUENCES:
+        return max(last + 1, now_ms() * SEQUENCES)
+    new = id_of(argument.removesuffix(b"-*"))
+    if argument.endswith(b"-*") and new // SEQUENCES == (last + 1) // SEQUENCES:
         return last + 1
     if new <= last:
         raise ReplyError("ERR The ID specified in XADD is equal or smaller than the target stream top item")
@@ -151,18 +136,19 @@ async def xadd(context: CommandContext, key: bytes, first: bytes, second: bytes,
     options, others = _options((first, second, third, *more))
     pairs_of("xadd", others[1:])
     wanted, *fields = others
-    if wanted != b"*" and not _id_of(wanted.replace(b"-*", b"-1")):
+    if wanted != b"*" and not id_of(wanted.replace(b"-*", b"-1")):
         raise ReplyError("ERR The ID specified in XADD must be greater than 0-0")
     context.isolate()
-    last = await _last_id(context, key)
-    if last is None and not options.creates:
+    found = await read_stream(context, key)
+    if found is None and not options.creates:
         return None
-    new = _new_id(wanted, last or 0)
-    pairs = [(_LAST_ID, context.values.encode(_member(new)))]
+    stream = found or Stream(key)
+    new = _new_id(wanted, stream.last_id)
+    pairs = replace(stream, last_id=new, added_count=min(stream.added_count + 1, limits.INTEGER_MAX)).pairs(context)
     if options.limit is not None or (options.max_length != 0 and new >= (options.min_id or 0)):
-        pairs.append((_member(new), context.values.encode(fields)))
-    removed = [] if last is None else await _trimmed(context, key, options, 1)
-    return then(_text(new), *putting(key, STREAM, pairs).commands, *removing(key, STREAM, removed).commands)
+        pairs.append((member_of(new), context.values.encode(fields)))
+    removed = [] if found is None else await _trimmed(context, key, options)
+    return then(text_of(new), *putting(key, STREAM, pairs).commands, *removing(key, STREAM, removed).commands)
 
 
 async def xtrim(context: CommandContext, key: bytes, first: bytes, second: bytes, *more: bytes) -> Outcome:
@@ -170,12 +156,13 @@ async def xtrim(context: CommandContext, key: bytes, first: bytes, second: bytes
     options, others = _options((first, second, *more))
     if others or not options.creates or (member_range := options.member_range(0)) is None:
         raise ReplyError("ERR syntax error: expected MAXLEN or MINID")
-    if options.limit is None or (context.is_plain and not options.given_limit):  # `~` allows an exact trim too
+    limit = _DEFAULT_LIMIT if options.given_limit is None and not context.is_plain else options.given_limit
+    if options.limit is None or not limit:  # `~` allows an exact trim too
         return await remove_range(context, key, STREAM, member_range)
     if not context.is_plain:
-        return removing(key, STREAM, await _trimmed(context, key, options, 0))
+        return Writes([(REMOVE_RANGE_AT_ONCE, key, STREAM, tuple(member_range), limit)])
     total = 0
-    while step := min(_TRIMMED_MAX, options.given_limit - total):
+    while step := min(_TRIMMED_MAX, limit - total):
         call = context.commands.one((REMOVE_RANGE_AT_ONCE, key, STREAM, tuple(member_range), step))
         total += (removed := await context.connection.run(call))
         if removed < step:
@@ -186,11 +173,52 @@ async def xtrim(context: CommandContext, key: bytes, first: bytes, second: bytes
 async def xdel(context: CommandContext, key: bytes, entry_id: bytes, *more: bytes) -> Outcome:
     """Remove entries and return how many existed."""
     try:
-        return removing(key, STREAM, [_member(_id_of(argument)) for argument in (entry_id, *more)])
+        ids = [id_of(argument) for argument in (entry_id, *more)]
     except ReplyError:
-        if await _last_id(context, key) is None:  # as in Redis, the key is examined before the ids
+        if await read_last_id(context, key) is None:  # as in Redis, the key is examined before the ids
             return 0
         raise
+    if not context.is_plain or len(ids) <= _DELETED_AT_ONCE_MAX:
+        return await _delete(key, ids, context)
+    total = 0
+    for start in range(0, len(ids), limits.MEMBERS_MAX):
+        count = await execute_plain(context.connection, partial(_delete, key, ids[start : start + limits.MEMBERS_MAX]))
+        if not isinstance(count, int):
+            return count
+        total += count
+    return total
+
+
+async def _delete(key: bytes, ids: Sequence[int], context: CommandContext) -> Outcome:
+    context.isolate()
+    if (stream := await read_stream(context, key)) is None:
+        return then(0)
+    members, commands = list(map(member_of, ids)), list[Command]()
+    if later := [member for member in members if member > member_of(stream.max_deleted_id)]:
+        records = await read_records(context, key, later)
+        if found := [member for member, fields in zip(later, records, strict=True) if fields]:
+            commands += replace(stream, max_deleted_id=int.from_bytes(max(found))).writes(context)
+    removals = removing(key, STREAM, members).commands
+    return Writes([*removals, *commands], lambda results: sum(results[: len(removals)]), may_remove_job=True)
+
+
+async def xsetid(context: CommandContext, key: bytes, last: bytes, *rest: bytes) -> Outcome:
+    """Set the highest id of a stream, and optionally its counts."""
+    last_id, options = id_of(last), options_of(rest, (), (b"ENTRIESADDED", b"MAXDELETEDID"))
+    added_count = at_least(0, options[b"ENTRIESADDED"], "entries_added") if b"ENTRIESADDED" in options else None
+    if last_id < (max_deleted_id := id_of(options.get(b"MAXDELETEDID", b"0"))):
+        raise ReplyError("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id")
+    context.isolate()
+    if (old := await read_stream(context, key)) is None:
+        raise ReplyError("ERR no such key")
+    if last_id < old.max_deleted_id:
+        raise ReplyError("ERR The ID specified in XSETID is smaller than current max_deleted_entry_id")
+    if await context.count_members(key, STREAM, between(last_id + 1, ID_MAX)):
+        raise ReplyError("ERR The ID specified in XSETID is smaller than the target stream top item")
+    if added_count is not None and added_count < await context.count_members(key, STREAM, ENTRIES):
+        raise ReplyError("ERR The entries_added specified in XSETID is smaller than the target stream length")
+    added_count = old.added_count if added_count is None else added_count
+    return then(OK, *Stream(key, last_id, added_count, max_deleted_id or old.max_deleted_id).writes(context))
 
 
 # -- reads ------------------------------------------------------------------------------------------------------
@@ -198,68 +226,91 @@ async def xdel(context: CommandContext, key: bytes, entry_id: bytes, *more: byte
 
 async def xlen(context: CommandContext, key: bytes) -> Reply:
     """Return the number of entries."""
-    return await context.count_members(key, STREAM, _ENTRIES)
-
-
-def _bound(argument: bytes, *, is_end: bool) -> int:
-    """Return the first or the last id of a range. An argument that begins with `(` is excluded."""
-    if argument in (b"-", b"+"):
-        return 0 if argument == b"-" else _ID_MAX
-    entry_id = _id_of(argument.removeprefix(b"("), _SEQUENCES - 1 if is_end else 0)
-    if argument.startswith(b"("):
-        entry_id += -1 if is_end else 1
-    if not 0 <= entry_id <= _ID_MAX:
-        raise ReplyError(f"ERR invalid {'end' if is_end else 'start'} ID for the interval")
-    return entry_id
+    return await context.count_members(key, STREAM, ENTRIES)
 
 
 async def xrange(
     context: CommandContext, key: bytes, first: bytes, last: bytes, *rest: bytes, desc: bool = False
 ) -> Reply:
     """Return the entries in a range of ids. In descending order, `first` is the highest."""
-    low, high = _bound(last if desc else first, is_end=False), _bound(first if desc else last, is_end=True)
+    low, high = bound_of(last if desc else first, is_end=False), bound_of(first if desc else last, is_end=True)
     options = options_of(rest, (), (b"COUNT",))
     count = integer(options[b"COUNT"]) if options else None
     if count is not None and count <= 0:
-        return [] if await _last_id(context, key) is None else NoArray()
-    return await _entries(context, key, MemberRange(_member(low), _member(high) + b"\0", 0, count, desc))
+        return [] if await read_last_id(context, key) is None else NoArray()
+    return await read_entries(context, key, between(low, high)._replace(stop=count, is_reverse=desc))
+
+
+class ReadArguments(NamedTuple):
+    """The arguments of XREAD or XREADGROUP. `wait_s` is None without BLOCK."""
+
+    keys: list[bytes]
+    ids: Sequence[bytes]
+    count_max: int | None
+    wait_s: float | None
+    group: bytes
+    consumer: bytes
+    needs_ack: bool
+
+
+def split_at_streams(arguments: Sequence[bytes], *, is_of_group: bool) -> tuple[dict[bytes, list[bytes]], list[bytes]]:
+    """Return the options of XREAD or XREADGROUP with their values, and the keys and ids after STREAMS."""
+    value_counts = {b"COUNT": 1, b"BLOCK": 1} | ({b"GROUP": 2, b"NOACK": 0} if is_of_group else {})
+    options, rest = {}, iter(arguments)
+    for argument in rest:
+        if (name := argument.upper()) == b"STREAMS":
+            break
+        if name not in value_counts:
+            raise Unsupported(f"ERR syntax error: the gimmal gateway has no option '{shown(name)}' for this command")
+        options[name] = [_argument(rest) for _ in range(value_counts[name])]
+    if not (named := list(rest)) or len(named) % 2:
+        raise ReplyError("ERR Unbalanced list of streams: for each stream key an ID must be specified.")
+    if is_of_group and b"GROUP" not in options:
+        raise ReplyError("ERR Missing GROUP option for XREADGROUP")
+    return options, named
+
+
+async def read_arguments(context: CommandContext, arguments: Sequence[bytes], *, is_of_group: bool) -> ReadArguments:
+    """Check the arguments of XREAD or XREADGROUP, except for the ids."""
+    options, named = split_at_streams(arguments, is_of_group=is_of_group)
+    count = max(0, integer(*options.get(b"COUNT", [b"0"]))) or None
+    if (wait_ms := integer(*options.get(b"BLOCK", [b"0"]))) < 0:
+        raise ReplyError("ERR timeout is negative")
+    wait_s = (min(wait_ms / 1000, TTL_MAX_S) or TTL_MAX_S) if b"BLOCK" in options else None
+    keys = list(map((await context.database()).key_of, named[: len(named) // 2]))
+    group, consumer = options.get(b"GROUP", [b"", b""])
+    return ReadArguments(keys, named[len(keys) :], count, wait_s, group, consumer, b"NOACK" not in options)
+
+
+async def by_stream(context: CommandContext, found: Sequence[tuple[bytes, Reply]]) -> Reply:
+    """Return the reply of XREAD or XREADGROUP for the entries of some keys; None without any."""
+    prefix = (await context.database()).prefix
+    rows = [(key.removeprefix(prefix), entries) for key, entries in found]
+    return (Pairs(chain.from_iterable(rows)) if context.protocol == 3 else rows) or None
 
 
 async def xread(context: CommandContext, first: bytes, second: bytes, third: bytes, *more: bytes) -> Outcome:
     """Return the entries after an id for each of several streams; with BLOCK, wait for one."""
-    arguments = first, second, third, *more
-    start = next(
-        (index for index in range(0, len(arguments), 2) if arguments[index].upper() == b"STREAMS"), len(arguments)
-    )
-    options, named = options_of(arguments[:start], (), (b"COUNT", b"BLOCK")), arguments[start + 1 :]
-    count = max(0, integer(options.get(b"COUNT", b"0"))) or None
-    if (wait_ms := integer(options.get(b"BLOCK", b"0"))) < 0:
-        raise ReplyError("ERR timeout is negative")
-    if not named or len(named) % 2:
-        raise ReplyError("ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.")
-    keys = list(map((await context.database()).key_of, named[: len(named) // 2]))
-    if b"BLOCK" not in options:
-        context.isolate_reads(keys)
-    after = [
-        (key, await _start(context, key, argument)) for key, argument in zip(keys, named[len(keys) :], strict=True)
-    ]
-    attempt = partial(_read_after, after, count)
-    if b"BLOCK" not in options:
+    request = await read_arguments(context, (first, second, third, *more), is_of_group=False)
+    if request.wait_s is None:
+        context.isolate_reads(request.keys)
+    after = [(key, await _start(context, key, given)) for key, given in zip(request.keys, request.ids, strict=True)]
+    attempt = partial(_read_after, after, request.count_max)
+    if request.wait_s is None:
         return await attempt(context) or NoArray()
-    return Blocked(keys, attempt, min(wait_ms / 1000, TTL_MAX_S) or TTL_MAX_S)
+    return Blocked(request.keys, attempt, request.wait_s)
 
 
 async def _start(context: CommandContext, key: bytes, argument: bytes) -> int:
     """Return the id after which XREAD begins. As in Redis, an error about the key comes before one about the id."""
-    last = None if _ID.fullmatch(argument) else await _last_id(context, key)
-    return last or 0 if argument == b"$" else _id_of(argument)
+    last = None if ID.fullmatch(argument) else await read_last_id(context, key)
+    return last or 0 if argument == b"$" else id_of(argument)
 
 
 async def _read_after(after: Sequence[tuple[bytes, int]], count: int | None, context: CommandContext) -> Reply:
     context.isolate_reads([key for key, _ in after])
-    database, found = await context.database(), list[tuple[bytes, Reply]]()
+    found = list[tuple[bytes, Reply]]()
     for key, entry_id in after:
-        if entries := await _entries(context, key, MemberRange(_member(entry_id) + b"\0", stop=count)):
-            found.append((key.removeprefix(database.prefix), entries))
-    by_name: Mapping[bytes, Reply] = dict(found)
-    return (by_name if context.protocol == 3 else found) or None
+        if entries := await read_entries(context, key, between(entry_id + 1, ID_MAX)._replace(stop=count)):
+            found.append((key, entries))
+    return await by_stream(context, found)

@@ -1,7 +1,7 @@
 """Draws random data commands on a few keys, with both valid and invalid arguments.
 
-No reply may depend on the clock or on the internals of Redis. So there is no `XADD` with `*` and no trimming with `~`,
-times to live differ by hours, and the amounts of `INCRBYFLOAT` are exact in binary.
+No reply may depend on the clock or on the internals of Redis. So there is no `XADD` with `*`, `~` trims all or nothing,
+times to live and idle times differ by hours, and the amounts of `INCRBYFLOAT` are exact in binary.
 """
 
 import re
@@ -16,6 +16,7 @@ TYPE_BY_KEY = {
     "hash": "hash",
     "tags": "set",
     "labels": "set",
+    "numbers": "set",
     "board": "zset",
     "due": "zset",
     "words": "zset",
@@ -25,7 +26,22 @@ TYPE_BY_KEY = {
 """The type that each key has most of the time."""
 
 # A word in capitals stands for an argument, which `_CHOICES` or `Commands` defines.
+OF_STREAMS = (
+    *["xadd STREAM NEW NAME VALUE", "xadd STREAM NEW NAME VALUE NAME VALUE"] * 5,
+    *("xadd STREAM nomkstream NEW NAME VALUE", "xadd STREAM TRIM NEW NAME VALUE", "xtrim STREAM TRIM", "xlen STREAM"),
+    *("xdel STREAM ID ID", "xrange STREAM FROM TO COUNT", "xrevrange STREAM TO FROM COUNT", "xtrim STREAM ROUGHLY"),
+    *("xread COUNT streams STREAM ID", "xread COUNT streams events log ID $", "xread BLOCK streams STREAM ID"),
+    *["xgroup create STREAM GROUP AFTER MKSTREAM READ", "xreadgroup group GROUP WHO COUNT NOACK streams STREAM >"] * 3,
+    *("xgroup setid STREAM GROUP AFTER READ", "xgroup destroy STREAM GROUP", "xsetid STREAM NOW-5 ADDED DELETED"),
+    *("xgroup createconsumer STREAM GROUP WHO", "xgroup delconsumer STREAM GROUP WHO", "xack STREAM GROUP ID ID ID"),
+    *("xreadgroup group GROUP WHO COUNT streams STREAM ID", "xreadgroup COUNT group GROUP WHO streams events log 0 >"),
+    *("xreadgroup BLOCK group GROUP WHO streams STREAM >", "xpending STREAM GROUP", "xinfo groups STREAM"),
+    *("xpending STREAM GROUP IDLE FROM TO SOME", "xpending STREAM GROUP IDLE - + SOME WHO", "xinfo stream STREAM FULL"),
+    *("xinfo consumers STREAM GROUP", "xautoclaim STREAM GROUP WHO MIN_IDLE FROM COUNT JUSTID"),
+    *["xclaim STREAM GROUP WHO MIN_IDLE ID ID ID DELIVERY FORCE JUSTID"] * 3,
+)
 _COMMON = (
+    *dict.fromkeys(OF_STREAMS),
     *("set STR VALUE CONDITION GET EXPIRY", "setnx STR VALUE", "getset STR VALUE", "mset STR VALUE STR VALUE"),
     *("setex STR SECONDS VALUE", "psetex STR MILLIS VALUE", "get STR", "mget STR KEY KEY", "getdel STR", "strlen STR"),
     *("getex STR EXPIRY", "getex STR persist", "getrange STR INDEX INDEX", "substr STR INDEX INDEX"),
@@ -36,6 +52,8 @@ _COMMON = (
     *("hget HASH NAME", "hexists HASH NAME", "hmget HASH NAME NAME NAME", "hgetall HASH", "hkeys HASH", "hvals HASH"),
     *("hlen HASH", "hscan HASH 0 MATCH count 1000", "sscan SET 0 MATCH count 1000", "zscan ZSET 0 MATCH count 1000"),
     *["sadd SET NAME NAME NAME", "srem SET NAME NAME NAME"] * 2,
+    *("sadd numbers INDEX INDEX INDEX", "srem numbers INDEX", "smembers numbers", "sscan numbers 0 count 1000"),
+    *("sinter numbers numbers", "zunion 3 ZSET ZSET ZSET withscores", "zrange ZSET INDEX INDEX LIMIT"),
     *("sismember SET NAME", "smismember SET NAME NAME", "smembers SET", "scard SET"),
     *("sunion SET SET", "sinter SET SET", "sdiff SET SET", "sinter SET", "sdiff SET SET KEY"),
     *("sunionstore SET SET SET", "sinterstore SET SET SET", "sdiffstore SET SET SET", "sintercard 2 SET SET AT_MOST"),
@@ -60,20 +78,17 @@ _COMMON = (
     *("ltrim LIST INDEX INDEX", "lpos LIST VALUE", "lpos LIST VALUE RANK COUNT MAXLEN", "lmove LIST LIST END END"),
     *("rpoplpush LIST LIST", "lmpop 2 LIST LIST END COUNT", "blpop LIST LIST WAIT", "brpop LIST WAIT"),
     *("blmove LIST LIST END END WAIT", "brpoplpush LIST LIST WAIT", "blmpop WAIT 1 LIST END COUNT"),
-    *["xadd STREAM NEW NAME VALUE", "xadd STREAM NEW NAME VALUE NAME VALUE"] * 3,
-    *("xadd STREAM nomkstream NEW NAME VALUE", "xadd STREAM TRIM NEW NAME VALUE", "xtrim STREAM TRIM", "xlen STREAM"),
-    *("xdel STREAM ID ID", "xrange STREAM FROM TO COUNT", "xrevrange STREAM TO FROM COUNT"),
-    *("xread COUNT streams STREAM ID", "xread COUNT streams events log ID $", "xread BLOCK streams STREAM ID"),
+    *["xadd STREAM NEW NAME VALUE", "xadd STREAM NEW NAME VALUE NAME VALUE"] * 2,
     *("expire KEY SECONDS IF", "pexpire KEY MILLIS IF", "expireat KEY AT IF", "pexpireat KEY AT_MILLIS IF"),
     *("ttl KEY", "pttl KEY", "persist KEY", "type KEY", "exists KEY KEY", "touch KEY KEY"),
     *("keys PATTERN", "scan 0 MATCH count 1000 TYPE", "dbsize", "rename LIST LIST", "renamenx KEY KEY"),
 )
 _RARE = (*["del KEY KEY", "unlink KEY", "rename KEY KEY", "set KEY VALUE", "expire KEY -1"] * 4, "flushdb")
-_BLOCKING = re.compile(r"b.*|xread BLOCK.*")
+_BLOCKING = re.compile(r"b.*|xread(group)? BLOCK.*")
 NAMES = {form.split()[0] for form in (*_COMMON, *_RARE)}
 
-# INCRBYFLOAT rounds very long numbers differently, and ranges of names need equal scores.
-_KEYS = [key for key in TYPE_BY_KEY if key not in ("price", "words")]
+# INCRBYFLOAT rounds very long numbers differently, ranges of names need equal scores, and only integers have an order.
+_KEYS = [key for key in TYPE_BY_KEY if key not in ("price", "words", "numbers")]
 _SCORES = ("-inf", "+inf", "0", "1", "-1", "2.5", "0.1", "-3e10", "7", "1e300")
 _TYPES = {"STR": "string", "HASH": "hash", "SET": "set", "ZSET": "zset", "LIST": "list", "STREAM": "stream"}
 
@@ -87,8 +102,8 @@ _CHOICES: dict[str, tuple[str, ...]] = {
     "FRACTION": ("0.5", "-2.5", "3", "1e2", "some"),
     "INDEX": (*map(str, range(-12, 13)), "0", "-1", "9223372036854775807", "-9223372036854775807"),
     "NUMBER": ("", "", "", "0", "1", "3", "2000", "-1"),
-    "SCORE": (*_SCORES * 8, "nan"),
-    "BOUND": (*_SCORES, "(SCORE", "(SCORE", "(SCORE", "(SCORE", "(SCORE"),
+    "SCORE": (*_SCORES * 8, "nan", "1e400"),
+    "BOUND": (*_SCORES, "EMPTY", "(", "1e400", "(SCORE", "(SCORE", "(SCORE", "(SCORE", "(SCORE"),
     "LEX": ("-", "+", "[NAME", "[NAME", "(NAME", "(NAME", "m1"),
     "WEIGHTS": ("", "weights 2 0.5", "aggregate min", "weights 1 3 aggregate Max", "weights 1"),
     "AT_MOST": ("", "limit 0", "limit 2"),
@@ -114,19 +129,42 @@ _CHOICES: dict[str, tuple[str, ...]] = {
     "ID": ("THEN", "THEN-0", "THEN-0", "THEN-1", "THEN-2", "0", "THEN-x"),
     "FROM": ("-", "-", "ID", "(ID", "+"),
     "TO": ("+", "+", "ID", "(ID", "-"),
+    "ROUGHLY": (
+        "maxlen ~ 0",
+        "maxlen ~ 0 limit 0",
+        "maxlen ~ 0 limit 5000",
+        "maxlen ~ 5000",
+        "minid ~ 0",
+    ),
+    "GROUP": (*["workers"] * 6, "audit", "audit", "EMPTY"),
+    "WHO": ("ada", "ada", "bob", "bo", "EMPTY"),
+    "AFTER": ("0", "0", "$", "ID", "-"),
+    "MKSTREAM": ("", "mkstream"),
+    "READ": ("", "", "", "", "entriesread 0", "entriesread -1", "entriesread -2"),
+    "ADDED": ("", "entriesadded 5000", "entriesadded 0", "entriesadded -1"),
+    "DELETED": ("", "", "maxdeletedid ID"),
+    "NOACK": ("", "", "", "noack"),
+    "FULL": ("", "full", "full count 2", "full count 0", "count 2"),
+    "SOME": ("10", "10", "2", "0", "-1"),
+    "IDLE": ("", "idle MIN_IDLE"),
+    "MIN_IDLE": ("0", "0", "-5", "5000000", "5000000", "25000000"),
+    "DELIVERY": ("", "", "idle 10000000", "idle 30000000 retrycount 7", "time AT_MILLIS", "time 0", "lastid ID"),
+    "FORCE": ("", "force"),
+    "JUSTID": ("", "justid"),
 }
 
 
 class Commands:
     """A source of commands."""
 
-    def __init__(self, rng: Random) -> None:
+    def __init__(self, rng: Random, forms: tuple[str, ...] = _COMMON) -> None:
+        self._forms = forms
         self._rng = rng
         self._stream_time = 10  # it rises, because streams accept only rising ids
 
     def draw(self, *, may_block: bool) -> list[str]:
         """Return the words of a command."""
-        forms = _RARE if self._rng.random() < 0.02 else _COMMON
+        forms = _RARE if self._rng.random() < 0.02 else self._forms
         form = self._rng.choice([form for form in forms if may_block or not _BLOCKING.fullmatch(form)])
         return ["" if word == "EMPTY" else word for word in self._expanded(form).split()]
 

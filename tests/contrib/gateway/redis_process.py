@@ -1,4 +1,4 @@
-"""Runs `redis-server`, with which tests compare the gateway."""
+"""Runs `redis-server` or `valkey-server`, with which tests compare the gateway."""
 
 import contextlib
 import shutil
@@ -12,6 +12,7 @@ from gimmal.system.ports import free_ports
 from tests.integration.waiting import wait_until
 
 NEEDS_REDIS = pytest.mark.skipif(not shutil.which("redis-server"), reason="needs: apt-get install redis-server")
+NEEDS_VALKEY = pytest.mark.skipif(not shutil.which("valkey-server"), reason="needs: valkey-server from conda-forge")
 
 
 def is_listening(port: int) -> bool:
@@ -21,14 +22,14 @@ def is_listening(port: int) -> bool:
 
 
 @contextlib.contextmanager
-def redis_server(port: int = 0) -> Iterator[int]:
+def redis_server(port: int = 0, program: str = "redis-server") -> Iterator[int]:
     """Yield the port of an empty server."""
     port = port or free_ports(1)[0]
     assert not is_listening(port), f"another program listens on port {port}, and the test would delete its data"
-    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    command = [program, "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
         try:
-            wait_until(lambda: is_listening(port), "redis-server listens")
+            wait_until(lambda: is_listening(port), f"{program} listens")
             yield port
         finally:
             server.kill()

@@ -78,8 +78,8 @@ def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
     [
         ("GEOADD a 1; ping", "-ERR unknown command 'GEOADD': the gimmal gateway has only...|+PONG"),
         (
-            "XGROUP CREATE a b $; FCALL f 0; FT.SEARCH a",
-            "-ERR ...no consumer groups...|-ERR ...no functions...|-ERR ...no modules",
+            "SORT a; FCALL f 0; FT.SEARCH a",
+            "-ERR ...only the commands...|-ERR ...no functions...|-ERR ...no modules",
         ),
         ("CLIENT KILL a", "-ERR unknown command 'CLIENT KILL'..."),
         ("X\r\n+OK", "-ERR unknown command..."),

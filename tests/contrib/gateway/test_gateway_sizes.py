@@ -128,12 +128,14 @@ def test_a_script_that_outlasts_the_timeout_of_its_client_is_applied(port: int, 
 
 
 @pytest.mark.parametrize(("limit", "left"), [(None, 100), (0, 100), (5_000, 100), (700, 500)])
-def test_an_approximate_trim_removes_as_much_as_in_redis(client, limit, left):
+@pytest.mark.parametrize("is_block", [False, True])
+def test_an_approximate_trim_removes_as_much_as_in_redis(client, limit, left, is_block):
     pipeline = client.pipeline(transaction=False)
     for number in range(1, 1_201):
         pipeline.xadd("events", {"n": number}, id=number)
     pipeline.execute()
-    assert (client.xtrim("events", maxlen=100, limit=limit), client.xlen("events")) == (1_200 - left, left)
+    trim = client.pipeline(transaction=is_block).xtrim("events", maxlen=100, limit=limit).xlen("events")
+    assert trim.execute() == [1_200 - left, left]
 
 
 @pytest.mark.parametrize("is_block", [False, True])

@@ -1,0 +1,314 @@
+"""How the gateway stores a Redis stream and its consumer groups: all in the members of one key.
+
+So DEL, RENAME, expiry, backups and failovers need not know of groups. In their order, the members are:
+
+    empty                              the highest id that was ever added; it keeps a stream without entries alive
+    one zero byte                      that id again, the number of added entries, and the highest deleted id
+    0-0, a group, `c`, a consumer      when it was last seen, and last got an entry
+    0-0, a group, `p`, an id           a pending entry: its consumer, the time and the number of its deliveries
+    0-0, a group, `z`                  the last delivered id, and the number of entries read
+    an id                              the fields and values of an entry
+
+An id has 8 bytes of milliseconds and 8 of a sequence number. No entry has the id 0-0. A group is its name after its
+length. Pending entries have no index by consumer, so that XACK is one write that reads nothing, and never conflicts.
+"""
+
+import re
+import struct
+import time
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from gimmal.client.collections import reads
+from gimmal.client.collections.reads import MemberRange
+from gimmal.gateway.context import CommandContext
+from gimmal.gateway.handlers.members import putting, removing
+from gimmal.gateway.resp import Reply, ReplyError
+from gimmal.store.collection import STREAM
+from gimmal.types import Command
+from gimmal.wire import limits
+
+SEQUENCES: Final = 2**64
+ID_MAX: Final = SEQUENCES**2 - 1
+ID: Final = re.compile(rb"(\d{1,20})(?:-(\d{1,20}))?")
+INVALID_ID: Final = "ERR Invalid stream ID specified as stream command argument"
+
+_ID_BYTES: Final = 16
+_PARTS: Final = struct.Struct(">QQ")
+_LAST_ID: Final = b""
+_COUNTS: Final = b"\0"
+_GROUPS: Final = bytes(_ID_BYTES)
+_LENGTH_BYTES: Final = 4
+
+_SEEN_STEP_MS: Final = 1_000
+"""A consumer that gets nothing is noted only so often, because each write wakes those who wait for the stream."""
+
+
+# -- ids --------------------------------------------------------------------------------------------------------
+
+
+def id_of(argument: bytes, missing_sequence: int = 0) -> int:
+    """Return an argument as an id."""
+    if (found := ID.fullmatch(argument)) is None:
+        raise ReplyError(INVALID_ID)
+    time_ms, sequence = int(found[1]), int(found[2] or missing_sequence)
+    if time_ms >= SEQUENCES or sequence >= SEQUENCES:
+        raise ReplyError(INVALID_ID)
+    return time_ms * SEQUENCES + sequence
+
+
+def bound_of(argument: bytes, *, is_end: bool) -> int:
+    """Return the first or the last id of a range. An argument that begins with `(` is excluded."""
+    if argument in (b"-", b"+"):
+        return 0 if argument == b"-" else ID_MAX
+    entry_id = id_of(argument.removeprefix(b"("), SEQUENCES - 1 if is_end else 0)
+    if argument.startswith(b"("):
+        entry_id += -1 if is_end else 1
+    if not 0 <= entry_id <= ID_MAX:
+        raise ReplyError(f"ERR invalid {'end' if is_end else 'start'} ID for the interval")
+    return entry_id
+
+
+def text_of(entry_id: int) -> bytes:
+    """Return an id as clients see it."""
+    return b"%d-%d" % divmod(entry_id, SEQUENCES)
+
+
+def member_of(entry_id: int) -> bytes:
+    """Return an id as it is stored."""
+    return entry_id.to_bytes(_ID_BYTES)
+
+
+def now_ms() -> int:
+    """Return the time for new ids and for deliveries."""
+    return time.time_ns() // 1_000_000
+
+
+def between(low: int, high: int, prefix: bytes = b"") -> MemberRange:
+    """Return the range of the members with the ids from `low` to `high`, inclusive. `low` may exceed all ids."""
+    start = member_of(max(1, low)) if low <= ID_MAX else member_of(ID_MAX) + b"\0"
+    return MemberRange(prefix + start, prefix + member_of(high) + b"\0")
+
+
+ENTRIES: Final = between(0, ID_MAX)
+
+
+# -- entries ----------------------------------------------------------------------------------------------------
+
+
+def entry_replies(context: CommandContext, members: Sequence[bytes], stored: Sequence[bytes]) -> list[Reply]:
+    """Return the id and the fields of each stored entry."""
+    texts = map(b"%d-%d".__mod__, map(_PARTS.unpack, members))
+    return list(zip(texts, reads.decoded(context.values, stored), strict=True))
+
+
+async def read_entries(context: CommandContext, key: bytes, member_range: MemberRange) -> list[Reply]:
+    """Return the id and the fields of each entry in a range."""
+    return entry_replies(context, *await context.read_items(key, STREAM, member_range))
+
+
+async def read_records(context: CommandContext, key: bytes, members: Sequence[bytes]) -> list[Any]:
+    """Return the value of each member; None for a missing one."""
+    stored = await context.read(reads.stored_values(context.commands, key, STREAM, members))
+    return [None if data is None else context.values.decode(data) for data in stored]
+
+
+@dataclass
+class Stream:
+    """What a stream knows besides its entries and groups."""
+
+    key: bytes
+    last_id: int = 0
+    added_count: int = 0
+    max_deleted_id: int = 0
+
+    def pairs(self, context: CommandContext) -> list[tuple[bytes, bytes]]:
+        """Return the members that store this, with their values."""
+        last = member_of(self.last_id)
+        counts = [last, self.added_count, member_of(self.max_deleted_id)]
+        return [(_LAST_ID, context.values.encode(last)), (_COUNTS, context.values.encode(counts))]
+
+    def writes(self, context: CommandContext) -> Sequence[Command]:
+        """Return the writes that store this."""
+        return putting(self.key, STREAM, self.pairs(context)).commands
+
+
+async def read_last_id(context: CommandContext, key: bytes) -> int | None:
+    """Return the highest id that a stream has ever had; None if the key does not exist."""
+    (last,) = await read_records(context, key, [_LAST_ID])
+    return None if last is None else int.from_bytes(last)
+
+
+async def read_stream(context: CommandContext, key: bytes) -> Stream | None:
+    """Return a stream; None if the key does not exist."""
+    return await _stream_of(context, key, *await read_records(context, key, [_LAST_ID, _COUNTS]))
+
+
+async def _stream_of(context: CommandContext, key: bytes, last: bytes | None, counts: Any) -> Stream | None:
+    if last is None:
+        return None
+    counted_last, added_count, max_deleted = counts or (None, 0, b"")
+    if counted_last != last:  # the gateways of 0.8.0 add entries without counting them
+        added_count = max(added_count, await context.count_members(key, STREAM, ENTRIES))
+    return Stream(key, int.from_bytes(last), added_count, int.from_bytes(max_deleted))
+
+
+class Extent(NamedTuple):
+    """The entries that a stream has now. Its methods estimate how far a group has come, by the rules of Valkey."""
+
+    stream: Stream
+    length: int
+    first_id: int
+
+    def has_gap_from(self, entry_id: int) -> bool:
+        """Return whether XDEL has removed an entry at or after an id, and left others."""
+        return bool(self.length) and self.stream.max_deleted_id >= max(1, entry_id)
+
+    def count_until(self, entry_id: int) -> int | None:
+        """Return how many entries were ever added up to an id; None if that is not known."""
+        stream = self.stream
+        if not stream.added_count or (not self.length and entry_id <= stream.last_id):
+            return stream.added_count
+        if 0 < entry_id < stream.max_deleted_id:
+            return None
+        if entry_id == stream.last_id:
+            return stream.added_count
+        if entry_id > min(stream.last_id, self.first_id) or self.has_gap_from(self.first_id):
+            return None
+        return stream.added_count - self.length + (entry_id == self.first_id)
+
+
+async def read_extent(context: CommandContext, stream: Stream) -> Extent:
+    """Return the extent of a stream."""
+    first, _ = await context.read_items(stream.key, STREAM, ENTRIES._replace(stop=1))
+    return Extent(stream, await context.count_members(stream.key, STREAM, ENTRIES), int.from_bytes(b"".join(first)))
+
+
+# -- groups -----------------------------------------------------------------------------------------------------
+
+
+class Pending(NamedTuple):
+    """The latest delivery of an entry that is not acknowledged."""
+
+    consumer: bytes
+    delivered_at_ms: int
+    delivery_count: int
+
+
+class Consumer(NamedTuple):
+    """When a consumer last asked for entries, and last got one. -1 stands for never."""
+
+    seen_at_ms: int
+    active_at_ms: int = -1
+
+
+class GroupMembers:
+    """The names of the members of one group."""
+
+    def __init__(self, name: bytes) -> None:
+        front = _GROUPS + len(name).to_bytes(_LENGTH_BYTES) + name
+        self.consumer_prefix, self.pending_prefix, self.position = front + b"c", front + b"p", front + b"z"
+        self.consumers = MemberRange(self.consumer_prefix, front + b"d")
+        self.pending = MemberRange(self.pending_prefix, front + b"q")
+        self.all = MemberRange(front, self.position + b"\0")
+
+
+@dataclass
+class Group:
+    """A group as one attempt of a command sees it. It collects the changes, and `writes` returns them."""
+
+    context: CommandContext
+    stream: Stream
+    name: bytes
+    last_id: int
+    read_count: int | None
+    _consumers: dict[bytes, Consumer | None] = field(default_factory=dict)  # those that were read with the group
+    _changes: dict[bytes, bytes | None] = field(default_factory=dict)  # None removes the member
+
+    def __post_init__(self) -> None:
+        self.members = GroupMembers(self.name)
+
+    def move(self, last_id: int, read_count: int | None) -> None:
+        """Set the last delivered id, and the number of the entries up to it."""
+        self.last_id, self.read_count = last_id, read_count and min(read_count, limits.INTEGER_MAX)
+        self._changes[self.members.position] = self.context.values.encode([member_of(last_id), self.read_count])
+
+    def has_consumer(self, name: bytes) -> bool:
+        """Return whether the consumer exists that `read_group` was given."""
+        return self._consumers[name] is not None
+
+    def see(self, name: bytes, at_ms: int, *, is_active: bool) -> None:
+        """Note a request of the consumer that `read_group` was given, and create it if necessary."""
+        old = self._consumers[name]
+        if old is None or is_active or abs(at_ms - old.seen_at_ms) >= _SEEN_STEP_MS:
+            new = self._consumers[name] = Consumer(at_ms, at_ms if is_active else old.active_at_ms if old else -1)
+            self._changes[self.members.consumer_prefix + name] = self.context.values.encode(list(new))
+
+    def remove_consumer(self, name: bytes) -> None:
+        """Remove a consumer, but not its pending entries."""
+        self._changes[self.members.consumer_prefix + name] = None
+
+    def set_pending(self, entries: Sequence[bytes], pending: Pending | None) -> None:
+        """Record the same delivery for some members of the stream. None ends their deliveries."""
+        data = None if pending is None else self.context.values.encode(list(pending))
+        self._changes.update(dict.fromkeys(map(self.members.pending_prefix.__add__, entries), data))
+
+    def writes(self) -> list[Command]:
+        """Return the writes for all changes."""
+        pairs = [(member, data) for member, data in self._changes.items() if data is not None]
+        removed = [member for member, data in self._changes.items() if data is None]
+        return [*putting(self.stream.key, STREAM, pairs).commands, *removing(self.stream.key, STREAM, removed).commands]
+
+    async def consumers(self) -> dict[bytes, Consumer]:
+        """Read all consumers, in the order of their names."""
+        members, stored = await self.context.read_items(self.stream.key, STREAM, self.members.consumers)
+        names = [member.removeprefix(self.members.consumer_prefix) for member in members]
+        return dict(zip(names, map(Consumer._make, reads.decoded(self.context.values, stored)), strict=True))
+
+    async def pending_of(self, ids: Sequence[int]) -> dict[int, Pending]:
+        """Read those of some entries that are pending."""
+        members = [self.members.pending_prefix + member_of(entry_id) for entry_id in ids]
+        records = await read_records(self.context, self.stream.key, members)
+        return {entry_id: Pending(*record) for entry_id, record in zip(ids, records, strict=True) if record}
+
+    async def pending(
+        self, low: int = 0, high: int = ID_MAX, expected_count: int = limits.MEMBERS_MAX
+    ) -> AsyncIterator[tuple[int, Pending]]:
+        """Yield the pending entries in a range of ids. The first read fetches only as many as the caller expects."""
+        count = max(1, min(expected_count, limits.MEMBERS_MAX))
+        while True:
+            member_range = between(low, high, self.members.pending_prefix)._replace(stop=count)
+            members, stored = await self.context.read_items(self.stream.key, STREAM, member_range)
+            for member, record in zip(members, reads.decoded(self.context.values, stored), strict=True):
+                low = int.from_bytes(member[-_ID_BYTES:]) + 1
+                yield low - 1, Pending(*record)
+            if len(members) < count:
+                return
+            count = limits.MEMBERS_MAX
+
+
+async def read_group(
+    context: CommandContext, key: bytes, name: bytes, *consumers: bytes
+) -> tuple[Stream | None, Group | None]:
+    """Return a stream and one of its groups, as far as they exist. The same read fetches some consumers."""
+    context.isolate()
+    members = GroupMembers(name)
+    wanted = [_LAST_ID, _COUNTS, members.position, *[members.consumer_prefix + consumer for consumer in consumers]]
+    last, counts, position, *records = await read_records(context, key, wanted)
+    stream = await _stream_of(context, key, last, counts)
+    if stream is None or position is None:
+        return stream, None
+    last_id, read_count = position
+    found = {consumer: record and Consumer(*record) for consumer, record in zip(consumers, records, strict=True)}
+    return stream, Group(context, stream, name, int.from_bytes(last_id), read_count, found)
+
+
+async def read_group_names(context: CommandContext, key: bytes) -> list[bytes]:
+    """Return the sorted names of the groups of a stream. It takes a read for each."""
+    names, rest = [], MemberRange(_GROUPS, ENTRIES.low, stop=1)
+    while members := (await context.read_items(key, STREAM, rest))[0]:
+        front = members[0].removeprefix(_GROUPS)
+        names.append(name := front[_LENGTH_BYTES:][: int.from_bytes(front[:_LENGTH_BYTES])])
+        rest = rest._replace(low=GroupMembers(name).position + b"\0")
+    return sorted(names)
