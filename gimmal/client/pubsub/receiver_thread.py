@@ -6,11 +6,11 @@ Other threads wait for that thread in a `SimpleQueue`. A signal handler that rai
 
 import contextlib
 import os
+import queue  # gevent may replace its classes after this import, and the originals block all greenlets
 import sys
 import threading
 import weakref
 from functools import partial
-from queue import Empty, SimpleQueue
 from typing import Final
 
 from gimmal.client.net.sockets import check_descriptors
@@ -60,7 +60,7 @@ class ReceiverThread:
 
     def listen(self, topic: bytes, inbox: Inbox, timeout: float) -> SubscriptionState:
         """Subscribe an inbox to a topic; return when every later message will reach it."""
-        outcomes: SimpleQueue[Exception | None] = SimpleQueue()
+        outcomes = queue.SimpleQueue[Exception | None]()
         begun: list[SubscriptionState] = []
 
         def begin() -> None:
@@ -85,10 +85,10 @@ class ReceiverThread:
 
     def end(self, subscription: SubscriptionState) -> None:
         """End a subscription; wait up to 1 s until the sockets have unsubscribed."""
-        ended: SimpleQueue[None] = SimpleQueue()
+        ended = queue.SimpleQueue[None]()
         self.forget(subscription)
         if self._submit(partial(ended.put, None)):
-            with contextlib.suppress(Empty):
+            with contextlib.suppress(queue.Empty):
                 ended.get(timeout=_END_WITHIN_S)
 
     def forget(self, subscription: SubscriptionState) -> None:

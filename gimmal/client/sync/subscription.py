@@ -3,11 +3,11 @@
 import contextlib
 import logging
 import os
+import queue  # gevent may replace its classes after this import, and the originals block all greenlets
 import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, Generic, Self
 
 from gimmal.client.arguments import ProcessBound
@@ -95,7 +95,7 @@ class Subscription(ProcessBound, Generic[Value_co]):
         self._values = values
         self._on_gap = on_gap
         self._pid = os.getpid()
-        self._wakeups: SimpleQueue[None] = SimpleQueue()  # a Condition could stay locked after a signal handler
+        self._wakeups = queue.SimpleQueue[None]()  # a Condition could stay locked after a signal handler
         inbox.wake = partial(_wake, self._wakeups)  # without a reference to this subscription
 
     def _begin(self, topic: bytes, timeout: float) -> None:
@@ -145,7 +145,7 @@ class Subscription(ProcessBound, Generic[Value_co]):
     def _wait(self, timeout: float | None) -> None:
         """Wait until the inbox may have an event, or has ended."""
         try:
-            with contextlib.suppress(Empty):
+            with contextlib.suppress(queue.Empty):
                 self._wakeups.get(timeout=timeout)
         finally:
             if self._inbox or self._inbox.is_over:
@@ -167,7 +167,7 @@ class Subscription(ProcessBound, Generic[Value_co]):
         self.unsubscribe()
 
 
-def _wake(wakeups: "SimpleQueue[None]") -> None:
+def _wake(wakeups: "queue.SimpleQueue[None]") -> None:
     if wakeups.empty():
         wakeups.put(None)
 
@@ -176,7 +176,7 @@ class Callbacks:
     """The thread that runs all callbacks of a client, one after the other. It starts with the first callback."""
 
     def __init__(self) -> None:
-        self._ready: SimpleQueue[_Callback | None] = SimpleQueue()
+        self._ready = queue.SimpleQueue[_Callback | None]()
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
 
@@ -199,7 +199,7 @@ class Callbacks:
         self.stop()
 
 
-def _call(ready: "SimpleQueue[_Callback | None]") -> None:
+def _call(ready: "queue.SimpleQueue[_Callback | None]") -> None:
     is_stopped = False
     while not (is_stopped and ready.empty()):
         served = ready.get()
@@ -218,7 +218,7 @@ class _Callback:
         subscription: Subscription,
         inbox: Inbox,
         callback: Callable[[Any], Any],
-        ready: "SimpleQueue[_Callback | None]",
+        ready: "queue.SimpleQueue[_Callback | None]",
     ) -> None:
         self._subscription = subscription
         self._inbox = inbox

@@ -41,6 +41,20 @@ with connect(sys.argv[1]) as db, db.lock("late patch", lease=9, renew=True):
     assert db.expire("lock:late patch", 600)
     wait_until(lambda: db.ttl("lock:late patch") <= 9, "the lease is renewed")
 """
+
+_CHANNELS_AFTER_A_LATE_PATCH = """
+import sys
+from gimmal import Client, connect
+from tests.integration.waiting import wait_until
+from gevent import monkey
+monkey.patch_all()
+
+seen = []
+with connect(sys.argv[1], timeout=30) as db, db.subscribe("late", seen.append), db.subscribe("late") as news:
+    db.publish("late", 1)
+    assert news.get(timeout=30).payload == 1
+    wait_until(lambda: seen == [1], "the callback has run")
+"""
 _ROOT = Path(__file__).parents[3]
 
 
@@ -49,9 +63,12 @@ def test_keys_queues_and_channels_leave_no_running_event_loop(gimmal_cluster: Lo
     subprocess.run([sys.executable, "-m", "gevent.monkey", application, gimmal_cluster.seeds], check=True)
 
 
-def test_a_lock_is_renewed_if_gimmal_was_imported_before_the_patch(gimmal_cluster: LocalCluster) -> None:
+@pytest.mark.parametrize("script", [_LOCK_AFTER_A_LATE_PATCH, _CHANNELS_AFTER_A_LATE_PATCH], ids=["lock", "channels"])
+def test_background_work_runs_if_gimmal_was_imported_before_the_patch(
+    gimmal_cluster: LocalCluster, script: str
+) -> None:
     """That is the order with `gunicorn --preload`."""
-    command = sys.executable, "-c", _LOCK_AFTER_A_LATE_PATCH, gimmal_cluster.seeds
+    command = sys.executable, "-c", script, gimmal_cluster.seeds
     subprocess.run(command, env=os.environ | {"PYTHONPATH": _path_with_tests()}, check=True, timeout=60)
 
 
