@@ -27,6 +27,7 @@ nav:
           - how-to/security.md
           - how-to/memory.md
           - how-to/monitoring.md
+          - how-to/troubleshooting.md
           - how-to/operations.md
           - how-to/upgrades.md
           - how-to/recovery.md

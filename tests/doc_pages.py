@@ -37,6 +37,7 @@ PLACEHOLDER_IN_OUTPUT = re.compile(r"=\s*[A-Z]{6,}\s*=")
 OPERATORS = frozenset(("|", "||", "&&", ";", "&"))
 ASKS_A_CLUSTER = frozenset(("get", "set", "del", "incr", "ttl", "count", "queue", "publish", "status", "health"))
 ASKS_A_CLUSTER |= {"keys", "drain", "forget", "weight", "replicas", "rebalance", "doctor", "top"}
+ASKS_A_CLUSTER |= {"largest", "clients"}
 ASKS_A_CLUSTER |= {"backup", "restore", "export", "import"}
 GROUPS = frozenset(("queue", "auth"))
 """Subcommands of gimmal that have subcommands."""

@@ -9,7 +9,9 @@ import sys
 from pathlib import Path
 
 CLIENT = Path(__file__).resolve().parent.parent / "gimmal" / "client"
-_NAMES = "cached", "collections", "keys", "lock", "operations", "pages", "queue", "queue_admin", "transaction"
+_NAMES = (
+    "cached", "collections", "ephemeral", "keys", "lock", "operations", "pages", "queue", "queue_admin", "transaction",
+)  # fmt: skip
 SOURCES = tuple(CLIENT / "aio" / f"{name}.py" for name in _NAMES)
 
 HEADER = "# Generated from aio/{name} by `python tools/unasync.py`. Change that file, not this one.\n"
@@ -29,6 +31,8 @@ REPLACEMENTS = (
     (r"\basyncio\.sleep\b", "time.sleep"),
     (r"\bawait ", ""),
     (r"\bAsync(?=[A-Z])", ""),
+    (r"\bAbstractAsyncContextManager\b", "AbstractContextManager"),
+    (r"\bCoroutine\[Any, Any, (\w+)\]", r"\1"),
     (r"\bgimmal\.client\.aio\b", "gimmal.client.sync"),
     (r"\bawaits=True\b", "awaits=False"),
     (r"\bfor asyncio\b", "for threads"),

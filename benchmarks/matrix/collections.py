@@ -51,6 +51,7 @@ def hashes(large: int) -> Iterator[Row]:
             {
                 "hget": lambda db: db.hget(key, "m5"),
                 "hmget": lambda db: db.hmget(key, ["m1", "m3", "m5"]),
+                "hexists": lambda db: db.hexists(key, "m5"),
                 "hlen": lambda db: db.hlen(key),
             },
             {"hgetall": lambda db: db.hgetall(key), "hscan_iter": _scanning("hscan_iter", key)},
@@ -100,6 +101,8 @@ def zsets(large: int) -> Iterator[Row]:
             {
                 "zadd": (lambda db: db.zadd(key, {"m5": random.random() * size}),),
                 "zincrby+zrem": (lambda db: db.zincrby(key, middle, "new"), lambda db: db.zrem(key, "new")),
+                "zadd+zpopmin": (lowest, lambda db: db.zpopmin(key)),
+                "zadd+zpopmax": (lambda db: db.zadd(key, {"high": 2 * size}), lambda db: db.zpopmax(key)),
                 "zadd+zremrangebyrank": (lowest, lambda db: db.zremrangebyrank(key, 0, 0)),
                 "zadd+zremrangebyscore": (lowest, lambda db: db.zremrangebyscore(key, -1, -1)),
             },

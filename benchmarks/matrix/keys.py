@@ -36,7 +36,14 @@ def values(large: int) -> Iterator[Row]:
     for title, steps in writes.items():
         yield Row(title, both := call(*steps, fill=fill), both, wait="with")
     yield Row("set+pop", call(fill, lambda db: db.pop("k")), call(fill, lambda r: r.getdel("k")), wait="with")
+    yield Row("ping", ping := call(lambda db: db.ping()), ping)
+    yield Row("ephemeral+ephemerals", call(_list_own_presence))
     yield Row("mark_as_cache+is_cache", call(lambda db: db.mark_as_cache("k"), lambda db: db.is_cache("k"), fill=fill))
+
+
+def _list_own_presence(db: Any) -> None:
+    with db.ephemeral("room:7:ada", VALUE):
+        db.ephemerals("room:7:")
 
 
 def _of_size(label: str, value: bytes) -> Iterator[Row]:

@@ -1,4 +1,4 @@
-"""Admin requests that go directly to one node, without a `Client`: status, load, replica digests and admin commands.
+"""Admin requests that go directly to one node, without a `Client`: status, load, clients, digests and admin commands.
 
 The status needs neither a cluster table nor another node, so health checks use it. The node forwards admin commands to
 the leader of the meta group.
@@ -24,9 +24,12 @@ from gimmal.wire.messages import (
     TO_CLIENTS,
     AdminReply,
     AdminRequest,
+    ClientRow,
+    ConnectedClients,
     Digests,
     ErrorCode,
     ErrorReply,
+    FetchClients,
     FetchLoad,
     FetchLogEnds,
     FetchMarkedDigests,
@@ -93,6 +96,22 @@ def ask_log_ends(address: str, timeout: float, key: KeySource = None) -> LogEnds
     if isinstance(message, LogEnds):
         return message
     raise RemoteProtocolError(f"request for the ends of logs to {address}: unexpected reply {message}")
+
+
+def ask_clients(address: str, timeout: float, key: KeySource = None) -> list[ClientRow]:
+    """Return the client connections of a node. `timeout` applies to each page.
+
+    Raises:
+        NoRoute: the node did not reply within `timeout` seconds.
+        PermissionDenied: the key lacks the permission `admin`.
+    """
+    found: list[ClientRow] = []
+    first = 0
+    while isinstance(page := _ask(address, FetchClients(b"", 0, 0, 0, first), timeout, key), ConnectedClients):
+        found += page.clients
+        if not (first := page.following):
+            return found
+    raise RemoteProtocolError(f"request for the clients of {address}: unexpected reply {page}")
 
 
 def sample_loads(

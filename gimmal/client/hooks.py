@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
+from gimmal.client.arguments import key_text
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 
@@ -23,6 +24,8 @@ class FinishedCall(NamedTuple):
         started_at: when it started, in Unix seconds.
         seconds: how long it took, including retries.
         error: the exception that it raised, or None.
+        key: the first key, queue, channel or prefix of that command, as a str, or bytes if it is not UTF-8. None if it
+            has none. A key may be a secret, such as a session id, so take care before you log it.
     """
 
     name: str
@@ -30,6 +33,7 @@ class FinishedCall(NamedTuple):
     started_at: float
     seconds: float
     error: BaseException | None
+    key: str | bytes | None = None
 
 
 CallHook: TypeAlias = Callable[[FinishedCall], object]
@@ -73,7 +77,8 @@ def observed(core: ClientCore, last_call: Callable[[], Call[Any] | None]) -> Ite
         call = last_call()
         if call is not None and call.parts:
             nodes = core.addresses_of_leaders(partition for partition, _ in call.parts)
-            _report(FinishedCall(call.name, nodes, started_at, time.perf_counter() - began_s, failure))
+            took_s, key = time.perf_counter() - began_s, call.key_of(call.first)
+            _report(FinishedCall(call.name, nodes, started_at, took_s, failure, key_text(key) if key else None))
 
 
 async def observe(work: Awaitable[T], core: ClientCore, last_call: Callable[[], Call[Any] | None]) -> T:

@@ -28,40 +28,42 @@ _DELETED_AT_ONCE: Final = 4_096
 
 
 class Page(NamedTuple):
-    """Some keys of a partition, or their number. Pages with the same stamp have no key in common."""
+    """Some keys of a partition, or their number. Pages whose tokens have the same stamp have no key in common."""
 
     partition: int
-    stamp: int
+    token: Any
     found: Any
 
 
 class Sweep:
-    """A read of all keys with a prefix that is in progress. `code` is SCAN or COUNT.
+    """A read of all keys with a prefix that is in progress. `code` is that of a `PAGED` command, such as SCAN.
 
     Each partition that is not finished has a cursor: (position, token). `gimmal.store.scan_cursors` explains why it
     misses no key, and ends.
     """
 
-    def __init__(self, code: int, prefix: bytes, core: ClientCore) -> None:
+    def __init__(self, code: int, prefix: bytes, core: ClientCore, *, start: tuple[int, Any] = _START) -> None:
         assert core.table is not None, "a client has a table when it is connected"
         self._code = code
         self._prefix = prefix
+        self._start = start
         self._first_of_each_leader = core.first_of_each_leader
         partitions, slot = len(core.table.partitions), prefix_slot(prefix)
         visited = range(partitions) if slot is None else [partition_of(slot, partitions)]
-        self.cursor_by_partition = dict.fromkeys(visited, _START)
-        self._asked: dict[int, tuple[int, int]] = {}  # the cursors of `next_call`
+        self.cursor_by_partition = dict.fromkeys(visited, start)
+        self._asked: dict[int, tuple[int, Any]] = {}  # the cursors of `next_call`
 
     @property
     def is_open(self) -> bool:
         """Whether there are partitions left."""
         return bool(self.cursor_by_partition)
 
-    def next_call(self) -> Call[list[Any]]:
-        """Return the call for the next pages."""
+    def next_call(self, *options: object) -> Call[list[Any]]:
+        """Return the call for the next pages. `options` are the arguments of its command after the cursor."""
         cursors = self.cursor_by_partition
         self._asked = {number: cursors[number] for number in self._first_of_each_leader(cursors)}
-        return Call([(number, (self._code, self._prefix, *cursor)) for number, cursor in self._asked.items()], list)
+        front = self._code, self._prefix
+        return Call([(number, (*front, *cursor, *options)) for number, cursor in self._asked.items()], list)
 
     def take(self, results: list[Any]) -> list[Page]:
         """Take the results of `next_call`, and return their pages.
@@ -72,11 +74,11 @@ class Sweep:
         cursors = self.cursor_by_partition
         for (asked, cursor), (finished, pages) in zip(self._asked.items(), results, strict=True):
             for partition in finished:
-                if cursors.get(partition) == (cursor if partition == asked else _START):
+                if cursors.get(partition) == (cursor if partition == asked else self._start):
                     del cursors[partition]
             for partition, position, token, found in pages:
-                if cursors.get(partition) == (cursor if partition == asked else _START):
-                    taken.append(Page(partition, stamp_of(token), found))
+                if cursors.get(partition) == (cursor if partition == asked else self._start):
+                    taken.append(Page(partition, token, found))
                     if position < 0:
                         del cursors[partition]
                     else:
@@ -101,7 +103,7 @@ def _count_by_partition(prefix: bytes, core: ClientCore) -> Flow[Counter[int]]:
         before = sweep.cursor_by_partition.copy()
         for page in sweep.take((yield sweep.next_call())):
             _, token = before[page.partition]
-            if before[page.partition] == _START or page.stamp == stamp_of(token):
+            if before[page.partition] == _START or stamp_of(page.token) == stamp_of(token):
                 counts[page.partition] += page.found
             else:  # the page may have keys that were counted before
                 counts[page.partition], sweep.cursor_by_partition[page.partition] = 0, _START

@@ -10,7 +10,7 @@ from gimmal.admin.requests import ask_status
 from gimmal.client.options import KeySource
 from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow, Table
 from gimmal.errors import GimmalError
-from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state
+from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state, slowness
 from gimmal.types import NodeStatus
 
 _TIMEOUT_S: Final = 1.0
@@ -69,7 +69,8 @@ class ClusterView:
 
 def _node(row: NodeRow, status: NodeStatus) -> dict[str, Any]:
     state = SLOW if status.get("slow") else shown_state(status)
-    return {"name": row.name, "zone": row.zone, "state": state, **{key: status.get(key) for key in _SHOWN}}
+    shown = {key: status.get(key) for key in _SHOWN} | ({"slow": slowness(status)} if state == SLOW else {})
+    return {"name": row.name, "zone": row.zone, "state": state, **shown}
 
 
 def _partition(row: PartitionRow) -> dict[str, Any]:

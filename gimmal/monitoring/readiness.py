@@ -19,6 +19,25 @@ SLOW: Final = "slow"
 """That of a node which serves, but is kept out of the in-sync sets because it delays writes."""
 
 
+_WAITING_PERCENT: Final = 25
+_LONG_WAIT_US: Final = 5_000
+"""Either explains late replies: a limit on CPU time causes few long waits, and a crowded machine delays each wakeup."""
+
+
+def wait_for_core(status: NodeStatus) -> str:
+    """Return a clause that says how much a node waits for a core; empty if that explains no delay, or is unknown."""
+    percent, mean_us = int(status.get("cpu_wait_percent", 0)), int(status.get("cpu_wait_us", 0))
+    if percent < _WAITING_PERCENT and mean_us < _LONG_WAIT_US:
+        return ""
+    return f"{status['name']} waits for a core ({percent} % of the time, {mean_us / 1000:.1f} ms each time)"
+
+
+def slowness(status: NodeStatus) -> str:
+    """Return why the cluster has found a node slow, and whether it lacks CPU time; empty if it is not slow."""
+    text, waits = str(status.get("slow", "")), wait_for_core(status)
+    return f"{waits}, so give it more CPU time first: {text}" if text and waits else text
+
+
 def outage(statuses: Iterable[NodeStatus], *, is_probe: bool = False) -> str:
     """Return why none of these nodes has a lease; empty if one has, or if none belongs to a cluster.
 
@@ -29,7 +48,9 @@ def outage(statuses: Iterable[NodeStatus], *, is_probe: bool = False) -> str:
     if not members or any(status["has_lease"] for status in members):
         return ""
     if any(status["has_meta_leader"] for status in members):
-        return "no lease: the leader of the meta group has not granted one. Retry; if this lasts, check the network"
+        waits = next(filter(None, map(wait_for_core, members)), "")
+        advice = f"{waits}: give it more CPU time" if waits else "Retry; if this lasts, check the network"
+        return f"no lease: the leader of the meta group has not granted one. {advice}"
     if all(status["state"] == "loading" for status in members):
         return "no lease: the stored replicas are not loaded yet"
     best = max(members, key=lambda status: (status["table_version"], status["voters_reachable"], status["voters"]))

@@ -32,15 +32,16 @@ CONSUME_BYTES: Final = 1_024
 
 
 class Caller:
-    """The sender of one request: its connection, and when it stops waiting for replies, by `Instant.seconds`.
+    """The sender of one request: its connection, when it arrived, and when it stops waiting, by `Instant.seconds`.
 
     All operations of the request share it, and keep it while they wait in the log or in the purgatory.
     `is_worker` says that they belong to the handling of a message, so that a full node accepts them.
     """
 
-    __slots__ = ("deadline_s", "is_worker", "peer")
+    __slots__ = ("arrived_at_s", "deadline_s", "is_worker", "peer")
 
-    def __init__(self, peer: bytes, deadline_s: float, *, is_worker: bool = False) -> None:
+    def __init__(self, peer: bytes, deadline_s: float, *, is_worker: bool = False, arrived_at_s: float = 0.0) -> None:
+        self.arrived_at_s = arrived_at_s
         self.peer = peer
         self.deadline_s = deadline_s
         self.is_worker = is_worker
@@ -187,6 +188,10 @@ class Clients:
         client.update_limit()
         return client
 
+    def has(self, peer: bytes) -> bool:
+        """Return whether a connection has sent operations lately."""
+        return peer in self._client_by_peer
+
     def on_reply(self, peer: bytes, size_bytes: int, refused_bytes: int = 0) -> int:
         """Count a reply, of which `refused_bytes` are refusals, and return its flow-control token."""
         client = self._client_by_peer.get(peer)
@@ -267,8 +272,8 @@ class Replies:
             pending = self._pending_by_peer[peer] = PendingReply()
         return pending
 
-    def add(self, peer: bytes, number: int, result: Any, *, is_read: bool = False) -> None:
-        """Add the result of an operation, or a refusal if the result is too large.
+    def add(self, peer: bytes, number: int, result: Any, *, is_read: bool = False) -> int:
+        """Add the result of an operation, or a refusal if the result is too large. Return the result's bytes.
 
         A read has changed nothing, so it is also refused if the unread replies of all clients leave no room for it.
         """
@@ -280,24 +285,25 @@ class Replies:
                 Refusal.TOO_LARGE,
                 f"the result has {size_bytes} bytes, more than {limits.REPLY_BYTES_MAX}: request fewer keys",
             )
-            return
+            return size_bytes
         if is_read and size_bytes > _SMALL_RESULT_BYTES and not self.memory.unread.has_room(peer, size_bytes):
             self.refuse(peer, number, Refusal.OVERLOADED, "too many replies to the clients of this node are unread")
-            return
+            return size_bytes
         pending = self._pending_by_peer.get(peer) or self.to(peer)
         pending.numbers.append(number)
         pending.results.append(result)
         pending.size_bytes += size_bytes + RESULT_BYTES
         if pending.size_bytes > limits.PLAIN_FRAME_BYTES_MAX:
             self._close(peer)
+        return size_bytes
 
-    def add_read(self, peer: bytes, number: int, code: int, result: Any) -> None:
-        """Add the result or the refusal of a read with the command `code`."""
+    def add_read(self, peer: bytes, number: int, code: int, result: Any) -> int:
+        """Add the result or the refusal of a read with the command `code`. Return the result's bytes."""
         if type(result) is Refused:
             self.refuse(peer, number, result.refusal, result.text)
-            return
+            return 0
         self.count_hits(code, result)
-        self.add(peer, number, result, is_read=True)
+        return self.add(peer, number, result, is_read=True)
 
     def count_hits(self, code: int, result: Any) -> None:
         """Count the keys that a read with the command `code` has found and missed."""

@@ -245,7 +245,7 @@ def wait_until_stopped(pid: int) -> None:
 
 
 class OwnProcess:
-    """Reads the memory and the descriptors of this process, also when it cannot open another file.
+    """Reads the memory, the descriptors and the waits of this process, also when it cannot open another file.
 
     `knows_resident` is False if `resident_bytes` has to use its alternative.
     """
@@ -253,6 +253,7 @@ class OwnProcess:
     def __init__(self) -> None:
         self._statm = _open_own("statm", _resident_pages)
         self._status = _open_own("status", _descriptor_slots)
+        self._schedstat = _open_own("schedstat", _runs)
         self.knows_resident = self._statm is not None
 
     def resident_bytes(self) -> int:
@@ -261,6 +262,13 @@ class OwnProcess:
             return _resident_pages(self._statm) * mmap.PAGESIZE
         peak: int = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         return peak * (1024 if IS_LINUX else 1)  # macOS counts bytes
+
+    def waits_for_core(self) -> tuple[float, int] | None:
+        """Return how many seconds the main thread has waited for a core, and how often it got one; None if unknown."""
+        if self._schedstat is None:
+            return None
+        _, waited_ns, runs = os.pread(self._schedstat, 128, 0).split()
+        return int(waited_ns) / 1e9, int(runs)
 
     def descriptors(self) -> Iterable[int]:
         """Return numbers among which are all open descriptors."""
@@ -273,7 +281,7 @@ class OwnProcess:
 
     def close(self) -> None:
         """Close the descriptors that this object uses."""
-        for descriptor in (self._statm, self._status):
+        for descriptor in (self._statm, self._status, self._schedstat):
             if descriptor is not None:
                 os.close(descriptor)
 
@@ -289,6 +297,10 @@ def _open_own(name: str, read_figure: Callable[[int], int]) -> int | None:
 
 def _resident_pages(statm: int) -> int:
     return int(os.pread(statm, 64, 0).split()[1])
+
+
+def _runs(schedstat: int) -> int:
+    return int(os.pread(schedstat, 128, 0).split()[2])
 
 
 def _descriptor_slots(status: int) -> int:

@@ -163,6 +163,25 @@ def lock_in_block(caller: Caller) -> object:
         return caller.db.exists(f"lock:{caller.prefix}")
 
 
+def ephemeral(caller: Caller) -> object:
+    with caller.db.ephemeral(caller.c, "here", lease=HOUR_S):
+        found = list(caller.db.ephemerals(caller.prefix).values())
+        caller.db.set(caller.c, "left behind")
+    return found
+
+
+def publish_in_transaction(caller: Caller) -> object:
+    with caller.db.subscribe(caller.prefix) as subscription:
+        with caller.db.transaction() as tx:
+            tx.publish(caller.prefix, tx.hexists(caller.c, "f"))
+        return subscription.get(TIMEOUT_S).payload
+
+
+def pop_both_ends(caller: Caller) -> object:
+    on_board(caller).zadd(caller.c, {"z": 9})
+    return caller.db.zpopmin(caller.c), caller.db.zpopmax(caller.c, 1), caller.db.hexists(caller.prefix + "h", "f")
+
+
 def publish(caller: Caller) -> object:
     subscription = caller.db.subscribe(caller.prefix)
     result = caller.db.publish(caller.prefix, "news"), subscription.get(TIMEOUT_S).payload
@@ -396,6 +415,9 @@ COLLECTION_SCENARIOS = [
     Scenario("Client.zscan_iter", lambda c: list(on_board(c).zscan_iter(c.c)), BOARD["c"], keys=BOARD),
     Scenario("Client.zincrby", lambda c: c.db.zincrby(c.c, 2, "y"), 2.0, keys=ONLY_Y),
     Scenario("Client.zadd, Client.zrem", lambda c: on_board(c).zrem(c.c, "x"), 1, keys=ONLY_Y),
+    Scenario(
+        "Client.zpopmin, Client.zpopmax, Client.hexists", pop_both_ends, ([("x", 1)], [("z", 9)], False), keys=ONLY_Y
+    ),
     Scenario("Client.zremrangebyscore", lambda c: on_board(c).zremrangebyscore(c.c, 0, 1), 1, keys=ONLY_Y),
     Scenario("Client.zremrangebyrank", lambda c: on_board(c).zremrangebyrank(c.c, 0, -2), 1, keys=ONLY_Y),
     Scenario(
@@ -527,6 +549,8 @@ TRANSACTION_SCENARIOS = [
     Scenario("Client.transact", transact, None, keys={"a": 2}),
 ]
 CHANNEL_SCENARIOS = [
+    Scenario("Client.ephemeral, Client.ephemerals", ephemeral, ["here"], keys={"c": "left behind"}),
+    Scenario("Transaction.publish, Transaction.hexists", publish_in_transaction, False),
     Scenario("Client.publish, Client.subscribe, Subscription.get, Subscription.unsubscribe", publish, (1, "news")),
     Scenario(
         "Client.publish_many, Subscription.__enter__, Subscription.__exit__, Subscription.__iter__, "

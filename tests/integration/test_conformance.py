@@ -46,7 +46,7 @@ from tests.integration.scenarios import (
 pytestmark = pytest.mark.quick
 EXEMPT = {
     **dict.fromkeys(("Client.close", "Client.__enter__", "Client.__exit__"), "ends the client of each scenario"),
-    "Client.cluster": "reads the cluster table, not the state of a partition",
+    **dict.fromkeys(("Client.cluster", "Client.ping"), "reads the cluster table, not the state of a partition"),
     "Client.counters": "sends nothing",
     "Consumer.__enter__": "sends nothing",
     "Consumer.__exit__": "is `stop`",

@@ -245,11 +245,12 @@ def notes(report: ClusterReport) -> list[str]:
     """Return what a cluster lacks, what it does about it, and what an operator can do."""
     cluster = report.cluster
     if cluster is None or report.outage:  # the table is out of date, and no command can change it
-        return report.missing_files
+        return report.missing_files + report.starved_nodes
     usable = [node for node in cluster.nodes if node.weight]
     alive = [node for node in usable if _is_alive(node)]
     factor = cluster.replication_factor
     found = [text for text in (report.divergence, report.shut_out, *report.slow_nodes, *report.poor_links) if text]
+    found += report.starved_nodes
     found += [
         f"{node.name} at {node.address} belongs to another cluster, {node.status['cluster']}: correct the seeds, or "
         "start it with --join and without its data. See docs/how-to/recovery.md"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from gimmal.cli.admin.meta_group import advertised_address, check_cluster_id, fetch_cluster, nodes_behind
 from gimmal.errors import DIVERGED_ADVICE, GimmalError, NoRoute, RemoteProtocolError
-from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state
+from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state, slowness, wait_for_core
 from gimmal.types import NodeStatus
 
 if TYPE_CHECKING:
@@ -27,6 +27,8 @@ _STORAGE: Final = ("storage", "fsync", "disk_bytes", "disk_free_bytes", "disk_wr
 
 _AHEAD_MIN, _AHEAD_MAX = "time_ahead_min_ms", "time_ahead_max_ms"
 """Added to a status: how far the node's time is ahead of this machine's monotonic clock, at least and at most."""
+_STARVED_US: Final = 25_000  # the default of `tolerated_latency_s`
+_STARTS_WITHIN_S: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +105,10 @@ class NodeReport:
 
     def as_fields(self) -> dict[str, Any]:
         """Return the fields for `--json`. Those that only the node knows are None if it did not reply."""
-        row, own = self.row, ("table_version", "entries", "memory_bytes", "operations", "connections", "uptime_s")
+        row, own = (
+            self.row,
+            ("table_version", "entries", "memory_bytes", "operations", "connections", "uptime_s", "cpu_wait_percent"),
+        )
         return {
             "name": self.name,
             "state": self.state,
@@ -160,15 +165,24 @@ class ClusterReport:
     @property
     def slow_nodes(self) -> list[str]:
         """A line for each node that is much slower than its peers, with the figures."""
-        return [str(text) for node in self.nodes if (text := node.status.get("slow"))]
+        return [text for node in self.nodes if (text := slowness(node.status))]
 
     @property
     def poor_links(self) -> list[str]:
         """A line for each slow or broken link. Both ends have to report it, because otherwise a node is the cause."""
         return [
-            f"the link between {one.name} and {other.name} is {state}: check the network between their peer addresses"
+            _poor_link(one, other, state)
             for one, other in combinations(self.nodes, 2)
             if (state := one.link_to(other)) and other.link_to(one)
+        ]
+
+    @property
+    def starved_nodes(self) -> list[str]:
+        """A line for each node whose waits for a core delay all its replies, unless it has only just started."""
+        return [
+            f"{wait_for_core(node.status)}: give it more CPU time, or move other work off its machine"
+            for node in self.nodes
+            if int(node.status.get("cpu_wait_us", 0)) >= _STARVED_US and int(node.status["uptime_s"]) > _STARTS_WITHIN_S
         ]
 
     @property
@@ -360,3 +374,15 @@ def _newest(status_by_address: dict[str, NodeStatus], cluster_id: str = "") -> s
 def _version(node_status: NodeStatus) -> int:
     version = node_status.get("table_version", 0)
     return version if isinstance(version, int) else 0
+
+
+def _poor_link(one: NodeReport, other: NodeReport, state: str) -> str:
+    """Return the line about a link. A node that waits for a core answers probes late, as a slow network does."""
+    link = f"the link between {one.name} and {other.name}"
+    if waits := " and ".join(filter(None, (wait_for_core(one.status), wait_for_core(other.status)))):
+        return f"{link} seems {state}, but {waits}: add CPU time first"
+    is_measured = "cpu_wait_percent" in one.status and "cpu_wait_percent" in other.status
+    advice = "check the network between their peer addresses"
+    return f"{link} is {state}: {advice}" + (
+        ", because neither waits for a core" if is_measured else ", and their load"
+    )

@@ -145,6 +145,7 @@ def _details(node: NodeReport) -> dict[str, str]:
         "operations": _shown(fields["operations"]),
         "connections": _shown(fields["connections"]),
         "latency": f"{fields['latency_us'] / 1000:.1f} ms" if fields["latency_us"] else "-",
+        "CPU wait": "-" if fields["cpu_wait_percent"] is None else f"{fields['cpu_wait_percent']} %",
         "meta group": node.role,
         "incarnation": _shown(fields["incarnation"]),
         "table": _shown(fields["table_version"]),

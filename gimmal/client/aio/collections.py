@@ -13,6 +13,7 @@ from gimmal.client.collections.lists import End, Side
 from gimmal.client.collections.reads import KeyType
 from gimmal.client.commands import Key
 from gimmal.client.numbers import Duration
+from gimmal.client.score_pops import zpop
 from gimmal.client.typed import ANY, Default, TypeForm, Value
 from gimmal.store.collection import HASH, LIST, SET, SORTED_SET, score_of
 from gimmal.types import Command
@@ -161,6 +162,10 @@ class AsyncCollections(AsyncKeys):
         """Remove up to 1,000 fields, and return how many existed. Removing the last field deletes the key."""
         return await self._write_members(writes.remove(key, HASH, fields), timeout)
 
+    async def hexists(self, key: Key, field: Key, *, timeout: Duration | None = None) -> bool:
+        """Return whether a hash has a field."""
+        return await self._run(reads.value_of(self._commands, key, HASH, field, lambda data: data is not None), timeout)
+
     async def hlen(self, key: Key, *, timeout: Duration | None = None) -> int:
         """Return the number of fields of a hash."""
         return await self._run(reads.count(self._commands, key, HASH), timeout)
@@ -282,6 +287,33 @@ class AsyncCollections(AsyncKeys):
     async def zrem(self, key: Key, *members: Key, timeout: Duration | None = None) -> int:
         """Remove up to 1,000 members of a sorted set, and return how many existed."""
         return await self._write_members(writes.remove(key, SORTED_SET, members), timeout)
+
+    async def zpopmin(
+        self, key: Key, count: int | None = None, *, timeout: Duration | None = None
+    ) -> list[tuple[Any, float]]:
+        """Remove the member with the lowest score, or up to `count` of them. Return a list of (member, score) pairs.
+
+        The call is atomic, so each member goes to only one caller. It takes two requests, removes at most 1,000 members
+        and 4 MiB, and needs both the `read` and the `write` permission.
+
+        Raises:
+            OperationTimeout: with `maybe_applied`, the members may have been removed. The same is true if the call is
+                interrupted. If you cannot afford that, use a queue with priorities or delays.
+
+        Example:
+            ```python
+            await db.zadd("due", {"wash": 2, "shop": 1, "cook": 3})
+            assert await db.zpopmin("due") == [("shop", 1.0)]
+            assert await db.zpopmax("due", 5) == [("cook", 3.0), ("wash", 2.0)]
+            ```
+        """
+        return await self._run_flow(zpop(self._commands, key, count, desc=False), timeout)
+
+    async def zpopmax(
+        self, key: Key, count: int | None = None, *, timeout: Duration | None = None
+    ) -> list[tuple[Any, float]]:
+        """Remove the member with the highest score, or up to `count` of them. It works like `zpopmin`."""
+        return await self._run_flow(zpop(self._commands, key, count, desc=True), timeout)
 
     async def zscore(self, key: Key, member: Key, *, timeout: Duration | None = None) -> float | None:
         """Return the score of a member, or None if there is no such member."""

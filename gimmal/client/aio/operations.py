@@ -28,6 +28,7 @@ from gimmal.client.commands import Key
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.deliveries import Message, QueueSummary
 from gimmal.client.flows import QueueClient, T
+from gimmal.client.keys.ephemeral import EphemeralKeys
 from gimmal.client.keys.identity import Names
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.numbers import Duration
@@ -48,6 +49,7 @@ class AsyncOperations(AsyncCollections):
         self._timeout = timeout
         self._values = values
         self._cached_names = Names()
+        self._ephemeral_keys = PerProcess(EphemeralKeys)
         self._queue_cache = QueueCache(SystemRandom())
         self._producer = PerProcess(partial(AsyncProducer, timeout))
         self._large_commits = AsyncLargeCommits()
@@ -399,6 +401,14 @@ class AsyncOperations(AsyncCollections):
         """
         timeout_s = self._timeout_or_default(timeout)
         return await self._current_network_client(timeout_s).cluster_info(timeout_s)
+
+    async def ping(self, *, timeout: Duration | None = None) -> bool:
+        """Return True when a node of the cluster has replied. It needs no permission, and raises as `cluster` does.
+
+        That shows a working connection, but not that each partition is available.
+        """
+        await self.cluster(timeout=timeout)
+        return True
 
     async def counters(self) -> dict[str, int]:
         """Return a dict of counters that show how often this client had to retry, and why.

@@ -10,7 +10,7 @@ import heapq
 import math
 import weakref
 from itertools import count
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
@@ -26,12 +26,24 @@ class _Renewal(NamedTuple):
     seconds: float
 
 
-class Lease:
+class Renewable:
+    """What the timer renews: `key`, or several keys like it, for `seconds` at a time."""
+
+    def __init__(self, key: bytes, seconds: float) -> None:
+        self.key, self.seconds = key, seconds
+        self.is_renewed = False  # the holder sets it before `Renewals.add`, and resets it to end the renewals
+
+    def renewals(self, now: float) -> list[Call[Any]]:
+        """Return the calls to send now."""
+        raise NotImplementedError
+
+
+class Lease(Renewable):
     """A key that exists with `version` for `seconds` from the time at which its claim was sent."""
 
     def __init__(self, commands: Commands, key: bytes, version: int, seconds: float, sent_at: float) -> None:
-        self.key, self.version, self.seconds = key, version, seconds
-        self.is_renewed = False  # the holder sets it before `Renewals.add`, and resets it to end the renewals
+        super().__init__(key, seconds)
+        self.version = version
         self._commands = commands
         self._lost_at = math.inf  # when a call was sent that has found another version
         self._certain_until = _certain_end(sent_at, seconds)
@@ -57,17 +69,17 @@ class Lease:
             return self._certain_until, min(self._lost_at, renewal.sent_at)
         return max(self._certain_until, _certain_end(renewal.sent_at, renewal.seconds)), self._lost_at
 
-    def renewal(self, now: float) -> Call[bool] | None:
-        """Return the call that renews the lease; None if the previous one is still on its way, or has found it lost."""
+    def renewals(self, now: float) -> list[Call[Any]]:
+        """Return the call that renews the lease; none if the previous one is still on its way, or has found it lost."""
         if self._is_renewing():
-            return None
+            return []
         self._certain_until, self._lost_at = self._known()
         if self._lost_at < math.inf:
             self.is_renewed = False
-            return None
+            return []
         seconds = max(self.seconds, self._wanted_until - now)
         self._renewal = renewal = _Renewal(self._commands.expire(self.key, seconds, self.version), now, seconds)
-        return renewal.call
+        return [renewal.call]
 
     def _is_renewing(self) -> bool:
         renewal = self._renewal
@@ -96,10 +108,10 @@ class Renewals:
     """The times at which leases are renewed. One that nothing else refers to can never be released, so it runs out."""
 
     def __init__(self) -> None:
-        self._due: list[tuple[float, int, weakref.ref[Lease]]] = []
+        self._due: list[tuple[float, int, weakref.ref[Renewable]]] = []
         self._numbers = count()
 
-    def add(self, lease: Lease, now: float) -> None:
+    def add(self, lease: Renewable, now: float) -> None:
         """Renew a lease for as long as it `is_renewed`."""
         due = now + lease.seconds / _RENEWALS_PER_LEASE, next(self._numbers), weakref.ref(lease)
         heapq.heappush(self._due, due)
@@ -113,13 +125,12 @@ class Renewals:
             heapq.heappop(self._due)
         return math.inf
 
-    def take_due(self, now: float) -> list[Call[bool]]:
+    def take_due(self, now: float) -> list[Call[Any]]:
         """Return the calls to send."""
         calls = []
         while self.next_at() <= now:
             _, _, find = heapq.heappop(self._due)
             if (lease := find()) is not None:
                 self.add(lease, now)
-                if (call := lease.renewal(now)) is not None:
-                    calls.append(call)
+                calls += lease.renewals(now)
         return calls

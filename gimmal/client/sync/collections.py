@@ -12,6 +12,7 @@ from gimmal.client.collections.lists import End, Side
 from gimmal.client.collections.reads import KeyType
 from gimmal.client.commands import Key
 from gimmal.client.numbers import Duration
+from gimmal.client.score_pops import zpop
 from gimmal.client.sync.keys import Keys
 from gimmal.client.sync.pages import Page, Pages
 from gimmal.client.typed import ANY, Default, TypeForm, Value
@@ -160,6 +161,10 @@ class Collections(Keys):
         """Remove up to 1,000 fields, and return how many existed. Removing the last field deletes the key."""
         return self._write_members(writes.remove(key, HASH, fields), timeout)
 
+    def hexists(self, key: Key, field: Key, *, timeout: Duration | None = None) -> bool:
+        """Return whether a hash has a field."""
+        return self._run(reads.value_of(self._commands, key, HASH, field, lambda data: data is not None), timeout)
+
     def hlen(self, key: Key, *, timeout: Duration | None = None) -> int:
         """Return the number of fields of a hash."""
         return self._run(reads.count(self._commands, key, HASH), timeout)
@@ -281,6 +286,33 @@ class Collections(Keys):
     def zrem(self, key: Key, *members: Key, timeout: Duration | None = None) -> int:
         """Remove up to 1,000 members of a sorted set, and return how many existed."""
         return self._write_members(writes.remove(key, SORTED_SET, members), timeout)
+
+    def zpopmin(
+        self, key: Key, count: int | None = None, *, timeout: Duration | None = None
+    ) -> list[tuple[Any, float]]:
+        """Remove the member with the lowest score, or up to `count` of them. Return a list of (member, score) pairs.
+
+        The call is atomic, so each member goes to only one caller. It takes two requests, removes at most 1,000 members
+        and 4 MiB, and needs both the `read` and the `write` permission.
+
+        Raises:
+            OperationTimeout: with `maybe_applied`, the members may have been removed. The same is true if the call is
+                interrupted. If you cannot afford that, use a queue with priorities or delays.
+
+        Example:
+            ```python
+            db.zadd("due", {"wash": 2, "shop": 1, "cook": 3})
+            assert db.zpopmin("due") == [("shop", 1.0)]
+            assert db.zpopmax("due", 5) == [("cook", 3.0), ("wash", 2.0)]
+            ```
+        """
+        return self._run_flow(zpop(self._commands, key, count, desc=False), timeout)
+
+    def zpopmax(
+        self, key: Key, count: int | None = None, *, timeout: Duration | None = None
+    ) -> list[tuple[Any, float]]:
+        """Remove the member with the highest score, or up to `count` of them. It works like `zpopmin`."""
+        return self._run_flow(zpop(self._commands, key, count, desc=True), timeout)
 
     def zscore(self, key: Key, member: Key, *, timeout: Duration | None = None) -> float | None:
         """Return the score of a member, or None if there is no such member."""

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
+from dataclasses import dataclass
 from types import TracebackType
 from typing import Final, Self
 
@@ -33,9 +34,19 @@ _WATCH_S: Final = 10.0
 
 _LEASE_S: Final = 30.0
 
-_ACQUIRED: Final = ContextVar[tuple[tuple[object, int], ...]]("gimmal_acquired_locks", default=())
-"""The id of the lock object and the token, or 0, for this context's latest calls of `acquire`. Helpers inherit them."""
-_ACQUIRED_MAX: Final = 32
+
+@dataclass(slots=True)
+class _Attempt:
+    """A call of `acquire`: the id of its lock object, the hash of its thread, and its token once it has succeeded."""
+
+    lock: object
+    caller: int = 0
+    token: int = 0
+
+
+_ATTEMPTS: Final = ContextVar[tuple[_Attempt, ...]]("gimmal_lock_attempts", default=())
+"""This context's latest calls of `acquire`. Helpers inherit them."""
+_ATTEMPTS_MAX: Final = 32
 
 
 class Lock(ProcessBound):
@@ -154,15 +165,19 @@ class Lock(ProcessBound):
                     lock.release()
             ```
         """
+        # It is noted at the call, because asyncio's `wait_for` may do the rest in a copy of the caller's context.
+        attempt = _Attempt(self._id)
+        with suppress(RuntimeError):  # no event loop runs yet
+            attempt.caller = hash(threading.get_ident())
+        _ATTEMPTS.set((*_ATTEMPTS.get(), attempt)[-_ATTEMPTS_MAX:])
+        return self._acquire(attempt, timeout)
+
+    def _acquire(self, attempt: _Attempt, timeout: Duration | None) -> bool:
         wait_s = self._timeout if timeout is None else seconds("timeout", timeout, may_be_infinite=True)
-        lease = None
-        try:
-            lease = self._run_flow(self._claim(time.monotonic() + wait_s), None, extra_s=wait_s)
-        finally:
-            if lease is not None or threading.get_ident() not in self._token_by_holder:
-                _ACQUIRED.set((*_ACQUIRED.get(), (self._id, lease.version if lease else 0))[-_ACQUIRED_MAX:])
+        lease = self._run_flow(self._claim(time.monotonic() + wait_s), None, extra_s=wait_s)
         if lease is None:
             return False
+        attempt.token = lease.version
         self._has_lost_holder |= any(held not in self._releasing for held in self._token_by_holder.copy().values())
         self._lease_by_token.pop(self._token_by_holder.get(threading.get_ident(), 0), None)
         self._lease_by_token[lease.version] = lease
@@ -237,7 +252,7 @@ class Lock(ProcessBound):
         """Return the token that a call is about: that of its thread, of its context, or the only one. 0 if unclear."""
         token_by_holder = self._token_by_holder.copy()
         tokens = list(token_by_holder.values())
-        own = dict(_ACQUIRED.get()).get(self._id)
+        own = self._token_of_context(tokens)
         with suppress(RuntimeError):  # a helper of asyncio's `to_thread` has only the context
             own = token_by_holder.get(threading.get_ident()) or own
         if own is not None and (not own or own in tokens):
@@ -245,6 +260,14 @@ class Lock(ProcessBound):
         if len(tokens) > 1:
             tokens = [token for token in tokens if time.monotonic() < self._releasing.get(token, math.inf)]
         return tokens[0] if len(tokens) == 1 and not self._has_lost_holder else 0
+
+    def _token_of_context(self, held: list[int]) -> int | None:
+        """Return the token of this context's latest attempt, or 0; None without one. A holder's failure is skipped."""
+        attempts = [attempt for attempt in reversed(_ATTEMPTS.get()) if attempt.lock is self._id]
+        if not attempts:
+            return None
+        latest = attempts[0]
+        return next((one.token for one in attempts if one.caller == latest.caller and one.token in held), latest.token)
 
     def _lost(self) -> StaleLease:
         text = f"lock {quoted(self.name)}: its lease has expired, and others may hold it; use a longer lease"

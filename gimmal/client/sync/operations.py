@@ -22,6 +22,7 @@ from gimmal.client.commands import Key
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.deliveries import Message, QueueSummary
 from gimmal.client.flows import QueueClient, T
+from gimmal.client.keys.ephemeral import EphemeralKeys
 from gimmal.client.keys.identity import Names
 from gimmal.client.net.transport import check_timeout
 from gimmal.client.numbers import Duration
@@ -49,6 +50,7 @@ class Operations(Collections):
         self._timeout = timeout
         self._values = values
         self._cached_names = Names()
+        self._ephemeral_keys = PerProcess(EphemeralKeys)
         self._queue_cache = QueueCache(SystemRandom())
         self._producer = PerProcess(partial(Producer, timeout))
         self._large_commits = LargeCommits()
@@ -396,6 +398,14 @@ class Operations(Collections):
         """
         timeout_s = self._timeout_or_default(timeout)
         return self._current_network_client(timeout_s).cluster_info(timeout_s)
+
+    def ping(self, *, timeout: Duration | None = None) -> bool:
+        """Return True when a node of the cluster has replied. It needs no permission, and raises as `cluster` does.
+
+        That shows a working connection, but not that each partition is available.
+        """
+        self.cluster(timeout=timeout)
+        return True
 
     def counters(self) -> dict[str, int]:
         """Return a dict of counters that show how often this client had to retry, and why.

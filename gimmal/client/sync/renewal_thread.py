@@ -9,7 +9,7 @@ import weakref
 from collections.abc import Callable
 
 from gimmal.client.flows import BackgroundStep
-from gimmal.client.keys.leases import Lease, Renewals
+from gimmal.client.keys.leases import Renewable, Renewals
 from gimmal.system.calls import read_clock_with_sleep
 from gimmal.wire.quoting import quoted
 
@@ -21,11 +21,11 @@ class RenewalThread:
 
     def __init__(self, post: Callable[[BackgroundStep], None]) -> None:
         # Looked up now: gevent may have replaced the class since the import, and the original blocks all greenlets.
-        added = self._added = queue.SimpleQueue[Lease | None]()
+        added = self._added = queue.SimpleQueue[Renewable | None]()
         self._find_post = weakref.WeakMethod(post, lambda _: added.put(None))
         self._is_started = threading.Lock()
 
-    def add(self, lease: Lease) -> None:
+    def add(self, lease: Renewable) -> None:
         """Renew a lease for as long as it `is_renewed`."""
         self._added.put(lease)
         if self._is_started.acquire(blocking=False):

@@ -19,7 +19,7 @@ from typing import Any, Final, TypeAlias
 
 from gimmal.node.leader.timers import Timers
 from gimmal.replication.replica import Replica
-from gimmal.store.keys import COUNT, Keys, Listing, is_last_page, page_length, read_page
+from gimmal.store.keys import COUNT, Keys, Listing, is_last_page, page_length, page_steps, read_page
 from gimmal.store.scan_cursors import stamp_after, stamp_of, unread_of
 from gimmal.types import Command, Instant
 
@@ -93,18 +93,17 @@ class Listings:
         Returns None if a COUNT has to be retried later, because there is no memory for a list of the keys.
         """
         code, _, position, token = command
-        keys = replica.engine.keys
+        keys, now_ms = replica.engine.keys, max(now.unix_ms, replica.log.now_ms)
         kept = self._find_listing(replica, stamp_of(token), unread_of(position, token))
         if kept is None and not is_last_page(keys, command):
             kept = self._add_reader(replica, now.seconds, is_count=code == COUNT)
             if kept is None and code == COUNT:
                 return None
         if kept is None:
-            self.steps += replica.engine.steps_of(command)
-            position, token, found = replica.read(command, now.unix_ms)
-            return position, token, found
+            self.steps += page_steps(keys, command)
+            return read_page(keys, now_ms, command)
         self.steps += page_length(command)
-        position, token, found = read_page(keys, max(now.unix_ms, replica.log.now_ms), command, kept.listing)
+        position, token, found = read_page(keys, now_ms, command, kept.listing)
         name = replica.partition, kept.listing.stamp
         kept.read_at_s, kept.is_counted = now.seconds, kept.is_counted or code == COUNT
         self.timers.set(name, now.seconds + KEPT_S)

@@ -122,6 +122,11 @@ class Authorizer:
         """Return the owner of a public key, with its present permissions; None if the key was withdrawn."""
         return self._access.client_of(key)
 
+    def credentials_of(self, descriptor: int) -> str:
+        """Return the name in the access file of the client of a connection for requests; empty if it has none now."""
+        client = self._access.client_of(self._clients.key_by_descriptor.get(descriptor, ""))
+        return "" if client is None else client.name
+
     def may_subscribe(self, descriptor: int) -> bool:
         """Return whether the client of a connection to the XPUB still has the permission to it.
 

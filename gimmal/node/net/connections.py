@@ -231,6 +231,11 @@ class ConnectionMonitor(ReceivingSocket):
         """The descriptors of all connections of this socket."""
         return list(self._connection_by_descriptor)
 
+    def address_of(self, descriptor: int) -> str:
+        """Return the IP address of a connection; empty if it has ended."""
+        connection = self._connection_by_descriptor.get(descriptor)
+        return "" if connection is None else connection.accepted.host
+
     def on_keepalive(self, peer: bytes, now_s: float) -> None:
         """Expect ZeroMQ heartbeats from a peer."""
         self._check_at_s[peer] = now_s + _SILENT_S
@@ -292,15 +297,15 @@ class Connections:
         self._subscribers.on_accepted = self._pacing.add
         self._from_nodes = ConnectionMonitor(for_nodes, self._nodes, self._view)
         self.monitors = self.requests, self._subscribers, self._from_nodes
-        self._process = OwnProcess()
-        self._watch = MemoryWatch(self._process.resident_bytes, self._end_overrun)
+        self.process = OwnProcess()
+        self._watch = MemoryWatch(self.process.resident_bytes, self._end_overrun)
 
     def _end_overrun(self) -> None:
         """End the connections that have sent too much. This runs in the thread of the watch.
 
         A busy loop has not read the events of new connections, so handshakes are searched among all descriptors.
         """
-        for descriptor in self._process.descriptors():
+        for descriptor in self.process.descriptors():
             traffic = traffic_of(descriptor)
             if traffic is not None and traffic.received_bytes > limits.HANDSHAKE_BYTES_MAX:
                 for monitor in self.monitors:
@@ -338,5 +343,5 @@ class Connections:
         """Stop watching, and close the descriptors that belong to no monitor."""
         self._watch.close()
         self._pacing.close()
-        self._process.close()
+        self.process.close()
         self._view.close()

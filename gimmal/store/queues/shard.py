@@ -98,6 +98,7 @@ class Shard:
         "retained",
         "schedules",
         "settings",
+        "stored_bytes",
         "unfreed",
         "used_until_ms",
     )
@@ -106,6 +107,7 @@ class Shard:
         self.settings = settings
         self.base = self.last = base
         self.messages: dict[int, Message] = {}
+        self.stored_bytes = 0  # the memory of `messages`, for operators
         self.groups: dict[bytes, Group] = {}
         self.retained = RetainedMessages(self.messages) if settings.retention_ms else None
         self.dedup = _NO_IDS
@@ -270,11 +272,12 @@ class Shard:
 
     def keep(self, messages: Sequence[Message], group_count: int) -> None:
         """Store messages, and count them for so many groups. They are not added to any group."""
-        size_bytes = PER_GROUP_BYTES * group_count * len(messages)
+        size_bytes = 0
         for message in messages:
             self.messages[message.number] = message
             size_bytes += size_of(message)
-        self.footprint.pin(size_bytes)
+        self.stored_bytes += size_bytes
+        self.footprint.pin(size_bytes + PER_GROUP_BYTES * group_count * len(messages))
 
     def remember(self, dedup_id: bytes, number: int, until_ms: int) -> None:
         """Store a dedup id until a time in Unix milliseconds."""
@@ -304,14 +307,15 @@ class Shard:
 
         `each_bytes` is what the group has counted for a message; 0 if it is the retention.
         """
-        messages, size_bytes = self.messages, each_bytes * len(numbers)
+        messages, size_bytes = self.messages, 0
         for number in numbers:
             message = messages[number]
             message.needed_by -= 1
             if not message.needed_by:
                 del messages[number]
                 size_bytes += size_of(message)
-        self.footprint.pin(-size_bytes)
+        self.stored_bytes -= size_bytes
+        self.footprint.pin(-size_bytes - each_bytes * len(numbers))
         if messages:
             shrink(messages, len(numbers))
         else:
@@ -349,6 +353,7 @@ class Shard:
         options = DeliveryOptions(old.due_ms, priority=old.priority)  # an expiry would drop a job that is half done
         new = self.messages[number] = Message(old.number, payload, old.group_key, old.dedup_id, old.created_ms, options)
         new.needed_by, new.scheduled_ms = old.needed_by, old.scheduled_ms
+        self.stored_bytes += len(payload) - len(old.payload)
         self.footprint.pin(len(payload) - len(old.payload))
         return True
 

@@ -70,5 +70,6 @@ def test_a_hook_gets_each_call_once(gimmal_cluster: LocalCluster, key: str, call
         db.queue(key).produce(1)
     asyncio.run(use())
     assert [call.name for call in calls] == ["set", "incr", "produce", "get", "consume"]
+    assert [call.key for call in calls] == [key] * 5
     assert [call.error for call in calls] == [None, caught.value, None, None, None]
     assert calls[0].nodes == (gimmal_cluster.addresses[gimmal_cluster.leader_of(key)],)

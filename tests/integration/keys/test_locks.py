@@ -1,6 +1,7 @@
 """Locks between threads, tasks and clients, and what is left of them when a lease has ended."""
 
 import asyncio
+import contextlib
 import sys
 import threading
 import time
@@ -53,6 +54,29 @@ def test_tasks_share_a_lock(gimmal_cluster: LocalCluster, gimmal_prefix: str) ->
             return count
 
     assert asyncio.run(use()) == 20
+
+
+def test_a_failed_acquire_in_wait_for_gives_no_right_to_the_lock(gimmal_cluster: LocalCluster, gimmal_prefix: str):
+    """Python 3.11 runs it in another task, with a copy of the context."""
+
+    async def use() -> None:
+        async with gimmal_cluster.connect_async(timeout=60.0) as db:
+            lock = db.lock(gimmal_prefix)
+
+            async def lose(attempt) -> None:
+                with contextlib.suppress(TimeoutError):
+                    assert not await attempt()
+                for call in (lock.release, lock.extend):
+                    with pytest.raises(StaleLease):
+                        await call()
+
+            assert await asyncio.wait_for(lock.acquire(), 60)
+            await asyncio.create_task(lose(lambda: asyncio.wait_for(lock.acquire(), 0.01)))
+            await asyncio.create_task(lose(lambda: asyncio.wait_for(lock.acquire(timeout=0), 60)))
+            assert not await asyncio.wait_for(lock.acquire(timeout=0), 60), "the holder's own failure changes nothing"
+            await lock.release()
+
+    asyncio.run(use())
 
 
 def test_a_cancelled_acquire_leaves_no_lock(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:

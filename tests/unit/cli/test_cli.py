@@ -27,6 +27,7 @@ COMMANDS = ["node", "init", "demo", "status", "health", "recover", "unsafe-elect
 COMMANDS += ["set", "del", "incr", "ttl", "watch", "count", "publish"]
 COMMANDS += ["subscribe", "queues", "drain", "forget", "weight", "replicas", "rebalance", "doctor", "preflight"]
 COMMANDS += ["features", "backup", "restore", "export", "import", "redis", "dev", "keys", "worker", "dashboard", "top"]
+COMMANDS += ["largest", "clients"]
 
 QUEUE_COMMANDS = [
     "produce",

@@ -169,10 +169,10 @@ def test_each_node_is_a_line_with_its_state_and_role(nodes: Nodes, capsys: pytes
     assert main(["status", "--wide"]) == 0
     wide_heading, *wide_rows, _, last = capsys.readouterr().out.splitlines()
     assert [wide.removeprefix(row) for wide, row in zip([wide_heading, *wide_rows], [heading, *rows], strict=True)] == [
-        "  operations  connections  latency  meta group  incarnation  table  version  protocol",
-        "           5           12        -  leader                1      7    1.2.3         3",
-        "           5           12        -  voter                 2      6    1.2.3         3",
-        "           -            -        -  none                  3      -        -         -",
+        "  operations  connections  latency  CPU wait  meta group  incarnation  table  version  protocol",
+        "           5           12        -         -  leader                1      7    1.2.3         3",
+        "           5           12        -         -  voter                 2      6    1.2.3         3",
+        "           -            -        -         -  none                  3      -        -         -",
     ]
     assert last == f"cluster {CLUSTER.id}, table version 7, 3 nodes, 4 partitions"
 
@@ -235,6 +235,7 @@ def test_the_json_output_has_the_same_content(nodes: Nodes, capsys: pytest.Captu
         "slow_subscribers": 1,
         "clock_offset_ms": 2,
         "latency_us": None,
+        "cpu_wait_percent": None,
         "storage": "memory",
         **dict.fromkeys(DISK),
         **CLIENT_MEMORY,
@@ -486,6 +487,24 @@ def test_a_link_is_named_only_if_both_ends_find_it_poor(nodes: Nodes, ends: int)
     nodes.statuses["n1:1"]["slow_links"] = "n2,n3"
     nodes.statuses["n3:1"]["broken_links"] = "n1" if ends == 2 else "n11"
     assert len(status_requests.fetch_report(("n1:1",), 1.0).poor_links) == ends - 1
+
+
+@pytest.mark.parametrize(
+    ("percent", "mean_us", "said"),
+    [(3, 40, "check the network"), (60, 900, "n3 waits for a core (60 %"), (8, 12_000, "12.0 ms each time")],
+)
+def test_a_slow_link_is_blamed_on_the_network_or_on_the_cpu(nodes: Nodes, percent: int, mean_us: int, said: str):
+    nodes.statuses["n1:1"] |= {"slow_links": "n3", "cpu_wait_percent": 0, "cpu_wait_us": 5}
+    nodes.statuses["n3:1"] |= {"slow_links": "n1", "cpu_wait_percent": percent, "cpu_wait_us": mean_us}
+    (line,) = status_requests.fetch_report(("n1:1",), 1.0).poor_links
+    assert said in line
+    assert ("network" in line) is (percent == 3)
+
+
+def test_a_starved_node_is_named_without_another_symptom(nodes: Nodes, capsys: pytest.CaptureFixture[str]) -> None:
+    nodes.statuses["n2:1"] |= {"cpu_wait_percent": 90, "cpu_wait_us": 40_000, "uptime_s": 60}
+    main(["status"])
+    assert "n2 waits for a core (90 % of the time" in capsys.readouterr().out
 
 
 def test_the_next_step_of_an_upgrade_has_its_own_line(nodes: Nodes, capsys: pytest.CaptureFixture[str]) -> None:

@@ -32,7 +32,7 @@ ARGUMENTS: dict[str, Any] = {
 """Valid values of the parameters that have no default."""
 
 WITHOUT_STEPS = {"close", "cluster", "subscribe", "scan", "watch", "cached", "lock", "publish", "publish_many"}
-WITHOUT_STEPS |= {"transaction", "follow", "hscan_iter", "sscan_iter", "zscan_iter"}
+WITHOUT_STEPS |= {"ping", "transaction", "follow", "hscan_iter", "sscan_iter", "zscan_iter"}
 
 
 def methods(kind: type) -> list[str]:

@@ -15,7 +15,7 @@ from gimmal import AsyncClient, AsyncConsumer, AsyncQueue, AsyncSubscription, Cl
 
 WRITTEN_TWICE = [(Consumer, AsyncConsumer), (Subscription, AsyncSubscription)]
 
-WITHOUT_A_REQUEST = {"queue", "lock", "cached", "transaction", "counters", "is_closed"}
+WITHOUT_A_REQUEST = {"queue", "lock", "ephemeral", "cached", "transaction", "counters", "is_closed"}
 WITH_A_TIME_TO_WAIT = {"close", "consume", "consume_many", "blpop", "brpop", "blmove"}
 """Their `timeout` is the time to wait for handlers, a message or an item."""
 

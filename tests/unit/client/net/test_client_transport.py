@@ -94,7 +94,7 @@ def test_an_asyncio_client_connects_when_descriptors_are_free_again(monkeypatch:
 
     async def scene() -> dict[int, str]:
         exchange = AsyncNetworkClient((NODE,), None)
-        table: Any = SimpleNamespace()
+        table: Any = SimpleNamespace(level=0)
         exchange.core.table = table
         monkeypatch.setattr(NodeSockets, "open", fail)
         monkeypatch.setattr(exchange.core, "tick", lambda _: [])
