@@ -219,11 +219,13 @@ def test_a_cancelled_open_and_a_dropped_client_release_the_store(directory: Path
             async with asyncio.timeout(0.05), gimmal.open_async(directory):
                 pass
 
+    of_other_tests = set(threading.enumerate())
     asyncio.run(cancel())
     wait_until(lambda: not node_processes(directory), "the node has ended")
     assert gimmal.open(directory, timeout=LONG_S).incr("count") == 1
     wait_until(lambda: gc.collect() >= 0 and not node_processes(directory), "the node has ended")
-    wait_until(lambda: all(one.name != "gimmal-store" for one in threading.enumerate()), "the thread has ended")
+    watchers = [one for one in set(threading.enumerate()) - of_other_tests if one.name == "gimmal-store"]
+    wait_until(lambda: not any(one.is_alive() for one in watchers), "the thread has ended")
 
 
 @pytest.mark.slow
