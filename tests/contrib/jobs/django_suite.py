@@ -276,7 +276,9 @@ class TestTasks:
         with LocalCluster(nodes=1, partitions=4, max_memory="1mb") as cluster:
             monkeypatch.setenv("GIMMAL_URL", url := f"gimmal://{cluster.seeds}")
             with gimmal.shared() as db, Worker(tmp_path, url, backend.__name__) as worker:
-                assert finished(shop.fill_the_store.enqueue(0)).status == "FAILED"
+                failed = finished(shop.fill_the_store.enqueue(0))
+                assert failed.status == "FAILED"
+                assert failed.finished_at >= failed.enqueued_at
                 db.delete_prefix("filler:")
                 result = shop.fill_the_store.enqueue(1)
                 worker.wait_for("waits for room")
