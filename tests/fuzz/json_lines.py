@@ -41,7 +41,7 @@ def case(rng: Random, note: Callable[[str], None]) -> Counter[str]:
     except InvalidArgument as error:
         assert str(error).startswith("import: line 7: "), "the error does not name the line"  # noqa: PT017
         return Counter(["InvalidArgument"])
-    writes = found.writes(found.ttl_ms_at(_NOW) or 0)
+    writes = list(found.writes(found.ttl_ms_at(_NOW) or 0))
     assert all(map(commands.is_request, writes)), "a node refuses the key"
     if writes[0][0] == SET:
         _, _, value, *_ = writes[0]

@@ -1,1 +1,1 @@
-"""`gimmal export` and `gimmal import`. `commands` declares them, and `transfer` reads and writes the lines."""
+"""`gimmal export` and `gimmal import`. `commands` declares them, and the other modules read and write the lines."""

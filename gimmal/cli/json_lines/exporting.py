@@ -12,8 +12,8 @@ from functools import partial
 from typing import Final
 
 from gimmal.cli.json_lines.lines import VALUES, text_of
-from gimmal.cli.json_lines.tasks import run_all
 from gimmal.cli.progress import CommandProgress
+from gimmal.cli.tasks import run_all
 from gimmal.client.aio.client import AsyncClient, connect_async
 from gimmal.client.collections import reads
 from gimmal.client.commands import Key, encode_key

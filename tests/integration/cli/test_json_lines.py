@@ -6,7 +6,7 @@ import json
 import sys
 import time
 import tracemalloc
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import product
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
@@ -14,7 +14,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from gimmal import cli
-from gimmal.cli.json_lines import importing, lines as line_format
+from gimmal.cli import loader as loading
+from gimmal.cli.loader import Loader
 from gimmal.errors import OutOfMemory
 from gimmal.store import keys as kv
 from gimmal.testing import LocalCluster
@@ -65,7 +66,7 @@ def test_exported_keys_are_imported(
 def test_an_import_can_keep_existing_keys_of_each_kind(
     gimmal: Shell, gimmal_cluster: LocalCluster, gimmal_prefix: str, monkeypatch: pytest.MonkeyPatch, is_cache: bool
 ) -> None:
-    monkeypatch.setattr(line_format, "_COMMAND_BYTES", 1)  # a collection takes several writes
+    monkeypatch.setattr(loading, "_COMMAND_BYTES", 1)  # a collection takes several writes
     with gimmal_cluster.connect() as client:
         writers: list[Callable[[str, str], object]] = [
             client.set,
@@ -96,17 +97,17 @@ def test_an_import_can_keep_existing_keys_of_each_kind(
 def test_an_import_that_keeps_existing_keys_keeps_a_member_that_is_written_meanwhile(
     gimmal: Shell, key: str, monkeypatch: pytest.MonkeyPatch, kind: str, write: str, read: str
 ) -> None:
-    write_others = importing._Loader._write_in_order
+    write_others = Loader._write_in_order
     found = []
 
-    async def after_a_newer_write(loader: importing._Loader, commands: list[Command]) -> None:
+    async def after_a_newer_write(loader: Loader, commands: Iterable[Command]) -> None:
         client = loader._client._client
         await getattr(client, write)(key, mapping={"b": 9})
         await write_others(loader, commands)
         found.extend([await getattr(client, read)(key, member) for member in "abc"])
 
-    monkeypatch.setattr(line_format, "_COMMAND_BYTES", 1)  # each member takes a write
-    monkeypatch.setattr(importing._Loader, "_write_in_order", after_a_newer_write)
+    monkeypatch.setattr(loading, "_COMMAND_BYTES", 1)  # each member takes a write
+    monkeypatch.setattr(Loader, "_write_in_order", after_a_newer_write)
     line = json.dumps({"key": key, "type": kind, "value": [["a", 1], ["b", 2], ["c", 3]]})
     monkeypatch.setattr(sys, "stdin", input_of(line))
     assert gimmal("import", "--keep-existing")[0] == 0
@@ -116,8 +117,8 @@ def test_an_import_that_keeps_existing_keys_keeps_a_member_that_is_written_meanw
 def test_an_import_that_keeps_existing_keys_names_a_collection_that_it_leaves_incomplete(
     gimmal: Shell, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(line_format, "_COMMAND_BYTES", 1)
-    monkeypatch.setattr(importing._Loader, "_write_in_order", AsyncMock(side_effect=OutOfMemory("full")))
+    monkeypatch.setattr(loading, "_COMMAND_BYTES", 1)
+    monkeypatch.setattr(Loader, "_write_in_order", AsyncMock(side_effect=OutOfMemory("full")))
     monkeypatch.setattr(sys, "stdin", input_of(json.dumps({"key": key, "type": "list", "value": [1, 2]})))
     status, _, errors = gimmal("import", "--keep-existing")
     assert status == 1
@@ -232,7 +233,7 @@ def test_an_import_revives_no_key_that_has_expired_and_extends_none(
         client.delete_many(keys)
         client.set(renewed, "new")
 
-        monkeypatch.setattr(importing, "time", SimpleNamespace(time=lambda: time.time() + 200))
+        monkeypatch.setattr(loading, "time", SimpleNamespace(time=lambda: time.time() + 200))
         monkeypatch.setattr(sys, "stdin", input_of(lines))
         assert gimmal("import", *options) == (0, "imported 1 key\nskipped 3 expired keys\n", "")
         assert client.get_many(keys) == {renewed: "new", offer: "sale"}
