@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from gimmal.client.collections import reads
 from gimmal.client.collections.reads import MemberRange
+from gimmal.client.values import Values
 from gimmal.gateway.context import CommandContext
 from gimmal.gateway.handlers.members import putting, removing
 from gimmal.gateway.resp import Reply, ReplyError
@@ -123,15 +124,15 @@ class Stream:
     added_count: int = 0
     max_deleted_id: int = 0
 
-    def pairs(self, context: CommandContext) -> list[tuple[bytes, bytes]]:
+    def pairs(self, values: Values) -> list[tuple[bytes, bytes]]:
         """Return the members that store this, with their values."""
         last = member_of(self.last_id)
         counts = [last, self.added_count, member_of(self.max_deleted_id)]
-        return [(_LAST_ID, context.values.encode(last)), (_COUNTS, context.values.encode(counts))]
+        return [(_LAST_ID, values.encode(last)), (_COUNTS, values.encode(counts))]
 
     def writes(self, context: CommandContext) -> Sequence[Command]:
         """Return the writes that store this."""
-        return putting(self.key, STREAM, self.pairs(context)).commands
+        return putting(self.key, STREAM, self.pairs(context.values)).commands
 
 
 async def read_last_id(context: CommandContext, key: bytes) -> int | None:
@@ -203,6 +204,11 @@ class Consumer(NamedTuple):
     active_at_ms: int = -1
 
 
+def stored_position(values: Values, last_id: int, read_count: int | None) -> bytes:
+    """Return the value of the member `GroupMembers.position`."""
+    return values.encode([member_of(last_id), read_count])
+
+
 class GroupMembers:
     """The names of the members of one group."""
 
@@ -232,7 +238,7 @@ class Group:
     def move(self, last_id: int, read_count: int | None) -> None:
         """Set the last delivered id, and the number of the entries up to it."""
         self.last_id, self.read_count = last_id, read_count and min(read_count, limits.INTEGER_MAX)
-        self._changes[self.members.position] = self.context.values.encode([member_of(last_id), self.read_count])
+        self._changes[self.members.position] = stored_position(self.context.values, last_id, self.read_count)
 
     def has_consumer(self, name: bytes) -> bool:
         """Return whether the consumer exists that `read_group` was given."""

@@ -144,7 +144,9 @@ async def xadd(context: CommandContext, key: bytes, first: bytes, second: bytes,
         return None
     stream = found or Stream(key)
     new = _new_id(wanted, stream.last_id)
-    pairs = replace(stream, last_id=new, added_count=min(stream.added_count + 1, limits.INTEGER_MAX)).pairs(context)
+    pairs = replace(stream, last_id=new, added_count=min(stream.added_count + 1, limits.INTEGER_MAX)).pairs(
+        context.values
+    )
     if options.limit is not None or (options.max_length != 0 and new >= (options.min_id or 0)):
         pairs.append((member_of(new), context.values.encode(fields)))
     removed = [] if found is None else await _trimmed(context, key, options)

@@ -22,11 +22,11 @@ def is_listening(port: int) -> bool:
 
 
 @contextlib.contextmanager
-def redis_server(port: int = 0, program: str = "redis-server") -> Iterator[int]:
+def redis_server(port: int = 0, program: str = "redis-server", *, options: str = "") -> Iterator[int]:
     """Yield the port of an empty server."""
     port = port or free_ports(1)[0]
     assert not is_listening(port), f"another program listens on port {port}, and the test would delete its data"
-    command = [program, "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    command = [program, "--bind", "127.0.0.1", "--port", str(port), "--save", "", *options.split()]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
         try:
             wait_until(lambda: is_listening(port), f"{program} listens")

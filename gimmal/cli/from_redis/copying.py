@@ -1,0 +1,163 @@
+"""Copies each database of a Redis to where the gateway looks for it, and compares both sides afterwards.
+
+Each key replaces its namesake as a whole. So an import needs no state to be repeated after an interruption.
+"""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from gimmal.admin.redis_layouts import Layout
+from gimmal.cli.app import counted
+from gimmal.cli.from_redis.comparison import compare
+from gimmal.cli.from_redis.conversion import UNFIT, new_key
+from gimmal.cli.from_redis.source import RedisKey, Server, servers_of
+from gimmal.cli.loader import Loader, NewKey
+from gimmal.cli.progress import CommandProgress
+from gimmal.client.aio.client import AsyncClient, connect_async
+from gimmal.client.arguments import key_text
+from gimmal.errors import InvalidArgument, Unavailable
+from gimmal.gateway.databases import DATABASES, Database
+from gimmal.gateway.layouts import Layouts
+from gimmal.gateway.resp import ReplyError
+
+_FIELDS_WITH_EXPIRY: Final = "subexpiry", "keys_with_volatile_items"
+"""The figures in which Redis and Valkey count the hashes whose fields have their own times to live."""
+
+
+@dataclass(slots=True)
+class Copied:
+    """The numbers of keys of one database. `in_redis` and `in_gimmal` are counted at the end."""
+
+    database: int
+    imported: int = 0
+    expired: int = 0
+    left_out: int = 0
+    without_field_expiry: int = 0
+    in_redis: int = 0
+    in_gimmal: int = 0
+    compared: int = 0
+    different: int = 0
+
+    @property
+    def is_complete(self) -> bool:
+        return not (self.left_out or self.without_field_expiry or self.different) and self.in_gimmal >= self.in_redis
+
+
+async def import_from_redis(
+    url: str, seeds: str, timeout: float, progress: CommandProgress, *, share_keys: bool
+) -> list[Copied]:
+    """Copy the database that the URL names, or else all that have keys."""
+    servers, named = servers_of(url)
+    with ExitStack() as stack:
+        spaces = [stack.enter_context(closing(server)).keyspace() for server in servers]
+        numbers = sorted(set().union(*spaces)) if named is None else [named]
+        _check_databases(numbers, share_keys=share_keys)
+        async with connect_async(seeds, timeout=timeout) as client:
+            results = []
+            for number in numbers:
+                figures = [space.get(number, {}) for space in spaces]
+                database = await _database(client, number, share_keys=share_keys)
+                copy = _Copy(database, number, sum([int(one.get("keys", 0)) for one in figures]), progress)
+                await copy.run([stack.enter_context(closing(server.with_database(number))) for server in servers])
+                if hashes := sum([int(one.get(name, 0)) for one in figures for name in _FIELDS_WITH_EXPIRY]):
+                    copy.result.without_field_expiry = hashes
+                    progress.print_problem(f"import: in {counted(hashes, 'key')}, fields have lost their own expiry")
+                results.append(copy.result)
+            return results
+
+
+def _check_databases(numbers: list[int], *, share_keys: bool) -> None:
+    if share_keys and len(numbers) > 1:
+        raise InvalidArgument(
+            f"import: Redis has keys in the databases {', '.join(map(str, numbers))}, and their names may collide. "
+            f"With --share-keys, name one in the URL, as in redis://HOST/{numbers[0]}"
+        )
+    if not share_keys and any(number >= DATABASES for number in numbers):
+        raise InvalidArgument(f"import: the gateway has only the databases 0 to {DATABASES - 1}; name one in the URL")
+
+
+async def _database(client: AsyncClient, number: int, *, share_keys: bool) -> Database:
+    if share_keys:
+        return Database(client, 0, Layout.SHARED)
+    try:
+        return await Layouts(client).database(number)
+    except ReplyError as error:
+        raise Unavailable(f"import: {error.message}") from None
+
+
+class _Copy:
+    """The copy of one database. `total` is about the number of its keys."""
+
+    def __init__(self, database: Database, number: int, total: int, progress: CommandProgress) -> None:
+        self._database = database
+        self._total = total
+        self._progress = progress
+        self._loader = Loader(database.db, progress)
+        self._done = 0
+        self._left_out: set[bytes] = set()  # of the large collections, in which only the copy can find the cause
+        self.result = Copied(number)
+
+    async def run(self, servers: list[Server]) -> None:
+        result = self.result
+        self._progress.begin(f"database {result.database}", "key")
+        large_names = {server: await self._copy(server) for server in servers}
+        result.imported, result.expired = self._loader.counts.imported, self._loader.counts.expired
+        self._progress.begin("compare", "")
+        found = await compare(self._database, large_names, self._total, self._on_different)
+        result.in_redis, result.in_gimmal, result.compared = found
+
+    async def _copy(self, server: Server) -> list[bytes]:
+        """Return the names of the large collections. A thread reads the next batch while the nodes store this one."""
+        read_next, large_names = partial(asyncio.to_thread, next, self._batches(server), None), []
+        batch = await read_next()
+        while batch is not None:
+            keys, large = batch
+            if large is None:
+                batch, _ = await asyncio.gather(read_next(), self._loader.load(keys))
+            else:  # its pages are read as they are written, so the connection is busy
+                await self._load_large(keys, large)
+                large_names.append(large.name)
+                batch = await read_next()
+            self._progress.update(self._done, self._done / max(1, self._total))
+        return large_names
+
+    def _batches(self, server: Server) -> Iterator[tuple[list[NewKey], RedisKey | None]]:
+        """Yield keys to load, and their source if it is one large collection."""
+        for names in server.names():
+            for batch in server.batches(names):
+                self._done += len(batch)
+                if keys := list(filter(None, map(partial(self._converted, server), batch))):
+                    yield keys, batch[0] if batch[0].contents is None else None
+
+    def _converted(self, server: Server, found: RedisKey) -> NewKey | None:
+        try:
+            return new_key(server, self._database, found)
+        except UNFIT as error:
+            self._leave_out(found, error)
+            return None
+
+    async def _load_large(self, keys: list[NewKey], found: RedisKey) -> None:
+        try:
+            await self._loader.load(keys)
+        except UNFIT as error:
+            await self._database.db.delete_many([new.key for new in keys])  # a part must not pass for the whole
+            self._left_out.add(found.name)
+            self._leave_out(found, error)
+
+    def _leave_out(self, found: RedisKey, reason: Exception) -> None:
+        self.result.left_out += 1
+        text = reason.message if isinstance(reason, ReplyError) else reason
+        self._progress.print_problem(f"import: left out {self._shown(found.name)}: {text}")
+
+    def _on_different(self, name: bytes) -> None:
+        if name in self._left_out:
+            return
+        self.result.different += 1
+        self._progress.print_problem(f"import: {self._shown(name)} differs. Does an application still write to it?")
+
+    def _shown(self, name: bytes) -> str:
+        return f"key {key_text(name[:200])!r} of database {self.result.database}"

@@ -1,0 +1,238 @@
+"""`gimmal import --from-redis` brings the data to where the application looks for it."""
+
+import contextlib
+import json
+import subprocess
+
+import pytest
+import redis
+
+from gimmal import cli
+from gimmal.cli.from_redis import copying, source
+from gimmal.cli.loader import Loader
+from gimmal.system.ports import free_ports
+from gimmal.testing import LocalCluster
+from tests.contrib.gateway.gateway_process import gateway
+from tests.contrib.gateway.redis_process import NEEDS_REDIS, redis_server
+from tests.contrib.gateway.talking import connect
+from tests.integration.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, NEEDS_REDIS]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(nodes=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def port(cluster):
+    with gateway(cluster.seeds, "--spread=3") as port:
+        yield port
+
+
+@pytest.fixture
+def old(client):
+    with redis_server() as port, connect(port) as old:
+        old.port = port
+        yield old
+
+
+@pytest.fixture
+def run(cluster, capsys):
+    def run(url, *options):
+        status = cli.main(["import", "--json", f"--seeds={cluster.seeds}", "--from-redis", url, *options])
+        output, errors = capsys.readouterr()
+        return status, json.loads(output), errors
+
+    return run
+
+
+def fill(old, size):
+    numbers = range(size)
+    old.mset({"text": "ä", "empty": "", "counter": 41, "padded": "007", b"\xff{x}": b"\0\xfe"})
+    old.hset("hash", mapping={f"f{n}": n for n in numbers} | {"": b"\xff"})
+    old.sadd("set", *numbers, b"\xff")
+    old.zadd("zset", {f"m{n}": n / 3 for n in numbers} | {"top": "inf", "low": -1e300})
+    old.rpush("list", *numbers, "a", "a")
+    for n in numbers:
+        old.xadd("stream", {"n": n}, id=f"{n + 1}-1")
+    old.xgroup_create("stream", "workers", 0)
+    old.xreadgroup("workers", "ada", {"stream": ">"}, count=size - 2)
+    old.xack("stream", "workers", "1-1")
+    old.xdel("stream", "2-1", f"{size}-1")
+    old.xgroup_create("no entries", "idle", "$", mkstream=True)
+    for key in ("text", "hash", "list", "stream"):
+        old.expire(key, 1_000)
+
+
+def contents(client):
+    reads = {
+        b"string": client.get,
+        b"hash": client.hgetall,
+        b"set": client.smembers,
+        b"zset": lambda key: client.zrange(key, 0, -1, withscores=True),
+        b"list": lambda key: client.lrange(key, 0, -1),
+        b"stream": lambda key: (client.xrange(key), [group_of(client, key, one) for one in client.xinfo_groups(key)]),
+    }
+    return {key: (reads[client.type(key)](key), round(client.ttl(key), -3)) for key in client.scan_iter()}
+
+
+def group_of(client, key, group):
+    pending = client.xpending_range(key, group["name"], "-", "+", 10_000)
+    return group, [(one["message_id"], one["consumer"], one["times_delivered"]) for one in pending]
+
+
+@pytest.mark.parametrize(("size", "page_bytes"), [(5, 256 * 1024), (2_100, 1_000)])
+def test_the_gateway_returns_each_type_also_after_a_second_run(old, client, run, monkeypatch, size, page_bytes):
+    monkeypatch.setattr(source, "_PAGE_BYTES", page_bytes)
+    fill(old, size)
+    client.rpush("hash", "another type")
+    for _ in range(2):
+        status, result, errors = run(f"127.0.0.1:{old.port}")
+        assert (status, errors) == (0, "")
+        assert result["databases"][0]["compared"] == result["databases"][0]["in_gimmal"] == old.dbsize()
+        assert contents(client) == contents(old)
+    assert client.incr("counter") == 42
+    assert client.xreadgroup("workers", "bob", {"stream": ">"}) == old.xreadgroup("workers", "bob", {"stream": ">"})
+    with pytest.raises(redis.ResponseError, match="equal or smaller"):
+        client.xadd("stream", {"n": 0}, id=f"{size}-1")
+
+
+def test_each_database_keeps_its_number_unless_one_is_shared(old, port, cluster, run):
+    for number in (0, 3):
+        with connect(old.port, db=number) as database:
+            database.mset({"name": f"database {number}", "n": number})
+    url = f"redis://127.0.0.1:{old.port}"
+    assert run(url + "?decode_responses=True&protocol=3")[0] == 0
+    for number in (0, 3):
+        with connect(port, db=number) as database:
+            assert database.get("name") == b"database %d" % number
+    status, result, _ = run(url, "--share-keys")
+    assert status == 2
+    assert "databases 0, 3" in result["message"]
+    assert run(url + "/3", "--share-keys")[0] == 0
+    with cluster.connect() as db:
+        assert (db.pop("name"), db.pop("n")) == (b"database 3", 3)
+
+
+def test_what_does_not_fit_is_named_and_the_rest_is_copied(old, client, run):
+    huge = bytes(9 * 2**20)
+    old.mset({"": 1, "k" * 2_000: 1, "huge": huge, "fine": 1})
+    old.rpush("list", *range(5_000), huge)
+    status, result, errors = run(f"127.0.0.1:{old.port}")
+    (figures,) = result["databases"]
+    assert (status, figures["left_out"], figures["different"]) == (1, 4, 0)
+    assert "left out key 'huge'" in errors
+    assert "left out key 'list'" in errors
+    assert client.keys() == [b"fine"]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "set counter 42",
+        "hset hash f1 x",
+        "zincrby zset 1 m1",
+        "lset list 0 b",
+        "srem set 1",
+        "persist text",
+        "set new 1",
+    ],
+)
+def test_the_comparison_names_a_key_that_has_changed_meanwhile(old, run, monkeypatch, change):
+    compare = copying.compare
+    monkeypatch.setattr(copying, "compare", lambda *arguments: (old.execute_command(change), compare(*arguments))[1])
+    fill(old, 5)
+    status, result, errors = run(f"127.0.0.1:{old.port}")
+    assert (status, result["databases"][0]["different"]) == (1, 1)
+    assert f"key '{change.split()[1]}' of database 0 differs" in errors
+
+
+def test_a_key_that_vanishes_or_changes_its_type_between_two_reads_ends_nothing(old, client, run, monkeypatch):
+    read = source.Server._with_contents
+
+    def after_changes(server, keys):
+        old.delete("text", "stream", "set")
+        old.set("hash", "a string now")
+        return read(server, keys)
+
+    fill(old, 5)
+    monkeypatch.setattr(source.Server, "_with_contents", after_changes)
+    status, _, errors = run(f"127.0.0.1:{old.port}")
+    assert (status, client.exists("text", "stream", "set", "hash"), client.get("empty")) == (1, 0, b"")
+    assert "key 'hash' of database 0 differs" in errors
+
+
+def test_a_command_that_redis_refuses_is_named(old, run):
+    fill(old, 5)
+    old.execute_command("ACL SETUSER default -hgetall")
+    status, result, _ = run(f"127.0.0.1:{old.port}")
+    assert status == 1
+    assert "hgetall" in result["message"]
+
+
+def test_a_run_after_an_interruption_leaves_no_item_twice(old, client, run, cluster, monkeypatch):
+    async def interrupted(loader, commands):
+        raise KeyboardInterrupt
+
+    old.rpush("list", *[b"%0100d" % n for n in range(5_000)])
+    with monkeypatch.context() as patch:
+        patch.setattr(Loader, "_write_in_order", interrupted)
+        assert cli.main(["import", f"--seeds={cluster.seeds}", f"--from-redis=127.0.0.1:{old.port}"]) == 130
+    assert 0 < client.llen("list") < 5_000
+    assert run(f"127.0.0.1:{old.port}")[0] == 0
+    assert contents(client) == contents(old)
+
+
+def test_a_password_comes_from_the_url_or_the_environment_and_is_never_shown(old, run, monkeypatch):
+    old.config_set("requirepass", "s3cret")
+    address = f"127.0.0.1:{old.port}"
+    for url in (address, f"redis://:s3cret2@{address}", f"redis://:s3cret/2@{address}", f"http://:s3cret@{address}"):
+        status, result, errors = run(url)
+        assert status == 2
+        assert "s3cret" not in result["message"] + errors
+    assert run(f"redis://:s3cret@{address}")[0] == 0
+    monkeypatch.setenv("REDISCLI_AUTH", "s3cret")
+    assert run(address)[0] == 0
+
+
+def test_an_address_without_redis_is_named(run):
+    (port,) = free_ports(1)
+    status, result, _ = run(f"127.0.0.1:{port}")
+    assert status == 1
+    assert str(port) in result["message"]
+
+
+def test_each_primary_of_a_cluster_is_read(client, run, tmp_path):
+    with contextlib.ExitStack() as stack:
+        ports, buses = [], free_ports(2)
+        for bus in buses:
+            options = f"--cluster-enabled yes --cluster-port {bus} --cluster-config-file {tmp_path}/{bus}.conf"
+            ports.append(stack.enter_context(redis_server(options=options)))
+        nodes = [stack.enter_context(connect(port)) for port in ports]
+        nodes[0].execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 8_000)
+        nodes[1].execute_command("CLUSTER", "ADDSLOTSRANGE", 8_001, 16_383)
+        nodes[0].execute_command("CLUSTER", "MEET", "127.0.0.1", ports[1], buses[1])
+        wait_until(lambda: all(node.cluster("INFO")["cluster_state"] == "ok" for node in nodes), "the cluster is up")
+        old = stack.enter_context(redis.RedisCluster("127.0.0.1", ports[0]))
+        for number in range(20):
+            old.set(f"key {number}", number)
+        assert all(node.dbsize() for node in nodes)
+        assert run(f"127.0.0.1:{ports[1]}")[0] == 0
+    assert client.mget([f"key {number}" for number in range(20)]) == [b"%d" % number for number in range(20)]
+
+
+def test_tls_checks_the_certificate(client, run, tmp_path):
+    key, certificate, (port,) = tmp_path / "key.pem", tmp_path / "ca.pem", free_ports(1)
+    make = f"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=old -keyout {key} -out {certificate}"
+    subprocess.run([*make.split(), "-addext", "subjectAltName=IP:127.0.0.1"], check=True, capture_output=True)
+    options = f"--tls-port {port} --tls-cert-file {certificate} --tls-key-file {key} --tls-auth-clients no"
+    with redis_server(options=options) as plain_port, connect(plain_port) as old:
+        old.set("a", 1)
+        status, result, _ = run(f"rediss://127.0.0.1:{port}")
+        assert status == 1
+        assert "certificate" in result["message"]
+        assert run(f"rediss://127.0.0.1:{port}?ssl_ca_certs={certificate}")[0] == 0
+    assert client.get("a") == b"1"
