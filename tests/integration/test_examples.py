@@ -6,7 +6,6 @@ With `--examples-url`, they use that cluster, such as the one of `make up`.
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -23,7 +22,7 @@ import pytest
 import gimmal
 from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
-from tests.doc_pages import ROOT, blocks_of
+from tests.doc_pages import ROOT
 from tests.integration.monitoring.browser import NEEDS_CHROMIUM, chromium, click, screenshot, wait_for_text
 from tests.integration.waiting import wait_until
 from tests.integration.worker.workers import environment_for
@@ -167,30 +166,3 @@ def test_each_payment_is_booked_once(environment: dict[str, str], tmp_path: Path
     output = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True)
     assert output.count("killed a worker") == 3
     assert output.endswith("each booked exactly once\n")
-
-
-@pytest.mark.skipif(shutil.which("redis-server") is None, reason="needs: apt-get install redis-server")
-def test_the_guide_copies_the_keys_of_redis(tmp_path: Path) -> None:
-    names: dict[str, Any] = {"gimmal": gimmal}
-    exec(blocks_of((ROOT / "docs/how-to/from-redis.md").read_text(encoding="utf-8"))[-1].text, names)
-    socket = tmp_path / "redis"
-    command = ["redis-server", "--port", "0", "--unixsocket", str(socket), "--save", ""]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
-        try:
-            wait_until(socket.exists, "Redis listens")
-            with names["redis"].Redis(unix_socket_path=str(socket)) as source, gimmal.open(tmp_path / "state") as db:
-                source.mset({"count": -41, "zip": "01234"})
-                source.hset("user", "visits", 3)
-                source.expire("user", 600)
-                source.sadd("tags", "a")
-                source.zadd("board", {"ada": 1.5})
-                source.rpush("list", "a", 2)
-                source.xadd("stream", {"a": 1})
-                assert names["copy"](source, db) == [b"stream"]
-                assert db.lrange("list", 0, -1) == [b"a", 2]
-                assert db.get_many(["count", "zip"]) == {"count": -41, "zip": b"01234"}
-                assert (db.hgetall("user"), db.smembers("tags")) == ({"visits": 3}, {"a"})
-                assert db.zscore("board", "ada") == 1.5
-                assert db.ttl("user") > 0 > db.ttl("tags")
-        finally:
-            server.kill()

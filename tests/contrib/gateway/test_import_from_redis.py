@@ -117,6 +117,16 @@ def test_each_database_keeps_its_number_unless_one_is_shared(old, port, cluster,
         assert (db.pop("name"), db.pop("n")) == (b"database 3", 3)
 
 
+def test_shared_keys_are_those_of_python_clients(client, cluster, run, tmp_path):
+    with redis_server(options=f"--unixsocket {tmp_path}/redis") as port, connect(port) as old, cluster.connect() as db:
+        fill(old, 3)
+        assert run(f"unix://{tmp_path}/redis", "--share-keys")[0] == 0
+        assert db.get_many(["counter", "padded"]) == {"counter": 41, "padded": b"007"}
+        assert db.lrange("list", 0, -1) == [0, 1, 2, b"a", b"a"]
+        assert (db.hget("hash", "f2"), db.sismember("set", "1"), db.zscore("zset", "m0")) == (2, True, 0)
+        assert db.ttl("hash") > 0 > db.ttl("set")
+
+
 def test_what_does_not_fit_is_named_and_the_rest_is_copied(old, client, run):
     huge = bytes(9 * 2**20)
     old.mset({"": 1, "k" * 2_000: 1, "huge": huge, "fine": 1})
