@@ -5,6 +5,7 @@ import pytest
 from gimmal.client.core.calls import GatherCall
 from gimmal.errors import NoRoute, OperationTimeout
 from gimmal.store import keys as kv
+from gimmal.wire.messages import Reply
 from tests.harness.cluster.fake_network import DROP, FakeClient, Outcome, World
 
 pytestmark = pytest.mark.slow
@@ -106,6 +107,30 @@ def test_calls_that_are_given_up_count(world: World) -> None:
         world.run(0.99)
         client.core.forget(outcome.call)
     assert seconds_until_error(world, client.get("key")) < 0.1
+
+
+@pytest.mark.parametrize(("outage_s", "awaited_s", "ends_at_s"), [(30, 99, None), (30, 10, 11), (70, 99, 60)])
+def test_a_write_that_may_be_applied_waits_while_it_is_awaited(world, outage_s, awaited_s, ends_at_s):
+    client, usual_fate, began_at = world.writer(), world.fate, world.now
+    world.fate = lambda address, message: DROP if isinstance(message, Reply) else usual_fate(address, message)
+    write = client.incr("key")
+    write.call.is_still_awaited = lambda: world.now < began_at + awaited_s
+    world.run(outage_s)
+    world.fate = usual_fate
+    world.run(5.0)
+    if ends_at_s is None:
+        assert write.result() == 1
+    else:
+        assert write.error().maybe_applied
+        assert write.ended_at[0] - began_at == pytest.approx(ends_at_s, abs=0.1)
+
+
+def test_a_write_that_was_not_sent_keeps_its_timeout_although_it_is_awaited(world):
+    client = world.writer()
+    world.disconnected = set(NODES)
+    write = client.incr("key")
+    write.call.is_still_awaited = lambda: True
+    assert seconds_until_error(world, write) == pytest.approx(5.0)
 
 
 def test_a_write_that_was_sent_stays_uncertain(world: World) -> None:
