@@ -22,15 +22,24 @@ _INLINE_ARGUMENT: Final = re.compile(rb"""([^\s"']*+)(?:"((?:\\.|[^"])*+)"|'((?:
 _ESCAPE: Final = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))")
 _ESCAPED: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
+OVERSIZED: Final = [b"request"]
+"""Stands for a request that was too large, and whose bytes were dropped."""
+
 
 class RequestParser:
-    """Divides the bytes that one connection has received into requests. It does no I/O."""
+    """Divides the bytes that one connection has received into requests. It does no I/O.
+
+    A request that is too large, but not larger than `skipped_bytes_max`, is dropped as it arrives. Clients read no
+    error before they have sent all, so closing the connection would show them only a reset.
+    """
 
     def __init__(self) -> None:
         self._data = bytearray()  # not parsed yet; it begins with a line
         self._arguments: list[bytes] = []  # of the array that has begun
         self._missing_count = 0  # of its arguments; 0 between requests
         self._size_bytes = 0  # what `_arguments` count towards the limit
+        self._unskipped_bytes = 0  # of the argument that is being dropped
+        self.skipped_bytes_max = 0
 
     def feed(self, data: bytes) -> None:
         """Add received bytes. To keep the memory bounded, do so only after `take` has returned None."""
@@ -44,6 +53,21 @@ class RequestParser:
         Raises:
             RemoteProtocolError: the request is malformed or too large. Each further call raises that again.
         """
+        while True:
+            if self._unskipped_bytes:
+                count = min(self._unskipped_bytes, len(self._data))
+                del self._data[:count]
+                self._unskipped_bytes -= count
+                if self._unskipped_bytes:
+                    return None
+                if not self._missing_count:
+                    return OVERSIZED
+            request = self._parse(bytes_max)
+            if not self._unskipped_bytes:
+                return request
+
+    def _parse(self, bytes_max: int) -> list[bytes] | None:
+        """As `take`, but stop before an argument that has to be dropped."""
         data, arguments, at = self._data, self._arguments, 0
         try:
             while True:
@@ -57,7 +81,12 @@ class RequestParser:
                     start, length = announced.end(), int(announced[1])
                     size_bytes, end = self._size_bytes + length + ARGUMENT_OVERHEAD_BYTES, start + length
                     if size_bytes > bytes_max:
-                        raise _exceeds(bytes_max)
+                        if size_bytes > self.skipped_bytes_max:
+                            raise _exceeds(bytes_max)
+                        arguments.clear()
+                        self._missing_count, self._size_bytes, at = self._missing_count - 1, size_bytes, start
+                        self._unskipped_bytes = length + 2
+                        return None
                     if not data.startswith(b"\r\n", end):
                         if len(data) < end + 2:
                             return None

@@ -32,8 +32,10 @@ from gimmal.gateway.handlers import (
     topology,
 )
 from gimmal.gateway.outcomes import Outcome
-from gimmal.gateway.resp import Reply, ReplyError, Unsupported, shown
+from gimmal.gateway.request_parser import OVERSIZED
+from gimmal.gateway.resp import REQUEST_BYTES_MAX, Reply, ReplyError, Unsupported, shown
 from gimmal.store.collection import HASH, LIST, SET, SORTED_SET
+from gimmal.wire import limits
 
 # Positions of the keys in a request: first, last, step.
 _NONE: Final = 0, 0, 0
@@ -358,6 +360,11 @@ _OF_FUNCTIONS: Final = (b"FCALL", b"FCALL_RO", b"FUNCTION")
 
 def parse(argv: list[bytes]) -> Parsed:
     """Return the request for a name and its arguments. Raises ReplyError unless they fit a command."""
+    if argv is OVERSIZED:
+        raise Unsupported(
+            f"ERR cannot execute the request: it exceeds {REQUEST_BYTES_MAX >> 20} MiB; "
+            f"a value can have up to {limits.VALUE_BYTES_MAX >> 20} MiB"
+        )
     length = 2 if argv[0].upper() in _WITH_SUBCOMMANDS else 1
     name, arguments = b" ".join(argv[:length]).upper(), argv[length:]
     if name == b"CLIENT MAINT_NOTIFICATIONS":  # redis-py tries it on each connection, so it is not logged

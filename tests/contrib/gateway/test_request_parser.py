@@ -3,7 +3,8 @@
 import pytest
 
 from gimmal.errors import RemoteProtocolError
-from gimmal.gateway.request_parser import RequestParser
+from gimmal.gateway.encoding import encode
+from gimmal.gateway.request_parser import OVERSIZED, RequestParser
 from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES
 
 _BYTES_MAX = 1_000
@@ -42,6 +43,18 @@ def test_the_limit_applies_to_each_request() -> None:
     value, parser = bytes(_BYTES_MAX - ARGUMENT_OVERHEAD_BYTES), RequestParser()
     parser.feed(b"*1\r\n$%d\r\n%b\r\n" % (len(value), value) * 2)
     assert [parser.take(_BYTES_MAX) for _ in range(3)] == [[value], [value], None]
+
+
+@pytest.mark.parametrize("rest", [[], [b"EX", b"5"]])
+@pytest.mark.parametrize("step", [1, 700, 5_000])
+def test_a_request_that_is_too_large_can_be_dropped(rest, step):
+    data = encode([b"set", b"\r\n*1" * 300, *rest], 2) + encode([b"ping"], 2)
+    parser, taken = RequestParser(), []
+    parser.skipped_bytes_max = 2 * _BYTES_MAX
+    for start in range(0, len(data), step):
+        parser.feed(data[start : start + step])
+        taken += iter(lambda: parser.take(_BYTES_MAX), None)
+    assert taken == [OVERSIZED, [b"ping"]]
 
 
 @pytest.mark.parametrize(
