@@ -7,9 +7,10 @@ A request travels through these modules:
     scope        has the table of all commands, whose `handlers` read keys and describe writes (`outcomes`)
     context      applies these writes: as a plain call, or as one transaction for a block or a script (`lua`)
     execution    repeats a transaction that has lost a conflict, and lets blocking commands wait
+    outages      decides what a client sees of a failure of the cluster
     encoding     turns the reply (`resp`) into bytes
 
 `databases` maps the keys of Redis clients to those of the cluster, and `layouts` keeps that the same in all gateways.
-`docs/explanation/decisions.md#blocks-and-scripts` has the reasons, and `docs/how-to/integrations/redis.md` the
-differences from Redis.
+`docs/explanation/decisions.md#blocks-and-scripts` has the reasons, and
+`docs/how-to/integrations/redis-differences.md` the differences from Redis.
 """

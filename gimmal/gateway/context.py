@@ -11,11 +11,13 @@ Nothing is visible to other clients before `commit`, so an attempt that raises `
 
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
 from operator import itemgetter
 from typing import Any, Final, TypeAlias, TypeVar
 
 from gimmal import errors
 from gimmal.client.collections import reads
+from gimmal.client.commands import encode_key
 from gimmal.client.core.calls import Call
 from gimmal.client.core.workers import as_worker
 from gimmal.client.flows import Flow
@@ -25,12 +27,14 @@ from gimmal.client.transactions.commit import (
     commit,
     commit_with_results,
 )
+from gimmal.client.transactions.read_versions import versioned
 from gimmal.client.transactions.view import View
 from gimmal.gateway.arguments import at_least, batches
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.databases import Database, is_shared, number_of
 from gimmal.gateway.lua import ScriptAborted
 from gimmal.gateway.misses import MAY_MISS
+from gimmal.gateway.outages import OUTAGE, through_outage
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_reply
 from gimmal.gateway.prefetch import Prefetch
 from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, REQUEST_BYTES_MAX, NoArray, Reply, ReplyError, Unsupported
@@ -39,7 +43,7 @@ from gimmal.security.escaping import escaped
 from gimmal.store.cache import as_cache
 from gimmal.store.channels import PUBLISH
 from gimmal.store.collection import LIST
-from gimmal.store.keys import DELETE, INCR, SET_TTL, check_command
+from gimmal.store.keys import DELETE, EXISTS, INCR, SET_TTL, check_command
 from gimmal.store.lists import PUSH, TRIM
 from gimmal.store.members import INCR_MEMBER, KIND, PUT_MEMBERS, REMOVE_MEMBERS
 from gimmal.store.transactions.bulk import TRIM_AT_ONCE
@@ -172,6 +176,14 @@ class CommandContext:
     ) -> tuple[list[bytes], list[bytes]]:
         """Read the sort keys and the stored values in a range of a collection."""
         return await self.read(reads.stored_items(self.commands, key, kind, member_range))
+
+    async def depend_on(self, keys: Iterable[bytes]) -> None:
+        """Let a transaction commit only if some keys do not change from now on."""
+        buffer = self._isolated().buffer
+        known = {key for key, _ in buffer.read_versions}
+        for some in batches([key for key in keys if key not in known]):
+            call = Call([self.commands.part((EXISTS, encode_key(key))) for key in some], list)
+            buffer.depend_on((await self.connection.run(versioned(call))).checks)
 
     def on_pop(self) -> None:
         """Let this attempt and the next writes use the headroom of a full node: the client may have taken a job."""
@@ -372,12 +384,14 @@ class CommandContext:
     async def _publish(self, publication: Publication) -> Reply:
         """Send a message, and return the number of subscriptions or an error."""
         try:
-            return await self._broadcast(publication.channel, (self.values.encode(publication.message),))
+            send = partial(self._broadcast, publication.channel, (self.values.encode(publication.message),))
+            return await (send() if self.is_plain else through_outage(self.connection, send))
         except errors.GimmalError as error:
-            is_unknown = isinstance(error, errors.OperationTimeout) and error.maybe_applied
-            if is_unknown or not self.is_plain:  # a script never sees this error
-                logger.warning("message may be lost: %s", escaped(str(error)))
-            return error_reply(error, may_retry=self.is_plain)  # the rest of a block is applied
+            if self.is_plain:
+                raise
+            logger.warning("message may be lost: %s", escaped(str(error)))  # a script never sees this error
+            # The rest is applied, so the client must not repeat it. In an outage of Redis, messages are lost too.
+            return 0 if isinstance(error, OUTAGE) else error_reply(error)
 
     async def _broadcast(self, channel: bytes, payloads: tuple[bytes, ...]) -> int:
         """Publish, and do so once more if the leader was replaced before it replied. Return the subscriptions.

@@ -70,8 +70,8 @@ def then(reply: Reply, *commands: Command) -> Writes:
     return Writes(commands, lambda _: reply)
 
 
-def error_reply(error: errors.GimmalError, *, may_retry: bool = True) -> ReplyError:
-    """Return the reply for an error. Clients retry after LOADING, so a write that may be applied has another code."""
+def error_reply(error: errors.GimmalError) -> ReplyError:
+    """Return the reply for an error. `outages` decides whether a failure of the cluster gets one."""
     kind = type(error).__name__
     match error:
         case errors.NotAnInteger():
@@ -84,14 +84,7 @@ def error_reply(error: errors.GimmalError, *, may_retry: bool = True) -> ReplyEr
             return Unsupported(f"NOPERM {error}", kind=kind)
         case errors.OutOfMemory():
             return Unsupported(f"OOM {error}", kind=kind)
-        case errors.Unavailable() | errors.OperationTimeout(maybe_applied=False) if may_retry:
+        case errors.Unavailable() | errors.OperationTimeout(maybe_applied=False):
             # Workers recover from this as from a lost connection. After TRYAGAIN, that of Celery exits.
             return Unsupported(f"LOADING {error}", kind=kind)
     return Unsupported(f"ERR {kind}: {error}", kind=kind)
-
-
-def in_pipeline(reply: Reply) -> Reply:
-    """Return the reply to a command among others. After LOADING, redis-py would repeat those that were applied too."""
-    if isinstance(reply, Unsupported) and str(reply).startswith("LOADING "):
-        return Unsupported(str(reply).replace("LOADING", "TRYAGAIN", 1), kind=reply.kind)
-    return reply

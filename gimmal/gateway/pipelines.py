@@ -21,6 +21,7 @@ from gimmal.gateway.connection import Connection
 from gimmal.gateway.context import CommandContext, Request
 from gimmal.gateway.execution import execute_plain, execute_uncontended
 from gimmal.gateway.handlers.strings import values_of
+from gimmal.gateway.outages import may_be_applied
 from gimmal.gateway.outcomes import Outcome, Writes, error_reply
 from gimmal.gateway.resp import Reply, ReplyError
 from gimmal.gateway.scope import Parsed, Use, parse
@@ -30,7 +31,7 @@ BATCH_MIN: Final = 4
 """Fewer commands save nothing, because a transaction can take three round trips."""
 
 _AT_ONCE: Final = 32  # bounds the memory of replies whose size is not known yet
-_ALONE: Final = (b"POP", b"LMOVE", b"SCAN", b"LREM", b"TRIM", b"ZREMRANGE")
+_ALONE: Final = (b"POP", b"LMOVE", b"SCAN", b"LREM", b"TRIM", b"ZREMRANGE", b"DESTROY")
 """Parts of the names of commands that differ in a transaction: alone, they block, take a job, or work in batches."""
 
 
@@ -51,7 +52,10 @@ async def execute_batch(connection: Connection, requests: Sequence[Parsed]) -> l
     try:
         return await execute_uncontended(connection, [partial(_without_headroom, one) for one in overlapping(requests)])
     except (ReplyError, errors.GimmalError, ConnectionAbortedError) as error:  # plain commands outlive their client
-        if isinstance(error, errors.DataLost) or (isinstance(error, errors.OperationTimeout) and error.maybe_applied):
+        if may_be_applied(error):
+            connection.disconnect(f"the cluster has failed during its pipeline: {error}")
+            raise ConnectionAbortedError from None
+        if isinstance(error, errors.DataLost):
             return [error_reply(error)] * len(requests)
         connection.job_bytes_left = job_bytes_left
         return None

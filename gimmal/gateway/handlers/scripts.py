@@ -1,9 +1,11 @@
 """The gateway's handlers for EVAL, EVALSHA and SCRIPT. A script runs in `gimmal.gateway.lua`, as one transaction."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TypeAlias
 
+from gimmal import errors
+from gimmal.client.commands import encode_key
 from gimmal.gateway.arguments import integer, options_of
 from gimmal.gateway.context import CommandContext, MissedError, Request
 from gimmal.gateway.lua import InvalidScript, is_read_only
@@ -26,8 +28,15 @@ async def eval_(
         raise ReplyError("ERR Number of keys can't be greater than number of args")
     shared, may_write = context.connection.shared, may_write and not is_read_only(text)
 
+    keys, arguments = rest[:count], rest[count:]
+    declared = await _valid_keys(context, keys)
+    unchecked = declared.copy() if may_write else []
+
     async def call(argv: list[bytes], protocol: int, is_ignored: bool) -> Reply:  # noqa: FBT001 - a callback
         context.protocol = protocol
+        if unchecked and argv[0].upper() == b"TIME":  # so scripts on one key commit in the order of their times
+            await context.depend_on(unchecked)
+            unchecked.clear()
         outcome = await context.outcome_of(parse(argv))
         if not may_write and isinstance(outcome, Writes | Publication):
             return ReplyError("ERR Write commands are not allowed from read-only scripts.")
@@ -41,11 +50,9 @@ async def eval_(
         if isinstance(await call(argv, protocol, True), ReplyError):  # noqa: FBT003
             raise MissedError
 
-    keys, arguments = rest[:count], rest[count:]
     outside = context.protocol, context.database_number, context.prefetch
     if count > 1:
-        with suppress(ReplyError):  # a name that is no valid key is an error only if the script uses it
-            context.prefetch = Prefetch(context.commands, map((await context.database()).key_of, keys))
+        context.prefetch = Prefetch(context.commands, declared)
     try:
         reply = await shared.interpreters.run(text, keys, arguments, call, post if context.may_assume_success else None)
     finally:
@@ -53,6 +60,15 @@ async def eval_(
     if not isinstance(reply, InvalidScript):
         shared.scripts.add(text)
     return reply
+
+
+async def _valid_keys(context: CommandContext, names: Sequence[bytes]) -> list[bytes]:
+    """Return the keys for some names. One that is no valid key is an error only if the script uses it."""
+    keys = []
+    for name in names:
+        with suppress(ReplyError, errors.CommandError):
+            keys.append(encode_key((await context.database()).key_of(name)))
+    return keys
 
 
 async def evalsha(

@@ -358,8 +358,7 @@ def test_a_subscriber_that_does_not_read_is_disconnected(port: int, client: Any)
         assert any(client.publish("large", MIB) == 0 for _ in range(300))
 
 
-def test_a_write_that_may_be_applied_is_not_retried() -> None:
-    assert str(error_reply(gimmal.OperationTimeout("late", maybe_applied=True))) == "ERR OperationTimeout: late"
+def test_a_write_that_was_not_applied_looks_like_a_lost_connection() -> None:
     not_applied = str(error_reply(gimmal.OperationTimeout("late", maybe_applied=False)))
     assert isinstance(redis.connection.DefaultParser.parse_error(not_applied), redis.ConnectionError)
 

@@ -124,10 +124,7 @@ class Movers:
             while not is_done.is_set():
                 try:
                     item = way(client, rng.choice(SOURCES))
-                except (redis.ConnectionError, redis.ResponseError) as error:
-                    is_failure = isinstance(error, redis.ConnectionError | redis.exceptions.TryAgainError)
-                    if not is_failure and not str(error).startswith("OperationTimeout"):
-                        raise
+                except redis.ConnectionError:
                     self.unknown.append(way.__name__)
                     continue
                 if item is not None:
@@ -200,6 +197,43 @@ def test_pipelines_keep_their_order_while_a_node_is_killed(cluster: LocalCluster
         cluster.kill(victim := cluster.leader_of(PREFIX_BY_DATABASE[2]))
         before = rounds.copy()
         wait(lambda: all(now > then + 2 for now, then in zip(rounds, before, strict=True)), "the clients continue")
+    cluster.start(victim)
+    cluster.wait_healthy(PATIENCE_S)
+
+
+def test_each_entry_goes_to_one_consumer_while_a_node_and_a_gateway_are_killed(cluster, ports, full, report):
+    """Each delivery as new is either seen by one consumer, or has lost its reply, and is still pending in the end."""
+    delivered, added, count = [], [], 3_000 if full else 300
+
+    def work(number, is_done):
+        with connect(doomed, db=2) as first, connect(ports[1], db=2) as second:
+            current = first if number % 2 else second
+            while not is_done.is_set():
+                try:
+                    if number < 2 and len(added) < count:
+                        added.append(current.xadd("events", {"by": number}))
+                        continue
+                    for _, entries in current.xreadgroup("all", f"c{number}", {"events": ">"}, count=3, block=200):
+                        delivered.extend(ids := [entry_id for entry_id, _ in entries])
+                        assert current.xack("events", "all", *ids) == len(ids)
+                except redis.ConnectionError:
+                    current = second
+
+    with connect(ports[1], db=2) as client, ExitStack() as until_the_kill:
+        client.xgroup_create("events", "all", mkstream=True)
+        doomed = until_the_kill.enter_context(gateway(cluster.seeds, is_killed=True))
+        with running(work) as wait:
+            wait(lambda: len(delivered) > count // 10, "the consumers have begun")
+            cluster.kill(victim := cluster.leader_of(PREFIX_BY_DATABASE[2]))
+            wait(lambda: len(delivered) > count // 2, "the consumers continue")
+            until_the_kill.close()
+            wait(lambda: len(added) >= count and not client.xinfo_groups("events")[0]["lag"], "all are delivered")
+        stored = {entry_id for entry_id, _ in client.xrange("events")}
+        late = [one for _, entries in client.xreadgroup("all", "last", {"events": ">"}) for one, _ in entries]
+        pending = client.xautoclaim("events", "all", "last", 0, count=count, justid=True)
+    assert set(Counter(delivered + late).values()) == {1}
+    assert set(added) <= stored == {*delivered, *pending}
+    report(f"{len(stored):,} entries, of which {len(pending)} were left pending")
     cluster.start(victim)
     cluster.wait_healthy(PATIENCE_S)
 

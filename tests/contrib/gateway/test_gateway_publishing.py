@@ -10,7 +10,7 @@ import pytest
 from gimmal.errors import GimmalError, NoRoute, OperationTimeout, mark_leader_change
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.context import CommandContext
-from gimmal.gateway.encoding import encode
+from gimmal.gateway.outages import may_be_applied
 from gimmal.gateway.outcomes import Publication
 from gimmal.testing import LocalCluster
 from tests.contrib.gateway.gateway_process import gateway
@@ -25,17 +25,19 @@ NOT_SENT = NoRoute("nothing was sent")
 
 
 @pytest.mark.parametrize(
-    ("attempts", "reply"),
+    ("attempts", "is_plain", "outcome"),
     [
-        ([2], b":2"),
-        ([FAILOVER, 2], b":2"),
-        ([TIMEOUT], b"-ERR OperationTimeout"),
-        ([NOT_SENT], b"-LOADING"),
-        ([FAILOVER, FAILOVER], b"-ERR OperationTimeout"),
-        ([FAILOVER, NOT_SENT], b"-ERR OperationTimeout"),
+        ([2], True, 2),
+        ([FAILOVER, 2], True, 2),
+        ([TIMEOUT], True, "unknown"),
+        ([NOT_SENT], True, "not sent"),
+        ([FAILOVER, FAILOVER], True, "unknown"),
+        ([FAILOVER, NOT_SENT], True, "unknown"),
+        ([NOT_SENT, 2], False, 2),
+        ([TIMEOUT], False, 0),
     ],
 )
-def test_only_a_failover_repeats_a_message_and_only_once(attempts: list[int | GimmalError], reply: bytes) -> None:
+def test_only_a_failover_repeats_a_message_and_only_once(attempts, is_plain, outcome):
     """`attempts` has the outcome of each call that the gateway has to make."""
     remaining = attempts.copy()
 
@@ -46,8 +48,13 @@ def test_only_a_failover_repeats_a_message_and_only_once(attempts: list[int | Gi
 
     low_level = SimpleNamespace(commands=SimpleNamespace(one=tuple), values=SimpleNamespace(encode=bytes))
     connection = SimpleNamespace(run=run, shared=SimpleNamespace(low_level=low_level), protocol=2, database_number=0)
-    context = CommandContext(cast(Connection, connection), is_plain=True, watched={})
-    assert encode(asyncio.run(context._publish(Publication(b"bus", b"hello"))), 2).startswith(reply)
+    connection.input_ended = asyncio.Event()
+    context = CommandContext(cast(Connection, connection), is_plain=is_plain, watched={})
+    try:
+        found = asyncio.run(context._publish(Publication(b"bus", b"hello")))
+    except GimmalError as error:
+        found = "unknown" if may_be_applied(error) else "not sent"
+    assert found == outcome
     assert not remaining
 
 

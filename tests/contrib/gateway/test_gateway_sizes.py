@@ -147,6 +147,21 @@ def test_small_collections_have_the_order_of_redis(client, is_block):
     assert client.eval("return redis.call('smembers', 'ids')", 0) == ids
 
 
+@pytest.mark.parametrize("megabytes", [9, 40])
+def test_a_value_that_is_too_large_gets_its_error(client, megabytes):
+    value, number = bytes(megabytes * 2**20), client.client_id()
+    with pytest.raises(redis.ResponseError, match=r"8 MiB|8,?388,?608"):
+        client.set("large", value, ex=60)
+    replies = client.pipeline(transaction=False).incr("n").set("large", value).incr("n").execute(raise_on_error=False)
+    assert (replies[::2], type(replies[1]), client.client_id()) == ([1, 2], redis.ResponseError, number)
+
+
+def test_a_request_that_is_too_large_discards_its_block(client):
+    with pytest.raises(redis.ResponseError, match="exceeds 16 MiB"):
+        client.pipeline().incr("n").set("large", bytes(17 * 2**20)).execute()
+    assert not client.exists("n")
+
+
 def test_a_pipeline_with_too_many_unread_replies_ends(port, client):
     client.set("page", page := bytes(4_000_000))
     with redis.Redis("127.0.0.1", port, socket_timeout=60, retry=None) as hasty:
