@@ -169,7 +169,7 @@ def test_each_transfer_is_applied_once(minutes: float, seed: int, report: Callab
         report(f"{listed(transfers.counts)}; errors of calls: {listed(transfers.errors())}")
         report(f"{len(transfers.ordered):,} orders were acknowledged; {receipts:,} transfers have one receipt each")
         report("every balance and every read is right, and no lock is left")
-        report(f"{reads.total:,} reads of single keys are linearizable; {reads.direct:,} of them were direct")
+        report(f"{reads.total:,} reads of keys and fields are linearizable; {reads.direct:,} of them were direct")
         assert reads.direct > reads.total / 2
         assert all(transfers.counts[kind] for kind in ("reads", "audits"))
         assert faults.longest_recovery_s <= _RECOVERY_S
