@@ -31,6 +31,7 @@ GROUPS = (
     Group("gateway: small reads of collections", _SMALL_READS + "/gw$", 4),
     Group("gateway: pipelines of reads", "^gateway/pipeline-h?get", 3.5),
     Group("gateway: Lua scripts", "^gateway/lua-", 6),
+    Group("gateway: reading and acknowledging 100 entries of a stream", "^gateway/xreadgroup", 12),
     Group("all rows of the gateway", "/gw$", 4),
     Group("local store: a read of 1 or 8 MB", "^values/get-[18]MB/local", 10),
     Group("all rows of the local store", "/local$"),

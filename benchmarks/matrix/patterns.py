@@ -108,7 +108,7 @@ _READ_EACH = "local found = {} for n, key in ipairs(KEYS) do found[n] = redis.ca
 
 
 def gateway(large: int) -> Iterator[Row]:
-    """Yield the rows of pipelines and scripts."""
+    """Yield the rows of pipelines, scripts and consumer groups."""
 
     def mixed(pipeline: Any) -> None:
         pipeline.incr("hits").expire("hits", 60).hset("h", "a", 1).zadd("z", {"a": random.random()}).get("key1")
@@ -120,6 +120,7 @@ def gateway(large: int) -> Iterator[Row]:
     yield Row("multi-mixed-5", None, call(pipelined(mixed, transaction=True)), "gw", "after")
     for name, script in _SCRIPTS.items():
         yield Row(f"lua-{name}", None, call(_running([name], script)), "gw", "after")
+    yield _consumer_group()
     yield Row("lua-read-10-keys", None, call(_running([f"key{n}" for n in range(10)], _READ_EACH)), "gw", "after")
 
 
@@ -133,6 +134,20 @@ def _pipelines(keys: list[str]) -> Iterator[Row]:
     yield Row(f"pipeline-set-{len(keys)}", None, call(put), "gw", "after")
     yield Row(f"pipeline-get-{len(keys)}", None, call(each(lambda pipeline, key: pipeline.get(key)), fill=put), "gw")
     yield Row(f"pipeline-hgetall-{len(keys)}", None, call(get_hashes, fill=put_hashes), "gw")
+
+
+def _consumer_group() -> Row:
+    def fill(redis: Any) -> None:
+        redis.xgroup_create("events", "workers", mkstream=True)
+        pipelined(lambda pipeline: [pipeline.xadd("events", {"body": VALUE}) for _ in range(5_000)])(redis)
+
+    def consume(redis: Any) -> None:
+        while not (streams := redis.xreadgroup("workers", "one", {"events": ">"}, count=100)):
+            redis.xgroup_setid("events", "workers", 0)
+        ((_, entries),) = streams
+        redis.xack("events", "workers", *[entry_id for entry_id, _ in entries])
+
+    return Row("xreadgroup+xack-100", None, call(consume, fill=fill), "gw", "after")
 
 
 def _running(keys: list[str], script: str) -> Step:

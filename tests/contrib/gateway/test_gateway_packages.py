@@ -35,7 +35,6 @@ _REDIS_PY = re.findall(r"the packages use redis-py ([\d.]+\d)", _PAGE)[0]
 _OF_LITELLMS_PROXY = ("backoff", "expression", "fastapi-sso")
 _PATIENCE_S = 700.0
 _FROM_DEBIAN = "sidekiq"
-_ERROR_BY_USE = {"docket": "consumer groups"}
 
 PHP_REQUEST = """
     session_id("ada");
@@ -145,15 +144,13 @@ def run_with_a_kill(use: Use, cluster: LocalCluster, port: int, directory: Path)
 
 
 @pytest.mark.parametrize("use", USES, ids=str)
-def test_a_package_works_through_a_kill_or_is_told_why_not(
+def test_a_package_works_through_a_kill(
     use: Use, cluster: LocalCluster, port: int, tmp_path: Path, report: Callable[[str], None]
 ) -> None:
     if use.name == _FROM_DEBIAN and not shutil.which("sidekiq"):
         pytest.skip("needs: apt-get install ruby-sidekiq")
     run = run_with_a_kill(use, cluster, port, tmp_path)
-    assert run.process.returncode == (1 if use.name in _ERROR_BY_USE else 0), run.output()[-5_000:]
-    if use.name in _ERROR_BY_USE:
-        assert re.search(f"ResponseError: .*{_ERROR_BY_USE[use.name]}", run.output()), run.output()
+    assert run.process.returncode == 0, run.output()[-5_000:]
     for line in re.findall(r"\d+ of \d+ messages arrived|\d+ jobs were swept", run.output()):
         report(f"{use.name}: {line}")
 

@@ -5,7 +5,6 @@ A backlog is due when the worker starts, and its first job fails once. More jobs
 
 import asyncio
 import json
-import logging
 import multiprocessing
 import os
 import subprocess
@@ -237,11 +236,23 @@ def dramatiq(url):
 
 
 async def taskiq(url):
+    from taskiq_redis import ListQueueBroker
+
+    await _taskiq(ListQueueBroker(url), url)
+
+
+async def taskiq_stream(url):
+    from taskiq_redis import RedisStreamBroker
+
+    await _taskiq(RedisStreamBroker(url), url)
+
+
+async def _taskiq(broker, url):
     from taskiq import SimpleRetryMiddleware
     from taskiq.api import run_receiver_task
-    from taskiq_redis import ListQueueBroker, RedisAsyncResultBackend
+    from taskiq_redis import RedisAsyncResultBackend
 
-    broker = ListQueueBroker(url).with_result_backend(RedisAsyncResultBackend(url))
+    broker = broker.with_result_backend(RedisAsyncResultBackend(url))
     broker.add_middlewares(SimpleRetryMiddleware())
     task = broker.register_task(job, "job", retry_on_error=True)
     await broker.startup()
@@ -334,25 +345,19 @@ def sidekiq(url):
 
 
 async def docket(url):
-    from docket import Docket, Worker
+    from docket import Docket, Retry, Worker
 
-    async def process(number):
-        record(number, PAYLOAD)
+    async def process(number, payload, _retry=Retry(attempts=2)):  # noqa: B008
+        job(number, payload)
 
-    class Exit(logging.StreamHandler):
-        """The worker logs an error of its server, and then tries again for ever."""
-
-        def emit(self, entry):
-            super().emit(entry)
-            if entry.exc_info:
-                os._exit(1)
-
-    logging.getLogger("docket").addHandler(Exit())
-    async with Docket(url=url) as docket, Worker(docket) as worker:
-        async for step in async_steps():
-            await docket.add(process)(step)
-            await worker.run_until_finished()
-    assert_each_ran_once()
+    async with Docket(url=url) as docket:
+        for number in range(SIZE):
+            await docket.add(process)(number, PAYLOAD)
+        async with Worker(docket) as worker:
+            _in_task(worker.run_forever())
+            async for number in _async_later_jobs():
+                await docket.add(process)(number, PAYLOAD)
+            await asyncio.to_thread(assert_each_ran_once, JOBS)
 
 
 def apscheduler(url):

@@ -112,7 +112,7 @@ async def _faststream(url, subscription, **destination):
 
         @broker.subscriber(**subscription)
         async def receive(number: int, payload: str):
-            if "list" in destination:  # its receivers compete
+            if "list" in destination or getattr(subscription.get("stream"), "group", None):  # its receivers compete
                 record(number, payload)
             else:
                 _on_message(broker, number, payload)
@@ -139,6 +139,15 @@ async def faststream_stream(url):
     from faststream.redis import StreamSub
 
     publish = await _faststream(url, {"stream": StreamSub("numbers", last_id="0")}, stream="numbers")
+    async for step in async_steps():
+        await publish(step)
+    await asyncio.to_thread(assert_each_ran_once)
+
+
+async def faststream_group(url):
+    from faststream.redis import StreamSub
+
+    publish = await _faststream(url, {"stream": StreamSub("numbers", group="all", consumer="one")}, stream="numbers")
     async for step in async_steps():
         await publish(step)
     await asyncio.to_thread(assert_each_ran_once)
