@@ -75,8 +75,17 @@ async def values_of(context: CommandContext, wanted: Iterable[bytes]) -> tuple[d
 
 
 async def strlen(context: CommandContext, key: bytes) -> Reply:
-    """Return the length of a value."""
-    return len(await get(context, key) or b"")
+    """Return the length of a value; its stored size if it is no string, so that `redis-cli --bigkeys` finds a dict."""
+
+    def length(results: list[Any]) -> int:
+        (record,) = results
+        value = None if record is None else context.commands.value_of(key, record)
+        if value is None or has_string_form(value):
+            return len(string_of(value) or b"")
+        return len(record) - kv.VERSION_BYTES
+
+    size_bytes: int = await context.read(context.commands.one((kv.GET, encode_key(key)), length))
+    return size_bytes
 
 
 async def getrange(context: CommandContext, key: bytes, first: bytes, last: bytes) -> Reply:

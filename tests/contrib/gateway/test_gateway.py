@@ -438,6 +438,13 @@ def test_clients_have_the_permissions_of_the_gateway(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_value_without_a_string_has_a_length_for_bigkeys(gimmal_cluster: LocalCluster, gimmal_prefix: str) -> None:
+    with gimmal_cluster.connect(timeout=60) as db, gateway(gimmal_cluster.seeds, "--share-keys") as port:
+        db.set(gimmal_prefix, {"a": "x" * 10})
+        assert exchange(port, requests(f"STRLEN {gimmal_prefix}")) == ":14"
+
+
+@pytest.mark.slow
 def test_a_cluster_client_routes_to_leaders_and_continues_after_a_failure() -> None:
     with LocalCluster(nodes=3, partitions=16) as cluster, contextlib.ExitStack() as stack:
         ports = dict(zip(cluster.names, free_ports(3), strict=True))
