@@ -25,6 +25,12 @@ def add(tx: gimmal.Transaction, key: str) -> None:
     print(f"added {app.message.id}", flush=True)
 
 
+@app.job(transaction=True, max_attempts=1)
+def announce(tx: gimmal.Transaction, number: int, key: str) -> None:
+    tx.publish("bank.news", number)
+    tx.incr(key)
+
+
 @app.job(result_ttl=600)
 def echo(text: str) -> str:
     return text

@@ -63,6 +63,16 @@ def test_plain_async_and_periodic_jobs_commit_on_a_local_store(gimmal_store: str
     assert bank.order.queue.stats()["redelivered"] == 0
 
 
+def test_the_jobs_of_a_batch_publish_once_if_they_commit(gimmal_store: str, tmp_path: Path) -> None:
+    db = bank.app.db
+    db.set(bank.FROZEN, "text")
+    bank.announce.enqueue_many({"number": n, "key": bank.FROZEN if n == 20 else "bank.sum"} for n in range(50))
+    with db.subscribe("bank.news") as news, Worker(tmp_path, gimmal_store, bank.__name__) as worker:
+        worker.wait_for(r"job announce \S+ completed", 49)
+        db.publish("bank.news", None)
+        assert sorted(iter(lambda: news.get(PATIENCE_S).payload, None)) == [n for n in range(50) if n != 20]
+
+
 def test_one_permission_covers_an_app_and_a_missing_one_stops_the_start(tmp_path: Path) -> None:
     with LocalCluster(nodes=1, partitions=8, auth=True) as cluster:
         own = ["bank.*"]

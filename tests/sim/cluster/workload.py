@@ -13,6 +13,7 @@ from gimmal.client.core.calls import Call
 from gimmal.client.values import Values
 from gimmal.errors import GimmalError, OperationTimeout
 from gimmal.hashing import SLOTS, key_slot
+from gimmal.store.ephemeral import DELETE_EPHEMERAL, OWNER_BYTES, RENEW_EPHEMERAL, SET_EPHEMERAL
 from gimmal.store.queues.commands import RELEASE
 from tests.sim.cluster.checks import history as histories
 from tests.sim.cluster.checks.history import DONE, READ, REFUSED, UNKNOWN, History, Operation
@@ -64,7 +65,7 @@ class Workload:
 
     def _draw_call_factories(self) -> list[Callable[[str], Call[Any]]]:
         factories: list[Callable[[str], Call[Any]]] = [
-            *(self._add, self._claim, self._set, self._delete, self._set_expiring),
+            *(self._add, self._claim, self._set, self._delete, self._set_expiring, self._ephemeral),
             *(self._read, self._read, self._read, self._set_many, self._get_many),
         ]
         return [factory for factory in factories for _ in range(self._rng.choice((1, 1, 4)))]
@@ -152,6 +153,17 @@ class Workload:
         key, value, ttl = self._key("fleeting"), self._value(client), self._rng.choice((0.05, 0.5, 5.0))
         call = self._commands.set(key, value, ttl)
         return self._one(call, self._begin(client, histories.SET, key, value))
+
+    def _ephemeral(self, client: str) -> Call[Any]:
+        """Return a write of a holder. To the history, a renewal or a deletion only moves the expiry of a key."""
+        key, owner = self._key("fleeting"), client.encode().rjust(OWNER_BYTES)[-OWNER_BYTES:]
+        name, lease_ms, chance = key.encode(), self._rng.choice((500, 5_000, 60_000)), self._rng.random()
+        if chance < 0.5:
+            value = self._value(client)
+            call = self._commands.one((SET_EPHEMERAL, name, Values().encode(value), lease_ms, owner, False))
+            return self._one(call, self._begin(client, histories.SET, key, value))
+        command = (RENEW_EPHEMERAL, (name, owner), lease_ms) if chance < 0.8 else (DELETE_EPHEMERAL, name, owner)
+        return self._note(Call([(partition_of(key), command)], list), [], lambda outcome, operation: outcome)
 
     def _delete(self, client: str) -> Call[Any]:
         if self._rng.random() < 0.7:
