@@ -33,6 +33,10 @@ class Renewable:
         self.key, self.seconds = key, seconds
         self.is_renewed = False  # the holder sets it before `Renewals.add`, and resets it to end the renewals
 
+    def next_renewal_at(self, now: float) -> float:
+        """Return when a lease that begins now, or is renewed now, is due."""
+        return now + self.seconds / _RENEWALS_PER_LEASE
+
     def renewals(self, now: float) -> list[Call[Any]]:
         """Return the calls to send now."""
         raise NotImplementedError
@@ -113,7 +117,7 @@ class Renewals:
 
     def add(self, lease: Renewable, now: float) -> None:
         """Renew a lease for as long as it `is_renewed`."""
-        due = now + lease.seconds / _RENEWALS_PER_LEASE, next(self._numbers), weakref.ref(lease)
+        due = lease.next_renewal_at(now), next(self._numbers), weakref.ref(lease)
         heapq.heappush(self._due, due)
 
     def next_at(self) -> float:

@@ -6,6 +6,7 @@ import math
 import queue
 import threading
 import weakref
+from collections import deque
 from collections.abc import Callable
 
 from gimmal.client.flows import BackgroundStep
@@ -21,13 +22,18 @@ class RenewalThread:
 
     def __init__(self, post: Callable[[BackgroundStep], None]) -> None:
         # Looked up now: gevent may have replaced the class since the import, and the original blocks all greenlets.
-        added = self._added = queue.SimpleQueue[Renewable | None]()
-        self._find_post = weakref.WeakMethod(post, lambda _: added.put(None))
+        goes_on = self._goes_on = queue.SimpleQueue[bool]()  # each item wakes the thread
+        self._find_post = weakref.WeakMethod(post, lambda _: goes_on.put(False))  # noqa: FBT003
+        self._added = deque[tuple[weakref.ref[Renewable], float]]()
+        self._wakes_at = math.inf
         self._is_started = threading.Lock()
 
     def add(self, lease: Renewable) -> None:
         """Renew a lease for as long as it `is_renewed`."""
-        self._added.put(lease)
+        now = read_clock_with_sleep()
+        self._added.append((weakref.ref(lease), now))
+        if lease.next_renewal_at(now) < self._wakes_at:  # most locks end before that, and cost no switch of threads
+            self._goes_on.put(True)  # noqa: FBT003
         if self._is_started.acquire(blocking=False):
             try:
                 threading.Thread(target=self._run, name="gimmal-renewal", daemon=True).start()
@@ -37,22 +43,29 @@ class RenewalThread:
 
     def stop(self) -> None:
         """Let the thread end."""
-        self._added.put(None)
+        self._goes_on.put(False)  # noqa: FBT003
 
     def _run(self) -> None:
         renewals = Renewals()
-        while self._receive(renewals):
+        while self._wait():
+            self._wakes_at = math.inf  # first, so that a lease is either taken now or wakes the thread again
+            self._take_added(renewals)
             for call in renewals.take_due(read_clock_with_sleep()):
                 if (post := self._find_post()) is not None:
                     with contextlib.suppress(RuntimeError):  # it was sent, but no thread can wait for its reply now
                         post(BackgroundStep(call))
                 del post
+            self._wakes_at = renewals.next_at()
 
-    def _receive(self, renewals: Renewals) -> bool:
-        """Wait for a new lease, or until one is due. Return False at the end."""
-        wait_s = renewals.next_at() - read_clock_with_sleep()
+    def _take_added(self, renewals: Renewals) -> None:
+        while self._added:
+            find, added_at = self._added.popleft()
+            if (lease := find()) is not None and lease.is_renewed:
+                renewals.add(lease, added_at)
+
+    def _wait(self) -> bool:
+        """Wait until a lease is due, or `add` has an earlier one. Return False at the end."""
+        wait_s = self._wakes_at - read_clock_with_sleep()
         with contextlib.suppress(queue.Empty):
-            if (lease := self._added.get(timeout=None if wait_s == math.inf else max(0.0, wait_s))) is None:
-                return False
-            renewals.add(lease, read_clock_with_sleep())
+            return self._goes_on.get(timeout=None if wait_s == math.inf else max(0.0, wait_s))
         return True
