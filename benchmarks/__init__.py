@@ -12,7 +12,7 @@ ratios within one run. Every reply is checked, and a missed target stays in the 
 | `production` | a default suite with a memory limit, a disk and many client processes |
 | `writes` | single writes to disks, beside systems that promise about as much |
 | `storage`, `security` | the same loads with disks, and with encryption and permissions |
-| `failover`, `builds`, `placement`, `restart`, `channels.{churn,flood,redeploy}` | commands of their own |
+| `failover`, `builds`, `live`, `placement`, `restart`, `channels.{churn,flood,redeploy}` | commands of their own |
 | `limits` | a command that takes three nodes to each documented limit |
 | `matrix` | a command that times each call through each interface, beside its fastest peer |
 | `summary`, `scale`, `membership`, `pages` | commands that write pages of the documentation |
