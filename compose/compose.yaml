@@ -41,6 +41,9 @@ x-settings: &settings
   GIMMAL_DATA_DIR: /data
   GIMMAL_CLUSTER_KEY_FILE: /etc/gimmal/cluster.key
   GIMMAL_ACCESS_FILE: /etc/gimmal/access.toml
+  # The live page and the metrics.
+  GIMMAL_HTTP: 0.0.0.0:7703
+  GIMMAL_HTTP_PASSWORD_FILE: /etc/gimmal/http.password
   # A third of mem_limit: a full node refuses writes before the kernel kills it.
   GIMMAL_MAX_MEMORY: ${GIMMAL_MAX_MEMORY:-1gb}
   # Default seeds of the `gimmal` command inside a container.
@@ -57,7 +60,7 @@ x-initial: &initial
   GIMMAL_EXPECT: "3"
 
 services:
-  # Makes the key files before the first start, and exits. To add a client: docker compose run --rm auth new NAME ...
+  # Makes the missing key files and the HTTP password, and exits. To add a client: docker compose run --rm auth new NAME ...
   auth: &auth
     <<: *container
     entrypoint: [sh, /auth.sh]
@@ -80,6 +83,7 @@ services:
     ports:
       - "127.0.0.1:${NODE1_CLIENT_PORT:-7700}:7700"
       - "127.0.0.1:${NODE1_PUBSUB_PORT:-7702}:7702"
+      - "127.0.0.1:${NODE1_HTTP_PORT:-7703}:7703"
       - "127.0.0.1:${NODE1_READ_PORT:-7704}:7704"
     volumes: ["node1:/data", *secrets]
 
@@ -93,6 +97,7 @@ services:
     ports:
       - "127.0.0.1:${NODE2_CLIENT_PORT:-7710}:7700"
       - "127.0.0.1:${NODE2_PUBSUB_PORT:-7712}:7702"
+      - "127.0.0.1:${NODE2_HTTP_PORT:-7713}:7703"
       - "127.0.0.1:${NODE2_READ_PORT:-7714}:7704"
     volumes: ["node2:/data", *secrets]
 
@@ -106,6 +111,7 @@ services:
     ports:
       - "127.0.0.1:${NODE3_CLIENT_PORT:-7720}:7700"
       - "127.0.0.1:${NODE3_PUBSUB_PORT:-7722}:7702"
+      - "127.0.0.1:${NODE3_HTTP_PORT:-7723}:7703"
       - "127.0.0.1:${NODE3_READ_PORT:-7724}:7704"
     volumes: ["node3:/data", *secrets]
 

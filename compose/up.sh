@@ -35,9 +35,14 @@ for container in $($COMPOSE ps --quiet node1 node2 node3) $($COMPOSE ps --quiet 
 done
 "$BIN/gimmal" status --seeds "$seeds"
 
+page=http://$(docker port "$($COMPOSE ps --quiet node1)" 7703)
+
 cat <<END
 
-To use this cluster from this machine, and to see it in a browser:
+Live page: $page    Metrics of node1: $page/metrics
+Use any user name, and the password in $(dirname "$GIMMAL_KEY_FILE")/nodes/http.password
+
+To use this cluster from this machine, and to manage its jobs in a browser:
 
   export PATH='$BIN':"\$PATH"
   export GIMMAL_URL=$seeds

@@ -39,7 +39,7 @@ def test_a_node_of_compose_is_reached_from_inside_and_from_the_host(name: str, p
         "internal": (f"{name}:7700", f"{name}:7702"),
         "host": (f"127.0.0.1:{port}", f"127.0.0.1:{port + 2}"),
     }
-    assert service["ports"] == [f"127.0.0.1:{port + offset}:{7700 + offset}" for offset in (0, 2, 4)]
+    assert service["ports"] == [f"127.0.0.1:{port + offset}:{7700 + offset}" for offset in (0, 2, 3, 4)]
 
 
 def test_additional_nodes_of_compose_join_the_first_three() -> None:
@@ -57,7 +57,7 @@ def test_a_node_of_compose_has_keys_and_a_memory_limit(name: str) -> None:
     addresses = {"GIMMAL_ADVERTISE": "a"}
     config = settings_of(addresses | service["environment"])
     assert not config.insecure
-    for file in (config.cluster_key_file, config.access_file):
+    for file in (config.cluster_key_file, config.access_file, config.http_password_file):
         assert file is not None
         assert f"./secrets/nodes:{file.parent}:ro" in service["volumes"]
     assert (service["mem_limit"], config.max_memory) == (f"{PROCESS_FACTOR}g", 2**30)

@@ -1,5 +1,7 @@
 """The cluster of `make up`: access from the host and from a container, keys, scaling, failover and removal."""
 
+import base64
+import http.client
 import os
 import re
 import shutil
@@ -8,6 +10,7 @@ import sys
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
@@ -47,7 +50,7 @@ class Project:
         ports = {
             f"{node.upper()}_{what}_PORT": str(client_port + offset)
             for node, client_port in zip(NODES, self.client_ports, strict=True)
-            for what, offset in (("CLIENT", 0), ("PUBSUB", 2), ("READ", 4))
+            for what, offset in (("CLIENT", 0), ("PUBSUB", 2), ("HTTP", 3), ("READ", 4))
         } | {"REDIS_PORT": str(self.redis_port)}
         build = {"BASE_IMAGE": images.base, "COMPILED": "1" if images.is_compiled else ""}
         self.environment = {**os.environ, **ports, **build, "CLUSTER_SECRETS_DIR": str(secrets)}
@@ -119,6 +122,18 @@ def test_a_client_on_the_host_needs_no_redirects(project: Project) -> None:
     status = gimmal_command("status", "--seeds", project.seeds).stdout
     for name, address in addresses.items():
         assert re.search(rf"^{name} +{name}:7700, {address} +serving ", status, re.MULTILINE), status
+
+
+def test_each_node_serves_the_page_and_its_metrics_with_the_password(project: Project) -> None:
+    def status_of(port: int, path: str, password: str) -> int:
+        credentials = base64.b64encode(f"ada:{password}".encode()).decode()
+        with closing(http.client.HTTPConnection("127.0.0.1", port + 3, timeout=CALL_S)) as connection:
+            connection.request("GET", path, headers={"Authorization": f"Basic {credentials}"})
+            return connection.getresponse().status
+
+    password = (project.secrets / "nodes/http.password").read_text().strip()
+    for port in project.client_ports:
+        assert [status_of(port, path, one) for path in ("/", "/metrics") for one in (password, "")] == [200, 401] * 2
 
 
 def test_a_client_in_a_container_needs_no_redirects(project: Project) -> None:
