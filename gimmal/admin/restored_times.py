@@ -12,7 +12,7 @@ from gimmal.client.flows import Flow, intercepted
 from gimmal.store.cache import with_variants
 from gimmal.store.keys import LOAD
 from gimmal.store.members import LOAD_COLLECTION
-from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_ENDINGS, LOAD_MESSAGES, LOAD_RETAINED
+from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_ENDINGS, LOADING_MESSAGES
 from gimmal.store.queues.schedules import LOAD_SCHEDULE
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -41,7 +41,7 @@ def moved(command: Command, ahead_ms: int) -> Command:
     if code in with_variants(LOAD, LOAD_DEDUP_IDS, LOAD_ENDINGS):
         *front, rows = command
         return *front, tuple(move(item) if place % 3 == 2 else item for place, item in enumerate(rows))
-    if code in (LOAD_MESSAGES, LOAD_RETAINED):
+    if code in LOADING_MESSAGES:
         *front, rows = command
         return *front, tuple(_message(row, move) for row in rows)
     if code in _TIME_PLACES:
@@ -55,9 +55,9 @@ _TIME_PLACES: Final = dict.fromkeys(with_variants(LOAD_COLLECTION), 4) | {LOAD_S
 
 
 def _message(row: Any, move: Callable[[int], int]) -> Any:
-    number, payload, group_key, created_ms, (due_ms, expires_ms, priority), places = row
+    number, payload, group_key, created_ms, (due_ms, expires_ms, *others), places = row
     moved_places = tuple(
         (position, move(due_in_group_ms), counts, tuple((*failure, move(at_ms)) for *failure, at_ms in failures))
         for position, due_in_group_ms, counts, failures in places
     )
-    return number, payload, group_key, move(created_ms), (move(due_ms), move(expires_ms), priority), moved_places
+    return number, payload, group_key, move(created_ms), (move(due_ms), move(expires_ms), *others), moved_places

@@ -164,7 +164,14 @@ def _rules(queue: QueueSummary) -> dict[str, Any]:
     return {
         **{
             name: queue.settings[name]
-            for name in ("rate", "max_in_flight", "retention", "retention_length", "log_only")
+            for name in (
+                "rate",
+                "max_in_flight",
+                "max_in_flight_per_tenant",
+                "retention",
+                "retention_length",
+                "log_only",
+            )
         },
         "retained": queue.retained,
         "schedules": queue.schedules,

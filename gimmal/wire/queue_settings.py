@@ -6,7 +6,8 @@ name for type checkers.
 
 Logs, snapshots and backups have settings as tuples in the order of the fields. So a new field is appended, and its
 default means what a queue did before: `Settings(*stored)` pads a shorter tuple with the defaults. The commands of a
-release keep their shapes, so those that carry the new field get new codes.
+release keep their shapes, so those that carry the new field get new codes. Their replies keep theirs too, because a
+client of that release cannot read longer settings. The fields from `LATER` on are such new ones.
 """
 
 from enum import Enum
@@ -21,6 +22,9 @@ RATE_PERIOD_S: Final = 1_000 * 24 * 3600
 
 _SHORT_LENGTH: Final = 14
 """The short form of the settings ends before `log_only`."""
+
+LATER: Final = 15
+"""The place of the first setting that needs feature level 8."""
 
 Given: TypeAlias = tuple[int | None, ...]
 """The settings of a DECLARE or UPDATE, in the order of the fields. None, or a missing one: as the queue has it."""
@@ -200,10 +204,28 @@ class Settings(NamedTuple):
             shapes_data=True,
         ),
     ] = 0
+    max_in_flight_per_tenant: Annotated[
+        int,
+        _limit(
+            "max_in_flight_per_tenant",
+            Unit.NUMBER,
+            limits.INTEGER_MAX,
+            "Maximum number of one tenant's messages that the consumers of a group hold at the same time.",
+            needs_one_shard=True,
+        ),
+    ] = 0
+
+    def earlier(self) -> tuple[int, ...]:
+        """Return the settings before `LATER`, for the commands that have no others."""
+        return tuple(self)[:LATER]
 
     def to_wire(self) -> tuple[int, ...]:
-        """Return the tuple for snapshots and replies. Digests cover it, so it stays short if possible."""
-        return tuple(self) if self.log_only else tuple(self)[:_SHORT_LENGTH]
+        """Return the tuple for replies that any client can read. It has none of the later settings."""
+        return tuple(self)[: LATER if self.log_only else _SHORT_LENGTH]
+
+    def to_stored(self) -> tuple[int, ...]:
+        """Return the tuple for snapshots. Digests cover it, so it stays short if possible."""
+        return tuple(self) if any(self[LATER:]) else self.to_wire()
 
     @property
     def shard_length_max(self) -> int:
@@ -253,14 +275,19 @@ SHARDS: Final = Settings._fields.index("shards")
 VERSION: Final = Settings._fields.index("version")
 """The place of the version. The shortest tuples end with it."""
 
-STORED: Final = Extended(*[Int(row.low, row.high) for row in TABLE], required=VERSION + 1)
-GIVEN: Final = Extended(*[Maybe(shape) for shape in STORED.shapes], required=VERSION + 1)
+ALL_STORED: Final = Extended(*[Int(row.low, row.high) for row in TABLE], required=VERSION + 1)
+ALL_GIVEN: Final = Extended(*[Maybe(shape) for shape in ALL_STORED.shapes], required=VERSION + 1)
 """The shapes of all settings of a queue, and of `Given`."""
+
+STORED: Final = Extended(*ALL_STORED.shapes[:LATER], required=VERSION + 1)
+GIVEN: Final = Extended(*ALL_GIVEN.shapes[:LATER], required=VERSION + 1)
+"""The same without the later settings."""
 
 
 def given_of(**stored: int) -> Given:
-    """Return `Given` with these stored values, by the names of their rows."""
-    return tuple(stored.get(setting.name) for setting in TABLE)
+    """Return `Given` with these stored values, by the names of their rows. It is longer than `LATER` only if needed."""
+    given = tuple(stored.get(setting.name) for setting in TABLE)
+    return given[:LATER] if all(value is None for value in given[LATER:]) else given
 
 
 def of_data(given: Given) -> Given:

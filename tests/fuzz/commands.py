@@ -24,7 +24,7 @@ from gimmal.replication.disk_stream import copy_of, state_parts
 from gimmal.replication.stored_replicas import StoredReplicas
 from gimmal.security.key_pairs import ClusterKey, KeyPair, encode as encode_key
 from gimmal.store import keys as kv
-from gimmal.store.queues import Settings, commands as queue_commands
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command, Instant, Operation
 from gimmal.wire import permissions
@@ -45,6 +45,7 @@ from gimmal.wire.messages import (
     Reply,
     Request,
 )
+from gimmal.wire.queue_settings import given_of
 from tests.examples import CLIENT, KEYS, SHARD, command_of, specs
 from tests.fuzz.mutations import NUMBERS, mutated
 from tests.harness.cluster.data_planes import home
@@ -138,7 +139,7 @@ class FuzzedNode(StoredNode):
         self._authorizer = Authorizer(_ACCESS, listeners, unused, self.core, unused)
 
     def _fill(self) -> None:
-        defaults, message = (None,) * len(Settings._fields), (_SECRET, b"", b"")
+        defaults, message = given_of(), (_SECRET, b"", b"")
         for command in (
             (kv.SET_MANY, (_GUARDED_KEY, _SECRET, _HIDDEN_KEY, _SECRET), 0),
             (queue_commands.DECLARE, _GUARDED_SHARD, defaults),

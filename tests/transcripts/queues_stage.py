@@ -23,8 +23,9 @@ delete-queue | declare          delete the queue | declare a new one with the sa
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from gimmal.store.queues import Settings, commands as queue_commands
+from gimmal.store.queues import commands as queue_commands
 from gimmal.wire.messages import KeepAlive, Refusal
+from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.data_planes import CLUSTER
 from tests.harness.cluster.replicated_queue import NOTHING, ReplicatedQueue
 
@@ -122,7 +123,7 @@ class Stage:
         yield "deleted" if self.on.call(queue_commands.DELETE_QUEUE) else "there is none"
 
     def declare(self) -> Iterator[str]:
-        self.on.call(queue_commands.DECLARE, (None,) * len(Settings._fields))
+        self.on.call(queue_commands.DECLARE, given_of())
         yield from ()
 
     # -- consumers

@@ -115,8 +115,9 @@ class AsyncOperations(AsyncCollections):
         the type, a payload is a dict of arguments by name, each of which has the type of its parameter.
 
         `rate` (deliveries per second) and `max_in_flight` (messages being handled at once) limit all consumers of a
-        group together. These two settings, `idle_ttl`, and a name with a `{tag}` all need `shards=1`. A queue with a
-        tag is in the same partition as the keys with that tag.
+        group together, and `max_in_flight_per_tenant` does so for each `tenant` of `produce`. These settings,
+        `idle_ttl`, and a name with a `{tag}` all need `shards=1`. A queue with a tag is in the same partition as the
+        keys with that tag.
 
         With `retention`, the queue keeps its messages for that many seconds even after they are acknowledged, so that
         `Queue.read` and `Queue.create_group(since=...)` can replay them. They take memory and are never evicted, so

@@ -10,25 +10,37 @@ from gimmal.store.queues.commands import (
     CREATE_GROUP,
     DEAD_LETTERS,
     PRODUCE,
+    PRODUCE_FOR_TENANTS,
     PURGE_DEAD_LETTERS,
     REDRIVE,
+    UPDATE,
+    UPDATE_ALL,
 )
-from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING, Chooser
+from gimmal.store.queues.declaring import CHOOSE, CHOOSE_ALL, DECLARE_SIBLING, RENEW, RENEW_ALL, Chooser
 from gimmal.store.queues.default_group import DECLARE_GROUPS
 from gimmal.store.queues.peek import LIST_MESSAGES, PEEK
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE, READ_RETAINED
 from gimmal.store.queues.schedules import SCHEDULE
 from gimmal.timing.recurrence import Recurrence
 from gimmal.types import Command
-from gimmal.wire.queue_settings import Given, Settings
+from gimmal.wire.queue_settings import LATER, Given, Settings
 
 
 def choose_command(given: Given, *, will_produce: bool, chooser: Chooser) -> Command:
-    return CHOOSE, given, will_produce, tuple(chooser)
+    return CHOOSE_ALL if len(given) > LATER else CHOOSE, given, will_produce, tuple(chooser)
+
+
+def renew_command(given: Given, *, chooser: Chooser) -> Command:
+    will_produce = False
+    return RENEW_ALL if len(given) > LATER else RENEW, given, will_produce, tuple(chooser)
+
+
+def update_command(given: Given) -> Command:
+    return UPDATE_ALL if len(given) > LATER else UPDATE, given
 
 
 def declare_sibling_command(settings: Settings, *, groups: tuple[bytes, ...]) -> Command:
-    return DECLARE_SIBLING, tuple(settings), groups
+    return DECLARE_SIBLING, settings.earlier(), groups
 
 
 def declare_groups_command(groups: tuple[bytes, ...]) -> Command:
@@ -40,8 +52,12 @@ def create_group_command(group: bytes, *, since_ms: int | None = None) -> Comman
     return (CREATE_GROUP, group) if since_ms is None else (CREATE_GROUP_SINCE, group, since_ms)
 
 
-def messages_command(messages: tuple[tuple[bytes, bytes, bytes], ...], *, options: tuple[int, int, int]) -> Command:
-    return PRODUCE, options, messages
+def messages_command(messages: tuple[tuple[bytes, ...], ...], *, options: tuple[int, int, int]) -> Command:
+    """Return the command for messages, each of which may have its tenant as a fourth item."""
+    if max(map(len, messages)) == 3:
+        return PRODUCE, options, messages
+    tenants = tuple([message[3] if len(message) > 3 else b"" for message in messages])
+    return PRODUCE_FOR_TENANTS, (*options, tenants), tuple([message[:3] for message in messages])
 
 
 def schedule_command(

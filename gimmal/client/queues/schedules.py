@@ -21,7 +21,7 @@ from gimmal.wire import limits
 
 def definition_of(name: Key, recurrence: Recurrence, options: DeliveryOptions, message: EncodedMessage) -> Command:
     """Return the SCHEDULE command, without the key of its shard."""
-    (_, expires_ms, priority), (payload, group_key, _) = options, message
+    (_, expires_ms, priority), (payload, group_key, *_) = options, message
     if len(payload) > limits.SCHEDULE_PAYLOAD_BYTES_MAX:
         raise TooLarge(
             f"headers and payload of a schedule take {len(payload)} bytes; "

@@ -267,13 +267,14 @@ function groupRow(group) {
 }
 
 function rules(group) {
-  const { rate, max_in_flight, schedules, next_firing_in, retention, retention_length } = group;
+  const { rate, max_in_flight, max_in_flight_per_tenant, schedules, next_firing_in, retention, retention_length } = group;
   const firing = next_firing_in == null ? "scheduled" : `fires in ${duration(next_firing_in)}`;
   const length = retention_length ? `, at most ${number(retention_length)}` : "";
   const badges = [
     ...warnings(group),
     rate && badge(frequency(rate), "rate"),
     max_in_flight && badge(`${number(max_in_flight)} at a time`, "max_in_flight"),
+    max_in_flight_per_tenant && badge(`${number(max_in_flight_per_tenant)} per tenant`, "max_in_flight_per_tenant"),
     schedules && badge(firing, counted(schedules, "schedule")),
     retention && badge(`retains ${retention < 2 ? `${retention} s` : duration(retention)}${length}`, "retention"),
   ];

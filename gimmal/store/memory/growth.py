@@ -9,13 +9,15 @@ from gimmal.store.keys import Keys
 from gimmal.store.lists import PUT_BACK
 from gimmal.store.queues import Queues
 from gimmal.store.queues.commands import CREATE_GROUP, DECLARE
-from gimmal.store.queues.declaring import CHOOSE, DECLARE_SIBLING
+from gimmal.store.queues.declaring import CHOOSE, CHOOSE_ALL, DECLARE_SIBLING
 from gimmal.store.queues.default_group import DECLARE_GROUPS
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS, Added, keys_of, steps_of
 
-_DECLARING: Final = frozenset([CHOOSE, DECLARE_SIBLING, DECLARE, DECLARE_GROUPS, CREATE_GROUP, CREATE_GROUP_SINCE])
+_DECLARING: Final = frozenset(
+    [CHOOSE, CHOOSE_ALL, DECLARE_SIBLING, DECLARE, DECLARE_GROUPS, CREATE_GROUP, CREATE_GROUP_SINCE]
+)
 """What each new worker sends before it consumes."""
 
 

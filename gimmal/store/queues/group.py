@@ -6,9 +6,10 @@
       │                │  └─ failed ──> delayed ── due ──> ready
       └─── released ───┘
 
-GRANT delivers messages with a higher priority first, then the oldest. Messages with the same group key form a *message
-group*: the next one becomes ready or delayed when the one before is settled. An ACK after the lease has expired counts
-until the next GRANT. Waiting messages can be cancelled. They are dropped when their expiry time has passed.
+GRANT delivers messages with a higher priority first, then the oldest, or those of tenants in turns
+(`gimmal.store.queues.tenants`). Messages with the same group key form a *message group*: the next one becomes ready or
+delayed when the one before is settled. An ACK after the lease has expired counts until the next GRANT. Waiting messages
+can be cancelled. They are dropped when their expiry time has passed.
 
 A message that has lost a consumer may have ended that process. A GRANT delivers it alone, so that no other message
 loses its consumers with it and becomes a dead letter too. GRANT_TOGETHER does not.
@@ -23,6 +24,7 @@ from gimmal.store.footprint import Footprint, shrink
 from gimmal.store.queues.finished import COMPLETED, EXPIRED, FINISHED_BYTES, Endings, FinishedMessages
 from gimmal.store.queues.message import Delivery, Failure, Message
 from gimmal.store.queues.ordering import MessageGroups, ReadyMessages
+from gimmal.store.queues.tenants import FairMessages
 from gimmal.store.queues.time_index import TimeIndex
 from gimmal.wire import limits
 from gimmal.wire.schema import NATURAL, Extended
@@ -53,7 +55,9 @@ class Group:
     """One consumer group of a shard. `messages` are the shard's, by number.
 
     - `delayed`: a GRANT makes messages ready that are due by the timestamp of its entry, at most as many as it
-      requests: its duration does not depend on the number of due messages.
+      requests, or 1,000 more with tenants: its duration does not depend on the number of due messages.
+    - `fair`: the same object as `ready` once the group has a message with a tenant, and else None. `tenant_limit` is
+      the queue's `max_in_flight_per_tenant`.
     - `scheduled`: those of `delayed` that have not failed: a producer or a consumer has put them off. The others wait
       for a retry. The index is of the former, because a backlog that fails must not need more memory.
     - `expiring`: the waiting messages with an expiry time. `expired` counts those that were dropped.
@@ -82,6 +86,7 @@ class Group:
         "endings",
         "expired",
         "expiring",
+        "fair",
         "finished",
         "footprint",
         "in_flight",
@@ -92,6 +97,7 @@ class Group:
         "redelivered",
         "requeued",
         "scheduled",
+        "tenant_limit",
     )
 
     def __init__(self, messages: dict[int, Message], footprint: Footprint, *, is_claimed: bool = True) -> None:
@@ -100,6 +106,8 @@ class Group:
         self.is_claimed = is_claimed
         self.cursor = 0
         self.ready = ReadyMessages()
+        self.fair: FairMessages | None = None
+        self.tenant_limit = 0
         self.delayed = self.scheduled = self.expiring = _NO_TIMES
         self.message_groups = MessageGroups()
         self.requeued: dict[int, bytes] = {}
@@ -161,6 +169,26 @@ class Group:
             max(0, now_ms - self._messages[min(heads)].created_ms) if heads else 0,
         )
 
+    # -- tenants --------------------------------------------------------------------------------------------------
+
+    @property
+    def has_tenants(self) -> bool:
+        """Whether a ready message has a tenant. Unlike `fair`, that is the same on all replicas."""
+        return self.fair is not None and self.fair.named_count > 0
+
+    def expect_tenants(self) -> None:
+        """Prepare for a message with a tenant, before it is added in any state."""
+        if self.fair is None:
+            self.fair = FairMessages(self.ready, self._messages)
+            self.ready = self.fair
+            self.limit_tenants(self.tenant_limit)
+
+    def limit_tenants(self, limit: int) -> None:
+        """Allow each tenant so many messages in flight; 0: any number."""
+        self.tenant_limit = limit
+        if self.fair is not None:
+            self.fair.set_limit(limit, self.in_flight)
+
     # -- packed deliveries ----------------------------------------------------------------------------------------
 
     def delivery_of(self, number: int) -> Delivery | None:
@@ -207,6 +235,8 @@ class Group:
         `delivery` has its earlier deliveries, which cannot be settled any more.
         """
         number = message.number
+        if message.tenant:
+            self.expect_tenants()
         if is_dead:
             assert delivery is not None, "a dead letter was delivered before"
             self.store(self.dead, number, delivery)
@@ -312,9 +342,10 @@ class Group:
         if before:
             return tuple(before)
         messages, requeued, in_flight = self._messages, self.requeued, self.in_flight
-        for number in self.delayed.take(now_ms, max_count) if self.delayed else ():
-            self.scheduled.remove(number)
-            self.ready.add(number, messages[number].priority)
+        if self.delayed:
+            self._make_due_ready(now_ms, max_count)
+            if self.has_tenants:  # or the due messages of one tenant would be ahead of those of all others
+                self._make_due_ready(now_ms, limits.DELIVERIES_MAX)
         numbers = self._take_ready(max_count, isolates=isolates)
         for number in numbers:
             if messages[number].expires_ms:
@@ -335,6 +366,11 @@ class Group:
             self.by_client.setdefault(client, {})[request] = numbers.copy()
         return tuple(numbers)
 
+    def _make_due_ready(self, now_ms: int, max_count: int) -> None:
+        for number in self.delayed.take(now_ms, max_count):
+            self.scheduled.remove(number)
+            self.ready.add(number, self._messages[number].priority)
+
     def _take_ready(self, max_count: int, *, isolates: bool) -> list[int]:
         """Remove the messages of one grant from the ready ones.
 
@@ -344,17 +380,19 @@ class Group:
         messages, requeued, ready = self._messages, self.requeued, self.ready
         numbers: list[int] = []
         size_bytes = 0
-        for _ in range(min(max_count, len(ready))):
+        for _ in range(min(max_count, ready.deliverable_count())):
             if size_bytes >= limits.GRANT_BYTES_MAX:
                 break
-            number = ready.take()
-            message = messages[number]
-            if number in requeued and isolates and Delivery.unpack(requeued[number]).lost:
-                waits = bool(numbers) and messages[numbers[-1]].priority == message.priority
-                for back in [number] if waits else numbers:
+            if requeued and isolates and (number := ready.first()) in requeued and _has_lost(requeued[number]):
+                if numbers and messages[numbers[-1]].priority == messages[number].priority:
+                    break
+                ready.take()
+                for back in numbers:
+                    ready.on_ended(back)
                     ready.add(back, messages[back].priority)
-                return numbers if waits else [number]
-            size_bytes += len(message.payload)
+                return [number]
+            number = ready.take()
+            size_bytes += len(messages[number].payload)
             numbers.append(number)
         return numbers
 
@@ -425,6 +463,8 @@ class Group:
     def _end(self, number: int) -> Delivery:
         """Remove a message from those in flight. Return its delivery, which a snapshot may share."""
         delivery = self.in_flight.pop(number)
+        if self.tenant_limit:
+            self.ready.on_ended(number)
         if delivery.text_bytes:
             self.footprint.pin_failures(-delivery.text_bytes)
         requests = self.by_client[delivery.client]
@@ -521,7 +561,7 @@ class Group:
 
     def shrink(self) -> None:
         """Free the memory of empty containers: the shard has no messages left."""
-        self.ready, self.message_groups = ReadyMessages(), MessageGroups()
+        self.ready, self.fair, self.message_groups = ReadyMessages(), None, MessageGroups()
         self.delayed = self.scheduled = self.expiring = _NO_TIMES
         for container in (self.requeued, self.in_flight, self.by_client, self.dead):
             container.clear()
@@ -540,12 +580,14 @@ class Group:
         kept.finished, self.finished = self.finished, kept.finished
         kept.endings, self.endings = self.endings, None
         kept.restore_totals(self.totals())
+        kept.limit_tenants(self.tenant_limit)
+        if self.fair is not None:
+            kept.expect_tenants()
         return kept
 
     def free(self) -> Iterator[int]:
         """Empty a deleted group, and yield the number of each message that it needed; 0 for other items."""
-        while number := self.ready.take():
-            yield number
+        yield from self.ready.free()
         yield from self.delayed.free()
         yield from self.message_groups.free()
         for _ in chain(self.scheduled.free(), self.expiring.free()):
@@ -567,6 +609,10 @@ class Group:
         while self.by_client:
             self.by_client.popitem()
             yield 0
+
+
+def _has_lost(packed: bytes) -> bool:
+    return Delivery.unpack(packed).lost > 0
 
 
 def backoff_ms(first_ms: int, most_ms: int, failures: int, number: int) -> int:

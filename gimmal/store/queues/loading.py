@@ -1,8 +1,8 @@
 """Restores queues from a backup: converts the state of a shard to LOAD commands, and has their handlers.
 
 LOAD_QUEUE creates the shard with its groups, each `(name, is_claimed, Group.totals())`. Then follow LOAD_CHOICES,
-LOAD_ENDINGS, LOAD_CURSOR, LOAD_MESSAGES or for retained messages LOAD_RETAINED, LOAD_DEDUP_IDS and LOAD_SCHEDULE.
-A message is
+LOAD_LATER_SETTINGS, LOAD_ENDINGS, LOAD_CURSOR, LOAD_MESSAGES or for retained messages LOAD_RETAINED, LOAD_DEDUP_IDS and
+LOAD_SCHEDULE. If a message has a tenant, a variant of its command has the tenants after the priorities. A message is
 
     number, payload, group key, created_ms, (due_ms, expires_ms, priority), places
     place       position of the group in the names of the command, due_ms, counts, failures
@@ -22,25 +22,34 @@ from typing import Any, Final, TypeAlias
 
 from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import CONSUMER, GROUP, LABEL, MESSAGE_BYTES, PART, PRIORITY, REASON, SHARD
-from gimmal.store.queues.declaring import CHOICES, COLLECT_DEATHS
+from gimmal.store.queues.declaring import CHOICES, COLLECT_DEATHS, EARLIER_CHOICES, split_choices
 from gimmal.store.queues.finished import BLOCK_BYTES, BLOCK_LENGTH, BLOCKS_MAX
 from gimmal.store.queues.group import TOTALS, Group
 from gimmal.store.queues.message import CAUSES, Delivery, DeliveryOptions, Failure, Message
 from gimmal.store.queues.schedules import LOAD_SCHEDULE
-from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, DefaultRule, Queues, Shard, dedup_bytes, message_bytes
+from gimmal.store.queues.shard import (
+    GROUP_BYTES,
+    SHARD_BYTES,
+    DefaultRule,
+    Queues,
+    Shard,
+    dedup_bytes,
+    message_bytes,
+    tenant_bytes,
+)
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import ENTRY_BYTES, VALUE, Added
+from gimmal.wire.commands import ENTRY_BYTES, VALUE, Added, since
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import ADMIN
-from gimmal.wire.queue_settings import STORED, Settings
+from gimmal.wire.queue_settings import ALL_STORED, LATER, STORED, Settings
 from gimmal.wire.schema import BOOL, NATURAL, POSITIVE, Bytes, Int, Many, Row
 
 _COMMAND_BYTES: Final = 1024 * 1024
 _ITEMS_MAX: Final = 4_000
 """Bytes and msgpack items after which a LOAD_MESSAGES gets no further message. Both are well below the limits."""
 
-_MESSAGE_ITEMS: Final = 12
+_MESSAGE_ITEMS: Final = 13
 _PLACE_ITEMS: Final = 12
 _FAILURE_ITEMS: Final = 5
 
@@ -62,15 +71,18 @@ def queue_command(key: bytes, shard: Shard) -> Command:
     """Return the command that creates a shard with its groups."""
     groups = tuple((name, group.is_claimed, group.totals()) for name, group in shard.groups.items())
     is_default_fed = shard.default_rule is not DefaultRule.IF_ALONE and not shard.is_default_dormant
-    return LOAD_QUEUE, key, tuple(shard.settings), shard.base, groups, is_default_fed
+    return LOAD_QUEUE, key, shard.settings.earlier(), shard.base, groups, is_default_fed
 
 
 def content_commands(key: bytes, shard: Shard, payload_of: PayloadOf = _OWN_PAYLOAD) -> Iterator[Command]:
     """Yield the commands that load all else of a shard, in the order in which they have to be applied."""
     if shard.collects_deaths:
         yield COLLECT_DEATHS, key, True
+    choices, later_choices = split_choices(shard)
     if shard.records_endings:
-        yield LOAD_CHOICES, key, shard.choices
+        yield LOAD_CHOICES, key, choices
+    if later_choices or any(shard.settings[LATER:]):
+        yield LOAD_LATER_SETTINGS, key, shard.settings[LATER:], later_choices
     for name, group in shard.groups.items():
         if group.endings is not None and (blocks := group.endings.freeze()):
             yield (
@@ -129,17 +141,24 @@ def _message_commands(
         )
         row_items = _MESSAGE_ITEMS + sum(_PLACE_ITEMS + _FAILURE_ITEMS * len(failures) for *_, failures in places)
         payload = payload_of(message)
-        row_bytes = len(payload) + len(message.group_key)
+        row_bytes = len(payload) + len(message.group_key) + len(message.tenant)
         is_full = len(rows) >= limits.LOAD_MAX or items + row_items > _ITEMS_MAX
         if rows and (is_full or size_bytes + row_bytes > _COMMAND_BYTES):
-            yield code, key, names, tuple(rows)
+            yield _messages_command(code, key, names, rows)
             rows, size_bytes, items = [], 0, 0
-        options = message.due_ms, message.expires_ms, message.priority
+        options = message.due_ms, message.expires_ms, message.priority, message.tenant
         rows.append((number, payload, message.group_key, message.created_ms, options, places))
         size_bytes += row_bytes
         items += row_items
     if rows:
-        yield code, key, names, tuple(rows)
+        yield _messages_command(code, key, names, rows)
+
+
+def _messages_command(code: int, key: bytes, names: tuple[bytes, ...], rows: list[Any]) -> Command:
+    """Return the command for rows with tenants. It is one that any feature level has, if all of them are empty."""
+    if any(tenant for *_, (*_, tenant), _ in rows):
+        return _WITH_TENANTS[code], key, names, tuple(rows)
+    return code, key, names, tuple((*front, options[:-1], places) for *front, options, places in rows)
 
 
 def _place(position: int, group: Group, message: Message) -> Place:
@@ -217,7 +236,40 @@ def _load_choices(queues: Queues, seq: int, now_ms: int, command: Command) -> bo
     return True
 
 
-LOAD_CHOICES: Final = PART.write(243, "load choices", _load_choices, SHARD, CHOICES, permission=ADMIN, growth=None)
+LOAD_CHOICES: Final = PART.write(
+    243, "load choices", _load_choices, SHARD, EARLIER_CHOICES, permission=ADMIN, growth=None
+)
+
+
+def _load_later_settings(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
+    """Set the settings that LOAD_QUEUE does not have, and their choices."""
+    _, key, values, choices = command
+    shard = queues.shards.get(key)
+    if shard is None:
+        return _NO_QUEUE
+    settings = Settings(*shard.settings.earlier(), *values)
+    if problem := settings.problem():
+        return Refused(Refusal.INVALID, problem)
+    shard.replace_settings(settings)
+    if shard.records_endings:
+        earlier, _ = split_choices(shard)
+        shard.choices = earlier + choices
+    return True
+
+
+_LATER_CHOICES: Final = Many(
+    Int(LATER, len(ALL_STORED.shapes) - 1), *CHOICES.shapes[1:], low=0, high=CHOICES.high - EARLIER_CHOICES.high
+)
+LOAD_LATER_SETTINGS: Final = PART.write(
+    62,
+    "load later settings",
+    _load_later_settings,
+    SHARD,
+    Row(*ALL_STORED.shapes[LATER:]),
+    _LATER_CHOICES,
+    permission=ADMIN,
+    growth=None,
+)
 
 
 def _load_endings(queues: Queues, seq: int, now_ms: int, command: Command) -> int | Refused:
@@ -265,7 +317,7 @@ def _load_messages(queues: Queues, seq: int, now_ms: int, command: Command) -> i
     shard = queues.shards.get(key)
     if shard is None:
         return _NO_QUEUE
-    retained = shard.retained if code == LOAD_RETAINED else None
+    retained = shard.retained if code in (LOAD_RETAINED, LOAD_RETAINED_OF_TENANTS) else None
     groups = [shard.groups.get(name) for name in names]
     loaded = 0
     for number, payload, group_key, created_ms, options, places in rows:
@@ -277,8 +329,8 @@ def _load_messages(queues: Queues, seq: int, now_ms: int, command: Command) -> i
         needed_by = len(found) + (retained is not None)
         if not needed_by or number in shard.messages or not shard.base < number <= shard.last:
             continue
-        message = Message(number, payload, group_key, b"", created_ms, DeliveryOptions(*options))
-        message.needed_by = needed_by
+        message = Message(number, payload, group_key, b"", created_ms, DeliveryOptions(*options[:3]))
+        message.needed_by, message.tenant = needed_by, _tenant_in(options)
         shard.keep([message], len(found))
         if retained is not None:
             retained.add(message)
@@ -286,6 +338,10 @@ def _load_messages(queues: Queues, seq: int, now_ms: int, command: Command) -> i
             group.load(message, due_ms, _delivery(counts, failures), is_dead=bool(counts) and counts[-1])
         loaded += 1
     return loaded
+
+
+def _tenant_in(options: tuple[Any, ...]) -> bytes:
+    return b"".join(options[3:])
 
 
 def _delivery(counts: tuple[int, ...], failures: tuple[Any, ...]) -> Delivery | None:
@@ -301,8 +357,8 @@ def _delivery(counts: tuple[int, ...], failures: tuple[Any, ...]) -> Delivery | 
 def _messages_growth(queues: Queues, command: Command) -> Added:
     _, _, _, rows = command
     size_bytes = 0
-    for _, payload, group_key, _, _, places in rows:
-        size_bytes += message_bytes(payload, group_key, len(places))
+    for _, payload, group_key, _, options, places in rows:
+        size_bytes += message_bytes(payload, group_key, len(places)) + tenant_bytes(_tenant_in(options))
         for _, _, counts, failures in places:
             if (delivery := _delivery(counts, failures)) is not None:
                 size_bytes += delivery.text_bytes
@@ -312,8 +368,8 @@ def _messages_growth(queues: Queues, command: Command) -> Added:
 def _messages_size(command: Command) -> int:
     _, _, _, rows = command
     return ENTRY_BYTES + sum(
-        len(payload) + len(group_key) + MESSAGE_BYTES * (1 + len(places))
-        for _, payload, group_key, _, _, places in rows
+        len(payload) + len(group_key) + len(_tenant_in(options)) + MESSAGE_BYTES * (1 + len(places))
+        for _, payload, group_key, _, options, places in rows
     )
 
 
@@ -346,16 +402,17 @@ def _is_possible(counts: tuple[int, ...], failures: tuple[Any, ...]) -> bool:
 _COUNTS: Final = Many(NATURAL, NATURAL, NATURAL, NATURAL, BOOL, BOOL, low=0, high=1)
 _FAILURES: Final = Many(Row(CONSUMER, Int(0, len(CAUSES) - 1), REASON, NATURAL), low=0, high=limits.FAILURES_MAX)
 _PLACES: Final = Many(Row(Int(0, limits.GROUPS_MAX - 1), NATURAL, _COUNTS, _FAILURES), low=0, high=limits.GROUPS_MAX)
-_MESSAGE: Final = Row(POSITIVE, VALUE, LABEL, NATURAL, Row(NATURAL, NATURAL, PRIORITY), _PLACES)
-_CONTENT: Final = SHARD, Many(GROUP, low=0, high=limits.GROUPS_MAX), Many(_MESSAGE, high=limits.LOAD_MAX)
 
 
-def _messages_row(code: int, name: str) -> int:
+def _messages_row(code: int, name: str, *tenant: Bytes) -> int:
+    message = Row(POSITIVE, VALUE, LABEL, NATURAL, Row(NATURAL, NATURAL, PRIORITY, *tenant), _PLACES)
     return PART.write(
         code,
         name,
         _load_messages,
-        *_CONTENT,
+        SHARD,
+        Many(GROUP, low=0, high=limits.GROUPS_MAX),
+        Many(message, high=limits.LOAD_MAX),
         permission=ADMIN,
         growth=_messages_growth,
         rule=_messages_agree,
@@ -365,6 +422,12 @@ def _messages_row(code: int, name: str) -> int:
 
 LOAD_MESSAGES: Final = _messages_row(54, "load messages")
 LOAD_RETAINED: Final = _messages_row(159, "load retained messages")
+LOAD_MESSAGES_OF_TENANTS: Final = _messages_row(60, "load messages of tenants", LABEL)
+LOAD_RETAINED_OF_TENANTS: Final = _messages_row(61, "load retained messages of tenants", LABEL)
+_WITH_TENANTS: Final = {LOAD_MESSAGES: LOAD_MESSAGES_OF_TENANTS, LOAD_RETAINED: LOAD_RETAINED_OF_TENANTS}
+since(8, LOAD_LATER_SETTINGS, *_WITH_TENANTS.values())
+
+LOADING_MESSAGES: Final = frozenset([*_WITH_TENANTS, *_WITH_TENANTS.values()])
 
 
 def _load_dedup_ids(queues: Queues, seq: int, now_ms: int, command: Command) -> int | Refused:

@@ -46,7 +46,7 @@ class Message:
     `needed_by` counts the consumer groups in which the message is not settled, or is a dead letter. Retention counts
     as one more. The shard drops the message when it is 0. It may count deleted groups until their memory is free.
 
-    `scheduled_ms` is the date for which a schedule has produced it; 0 for other messages.
+    `scheduled_ms` is the date for which a schedule has produced it; 0 for other messages. `tenant` is empty for none.
     """
 
     __slots__ = (
@@ -60,6 +60,7 @@ class Message:
         "payload",
         "priority",
         "scheduled_ms",
+        "tenant",
     )
 
     def __init__(
@@ -73,6 +74,7 @@ class Message:
         self.due_ms, self.expires_ms, self.priority = options
         self.needed_by = 0
         self.scheduled_ms = 0
+        self.tenant = b""
 
 
 class Schedule(NamedTuple):

@@ -27,6 +27,8 @@ node cannot refuse those, so it counts them when it accepts the message.
 """
 
 DEDUP_ID_BYTES: Final = 160
+TENANT_BYTES: Final = 160
+"""Memory of a message's tenant besides its name. With `PER_GROUP_BYTES`, it covers a lane for this message alone."""
 
 SHARD_BYTES: Final = 740
 GROUP_BYTES: Final = 910
@@ -130,7 +132,8 @@ class Shard:
         crash would make one of each prefetched message.
         """
         settings = self.settings
-        return not (settings.rate or settings.max_in_flight) and settings.max_lost_consumers > 1
+        has_limit = settings.rate or settings.max_in_flight or settings.max_in_flight_per_tenant
+        return not has_limit and settings.max_lost_consumers > 1
 
     def is_poison(self, lost: int) -> bool:
         """Return whether a message that has lost so many consumers, at least one, may be what ends their processes.
@@ -142,7 +145,7 @@ class Shard:
 
     def configure(self, settings: Settings, now_ms: int, deleted: Deleted) -> None:
         """Change the settings. A new retention begins with the next message."""
-        self.settings = settings
+        self.replace_settings(settings)
         self.used_until_ms = 0  # without an `idle_ttl`, uses were not recorded
         if self.retained is None:
             self.retained = RetainedMessages(self.messages) if settings.retention_ms else None
@@ -151,6 +154,12 @@ class Shard:
         else:
             self._end_retention(self.retained, deleted)
         self.detach_unused_group()
+
+    def replace_settings(self, settings: Settings) -> None:
+        """Change settings other than the retention."""
+        self.settings = settings
+        for group in self.groups.values():
+            group.limit_tenants(settings.max_in_flight_per_tenant)
 
     def record_endings(self) -> None:
         """Let all groups record how their messages end, from now on."""
@@ -229,11 +238,15 @@ class Shard:
         return count > 0 and unsettled + count > max_count
 
     def produce(
-        self, messages: Iterable[tuple[bytes, bytes, bytes]], options: DeliveryOptions, now_ms: int
+        self,
+        messages: Iterable[tuple[bytes, bytes, bytes]],
+        options: DeliveryOptions,
+        now_ms: int,
+        tenants: tuple[bytes, ...] = (),
     ) -> tuple[int, ...]:
         """Add messages, given as (payload, group key, dedup id), and return their numbers.
 
-        A duplicate is not added; its number is that of the original.
+        A duplicate is not added; its number is that of the original. `tenants` has one for each message, or is empty.
         """
         if self.used_until_ms:  # the leader may fail before it has logged this use
             self.used_until_ms = max(self.used_until_ms, now_ms)
@@ -251,6 +264,12 @@ class Shard:
             numbers.append(last)
             new.append(Message(last, payload, group_key, dedup_id, now_ms, options))
         self.last = last
+        if tenants:
+            tenant_by_number = dict(zip(numbers[::-1], tenants[::-1], strict=True))  # an original comes last
+            for message in new:
+                message.tenant = tenant_by_number[message.number]
+            for group in self.receivers().values():
+                group.expect_tenants()
         self._add(new, now_ms)
         return tuple(numbers)
 
@@ -352,7 +371,7 @@ class Shard:
         # A snapshot in progress shares the message.
         options = DeliveryOptions(old.due_ms, priority=old.priority)  # an expiry would drop a job that is half done
         new = self.messages[number] = Message(old.number, payload, old.group_key, old.dedup_id, old.created_ms, options)
-        new.needed_by, new.scheduled_ms = old.needed_by, old.scheduled_ms
+        new.needed_by, new.scheduled_ms, new.tenant = old.needed_by, old.scheduled_ms, old.tenant
         self.stored_bytes += len(payload) - len(old.payload)
         self.footprint.pin(len(payload) - len(old.payload))
         return True
@@ -476,7 +495,7 @@ class Shard:
         After the last one the group has no cursor, and receives new messages.
         """
         assert self.retained is not None, "only a queue with retention has cursors"
-        if len(group.ready) + group.due_count(now_ms) >= wanted:
+        if group.ready.deliverable_count() + group.due_count(now_ms) >= wanted:
             return
         messages = self.retained.read(group.cursor, limits.REPLAYED_MAX)
         for message in messages:
@@ -548,6 +567,7 @@ class Shard:
     def add_group(self, name: bytes, *, is_claimed: bool = True) -> Group:
         """Create a group. It receives the messages produced from now on."""
         group = self.groups[name] = Group(self.messages, self.footprint, is_claimed=is_claimed)
+        group.limit_tenants(self.settings.max_in_flight_per_tenant)
         if self.records_endings:
             group.endings = Endings()
         self.footprint.pin(GROUP_BYTES)
@@ -661,7 +681,13 @@ class Queues:
 
 def size_of(message: Message) -> int:
     """Return the approximate memory of a message in bytes, without that in its groups."""
-    return len(message.payload) + len(message.group_key) + SHARED_BYTES
+    size_bytes = len(message.payload) + len(message.group_key) + SHARED_BYTES
+    return size_bytes + tenant_bytes(message.tenant) if message.tenant else size_bytes
+
+
+def tenant_bytes(tenant: bytes) -> int:
+    """Return the approximate memory that a tenant adds to a message; 0 for none."""
+    return len(tenant) + TENANT_BYTES if tenant else 0
 
 
 def message_bytes(payload: bytes, group_key: bytes, group_count: int = 1) -> int:

@@ -10,7 +10,8 @@ DEATHS    no fields; only with `Shard.collects_deaths`
 DECLARED  `Shard.choices`, `Shard.is_provisional`; only with `Shard.records_endings`
 SCHEDULE  name, and the fields of a `Schedule`; `fired` only if it is not empty
 DEDUP     dedup id, message number, expiry time in Unix ms
-MESSAGE   number, payload, group key, created_ms, (due_ms, expires_ms, priority), and scheduled_ms unless it is 0
+MESSAGE   number, payload, group key, created_ms, (due_ms, expires_ms, priority), scheduled_ms, tenant;
+          the last two only as far as they are set
 RETAINED  first number, count of consecutive numbers; ascending
 GROUP     name, is_claimed, `Group.totals`                         followed by the items of the group:
 CURSOR    `Group.cursor`, if it is not 0
@@ -18,6 +19,7 @@ READY, FINISHED    (number, ...) ascending;  (number, token, number, token, ...)
 DELAYED   (due_ms, number, due_ms, number, ...), ascending
 MESSAGE_GROUP      group key, numbers of its messages in order; repeated for more than 512
 DELIVERY  number, place, counts (`_COUNTS`), (client, consumer, request), failures
+TURNS     priority, is_parked, tenants of lanes in their order; repeated for more than 512
 ENDINGS   index, time in Unix ms and bytes of a block of `Endings`
 END       number of items of the shard, including SHARD and END
 
@@ -29,7 +31,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, compress, islice, starmap
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands as queue_commands, schedules
@@ -40,12 +42,15 @@ from gimmal.store.queues.group import FINISHED_MAX, TOTALS, Group
 from gimmal.store.queues.message import CAUSES, Delivery, DeliveryOptions, Failure, Message, Schedule
 from gimmal.store.queues.ordering import FrozenMessageGroups, FrozenReady, ascending, ready_numbers
 from gimmal.store.queues.shard import PER_GROUP_BYTES, DefaultRule, Queues, Shard, schedule_bytes
+from gimmal.store.queues.tenants import FrozenTurns
 from gimmal.store.queues.time_index import times_and_numbers
 from gimmal.wire import limits
 from gimmal.wire.commands import KEY, VALUE
 from gimmal.wire.messages import Wire
-from gimmal.wire.queue_settings import STORED, Settings
+from gimmal.wire.queue_settings import ALL_STORED, Settings
 from gimmal.wire.schema import NATURAL, POSITIVE, Extended, Int, Row
+
+T = TypeVar("T")
 
 SHARD: Final = 16
 DEDUP: Final = 17
@@ -67,6 +72,7 @@ ENDINGS: Final = 49
 DEATHS: Final = 50
 KEEPS_DEFAULT: Final = 51
 DORMANT: Final = 52
+TURNS: Final = 53
 
 _COUNTS: Final = ("token", "grants", "attempts", "retries", "lost", "lease", "lease_ms", "is_redriven")
 _counts: Final = attrgetter(*_COUNTS)
@@ -98,6 +104,7 @@ class FrozenGroup(NamedTuple):
     totals: tuple[int, ...]
     size: int
     ready: FrozenReady
+    turns: FrozenTurns
     delayed: list[list[int]]
     message_groups: FrozenMessageGroups
     requeued: dict[int, bytes]
@@ -166,6 +173,7 @@ def _freeze_group(name: bytes, group: Group) -> FrozenGroup:
         totals=group.totals(),
         size=group.unsettled_count + len(group.dead),
         ready=group.ready.freeze(),
+        turns=[] if group.fair is None else group.fair.freeze_turns(),
         delayed=group.delayed.freeze(),
         message_groups=group.message_groups.freeze(),
         requeued=group.requeued.copy(),
@@ -178,6 +186,14 @@ def _freeze_group(name: bytes, group: Group) -> FrozenGroup:
 
 def _columns(items: dict[Any, Any]) -> tuple[list[Any], list[Any]]:
     return list(items), list(items.values())
+
+
+def _message_tree(message: Message) -> Wire:
+    options = message.due_ms, message.expires_ms, message.priority
+    tree = MESSAGE, message.number, message.payload, message.group_key, message.created_ms, options
+    if message.tenant:
+        return *tree, message.scheduled_ms, message.tenant
+    return (*tree, message.scheduled_ms) if message.scheduled_ms else tree
 
 
 def _delivery_tree(number: int, place: int, delivery: Delivery) -> tuple[Any, ...]:
@@ -204,7 +220,7 @@ def items(shards: Iterable[FrozenShard], *, keeps_default_groups: bool) -> Itera
 
 
 def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
-    yield (SHARD, shard.key, shard.settings.to_wire(), shard.base, shard.last), 2 * _ITEM_BYTES + len(shard.key)
+    yield (SHARD, shard.key, shard.settings.to_stored(), shard.base, shard.last), 2 * _ITEM_BYTES + len(shard.key)
     if shard.used_until_ms:
         yield (USED, shard.used_until_ms), _ITEM_BYTES
     if shard.default_rule is DefaultRule.IF_RETAINED:
@@ -230,11 +246,7 @@ def _shard_items(shard: FrozenShard) -> Iterator[tuple[Wire, int]]:
     needed.update(numbers)
     is_needed = map(needed.__contains__, map(attrgetter("number"), shard.messages))
     for message in compress(shard.messages, is_needed) if shard.has_unfreed else shard.messages:
-        options = message.due_ms, message.expires_ms, message.priority
-        tree: Wire = MESSAGE, message.number, message.payload, message.group_key, message.created_ms, options
-        if message.scheduled_ms:
-            tree = *tree, message.scheduled_ms
-        yield tree, _ITEM_BYTES + len(message.payload) + len(message.group_key)
+        yield _message_tree(message), _ITEM_BYTES + len(message.payload) + len(message.group_key) + len(message.tenant)
     for batch in chain.from_iterable(map(_batches, retained)):
         yield (RETAINED, batch[0], len(batch)), _ITEM_BYTES + _NUMBER_BYTES * len(batch)  # as long to take
     for group in shard.groups:
@@ -274,11 +286,14 @@ def _group_items(group: FrozenGroup) -> Iterator[tuple[Wire, int]]:
         yield (DELIVERY, number, place, counts, identity, failures), size_bytes
     for numbers in _batches(chain.from_iterable((number, group.finished.get(number, 0)) for number in group.finished)):
         yield (FINISHED, numbers), _ITEM_BYTES + _NUMBER_BYTES * len(numbers)
+    for priority, is_parked, tenants in group.turns:
+        for names in _batches(tenants):
+            yield (TURNS, priority, is_parked, names), _ITEM_BYTES + sum(map(len, names)) + _NUMBER_BYTES * len(names)
     for block in group.endings:
         yield (ENDINGS, *block), _ITEM_BYTES + BLOCK_LENGTH
 
 
-def _batches(numbers: Iterable[int]) -> Iterator[tuple[int, ...]]:
+def _batches(numbers: Iterable[T]) -> Iterator[tuple[T, ...]]:
     """Yield the numbers in tuples of at most 512, an even count, so that pairs stay together."""
     left = iter(numbers)
     while batch := tuple(islice(left, _NUMBERS_PER_ITEM)):
@@ -332,7 +347,7 @@ class SnapshotReader:
     def _take_shard(self, item: Wire) -> None:
         require(self._shard is None, "SHARD before the END of another shard")
         _, key, settings, base, last = item
-        require(queue_commands.SHARD.accepts(key) and STORED.accepts(settings), "malformed shard")
+        require(queue_commands.SHARD.accepts(key) and ALL_STORED.accepts(settings), "malformed shard")
         require(_COUNT_OR_TIME.accepts(base) and POSITIVE.accepts(last) and base <= last, "malformed shard")
         require(key not in self.queues.shards, "malformed shard")
         rule = DefaultRule.ALWAYS if self.queues.keeps_default_groups else DefaultRule.IF_ALONE
@@ -392,18 +407,18 @@ class SnapshotReader:
 
     def _take_message(self, item: Wire) -> None:
         _, number, payload, group_key, created_ms, (due_ms, expires_ms, priority) = item[:6]
-        (scheduled_ms,) = item[6:] or (0,)
+        scheduled_ms, tenant = item[6:] + (0, b"")[len(item) - 6 :]
         shard = self._whole_shard()
         require(type(number) is int and shard.base < number <= shard.last, "malformed message")
         require(number not in shard.messages, "malformed message")
         require(VALUE.accepts(payload) and queue_commands.LABEL.accepts(group_key), "malformed message")
         require(_COUNT_OR_TIME.accepts_all((created_ms, due_ms, expires_ms, scheduled_ms)), "malformed message")
-        require(queue_commands.PRIORITY.accepts(priority), "malformed message")
+        require(queue_commands.PRIORITY.accepts(priority) and queue_commands.LABEL.accepts(tenant), "malformed message")
         dedup_id = self._dedup_ids[number // _NUMBERS_PER_TABLE].pop(number, b"")
         message = Message(
             number, payload, group_key, dedup_id, created_ms, DeliveryOptions(due_ms, expires_ms, priority)
         )
-        message.scheduled_ms = scheduled_ms
+        message.scheduled_ms, message.tenant = scheduled_ms, tenant
         shard.keep([message], 0)
 
     def _take_retained(self, item: Wire) -> None:
@@ -474,6 +489,8 @@ class SnapshotReader:
         message.needed_by += 1
         if group is not None:
             self.queues.footprint.pin(PER_GROUP_BYTES)  # `keep` saw it before its groups
+            if message.tenant:
+                group.expect_tenants()
 
     def _place_waiting(self, number: Any) -> Message:
         """Mark a message as ready, delayed or behind another one."""
@@ -499,13 +516,13 @@ class SnapshotReader:
 
     def _take_ready(self, item: Wire) -> None:
         _, numbers = item
-        ready = self._in_group().ready
+        group = self._in_group()
         for number in numbers:
             message = self._place_waiting(number)
             require(self._last_ready < number, "not in order")
             self._last_ready = number
             self._match(message)
-            ready.add(message.number, message.priority)
+            group.ready.add(message.number, message.priority)
 
     def _take_delayed(self, item: Wire) -> None:
         _, numbers = item
@@ -551,6 +568,8 @@ class SnapshotReader:
             self._match(self._place(number))
             group.footprint.pin_failures(delivery.text_bytes)
             group.in_flight[number] = delivery
+            if group.fair is not None:
+                group.fair.on_started(number)
             group.by_client.setdefault(delivery.client, {}).setdefault(delivery.request, []).append(number)
         else:
             require(number not in self._open, "a dead letter that is also unsettled")
@@ -566,6 +585,13 @@ class SnapshotReader:
             require(POSITIVE.accepts(number) and _COUNT_OR_TIME.accepts(token), "malformed token")
             group.finish(number, token)
         require(len(group.finished) == count, "a message with two tokens")
+
+    def _take_turns(self, item: Wire) -> None:
+        _, priority, is_parked, tenants = item
+        fair = self._in_group().fair
+        require(queue_commands.PRIORITY.accepts(priority) and type(is_parked) is bool, "malformed turns")
+        for tenant in tenants:
+            require(fair is not None and fair.restore_turn(tenant, priority, is_parked=is_parked), "an unknown lane")
 
     def _take_endings(self, item: Wire) -> None:
         _, index, at_ms, codes = item
@@ -599,6 +625,7 @@ class SnapshotReader:
         MESSAGE_GROUP: _take_message_group,
         DELIVERY: _take_delivery,
         FINISHED: _take_finished,
+        TURNS: _take_turns,
         ENDINGS: _take_endings,
         END: _take_end,
     }

@@ -13,6 +13,7 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.store.queues import Settings, commands as queue_commands
 from gimmal.wire.messages import KeepAlive
+from gimmal.wire.queue_settings import LATER
 from tests.harness.cluster.data_planes import CLUSTER, DataPlanes, home
 
 SHARD = b"{tasks/0}"
@@ -28,7 +29,7 @@ class ReplicatedQueue:
         self.leader = self.planes.planes.keys().__iter__().__next__()
         self.requests = 0
         self.clients: dict[int, bytes] = {}  # by number of the consume request
-        self.call(queue_commands.DECLARE, tuple(settings.get(field) for field in Settings._fields))
+        self.call(queue_commands.DECLARE, tuple(settings.get(field) for field in Settings._fields[:LATER]))
         (replica,) = (
             replica
             for replica in self.planes[self.leader].serving.replica_manager.replicas.values()

@@ -66,6 +66,7 @@ WRONG: dict[str, tuple[Any, ...]] = {
     "every": (*NO_DURATIONS, 0, 0.09, math.inf),
     "rate": (*NO_SECONDS, timedelta(1), math.inf),
     "max_in_flight": (*NO_INTEGERS, -1),
+    "max_in_flight_per_tenant": (*NO_INTEGERS, -1),
     "retention": (*NO_DURATIONS, math.inf),
     "retention_length": (*NO_INTEGERS, -1),
     "since": (*NO_SECONDS, timedelta(1), math.inf, 1.8e12),

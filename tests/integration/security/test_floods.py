@@ -15,12 +15,13 @@ import gimmal
 from gimmal.admin.requests import ask_status
 from gimmal.hashing import key_slot, partition_of
 from gimmal.store import keys as kv
-from gimmal.store.queues import Settings, commands as queue_commands
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.testing import LocalCluster
 from gimmal.wire import limits
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Reply, Request
+from gimmal.wire.queue_settings import given_of
 from tests.integration.channels.raw_links import subscribers_with_small_buffers
 from tests.integration.security.test_connections import GREETING, ready
 from tests.integration.security.test_hostile import LONG_MS, LONG_S, MB, Enemy, memory_bytes, normal_use
@@ -67,7 +68,7 @@ def test_replies_of_write_sessions(cluster: LocalCluster) -> None:
             assert isinstance(reply, Reply)
             return reply
 
-        ask(0, (queue_commands.DECLARE, QUEUE, (None,) * len(Settings._fields)))
+        ask(0, (queue_commands.DECLARE, QUEUE, given_of()))
         ask(0, (queue_commands.DELETE_GROUP, QUEUE, b"default"))  # so the messages take no memory
         produce = queue_commands.produce_command(QUEUE, ((b"\1", b"", b""),) * limits.PRODUCE_MAX)
         for _ in range(600):

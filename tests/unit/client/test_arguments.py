@@ -28,7 +28,7 @@ from gimmal.client.values import Values
 from gimmal.errors import InvalidArgument, NoRoute, TooLarge
 from gimmal.hashing import key_slot
 from gimmal.wire import limits
-from gimmal.wire.queue_settings import ARGUMENTS, TABLE, Settings, Unit
+from gimmal.wire.queue_settings import ARGUMENTS, LATER, Settings, Unit
 
 CLIENT = b"c" * 16
 
@@ -86,9 +86,9 @@ def test_a_queue_with_a_tag_has_one_shard() -> None:
 
 def test_settings_are_encoded_in_milliseconds_and_none_stays_none() -> None:
     place = parse_queue_name("q")
-    assert settings_of(place) == (None,) * len(TABLE)
+    assert settings_of(place) == (None,) * LATER
     given = settings_of(place, max_retries=0, shards=4, max_length=10, lease=1.5, backoff=0.0, backoff_max=60)
-    assert given == (0, 1_500, 0, 60_000, 4, 10, *(None,) * (len(TABLE) - 6))
+    assert given == (0, 1_500, 0, 60_000, 4, 10, *(None,) * (LATER - 6))
 
 
 def test_the_typed_settings_are_those_of_the_table() -> None:

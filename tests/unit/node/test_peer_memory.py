@@ -7,10 +7,11 @@ import pytest
 
 from gimmal.node.clients import PeerMemory, Usage
 from gimmal.store import keys as kv
-from gimmal.store.queues import Settings, commands as queue_commands
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION, ReplyCache, reply_cache_of
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal, Reply, Request
+from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.data_planes import CLUSTER, START, execute, home, new_core
 
 
@@ -36,7 +37,7 @@ def test_a_client_has_a_limit_and_an_allowance_when_all_use_too_much() -> None:
 @pytest.mark.slow
 def test_one_client_cannot_use_up_all_waiting_consume_requests() -> None:
     core = new_core()
-    execute(core, (queue_commands.DECLARE, b"q", (None,) * len(Settings._fields)))
+    execute(core, (queue_commands.DECLARE, b"q", given_of()))
     partition = home((kv.GET, b"q"))
 
     def consume(peer: bytes, count: int) -> int:

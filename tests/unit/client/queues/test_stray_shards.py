@@ -9,11 +9,12 @@ from gimmal.store.queues import Settings
 from gimmal.store.queues.commands import DECLARE
 from gimmal.types import Command
 from gimmal.wire.commands import is_entry, is_request
+from gimmal.wire.queue_settings import LATER
 from tests.harness.cluster.queue_world import QueueWorld
 
 
 def declare(key: bytes, shards: int | None) -> Command:
-    return DECLARE, key, tuple(shards if field == "shards" else None for field in Settings._fields)
+    return DECLARE, key, tuple(shards if field == "shards" else None for field in Settings._fields[:LATER])
 
 
 @pytest.mark.parametrize(
@@ -45,7 +46,7 @@ def test_delete_removes_all_shards_that_exist(has_first_shard: bool) -> None:
         queue.declare()
     queue.now(
         queue.begin(
-            queue.shards.call([(shard, (DECLARE, tuple(Settings(shards=1_024, version=1)))) for shard in (7, 1_023)])
+            queue.shards.call([(shard, (DECLARE, Settings(shards=1_024, version=1).earlier())) for shard in (7, 1_023)])
         )
     )
     queue.now(queue.begin(queue.shards.delete()))

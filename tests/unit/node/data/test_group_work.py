@@ -7,11 +7,12 @@ import pytest
 
 from gimmal.client.queues import admin
 from gimmal.node.data.memory import MemoryLimits
-from gimmal.store.queues import Settings, commands as queue_commands
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.shard import GROUP_BYTES, PER_GROUP_BYTES, message_bytes
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
+from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.data_planes import DataPlanes, home
 from tests.harness.cluster.queue_world import QueueWorld, payloads
 
@@ -21,7 +22,7 @@ BATCH = limits.GROUP_WORK_MAX // GROUPS
 
 
 def with_groups(planes: DataPlanes) -> DataPlanes:
-    planes.call("n1", (queue_commands.DECLARE, SHARD, (None,) * len(Settings._fields)))
+    planes.call("n1", (queue_commands.DECLARE, SHARD, given_of()))
     planes.call("n1", *[(queue_commands.CREATE_GROUP, SHARD, b"%d" % number) for number in range(GROUPS)])
     planes.call("n1", (queue_commands.DELETE_GROUP, SHARD, b"default"))
     return planes
@@ -110,7 +111,7 @@ def test_a_turn_delivers_and_settles_a_limited_number_of_messages() -> None:
 
 def test_groups_count_before_their_creation_has_committed() -> None:
     planes = DataPlanes("n1", "n2", "n3")
-    planes.call("n1", (queue_commands.DECLARE, SHARD, (None,) * len(Settings._fields)))
+    planes.call("n1", (queue_commands.DECLARE, SHARD, given_of()))
     creations = [(queue_commands.CREATE_GROUP, SHARD, b"%d" % number) for number in range(GROUPS)]
     *_, number = planes.send("n1", *creations, produce(1_000))
     planes.run(0.05)

@@ -9,7 +9,7 @@ import pytest
 from gimmal.node.data.memory import MemoryLimiter, MemoryLimits
 from gimmal.store import keys as kv
 from gimmal.store.engine import READ_CHUNK
-from gimmal.store.queues import Settings, commands as queue_commands
+from gimmal.store.queues import commands as queue_commands
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.timing import pace
 from gimmal.types import Command
@@ -18,6 +18,7 @@ from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.component_messages import CacheShare
 from gimmal.wire.messages import Refusal
+from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.data_planes import CLUSTER, ONE, DataPlanes, set_
 from tests.harness.cluster.replicated_queue import SHARD, ReplicatedQueue
 
@@ -322,7 +323,7 @@ def test_the_expiry_of_messages_outruns_producers() -> None:
 def test_the_expiry_of_messages_outruns_producers_that_send_one_message_to_each_of_many_queues() -> None:
     planes = cluster()
     shards = [b"{queue%d/0}" % number for number in range(20 * STEP)]
-    planes.call("n1", *[(queue_commands.DECLARE, shard, (None,) * len(Settings._fields)) for shard in shards])
+    planes.call("n1", *[(queue_commands.DECLARE, shard, given_of()) for shard in shards])
     produces = [queue_commands.produce_command(shard, ((b"x", b"", b""),), expires_ms=1) for shard in shards]
     for first in range(0, len(shards), STEP):
         planes.send("n1", *produces[first : first + STEP])

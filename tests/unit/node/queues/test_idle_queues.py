@@ -13,6 +13,7 @@ from gimmal.store.snapshot import SnapshotReader, chunks
 from gimmal.timing.pace import STEP_ITEMS
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
+from gimmal.wire.queue_settings import LATER
 from tests.harness.cluster.replicated_queue import ANNA, NOTHING, SHARD, ReplicatedQueue
 
 
@@ -22,7 +23,7 @@ def queue() -> ReplicatedQueue:
 
 
 def settings(**given: int) -> tuple[int | None, ...]:
-    return tuple(given.get(name) for name in Settings._fields)
+    return tuple(given.get(name) for name in Settings._fields[:LATER])
 
 
 def is_there(queue: ReplicatedQueue) -> bool:

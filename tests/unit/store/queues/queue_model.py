@@ -9,7 +9,14 @@ from typing import TypeAlias
 
 from gimmal.store.queues.group import backoff_ms
 from gimmal.store.queues.message import STANDARD_TEXTS
-from gimmal.store.queues.shard import DEDUP_ID_BYTES, GROUP_BYTES, PER_GROUP_BYTES, SHARD_BYTES, SHARED_BYTES
+from gimmal.store.queues.shard import (
+    DEDUP_ID_BYTES,
+    GROUP_BYTES,
+    PER_GROUP_BYTES,
+    SHARD_BYTES,
+    SHARED_BYTES,
+    tenant_bytes,
+)
 from gimmal.wire import limits
 
 WAITING, HELD, DEAD, ACKED, PURGED, DROPPED = "waiting", "held", "dead", "acked", "purged", "dropped"
@@ -28,6 +35,7 @@ class Sent:
     due_ms: int
     expires_ms: int
     priority: int
+    tenant: bytes
 
 
 @dataclass
@@ -44,6 +52,7 @@ class Place:
     lease: int = 0
     who: tuple[bytes, bytes] = (b"", b"")
     request: int = 0
+    order: int = 0  # within its grant
     failures: list[Failure] = field(default_factory=list)
 
     def text_bytes(self) -> int:
@@ -57,11 +66,16 @@ class Place:
 
 @dataclass
 class Group:
-    """The places of one group; `message_groups` has the unsettled messages of each group key, in order."""
+    """The places of one group; `message_groups` has the unsettled messages of each group key, in order.
+
+    `turns` has (priority, tenant) of all ready messages, in the order of their turns, unless they are `parked`.
+    """
 
     places: dict[int, Place] = field(default_factory=dict)
     message_groups: dict[bytes, list[int]] = field(default_factory=dict)
     dead: list[int] = field(default_factory=list)
+    turns: list[tuple[int, bytes]] = field(default_factory=list)
+    parked: list[tuple[int, bytes]] = field(default_factory=list)
     redelivered: int = 0
     expired: int = 0
     is_claimed: bool = True
@@ -78,6 +92,7 @@ class Shard:
         self.is_dormant = False  # at level 8: whether an unused default group gets no messages beside others
         self.update(settings)
         self.last = last
+        self.tenant_limit = 0
         self.sent: dict[int, Sent] = {}
         self.groups = {b"default": Group(is_claimed=False)}
         self.dedup: dict[bytes, tuple[int, int]] = {}
@@ -113,6 +128,39 @@ class Shard:
     def is_first(self, group: Group, number: int) -> bool:
         return group.message_groups.get(self.sent[number].key, [number])[0] == number
 
+    def ready(self, group: Group) -> list[int]:
+        return [one for one in group.having(WAITING) if self.is_first(group, one) and not group.places[one].due_ms]
+
+    def lane(self, number: int) -> tuple[int, bytes]:
+        return self.sent[number].priority, self.sent[number].tenant
+
+    def room(self, group: Group, tenant: bytes) -> int:
+        held = [number for number in group.having(HELD) if self.sent[number].tenant == tenant]
+        return max(0, self.tenant_limit - len(held)) if tenant and self.tenant_limit else 10**6
+
+    def deliverable(self, group: Group) -> int:
+        tenants = [self.sent[number].tenant for number in self.ready(group)]
+        return sum(min(tenants.count(tenant), self.room(group, tenant)) for tenant in set(tenants))
+
+    def line_up(self, group: Group) -> None:
+        """After one message has changed: lanes that have room again, and then new ones, go to the end."""
+        lanes = list(map(self.lane, self.ready(group)))
+        freed = [lane for lane in group.parked if self.room(group, lane[1])]
+        group.parked = [lane for lane in group.parked if lane in lanes and lane not in freed]
+        in_order = dict.fromkeys([*group.turns, *freed, *lanes])
+        group.turns = [lane for lane in in_order if lane in lanes and lane not in group.parked]
+
+    def next_in_turn(self, group: Group) -> int:
+        while not self.room(group, (lane := max(group.turns, key=lambda lane: lane[0]))[1]):
+            group.turns.remove(lane)
+            group.parked.append(lane)
+        return next(number for number in self.ready(group) if self.lane(number) == lane)
+
+    def limit_tenants(self, limit: int) -> None:
+        for group in self.groups.values() if limit != self.tenant_limit else ():
+            group.turns, group.parked = group.turns + sorted(group.parked), []
+        self.tenant_limit = limit
+
     def footprint(self) -> int:
         needed = [
             number
@@ -121,6 +169,7 @@ class Shard:
         ]
         kept = set(needed)
         messages = sum(len(self.sent[number].payload) + len(self.sent[number].key) for number in kept)
+        messages += sum(tenant_bytes(self.sent[number].tenant) for number in kept)
         ids = sum(len(dedup_id) + DEDUP_ID_BYTES for dedup_id in self.dedup)
         texts = sum(
             group.places[number].text_bytes()
@@ -156,11 +205,11 @@ class Shard:
     # what comes in, and is given away
 
     def produce(
-        self, messages: list[tuple[bytes, bytes, bytes]], options: tuple[int, int, int], now_ms: int
+        self, messages: list[tuple[bytes, ...]], options: tuple[int, int, int], now_ms: int
     ) -> list[int] | None:
         self.dedup = {dedup_id: known for dedup_id, known in self.dedup.items() if known[1] > now_ms}
         known = {dedup_id: number for dedup_id, (number, _) in self.dedup.items()}
-        numbers, new = [], dict[int, tuple[bytes, bytes, bytes]]()
+        numbers, new = [], dict[int, tuple[bytes, ...]]()
         for message in messages:
             number = known.get(message[2]) or self.last + len(new) + 1
             numbers.append(number)
@@ -171,13 +220,14 @@ class Shard:
         longest = max((len(group.having(WAITING) + group.having(HELD)) for group in self.receivers()), default=0)
         if self.most and new and longest + len(new) > self.most:
             return None
-        for number, (payload, key, dedup_id) in new.items():
+        for number, (payload, key, dedup_id, tenant) in new.items():
             due_ms, expires_ms = (now_ms + ms if ms else 0 for ms in options[:2])
-            self.sent[number] = Sent(payload, key, now_ms, due_ms, expires_ms, options[2])
+            self.sent[number] = Sent(payload, key, now_ms, due_ms, expires_ms, options[2], tenant)
             for group in self.receivers():
                 group.places[number] = Place(self.sent[number].due_ms)
                 if key:
                     group.message_groups.setdefault(key, []).append(number)
+                self.line_up(group)
             if dedup_id:
                 self.dedup[dedup_id] = number, now_ms + limits.DEDUP_MS
         self.last += len(new)
@@ -192,34 +242,39 @@ class Shard:
             return before
         first = [number for number in group.having(WAITING) if self.is_first(group, number)]
         due = [number for number in first if 0 < places[number].due_ms <= now_ms]
-        for number in sorted(due, key=lambda number: (places[number].due_ms, number))[:most]:
-            places[number].due_ms = 0
+        for index, number in enumerate(sorted(due, key=lambda number: (places[number].due_ms, number))):
+            if index < most or any(tenant for _, tenant in group.turns + group.parked):
+                places[number].due_ms = 0
+                self.line_up(group)
         numbers, size = list[int](), 0
-        for number in sorted([number for number in first if not places[number].due_ms], key=self.rank)[:most]:
-            if size >= limits.GRANT_BYTES_MAX:
+        while len(numbers) < most and self.deliverable(group) and size < limits.GRANT_BYTES_MAX:
+            number = self.next_in_turn(group)
+            if places[number].lost and numbers and self.sent[numbers[-1]].priority == self.sent[number].priority:
                 break
+            places[number].state = HELD
+            group.turns.remove(self.lane(number))
+            self.line_up(group)
             if places[number].lost:
-                has_older = numbers and self.sent[numbers[-1]].priority == self.sent[number].priority
-                numbers = numbers if has_older else [number]
+                for other in numbers:
+                    self.release(name, other)
+                numbers = [number]
                 break
             size += len(self.sent[number].payload)
             numbers.append(number)
-        for number in numbers:
+        for order, number in enumerate(numbers):
             place = places[number]
             group.redelivered += place.attempts > 0
             places[number] = replace(
-                place, state=HELD, attempts=place.attempts + 1, token=seq, lease=seq, who=who, request=request
+                place, attempts=place.attempts + 1, token=seq, lease=seq, who=who, request=request, order=order
             )
         return numbers
 
     def got(self, group: Group, client: bytes, request: int) -> list[int]:
         places = group.places
         held = [number for number in group.having(HELD) if places[number].who[0] == client]
-        return sorted([number for number in held if places[number].request == request], key=self.rank)
-
-    def rank(self, number: int) -> tuple[int, int]:
-        """Sorts messages as they are given away."""
-        return -self.sent[number].priority, number
+        return sorted(
+            [number for number in held if places[number].request == request], key=lambda one: places[one].order
+        )
 
     # what ends
 
@@ -238,6 +293,7 @@ class Shard:
 
     def settle(self, group: Group, number: int, state: str, now_ms: int) -> None:
         group.places[number].state = state
+        self.line_up(group)
         message_group = group.message_groups.get(self.sent[number].key)
         if message_group:
             was_first = message_group[0] == number
@@ -246,6 +302,7 @@ class Shard:
                 del group.message_groups[self.sent[number].key]
             elif was_first and group.places[message_group[0]].due_ms <= now_ms:
                 group.places[message_group[0]].due_ms = 0
+            self.line_up(group)
 
     def cancel(self, number: int, now_ms: int) -> bool:
         """Cancel a message in all groups, unless a consumer has it."""
@@ -301,10 +358,12 @@ class Shard:
         if delay_ms is None:
             delay_ms = backoff_ms(self.backoff_ms, self.backoff_max_ms, place.retries + place.lost, number)
         place.state, place.due_ms = WAITING, now_ms + delay_ms if delay_ms else 0
+        self.line_up(group)
 
     def release(self, name: bytes, number: int) -> None:
         self.groups[name].places[number].state = WAITING
         self.groups[name].places[number].due_ms = 0
+        self.line_up(self.groups[name])
 
     def cancel_grant(self, name: bytes, number: int) -> None:
         """Nobody has seen it."""
@@ -321,6 +380,7 @@ class Shard:
             group.places[number] = Place(0, attempts=old.attempts, is_redriven=True)
             if self.sent[number].key:
                 group.message_groups.setdefault(self.sent[number].key, []).append(number)
+            self.line_up(group)
         return len(numbers)
 
     def purge(self, name: bytes) -> int:
@@ -334,6 +394,7 @@ class Shard:
             for key, message_group in group.message_groups.items()
         }
         group.message_groups = {key: message_group for key, message_group in message_groups.items() if message_group}
+        self.line_up(group)
         return len(numbers)
 
     def purge_dead_letters(self, name: bytes, limit: int) -> int:

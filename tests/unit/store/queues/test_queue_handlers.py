@@ -8,7 +8,7 @@ from gimmal.store.queues import commands as queue_commands
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Refusal
-from gimmal.wire.queue_settings import TABLE, VERSION, Settings
+from gimmal.wire.queue_settings import LATER, TABLE, VERSION, Settings
 from tests.unit.store.queues.queue_partition import ADA, DEFAULT, DONE, QUEUE, STALE, QueuePartition, refusal_of
 
 OTHER = b"{other/0}"
@@ -33,10 +33,10 @@ def test_a_new_queue_has_the_given_settings_and_defaults(queue: QueuePartition) 
     assert queue.engine.read(0, (queue_commands.DESCRIBE, OTHER)) == (settings, (DEFAULT,))
 
 
-@pytest.mark.parametrize("place", [place for place in range(len(TABLE)) if place != VERSION])
+@pytest.mark.parametrize("place", [place for place in range(LATER) if place != VERSION])
 def test_a_setting_that_differs_from_the_stored_one_is_a_mismatch(queue: QueuePartition, place: int) -> None:
     setting = TABLE[place]
-    given = [setting.high if row is setting else None for row in TABLE]
+    given = [setting.high if row is setting else None for row in TABLE[:LATER]]
     before = queue.engine.digest()
     result = queue.apply(queue_commands.DECLARE, QUEUE, tuple(given))
     assert refusal_of(result) is Refusal.SETTINGS_MISMATCH

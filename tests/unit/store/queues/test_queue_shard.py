@@ -259,7 +259,7 @@ def test_an_empty_queue_takes_1_500_bytes() -> None:
     tracemalloc.start()
     try:
         for number in range(count):
-            queue.apply(queue_commands.DECLARE, b"{replies:%d/0}" % number, (None,) * len(Settings._fields))
+            queue.apply(queue_commands.DECLARE, b"{replies:%d/0}" % number, (None,) * 9)
         size_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

@@ -24,6 +24,7 @@ from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Refusal
+from gimmal.wire.queue_settings import given_of
 from tests.snapshots import engine_of
 from tests.unit.store.queues import queue_model
 from tests.unit.store.queues.queue_model import HELD
@@ -43,6 +44,7 @@ MESSAGES = st.lists(
     min_size=1,
     max_size=4,
 )
+TENANTS = st.none() | st.lists(st.sampled_from([b"", b"t", b"t", b"u", b"v"]), min_size=4, max_size=4)
 SPANS_MS = st.sampled_from([1, 2, 5, 10, 40])
 DELIVERY_OPTIONS = st.tuples(
     st.sampled_from([0, 0, 0, 1, 5, 20]),  # delay
@@ -164,12 +166,22 @@ class QueuesAgainstModel(RuleBasedStateMachine):
 
     # rules
 
-    @initialize(given=SETTINGS, is_level_8=st.booleans())
-    def first_queue(self, given: Any, is_level_8: bool) -> None:
+    @initialize(given=SETTINGS, is_level_8=st.booleans(), tenants=TENANTS, limit=st.integers(0, 2))
+    def first_queue(self, given: Any, is_level_8: bool, tenants: Any, limit: int) -> None:
         if is_level_8:
             self.keep_default_groups()
         self.declare(b"{q/0}", given)
-        self.produce(b"{q/0}", [(b"0", b"", b""), (b"1", b"a", b""), (b"2", b"a", b""), (b"3", b"", b"")], (0, 0, 0))
+        self.limit_tenants(b"{q/0}", limit)
+        messages = [(b"0", b"", b""), (b"1", b"a", b""), (b"2", b"a", b""), (b"3", b"", b"")]
+        self.produce(b"{q/0}", messages, (0, 0, 0), tenants)
+
+    @rule(name=SHARDS, limit=st.integers(0, 2))
+    def limit_tenants(self, name: bytes, limit: int) -> None:
+        result = self.apply(queue_commands.UPDATE_ALL, name, given_of(max_in_flight_per_tenant=limit))
+        if isinstance(result, Refused):
+            assert name not in self.model or "shards=1" in result.text
+        else:
+            self.model[name].limit_tenants(limit)
 
     @rule(name=SHARDS, given=SETTINGS)
     def declare(self, name: bytes, given: Any) -> None:
@@ -237,9 +249,14 @@ class QueuesAgainstModel(RuleBasedStateMachine):
         if shard is not None:
             assert result == shard.expire(group, self.now_ms)
 
-    @rule(name=SHARDS, messages=MESSAGES, options=DELIVERY_OPTIONS)
-    def produce(self, name: bytes, messages: list[tuple[bytes, bytes, bytes]], options: tuple[int, int, int]) -> None:
-        result = self.apply(queue_commands.PRODUCE, name, options, tuple(messages))
+    @rule(name=SHARDS, messages=MESSAGES, options=DELIVERY_OPTIONS, tenants=TENANTS)
+    def produce(self, name: bytes, messages: list[Any], options: tuple[int, int, int], tenants: Any) -> None:
+        if tenants is None:
+            result = self.apply(queue_commands.PRODUCE, name, options, tuple(messages))
+        else:
+            with_tenants = *options, tuple(tenants[: len(messages)])
+            result = self.apply(queue_commands.PRODUCE_FOR_TENANTS, name, with_tenants, tuple(messages))
+        messages = [(*message, tenant) for message, tenant in zip(messages, tenants or [b""] * 4, strict=False)]
         if name not in self.model:
             assert result.refusal is Refusal.NO_QUEUE
             return
@@ -343,7 +360,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
         for group, there in shard.groups.items() if shard is not None else ():
             held = [number for number in there.having(HELD) if there.places[number].who[0] == client]
             assert shard is not None
-            for number in sorted(held, key=lambda number: (there.places[number].token, shard.rank(number))):
+            for number in sorted(held, key=lambda number: (there.places[number].token, there.places[number].order)):
                 ended += 1
                 if is_counted:
                     text = b"the consumer was lost: its client has ended or is not reachable"
@@ -463,6 +480,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
                 delays = [there.places[number].due_ms for number in first if there.places[number].due_ms]
                 seen = self.engine.queues.shards[name].groups[group]
                 assert len(seen.ready) + seen.due_count(self.now_ms) == len(ready)
+                assert seen.ready.deliverable_count() == shard.deliverable(there)
                 assert seen.delayed.next_ms == min(delays, default=None)
                 delayed = seen.delayed.not_due(self.now_ms, len(first))
                 assert seen.retrying_count(self.now_ms) == sum(bool(there.places[one].failures) for one in delayed)

@@ -1,0 +1,257 @@
+"""Fair delivery: the ready messages of a consumer group whose messages name tenants.
+
+A higher priority still comes first. Within a priority, each tenant has a *lane* with its messages, the oldest first.
+The lanes take turns, one message each, and a new lane goes to the end. Messages without a tenant share one lane.
+
+A lane whose tenant has reached `max_in_flight_per_tenant` at its turn is *parked*. It goes to the end when one of that
+tenant's deliveries ends. So no GRANT passes the same blocked tenant twice.
+
+Replicas may switch to this class at different times, for example when they load a snapshot. So while no ready message
+has a tenant, it behaves exactly as its base class does.
+"""
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import Any, Final, TypeAlias
+
+from gimmal.store.footprint import shrink
+from gimmal.store.queues.message import Message
+from gimmal.store.queues.ordering import Blocks, ReadyMessages, insert_number, remove_number
+
+FrozenTurns: TypeAlias = list[tuple[int, bool, list[bytes]]]
+"""The order of the lanes: (priority, whether they are parked, their tenants)."""
+
+_names_of: Final[Any] = dict.keys
+"""Iterates over an `OrderedDict` that never moves an item, several times faster than its own method."""
+
+
+class FairMessages(ReadyMessages):
+    """Ready messages, of which `take` serves the tenants in turns. The base class has all of them too, by age.
+
+    A message that was taken counts as in flight, until `on_ended`.
+
+    - `_lanes`: by priority, the lanes that are not parked, in the order of their turns. No priority is without lanes.
+    - `_parked`: the other lanes, by tenant and priority. No lane is empty.
+    - `_ready_counts`, `_in_flight_counts`: by tenant, and only with a `limit`. No count is 0.
+    - `_blocked_count`: the ready messages that exceed what their tenants may still get.
+    """
+
+    __slots__ = (
+        "_blocked_count",
+        "_in_flight_counts",
+        "_lanes",
+        "_limit",
+        "_messages",
+        "_parked",
+        "_ready_counts",
+        "named_count",
+    )
+
+    def __init__(self, ready: ReadyMessages, messages: dict[int, Message]) -> None:
+        """Take over messages without tenants."""
+        super().__init__()
+        self._blocks_by_priority, self._highest, self._count = ready._blocks_by_priority, ready._highest, ready._count
+        self._messages = messages
+        self._lanes: dict[int, OrderedDict[bytes, Blocks]] = {
+            priority: OrderedDict([(b"", [block.copy() for block in blocks])])
+            for priority, blocks in self._blocks_by_priority.items()
+        }
+        self._parked: dict[bytes, dict[int, Blocks]] = {}
+        self._limit = 0
+        self._ready_counts: dict[bytes, int] = {}
+        self._in_flight_counts: dict[bytes, int] = {}
+        self._blocked_count = 0
+        self.named_count = 0  # ready messages that have a tenant
+
+    def deliverable_count(self) -> int:
+        return self._count - self._blocked_count
+
+    # -- lanes ------------------------------------------------------------------------------------------------------
+
+    def add(self, number: int, priority: int) -> None:
+        super().add(number, priority)
+        tenant = self._messages[number].tenant
+        lane = self._lane_of(tenant, priority)
+        if lane is None:
+            self._join(tenant, priority, [[number]])
+        else:
+            insert_number(lane, number)
+        if tenant:
+            self._count_change(tenant, 1, 0)
+
+    def remove(self, number: int, priority: int) -> bool:
+        if not super().remove(number, priority):
+            return False
+        tenant = self._messages[number].tenant
+        lane = self._lane_of(tenant, priority)
+        assert lane is not None, "each ready message is in a lane"
+        remove_number(lane, number)
+        if not lane:
+            self._leave(tenant, priority)
+        if tenant:
+            self._count_change(tenant, -1, 0)
+        return True
+
+    def first(self) -> int:
+        while self._lanes:
+            priority = max(self._lanes)
+            lanes = self._lanes[priority]
+            tenant = next(iter(lanes))
+            if not (self._limit and self._is_at_limit(tenant)):
+                return lanes[tenant][0][0]
+            self._park(tenant, priority)
+        return 0
+
+    def take(self) -> int:
+        if not (self.first() if self._limit else self._count):
+            return 0
+        priority = max(self._lanes)
+        lanes = self._lanes[priority]
+        tenant, lane = lanes.popitem(last=False)
+        block = lane[0]
+        number = block.pop(0)
+        if not block:
+            del lane[0]
+        if lane:
+            lanes[tenant] = lane
+        elif not lanes:
+            del self._lanes[priority]
+        super().remove(number, priority)
+        if tenant:
+            self._count_change(tenant, -1, 1)
+        return number
+
+    def _lane_of(self, tenant: bytes, priority: int) -> Blocks | None:
+        lanes = self._lanes.get(priority)
+        lane = None if lanes is None else lanes.get(tenant)
+        return self._parked[tenant].get(priority) if lane is None and tenant in self._parked else lane
+
+    def _join(self, tenant: bytes, priority: int, lane: Blocks) -> None:
+        if priority not in self._lanes:
+            self._lanes[priority] = OrderedDict()
+        self._lanes[priority][tenant] = lane
+
+    def _leave(self, tenant: bytes, priority: int) -> Blocks:
+        """Remove a lane, which may be parked, and return it."""
+        if tenant in self._parked and priority in self._parked[tenant]:
+            lane = self._parked[tenant].pop(priority)
+            if not self._parked[tenant]:
+                del self._parked[tenant]
+            return lane
+        lane = self._lanes[priority].pop(tenant)
+        if not self._lanes[priority]:
+            del self._lanes[priority]
+        return lane
+
+    def in_order(self) -> Iterator[int]:
+        """Yield the numbers in the order of `take` without a limit, except that parked lanes come last."""
+        for priority in sorted(self._lanes, reverse=True):
+            yield from _in_turns(self._lanes[priority].values())
+        for tenant in sorted(self._parked):
+            yield from _in_turns([lane for _, lane in sorted(self._parked[tenant].items())])
+
+    def free(self) -> Iterator[int]:
+        while number := ReadyMessages.take(self):
+            yield number
+        for lanes in self._lanes.values():
+            while lanes:
+                lanes.popitem()
+                yield 0
+
+    # -- the limit --------------------------------------------------------------------------------------------------
+
+    def set_limit(self, limit: int, in_flight: Iterable[int]) -> None:
+        """Allow each tenant so many messages in flight; 0: any number. `in_flight` has the numbers of those now."""
+        if limit == self._limit:
+            return
+        for tenant in sorted(self._parked):
+            self._unpark(tenant)
+        self._limit, self._blocked_count, self._ready_counts, self._in_flight_counts = limit, 0, {}, {}
+        if limit:
+            for number in in_flight:
+                self.on_started(number)
+            for lanes in self._lanes.values():
+                for tenant, lane in lanes.items():
+                    if tenant:
+                        self._count_for_limit(tenant, sum([len(block) for block in lane]), 0)
+
+    def on_started(self, number: int) -> None:
+        """Count a message as in flight that was not taken from here."""
+        tenant = self._messages[number].tenant
+        if self._limit and tenant:
+            self._count_for_limit(tenant, 0, 1)
+
+    def on_ended(self, number: int) -> None:
+        if self._limit and (tenant := self._messages[number].tenant):
+            self._count_for_limit(tenant, 0, -1)
+            if tenant in self._parked and not self._is_at_limit(tenant):
+                self._unpark(tenant)
+
+    def _is_at_limit(self, tenant: bytes) -> bool:
+        return 0 < self._limit <= self._in_flight_counts.get(tenant, 0)
+
+    def _park(self, tenant: bytes, priority: int) -> None:
+        lane = self._leave(tenant, priority)
+        self._parked.setdefault(tenant, {})[priority] = lane
+
+    def _unpark(self, tenant: bytes) -> None:
+        for priority, lane in self._parked.pop(tenant).items():
+            self._join(tenant, priority, lane)
+
+    def _count_change(self, tenant: bytes, ready: int, in_flight: int) -> None:
+        self.named_count += ready
+        if self._limit:
+            self._count_for_limit(tenant, ready, in_flight)
+
+    def _count_for_limit(self, tenant: bytes, more_ready: int, more_in_flight: int) -> None:
+        ready = _add_to(self._ready_counts, tenant, more_ready)
+        room = self._limit - _add_to(self._in_flight_counts, tenant, more_in_flight)
+        before = max(0, ready - more_ready - max(0, room + more_in_flight))
+        self._blocked_count += max(0, ready - max(0, room)) - before
+
+    # -- snapshots --------------------------------------------------------------------------------------------------
+
+    def freeze_turns(self) -> FrozenTurns:
+        """Return the order of the lanes; nothing while no ready message has a tenant."""
+        frozen: FrozenTurns = []
+        for priority in sorted(self._blocks_by_priority) if self.named_count else []:
+            if priority in self._lanes:
+                frozen.append((priority, False, list(_names_of(self._lanes[priority]))))
+            frozen.append((priority, True, sorted([one for one, lanes in self._parked.items() if priority in lanes])))
+        return frozen
+
+    def restore_turn(self, tenant: bytes, priority: int, *, is_parked: bool) -> bool:
+        """Move a lane to the end, or park it. Return False if it does not exist, or its tenant is below the limit."""
+        if tenant not in self._lanes.get(priority, ()) or (is_parked and not self._is_at_limit(tenant)):
+            return False
+        if is_parked:
+            self._park(tenant, priority)
+        else:
+            self._join(tenant, priority, self._leave(tenant, priority))
+        return True
+
+
+def _add_to(counts: dict[bytes, int], tenant: bytes, more: int) -> int:
+    """Change a count, and return it."""
+    count = counts.get(tenant, 0) + more
+    if count:
+        counts[tenant] = count
+    elif more:
+        del counts[tenant]
+        shrink(counts)
+    return count
+
+
+def _in_turns(lanes: Iterable[Blocks]) -> Iterator[int]:
+    """Yield one number of each lane, and so on. It looks at no more lanes than its caller takes numbers."""
+    left: Iterable[Iterator[int]] = map(chain.from_iterable, lanes)
+    while True:
+        again: list[Iterator[int]] = []
+        for numbers in left:
+            if number := next(numbers, 0):
+                again.append(numbers)
+                yield number
+        if not again:
+            return
+        left = again
