@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
 from urllib.parse import urlencode
+from uuid import uuid4
 
 import pytest
 
@@ -23,7 +24,7 @@ import gimmal
 from gimmal.system.ports import free_ports
 from gimmal.testing import LocalCluster
 from tests.doc_pages import ROOT
-from tests.integration.monitoring.browser import NEEDS_CHROMIUM, chromium, click, screenshot, wait_for_text
+from tests.integration.monitoring.browser import NEEDS_CHROMIUM, chromium, screenshot, wait_for, wait_for_text
 from tests.integration.waiting import wait_until
 from tests.integration.worker.workers import environment_for
 
@@ -95,44 +96,73 @@ def test_the_django_site_counts_words(environment: dict[str, str], tmp_path: Pat
         wait_until(lambda: "to be or not: 4 words" in browser.open("/")[1], "the worker has counted", 60)
 
 
-def test_an_export_has_each_row_once_or_is_cancelled(environment: dict[str, str], tmp_path: Path) -> None:
-    def start(rows: int) -> str:
-        return f"/exports/{json.loads(browser.open(f'/exports?rows={rows}', '')[1])}"
+def words_of(text: str) -> list[str]:
+    """Return the answer that the chat should give."""
+    return [f"{word} " for word in f"Backwards, that is: {' '.join(text.split()[::-1])}".split()]
 
-    with serving("fastapi_worker", environment, tmp_path) as browser:
-        long, short = start(100_000), start(120)
-        assert browser.wait_for(short, "completed")["done"] == 120
-        lines = browser.open(f"{short}/users.csv")[1].splitlines()
-        assert lines == [f"{row},user{row}@example.org" for row in range(120)]
-        assert [browser.open(f"{path}/cancel", "")[1] for path in (long, short)] == ["true", "false"]
-        browser.wait_for(long, "cancelled")
-        for path in (f"{long}/users.csv", "/exports/0-999999", "/exports/nonsense", "/exports/nonsense/users.csv"):
-            assert browser.open(path)[0] == 404
-        assert 429 in [browser.open("/exports?rows=1", "")[0] for _ in range(41)]  # a new minute may begin
+
+def test_a_message_of_the_chat_is_answered(environment: dict[str, str], tmp_path: Path) -> None:
+    def say(text: str) -> tuple[int, str]:
+        return browser.open("/messages", json.dumps({"user": user, "text": text}), "json")
+
+    user = uuid4().hex[:8]
+    with serving("chat", environment, tmp_path) as browser:
+        events = browser.open(f"/answers/{json.loads(say('hello')[1])}")[1]
+        assert list(map(json.loads, re.findall("data: (.*)", events))) == [*words_of("hello"), None]
+        assert (say("")[0], browser.open("/answers/nonsense")[0]) == (422, 422)
+        assert 429 in [say("again")[0] for _ in range(61)]  # a new minute may begin
 
 
 @NEEDS_CHROMIUM
-def test_the_progress_bar_goes_on_after_a_restart_until_the_export_is_cancelled(tmp_path: Path) -> None:
-    def done() -> int:
-        return int(chrome.execute_script("return document.querySelector('progress').value"))
+@pytest.mark.timeout(300)
+def test_the_chat_stays_whole_while_a_node_web_processes_and_a_worker_are_killed(tmp_path: Path, capfd: Any) -> None:
+    def shown(selector: str) -> list[str]:
+        script = "return [...document.querySelectorAll(arguments[0])].map((one) => one.textContent)"
+        return list(chrome.execute_script(script, selector))
 
-    environment = environment_for(f"gimmal://{tmp_path}/state")
-    with chromium() as chrome:
-        with serving("fastapi_worker", environment, tmp_path) as first:
-            chrome.get(first.url)
-            click(chrome, "#start")
-            wait_until(done, "the bar moves", 60)
-            before = done()
-        with serving("fastapi_worker", environment, tmp_path) as second:
-            chrome.get(chrome.current_url.replace(first.url, second.url))
-            wait_for_text(chrome, "#state", "rows")
-            resumed = done()
-            assert resumed >= before
-            wait_until(lambda: done() > resumed, "the bar moves again", 60)
-            screenshot(chrome, "body", "export-running")
-            click(chrome, "#cancel")
-            wait_for_text(chrome, "#state", "cancelled")
-            screenshot(chrome, "body", "export-cancelled")
+    def ask(text: str) -> None:
+        """Return when the answer has begun."""
+        texts.append(text)
+        wait_for(chrome, "#text").send_keys(text, "\n")
+        wait_until(lambda: len(list(filter(None, shown(".answer")))) == len(texts), "the answer begins", 60)
+
+    def kill_web_process(selector: str) -> None:
+        def pid() -> str:
+            return shown(selector)[0]
+
+        wait_until(lambda: pid().isdigit() and pid() not in killed, f"{selector} names a live process", 60)
+        killed.append(pid())
+        os.kill(int(killed[-1]), signal.SIGKILL)
+
+    def kill_worker() -> None:
+        (running,) = db.queue("chat.answer").peek(status="running")
+        os.kill(int(str(running.consumer).rpartition("-")[2]), signal.SIGKILL)
+
+    texts: list[str] = []
+    killed: list[str] = []
+    with LocalCluster(partitions=16) as cluster, cluster.connect(timeout=60) as db, chromium() as chrome:
+        environment = environment_for(f"gimmal://{cluster.seeds}") | {"LOG_LEVEL": "INFO"}
+        with serving("chat", environment, tmp_path) as site:
+            chrome.get(f"{site.url}/?user=<b>ada")
+            for fault in (
+                lambda: kill_web_process("#server"),
+                kill_worker,
+                lambda: cluster.kill(cluster.leader_of("lock:chat:janitor")),
+                lambda: kill_web_process("#janitor"),
+            ):
+                ask(" ".join(f"<i>{len(texts)}.{number}" for number in range(40)))
+                fault()
+                wait_until(lambda: len(shown(".answer.whole")) == len(texts), "the answer is whole", 90)
+            assert (shown(".text"), shown(".answer")) == (texts, ["".join(words_of(text)) for text in texts])
+            wait_until(lambda: shown("#janitor")[0] not in ("nobody", *killed), "another process is the janitor", 60)
+            wait_for_text(chrome, "#online", "<b>ada")
+            screenshot(chrome, "body", "chat")
+            chrome.get("about:blank")
+            wait_until(lambda: not db.ephemerals("chat:online:"), "the page's user has left", 60)
+    # All processes append to one file, and only right after they have checked that they hold the lock.
+    terms = list(map(int, re.findall(r"janitor of term (\d+) sweeps", capfd.readouterr().err)))
+    assert terms == sorted(terms), "there were never two janitors"
+    assert terms[0] < terms[-1]
 
 
 def test_a_report_shows_its_result_or_that_it_has_failed(environment: dict[str, str], tmp_path: Path) -> None:

@@ -1,0 +1,1 @@
+"""A chat with streams that resume, presence, an elected janitor and fair jobs."""
