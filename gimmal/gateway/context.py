@@ -9,8 +9,10 @@ committed together, on the condition that these reads are still right. Blocks an
 Nothing is visible to other clients before `commit`, so an attempt that raises `Conflict` can be repeated.
 """
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from operator import itemgetter
 from typing import Any, Final, TypeAlias, TypeVar
@@ -77,6 +79,7 @@ _JOB_BYTES_MAX: Final = 16 * 1024
 _CREATING_NO_KEY: Final = DELETE, SET_TTL, REMOVE_MEMBERS, TRIM
 _INCREMENTS: Final = INCR, INCR_MEMBER
 _WRITE_BYTES_MIN: Final = 256
+_TURN_WAIT_S_MAX: Final = 1.0
 _PART_WRITES_MAX: Final = 1_000
 
 _REPORT: Final = REPORT, bytes(limits.KEY_BYTES_MAX)
@@ -105,6 +108,8 @@ class CommandContext:
         self.written: list[Command] = []
         self.may_assume_success = False  # of writes whose reply a script ignores; see `defer_ignored`
         self.prefetch: Prefetch | None = None  # while a script with several keys runs
+        self.may_take_turn = False  # only a first attempt, which holds no advisory lock that others may wait for
+        self._turn: asyncio.Lock | None = None
         self._assumed_kinds: dict[bytes, int | None] = {}  # of the keys of these writes
         self._has_assumed_integers = False
         self._watched = watched
@@ -184,6 +189,23 @@ class CommandContext:
         for some in batches([key for key in keys if key not in known]):
             call = Call([self.commands.part((EXISTS, encode_key(key))) for key in some], list)
             buffer.depend_on((await self.connection.run(versioned(call))).checks)
+
+    async def take_turn(self, key: bytes) -> None:
+        """Wait for the plain commands of this gateway that have taken a turn on a key, such as a busy stream.
+
+        That only saves conflicts. So it ends early if the others take long, as in an outage.
+        """
+        if self.may_take_turn:
+            self.may_take_turn, line = False, self.connection.shared.lines.setdefault((key,), asyncio.Lock())
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_TURN_WAIT_S_MAX):
+                    await line.acquire()
+                    self._turn = line
+
+    def end_turn(self) -> None:
+        """Let the next command have its turn."""
+        if self._turn is not None:
+            self._turn.release()
 
     def on_pop(self) -> None:
         """Let this attempt and the next writes use the headroom of a full node: the client may have taken a job."""

@@ -127,6 +127,7 @@ async def _attempt(
 ) -> list[Any]:
     replies, size_bytes = [], 0
     context.may_assume_success = is_first and len(requests) == 1  # other commands need the results of the commit
+    context.may_take_turn = is_first and context.is_plain
     try:
         for request in requests:
             outcome = await context.outcome_of(request)
@@ -145,6 +146,8 @@ async def _attempt(
         raise (
             error if isinstance(error, ScriptAborted) else Unsupported(f"ERR nothing was applied, because {error}")
         ) from None
+    finally:
+        context.end_turn()
     has_item = context.is_plain and context.has_popped  # which is lost if the reply is withheld, or comes too late
     if not (has_item or context.connection.has_quit):
         await _check_layouts(context)

@@ -238,6 +238,7 @@ async def xack(context: CommandContext, key: bytes, name: bytes, entry_id: bytes
         if (await read_group(context, key, name))[1] is None:  # as in Redis, the group is examined before the ids
             return 0
         raise
+    await context.take_turn(key)  # else it would make a delivery conflict
     return replace(removing(key, STREAM, members), may_remove_job=True)
 
 

@@ -142,7 +142,9 @@ async def read_last_id(context: CommandContext, key: bytes) -> int | None:
 
 
 async def read_stream(context: CommandContext, key: bytes) -> Stream | None:
-    """Return a stream; None if the key does not exist."""
+    """Begin a transaction on a stream, and return that; None if the key does not exist."""
+    context.isolate()
+    await context.take_turn(key)
     return await _stream_of(context, key, *await read_records(context, key, [_LAST_ID, _COUNTS]))
 
 
@@ -299,6 +301,7 @@ async def read_group(
 ) -> tuple[Stream | None, Group | None]:
     """Return a stream and one of its groups, as far as they exist. The same read fetches some consumers."""
     context.isolate()
+    await context.take_turn(key)
     members = GroupMembers(name)
     wanted = [_LAST_ID, _COUNTS, members.position, *[members.consumer_prefix + consumer for consumer in consumers]]
     last, counts, position, *records = await read_records(context, key, wanted)

@@ -138,7 +138,6 @@ async def xadd(context: CommandContext, key: bytes, first: bytes, second: bytes,
     wanted, *fields = others
     if wanted != b"*" and not id_of(wanted.replace(b"-*", b"-1")):
         raise ReplyError("ERR The ID specified in XADD must be greater than 0-0")
-    context.isolate()
     found = await read_stream(context, key)
     if found is None and not options.creates:
         return None
@@ -192,7 +191,6 @@ async def xdel(context: CommandContext, key: bytes, entry_id: bytes, *more: byte
 
 
 async def _delete(key: bytes, ids: Sequence[int], context: CommandContext) -> Outcome:
-    context.isolate()
     if (stream := await read_stream(context, key)) is None:
         return then(0)
     members, commands = list(map(member_of, ids)), list[Command]()
@@ -210,7 +208,6 @@ async def xsetid(context: CommandContext, key: bytes, last: bytes, *rest: bytes)
     added_count = at_least(0, options[b"ENTRIESADDED"], "entries_added") if b"ENTRIESADDED" in options else None
     if last_id < (max_deleted_id := id_of(options.get(b"MAXDELETEDID", b"0"))):
         raise ReplyError("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id")
-    context.isolate()
     if (old := await read_stream(context, key)) is None:
         raise ReplyError("ERR no such key")
     if last_id < old.max_deleted_id:
