@@ -452,7 +452,9 @@ class Simulation:
         checks = self.world.checks
         for host in self.world.hosts:
             if host.core is not None:
-                self._data_bytes = max(self._data_bytes, host.core.data.serving.replica_manager.footprint.size_bytes)
+                self._data_bytes = max(
+                    self._data_bytes, host.core.data.serving.replica_manager.memory.footprint.size_bytes
+                )
         if not checks.is_suspended:
             checks.replicas.audit(self.world.hosts, checks.tables.newest(HOME))
             self.world.plan_in(_AUDIT_EVERY_S, self._audit)

@@ -14,7 +14,7 @@ from gimmal.node.control.voter_search import VoterSearch
 from gimmal.node.storage import salvage
 from gimmal.replication import replica_manager
 from gimmal.replication.cut_off import CutOffLeaders
-from gimmal.replication.replica_manager import ReplicaManager
+from gimmal.replication.in_sync import InSyncRules
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.checks.table_checks import NO_SECOND_CLUSTER
 from tests.sim.cluster.client import KEEPS_NAMED_CLUSTER
@@ -61,12 +61,12 @@ def _shortest(original: Any) -> Any:
 
 
 def _without_overdue(original: Any) -> Any:
-    def expand_isr(manager: ReplicaManager, *arguments: Any) -> None:
-        overdue, manager._overdue_followers = manager._overdue_followers, {}
-        original(manager, *arguments)
-        manager._overdue_followers = overdue
+    def expand(rules: InSyncRules, *arguments: Any) -> None:
+        overdue, rules.overdue = rules.overdue, {}
+        original(rules, *arguments)
+        rules.overdue = overdue
 
-    return expand_isr
+    return expand
 
 
 RECOVERY_RULES: Final = (
@@ -143,7 +143,7 @@ RECOVERY_RULES: Final = (
     ),
     Mutant(
         "overdue follower joins in-sync sets",
-        ((ReplicaManager, "_expand_isr", _without_overdue),),
+        ((InSyncRules, "expand", _without_overdue),),
         test=test_lasting_faults.test_the_table_comes_to_rest_behind_a_broken_link,
     ),
 )

@@ -292,7 +292,7 @@ def fill_nodes(world: QueueWorld, db: SimulatedClient) -> None:
     run(world, db.set("ballast", bytes(100_000)))
     world.run(0.2)
     for core in world.cores.values():
-        used_bytes = core.serving.replica_manager.footprint.size_bytes
+        used_bytes = core.serving.replica_manager.memory.footprint.size_bytes
         core.serving.components.memory.limits = MemoryLimits(max_memory_bytes=used_bytes - 2_000)
     with pytest.raises(OutOfMemory):
         run(world, db.rpush("other", 1))

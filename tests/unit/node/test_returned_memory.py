@@ -24,8 +24,10 @@ def test_memory_is_returned_if_a_node_is_larger_than_its_data(
 ) -> None:
     process, return_free_memory, core = Mock(), Mock(), Mock()
     process.resident_bytes.side_effect = chain([45 * 2**20], repeat((45 + grown_mib) * 2**20))
-    replica_manager = core.data.serving.replica_manager = Mock(snapshots_taken=0, freeing={})
-    type(replica_manager.footprint).size_bytes = PropertyMock(side_effect=[*[data_mib * 2**20] * 3, InterruptedError])
+    replica_manager = core.data.serving.replica_manager = Mock(snapshots_taken=0, memory=Mock(freeing={}))
+    type(replica_manager.memory.footprint).size_bytes = PropertyMock(
+        side_effect=[*[data_mib * 2**20] * 3, InterruptedError]
+    )
     monkeypatch.setattr(run, "OwnProcess", lambda: process)
     monkeypatch.setattr(run, "return_free_memory", return_free_memory)
     monkeypatch.setattr(run, "_RETURN_AGAIN_S", 0.0)

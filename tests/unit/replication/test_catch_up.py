@@ -142,7 +142,7 @@ def test_a_late_chunk_does_not_harm_a_follower_that_catches_up_from_the_log(max_
     group.apply_table()
     group.run(0.1)
     group.cuts.clear()
-    group["c"].max_memory_bytes = max_memory_bytes
+    group["c"].memory.max_bytes = max_memory_bytes
     leader = group.replica("a")
     snapshot = OutgoingSnapshot((0, 1, leader.commit, 1, 0), leader.engine, Progress(group.incarnations["c"], 0))
     group["c"].receive(snapshot.next_chunk(0.0), group.incarnations["a"], group.instant())

@@ -155,7 +155,7 @@ def test_the_copy_rate_limits_each_chunk_of_a_move_and_no_repair() -> None:
     took_s = move.finish()
     assert took_s == pytest.approx(move["a"].status()["snapshot_bytes_sent"] / 10_000, abs=0.1)
     status = move["c"].status()
-    assert status["move_bytes_per_s"] == pytest.approx(move["c"].footprint.size_bytes / took_s, rel=0.15)
+    assert status["move_bytes_per_s"] == pytest.approx(move["c"].memory.footprint.size_bytes / took_s, rel=0.15)
     assert status["repair_bytes_per_s"] == 0
     assert begun(is_repair=True, copy_rate=10_000).finish() <= full_speed_s()
 
@@ -183,20 +183,20 @@ def dropped_replica(count: int) -> tuple[ReplicaGroup, dict[bytes, bytes]]:
 def test_deleted_state_is_freed_in_steps_with_rests_unless_memory_is_short() -> None:
     group, records = dropped_replica(8 * STEP_ITEMS)
     node = group["n1"]
-    node.free_deleted(0.0)
-    assert (len(records), node.frees_at_s(hurries=False)) == (7 * STEP_ITEMS, -inf)
-    node.free_deleted(0.001)
+    node.memory.free_deleted(0.0)
+    assert (len(records), node.memory.frees_at_s(hurries=False)) == (7 * STEP_ITEMS, -inf)
+    node.memory.free_deleted(0.001)
     assert len(records) == 7 * STEP_ITEMS
-    assert node.frees_at_s(hurries=False) == pytest.approx(0.004)
-    node.free_deleted(0.002, hurries=True)
+    assert node.memory.frees_at_s(hurries=False) == pytest.approx(0.004)
+    node.memory.free_deleted(0.002, hurries=True)
     assert len(records) == (7 - HURRIED_STEPS) * STEP_ITEMS
 
 
 def test_freeing_outruns_the_writers() -> None:
     group, records = dropped_replica(8 * STEP_ITEMS)
-    group["n1"].free_deleted(0.0)
+    group["n1"].memory.free_deleted(0.0)
     group.fill("n1", STEP_ITEMS, partition=1)
-    group["n1"].free_deleted(0.001)
+    group["n1"].memory.free_deleted(0.001)
     assert len(records) < 6 * STEP_ITEMS
 
 

@@ -28,7 +28,7 @@ def group(monkeypatch: pytest.MonkeyPatch) -> ReplicaGroup:
 
 def fewest_keys(group: ReplicaGroup, max_memory_bytes: int | None) -> int:
     """Let n3 catch up, and return the fewest keys that it has had meanwhile."""
-    group["n3"].max_memory_bytes = max_memory_bytes
+    group["n3"].memory.max_bytes = max_memory_bytes
     counts = [KEYS]
     for _ in range(100):
         group.now += 0.1
@@ -40,7 +40,7 @@ def fewest_keys(group: ReplicaGroup, max_memory_bytes: int | None) -> int:
 
 
 def test_the_older_replica_is_dropped_if_both_do_not_fit(group: ReplicaGroup) -> None:
-    assert fewest_keys(group, group["n1"].footprint.size_bytes) == 0
+    assert fewest_keys(group, group["n1"].memory.footprint.size_bytes) == 0
 
 
 @pytest.mark.parametrize("max_memory_bytes", [None, 1_000_000])
@@ -65,7 +65,7 @@ def test_an_abandoned_snapshot_is_freed_in_batches(group: ReplicaGroup) -> None:
     while not any(isinstance(message, SnapshotChunk) for message in group.deliver()):
         group.now += 0.1
         group["n1"].tick(group.instant())
-    assert not group["n3"].freeing
+    assert not group["n3"].memory.freeing
     group.elect("n2")
     group.apply_table()
-    assert group["n3"].freeing
+    assert group["n3"].memory.freeing

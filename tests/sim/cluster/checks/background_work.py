@@ -27,7 +27,7 @@ def unfinished_work(world: "World") -> list[str]:
 def _work_of(plane: DataPlane) -> list[str]:
     leadership = plane.serving.leadership
     is_due = {
-        "has deleted state to free": bool(leadership.replica_manager.freeing),
+        "has deleted state to free": bool(leadership.replica_manager.memory.freeing),
         "delays a backup or a deletion": REST in leadership.purgatory.waiting,
         "writes a replica to its disk": plane.disk is not None and bool(plane.disk._replacements),
         "rewrites its log": plane.disk is not None and plane.disk.rewrite._remaining_parts is not None,

@@ -115,8 +115,8 @@ class CacheWorkload:
         if table is None or any(row.leader is None for row in table.partitions):
             return []
         return [
-            f"{name} holds {manager.footprint}"
+            f"{name} holds {manager.memory.footprint}"
             for name, manager in managers.items()
-            if manager.footprint.size_bytes > (limits.max_memory_bytes or inf)
-            or manager.footprint.entries > (limits.max_entries or inf)
+            if manager.memory.footprint.size_bytes > (limits.max_memory_bytes or inf)
+            or manager.memory.footprint.entries > (limits.max_entries or inf)
         ]

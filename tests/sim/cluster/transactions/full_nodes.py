@@ -38,7 +38,7 @@ class FullNodes:
             if host.core is not None:
                 serving, limit_bytes = host.core.data.serving, self._plan.limits.max_memory_bytes
                 if rng.random() < full_share:
-                    limit_bytes = 1 + int(serving.replica_manager.footprint.size_bytes * rng.choice(_FILLED))
+                    limit_bytes = 1 + int(serving.replica_manager.memory.footprint.size_bytes * rng.choice(_FILLED))
                     world.note(f"{host.name} has a memory limit of {limit_bytes} bytes")
                 serving.components.memory.limits = replace(self._plan.limits, max_memory_bytes=limit_bytes)
                 host.core.data.wake_all()  # a real node never gets other limits while it runs

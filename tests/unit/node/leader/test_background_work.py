@@ -48,7 +48,7 @@ def set_many(prefix: bytes, count: int, ttl_ms: int = 0) -> Command:
 
 
 def entries(planes: DataPlanes, name: str = "n1") -> int:
-    return planes[name].serving.replica_manager.footprint.entries
+    return planes[name].serving.replica_manager.memory.footprint.entries
 
 
 def run_until(planes: DataPlanes, is_done: Callable[[], Any]) -> float:
@@ -227,7 +227,7 @@ def test_writes_wait_for_eviction_only_if_they_have_caused_the_excess(*, is_from
     planes.call("n1", set_many(b"{a}", 2_000))
     leader = planes["n1"].serving
     limits_after = MemoryLimits(STEP, None, "lru")
-    usage = leader.replica_manager.memory_usage
+    usage = leader.replica_manager.memory.usage
     assert usage is not None
     memory = (
         MemoryLimiter(leader.leadership, limits_after, usage, lambda: False)

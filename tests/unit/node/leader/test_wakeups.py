@@ -114,7 +114,7 @@ def set_many(count: int, prefix: bytes = b"{k}", ttl_ms: int = 0) -> Command:
 
 
 def entries(planes: DataPlanes) -> int:
-    return planes["n1"].serving.replica_manager.footprint.entries
+    return planes["n1"].serving.replica_manager.memory.footprint.entries
 
 
 def next_turn_after(planes: DataPlanes, seconds: float) -> None:

@@ -196,12 +196,12 @@ def test_deleted_messages_are_freed_over_several_turns(code: int) -> None:
     for _ in range(7 * STEP_ITEMS // 100):
         queue.produce(*[b"x"] * 100)
     manager = queue.planes["n1"].serving.replica_manager
-    full = manager.footprint.size_bytes
+    full = manager.memory.footprint.size_bytes
     queue.planes.send("n1", (code, SHARD) if code == queue_commands.DELETE_QUEUE else (code, SHARD, b"default"))
-    sizes = [full, manager.footprint.size_bytes]
-    while manager.freeing:
+    sizes = [full, manager.memory.footprint.size_bytes]
+    while manager.memory.freeing:
         queue.planes.end_turn("n1")
-        sizes.append(manager.footprint.size_bytes)
+        sizes.append(manager.memory.footprint.size_bytes)
     assert len(sizes) > 6
     turn_bytes = STEP_ITEMS * (message_bytes(b"x", b"") + 80)
     assert all(0 <= before - after <= turn_bytes for before, after in itertools.pairwise(sizes))

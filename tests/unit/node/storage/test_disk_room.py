@@ -25,7 +25,7 @@ def node(monkeypatch):
 def has_room_for_a_rewrite(node):
     """A rewrite in progress has used a part of the free space for its copy."""
     copied = node.core.data.disk.rewrite._copied_bytes if node.core.data.disk.rewrite._remaining_parts else 0
-    return node.segments.space()[0] + copied > node.core.data.serving.replica_manager.footprint.size_bytes
+    return node.segments.space()[0] + copied > node.core.data.serving.replica_manager.memory.footprint.size_bytes
 
 
 def write(node, key, value):

@@ -104,7 +104,7 @@ def test_a_node_with_a_slow_or_nearly_full_disk_has_no_room_for_replicas() -> No
     assert node.core.data.replicas_max == 0
     node.wait(11.0)
     assert node.core.data.replicas_max == PARTITIONS_MAX
-    live_bytes = node.core.data.serving.replica_manager.footprint.size_bytes
+    live_bytes = node.core.data.serving.replica_manager.memory.footprint.size_bytes
     node.segments.disk_bytes = (node.segments.size_bytes() + live_bytes) * 1_000 // 925  # 5 % more is refused
     node.wait(2.0)
     assert node.core.data.replicas_max == 0

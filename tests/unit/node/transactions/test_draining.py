@@ -57,7 +57,7 @@ class FullCluster:
             core.serving.components.memory.limits = MemoryLimits(max_memory_bytes=LIMIT_BYTES)
 
     def used_bytes(self) -> int:
-        return max(core.serving.replica_manager.footprint.size_bytes for core in self.world.cores.values())
+        return max(core.serving.replica_manager.memory.footprint.size_bytes for core in self.world.cores.values())
 
     def finish(self, *flows: RunningFlow) -> list[BaseException | None]:
         """Return the errors of commits, when they have ended."""
@@ -253,4 +253,4 @@ def test_a_new_worker_empties_its_queue_although_the_disk_is_full() -> None:
             commit_on(node, kv.delete_command(key), (queue_commands.ACK, shard, group, client, ((number, token),)))
         node.wait(0.2)
     assert node.ask((queue_commands.QUEUE_STATS, shard, group))[:4] == (0, 0, len(keys), 0)
-    assert node.core.data.serving.replica_manager.footprint.entries == 0
+    assert node.core.data.serving.replica_manager.memory.footprint.entries == 0
