@@ -18,7 +18,7 @@ from gimmal.store.members import find, find_live, first_page
 from gimmal.store.missing_ttl import give_missing_ttl
 from gimmal.types import Command
 from gimmal.wire import limits
-from gimmal.wire.commands import KEY, TTL_MS, since
+from gimmal.wire.commands import COMMANDS, KEY, TTL_MS, since
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import READ, WRITE
 from gimmal.wire.schema import NATURAL, POSITIVE, Int, Maybe
@@ -71,6 +71,7 @@ FOLLOW: Final[int] = PART.on_leader(
 """Waits for `entries_after` a number, as a WATCH waits for a change, and with the same last two arguments."""
 
 since(8, APPEND, FOLLOW)
+COMMANDS[FOLLOW].enables_level = True  # it waits for writes
 
 
 def entries_after(keys: Keys, key: bytes, after: int | None) -> tuple[Any, ...] | Refused | None:

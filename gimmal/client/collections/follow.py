@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, NamedTuple
 from gimmal.client.collections.reads import item_value, item_values
 from gimmal.client.commands import Commands, Key, encode_key
 from gimmal.client.flows import Flow
-from gimmal.client.keys.watch import long_poll
+from gimmal.client.long_polls import long_poll
 from gimmal.client.numbers import Duration, timeout_or_infinity
 from gimmal.client.typed import Value_co
 from gimmal.client.values import Values

@@ -5,28 +5,22 @@ A request names the version that the client knows, and the leader keeps it while
 then the client sends another request. Requests that the client gives up are cancelled in the background.
 """
 
-import math
 import time
-from collections.abc import Mapping, Sequence
-from itertools import count
+from collections.abc import Mapping
 from typing import Any, Final, Generic, NamedTuple
 
 from gimmal.client.commands import Commands, Key, encode_key
-from gimmal.client.core.calls import UNANSWERED, GatherCall, with_wait
-from gimmal.client.flows import BackgroundStep, Flow
+from gimmal.client.flows import Flow
+from gimmal.client.long_polls import long_poll
 from gimmal.client.numbers import Duration, integer, timeout_or_infinity
 from gimmal.client.typed import Value_co
 from gimmal.errors import GimmalError, InvalidArgument, OperationTimeout, Unavailable
 from gimmal.store import keys as kv
 from gimmal.store.collection import kind_in
-from gimmal.types import Command
 from gimmal.wire import limits
 
 KEYS_MAX: Final = 1_000
-
-_WAIT_S: Final = limits.WAIT_MS_MAX / 1000
 _NO_VERSION: Final = limits.INTEGER_MAX  # no key reaches it, so each state is a change
-_watchers: Final = count(1)
 
 
 class Change(NamedTuple, Generic[Value_co]):
@@ -109,31 +103,3 @@ def wait_for_records(
     if errors and not records:
         raise errors[0]
     return records
-
-
-def long_poll(commands: Commands, fronts: Sequence[Command], wait_s: float) -> Flow[list[Any]]:
-    """Send requests that wait, given without their last two arguments, until one has a reply.
-
-    Return the result or the error of each, or `UNANSWERED`.
-    """
-    wait_ms = math.ceil(min(wait_s, _WAIT_S) * 1000)
-    parts = [commands.part((*front, next(_watchers), wait_ms)) for front in fronts]
-    call = GatherCall(parts, wait_ms / 1000, is_race=wait_ms > 0)
-    try:
-        yield call
-    except GeneratorExit:
-        raise
-    except BaseException:
-        yield from _cancel_unanswered(call)
-        raise
-    replies = call.outcome()
-    if len(parts) > 1:
-        yield from _cancel_unanswered(call)
-    return replies
-
-
-def _cancel_unanswered(call: GatherCall) -> Flow[None]:
-    """End the requests that still wait: they count towards the limit of this client at their leaders."""
-    unanswered = [part for part, reply in zip(call.parts, call.results, strict=True) if reply is UNANSWERED]
-    if unanswered:
-        yield BackgroundStep(GatherCall([(partition, with_wait(watch, 0.0)) for partition, watch in unanswered]), call)
