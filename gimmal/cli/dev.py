@@ -19,7 +19,8 @@ import typer
 from gimmal.cli.app import DEFAULT_ADDRESS, Json, app, counted, print_json, print_problem, print_table, print_text
 from gimmal.cli.redis import CacheDatabases, OnePartition, ShareKeys, Spread
 from gimmal.errors import ConfigError
-from gimmal.node.config import CLUSTER_KEY, load_config, parse_host, variables_by_setting
+from gimmal.node.config import CLUSTER_KEY, load_config, variables_by_setting
+from gimmal.node.setting_parsers import parse_host
 from gimmal.system.endpoints import look_up
 from gimmal.system.posix import require_posix
 from gimmal.system.signals import stop_signals

@@ -16,8 +16,9 @@ from typing import Final
 
 from gimmal.errors import ConfigError
 from gimmal.monitoring.http_server import HttpError, Request
-from gimmal.node.config import NodeConfig, is_loopback
+from gimmal.node.config import NodeConfig
 from gimmal.node.net.authenticator import AccessControl
+from gimmal.node.setting_parsers import is_loopback
 from gimmal.security.key_files import read_text
 
 _PASSWORD_LENGTH_MIN: Final = 16

@@ -18,39 +18,49 @@ import os
 import re
 import tomllib
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
-from decimal import Decimal
-from ipaddress import IPv6Address, ip_address
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 from gimmal.errors import ConfigError
-from gimmal.hashing import PARTITIONS_DEFAULT, WEIGHT_MAX, check_partitions
+from gimmal.hashing import PARTITIONS_DEFAULT, check_partitions
+from gimmal.node.setting_parsers import (
+    ADDRESS,
+    BYTES,
+    CLIENT_PORT,
+    COUNT,
+    DEFAULT_NETWORK,
+    FILE,
+    NAME_MAX,
+    PORT_OFFSETS,
+    SECONDS,
+    SWITCH,
+    WILDCARDS,
+    Networks,
+    Parser,
+    is_loopback,
+    one_of,
+    parse_advertise,
+    parse_count,
+    parse_http,
+    parse_listen,
+    parse_name,
+    parse_networks,
+    parse_peers,
+    parse_read_port,
+    parse_replicas,
+    parse_weight,
+    parse_zone,
+)
 from gimmal.system.user_input import bare, decoded, meant_path
-from gimmal.timing.units import in_seconds
-from gimmal.wire import limits
 
 _T = TypeVar("_T")
-
-Networks: TypeAlias = tuple[tuple[str, tuple[str, str]], ...]
-"""The name of each network, with the node's addresses for clients and for subscribers in it."""
-
-REPLICAS_MAX: Final = 5
-"""The largest replication factor."""
 MEMORY: Final = "memory"
 DISK: Final = "disk"
 ALWAYS: Final = "always"
 INTERVAL: Final = "interval"
-DEFAULT_NETWORK: Final = "default"
-_NAME_MAX: Final = 63
-CLIENT_PORT: Final = 7700
-_PORT_OFFSETS: Final = {"client": 0, "peer": 1, "pubsub": 2}
-"""The ports of a node, counted from the one in `listen` or `advertise`."""
 READ_PORT_OFFSET: Final = 4
 """The default read port, counted from the client port. By convention, HTTP has the one before it."""
-_HOST_AND_PORT: Final = re.compile(r"(?P<host>[\w.-]+|\*|\[[\w:.%-]+\])(:(?P<port>[0-9]{1,5}))?", re.ASCII)
-_WILDCARDS: Final = ("0.0.0.0", "*", "[::]")  # noqa: S104 - the node refuses them
 CLUSTER_KEY: Final = "GIMMAL_CLUSTER_KEY"
 """The environment variable with the content of the cluster's key file. A secret is never a flag or a setting."""
 
@@ -60,205 +70,6 @@ _OF_SERVICE: Final = re.compile(
     r"_(SERVICE_HOST|SERVICE_PORT(_[A-Z0-9_]+)?|PORT(_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)"
 )
 """The endings of the variables that Kubernetes sets for each Service, such as `GIMMAL_REDIS_PORT_6379_TCP_ADDR`."""
-_BOOLEANS: Final = {
-    "true": True,
-    "yes": True,
-    "on": True,
-    "1": True,
-    "false": False,
-    "no": False,
-    "off": False,
-    "0": False,
-}
-_UNITS: Final = {"": 1, "k": 1024, "m": 1024**2, "g": 1024**3, "t": 1024**4}
-
-
-def parse_address(value: Any) -> str:
-    """Return an address as `host:port`; raise ValueError if it is none."""
-    host, _, port = str(value).rpartition(":")
-    if not host or re.search(r"[\s/,]", host) or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65_536:
-        raise ValueError("an address must be host:port, such as 127.0.0.1:7700")
-    return f"{host}:{int(port)}"
-
-
-def parse_host(value: Any) -> tuple[str, int | None]:
-    """Return the host of `HOST[:PORT]`, and its port if there is one; raise ValueError if it is neither."""
-    found = _HOST_AND_PORT.fullmatch(value) if isinstance(value, str) else None
-    if found is None or found["host"].isdigit() or not 0 < int(found["port"] or 1) < 65_536:
-        raise ValueError("expected HOST or HOST:PORT, such as 10.0.0.5, db1.example:7700 or [fd00::5]")
-    return found["host"], int(found["port"]) if found["port"] else None
-
-
-def _parse_listen(value: Any) -> tuple[str, int | None]:
-    host, port = parse_host(value)
-    if port is not None and port + len(_PORT_OFFSETS) > 65_536:
-        raise ValueError("a node needs the next two ports too, and the last one is 65535")
-    return host, port
-
-
-def _parse_advertise(value: Any) -> tuple[str, int | None]:
-    with suppress(ValueError):  # Kubernetes gives the address of a pod without brackets
-        value = f"[{IPv6Address(str(value))}]"
-    host, port = _parse_listen(value)
-    if host in _WILDCARDS:
-        raise ValueError("other machines cannot connect to a wildcard address; use the name or address of this one")
-    return host, port
-
-
-def _parse_http(value: Any) -> str | None:
-    """Parse an address, or a port on loopback. An empty text turns HTTP off."""
-    text = str(value)
-    return parse_address(text if ":" in text else f"127.0.0.1:{text}") if text else None
-
-
-def _parse_read_port(value: Any) -> int:
-    """Parse a port, or `off`, for which it returns 0."""
-    if str(value).lower() == "off":
-        return 0
-    if not re.fullmatch(r"[0-9]{1,5}", str(value)) or not 0 < int(value) < 65_536:
-        raise ValueError("expected a port from 1 to 65535, or off")
-    return int(value)
-
-
-def is_loopback(address: str) -> bool:
-    """Return whether only this machine reaches a `host:port`."""
-    host = address.rpartition(":")[0].strip("[]")
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
-
-
-def _parse_name(value: Any) -> str:
-    value = str(value) if type(value) is int else value  # as in `zone = 1`
-    if not isinstance(value, str) or not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", value):
-        raise ValueError("a name must be 1 to 63 letters, digits, dots, dashes and underscores")
-    return value
-
-
-def _parse_zone(value: Any) -> str:
-    return "" if value == "" else _parse_name(value)
-
-
-def _parse_count(value: Any) -> int:
-    if isinstance(value, bool) or not re.fullmatch(r"[0-9]+", str(value)) or int(value) < 1:
-        raise ValueError("expected a whole number above 0")
-    return int(value)
-
-
-def _parse_seconds(value: Any) -> float:
-    text = in_seconds(str(value))
-    if not re.fullmatch(r"[0-9]{1,4}(\.[0-9]{1,3})?", text) or float(text) > 3_600:
-        raise ValueError("expected 0 to 3600 seconds, such as 60, 60s or 25ms")
-    return float(text)
-
-
-def _parse_weight(value: Any) -> int:
-    weight = _parse_count(value)
-    if weight > WEIGHT_MAX:
-        raise ValueError(f"the maximum weight is {WEIGHT_MAX}")
-    return weight
-
-
-def _items_of(text: str) -> list[str]:
-    return [item for item in text.split(",") if item.strip()]
-
-
-def _parse_peers(value: Any) -> tuple[str, ...]:
-    """Refuse an empty list, which is often a mistake: the node would bootstrap a cluster of its own."""
-    texts = _items_of(value) if isinstance(value, str) else value
-    if not (isinstance(texts, list) and texts):
-        raise ValueError("expected one address or more")
-    peers = [parse_host(text.strip() if isinstance(text, str) else text) for text in texts]
-    return tuple(dict.fromkeys(f"{host}:{port or CLIENT_PORT + _PORT_OFFSETS['peer']}" for host, port in peers))
-
-
-def _parse_flag(value: Any) -> bool:
-    flag = value if isinstance(value, bool) else _BOOLEANS.get(str(value).lower())
-    if flag is None:
-        raise ValueError("expected true or false")
-    return flag
-
-
-def _parse_path(value: Any) -> Path:
-    if not isinstance(value, str | Path) or not bare(str(value)) or "\0" in str(value):
-        raise ValueError("expected the name of a file or directory")
-    return Path(value)
-
-
-def _parse_networks(value: Any) -> Networks:
-    """Parse `lan=10.0.0.5:7700/10.0.0.5:7702,host=...`, or TOML tables with `client` and `pubsub`."""
-    if isinstance(value, dict):
-        if not all(isinstance(ends, dict) and ends.keys() == {"client", "pubsub"} for ends in value.values()):
-            raise ValueError("each network must have the addresses 'client' and 'pubsub'")
-        given = [(name, ends["client"], ends["pubsub"]) for name, ends in value.items()]
-    else:
-        given = []
-        for part in _items_of(str(value)) or [""]:
-            name, is_named, ends = part.partition("=")
-            client, is_pair, pubsub = ends.partition("/")
-            if not (is_named and is_pair):
-                raise ValueError("a network must be NAME=CLIENT/PUBSUB, such as lan=10.0.0.5:7700/10.0.0.5:7702")
-            given.append((name.strip(), client.strip(), pubsub.strip()))
-    networks = tuple(
-        (_parse_name(name), (parse_address(client), parse_address(pubsub))) for name, client, pubsub in given
-    )
-    names = [name for name, _ in networks]
-    if len({*names, DEFAULT_NETWORK}) <= len(names):
-        raise ValueError(f"each network needs a different name, and {DEFAULT_NETWORK!r} is reserved")
-    if len(names) >= limits.NETWORKS_MAX:
-        raise ValueError(f"a node must have fewer than {limits.NETWORKS_MAX} networks")
-    return networks
-
-
-def _parse_bytes(value: Any) -> int:
-    """Parse a size. A fraction needs a unit, and `1.500mb` is refused because its dot may separate thousands."""
-    match = re.fullmatch(r"([0-9]+(?:\.[0-9]{1,2}(?=\s*[kmgt]))?)\s*([kmgt]?)i?b?", str(value).lower())
-    size = int(Decimal(match[1]) * _UNITS[match[2]]) if match is not None else 0
-    if size < 1:
-        raise ValueError("expected bytes, such as 1073741824, 512mb or 1.5gb")
-    return size
-
-
-def _parse_replicas(value: Any) -> int:
-    count = _parse_count(value)
-    if count > REPLICAS_MAX:
-        raise ValueError(f"a number from 1 to {REPLICAS_MAX}")
-    return count
-
-
-def _format_bytes(size: int) -> str:
-    return f"{size // _UNITS['m']}mb" if size % _UNITS["m"] == 0 else str(size)
-
-
-class Parser(NamedTuple):
-    """A type of setting.
-
-    `parse` gets text from a flag or a variable, or any TOML value. It raises ValueError with the accepted values.
-    """
-
-    metavar: str  # stands for the value in the help
-    parse: Callable[[Any], Any]
-    format: Callable[[Any], str] = str  # shows a default in a form that `parse` accepts
-    flag_type: type = str  # a flag of type bool takes no value
-
-
-def _one_of(*choices: str) -> Parser:
-    def parse(value: Any) -> str:
-        choice = str(value).lower()
-        if choice not in choices:
-            raise ValueError(f"expected one of {', '.join(choices)}")
-        return choice
-
-    return Parser("|".join(choices), parse)
-
-
-_ADDRESS: Final = Parser("HOST:PORT", parse_address)
-_BYTES: Final = Parser("BYTES", _parse_bytes, _format_bytes)
-_COUNT: Final = Parser("NUMBER", _parse_count)
-_FILE: Final = Parser("FILE", _parse_path, flag_type=Path)
-_SECONDS: Final = Parser("SECONDS", _parse_seconds, "{:g}".format)
-_SWITCH: Final = Parser("", _parse_flag, lambda is_on: "yes" if is_on else "no", bool)
 
 
 class Setting(NamedTuple):
@@ -281,13 +92,13 @@ def setting(default: _T, parser: Parser, help_text: str, *, unset: str = "", hea
 
 _SHORT_FORMS: Final = {
     "listen": Setting(
-        Parser("HOST[:PORT]", _parse_listen),
+        Parser("HOST[:PORT]", parse_listen),
         "Listen address for clients. Nodes and subscribers use the next two ports.",
         f"127.0.0.1:{CLIENT_PORT}",
         "Address and name",
     ),
     "advertise": Setting(
-        Parser("HOST[:PORT]", _parse_advertise),
+        Parser("HOST[:PORT]", parse_advertise),
         "Address of the node for others, if it listens on 0.0.0.0, [::] or behind NAT.",
         "--listen; a single node guesses it",
     ),
@@ -300,147 +111,147 @@ class NodeConfig:
 
     name: str = setting(
         "node1",
-        Parser("NAME", _parse_name),
+        Parser("NAME", parse_name),
         "Name of the node in the cluster.",
         unset="the stored name, else its host; node1 on loopback",
     )
     join: tuple[str, ...] = setting(
         (),
-        Parser("HOST[:PORT],...", _parse_peers),
+        Parser("HOST[:PORT],...", parse_peers),
         "Other nodes to join or to form a cluster with, by their peer address (default port 7701).",
         heading="Forming a cluster",
     )
     expect: int | None = setting(
-        None, _COUNT, "Wait for this many nodes before forming a new cluster. Implies --bootstrap.", unset="1"
+        None, COUNT, "Wait for this many nodes before forming a new cluster. Implies --bootstrap.", unset="1"
     )
     bootstrap: bool | None = setting(
         None,
-        _SWITCH,
+        SWITCH,
         "Let this node form a new cluster: after gimmal init, or by itself if all nodes are in memory.",
         unset="yes if --expect or no --join",
     )
     cluster_key_file: Path | None = setting(
         None,
-        _FILE,
+        FILE,
         "Key file that all nodes share (gimmal auth new cluster). Clients then need credentials too.",
         heading="Security",
     )
     access_file: Path | None = setting(
-        None, _FILE, "File that lists the clients and their permissions.", unset="only the cluster key gets in"
+        None, FILE, "File that lists the clients and their permissions.", unset="only the cluster key gets in"
     )
-    insecure: bool = setting(False, _SWITCH, "Run without a key file even though other machines can reach this node.")
+    insecure: bool = setting(False, SWITCH, "Run without a key file even though other machines can reach this node.")
     data_dir: Path | None = setting(
         None,
-        _FILE._replace(metavar="DIRECTORY"),
+        FILE._replace(metavar="DIRECTORY"),
         "Where to store keys, queues, the node's vote and the cluster's metadata.",
         unset="none; required unless --storage is memory",
         heading="Storage",
     )
     storage: str | None = setting(
         None,
-        _one_of(MEMORY, DISK),
+        one_of(MEMORY, DISK),
         "Store keys and queues on disk in --data-dir, or only in memory.",
         unset="disk, if there is a --data-dir",
     )
     fsync: str = setting(
         ALWAYS,
-        _one_of(ALWAYS, INTERVAL),
+        one_of(ALWAYS, INTERVAL),
         "When to flush writes to the disk: before each is acknowledged, or five times a second.",
     )
     zone: str = setting(
         "",
-        Parser("NAME", _parse_zone),
+        Parser("NAME", parse_zone),
         "Label for nodes that may fail together, such as a rack. Replicas go to different zones.",
         heading="Replicas",
     )
     weight: int = setting(
-        1, Parser("NUMBER", _parse_weight), "This node's share of the data: weight 2 gets twice as much as weight 1."
+        1, Parser("NUMBER", parse_weight), "This node's share of the data: weight 2 gets twice as much as weight 1."
     )
     partitions: int = setting(
         PARTITIONS_DEFAULT,
-        Parser("NUMBER", lambda value: check_partitions(_parse_count(value))),
+        Parser("NUMBER", lambda value: check_partitions(parse_count(value))),
         "Number of partitions in a new cluster, a power of two.",
     )
     replicas: int = setting(
-        3, Parser("NUMBER", _parse_replicas), "Number of copies of the data in a new cluster, at most one per node."
+        3, Parser("NUMBER", parse_replicas), "Number of copies of the data in a new cluster, at most one per node."
     )
     on_total_loss: str | None = setting(
         None,
-        _one_of("refuse", "empty"),
+        one_of("refuse", "empty"),
         "What a partition does when all its complete replicas are lost: refuse calls, or start empty.",
         unset="empty for a single replica in memory, else refuse",
     )
     lost_after_s: float = setting(
         60.0,
-        _SECONDS,
+        SECONDS,
         "How long to wait for a failed node before replacing its replicas. Use the same value on all nodes.",
     )
     tolerated_latency_s: float = setting(
         0.025,
-        _SECONDS,
+        SECONDS,
         "How long this node may delay each write without counting as slow. Raise it on a distant node.",
     )
-    max_entries: int | None = setting(None, _COUNT, "Maximum number of keys.", unset="no limit", heading="Limits")
-    max_memory: int | None = setting(None, _BYTES, "Maximum memory for data, such as 512mb.", unset="no limit")
+    max_entries: int | None = setting(None, COUNT, "Maximum number of keys.", unset="no limit", heading="Limits")
+    max_memory: int | None = setting(None, BYTES, "Maximum memory for data, such as 512mb.", unset="no limit")
     policy: Literal["refuse", "lru"] = setting(
         "refuse",
-        _one_of("refuse", "lru"),
+        one_of("refuse", "lru"),
         "What a full node evicts: refuse for only the keys marked as cache, lru for any key.",
     )
-    subscriber_backlog: int = setting(64 * 1024**2, _BYTES, "Buffer for all slow subscribers, such as 8mb.")
+    subscriber_backlog: int = setting(64 * 1024**2, BYTES, "Buffer for all slow subscribers, such as 8mb.")
     copy_rate: int = setting(
         32 * 1024**2,
-        _BYTES,
+        BYTES,
         "Maximum bytes per second that the node sends to move replicas, such as 32mb. It does not limit repairs, nor "
         "a move that the writers of its partition would outrun.",
     )
-    connections_max: int = setting(10_000, _COUNT, "Maximum number of client connections.")
-    connections_per_address: int = setting(1_000, _COUNT, "Maximum number of client connections from one address.")
+    connections_max: int = setting(10_000, COUNT, "Maximum number of client connections.")
+    connections_per_address: int = setting(1_000, COUNT, "Maximum number of client connections from one address.")
     http: str | None = setting(
         None,
-        Parser("[HOST:]PORT", _parse_http),
+        Parser("[HOST:]PORT", parse_http),
         "Serve metrics, health probes and a live page here. The default host is 127.0.0.1.",
         unset="no HTTP",
         heading="Monitoring",
     )
     http_password_file: Path | None = setting(
-        None, _FILE, "Password for the metrics and the page. A node with a key file needs it to serve them."
+        None, FILE, "Password for the metrics and the page. A node with a key file needs it to serve them."
     )
     log_level: str = setting(
-        "info", _one_of("debug", "info", "warning", "error")._replace(metavar="LEVEL"), "debug, info, warning or error."
+        "info", one_of("debug", "info", "warning", "error")._replace(metavar="LEVEL"), "debug, info, warning or error."
     )
     client: str = setting(
-        "127.0.0.1:7700", _ADDRESS, "Listen address for clients.", unset="--listen", heading="Single addresses"
+        "127.0.0.1:7700", ADDRESS, "Listen address for clients.", unset="--listen", heading="Single addresses"
     )
-    peer: str = setting("127.0.0.1:7701", _ADDRESS, "Listen address for other nodes.", unset="--listen, port + 1")
-    pubsub: str = setting("127.0.0.1:7702", _ADDRESS, "Listen address for subscribers.", unset="--listen, port + 2")
+    peer: str = setting("127.0.0.1:7701", ADDRESS, "Listen address for other nodes.", unset="--listen, port + 1")
+    pubsub: str = setting("127.0.0.1:7702", ADDRESS, "Listen address for subscribers.", unset="--listen, port + 2")
     read_port: int | None = setting(
         None,
-        Parser("PORT|off", _parse_read_port),
+        Parser("PORT|off", parse_read_port),
         "Port for direct reads, on the host of --client. Without it, reads take longer.",
         unset=f"--client, port + {READ_PORT_OFFSET}",
     )
     advertise_client: str | None = setting(
-        None, _ADDRESS, "Address at which clients reach this node.", unset="--advertise or --client"
+        None, ADDRESS, "Address at which clients reach this node.", unset="--advertise or --client"
     )
     advertise_peer: str | None = setting(
-        None, _ADDRESS, "Address at which other nodes reach this node.", unset="--advertise or --peer"
+        None, ADDRESS, "Address at which other nodes reach this node.", unset="--advertise or --peer"
     )
     advertise_pubsub: str | None = setting(
-        None, _ADDRESS, "Address at which subscribers reach this node.", unset="--advertise or --pubsub"
+        None, ADDRESS, "Address at which subscribers reach this node.", unset="--advertise or --pubsub"
     )
     networks: Networks = setting(
         (),
-        Parser("NAME=CLIENT/PUBSUB,...", _parse_networks),
+        Parser("NAME=CLIENT/PUBSUB,...", parse_networks),
         "Additional addresses for clients in other networks, for example outside of Docker.",
     )
     has_default_name: bool = field(default=False, compare=False)
     """No source has set `name`, so the name in the data directory takes precedence. This is no setting."""
 
     def __post_init__(self) -> None:
-        for name in _PORT_OFFSETS:
+        for name in PORT_OFFSETS:
             host = getattr(self, name).rpartition(":")[0]
-            if host in _WILDCARDS and getattr(self, f"advertise_{name}") is None:
+            if host in WILDCARDS and getattr(self, f"advertise_{name}") is None:
                 raise ConfigError(
                     f"setting 'listen' or {name!r} is a wildcard address ({getattr(self, name)}): set 'advertise' or "
                     f"'advertise_{name}' to an address that other machines can reach"
@@ -551,9 +362,9 @@ def _addresses_of_single_node(settings: Mapping[str, Any], own_address: Callable
     if "join" in settings or settings.get("expect", 1) > 1:
         return {}
     guessed = {}
-    for kind in _PORT_OFFSETS:
+    for kind in PORT_OFFSETS:
         host, _, port = settings.get(kind, "").rpartition(":")
-        if host in _WILDCARDS and f"advertise_{kind}" not in settings:
+        if host in WILDCARDS and f"advertise_{kind}" not in settings:
             guessed[f"advertise_{kind}"] = f"{own_address()}:{port}"
     return guessed
 
@@ -600,7 +411,7 @@ def _expand_short_forms(settings: dict[str, Any], given: Mapping[str, _Given]) -
         if short not in settings:
             continue
         host, first_port = settings.pop(short)
-        for kind, offset in _PORT_OFFSETS.items():
+        for kind, offset in PORT_OFFSETS.items():
             name = prefix + kind
             if name in given and given[name].precedence >= given[short].precedence:
                 continue
@@ -623,7 +434,7 @@ def _default_name(config: NodeConfig) -> str:
     port = int((config.advertise_client or config.client).rpartition(":")[2])
     name = re.sub(r"[^A-Za-z0-9._-]+", "-", host).strip("._-") or config.name
     ending = "" if port == CLIENT_PORT else f"-{port}"
-    return name[: _NAME_MAX - len(ending)] + ending
+    return name[: NAME_MAX - len(ending)] + ending
 
 
 def _read_toml(file: Path) -> dict[str, Any]:

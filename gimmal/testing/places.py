@@ -4,7 +4,7 @@ import socket
 from typing import Final
 
 from gimmal.errors import InvalidArgument
-from gimmal.node.config import CLIENT_PORT, is_loopback, parse_host
+from gimmal.node.setting_parsers import CLIENT_PORT, is_loopback, parse_host
 from gimmal.system.endpoints import look_up
 from gimmal.system.ports import NodeAddresses
 

@@ -13,9 +13,10 @@ from typing import Final, NamedTuple, TypeAlias, TypeVar
 import zmq
 
 from gimmal.errors import ConfigError
-from gimmal.node.config import NodeConfig, is_loopback
+from gimmal.node.config import NodeConfig
 from gimmal.node.net.authenticator import AccessControl, Authenticator
 from gimmal.node.net.sockets import BoundSocket, ClientSocket, KeyedClientSocket, SubscriberSocket
+from gimmal.node.setting_parsers import is_loopback
 from gimmal.security.curve import CLIENTS, NODES, SUBSCRIBERS, listening_options
 from gimmal.system.endpoints import NO_ADDRESS, bindable, look_up, numeric
 

@@ -18,7 +18,8 @@ from gimmal.client.numbers import Duration, seconds
 from gimmal.client.options import NO_KEY, exempt_from_credentials
 from gimmal.errors import InvalidArgument
 from gimmal.hashing import PARTITIONS_DEFAULT
-from gimmal.node.config import CLIENT_PORT, READ_PORT_OFFSET
+from gimmal.node.config import READ_PORT_OFFSET
+from gimmal.node.setting_parsers import CLIENT_PORT
 from gimmal.system.ports import free_places
 from gimmal.testing.cluster import SIGKILL, START_TIMEOUT_S, ControlledCluster
 from gimmal.testing.containers.engine import Engine, explained

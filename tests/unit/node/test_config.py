@@ -12,10 +12,11 @@ from gimmal.cluster.meta.state import REFUSE, START_EMPTY
 from gimmal.cluster.table import Addresses
 from gimmal.errors import ConfigError
 from gimmal.node.clocks import read_clocks
-from gimmal.node.config import SETTINGS, NodeConfig, load_config, parse_address
+from gimmal.node.config import SETTINGS, NodeConfig, load_config
 from gimmal.node.control.lifecycle import check_registration, registration_of
 from gimmal.node.core import NodeCore
 from gimmal.node.data.memory import MemoryLimits
+from gimmal.node.setting_parsers import parse_address
 from gimmal.replication.snapshot_transfer import COPY_RATE
 from gimmal.system.endpoints import own_address
 from gimmal.version import FEATURE_LEVEL
