@@ -28,7 +28,8 @@ from gimmal.cluster.raft import read_journal
 from gimmal.node.storage.files import LogFiles
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication import replica
-from gimmal.replication.disk_stream import DiskWrite, append_frame
+from gimmal.replication.disk_stream import DiskWrite
+from gimmal.replication.log_frames import append_frame
 from gimmal.testing import LocalCluster
 
 CALLS_PER_S = 100

@@ -13,7 +13,8 @@ from random import Random
 from gimmal.admin.backup import BackupWriter
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.storage.wal import WriteAheadLog
-from gimmal.replication.disk_stream import DiskWrite, append_frame
+from gimmal.replication.disk_stream import DiskWrite
+from gimmal.replication.log_frames import append_frame
 from gimmal.store import keys as kv, members
 from gimmal.store.collection import SET
 from gimmal.store.engine import Engine, backup_chunks, highest_number

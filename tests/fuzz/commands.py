@@ -20,7 +20,7 @@ from gimmal.errors import RemoteProtocolError
 from gimmal.node.net.authenticator import AccessControl
 from gimmal.node.net.authorizer import Authorizer
 from gimmal.node.net.sockets import KeyedClientSocket
-from gimmal.replication.disk_stream import copy_of, state_parts
+from gimmal.replication.log_frames import copy_of, state_parts
 from gimmal.replication.stored_replicas import StoredReplicas
 from gimmal.security.key_pairs import ClusterKey, KeyPair, encode as encode_key
 from gimmal.store import keys as kv

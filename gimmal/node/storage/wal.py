@@ -23,7 +23,9 @@ from typing import Final, Protocol
 from gimmal.errors import ConfigError, GimmalError
 from gimmal.node.event_log import named_partitions
 from gimmal.node.storage.files import UNREADABLE, VOID, DiskFull
-from gimmal.replication.disk_stream import DiskWrite, append_frame, is_long, size_of, state_parts
+from gimmal.replication.disk_stream import DiskWrite
+from gimmal.replication.log_frames import append_frame, state_parts
+from gimmal.replication.log_rewrite import is_long, size_of
 from gimmal.replication.stored_replicas import NEXT_PROCESS, StoredReplica, StoredReplicas
 from gimmal.wire.segments import FORMAT, HEADER_BYTES, MARK_BYTES, Content, LogReader, LogWriter, Tail, read_header
 

@@ -7,7 +7,8 @@
 
 from random import Random
 
-from gimmal.replication.disk_stream import DiskWrite, state_parts
+from gimmal.replication.disk_stream import DiskWrite
+from gimmal.replication.log_frames import state_parts
 from gimmal.replication.stored_replicas import StoredReplica, StoredReplicas
 
 

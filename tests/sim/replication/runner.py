@@ -3,7 +3,7 @@
 from collections import Counter
 from typing import Final
 
-from gimmal.replication import append_pipeline, disk_stream, replica, replica_manager, snapshot_transfer
+from gimmal.replication import append_pipeline, log_frames, log_rewrite, replica, replica_manager, snapshot_transfer
 from tests.changes import Change, changed
 from tests.sim.replication.plan import Plan, draw_plan
 from tests.sim.replication.recovery import recover
@@ -20,8 +20,8 @@ def _sizes(plan: Plan) -> tuple[Change, ...]:
         (append_pipeline, "LARGE_BYTES", plan.large_bytes),
         (snapshot_transfer, "LARGE_CHUNK_BYTES", plan.large_bytes),
         (append_pipeline, "CREDIT_BYTES", plan.credit_bytes),
-        (disk_stream, "_CHUNK_BYTES", plan.chunk_bytes),
-        (disk_stream, "REWRITE_BYTES", plan.rewrite_bytes),
+        (log_frames, "CHUNK_BYTES", plan.chunk_bytes),
+        (log_rewrite, "REWRITE_BYTES", plan.rewrite_bytes),
         (replica, "FREE_FROM_BYTES", plan.free_from_bytes),
         (replica_manager, "DELETE_AFTER_S", plan.delete_after_s),
     )

@@ -11,7 +11,8 @@ from gimmal.errors import SEE_DISASTER_RECOVERY
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.node.storage.salvage import Doubt, choose_replicas, survey
-from gimmal.replication.disk_stream import DiskStream, copy_of
+from gimmal.replication.disk_stream import DiskStream
+from gimmal.replication.log_frames import copy_of
 from gimmal.store.numbers import EPOCH_STARTS_MAX
 from gimmal.wire.peer_messages import RESTORED, LogsCompared
 from tests.harness.cluster.data_planes import DataPlanes, set_

@@ -9,7 +9,7 @@ None of these constants is `Final`, so the compiled modules see the replacement 
 from contextlib import AbstractContextManager
 
 from gimmal.node.data import scans
-from gimmal.replication import disk_stream, snapshot_transfer
+from gimmal.replication import log_frames, log_rewrite, snapshot_transfer
 from gimmal.timing import pace
 from tests.changes import changed
 from tests.sim.cluster.plan import Plan
@@ -20,9 +20,9 @@ def constants_of(plan: Plan) -> AbstractContextManager[None]:
     is_small = plan.chunk_bytes is not None
     values = (
         (snapshot_transfer, "CHUNK_BYTES", plan.chunk_bytes),
-        (disk_stream, "_CHUNK_BYTES", plan.chunk_bytes),
+        (log_frames, "CHUNK_BYTES", plan.chunk_bytes),
         (scans, "CHUNK_BYTES", plan.chunk_bytes),
-        (disk_stream, "REWRITE_BYTES", plan.rewrite_bytes),
+        (log_rewrite, "REWRITE_BYTES", plan.rewrite_bytes),
         (pace, "STEP_ITEMS", 4 if is_small else None),
         (pace, "ITEMS_PER_S_MIN", 400.0 if is_small else None),
     )

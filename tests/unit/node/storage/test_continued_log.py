@@ -12,8 +12,9 @@ import pytest
 
 from gimmal.node.storage import files as log_files, wal
 from gimmal.node.storage.files import DiskFull, LogFiles
-from gimmal.replication import disk_stream
-from gimmal.replication.disk_stream import DiskWrite, append_frame, state_parts
+from gimmal.replication import log_rewrite
+from gimmal.replication.disk_stream import DiskWrite
+from gimmal.replication.log_frames import append_frame, state_parts
 from gimmal.replication.stored_replicas import StoredReplica
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
@@ -44,7 +45,7 @@ def frames_of(replica: StoredReplica, parts: int | None = None) -> list[bytes]:
 def test_a_node_starts_on_a_nearly_full_disk_and_deletes_free_it(
     seed: int, loses_power: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 640_000)
+    monkeypatch.setattr(log_rewrite, "REWRITE_BYTES", 640_000)
     node = StoredNode(seed)
     for number in range(100):
         node.ask(set_large(number))
@@ -156,7 +157,7 @@ def test_a_start_has_only_a_part_of_a_segment_in_memory(tmp_path: Path) -> None:
 
 
 def write_long_log(files: wal.SegmentStorage, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 16_000)
+    monkeypatch.setattr(log_rewrite, "REWRITE_BYTES", 16_000)
     monkeypatch.setattr(wal, "_WRITE_BYTES", 1)
     log = restore_log(files, CLUSTER)
     log.append(CLUSTER, DiskWrite(1, 10 * frames_of(replica_with(2, 5_000))))
@@ -228,7 +229,7 @@ def rewrites_after_a_rest(node: StoredNode) -> object:
 def test_many_entries_for_little_data_cause_one_rewrite_also_across_a_restart(
     data_bytes: int, rewrites: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk_stream, "REWRITE_ENTRIES", 100)
+    monkeypatch.setattr(log_rewrite, "REWRITE_ENTRIES", 100)
     node = StoredNode()
     assert node.ask(kv.set_command(b"data", bytes(data_bytes))) is True
     write_entries(node, 60)
@@ -241,7 +242,7 @@ def test_many_entries_for_little_data_cause_one_rewrite_also_across_a_restart(
 
 @pytest.mark.slow
 def test_a_start_shortens_a_log_with_many_entries_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_stream, "REWRITE_ENTRIES", 100)
+    monkeypatch.setattr(log_rewrite, "REWRITE_ENTRIES", 100)
     node = StoredNode()
     write_entries(node, 120)
     node.kill()

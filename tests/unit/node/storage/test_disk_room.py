@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.replication import disk_stream
+from gimmal.replication import log_rewrite
 from gimmal.store import keys as kv
 from gimmal.wire.messages import Refusal, Request
 from tests.harness.cluster.stored_node import StoredNode
@@ -15,7 +15,7 @@ DISK_BYTES = 3_000_000
 
 @pytest.fixture
 def node(monkeypatch):
-    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", DISK_BYTES)
+    monkeypatch.setattr(log_rewrite, "REWRITE_BYTES", DISK_BYTES)
     node = StoredNode()
     node.segments.disk_bytes = DISK_BYTES
     node.wait(1.0)

@@ -4,9 +4,10 @@ from itertools import count, islice
 
 import pytest
 
-from gimmal.replication import disk_stream
-from gimmal.replication.disk_stream import DiskStream, DiskWrite, append_frame, state_parts
+from gimmal.replication import log_frames, log_rewrite
+from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.log import LogMemory
+from gimmal.replication.log_frames import append_frame, state_parts
 from gimmal.replication.replica import Replica
 from gimmal.replication.stored_replicas import StoredReplica, StoredReplicas
 from gimmal.store.engine import Engine
@@ -22,8 +23,8 @@ class Stored:
     """Partition 3 of one node, and its log on the disk."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
-        patch.setattr(disk_stream, "_CHUNK_BYTES", 60)
-        patch.setattr(disk_stream, "REWRITE_BYTES", 1_000)
+        patch.setattr(log_frames, "CHUNK_BYTES", 60)
+        patch.setattr(log_rewrite, "REWRITE_BYTES", 1_000)
         self.disk = DiskStream({})
         self.replicas = {3: self.disk.open(3, Incarnation("n1", 1), LogMemory())}
         self.writes = list[DiskWrite]()

@@ -9,7 +9,8 @@ from gimmal.cluster.raft import JournalCorrupt, read_journal, rewritten
 from gimmal.cluster.table import Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.hashing import WEIGHT_MAX
-from gimmal.replication.disk_stream import DiskWrite, append_frame
+from gimmal.replication.disk_stream import DiskWrite
+from gimmal.replication.log_frames import append_frame
 from gimmal.store.keys import SET
 from gimmal.wire.codec import VERSION, encode
 from gimmal.wire.peer_messages import BLANK, SnapshotChunk

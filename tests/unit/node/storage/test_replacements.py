@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.replication import disk_stream, snapshot_transfer
+from gimmal.replication import log_frames, snapshot_transfer
 from gimmal.replication.disk_stream import DiskStream, DiskWrite
 from gimmal.replication.parameters import RESTART_AFTER_S
 from gimmal.replication.replica_manager import ReplicaManager
@@ -79,7 +79,7 @@ class StoredFollower(ReplicaGroup):
 
 @pytest.fixture
 def group(monkeypatch: pytest.MonkeyPatch) -> StoredFollower:
-    monkeypatch.setattr(disk_stream, "_CHUNK_BYTES", _CHUNK_BYTES)
+    monkeypatch.setattr(log_frames, "CHUNK_BYTES", _CHUNK_BYTES)
     return StoredFollower()
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.replication import disk_stream
+from gimmal.replication import log_rewrite
 from gimmal.replication.disk_stream import DiskStream
 from gimmal.replication.parameters import SLOW_AFTER_S
 from gimmal.replication.replica_manager import ReplicaManager
@@ -113,7 +113,7 @@ def test_a_node_with_a_slow_or_nearly_full_disk_has_no_room_for_replicas() -> No
 
 @pytest.mark.slow
 def test_the_log_grows_only_by_a_part_of_the_data_while_it_is_rewritten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 6_000_000)
+    monkeypatch.setattr(log_rewrite, "REWRITE_BYTES", 6_000_000)
     node, value, sizes = StoredNode(), bytes(200_000), list[int]()
     for number in range(100):
         node.ask(kv.set_command(b"%d" % (number % 10), value))

@@ -14,8 +14,9 @@ from gimmal.hashing import key_slot, partition_of
 from gimmal.node.storage.files import LogError
 from gimmal.node.storage.salvage import final_state
 from gimmal.node.storage.wal import WriteAheadLog
-from gimmal.replication import disk_stream
-from gimmal.replication.disk_stream import DiskWrite, state_parts
+from gimmal.replication import log_rewrite
+from gimmal.replication.disk_stream import DiskWrite
+from gimmal.replication.log_frames import state_parts
 from gimmal.replication.stored_replicas import StoredReplica, StoredReplicas
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
@@ -106,12 +107,12 @@ def test_an_increment_that_is_sent_again_to_the_next_process_counts_once() -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rewrite_bytes", [disk_stream.REWRITE_BYTES, 300])
+@pytest.mark.parametrize("rewrite_bytes", [log_rewrite.REWRITE_BYTES, 300])
 @pytest.mark.parametrize("seed", range(12))
 def test_no_confirmed_increment_is_lost_whenever_the_process_ends(
     seed: int, rewrite_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", rewrite_bytes)
+    monkeypatch.setattr(log_rewrite, "REWRITE_BYTES", rewrite_bytes)
     node = StoredNode(seed)
     confirmed = sent = 0
     for _ in range(6):
@@ -146,7 +147,7 @@ def test_only_a_power_loss_between_two_syncs_takes_writes_and_those_of_one_secon
     seed: int, syncs_writes: bool, loses_power: bool, lost_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if seed % 2:
-        monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 300)
+        monkeypatch.setattr(log_rewrite, "REWRITE_BYTES", 300)
     node = StoredNode(seed, syncs_writes=syncs_writes)
     number = 1_000
     for _ in range(3):
@@ -326,7 +327,7 @@ def test_the_log_is_short_after_an_error_of_the_disk() -> None:
 
 @pytest.mark.slow
 def test_the_log_stays_short_while_the_node_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 3_000)
+    monkeypatch.setattr(log_rewrite, "REWRITE_BYTES", 3_000)
     node = StoredNode()
     longest = 0
     for _ in range(500):
@@ -341,7 +342,7 @@ def test_the_log_stays_short_while_the_node_runs(monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.slow
 def test_an_idle_node_shortens_its_log_after_a_purge(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 1_000_000)
+    monkeypatch.setattr(log_rewrite, "REWRITE_BYTES", 1_000_000)
     node = StoredNode()
     node.ask((queue_commands.DECLARE, QUEUE, SETTINGS))
     node.ask(queue_commands.produce_command(QUEUE, ((b"secret" * 1_000, b"", b""),) * 50))
@@ -355,7 +356,7 @@ def test_an_idle_node_shortens_its_log_after_a_purge(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.slow
 def test_state_that_takes_no_counted_memory_is_not_rewritten_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 6_400)
+    monkeypatch.setattr(log_rewrite, "REWRITE_BYTES", 6_400)
     node = StoredNode()
     for _ in range(120):
         node.ask((OPEN_SESSION,))
@@ -368,7 +369,7 @@ def test_state_that_takes_no_counted_memory_is_not_rewritten_again_and_again(mon
 
 @pytest.mark.slow
 def test_a_snapshot_is_followed_by_the_entries_that_have_not_committed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 300)
+    monkeypatch.setattr(log_rewrite, "REWRITE_BYTES", 300)
     node = StoredNode()
     for count in range(1, 60, 3):
         assert node.ask(incr()) == count
@@ -383,14 +384,14 @@ def test_a_snapshot_is_followed_by_the_entries_that_have_not_committed(monkeypat
 
 
 def test_a_slow_disk_gets_one_part_of_a_rewrite_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 300)
+    monkeypatch.setattr(log_rewrite, "REWRITE_BYTES", 300)
     snapshots = list[int]()
 
     def parts(partition: int, replica: StoredReplica, *, is_repeated: bool, is_small: bool) -> Iterator[list[bytes]]:
         snapshots.append(partition)
         return state_parts(partition, replica, is_repeated=is_repeated, is_small=is_small)
 
-    monkeypatch.setattr(disk_stream, "state_parts", parts)
+    monkeypatch.setattr(log_rewrite, "state_parts", parts)
     node = StoredNode()
     for _ in range(20):
         node.ask(incr())
@@ -454,7 +455,7 @@ def test_a_copy_on_a_full_disk_keeps_the_log_and_leaves_nothing_behind(monkeypat
 
 @pytest.mark.slow
 def test_a_full_disk_refuses_new_data_until_there_is_space(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 64 * 1_000)
+    monkeypatch.setattr(log_rewrite, "REWRITE_BYTES", 64 * 1_000)
     node = StoredNode()
     node.segments.disk_bytes = 100_000
     count, result = 0, node.ask(set_large(0))
@@ -511,7 +512,7 @@ def test_a_node_starts_without_space_for_new_data(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_writes_wait_while_another_program_fills_the_disk(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_stream, "REWRITE_BYTES", 2_000)
+    monkeypatch.setattr(log_rewrite, "REWRITE_BYTES", 2_000)
     node = StoredNode(seed)
     count = 0
     for _ in range(30):

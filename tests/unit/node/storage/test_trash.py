@@ -11,7 +11,8 @@ import pytest
 
 from gimmal.node.storage import trash
 from gimmal.node.storage.files import LogFiles
-from gimmal.replication.disk_stream import DiskWrite, append_frame
+from gimmal.replication.disk_stream import DiskWrite
+from gimmal.replication.log_frames import append_frame
 from tests.harness.cluster.stored_node import restore_log
 
 CLUSTER = b"c" * 16

@@ -9,7 +9,8 @@ from gimmal.cluster.meta.rows import with_unclean_leader
 from gimmal.node.storage.files import VOID, LogFiles
 from gimmal.node.storage.salvage import final_state
 from gimmal.node.storage.wal import WriteAheadLog
-from gimmal.replication.disk_stream import DiskWrite, append_frame
+from gimmal.replication.disk_stream import DiskWrite
+from gimmal.replication.log_frames import append_frame
 from gimmal.store import keys as kv
 from gimmal.types import Incarnation
 from gimmal.wire.codec import pack_integer
