@@ -12,7 +12,7 @@ from types import FrameType
 import gimmal
 from gimmal.client.core.calls import Call
 from gimmal.wire.messages import Message, Reply, Request
-from gimmal.wire.peer_messages import Append, AppendAck
+from gimmal.wire.replication_messages import Append, AppendAck
 from tests.harness.cluster.serial_cluster import SerialClient, SerialCluster
 
 KEY = "user:7"

@@ -12,7 +12,7 @@ from benchmarks.scale.simulation import Simulation
 from gimmal.client.commands import Commands
 from gimmal.client.values import Values
 from gimmal.hashing import PARTITIONS_DEFAULT
-from gimmal.wire.peer_messages import Append, AppendAck
+from gimmal.wire.replication_messages import Append, AppendAck
 
 SIZES = (3, 6, 9, 18, 30)
 TARGET = 1.2  # for `BUSY` in the largest cluster, relative to the smallest

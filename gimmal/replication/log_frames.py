@@ -10,7 +10,8 @@ from gimmal.replication.stored_replicas import REPEATED, REPLACED, StoredReplica
 from gimmal.store.snapshot import chunks
 from gimmal.timing import pace
 from gimmal.wire.codec import encode_stored
-from gimmal.wire.peer_messages import BLANK, Append, SnapshotChunk
+from gimmal.wire.peer_messages import BLANK
+from gimmal.wire.replication_messages import Append, SnapshotChunk
 
 CHUNK_BYTES = 128 * 1024
 _CHUNK_ITEMS: Final = 1_000

@@ -32,7 +32,7 @@ from gimmal.types import Entry
 from gimmal.wire import limits
 from gimmal.wire.checks import are_numbers, are_sections
 from gimmal.wire.codec import decode_stored
-from gimmal.wire.peer_messages import Append, SnapshotChunk
+from gimmal.wire.replication_messages import Append, SnapshotChunk
 
 REPEATED: Final = 0
 """Marks a stored snapshot that only repeats what the earlier messages of the write-ahead log contain.

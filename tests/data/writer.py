@@ -30,8 +30,8 @@ from gimmal.version import FEATURE_LEVEL
 from gimmal.wire.codec import encode, pack_integer, pack_tree, unpack_tree
 from gimmal.wire.commands import Spec
 from gimmal.wire.limits import INTEGER_MAX, PAUSE_MS_MAX, TRANSACTION_HOLD_MS_MAX
-from gimmal.wire.peer_messages import Append
 from gimmal.wire.queue_settings import given_of
+from gimmal.wire.replication_messages import Append
 from tests.data import HOME, contents_in, exchange, messages_in, started, states_of
 from tests.examples import CLIENT, GROUPS, SHARD, command_of, specs, value_of
 from tests.harness.cluster.stored_node import PARTITIONS, START_MS, StoredNode

@@ -5,13 +5,13 @@ from typing import Final
 from gimmal.store.numbers import NOOP
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Entry
-from gimmal.wire.peer_messages import (
+from gimmal.wire.peer_messages import PeerMessage
+from gimmal.wire.replication_messages import (
     Append,
     AppendAck,
     Histories,
     LeaderVerified,
     LogsCompared,
-    PeerMessage,
     SnapshotAck,
     SnapshotChunk,
     VerifyLeader,

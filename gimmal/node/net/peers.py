@@ -52,7 +52,7 @@ from gimmal.timing.backoff import QUICK_RETRY_S, STANDARD_RETRY_S, backoff_s
 from gimmal.wire import limits
 from gimmal.wire.codec import UnsupportedVersion, is_error_of_other_version
 from gimmal.wire.messages import KINDS
-from gimmal.wire.peer_messages import BULK
+from gimmal.wire.replication_messages import BULK
 
 _ANSWERED_WITHIN_S: Final = 0.25
 """Longer than most round trips. The kernel answers, also for a process that hangs."""

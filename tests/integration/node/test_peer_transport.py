@@ -18,7 +18,8 @@ from gimmal.node.net.peers import PeerLinks
 from gimmal.node.net.sockets import ClientSocket
 from gimmal.system.endpoints import Endpoint, numeric
 from gimmal.wire.codec import encode
-from gimmal.wire.peer_messages import BLANK, Append, Heartbeat
+from gimmal.wire.peer_messages import BLANK, Heartbeat
+from gimmal.wire.replication_messages import Append
 from tests.integration.waiting import PATIENCE_S
 
 Context = zmq.Context[zmq.Socket[bytes]]

@@ -23,7 +23,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from gimmal.wire.codec import decode, encode
 from gimmal.wire.messages import Message
-from gimmal.wire.peer_messages import BULK, FROM_NODES, PeerMessage, SnapshotChunk
+from gimmal.wire.peer_messages import FROM_NODES, PeerMessage
+from gimmal.wire.replication_messages import BULK, SnapshotChunk
 
 if TYPE_CHECKING:
     from tests.sim.cluster.client import ClientMachine

@@ -28,7 +28,8 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import NOOP
 from gimmal.store.transactions.commands import commit_command
 from gimmal.types import Incarnation
-from gimmal.wire.peer_messages import BLANK, Append, AppendAck
+from gimmal.wire.peer_messages import BLANK
+from gimmal.wire.replication_messages import Append, AppendAck
 
 N1, N2 = Incarnation("n1", 1), Incarnation("n2", 22)
 

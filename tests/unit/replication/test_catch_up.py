@@ -11,7 +11,7 @@ from gimmal.replication.append_pipeline import LAGGING_CREDIT_BYTES
 from gimmal.replication.leader_state import Progress
 from gimmal.replication.snapshot_transfer import OutgoingSnapshot, checksum
 from gimmal.wire.codec import encode
-from gimmal.wire.peer_messages import SnapshotAck, SnapshotChunk
+from gimmal.wire.replication_messages import SnapshotAck, SnapshotChunk
 from tests.harness.replicas.replica_group import Packet, ReplicaGroup, set_
 
 

@@ -14,7 +14,7 @@ from gimmal.node.storage.salvage import Doubt, choose_replicas, survey
 from gimmal.replication.disk_stream import DiskStream
 from gimmal.replication.log_frames import copy_of
 from gimmal.store.numbers import EPOCH_STARTS_MAX
-from gimmal.wire.peer_messages import RESTORED, LogsCompared
+from gimmal.wire.replication_messages import RESTORED, LogsCompared
 from tests.harness.cluster.data_planes import DataPlanes, set_
 from tests.harness.replicas.replica_group import ReplicaGroup, state_of
 from tests.harness.replicas.stored_log import StoredLog

@@ -7,7 +7,7 @@ from gimmal.replication.disk_stream import DiskStream
 from gimmal.replication.linger import TURNS_MAX
 from gimmal.replication.parameters import COMMIT_AFTER_S, LINGER_S
 from gimmal.replication.replica_manager import ReplicaManager
-from gimmal.wire.peer_messages import Append
+from gimmal.wire.replication_messages import Append
 from tests.harness.replicas.replica_group import ReplicaGroup, set_
 
 

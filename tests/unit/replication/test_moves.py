@@ -12,7 +12,7 @@ from gimmal.replication.parameters import RESEND_HISTORY_AFTER_S
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.replication.snapshot_transfer import UNACKED_CHUNKS_MAX
 from gimmal.timing.pace import HURRIED_STEPS, STEP_ITEMS
-from gimmal.wire.peer_messages import SnapshotChunk
+from gimmal.wire.replication_messages import SnapshotChunk
 from tests.harness.replicas.replica_group import Packet, ReplicaGroup, first_incarnation, set_, state_of
 
 KEYS = 400

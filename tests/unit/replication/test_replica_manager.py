@@ -6,7 +6,7 @@ from gimmal.replication.append_pipeline import BATCH_BYTES
 from gimmal.replication.leader_state import LeaderState
 from gimmal.replication.parameters import COMMIT_AFTER_S, SLOW_AFTER_S
 from gimmal.store.numbers import NOOP
-from gimmal.wire.peer_messages import Append, AppendAck, Histories
+from gimmal.wire.replication_messages import Append, AppendAck, Histories
 from tests.harness.replicas.replica_group import ReplicaGroup, get, set_
 
 

@@ -7,7 +7,7 @@ from gimmal.store import keys as kv
 from gimmal.store.numbers import NOOP
 from gimmal.wire import limits
 from gimmal.wire.codec import frames
-from gimmal.wire.peer_messages import Append, Histories, SnapshotAck, SnapshotChunk
+from gimmal.wire.replication_messages import Append, Histories, SnapshotAck, SnapshotChunk
 from tests.harness.replicas.replica_group import ReplicaGroup, set_
 from tests.unit.replication.test_replica_manager import catching_up, leader_state_of
 

@@ -9,7 +9,7 @@ from gimmal.replication import append_pipeline
 from gimmal.replication.snapshot_transfer import checksum
 from gimmal.types import Incarnation
 from gimmal.wire.messages import Wire
-from gimmal.wire.peer_messages import Histories, SnapshotChunk
+from gimmal.wire.replication_messages import Histories, SnapshotChunk
 from tests.harness.cluster.meta_states import Meta
 from tests.harness.replicas.replica_group import Packet, ReplicaGroup, first_incarnation, state_of
 

@@ -3,7 +3,7 @@
 import pytest
 
 from gimmal.replication import snapshot_transfer
-from gimmal.wire.peer_messages import SnapshotChunk
+from gimmal.wire.replication_messages import SnapshotChunk
 from tests.harness.replicas.replica_group import ReplicaGroup
 
 KEYS = 20

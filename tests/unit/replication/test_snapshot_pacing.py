@@ -7,7 +7,8 @@ import pytest
 from gimmal.replication import snapshot_transfer
 from gimmal.replication.snapshot_transfer import TRANSFERS_MAX, UNACKED_CHUNKS_MAX, SnapshotSender
 from gimmal.timing import pace
-from gimmal.wire.peer_messages import BLANK, SnapshotAck
+from gimmal.wire.peer_messages import BLANK
+from gimmal.wire.replication_messages import SnapshotAck
 from tests.harness.replicas.replica_group import ReplicaGroup, first_incarnation, state_of
 
 RATE = 100.0

@@ -14,7 +14,8 @@ from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.types import Incarnation
 from gimmal.wire.codec import encode, pack_value
-from gimmal.wire.peer_messages import BLANK, SnapshotAck, SnapshotChunk
+from gimmal.wire.peer_messages import BLANK
+from gimmal.wire.replication_messages import SnapshotAck, SnapshotChunk
 
 N2 = Incarnation("n2", 7)
 TAG = (3, 5, 40, 4, 1_000)

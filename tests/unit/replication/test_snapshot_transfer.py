@@ -6,7 +6,8 @@ from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.snapshot import HEAD
 from gimmal.types import Incarnation
-from gimmal.wire.peer_messages import BLANK, SnapshotChunk
+from gimmal.wire.peer_messages import BLANK
+from gimmal.wire.replication_messages import SnapshotChunk
 
 
 def chunk(base: int, index: int, *, is_last: bool = False) -> SnapshotChunk:

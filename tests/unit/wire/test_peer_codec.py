@@ -14,7 +14,7 @@ import gimmal.store.engine  # noqa: F401  (registers the commands that some mess
 from gimmal.cluster.table import Addresses, NodeRow, PartitionRow, Table
 from gimmal.errors import RemoteProtocolError
 from gimmal.types import Incarnation
-from gimmal.wire import component_messages, limits, peer_messages
+from gimmal.wire import component_messages, limits, peer_messages, replication_messages
 from gimmal.wire.codec import VERSION, decode, encode, frames, pack_tree, pack_value, unpack_tree
 from gimmal.wire.component_messages import (
     CacheShare,
@@ -29,8 +29,6 @@ from gimmal.wire.peer_messages import (
     BLANK,
     FROM_NODES,
     Ack,
-    Append,
-    AppendAck,
     AppendEntries,
     AppendReply,
     ClusterInfo,
@@ -41,13 +39,10 @@ from gimmal.wire.peer_messages import (
     Heartbeat,
     HeartbeatReply,
     Hello,
-    Histories,
     InstallSnapshot,
     LatencyReport,
-    LeaderVerified,
     Lock,
     Locked,
-    LogsCompared,
     MetaReply,
     MetaRequest,
     Nack,
@@ -59,15 +54,22 @@ from gimmal.wire.peer_messages import (
     Rumor,
     SizeReport,
     SlowNodes,
-    SnapshotAck,
-    SnapshotChunk,
     SuggestTransfers,
-    VerifyLeader,
     View,
     ViewDigest,
     Vote,
     VoteRequest,
     VotersFound,
+)
+from gimmal.wire.replication_messages import (
+    Append,
+    AppendAck,
+    Histories,
+    LeaderVerified,
+    LogsCompared,
+    SnapshotAck,
+    SnapshotChunk,
+    VerifyLeader,
 )
 from tests.harness.cluster.tables import static_nodes, static_table
 from tests.slow import slow_after
@@ -263,7 +265,7 @@ def test_golden_bytes(name: str) -> None:
 
 def test_every_kind_has_golden_bytes() -> None:
     assert {encode(message)[1] for message, _ in GOLDEN.values()} == FROM_NODES
-    members = vars(peer_messages) | vars(component_messages)
+    members = vars(peer_messages) | vars(replication_messages) | vars(component_messages)
     classes = {member for member in members.values() if isinstance(member, type)}
     leaves = {member for member in classes if issubclass(member, PeerMessage) and not member.__subclasses__()}
     assert {KINDS[kind].message_class for kind in FROM_NODES} == leaves

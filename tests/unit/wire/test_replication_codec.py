@@ -11,7 +11,8 @@ from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Entry
 from gimmal.wire import codec, commands, limits
 from gimmal.wire.codec import PeerEncoder, decode, encode
-from gimmal.wire.peer_messages import FROM_NODES, Append, AppendAck, Histories, SnapshotChunk
+from gimmal.wire.peer_messages import FROM_NODES
+from gimmal.wire.replication_messages import Append, AppendAck, Histories, SnapshotChunk
 from tests.examples import entry_of, name_of, specs
 from tests.unit.wire.malformed_frames import refusal_of
 from tests.unit.wire.replication_entries import ENTRIES, HEADER, SET

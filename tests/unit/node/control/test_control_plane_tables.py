@@ -6,7 +6,7 @@ from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.group import genesis
 from gimmal.cluster.meta.state import REFUSE
 from gimmal.cluster.raft import COMMAND, Configuration, Entry, Identity, Stored, rewritten
-from gimmal.wire import peer_messages as messages
+from gimmal.wire import peer_messages as messages, replication_messages
 from gimmal.wire.component_messages import ConsumersLastSeen
 from tests.harness.cluster.meta_states import Meta, registration
 from tests.harness.cluster.single_node import OTHER_CLUSTER, Node, joined
@@ -32,7 +32,7 @@ def test_a_newer_table_is_fetched_from_the_present_address_of_its_sender() -> No
 @pytest.mark.parametrize(
     ("message", "is_urgent"),
     [
-        (messages.Append(*messages.BLANK, 1, (), ()), True),
+        (replication_messages.Append(*messages.BLANK, 1, (), ()), True),
         (ConsumersLastSeen(*messages.BLANK, 0, 1, ()), True),
         (messages.HeartbeatReply(*messages.BLANK, 1, "", False), False),
     ],

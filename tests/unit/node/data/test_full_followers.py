@@ -13,7 +13,8 @@ from gimmal.store.cache import as_cache
 from gimmal.types import Command
 from gimmal.wire.component_messages import CacheShare, KeptData
 from gimmal.wire.messages import Refusal
-from gimmal.wire.peer_messages import PeerMessage, SnapshotChunk
+from gimmal.wire.peer_messages import PeerMessage
+from gimmal.wire.replication_messages import SnapshotChunk
 from tests.harness.cluster import plane_turns
 from tests.harness.cluster.data_planes import DataPlanes, home, set_
 from tests.harness.cluster.plane_turns import new_plane

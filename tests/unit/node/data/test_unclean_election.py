@@ -7,7 +7,7 @@ from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Incarnation
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal
-from gimmal.wire.peer_messages import SnapshotAck
+from gimmal.wire.replication_messages import SnapshotAck
 from tests.harness.replicas.replica_group import ReplicaGroup
 
 OPEN = (OPEN_SESSION,)

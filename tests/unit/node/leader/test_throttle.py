@@ -8,7 +8,7 @@ from gimmal.store.queues.commands import ACK
 from gimmal.types import Command
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal
-from gimmal.wire.peer_messages import SnapshotChunk
+from gimmal.wire.replication_messages import SnapshotChunk
 from tests.harness.cluster.data_planes import DataPlanes, get, home, set_
 
 KEYS = [b"{busy}%d" % number for number in range(100)]

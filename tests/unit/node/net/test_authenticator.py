@@ -18,7 +18,8 @@ from gimmal.security.key_files import cluster_key_text, write_new
 from gimmal.security.key_pairs import ClientKey, ClusterKey, KeyPair, encode
 from gimmal.system.ports import free_places
 from gimmal.wire import codec, limits
-from gimmal.wire.peer_messages import BLANK, Append
+from gimmal.wire.peer_messages import BLANK
+from gimmal.wire.replication_messages import Append
 
 Context = zmq.Context[zmq.Socket[bytes]]
 Options = dict[zmq.SocketOption, int | bytes]

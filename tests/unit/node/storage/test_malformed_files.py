@@ -13,7 +13,8 @@ from gimmal.replication.disk_stream import DiskWrite
 from gimmal.replication.log_frames import append_frame
 from gimmal.store.keys import SET
 from gimmal.wire.codec import VERSION, encode
-from gimmal.wire.peer_messages import BLANK, SnapshotChunk
+from gimmal.wire.peer_messages import BLANK
+from gimmal.wire.replication_messages import SnapshotChunk
 from gimmal.wire.segments import Header, encode_frame, encode_header, frame_at, read_header
 from tests.harness.cluster.data_planes import get, set_
 from tests.harness.cluster.stored_node import StoredNode

@@ -29,8 +29,9 @@ from gimmal.types import Incarnation
 from gimmal.wire import segments as log_writer
 from gimmal.wire.codec import encode, pack_integer
 from gimmal.wire.messages import Refusal
-from gimmal.wire.peer_messages import BLANK, Append
+from gimmal.wire.peer_messages import BLANK
 from gimmal.wire.queue_settings import given_of
+from gimmal.wire.replication_messages import Append
 from gimmal.wire.segments import encode_frame
 from tests.harness.cluster.stored_node import PARTITIONS, StoredNode, read_log, restore_log
 from tests.harness.commands import consume_command, delete_prefix_command, nack_command

@@ -18,7 +18,7 @@ from gimmal.store.transactions.advisory_locks import RESERVE
 from gimmal.store.transactions.commands import COMMIT, ID_BYTES, PREPARE
 from gimmal.wire import limits
 from gimmal.wire.codec import decode
-from gimmal.wire.peer_messages import Append
+from gimmal.wire.replication_messages import Append
 from tests.changes import changed
 from tests.harness.cluster.awaited import SimulatedClient, Task, finish, run
 from tests.harness.cluster.fake_network import PEER_DELAY_S

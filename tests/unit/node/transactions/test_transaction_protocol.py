@@ -18,7 +18,7 @@ from gimmal.types import Incarnation
 from gimmal.wire import limits
 from gimmal.wire.codec import decode
 from gimmal.wire.messages import Refusal
-from gimmal.wire.peer_messages import AppendAck
+from gimmal.wire.replication_messages import AppendAck
 from tests.changes import changed
 from tests.harness.cluster.queue_world import Interrupt, QueueClient, QueueWorld, RunningFlow, payloads
 from tests.harness.cluster.replicated_network import three_replicas
