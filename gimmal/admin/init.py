@@ -13,7 +13,7 @@ from gimmal.admin.requests import ask_status, send_admin_command
 from gimmal.client.net.diagnosis import explain
 from gimmal.client.options import KeySource, find_key
 from gimmal.cluster.bootstrap import init_command
-from gimmal.cluster.meta.commands import Outcome
+from gimmal.cluster.meta.command_table import Outcome
 from gimmal.errors import NoRoute, OperationTimeout
 from gimmal.types import NodeStatus
 

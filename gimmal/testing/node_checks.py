@@ -13,7 +13,8 @@ from gimmal.client.cluster_info import Cluster
 from gimmal.client.numbers import Duration, seconds
 from gimmal.client.options import KeySource
 from gimmal.client.sync.client import Client, connect
-from gimmal.cluster.meta.commands import Outcome, set_weight_command
+from gimmal.cluster.meta.command_table import Outcome
+from gimmal.cluster.meta.commands import set_weight_command
 from gimmal.cluster.meta.voters import voters_wanted
 from gimmal.cluster.table import FENCED, Addresses
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute, OperationTimeout

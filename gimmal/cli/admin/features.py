@@ -31,7 +31,8 @@ def features(
     After an upgrade, the cluster refuses the new commands until you enable their level. Until then, each node can go
     back to the earlier release. Exit status 1: refused, for example because a node does not support the level.
     """
-    from gimmal.cluster.meta.commands import ENABLE_LEVEL, Outcome  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.meta.command_table import Outcome  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.meta.commands import ENABLE_LEVEL  # noqa: PLC0415 - see gimmal.cli
 
     if enable is None:
         cluster = fetch_cluster(seeds, timeout)

@@ -68,7 +68,7 @@ def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "Admin
     """
     from gimmal.admin.requests import send_admin_command  # noqa: PLC0415
     from gimmal.client.options import cluster_id_of, parse_seeds  # noqa: PLC0415
-    from gimmal.cluster.meta.commands import Outcome  # noqa: PLC0415
+    from gimmal.cluster.meta.command_table import Outcome  # noqa: PLC0415
 
     addresses, cluster_id = parse_seeds(seeds), cluster_id_of(seeds)
     if not cluster_id:

@@ -75,7 +75,8 @@ def drain(
 
     Exits with status 1 if the drain is refused, or is not complete within --wait. A refusal drains none of the nodes.
     """
-    from gimmal.cluster.meta.commands import Outcome, drain_command  # noqa: PLC0415
+    from gimmal.cluster.meta.command_table import Outcome  # noqa: PLC0415
+    from gimmal.cluster.meta.commands import drain_command  # noqa: PLC0415
 
     names = list(dict.fromkeys(nodes))
     report = fetch_report(seeds, timeout)
@@ -132,7 +133,8 @@ def forget(
 
     Exits with status 1 if the node is still alive, or if the removal is not complete within --wait.
     """
-    from gimmal.cluster.meta.commands import Outcome, set_weight_command  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.meta.command_table import Outcome  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.meta.commands import set_weight_command  # noqa: PLC0415 - see gimmal.cli
 
     cluster = fetch_cluster(seeds, timeout)
     row = _row_of(node, cluster)
@@ -166,7 +168,8 @@ def weight(
     For example, a node with weight 2 gets twice as many replicas as one with weight 1. This overrides the node's own
     setting, even after a restart. `default` restores that setting, and also undoes `gimmal drain`.
     """
-    from gimmal.cluster.meta.commands import Outcome, set_weight_command  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.meta.command_table import Outcome  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.meta.commands import set_weight_command  # noqa: PLC0415 - see gimmal.cli
 
     if weight != _AS_REGISTERED and not (weight.isascii() and weight.isdigit() and 1 <= int(weight) <= WEIGHT_MAX):
         text = f"WEIGHT must be {_AS_REGISTERED} or 1 to {WEIGHT_MAX}, not {weight!r}"
@@ -278,11 +281,8 @@ def replicas(
 
     It replaces the setting with which the cluster was bootstrapped. `gimmal status` shows the progress.
     """
-    from gimmal.cluster.meta.commands import (  # noqa: PLC0415 - see gimmal.cli
-        REPLICATION_FACTOR_MAX,
-        SET_REPLICATION_FACTOR,
-        Outcome,
-    )
+    from gimmal.cluster.meta.command_table import Outcome  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.meta.partition_commands import REPLICATION_FACTOR_MAX, SET_REPLICATION_FACTOR  # noqa: PLC0415 - see gimmal.cli
 
     if not 1 <= number <= REPLICATION_FACTOR_MAX:
         raise InvalidArgument(f"a partition can have 1 to {REPLICATION_FACTOR_MAX} replicas, not {number}")
@@ -313,7 +313,8 @@ def rebalance(
     Choose exactly one option. Moves that have already begun are always completed. Note that --pause also stops repairs:
     if a node is lost, its replicas are not replaced.
     """
-    from gimmal.cluster.meta.commands import SET_REBALANCING, Outcome  # noqa: PLC0415
+    from gimmal.cluster.meta.command_table import Outcome  # noqa: PLC0415
+    from gimmal.cluster.meta.partition_commands import SET_REBALANCING  # noqa: PLC0415
 
     if [plan, pause, repairs_only, resume].count(True) != 1:
         raise InvalidArgument("choose one of --plan, --pause, --repairs-only and --resume")

@@ -115,7 +115,8 @@ def unsafe_elect(
     missing in the new leader's replica are lost, even if a complete replica returns later. In a terminal, the command
     first asks for confirmation. Exits with status 1 if the election is refused.
     """
-    from gimmal.cluster.meta.commands import UNSAFE_ELECT, Outcome  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.meta.command_table import Outcome  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.meta.partition_commands import UNSAFE_ELECT  # noqa: PLC0415 - see gimmal.cli
 
     if should_ask(yes=yes):
         effect = f"This makes {node} the leader of partition {partition}. Writes that its replica lacks are lost."
@@ -210,7 +211,8 @@ def _situations(cluster: "Cluster", ends: dict[int, _Ends]) -> dict[_Situation, 
 
 def _elect_best(ends: dict[int, _Ends], version: int, seeds: str, timeout: float) -> int:
     """Elect in each partition a live replica with the greatest end; return how many have a leader now."""
-    from gimmal.cluster.meta.commands import RECOVER, RECOVERED_MAX, Outcome  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.meta.command_table import Outcome  # noqa: PLC0415 - see gimmal.cli
+    from gimmal.cluster.meta.partition_commands import RECOVER, RECOVERED_MAX  # noqa: PLC0415 - see gimmal.cli
 
     choices = [
         (number, tuple(name for name, end in live.items() if end == max(live.values())))

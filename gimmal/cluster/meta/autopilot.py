@@ -17,7 +17,7 @@ more than half of the replicas are back, the wait ends after `return_within_s`.
 A cluster that an old release has stored below `OLDEST_LEVEL` gets that level as soon as all its nodes support it.
 """
 
-from gimmal.cluster.meta import commands, rows
+from gimmal.cluster.meta import commands, partition_commands, rows
 from gimmal.cluster.meta.fencing import Fencing, FencingInput, Suspicions
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.meta.rebalancer import Rebalancer
@@ -50,7 +50,7 @@ class ReturnedElections:
         waiting = {version: self._waiting_since.get(version, now) for version in versions}
         due = [version for version, since in waiting.items() if now - since >= self._parameters.return_within_s]
         self._waiting_since = {version: since for version, since in waiting.items() if version not in due}
-        return [(commands.ELECT_RETURNED, max(due))] if due else []
+        return [(partition_commands.ELECT_RETURNED, max(due))] if due else []
 
 
 __all__ = ["Autopilot", "AutopilotParameters", "FencingInput", "Suspicions", "voters_wanted"]

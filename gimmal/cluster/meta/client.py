@@ -17,7 +17,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from gimmal.cluster.lease import ANSWERED_WITHIN_S, Lease
-from gimmal.cluster.meta.commands import Outcome, Result
+from gimmal.cluster.meta.command_table import Outcome, Result
 from gimmal.timing.backoff import SLOW_RETRY_S
 from gimmal.wire import limits
 from gimmal.wire.peer_messages import BLANK, Heartbeat, HeartbeatReply, MetaReply, MetaRequest, PeerMessage, ToPeer

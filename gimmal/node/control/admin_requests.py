@@ -4,7 +4,8 @@ import math
 from typing import Final, NamedTuple
 
 from gimmal.cluster.meta.client import MetaClient
-from gimmal.cluster.meta.commands import FROM_OPERATORS, Outcome, Result, is_well_formed
+from gimmal.cluster.meta.command_table import Outcome, Result
+from gimmal.cluster.meta.commands import FROM_OPERATORS, is_well_formed
 from gimmal.types import Command
 
 _TIMEOUT_S: Final = 4.0

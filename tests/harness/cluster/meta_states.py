@@ -4,8 +4,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from gimmal import version
-from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.commands import Registration, Result
+from gimmal.cluster.meta import commands, partition_commands
+from gimmal.cluster.meta.command_table import Result
+from gimmal.cluster.meta.commands import Registration
 from gimmal.cluster.meta.group import GENESIS_INDEX, genesis
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.raft import Configuration, Snapshot
@@ -28,7 +29,7 @@ def genesis_without_moves(configuration: Configuration, bootstrap: tuple[Any, ..
     """Return the initial snapshot of a cluster whose replicas stay where they are."""
     origin = genesis(configuration, bootstrap)
     state = MetaState.from_wire(origin.state)
-    commands.apply(state, GENESIS_INDEX, (commands.SET_REBALANCING, REBALANCE_NONE))
+    commands.apply(state, GENESIS_INDEX, (partition_commands.SET_REBALANCING, REBALANCE_NONE))
     return origin._replace(state=state.to_wire())
 
 
@@ -76,7 +77,7 @@ class Meta:
     def recover(self, version: int | None = None) -> Result:
         """Accept the loss in all partitions without a leader, as if their replicas had equal ends."""
         choices = tuple((number, row.assigned) for number, row in enumerate(self.table.partitions) if not row.eligible)
-        return self.do(commands.RECOVER, self.table.version if version is None else version, choices)
+        return self.do(partition_commands.RECOVER, self.table.version if version is None else version, choices)
 
     def alter(self, partition: int, members: str, number: int = 1, **changes: Any) -> Result:
         """Request an ISR of these members as the leader of a partition."""
@@ -85,7 +86,7 @@ class Meta:
         in_sync = tuple((name, self.incarnation(name)) for name in members)
         change = (partition, row.epoch, row.version, in_sync)
         return self.do(
-            commands.ALTER_ISR,
+            partition_commands.ALTER_ISR,
             changes.get("leader", row.leader),
             changes.get("incarnation", self.incarnation(row.leader)),
             number,
@@ -99,7 +100,9 @@ class Meta:
         leader = changes.get("leader", row.leader)
         change = (partition, row.epoch, row.version, target)
         incarnation = changes.get("incarnation", self.incarnation(leader))
-        return self.do(commands.TRANSFER_LEADERSHIP, leader, incarnation, number, changes.get("rows", (change,)))
+        return self.do(
+            partition_commands.TRANSFER_LEADERSHIP, leader, incarnation, number, changes.get("rows", (change,))
+        )
 
     @property
     def table(self) -> Table:

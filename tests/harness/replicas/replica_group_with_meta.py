@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from gimmal.cluster.meta import commands, rows
+from gimmal.cluster.meta import partition_commands, rows
 from gimmal.cluster.table import ALIVE, Table
 from gimmal.node.data.partition_states import partition_states
 from gimmal.replication.alter_partition import AlterPartitionRequest
@@ -107,10 +107,10 @@ class ReplicaGroupWithMeta(ReplicaGroup):
     def reassign(self, *names: str) -> bool:
         """Assign the partition to other nodes. Return False if the meta group refuses this."""
         self.has_moved = True
-        made = self.meta.do(commands.REASSIGN, ((0, self.meta.row(0).version, names),)).value
+        made = self.meta.do(partition_commands.REASSIGN, ((0, self.meta.row(0).version, names),)).value
         self._read_table()
         return bool(made)
 
 
 def _code(request: AlterPartitionRequest) -> int:
-    return commands.TRANSFER_LEADERSHIP if request.is_transfer else commands.ALTER_ISR
+    return partition_commands.TRANSFER_LEADERSHIP if request.is_transfer else partition_commands.ALTER_ISR

@@ -7,7 +7,8 @@ import time
 import zmq
 
 from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.commands import Outcome, Registration
+from gimmal.cluster.meta.command_table import Outcome
+from gimmal.cluster.meta.commands import Registration
 from gimmal.cluster.table import Addresses
 from gimmal.errors import RemoteProtocolError
 from gimmal.version import FEATURE_LEVEL

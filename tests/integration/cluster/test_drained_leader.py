@@ -7,7 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from gimmal.admin.requests import ask_status, send_admin_command
-from gimmal.cluster.meta.commands import Outcome, set_weight_command
+from gimmal.cluster.meta.command_table import Outcome
+from gimmal.cluster.meta.commands import set_weight_command
 from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import wait_until

@@ -17,7 +17,7 @@ import pytest
 
 from gimmal.admin.requests import ask_status, send_admin_command
 from gimmal.client.sync.client import Client
-from gimmal.cluster.meta import commands
+from gimmal.cluster.meta import command_table, commands, partition_commands
 from gimmal.errors import InvalidArgument
 from gimmal.testing import LocalCluster
 from tests.integration.writes import Writes
@@ -74,7 +74,7 @@ def ask(cluster: LocalCluster, *command: object) -> None:
     """Send a command of an operator to the cluster."""
     (name, *_) = cluster.pids
     reply = send_admin_command(cluster.addresses[name], command, 30)
-    assert reply.outcome == commands.Outcome.DONE, reply.text
+    assert reply.outcome == command_table.Outcome.DONE, reply.text
 
 
 def status_of(cluster: LocalCluster, fact: str) -> dict[str, int | str]:
@@ -237,7 +237,7 @@ def test_replicas_follow_weights_and_the_replication_factor(size: Size, report: 
 
         wait_until(lambda: is_fair() and replicas(client) == led())
         for count in (3, 2, 3):
-            ask(cluster, commands.SET_REPLICATION_FACTOR, count)
+            ask(cluster, partition_commands.SET_REPLICATION_FACTOR, count)
             wait_until(partial(is_whole, client, count))
         cluster.wait_balanced()
         assert is_fair()

@@ -30,7 +30,7 @@
 from collections.abc import Container, Iterator, Mapping
 from typing import TYPE_CHECKING
 
-from gimmal.cluster.meta.commands import ALTER_ISR
+from gimmal.cluster.meta.partition_commands import ALTER_ISR
 from gimmal.cluster.raft.log import COMMAND
 from gimmal.cluster.table import ALIVE, PartitionRow, ReturnedReplica, Table
 from tests.sim.cluster.host import FOREIGN, HOME, Host

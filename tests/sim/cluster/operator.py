@@ -12,7 +12,7 @@ from math import inf
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cluster.meta import commands
+from gimmal.cluster.meta import command_table, commands, partition_commands
 from gimmal.cluster.table import COMPLETE, PartitionRow, Table
 from gimmal.wire.messages import AdminRequest
 from tests.sim.cluster import plan as kinds
@@ -137,7 +137,9 @@ class Operator:
             is_waiting = any(member.name in remaining for member in row.eligible) or (returned and not row.eligible)
             if row.leader is None and names and not is_waiting:
                 self._expect_no_loss(number, row, names)
-                self._send((commands.UNSAFE_ELECT, number, max(returned, key=returned.__getitem__, default=names[0])))
+                self._send(
+                    (partition_commands.UNSAFE_ELECT, number, max(returned, key=returned.__getitem__, default=names[0]))
+                )
 
     def _replace_lost_seeds(self) -> None:
         """Restart each empty node that cannot find its cluster with live seeds: docs/explanation/bootstrap.md."""
@@ -197,7 +199,7 @@ class Operator:
                 choices.append((number, tuple(name for name, end in ends.items() if end == max(ends.values()))))
         if choices:
             self._world.counts["losses_accepted"] += len(choices)
-            self._send((commands.RECOVER, table.version, tuple(choices)))
+            self._send((partition_commands.RECOVER, table.version, tuple(choices)))
 
     def _expect_no_loss(self, number: int, row: PartitionRow, alive: Collection[str]) -> None:
         """Note a partition that continues with a log which is at least as long as a complete one.
@@ -220,7 +222,7 @@ class Operator:
         self._world.counts["replication_factors"] += 1
         self._replication_factor = number
         is_done = lambda table: table.replication_factor == number or self._replication_factor != number  # noqa: E731
-        self._order((commands.SET_REPLICATION_FACTOR, number), is_done)
+        self._order((partition_commands.SET_REPLICATION_FACTOR, number), is_done)
 
     # -- commands ---------------------------------------------------------------------------------------------
 
@@ -237,7 +239,9 @@ class Operator:
         hosts = [host for host in self._world.hosts if host.group == HOME and self._is_running(host)]
         if hosts:
             host = self._rng.choice(hosts)
-            self._world.note(f"the operator sends {commands.COMMANDS[command[0]].name} {command[1:]} to {host.name}")
+            self._world.note(
+                f"the operator sends {command_table.COMMANDS[command[0]].name} {command[1:]} to {host.name}"
+            )
             assert host.core is not None
             now = host.clock.instant(self._world.now, 0.0)
             host.core.receive(b"operator", AdminRequest(b"", 0, 0, 0, command), now)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from gimmal.cluster.meta import commands, rows
+from gimmal.cluster.meta import command_table, commands, partition_commands, rows
 from gimmal.cluster.meta.state import REFUSE, MetaState
 from gimmal.cluster.table import ALIVE, COMPLETE, DAMAGED, PartitionRow
 from gimmal.types import Command
@@ -81,9 +81,9 @@ class _Partition:
                 raise Violation("a leader has all acknowledged writes", f"{row.leader} leads")
             yield from self._acts_of_leader(row.leader)
         if rows.may_end_wait(row, self.meta.may_lead()):
-            yield "the wait for replicas ends", self._after((commands.ELECT_RETURNED, self.index))
+            yield "the wait for replicas ends", self._after((partition_commands.ELECT_RETURNED, self.index))
         if self.target:
-            move = commands.REASSIGN, ((0, row.version, tuple(self.target)),)
+            move = partition_commands.REASSIGN, ((0, row.version, tuple(self.target)),)
             yield f"a move to {self.target} begins", replace(self, target="")._after(move)
         for name in self.nodes:
             yield from self._failures(name) if self.meta.nodes[name].status == ALIVE else self._restarts(name)
@@ -103,11 +103,11 @@ class _Partition:
             others = tuple(self._member(other) for other in in_sync if other != name)
             if name in in_sync and name != leader:
                 if len(others) >= rows.min_in_sync(row):
-                    yield f"{name} lags", request(commands.ALTER_ISR, others)
+                    yield f"{name} lags", request(partition_commands.ALTER_ISR, others)
                 if leader in row.removing:
-                    yield f"{name} gets the leadership", request(commands.TRANSFER_LEADERSHIP, name)
+                    yield f"{name} gets the leadership", request(partition_commands.TRANSFER_LEADERSHIP, name)
             elif name not in in_sync and self._is_up(name):
-                expanded = request(commands.ALTER_ISR, (*others, self._member(name)))
+                expanded = request(partition_commands.ALTER_ISR, (*others, self._member(name)))
                 writes = self.writes if name in expanded.row.assigned else 0
                 yield f"{name} catches up", expanded._with(name, self.nodes[name]._replace(writes=writes))
 
@@ -159,8 +159,8 @@ class _Partition:
         """Apply a command to a copy of the meta group. A node deletes a replica that is no longer assigned to it."""
         meta = copy.copy(self.meta)  # its containers have immutable items, and a deep copy would take most of the time
         vars(meta).update({name: part.copy() for name, part in vars(meta).items() if isinstance(part, dict | list)})
-        result = commands.COMMANDS[command[0]].handler(meta, self.index + 1, command)
-        assert result.outcome == commands.Outcome.DONE, (command, result)
+        result = command_table.COMMANDS[command[0]].handler(meta, self.index + 1, command)
+        assert result.outcome == command_table.Outcome.DONE, (command, result)
         assigned = meta.partitions[0].assigned
         nodes = {name: node if name in assigned else node._replace(writes=0) for name, node in self.nodes.items()}
         return replace(self, meta=meta, nodes=nodes, index=self.index + 1)

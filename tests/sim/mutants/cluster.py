@@ -11,7 +11,7 @@ from random import Random
 from typing import Any, Final
 
 from gimmal.cluster.bootstrap import Bootstrapper
-from gimmal.cluster.meta import commands as meta_commands, rows
+from gimmal.cluster.meta import command_table, commands as meta_commands, rows
 from gimmal.cluster.meta.fencing import Fencing
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.raft import Raft, journal
@@ -250,7 +250,7 @@ CLUSTER: Final = (
     ),
     Mutant(
         "incarnation not raised on re-registration",
-        ((meta_commands.COMMANDS[meta_commands.REGISTER], "handler", _with_old_incarnation),),
+        ((command_table.COMMANDS[meta_commands.REGISTER], "handler", _with_old_incarnation),),
         test=test_meta_state.test_another_process_is_refused_until_the_first_is_fenced,
         detected_by=("one incarnation per name",),
         workload=_restarts_without_disk,

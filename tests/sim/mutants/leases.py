@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from gimmal.cluster import lease
 from gimmal.cluster.lease import DRIFT_MAX, LEASE_S, Lease
-from gimmal.cluster.meta import commands, fencing
+from gimmal.cluster.meta import fencing, partition_commands
 from gimmal.cluster.meta.client import MetaClient
 from gimmal.cluster.meta.fencing import Fencing
 from gimmal.cluster.meta.lease_grants import LeaseGrants, PendingHeartbeat
@@ -80,7 +80,7 @@ def _decides_itself(_: Any) -> Any:
             if node is not None:
                 _, number, _ = share.group.state.last_request_by_leader.get(node.name, (0, 0, 0))
                 change = (partition, row.epoch, row.version, target)
-                command = (commands.TRANSFER_LEADERSHIP, node.name, node.incarnation, number + 1, (change,))
+                command = (partition_commands.TRANSFER_LEADERSHIP, node.name, node.incarnation, number + 1, (change,))
                 share.group.request(None, command, now)
 
     return advise

@@ -16,7 +16,7 @@ from math import inf
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from gimmal.cluster.meta import commands as meta_commands, rows
+from gimmal.cluster.meta import command_table, commands as meta_commands, partition_commands, rows
 from gimmal.cluster.meta.commands import Restored
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.table import NodeRow
@@ -388,7 +388,7 @@ REPLICATION: Final = (
     ),
     Mutant(
         "no deduplication of ISR requests",
-        ((meta_commands.COMMANDS[meta_commands.ALTER_ISR], "handler", _numbers_forgotten),),
+        ((command_table.COMMANDS[partition_commands.ALTER_ISR], "handler", _numbers_forgotten),),
         "replication_duplicate_isr_request",
         is_rare=True,
     ),

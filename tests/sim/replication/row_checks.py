@@ -11,7 +11,7 @@
 
 from typing import Any
 
-from gimmal.cluster.meta import commands
+from gimmal.cluster.meta import command_table, commands, partition_commands
 from gimmal.cluster.meta.rows import min_in_sync
 from gimmal.cluster.table import PartitionRow, Table
 from gimmal.types import Incarnation
@@ -30,7 +30,7 @@ class RowChecks:
         """Compare the rows before and after a command."""
         for partition, (old, new) in enumerate(zip(before.partitions, after.partitions, strict=True)):
             if new != old:
-                text = f"{commands.COMMANDS[command[0]].name} changed partition {partition} from {old} to {new}"
+                text = f"{command_table.COMMANDS[command[0]].name} changed partition {partition} from {old} to {new}"
                 _check_valid(new, text)
                 _check_in_sync(old, new, _removed(old, partition, command), text)
                 self._check_epoch(partition, old, new, text)
@@ -54,7 +54,7 @@ def check_returning(names: list[str], text: str) -> None:
 
 def _removed(old: PartitionRow, partition: int, command: tuple[Any, ...]) -> list[Incarnation]:
     """Return the members of the ISR that a command removes by itself."""
-    if command[0] == commands.ALTER_ISR:
+    if command[0] == partition_commands.ALTER_ISR:
         *_, changes = command
         requested = [
             Incarnation(*member) for number, *_, in_sync in changes if number == partition for member in in_sync

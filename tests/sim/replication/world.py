@@ -16,8 +16,8 @@ from collections import Counter
 from random import Random
 from typing import Any, Final, NamedTuple
 
-from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.commands import Outcome
+from gimmal.cluster.meta import command_table, commands, partition_commands
+from gimmal.cluster.meta.command_table import Outcome
 from gimmal.cluster.table import ALIVE, COMPLETE, Table
 from gimmal.replication.replica import Replica
 from gimmal.store.keys import GET
@@ -329,7 +329,7 @@ class World:
     # -- the meta group -----------------------------------------------------------------------------------------------
 
     def _decide(self, source: Incarnation, alter_request: AlterRequest) -> None:
-        code = commands.TRANSFER_LEADERSHIP if alter_request.is_transfer else commands.ALTER_ISR
+        code = partition_commands.TRANSFER_LEADERSHIP if alter_request.is_transfer else partition_commands.ALTER_ISR
         result = self.do(code, source.name, source.number, alter_request.number, alter_request.changes)
         if result == Outcome.DONE:
             self.counts["in-sync requests"] += 1
@@ -349,7 +349,7 @@ class World:
             self.row_checks.check(before, table, command)
             if self.trace is not None:
                 rows = ", ".join(self.meta.shown(partition) for partition in self.partitions)
-                self.note(f"table {table.version} by {commands.COMMANDS[command[0]].name} {command[1]}: {rows}")
+                self.note(f"table {table.version} by {command_table.COMMANDS[command[0]].name} {command[1]}: {rows}")
             self.check_candidates()
         return result.outcome
 
@@ -384,7 +384,7 @@ class World:
             names = (*stay, self.rng.choice([name for name in self.names if name not in stay]))  # one is replaced
         else:
             names = tuple(self.rng.sample(self.names, self.rng.choice(self.plan.replicas)))
-        self.do(commands.REASSIGN, ((partition, before.version, names),))
+        self.do(partition_commands.REASSIGN, ((partition, before.version, names),))
         row = self.meta.row(partition)
         self.counts["reassignments"] += row != before
         self.counts["epochs for returning replicas"] += row.epoch != before.epoch

@@ -7,15 +7,15 @@ import pytest
 
 from gimmal.cli import main
 from gimmal.cli.admin import meta_group, recover as command
-from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.commands import Outcome
+from gimmal.cluster.meta import commands, partition_commands
+from gimmal.cluster.meta.command_table import Outcome
 from gimmal.errors import NoRoute
 from gimmal.wire import peer_messages as messages
 from gimmal.wire.messages import AdminReply, AdminRequest
 from tests.harness.cluster.meta_states import Meta
 from tests.harness.cluster.single_node import Node, joined, lone
 
-RECOVER = (commands.RECOVER, 1, ())
+RECOVER = (partition_commands.RECOVER, 1, ())
 
 
 def replies(node: Node) -> list[tuple[bytes, Outcome, int, str]]:
@@ -63,7 +63,7 @@ def test_a_follower_forwards_equal_admin_requests_once() -> None:
 def test_a_refused_admin_request_gets_a_reply() -> None:
     node = joined()
     node.sent.clear()
-    send(node, (commands.UNSAFE_ELECT, 0, "z"))
+    send(node, (partition_commands.UNSAFE_ELECT, 0, "z"))
     (request,) = requests(node)
     node.take(messages.MetaReply(*messages.BLANK, request.number, int(Outcome.REFUSED), 0, "no", "b:7701"))
     assert replies(node) == [(b"ops", Outcome.REFUSED, 0, "no")]
@@ -89,7 +89,9 @@ def test_a_node_without_a_cluster_refuses_admin_requests_with_a_reason() -> None
     assert "belongs to no cluster yet" in text
 
 
-@pytest.mark.parametrize("what", [(), (99,), (commands.FENCE, "a", 1), (commands.RECOVER, "x"), (None,), ((),)])
+@pytest.mark.parametrize(
+    "what", [(), (99,), (commands.FENCE, "a", 1), (partition_commands.RECOVER, "x"), (None,), ((),)]
+)
 def test_other_meta_commands_are_refused(what: tuple[Any, ...]) -> None:
     node = joined()
     assert [outcome for _, outcome, *_ in send(node, what)] == [Outcome.MALFORMED]
@@ -156,7 +158,7 @@ def test_unsafe_elect_takes_a_partition_and_a_node(cluster: Cluster, capsys: pyt
         "elected": False,
         "message": "done",
     }
-    assert cluster.requests == [(commands.UNSAFE_ELECT, 3, "n2")] * 2
+    assert cluster.requests == [(partition_commands.UNSAFE_ELECT, 3, "n2")] * 2
     assert main(["unsafe-elect", "-1", "n2"]) == 2
     assert main(["unsafe-elect", "3"]) == 2
 

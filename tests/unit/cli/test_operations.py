@@ -16,8 +16,8 @@ from gimmal.cli.admin.preflight import obstacles
 from gimmal.cli.admin.redundancy import notes
 from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
-from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.commands import Outcome
+from gimmal.cluster.meta import commands, partition_commands
+from gimmal.cluster.meta.command_table import Outcome
 from gimmal.cluster.table import Addresses
 from gimmal.wire.messages import AdminReply
 from tests.terminal import use_terminal
@@ -317,14 +317,14 @@ def test_replicas_names_the_nodes_that_are_missing(meta: Meta, capsys: pytest.Ca
     assert run(capsys, "replicas", "2") == (0, ["the replication factor is 2"], "")
     text = "the replication factor is 5, but there are 3 nodes for replicas: add 2"
     assert run(capsys, "replicas", "5") == (0, [text], "")
-    assert meta.sent == [(commands.SET_REPLICATION_FACTOR, 2), (commands.SET_REPLICATION_FACTOR, 5)]
+    assert meta.sent == [(partition_commands.SET_REPLICATION_FACTOR, 2), (partition_commands.SET_REPLICATION_FACTOR, 5)]
     assert run(capsys, "replicas", "6")[0] == 2
 
 
 @pytest.mark.parametrize(("option", "mode"), [("--pause", "none"), ("--repairs-only", "repairs"), ("--resume", "all")])
 def test_rebalance(meta: Meta, capsys: pytest.CaptureFixture[str], option: str, mode: str) -> None:
     status, (line,), _ = run(capsys, "rebalance", option, "--json")
-    assert (status, json.loads(line)["mode"], meta.sent) == (0, mode, [(commands.SET_REBALANCING, mode)])
+    assert (status, json.loads(line)["mode"], meta.sent) == (0, mode, [(partition_commands.SET_REBALANCING, mode)])
 
 
 @pytest.mark.parametrize("words", [[], ["--pause", "--resume"]])

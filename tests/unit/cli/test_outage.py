@@ -10,7 +10,7 @@ from gimmal.admin import requests
 from gimmal.cli.admin import report
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.machine import ClientCore
-from gimmal.cluster.meta.commands import Outcome
+from gimmal.cluster.meta.command_table import Outcome
 from gimmal.errors import SEE_DISASTER_RECOVERY, GimmalError, NoRoute, OperationTimeout
 from gimmal.monitoring.readiness import is_serving, risk_of_stopping
 from gimmal.types import NodeStatus

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from gimmal.cluster.meta.commands import RECOVER
+from gimmal.cluster.meta.partition_commands import RECOVER
 from gimmal.replication.leader_state import PartitionState
 from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv

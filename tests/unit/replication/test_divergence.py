@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from gimmal.cluster.meta import commands
+from gimmal.cluster.meta import partition_commands
 from gimmal.errors import SEE_DISASTER_RECOVERY
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
@@ -53,7 +53,7 @@ def change_leaders(group: StoredReplicaGroup, count: int, names: str, *, is_slow
 
 def continued(group: StoredReplicaGroup, writes: int = 0) -> StoredReplicaGroup:
     """End the wait for b, and let a and c write."""
-    group.command(commands.ELECT_RETURNED, group.meta.table.version)
+    group.command(partition_commands.ELECT_RETURNED, group.meta.table.version)
     group.converge()
     group.fill(str(group.rows[0].leader), writes)
     group.converge()
@@ -164,7 +164,7 @@ def test_no_log_has_diverged_after_an_accepted_loss(is_known: bool) -> None:
         assert_kept(group)
         group.kill("a", "c")
         group.start("c")
-    group.command(commands.UNSAFE_ELECT, 0, "c")
+    group.command(partition_commands.UNSAFE_ELECT, 0, "c")
     if not is_known:
         group.start("b")
     group.converge()

@@ -7,7 +7,9 @@ from collections import Counter
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cluster.meta.commands import ALTER_ISR, REGISTERING, Outcome
+from gimmal.cluster.meta.command_table import Outcome
+from gimmal.cluster.meta.commands import REGISTERING
+from gimmal.cluster.meta.partition_commands import ALTER_ISR
 from gimmal.cluster.table import Table
 from gimmal.wire import peer_messages
 from gimmal.wire.peer_messages import Genesis, MetaReply, MetaRequest

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from gimmal.cluster.meta import commands
+from gimmal.cluster.meta import partition_commands
 from gimmal.cluster.meta.fencing import Fencing
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.meta.rebalancer import Rebalancer
@@ -24,7 +24,7 @@ class RebalancedCluster(Meta):
         planned = plan([Member(name) for name in names], partitions, factor)
         super().__init__(names, planned.replicas, on_loss or "refuse")
         if self.table.replication_factor != factor:
-            self.do(commands.SET_REPLICATION_FACTOR, factor)
+            self.do(partition_commands.SET_REPLICATION_FACTOR, factor)
         self.now = 100.0
         self.slow: Collection[str] = ()
         self.replicas_max: dict[str, int] = {}

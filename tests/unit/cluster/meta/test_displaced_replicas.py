@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.cluster.meta import commands
+from gimmal.cluster.meta import commands, partition_commands
 from gimmal.cluster.meta.state import START_EMPTY, START_SINGLE_EMPTY, MetaState
 from gimmal.cluster.table import COMPLETE, DAMAGED, ReturnedReplica
 from gimmal.wire.codec import pack_tree, unpack_tree
@@ -79,7 +79,7 @@ def last_candidate(meta: Meta, order: str = "ab") -> Meta:
 def test_a_restored_log_waits_for_a_displaced_one_that_may_be_longer() -> None:
     for order in ("ab", "ba"):
         meta = last_candidate(Meta("abc", ("abc",)), order)
-        meta.do(commands.ELECT_RETURNED, meta.table.version)
+        meta.do(partition_commands.ELECT_RETURNED, meta.table.version)
         assert meta.row(0).leader is None
         start(meta, "b", 1, 3, last=7)
         assert (meta.row(0).leader, meta.row(0).reset_epoch) == ("b", 0)
@@ -99,7 +99,7 @@ def test_a_node_that_restarts_in_memory_is_awaited_only_if_it_had_a_disk(had_dis
 
 def test_an_operator_ends_the_wait_for_a_displaced_replica() -> None:
     meta = last_candidate(Meta("abc", ("abc",)))
-    assert meta.do(commands.RECOVER, meta.table.version, ((0, ("a",)),)).value == 1
+    assert meta.do(partition_commands.RECOVER, meta.table.version, ((0, ("a",)),)).value == 1
     start(meta, "a", 2, 3, last=6)
     assert meta.row(0).leader == "a"
 
@@ -150,7 +150,7 @@ def test_a_process_that_has_not_ended_leads_again_whatever_end_it_had_at_its_sta
 def test_a_lost_partition_comes_back_from_the_node_to_which_it_was_given() -> None:
     meta = displaced_single_replica()
     meta.fence("a")
-    assert meta.do(commands.REASSIGN, ((0, meta.row(0).version, ("b",)),)).value == 1
+    assert meta.do(partition_commands.REASSIGN, ((0, meta.row(0).version, ("b",)),)).value == 1
     meta.do(commands.REMOVE_NODE, "a", meta.incarnation("a"))
     assert (meta.table.node("a"), meta.row(0).is_lost) == (None, True)
     start(meta, "a", 2, 4, last=7)
@@ -162,7 +162,7 @@ def test_a_complete_replica_comes_back_also_if_a_damaged_one_was_faster() -> Non
     meta.fence("a", "b", "c")
     for name in "abc":
         start(meta, name, 2)
-    assert meta.do(commands.REASSIGN, ((0, meta.row(0).version, ("d", "e", "f")),)).value == 1
+    assert meta.do(partition_commands.REASSIGN, ((0, meta.row(0).version, ("d", "e", "f")),)).value == 1
     start(meta, "a", 1, 3, last=3, state=DAMAGED)
     start(meta, "b", 1, 3, last=7)
     assert (meta.row(0).leader, meta.row(0).replicas, meta.row(0).reset_epoch) == ("b", ("a", "b", "f"), 0)

@@ -4,7 +4,7 @@ import pytest
 
 from gimmal.cluster.lease import LEASE_S, MARGIN_S
 from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.commands import Outcome
+from gimmal.cluster.meta.command_table import Outcome
 from gimmal.cluster.meta.group import genesis
 from gimmal.cluster.meta.lease_grants import LeaseGrants, PendingHeartbeat
 from gimmal.cluster.meta.state import REFUSE

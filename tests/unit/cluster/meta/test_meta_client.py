@@ -5,9 +5,9 @@ import random
 import pytest
 
 from gimmal.cluster.lease import DRIFT_MAX, LEASE_S
-from gimmal.cluster.meta import commands
+from gimmal.cluster.meta import commands, partition_commands
 from gimmal.cluster.meta.client import HEARTBEAT_EVERY_S, MetaClient, RequestCompleted
-from gimmal.cluster.meta.commands import Outcome, Result
+from gimmal.cluster.meta.command_table import Outcome, Result
 from gimmal.wire.peer_messages import BLANK, Heartbeat, HeartbeatReply, MetaReply, MetaRequest, PeerMessage
 from tests.harness.cluster.meta_states import registration
 
@@ -115,7 +115,7 @@ def test_a_refused_registration_is_repeated_more_slowly(asking: Asking) -> None:
 
 
 def test_a_request_without_retries_ends_with_its_refusal(asking: Asking) -> None:
-    asking.meta_client.request((commands.ALTER_ISR, "a", 1, 1, ()), asking.now)
+    asking.meta_client.request((partition_commands.ALTER_ISR, "a", 1, 1, ()), asking.now)
     ((_, question),) = asking.wait(0.01)
     asking.reply(question, "b:1", Outcome.REFUSED, "b:1")
     assert len(asking.answers) == 1

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.commands import Outcome
+from gimmal.cluster.meta import commands, partition_commands
+from gimmal.cluster.meta.command_table import Outcome
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.table import Addresses
 from gimmal.wire import limits
@@ -74,7 +74,7 @@ def test_a_command_without_effect_is_recognized_before_it_is_proposed() -> None:
         assert answer.outcome == outcome
         assert answer == meta.do(*register)
     assert commands.answer_without_entry(meta.state, (commands.REGISTER, tuple(registration("d")))) is None
-    assert commands.answer_without_entry(meta.state, (commands.ALTER_ISR, "a", 1, 1, ())) is None
+    assert commands.answer_without_entry(meta.state, (partition_commands.ALTER_ISR, "a", 1, 1, ())) is None
 
 
 @pytest.mark.parametrize(
@@ -233,7 +233,7 @@ def test_a_request_of_a_fenced_leader_is_refused() -> None:
     row = meta.row(0)
     meta.fence("a")
     change = (0, row.epoch, row.version, (("a", 1),))
-    assert meta.do(commands.ALTER_ISR, "a", 1, 1, (change,)).outcome == Outcome.REFUSED
+    assert meta.do(partition_commands.ALTER_ISR, "a", 1, 1, (change,)).outcome == Outcome.REFUSED
 
 
 # -- total loss ----------------------------------------------------------------------------
@@ -278,7 +278,7 @@ def register_with(**changes: Any) -> tuple[Any, ...]:
 
 
 def alter_with(changes: Any, number: Any = 1) -> tuple[Any, ...]:
-    return (commands.ALTER_ISR, "a", 1, number, changes)
+    return (partition_commands.ALTER_ISR, "a", 1, number, changes)
 
 
 @pytest.mark.parametrize(
@@ -292,7 +292,8 @@ def alter_with(changes: Any, number: Any = 1) -> tuple[Any, ...]:
         register_with(networks=(("default", ("d:1",)),)), register_with(networks=(("default", ("d:1", 5)),)),
         register_with(name="d" * 300, voter="d" * 300 + "/1"), register_with(stores_replicas=1),
         (commands.FENCE, "a"), (commands.FENCE, b"a", 1), (commands.FENCE, "a", 1.0), (commands.UNFENCE, "a", None),
-        (commands.ALTER_ISR, "a", 1, 1), alter_with(5), alter_with(((0, 1, 1),)), alter_with(((0, 1, 1, ("a",)),)),
+        (partition_commands.ALTER_ISR, "a", 1, 1), alter_with(5), alter_with(((0, 1, 1),)),
+        alter_with(((0, 1, 1, ("a",)),)),
         alter_with(((0, 1, 1, (("a", "1"),)),)), alter_with((), number=True), alter_with((), number="1"),
     ],
     ids=lambda command: repr(command)[:50],
@@ -313,7 +314,7 @@ def test_a_snapshot_restores_the_state() -> None:
     restored = MetaState.from_wire(meta.state.to_wire())
     assert (restored.table, restored.to_wire()) == (meta.state.table, meta.state.to_wire())
     for command in (
-        (commands.ALTER_ISR, "a", 1, 7, ()),
+        (partition_commands.ALTER_ISR, "a", 1, 7, ()),
         (commands.FENCE, "b", 1),
         (commands.REGISTER, tuple(registration("c", 2))),
     ):

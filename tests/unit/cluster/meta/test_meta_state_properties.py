@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from gimmal.cluster.meta import commands
+from gimmal.cluster.meta import commands, partition_commands
 from gimmal.cluster.meta.state import MetaState
 from gimmal.cluster.table import ALIVE, PartitionRow, Table
 from gimmal.types import Incarnation
@@ -39,7 +39,7 @@ def random_step(meta: Meta, rng: random.Random, number: int) -> None:
     elif kind < 0.97:
         meta.recover(table.version)
     elif kind < 0.98:
-        meta.do(commands.UNSAFE_ELECT, rng.randrange(len(table.partitions)), node.name)
+        meta.do(partition_commands.UNSAFE_ELECT, rng.randrange(len(table.partitions)), node.name)
     else:
         meta.do(commands.FENCE, node.name, node.incarnation - 1)
 

@@ -4,8 +4,9 @@ from typing import Any
 
 import pytest
 
-from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.commands import Outcome, is_well_formed
+from gimmal.cluster.meta import commands, partition_commands
+from gimmal.cluster.meta.command_table import Outcome
+from gimmal.cluster.meta.commands import is_well_formed
 from gimmal.cluster.meta.state import MetaState
 from gimmal.node.event_log import losses
 from gimmal.wire import limits
@@ -77,7 +78,7 @@ def test_transfers_and_isr_changes_share_request_numbers_and_a_repeated_request_
     assert meta.alter(1, "ab", number=4).outcome == Outcome.REFUSED
     assert meta.table.version == version
     restored = MetaState.from_wire(meta.state.to_wire())
-    assert commands.apply(restored, 50, (commands.TRANSFER_LEADERSHIP, "a", 1, 5, rows)).value == 1
+    assert commands.apply(restored, 50, (partition_commands.TRANSFER_LEADERSHIP, "a", 1, 5, rows)).value == 1
 
 
 # -- resets ----------------------------------------------------------------------------------
@@ -160,21 +161,21 @@ def test_an_unclean_leader_can_be_elected() -> None:
     meta.fence("a")
     meta.fence("b")
     assert meta.shown(0) == "none/3 isr - elr ab"
-    assert meta.do(commands.UNSAFE_ELECT, 0, "c")[:2] == (Outcome.DONE, 4)
+    assert meta.do(partition_commands.UNSAFE_ELECT, 0, "c")[:2] == (Outcome.DONE, 4)
     assert meta.shown(0) == "c/4 isr c elr -"
     assert meta.row(0).reset_epoch == 4
-    assert meta.do(commands.UNSAFE_ELECT, 0, "c")[:2] == (Outcome.DONE, 4), "the request is repeated"
+    assert meta.do(partition_commands.UNSAFE_ELECT, 0, "c")[:2] == (Outcome.DONE, 4), "the request is repeated"
     meta.unfence("a")
     assert meta.shown(0) == "c/4 isr c elr -", "the complete replica is not assigned any more"
 
 
 def test_only_a_live_holder_of_a_partition_without_a_leader_can_be_elected() -> None:
     meta = Meta("abcd", ("abc",))
-    refused = [meta.do(commands.UNSAFE_ELECT, *what) for what in ((0, "b"), (7, "b"))]
+    refused = [meta.do(partition_commands.UNSAFE_ELECT, *what) for what in ((0, "b"), (7, "b"))]
     meta.alter(0, "ab", number=1)
     meta.fence("a")
     meta.fence("b")
-    refused += [meta.do(commands.UNSAFE_ELECT, 0, name) for name in ("a", "d", "z")]
+    refused += [meta.do(partition_commands.UNSAFE_ELECT, 0, name) for name in ("a", "d", "z")]
     assert [result.outcome for result in refused] == [Outcome.REFUSED] * 5
     assert meta.row(0).leader is None
 
@@ -201,14 +202,14 @@ def test_lost_and_reset_partitions_are_logged() -> None:
 
 
 def handover(*changes: Any, name: Any = "a", incarnation: Any = 1, number: Any = 1) -> tuple[Any, ...]:
-    return (commands.TRANSFER_LEADERSHIP, name, incarnation, number, changes)
+    return (partition_commands.TRANSFER_LEADERSHIP, name, incarnation, number, changes)
 
 
 def test_valid_commands_are_well_formed() -> None:
     assert is_well_formed(handover())
     assert is_well_formed(handover(*((number, 1, 1, "b") for number in range(limits.PARTITIONS_MAX))))
-    assert is_well_formed((commands.RECOVER, 7, ((0, ("a", "b")),)))
-    assert is_well_formed((commands.UNSAFE_ELECT, 0, "a"))
+    assert is_well_formed((partition_commands.RECOVER, 7, ((0, ("a", "b")),)))
+    assert is_well_formed((partition_commands.UNSAFE_ELECT, 0, "a"))
 
 
 @pytest.mark.parametrize(
@@ -221,13 +222,13 @@ def test_valid_commands_are_well_formed() -> None:
         *(handover((value, 1, 1, "b")) for value in (-1, True, None, 2**64)),
         handover((0, 1, 1)),
         handover(*((0, 1, 1, "b"),) * (limits.PARTITIONS_MAX + 1)),
-        (commands.TRANSFER_LEADERSHIP, "a", 1, 1, [(0, 1, 1, "b")]),
-        *((commands.RECOVER, value, ()) for value in (-1, True, None, "1", 2**60)),
-        *((commands.RECOVER, 7, (choice,)) for choice in ((0,), (0, ()), (0, "a"), (-1, ("a",)), (0, (5,)))),
-        (commands.RECOVER,),
-        (commands.UNSAFE_ELECT, 0),
-        *((commands.UNSAFE_ELECT, value, "a") for value in (-1, True, None, limits.PARTITIONS_MAX)),
-        *((commands.UNSAFE_ELECT, 0, value) for value in (5, None, "x" * 257)),
+        (partition_commands.TRANSFER_LEADERSHIP, "a", 1, 1, [(0, 1, 1, "b")]),
+        *((partition_commands.RECOVER, value, ()) for value in (-1, True, None, "1", 2**60)),
+        *((partition_commands.RECOVER, 7, (choice,)) for choice in ((0,), (0, ()), (0, "a"), (-1, ("a",)), (0, (5,)))),
+        (partition_commands.RECOVER,),
+        (partition_commands.UNSAFE_ELECT, 0),
+        *((partition_commands.UNSAFE_ELECT, value, "a") for value in (-1, True, None, limits.PARTITIONS_MAX)),
+        *((partition_commands.UNSAFE_ELECT, 0, value) for value in (5, None, "x" * 257)),
     ],
     ids=lambda value: repr(value)[:60],
 )
@@ -237,6 +238,16 @@ def test_malformed_commands_are_refused(command: Any) -> None:
 
 
 def test_the_size_of_admin_commands_is_limited() -> None:
-    settings = {commands.SET_WEIGHT, commands.SET_REPLICATION_FACTOR, commands.SET_REBALANCING, commands.ENABLE_LEVEL}
-    assert {commands.RECOVER, commands.UNSAFE_ELECT, commands.DRAIN_NODES, *settings} == commands.FROM_OPERATORS
-    assert commands.FROM_NODES.isdisjoint([commands.FENCE, commands.REASSIGN, commands.REMOVE_NODE])
+    settings = {
+        commands.SET_WEIGHT,
+        partition_commands.SET_REPLICATION_FACTOR,
+        partition_commands.SET_REBALANCING,
+        commands.ENABLE_LEVEL,
+    }
+    assert {
+        partition_commands.RECOVER,
+        partition_commands.UNSAFE_ELECT,
+        commands.DRAIN_NODES,
+        *settings,
+    } == commands.FROM_OPERATORS
+    assert commands.FROM_NODES.isdisjoint([commands.FENCE, partition_commands.REASSIGN, commands.REMOVE_NODE])

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from gimmal.cluster.meta import commands
+from gimmal.cluster.meta import commands, partition_commands
 from gimmal.cluster.table import REBALANCE_ALL, REBALANCE_NONE, REBALANCE_REPAIRS
 from tests.unit.cluster.meta.rebalanced_cluster import PARAMETERS, RebalancedCluster
 
@@ -33,7 +33,7 @@ def test_a_new_leader_plans_again_when_it_has_applied_the_moves_of_its_predecess
     cluster = RebalancedCluster("abcd", 16)
     assert cluster.wait(5) == 0
     moves = tuple((number, row.version, ("a", "b", "c")) for number, row in enumerate(cluster.table.partitions))
-    cluster.do(commands.REASSIGN, moves)
+    cluster.do(partition_commands.REASSIGN, moves)
     assert "d" not in cluster.held()
     cluster.wait(10)
     assert cluster.held() == {"a": 12, "b": 12, "c": 12, "d": 12}
@@ -50,7 +50,7 @@ def test_an_outdated_plan_continues_until_another_one_can_begin() -> None:
     begun = cluster.held()["f"]
     number = next(n for n, row in enumerate(cluster.table.partitions) if row.is_moving)
     cluster.fence("e")
-    cluster.do(commands.REASSIGN, ((number, cluster.table.partitions[number].version, (*"abcd", "f")),))
+    cluster.do(partition_commands.REASSIGN, ((number, cluster.table.partitions[number].version, (*"abcd", "f")),))
     cluster.slow = ()
     cluster.wait(2)
     assert cluster.held()["f"] > begun
@@ -62,7 +62,7 @@ def test_the_status_says_for_which_node_the_next_plan_waits() -> None:
     cluster.fence("e")
     number, row = next((n, row) for n, row in enumerate(cluster.table.partitions) if "e" in row.replicas)
     held, others = cluster.held(), ("a", "b", "c", "d")
-    cluster.do(commands.REASSIGN, ((number, row.version, others),))
+    cluster.do(partition_commands.REASSIGN, ((number, row.version, others),))
     cluster.wait(2)
     assert cluster.rebalancer.status()["moves_wait_for_node"] == "e"
     cluster.join("e", process=2)
@@ -240,7 +240,7 @@ def test_a_new_replica_that_commits_need_stays_until_others_are_in_sync() -> Non
     cluster.slow = "ef"
     cluster.join("d")
     cluster.join("e")
-    cluster.do(commands.SET_REPLICATION_FACTOR, 5)
+    cluster.do(partition_commands.SET_REPLICATION_FACTOR, 5)
     cluster.wait(5)
     assert {*cluster.row(0).adding} == {"d", "e"}
     for name in "bce":
@@ -282,7 +282,7 @@ def test_another_replication_factor_applies_to_all_partitions() -> None:
     cluster = RebalancedCluster("abcd", 16)
     cluster.wait(2)
     for factor in (2, 4, 3):
-        cluster.do(commands.SET_REPLICATION_FACTOR, factor)
+        cluster.do(partition_commands.SET_REPLICATION_FACTOR, factor)
         cluster.wait(5)
         assert set(cluster.held().values()) == {4 * factor}
 
@@ -291,15 +291,15 @@ def test_another_replication_factor_applies_to_all_partitions() -> None:
 def test_the_last_running_replica_is_not_removed_before_the_others_are_fenced(failed_before: str) -> None:
     cluster = RebalancedCluster("abc", 16)
     if failed_before == "the moves":
-        cluster.do(commands.SET_REBALANCING, REBALANCE_NONE)
-        cluster.do(commands.SET_REPLICATION_FACTOR, 2)
+        cluster.do(partition_commands.SET_REBALANCING, REBALANCE_NONE)
+        cluster.do(partition_commands.SET_REPLICATION_FACTOR, 2)
     cluster.wait(2)
     cluster.silent = "ab"
     if failed_before == "the election":
         cluster.elect()
-    cluster.do(commands.SET_REPLICATION_FACTOR, 2)
+    cluster.do(partition_commands.SET_REPLICATION_FACTOR, 2)
     cluster.wait(1.5)
-    cluster.do(commands.SET_REBALANCING, REBALANCE_ALL)
+    cluster.do(partition_commands.SET_REBALANCING, REBALANCE_ALL)
     cluster.wait(0.5)
     assert cluster.held()["c"] == 16
     cluster.silent = ()
@@ -310,13 +310,13 @@ def test_the_last_running_replica_is_not_removed_before_the_others_are_fenced(fa
 @pytest.mark.parametrize("event", ["on_connection_refused", "on_leaving"])
 def test_a_recent_heartbeat_does_not_count_if_the_node_has_ended_since(event: str) -> None:
     cluster = RebalancedCluster("abc", 16)
-    cluster.do(commands.SET_REBALANCING, REBALANCE_NONE)
-    cluster.do(commands.SET_REPLICATION_FACTOR, 1)
+    cluster.do(partition_commands.SET_REBALANCING, REBALANCE_NONE)
+    cluster.do(partition_commands.SET_REPLICATION_FACTOR, 1)
     cluster.wait(3)
     ended = cluster.table.nodes[0]
     getattr(cluster.fencing, event)(ended.name, ended.incarnation, cluster.now)
     cluster.silent = [ended.name]
-    cluster.do(commands.SET_REBALANCING, REBALANCE_ALL)
+    cluster.do(partition_commands.SET_REBALANCING, REBALANCE_ALL)
     cluster.wait(0.7)
     assert {row.assigned for row in cluster.table.partitions if len(row.assigned) == 1} == {("b",), ("c",)}
 
@@ -335,7 +335,7 @@ def test_a_leader_gives_up_its_replica_only_for_a_successor_that_runs(
     table = replace(cluster.table, partitions=(row,) * 4)
 
     def transfer_to(name: str) -> tuple[object, ...]:
-        return commands.TRANSFER_LEADERSHIP, "a", 1, 1, ((0, row.epoch, row.version + versions_ahead, name),)
+        return partition_commands.TRANSFER_LEADERSHIP, "a", 1, 1, ((0, row.epoch, row.version + versions_ahead, name),)
 
     checked = cluster.rebalancer.without_unsafe_transfers(transfer_to("b"), table, cluster.now + silent_s)
     assert checked == transfer_to(proposed)
@@ -348,7 +348,7 @@ def test_an_eligible_replica_stays_while_the_leader_is_silent() -> None:
         cluster.fence(name)
     for name in "cb":
         cluster.unfence(name)
-    cluster.do(commands.SET_REPLICATION_FACTOR, 1)
+    cluster.do(partition_commands.SET_REPLICATION_FACTOR, 1)
     cluster.wait(1.5)
     cluster.fence("a")
     assert cluster.led() == {"b": 4}
@@ -499,17 +499,17 @@ def test_a_node_gets_no_more_replicas_than_it_has_room_for() -> None:
 @pytest.mark.slow
 def test_rebalancing_can_be_limited_and_disabled() -> None:
     cluster = RebalancedCluster("abcd", 16)
-    cluster.do(commands.SET_REBALANCING, REBALANCE_NONE)
+    cluster.do(partition_commands.SET_REBALANCING, REBALANCE_NONE)
     cluster.fence("b")
     assert cluster.wait(LOST + 5) == 0
     assert cluster.rebalancer.status()["moves_wait_for"] == "rebalancing is disabled"
-    cluster.do(commands.SET_REBALANCING, REBALANCE_REPAIRS)
+    cluster.do(partition_commands.SET_REBALANCING, REBALANCE_REPAIRS)
     cluster.wait(5)
     assert cluster.held() == {"a": 16, "c": 16, "d": 16}
     cluster.unfence("b")
     assert cluster.wait(10) == 0
     assert cluster.rebalancer.status()["moves_wait_for"] == "rebalancing is limited to repairs"
-    cluster.do(commands.SET_REBALANCING, REBALANCE_ALL)
+    cluster.do(partition_commands.SET_REBALANCING, REBALANCE_ALL)
     cluster.wait(5)
     assert cluster.held() == {"a": 12, "b": 12, "c": 12, "d": 12}
 

@@ -6,7 +6,7 @@ import pytest
 
 from gimmal.admin.balance import imbalance, planned
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
-from gimmal.cluster.meta import commands
+from gimmal.cluster.meta import commands, partition_commands
 from tests.unit.cluster.meta.rebalanced_cluster import PARAMETERS, RebalancedCluster
 
 pytestmark = pytest.mark.slow
@@ -70,12 +70,12 @@ def test_full_neighbours_lead_only_what_no_other_node_can_lead() -> None:
 
 def test_repairs_alone_do_not_move_replicas_into_copysets() -> None:
     cluster = settled("abcdefghi")
-    cluster.do(commands.SET_REBALANCING, "repairs")
+    cluster.do(partition_commands.SET_REBALANCING, "repairs")
     lost = cluster.held()["b"]
     cluster.fence("b")
     cluster.wait(LOST + 10)
     assert cluster.moved == lost
-    cluster.do(commands.SET_REBALANCING, "all")
+    cluster.do(partition_commands.SET_REBALANCING, "all")
     cluster.wait(10)
     assert cluster.assignment().followers_per_leader() == 2
 
@@ -118,12 +118,12 @@ def test_full_nodes_move_the_fewest_replicas_and_form_copysets_when_they_have_ro
 
 def test_a_repair_does_not_wait_for_a_neighbour_that_has_become_full() -> None:
     cluster = settled()
-    cluster.do(commands.SET_REBALANCING, "none")
+    cluster.do(partition_commands.SET_REBALANCING, "none")
     cluster.fence("b")
     cluster.wait(LOST + 5)
     cluster.replicas_max = dict.fromkeys(SIX, 39)  # the share of five nodes, without any room for a detour
     cluster.wait(11)
-    cluster.do(commands.SET_REBALANCING, "all")
+    cluster.do(partition_commands.SET_REBALANCING, "all")
     cluster.wait(10)
     assert "b" not in cluster.held()
     assert cluster.moved == 32
@@ -131,7 +131,7 @@ def test_a_repair_does_not_wait_for_a_neighbour_that_has_become_full() -> None:
 
 def test_a_disk_that_is_slow_for_a_moment_does_not_change_the_plan() -> None:
     cluster = settled()
-    cluster.do(commands.SET_REBALANCING, "none")
+    cluster.do(partition_commands.SET_REBALANCING, "none")
     cluster.join("g")
     cluster.wait(5)
     cluster.replicas_max = dict.fromkeys(SIX, 0)

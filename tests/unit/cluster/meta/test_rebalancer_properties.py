@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from gimmal.cluster.meta import commands
+from gimmal.cluster.meta import commands, partition_commands
 from gimmal.cluster.table import ALIVE, FENCED
 from gimmal.hashing import Member, plan
 from tests.unit.cluster.meta.rebalanced_cluster import PARAMETERS, RebalancedCluster
@@ -24,7 +24,7 @@ actions = st.tuples(
 def act(cluster: RebalancedCluster, kind: str, name: str, number: int) -> None:
     node = cluster.table.node(name)
     if kind == "factor":
-        cluster.do(commands.SET_REPLICATION_FACTOR, number)
+        cluster.do(partition_commands.SET_REPLICATION_FACTOR, number)
     elif kind == "elect":
         cluster.elect()
     elif kind == "lag":

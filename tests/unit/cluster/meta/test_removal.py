@@ -5,7 +5,7 @@ import pytest
 from gimmal.cluster.membership import MemberJoined
 from gimmal.cluster.meta import commands
 from gimmal.cluster.meta.autopilot import Autopilot, AutopilotParameters, FencingInput
-from gimmal.cluster.meta.commands import Outcome
+from gimmal.cluster.meta.command_table import Outcome
 from gimmal.cluster.meta.fencing import Fencing
 from gimmal.cluster.raft import Configuration
 from gimmal.node.event_log import table_changes

@@ -4,9 +4,10 @@ from typing import Any
 
 import pytest
 
-from gimmal.cluster.meta import commands
+from gimmal.cluster.meta import commands, partition_commands
 from gimmal.cluster.meta.autopilot import ReturnedElections
-from gimmal.cluster.meta.commands import Outcome, Restored
+from gimmal.cluster.meta.command_table import Outcome
+from gimmal.cluster.meta.commands import Restored
 from gimmal.cluster.meta.parameters import AutopilotParameters
 from gimmal.cluster.table import COMPLETE, DAMAGED, UNSYNCED, Table
 from gimmal.errors import RemoteProtocolError
@@ -21,7 +22,7 @@ def all_failed(names: str = "abc", holders: tuple[str, ...] = ("abc",)) -> Meta:
 
 def end_wait(meta: Meta) -> None:
     """Continue without the replicas that have not returned."""
-    assert meta.do(commands.ELECT_RETURNED, meta.table.version).value
+    assert meta.do(partition_commands.ELECT_RETURNED, meta.table.version).value
 
 
 def test_nodes_that_fail_together_all_stay_eligible() -> None:
@@ -52,7 +53,7 @@ def test_the_replica_with_the_greatest_end_leads_after_a_restart_of_all_nodes() 
 def test_the_wait_for_the_last_replica_ends_without_a_loss() -> None:
     meta = all_failed()
     meta.restart("a", (1, 7))
-    assert meta.do(commands.ELECT_RETURNED, meta.table.version).value == 0, "one of three"
+    assert meta.do(partition_commands.ELECT_RETURNED, meta.table.version).value == 0, "one of three"
     meta.restart("b", (1, 9))
     end_wait(meta)
     assert (meta.shown(0), meta.row(0).reset_epoch) == ("b/3 isr b elr c returned a", 0)
@@ -159,11 +160,11 @@ def test_an_incomplete_replica_stays_so_until_it_is_in_sync_again() -> None:
 def test_the_wait_for_unsynced_writes_can_be_ended_if_enough_replicas_are_back() -> None:
     meta = all_failed("abc", ("abc", "abc"))
     meta.restart("a", (1, 9), (1, 9), state=UNSYNCED)
-    assert meta.do(commands.ELECT_RETURNED, meta.table.version).value == 0, "one of three"
+    assert meta.do(partition_commands.ELECT_RETURNED, meta.table.version).value == 0, "one of three"
     version = meta.table.version
     meta.restart("b", (1, 7), (1, 10), state=UNSYNCED)
-    assert meta.do(commands.ELECT_RETURNED, version).value == 0, "b has returned since"
-    assert meta.do(commands.ELECT_RETURNED, meta.table.version).value == 2
+    assert meta.do(partition_commands.ELECT_RETURNED, version).value == 0, "b has returned since"
+    assert meta.do(partition_commands.ELECT_RETURNED, meta.table.version).value == 2
     assert [(row.leader, row.reset_epoch) for row in meta.table.partitions] == [("a", 3), ("b", 3)]
 
 
@@ -177,9 +178,9 @@ def test_the_leader_of_the_meta_group_ends_the_wait_after_30_s() -> None:
     version = meta.table.version
     assert elections.due_commands(meta.table, 100.0) == []
     assert elections.due_commands(meta.table, 129.9) == []
-    assert elections.due_commands(meta.table, 130.0) == [(commands.ELECT_RETURNED, version)]
+    assert elections.due_commands(meta.table, 130.0) == [(partition_commands.ELECT_RETURNED, version)]
     assert elections.due_commands(meta.table, 130.1) == [], "it is proposed once"
-    meta.do(commands.ELECT_RETURNED, version)
+    meta.do(partition_commands.ELECT_RETURNED, version)
     assert meta.row(0).leader == "a"
     assert elections.due_commands(meta.table, 999.0) == []
 
@@ -202,9 +203,9 @@ def test_damaged_replicas_wait_for_an_operator(names: str) -> None:
     meta = all_failed(names, (names,))
     for number, name in enumerate(names):
         meta.restart(name, (1, 9 - number), state=DAMAGED)
-    assert meta.do(commands.ELECT_RETURNED, meta.table.version).value == 0
+    assert meta.do(partition_commands.ELECT_RETURNED, meta.table.version).value == 0
     assert (meta.row(0).leader, meta.row(0).is_lost) == (None, False)
-    assert meta.do(commands.RECOVER, meta.table.version, ((0, ("a",)),)).value == 1
+    assert meta.do(partition_commands.RECOVER, meta.table.version, ((0, ("a",)),)).value == 1
     assert (meta.row(0).leader, meta.row(0).survivor) == ("a", "a")
 
 
@@ -212,8 +213,8 @@ def test_recover_continues_with_one_replica_of_several() -> None:
     meta = all_failed()
     version = meta.table.version
     meta.restart("a", (1, 9))
-    assert meta.do(commands.RECOVER, version, ((0, ("a",)),)).value == 0, "a has returned since"
-    assert meta.do(commands.RECOVER, meta.table.version, ((0, ("a",)),)).value == 1
+    assert meta.do(partition_commands.RECOVER, version, ((0, ("a",)),)).value == 0, "a has returned since"
+    assert meta.do(partition_commands.RECOVER, meta.table.version, ((0, ("a",)),)).value == 1
     assert (meta.row(0).leader, meta.row(0).reset_epoch) == ("a", 3)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from gimmal.cluster.meta.commands import Outcome
+from gimmal.cluster.meta.command_table import Outcome
 from gimmal.cluster.meta.rows import min_in_sync
 from gimmal.cluster.table import ALIVE, COMPLETE, UNSYNCED
 from tests.harness.cluster.meta_states import Meta

@@ -4,14 +4,14 @@ from typing import Any
 
 import pytest
 
-from gimmal.cluster.meta import commands, group
+from gimmal.cluster.meta import commands, group, partition_commands
 from gimmal.cluster.raft import COMMAND
 from gimmal.wire import peer_messages as messages
 from tests.harness.cluster.meta_states import registration
 from tests.harness.cluster.single_node import joined
 from tests.unit.cluster.meta.test_lease_grants import Leader
 
-ISR_CHANGE = (commands.ALTER_ISR, "d", 1, 1, ((0, 1, 1, (("a", 1),)),))
+ISR_CHANGE = (partition_commands.ALTER_ISR, "d", 1, 1, ((0, 1, 1, (("a", 1),)),))
 
 
 def test_a_repeated_request_is_not_proposed_again_while_it_is_in_progress() -> None:

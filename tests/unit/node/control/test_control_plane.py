@@ -5,20 +5,14 @@ from typing import Any
 
 import pytest
 
-from gimmal.cluster.meta import commands
-from gimmal.cluster.meta.commands import Outcome
+from gimmal.cluster.meta import command_table, commands
+from gimmal.cluster.meta.command_table import Outcome
 from gimmal.cluster.meta.group import genesis
 from gimmal.cluster.meta.state import REFUSE
 from gimmal.cluster.raft import COMMAND, CONFIGURATION, Configuration, Entry, Identity, Stored, rewritten
 from gimmal.cluster.table import Addresses
 from gimmal.wire import peer_messages as messages
-from gimmal.wire.messages import (
-    ErrorCode,
-    ErrorReply,
-    FetchTable,
-    Refusal,
-    TableRows,
-)
+from gimmal.wire.messages import ErrorCode, ErrorReply, FetchTable, Refusal, TableRows
 from gimmal.wire.peer_messages import PeerMessage
 from tests.harness.cluster.memory_io import MemoryIo
 from tests.harness.cluster.meta_states import Meta, registration
@@ -306,7 +300,7 @@ def test_a_malformed_log_entry_is_ignored_in_the_search_for_addresses() -> None:
 
 def test_a_command_of_a_later_version_is_refused_and_not_skipped() -> None:
     node = joined()
-    meta, entries = node.core.control.meta, ((3, COMMAND, (max(commands.COMMANDS) + 1, "argument")),)
+    meta, entries = node.core.control.meta, ((3, COMMAND, (max(command_table.COMMANDS) + 1, "argument")),)
     sent = node.take(messages.AppendEntries(*messages.RAFT_BLANK, "b/1", meta.voter, 3, 0, 0, 1, 1, entries))
     assert meta.group.raft.last_index == 0
     assert messages.AppendReply not in kinds(sent)

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from gimmal.cluster.meta import commands
+from gimmal.cluster.meta import partition_commands
 from gimmal.cluster.meta.autopilot import AutopilotParameters
-from gimmal.cluster.meta.commands import Outcome
+from gimmal.cluster.meta.command_table import Outcome
 from gimmal.cluster.table import REBALANCE_NONE
 from gimmal.replication.alter_partition import AlterPartitionRequest
 from gimmal.wire import peer_messages as messages
@@ -72,8 +72,14 @@ def test_a_leader_requests_a_transfer_and_gets_the_result() -> None:
     control.alter_partitions(AlterPartitionRequest(2, False, ((0, 2, 2, (("d", 2),)),)), node.now)
     node.wait(0.05)
     codes = {request.command[0]: request for request in requests(node)}
-    assert set(codes) == {commands.TRANSFER_LEADERSHIP, commands.ALTER_ISR}
-    assert codes[commands.TRANSFER_LEADERSHIP].command == (commands.TRANSFER_LEADERSHIP, "d", 2, 1, ((0, 2, 2, "b"),))
+    assert set(codes) == {partition_commands.TRANSFER_LEADERSHIP, partition_commands.ALTER_ISR}
+    assert codes[partition_commands.TRANSFER_LEADERSHIP].command == (
+        partition_commands.TRANSFER_LEADERSHIP,
+        "d",
+        2,
+        1,
+        ((0, 2, 2, "b"),),
+    )
     for number, request in enumerate(codes.values()):
         reply = messages.MetaReply(*messages.BLANK, request.number, int(Outcome.DONE), number, "", "b:7701")
         node.take(reply)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from gimmal.cluster.bootstrap import INIT, INIT_VALID_S, init_command
-from gimmal.cluster.meta.commands import Outcome
+from gimmal.cluster.meta.command_table import Outcome
 from gimmal.wire.messages import AdminReply, AdminRequest
 from tests.harness.cluster.single_node import Node, refusals
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gimmal.cluster.meta.commands import RECOVER
+from gimmal.cluster.meta.partition_commands import RECOVER
 from gimmal.cluster.table import DAMAGED
 from gimmal.node.storage.journal import last_frame_in
 from gimmal.node.storage.wal import WriteAheadLog

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from gimmal.cluster.meta.commands import RECOVER
+from gimmal.cluster.meta.partition_commands import RECOVER
 from gimmal.cluster.meta.rows import started_empty
 from gimmal.errors import ConfigError
 from gimmal.hashing import key_slot, partition_of
