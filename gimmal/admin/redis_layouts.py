@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import Final
 
 from gimmal.client.sync.client import Client
-from gimmal.store.keys import VERSION_BYTES
+from gimmal.store.key_state import VERSION_BYTES
 from gimmal.wire.codec import pack_value
 
 LAYOUT_KEY: Final = re.compile(rb"redis-db:(\d+):")

@@ -15,7 +15,7 @@ from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import Flow
 from gimmal.hashing import partition_of, prefix_slot
-from gimmal.store import keys as kv
+from gimmal.store import key_scans, keys as kv
 from gimmal.store.scan_cursors import stamp_of
 from gimmal.wire import limits
 from gimmal.wire.quoting import quoted
@@ -98,7 +98,7 @@ def count(prefix: bytes, core: ClientCore) -> Flow[int]:
 
 def _count_by_partition(prefix: bytes, core: ClientCore) -> Flow[Counter[int]]:
     counts: Counter[int] = Counter()
-    sweep = Sweep(kv.COUNT, prefix, core)
+    sweep = Sweep(key_scans.COUNT, prefix, core)
     while sweep.is_open:
         before = sweep.cursor_by_partition.copy()
         for page in sweep.take((yield sweep.next_call())):

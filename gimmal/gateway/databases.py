@@ -24,7 +24,7 @@ from gimmal.client.low_level import AsyncLowLevelClient
 from gimmal.client.prefixes import Sweep
 from gimmal.gateway.arguments import integer
 from gimmal.gateway.resp import ARGUMENT_OVERHEAD_BYTES, ReplyError, Unsupported, shown
-from gimmal.store.keys import SCAN
+from gimmal.store.key_scans import SCAN
 from gimmal.wire import limits
 from gimmal.wire.patterns import Patterns
 

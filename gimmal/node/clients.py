@@ -17,7 +17,8 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from gimmal.store.keys import GET, GET_MANY, Refused
+from gimmal.store.keys import GET, GET_MANY
+from gimmal.store.results import Refused
 from gimmal.store.transactions.read_versions import VERSIONED
 from gimmal.types import Instant
 from gimmal.wire import limits

@@ -10,7 +10,8 @@ from typing import Any, Final
 
 from gimmal.store import lists, members
 from gimmal.store.footprint import CACHE_OVERHEAD_BYTES
-from gimmal.store.keys import EVICT, INCR, LOAD, PART, SET, SET_MANY, Keys
+from gimmal.store.key_state import Keys
+from gimmal.store.keys import EVICT, INCR, LOAD, PART, SET, SET_MANY
 from gimmal.store.missing_ttl import TTL_VARIANTS
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS, KEY, Added, Write, also_need, as_step, keys_of, since

@@ -10,7 +10,8 @@ time, and with a SET that gives a new one.
 from typing import Final
 
 from gimmal.store.footprint import owner_bytes
-from gimmal.store.keys import NX, PART, SET, Keys, set_command
+from gimmal.store.key_state import Keys
+from gimmal.store.keys import NX, PART, SET, set_command
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, KEY, PREFIX, VALUE, Added, Ttl, since

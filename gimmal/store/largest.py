@@ -7,7 +7,9 @@ limit as it learns of large keys, so most pages are empty.
 from heapq import nlargest
 from typing import Any, Final, TypeAlias
 
-from gimmal.store.keys import PART, Keys, page_steps, read_page
+from gimmal.store.key_scans import page_steps, read_page
+from gimmal.store.key_state import Keys
+from gimmal.store.keys import PART
 from gimmal.store.queues import Queues
 from gimmal.store.queues.commands import queue_of
 from gimmal.types import Command

@@ -13,9 +13,11 @@ from typing import Any, Final
 
 from gimmal.store import lists, positions
 from gimmal.store.collection import LIST, Collection
-from gimmal.store.keys import PART, Keys, Refused
+from gimmal.store.key_state import Keys
+from gimmal.store.keys import PART
 from gimmal.store.members import find, find_live, first_page
 from gimmal.store.missing_ttl import give_missing_ttl
+from gimmal.store.results import Refused
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, KEY, TTL_MS, since

@@ -10,7 +10,9 @@ The variant of PUSH also lets a new list begin as a log (`gimmal.store.logs`), s
 from typing import Any, Final
 
 from gimmal.store import lists, members
-from gimmal.store.keys import INCR, PART, Keys, Refused
+from gimmal.store.key_state import Keys
+from gimmal.store.keys import INCR, PART
+from gimmal.store.results import Refused
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS, as_step, since
 

@@ -22,6 +22,7 @@ from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.declaring import COLLECT_DEATHS
 from gimmal.store.queues.default_group import DECLARE_GROUPS
+from gimmal.store.results import Refused
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.backups import PAUSE
 from gimmal.store.transactions.commands import commit_command, prepare_command
@@ -75,7 +76,7 @@ def _longest_read(spec: Spec, state: Engine) -> Command:
     rng = Random(spec.code)
     reads = [command_of(spec, rng, GROUPS) for _ in range(_CANDIDATES)]
     results = [state.read(_NOW_MS, command) for command in reads]
-    sizes = [0 if not result or type(result) is kv.Refused else len(repr(result)) for result in results]
+    sizes = [0 if not result or type(result) is Refused else len(repr(result)) for result in results]
     return reads[sizes.index(max(sizes))]
 
 

@@ -18,7 +18,7 @@ from gimmal.client.deliveries import Deliveries
 from gimmal.client.flows import Flow
 from gimmal.store.engine import Engine, backup_chunks
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import Refused
+from gimmal.store.results import Refused
 from gimmal.store.snapshot import SnapshotReader
 from gimmal.version import OLDEST_LEVEL
 from gimmal.wire import commands

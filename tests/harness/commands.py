@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from gimmal.store import keys as kv
+from gimmal.store import key_scans, keys as kv
 from gimmal.store.queues import commands as queue_commands
 from gimmal.types import Command
 
@@ -12,11 +12,11 @@ def set_many_command(pairs: tuple[bytes, ...], *, ttl_ms: int = 0) -> Command:
 
 
 def scan_command(prefix: bytes, *, position: int = 0, token: int = 0) -> Command:
-    return kv.SCAN, prefix, position, token
+    return key_scans.SCAN, prefix, position, token
 
 
 def count_command(prefix: bytes, *, position: int = 0, token: int = 0) -> Command:
-    return kv.COUNT, prefix, position, token
+    return key_scans.COUNT, prefix, position, token
 
 
 def delete_prefix_command(prefix: bytes, *, position: int = 0, token: int = 0) -> Command:

@@ -45,7 +45,7 @@ from gimmal.replication.append_pipeline import BATCH_BYTES
 from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import LOG_BYTES
 from gimmal.store import keys as kv
-from gimmal.store.keys import Refused
+from gimmal.store.results import Refused
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from tests.harness.replicas.replica_group import get, set_
 from tests.harness.replicas.replica_group_with_meta import ReplicaGroupWithMeta

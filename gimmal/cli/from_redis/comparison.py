@@ -19,6 +19,7 @@ from gimmal.gateway.databases import Database
 from gimmal.gateway.handlers.stream_records import ENTRIES
 from gimmal.store import keys as kv
 from gimmal.store.collection import LIST, SET, SORTED_SET, STREAM
+from gimmal.store.key_state import VERSION_BYTES
 
 _SAMPLE: Final = 10_000
 _AT_ONCE: Final = 100
@@ -74,7 +75,7 @@ def _agrees(client: AsyncLowLevelClient, new: NewKey, length: int | None) -> Flo
         return False
     if not new.kind:
         record = yield commands.one((kv.GET, new.key))
-        return record is not None and bool(record[kv.VERSION_BYTES :] == new.value)
+        return record is not None and bool(record[VERSION_BYTES:] == new.value)
     try:
         if length is not None:
             counted = ENTRIES if new.kind == STREAM else reads.ALL

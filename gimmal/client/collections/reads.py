@@ -20,6 +20,7 @@ from gimmal.client.values import Values, unreadable
 from gimmal.errors import Conflict, GimmalError, InvalidArgument, TooLarge
 from gimmal.store import keys as kv, members
 from gimmal.store.collection import HASH, LIST, SCORE_BYTES, SET, SORTED_SET, STREAM, kind_in, pack_score, score_of
+from gimmal.store.key_state import version_of
 from gimmal.store.sorted_map import Columns
 from gimmal.store.transactions.bulk import REMOVE_RANGE_AT_ONCE
 from gimmal.wire import limits
@@ -103,7 +104,7 @@ def header(commands: Commands, key: object) -> Call[Contents | None]:
         if (record := results[0]) is None:
             return None
         kind = kind_in(record)
-        return Contents(kind, None if kind else commands.value_of(key, record), kv.version_of(record))
+        return Contents(kind, None if kind else commands.value_of(key, record), version_of(record))
 
     return commands.one((kv.GET, encode_key(key)), decode)
 

@@ -17,6 +17,7 @@ from gimmal.client.typed import Value_co
 from gimmal.errors import GimmalError, InvalidArgument, OperationTimeout, Unavailable
 from gimmal.store import keys as kv
 from gimmal.store.collection import kind_in
+from gimmal.store.key_state import version_of
 from gimmal.wire import limits
 
 KEYS_MAX: Final = 1_000
@@ -80,7 +81,7 @@ class KeyWatch:
     def _change(self, key: Key, record: bytes | None) -> Change:
         if record is None:
             return Change(None, 0)
-        return Change(None if kind_in(record) else self._commands.value_of(key, record), kv.version_of(record))
+        return Change(None if kind_in(record) else self._commands.value_of(key, record), version_of(record))
 
 
 def wait_for_records(

@@ -26,6 +26,7 @@ from gimmal.gateway.handlers.keys import deletion, exists, expiry
 from gimmal.gateway.outcomes import Outcome, Writes, then
 from gimmal.gateway.resp import OK, REPLY_BYTES_MAX, Reply, ReplyError, too_large
 from gimmal.store import keys as kv
+from gimmal.store.key_state import VERSION_BYTES
 from gimmal.types import Command
 from gimmal.wire import limits
 
@@ -82,7 +83,7 @@ async def strlen(context: CommandContext, key: bytes) -> Reply:
         value = None if record is None else context.commands.value_of(key, record)
         if value is None or has_string_form(value):
             return len(string_of(value) or b"")
-        return len(record) - kv.VERSION_BYTES
+        return len(record) - VERSION_BYTES
 
     size_bytes: int = await context.read(context.commands.one((kv.GET, encode_key(key)), length))
     return size_bytes

@@ -19,7 +19,8 @@ from typing import Any, Final, TypeAlias
 
 from gimmal.node.leader.timers import Timers
 from gimmal.replication.replica import Replica
-from gimmal.store.keys import COUNT, Keys, Listing, is_last_page, page_length, page_steps, read_page
+from gimmal.store.key_scans import COUNT, Listing, is_last_page, page_length, page_steps, read_page
+from gimmal.store.key_state import Keys
 from gimmal.store.scan_cursors import stamp_after, stamp_of, unread_of
 from gimmal.types import Command, Instant
 

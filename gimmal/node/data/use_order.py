@@ -17,7 +17,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from gimmal.node.data.memory import MemoryLimits
-from gimmal.store.keys import Keys, version_of
+from gimmal.store.key_state import Keys, version_of
 from gimmal.wire.limits import PARTITIONS_MAX
 
 _BUCKET_COUNT: Final = 64

@@ -14,9 +14,9 @@ from typing import Final
 
 from gimmal.node.leader.component import Component, Write
 from gimmal.node.leader.leadership import Leadership
-from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import NACK, PASS_ON, REVOKE, group_of
 from gimmal.store.queues.message import DROPPED_TEXT, FRAMES_HEADING
+from gimmal.store.results import Refused
 
 _CEILING_PERCENT: Final = 95  # see the table in `gimmal.node.data.memory`
 _FRAMES_SHARE: Final = 0.01

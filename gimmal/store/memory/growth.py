@@ -5,7 +5,7 @@ from typing import Final
 from gimmal.store import keys as kv
 from gimmal.store.cache import MARKING
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import Keys
+from gimmal.store.key_state import Keys
 from gimmal.store.lists import PUT_BACK
 from gimmal.store.queues import Queues
 from gimmal.store.queues.commands import CREATE_GROUP, DECLARE

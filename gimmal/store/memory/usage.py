@@ -11,7 +11,8 @@ from typing import Final, Protocol
 
 from gimmal.store.cache import EVICT_CACHE
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import EVICT, EXPIRE, EXPIRE_MANY, Keys
+from gimmal.store.key_state import Keys
+from gimmal.store.keys import EVICT, EXPIRE, EXPIRE_MANY
 from gimmal.store.memory.growth import added_by
 from gimmal.store.queues import Queues
 from gimmal.types import Command

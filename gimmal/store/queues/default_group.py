@@ -9,9 +9,9 @@ the leader proposes before the rules would first differ (`gimmal.node.queues.def
 
 from typing import Final
 
-from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import GROUP, NO_QUEUE, PART, QUEUE_USER, SHARD, too_many_groups
 from gimmal.store.queues.shard import GROUP_BYTES, Queues
+from gimmal.store.results import Refused
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import Added, since

@@ -20,7 +20,6 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
-from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import CONSUMER, GROUP, LABEL, MESSAGE_BYTES, PART, PRIORITY, REASON, SHARD
 from gimmal.store.queues.declaring import CHOICES, COLLECT_DEATHS, EARLIER_CHOICES, split_choices
 from gimmal.store.queues.finished import BLOCK_BYTES, BLOCK_LENGTH, BLOCKS_MAX
@@ -37,6 +36,7 @@ from gimmal.store.queues.shard import (
     message_bytes,
     tenant_bytes,
 )
+from gimmal.store.results import Refused
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import ENTRY_BYTES, VALUE, Added, since

@@ -7,10 +7,10 @@ the retained ones, a batch in each GRANT that lacks messages (`Shard.replay`). W
 
 from typing import Any, Final
 
-from gimmal.store.keys import Refused
 from gimmal.store.queues.commands import GROUP, NO_QUEUE, PART, SHARD, create_group, create_group_growth
 from gimmal.store.queues.retained import RetainedMessages
 from gimmal.store.queues.shard import Queues
+from gimmal.store.results import Refused
 from gimmal.types import Command
 from gimmal.wire import limits, permissions
 from gimmal.wire.messages import Refusal

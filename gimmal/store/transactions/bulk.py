@@ -9,7 +9,9 @@ from typing import Final, NamedTuple
 from gimmal.store import lists, members
 from gimmal.store.collection import LIST, SCORE_BYTES, SORTED_SET, STREAM, Collection, MemberChanges
 from gimmal.store.footprint import is_protected
-from gimmal.store.keys import PART, VERSION_BYTES, Keys, Refused
+from gimmal.store.key_state import VERSION_BYTES, Keys
+from gimmal.store.keys import PART
+from gimmal.store.results import Refused
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.commands import KEY, Added, also_need, as_step

@@ -10,7 +10,7 @@ from gimmal.node.data.plane import DataPlane
 from gimmal.node.leader.component import Component
 from gimmal.node.leader.leadership import Leadership
 from gimmal.replication.replica_manager import ReplicaManager
-from gimmal.store.keys import Keys
+from gimmal.store.key_state import Keys
 from gimmal.types import Incarnation
 
 _C = TypeVar("_C", bound=Component)

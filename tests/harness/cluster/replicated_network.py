@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from gimmal.cluster.table import FENCED, Table
 from gimmal.node.data.memory import MemoryLimits
-from gimmal.store.keys import VERSION_BYTES
+from gimmal.store.key_state import VERSION_BYTES
 from gimmal.store.sessions import CLOSE_SESSION
 from gimmal.types import Incarnation
 from gimmal.wire import limits

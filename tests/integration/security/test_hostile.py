@@ -19,7 +19,7 @@ import zmq
 import gimmal
 from gimmal.admin.requests import ask_status
 from gimmal.errors import RemoteProtocolError
-from gimmal.store import keys as kv
+from gimmal.store import key_scans, keys as kv
 from gimmal.testing import LocalCluster
 from gimmal.wire.codec import VERSION, UnknownCommands, decode, encode, pack_value
 from gimmal.wire.limits import MESSAGE_BYTES_MAX, UNREAD_REPLY_BYTES_MAX
@@ -160,7 +160,7 @@ def valid_messages(cluster_id: bytes) -> list[Message]:
         (kv.GET_MANY, (key, b"{hostile}other")),
         (kv.EXISTS, key),
         (kv.TTL, key),
-        (kv.SCAN, b"", 0, 0),
+        (key_scans.SCAN, b"", 0, 0),
         (kv.SET, key, one, 5_000, 0, None),
         (kv.SET, key, one, 0, kv.NX, 7),
         (kv.SET_MANY, (key, one), 0),

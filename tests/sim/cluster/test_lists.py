@@ -7,7 +7,7 @@ import pytest
 
 from gimmal.client import pops
 from gimmal.store import lists
-from gimmal.store.keys import Keys
+from gimmal.store.key_state import Keys
 from tests.changes import Change, changed
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.list_workload import ONCE_IN_ORDER

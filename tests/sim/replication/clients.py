@@ -9,7 +9,7 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from gimmal.store import keys as kv
-from gimmal.store.keys import Refused
+from gimmal.store.results import Refused
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command
 from gimmal.wire.codec import pack_value

@@ -17,7 +17,7 @@ from gimmal.replication.replica import Replica
 from gimmal.replication.replica_manager import ReplicaManager
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import Refused
+from gimmal.store.results import Refused
 from gimmal.types import Entry, Incarnation
 from tests.sim.replication.clients import SHARED, Ops
 from tests.sim.violation import Violation, require

@@ -10,7 +10,7 @@ from gimmal.admin.backup_consistency import observed
 from gimmal.client.flows import Flow
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.store.engine import READ_CHUNK
-from gimmal.store.keys import VERSION_BYTES
+from gimmal.store.key_state import VERSION_BYTES
 from gimmal.wire.codec import decode, integer_of
 from gimmal.wire.component_messages import TransactionCommands
 from tests.harness.cluster.fake_network import CLUSTER

@@ -17,7 +17,7 @@ from gimmal.node.data import backups
 from gimmal.node.data.scans import READERS_MAX
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.store.backups import FREEZE, PAUSE_S, PAUSE_WRITES, READ_FROZEN, RESUME_WRITES
-from gimmal.store.keys import VERSION_BYTES
+from gimmal.store.key_state import VERSION_BYTES
 from gimmal.wire.codec import decode, integer_of
 from gimmal.wire.component_messages import TransactionCommands
 from tests.harness.cluster.fake_network import CLUSTER

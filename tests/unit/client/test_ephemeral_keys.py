@@ -13,6 +13,7 @@ from gimmal.store import keys as kv, snapshot
 from gimmal.store.engine import Engine, backup_chunks
 from gimmal.store.ephemeral import LIST_EPHEMERAL, RENEWED_MAX
 from gimmal.store.footprint import Footprint
+from gimmal.store.key_state import VERSION_BYTES, version_of
 
 
 class World:
@@ -49,7 +50,7 @@ class World:
 
     def value(self, name):
         record = self.engine.keys.live(name, 1000 * self.now)
-        return record and record[kv.VERSION_BYTES :]
+        return record and record[VERSION_BYTES:]
 
     def listed(self, prefix=b"", after=b""):
         return self.engine.read(0, (LIST_EPHEMERAL, prefix, 0, after))
@@ -58,9 +59,9 @@ class World:
 def test_a_key_lasts_as_long_as_its_block_and_leaves_nothing():
     world = World()
     key = world.enter(b"a")
-    version = kv.version_of(world.engine.keys.records[b"a"])
+    version = version_of(world.engine.keys.records[b"a"])
     world.wait(60)
-    assert kv.version_of(world.engine.keys.live(b"a", 60_000)) == version, "a renewal wakes no watch"
+    assert version_of(world.engine.keys.live(b"a", 60_000)) == version, "a renewal wakes no watch"
     world.leave(key)
     assert (world.engine.keys.footprint, world.renewals.next_at()) == (Footprint(), math.inf)
 

@@ -10,7 +10,7 @@ from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import Flow
 from gimmal.hashing import key_slot, prefix_slot
-from gimmal.store import keys as kv
+from gimmal.store import key_scans, keys as kv
 from gimmal.wire import limits
 from tests.harness.cluster.fake_network import FakeClient, World
 from tests.harness.commands import count_command
@@ -42,7 +42,7 @@ def run_flow(client: FakeClient, plan: Flow[T], calls: list[Call[Any]] | None = 
 
 
 def scan(client: FakeClient, prefix: bytes) -> list[str | bytes]:
-    sweep = prefixes.Sweep(kv.SCAN, prefix, client.core)
+    sweep = prefixes.Sweep(key_scans.SCAN, prefix, client.core)
     found = []
     while sweep.is_open:
         found += prefixes.keys_in(sweep.take(outcome(client, sweep.next_call())), as_bytes=False)
@@ -77,7 +77,7 @@ def test_all_keys_are_found_counted_and_deleted(client: FakeClient, monkeypatch:
 def test_a_prefix_without_keys_takes_one_operation_for_each_node(client: FakeClient) -> None:
     assert run_flow(client, prefixes.delete(b"nothing", client.core)) == 0
     assert scan(client, b"nothing") == []
-    for code in (kv.COUNT, kv.SCAN):
+    for code in (key_scans.COUNT, key_scans.SCAN):
         assert sorted(address for address, _ in client.operations(code)) == ["h1:1", "h2:1", "h3:1"]
     assert client.operations(kv.DELETE_PREFIX) == []
 
@@ -101,7 +101,7 @@ def test_a_partition_that_two_nodes_return_counts_once(client: FakeClient) -> No
 
     monkey: Any = client.core
     monkey.__class__ = TwoLeaders
-    sweep = prefixes.Sweep(kv.COUNT, b"", client.core)
+    sweep = prefixes.Sweep(key_scans.COUNT, b"", client.core)
     asked = sweep.next_call()
     assert [partition for partition, _ in asked.parts] == [0, 1]
     pages = [((0,), ((1, -1, 0, 7), (2, 5, 0, 3))), ((), ((1, -1, 0, 7), (2, 5, 0, 3)))]
@@ -111,7 +111,7 @@ def test_a_partition_that_two_nodes_return_counts_once(client: FakeClient) -> No
 
 def test_a_prefix_with_a_tag_is_read_in_one_partition(client: FakeClient) -> None:
     partition = client.world.partition("tag")
-    sweep = prefixes.Sweep(kv.SCAN, b"b:{tag}", client.core)
+    sweep = prefixes.Sweep(key_scans.SCAN, b"b:{tag}", client.core)
     results = outcome(client, sweep.next_call())
     ((finished, pages),) = results
     assert [*finished, *(page[0] for page in pages)] == [partition]

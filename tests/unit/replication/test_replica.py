@@ -9,9 +9,10 @@ from gimmal.replication.replica import Committed, Replica
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import Refused, version_of
+from gimmal.store.key_state import version_of
 from gimmal.store.numbers import NOOP, SKIP_NUMBERS
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.results import Refused
 from gimmal.types import Command, Entry, Incarnation
 from gimmal.wire.codec import pack_value
 

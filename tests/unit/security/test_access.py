@@ -8,7 +8,7 @@ import pytest
 from gimmal.security.access import CLUSTER_CLIENT, Access, Principal
 from gimmal.security.access_text import with_key
 from gimmal.security.key_pairs import SECRET_PREFIX, KeyPair, encode
-from gimmal.store import keys as kv
+from gimmal.store import key_scans, keys as kv
 from gimmal.store.channels import PUBLISH
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.peek import INSPECT, LIST_HEALTH, LIST_MESSAGES, PEEK, QUEUE_HEALTH
@@ -31,8 +31,8 @@ PERMITTED: dict[int, Command] = {
     kv.GET_MANY: ((b"page:7", b"page:8"),),
     kv.EXISTS: (b"page:7",),
     kv.TTL: (b"page:7",),
-    kv.SCAN: (b"page:7", 0, 0),
-    kv.COUNT: (b"page:", 0, 0),
+    key_scans.SCAN: (b"page:7", 0, 0),
+    key_scans.COUNT: (b"page:", 0, 0),
     kv.SET: (b"page:7", b"x", 0, 0, None),
     kv.SET_MANY: ((b"page:7", b"other", b"page:8", b"other"), 0),
     kv.DELETE: (b"page:7", None),

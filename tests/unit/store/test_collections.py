@@ -21,6 +21,8 @@ from gimmal.node.data.read_snapshots import ReadSnapshots
 from gimmal.store import collection, keys as kv, members, snapshot, sorted_map
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
+from gimmal.store.key_state import version_of
+from gimmal.store.results import Refused
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
@@ -50,7 +52,7 @@ class Direct(Collections):
             result = self.read_snapshots.read(self.engine.keys, command, self.now_ms / 1000)
         else:
             result = self.engine.read(self.now_ms, command)
-        if type(result) is kv.Refused:
+        if type(result) is Refused:
             raise ACTION_BY_REFUSAL[result.refusal][1](result.text)
         return unpack_tree(pack_tree(result))
 
@@ -72,7 +74,7 @@ class Direct(Collections):
             return end.value
 
     def version(self, key: bytes) -> int:
-        return kv.version_of(self.engine.keys.records[key])
+        return version_of(self.engine.keys.records[key])
 
     def fill(self, key: str, count: int) -> None:
         for first in range(0, count, limits.MEMBERS_MAX):

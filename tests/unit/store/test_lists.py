@@ -10,9 +10,10 @@ from gimmal.admin.restore import _load_collections
 from gimmal.client.core.calls import Call
 from gimmal.client.transactions.advisory_locks import AdvisoryLock
 from gimmal.errors import InvalidArgument, TooLarge
-from gimmal.store import keys as kv, lists, positions, snapshot, sorted_map
+from gimmal.store import lists, positions, snapshot, sorted_map
 from gimmal.store.collection import LIST
 from gimmal.store.footprint import Footprint
+from gimmal.store.key_state import version_of
 from gimmal.store.members import LOAD_COLLECTION
 from gimmal.store.memory.growth import growth
 from gimmal.store.sessions import OPEN_SESSION
@@ -202,7 +203,7 @@ def test_only_a_change_gives_a_new_version(db: Direct) -> None:
         1,
         -1,
     )
-    assert kv.version_of(db.engine.keys.records[b"k"]) == 1
+    assert version_of(db.engine.keys.records[b"k"]) == 1
 
 
 @pytest.mark.parametrize(

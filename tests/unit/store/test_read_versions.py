@@ -8,6 +8,7 @@ from gimmal.store import keys as kv, members, snapshot
 from gimmal.store.changes import CHECKSUMS_BYTES_MAX
 from gimmal.store.collection import SET
 from gimmal.store.engine import backup_chunks
+from gimmal.store.key_state import version_of
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.transactions.read_versions import EXACT_CHECK, TRACK_CHANGES, VERSIONED
 from gimmal.types import Command
@@ -87,7 +88,7 @@ def test_a_key_that_is_restored_with_its_version_fails_a_check(is_collection: bo
     check, record = partition.check_of(), partition.engine.keys.records[b"k"]
     partition.apply(*kv.delete_command(b"k"))
     _, key, kind, pairs, *_ = ADD
-    load_collection = members.LOAD_COLLECTION, key, kind, pairs, 0, kv.version_of(record)
+    load_collection = members.LOAD_COLLECTION, key, kind, pairs, 0, version_of(record)
     partition.apply(*load_collection if is_collection else (kv.LOAD, (key, record, 0)))
     assert (partition.engine.keys.records[b"k"], partition.passes(check)) == (record, False)
 

@@ -7,9 +7,9 @@ import pytest
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import Refused
 from gimmal.store.numbers import NOOP
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.results import Refused
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION, SESSION_BYTES
 from gimmal.types import LowWatermark
 from gimmal.wire import limits

@@ -17,7 +17,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import VERSION_BYTES, Refused
+from gimmal.store.key_state import VERSION_BYTES
+from gimmal.store.results import Refused
 from gimmal.store.sessions import CLOSE_SESSION, GIVEN_UP, OPEN_SESSION
 from gimmal.types import Entry, LowWatermark
 from gimmal.wire import limits

@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, Footprint
-from gimmal.store.keys import Refused
+from gimmal.store.results import Refused
 from gimmal.wire import commands, limits
 from gimmal.wire.codec import pack_value
 from gimmal.wire.messages import Refusal

@@ -9,18 +9,12 @@ from gimmal.store import keys as kv, members, snapshot
 from gimmal.store.collection import SET
 from gimmal.store.engine import Engine, backup_chunks
 from gimmal.store.footprint import Footprint
+from gimmal.store.key_state import VERSION_BYTES
 from gimmal.store.memory.growth import growth
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.sessions import OPEN_SESSION
-from gimmal.store.transactions.commands import (
-    ABORT,
-    FINISH,
-    FORGET,
-    RESOLVE,
-    commit_command,
-    prepare_command,
-)
+from gimmal.store.transactions.commands import ABORT, FINISH, FORGET, RESOLVE, commit_command, prepare_command
 from gimmal.store.transactions.state import LOCKED
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -56,7 +50,7 @@ class Partition:
 
     def count(self) -> int | None:
         record = self.engine.keys.records.get(b"k")
-        return integer_of(record[kv.VERSION_BYTES :]) if record else None
+        return integer_of(record[VERSION_BYTES:]) if record else None
 
     def reload(self, chunks: Any) -> None:
         reader = snapshot.SnapshotReader()

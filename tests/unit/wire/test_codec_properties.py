@@ -9,7 +9,7 @@ from hypothesis import given, strategies as st
 from hypothesis.strategies import SearchStrategy
 
 from gimmal.errors import RemoteProtocolError
-from gimmal.store import cache, keys as kv
+from gimmal.store import cache, key_scans, keys as kv
 from gimmal.store.channels import PUBLISH
 from gimmal.store.engine import READ_CHUNK
 from gimmal.store.numbers import SKIP_NUMBERS
@@ -18,16 +18,7 @@ from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_QUEU
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command
 from gimmal.wire import commands, limits
-from gimmal.wire.codec import (
-    VERSION,
-    decode,
-    encode,
-    frames,
-    integer_of,
-    pack_integer,
-    pack_value,
-    unpack_value,
-)
+from gimmal.wire.codec import VERSION, decode, encode, frames, integer_of, pack_integer, pack_value, unpack_value
 from gimmal.wire.messages import (
     FROM_CLIENTS,
     TO_CLIENTS,
@@ -62,7 +53,7 @@ SHAPES: dict[int, SearchStrategy[Command]] = {
     kv.TTL: st.tuples(st.just(kv.TTL), KEYS),
     **{
         code: st.tuples(st.just(code), st.binary(max_size=20), NATURALS, NATURALS)
-        for code in (kv.SCAN, kv.COUNT, kv.DELETE_PREFIX)
+        for code in (key_scans.SCAN, key_scans.COUNT, kv.DELETE_PREFIX)
     },
     kv.SET: st.tuples(st.just(kv.SET), KEYS, VALUES, TTLS, st.integers(0, 15), st.one_of(st.none(), NATURALS)),
     kv.SET_MANY: st.tuples(st.just(kv.SET_MANY), MANY_PAIRS, TTLS),
@@ -300,7 +291,7 @@ def check_command(command: Command) -> None:
     elif code == kv.INCR:
         assert type(arguments[1]) is int
         assert -(2**63) <= arguments[1] < 2**63
-    elif code in (kv.SCAN, kv.COUNT, kv.DELETE_PREFIX):
+    elif code in (key_scans.SCAN, key_scans.COUNT, kv.DELETE_PREFIX):
         assert all(type(number) is int and number >= 0 for number in arguments[1:])
     elif code in (queue_commands.ACK, queue_commands.NACK, queue_commands.RELEASE, queue_commands.EXTEND):
         assert all(0 < part < 2**63 for delivery in arguments[3] for part in delivery)

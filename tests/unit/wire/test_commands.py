@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from gimmal.store import keys as kv
+from gimmal.store import key_scans, keys as kv
 from gimmal.store.channels import PUBLISH
 from gimmal.store.engine import READ_CHUNK
 from gimmal.store.numbers import NOOP, SKIP_NUMBERS
@@ -22,8 +22,8 @@ KEYS_OF: tuple[tuple[Command, tuple[bytes, ...]], ...] = (
     ((kv.GET_MANY, (K, L)), (K, L)),
     ((kv.EXISTS, K), (K,)),
     ((kv.TTL, K), (K,)),
-    ((kv.SCAN, b"prefix", 0, 0), ()),
-    ((kv.COUNT, b"prefix", 0, 0), ()),
+    ((key_scans.SCAN, b"prefix", 0, 0), ()),
+    ((key_scans.COUNT, b"prefix", 0, 0), ()),
     ((READ_CHUNK, 7, None, 0), ()),
     ((PUBLISH, K, (L,)), (K,)),
     ((kv.SET, K, L, 0, 0, None), (K,)),

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from gimmal.errors import LocalProtocolError
-from gimmal.store import keys as kv, numbers
+from gimmal.store import key_scans, keys as kv, numbers
 from gimmal.store.engine import READ_CHUNK
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Entry
@@ -43,8 +43,8 @@ CLIENTS_ONLY = (
     (kv.GET_MANY, (b"k",)),
     (kv.EXISTS, b"k"),
     (kv.TTL, b"k"),
-    (kv.SCAN, b"", 0, 0),
-    (kv.COUNT, b"", 0, 0),
+    (key_scans.SCAN, b"", 0, 0),
+    (key_scans.COUNT, b"", 0, 0),
     (READ_CHUNK, 1, None, 0),
     (kv.DELETE_PREFIX, b"", 0, 0),
 )

@@ -28,7 +28,7 @@ from gimmal.client.queues.settle import settle_message
 from gimmal.client.queues.shards import QueueCache, QueueShards
 from gimmal.client.values import Values
 from gimmal.errors import GimmalError, StaleLease
-from gimmal.store import keys as kv
+from gimmal.store.key_state import version_of
 from gimmal.store.queues.commands import ACK, CLIENT_BYTES
 from gimmal.wire.queue_settings import Given, given_of
 from tests.sim.cluster.calm.checks import NO_CALL_FAILS
@@ -222,7 +222,7 @@ class QuietClients:
         while True:
             for record in (yield from wait_for_records(self._commands, {_SETTING: version}, _WAIT_S)).values():
                 assert record is not None, "nobody deletes it"
-                version = kv.version_of(record)
+                version = version_of(record)
                 self._world.counts["quiet_watches_woken"] += 1
                 for change in self._changes[: self._commands.value_of(_SETTING, record)]:
                     change.is_noticed = True

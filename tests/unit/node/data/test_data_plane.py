@@ -10,7 +10,7 @@ from gimmal.errors import RemoteProtocolError
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
 from gimmal.store import keys as kv
-from gimmal.store.keys import record_bytes
+from gimmal.store.key_state import record_bytes
 from gimmal.store.transactions.read_versions import VERSIONED
 from gimmal.types import Command, Instant
 from gimmal.wire import commands, limits

@@ -8,22 +8,14 @@ import pytest
 from gimmal.node.clients import Clients
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.plane import DataPlane
-from gimmal.store import keys as kv
+from gimmal.store import key_scans, keys as kv
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.peek import PEEK
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.timing import pace
 from gimmal.types import Command, Instant
 from gimmal.wire import limits
-from gimmal.wire.messages import (
-    ErrorCode,
-    ErrorReply,
-    FetchStatus,
-    FetchTable,
-    Refusal,
-    Reply,
-    TableRows,
-)
+from gimmal.wire.messages import ErrorCode, ErrorReply, FetchStatus, FetchTable, Refusal, Reply, TableRows
 from tests.harness.cluster.data_planes import (
     CLUSTER,
     START,
@@ -65,7 +57,7 @@ def test_wrong_clusters_and_unexpected_kinds_are_logged_too(core: DataPlane) -> 
     assert peers == [b"peer".hex(), b"other".hex()]
 
 
-@pytest.mark.parametrize("code", [kv.SCAN, kv.COUNT, kv.DELETE_PREFIX])
+@pytest.mark.parametrize("code", [key_scans.SCAN, key_scans.COUNT, kv.DELETE_PREFIX])
 def test_scans_of_one_turn_have_a_budget(monkeypatch: pytest.MonkeyPatch, code: int) -> None:
     monkeypatch.setattr(limits, "SCAN_TURN_MAX", 2_000)
     core = new_core()

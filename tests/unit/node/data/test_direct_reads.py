@@ -17,7 +17,7 @@ from gimmal.errors import OperationTimeout, RemoteProtocolError
 from gimmal.node.core import NodeCore
 from gimmal.node.meter import Meter
 from gimmal.security.access import CLUSTER_CLIENT, Access
-from gimmal.store import keys as kv, lists
+from gimmal.store import key_scans, keys as kv, lists
 from gimmal.store.collection import LIST, SORTED_SET
 from gimmal.store.members import RANK, READ_RANGE, SCAN_MEMBERS, range_command
 from gimmal.store.transactions.commands import COMMIT
@@ -257,7 +257,16 @@ def test_the_port_executes_nothing_but_well_formed_linearizable_reads() -> None:
     cluster, db, core = one_node()
     db.set("k", 1)
     version, partition, epoch, command = read_of(db, "k")
-    commands = [(kv.DELETE, b"k"), (kv.COUNT, b"k", 0, 0), (kv.GET,), (kv.GET, "k"), (255, b"k"), (), b"\x01k", None]
+    commands = [
+        (kv.DELETE, b"k"),
+        (key_scans.COUNT, b"k", 0, 0),
+        (kv.GET,),
+        (kv.GET, "k"),
+        (255, b"k"),
+        (),
+        b"\x01k",
+        None,
+    ]
     trees: list[object] = [(version, partition, epoch, other) for other in commands]
     trees += [(version, partition, 0, command), (version, -1, epoch, command), (None, partition, epoch, command)]
     good = version, partition, epoch, command

@@ -11,7 +11,7 @@ from gimmal.node.data.expiry import Expiry, expire_if_due
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import version_of
+from gimmal.store.key_state import version_of
 from tests.harness.cluster.leaderships import leadership_of
 from tests.harness.commands import set_many_command
 

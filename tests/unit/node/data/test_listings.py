@@ -15,7 +15,7 @@ from gimmal.client.values import Values
 from gimmal.node.data import listings
 from gimmal.node.data.scans import Scanner
 from gimmal.store.collection import SET
-from gimmal.store.keys import SCAN
+from gimmal.store.key_scans import SCAN
 from gimmal.store.members import PUT_MEMBERS
 from gimmal.wire import limits
 from tests.harness.cluster.leaderships import component_of

@@ -14,11 +14,12 @@ from gimmal.node.leader.background import STEPS_PER_TURN
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import EXPIRY_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, Footprint
-from gimmal.store.keys import Refused, record_bytes
+from gimmal.store.key_state import record_bytes
 from gimmal.store.memory.growth import growth
 from gimmal.store.memory.usage import MemoryUsage
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, dedup_bytes, message_bytes
+from gimmal.store.results import Refused
 from gimmal.wire import commands
 from gimmal.wire.codec import pack_integer
 from tests.harness.cluster.leaderships import leadership_of

@@ -11,7 +11,7 @@ from gimmal.replication.replica import Replica
 from gimmal.store import keys as kv
 from gimmal.store.engine import READ_CHUNK, Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import Refused
+from gimmal.store.results import Refused
 from gimmal.types import Incarnation, Instant
 from gimmal.wire.messages import Refusal
 from tests.harness.cluster.data_planes import DataPlanes

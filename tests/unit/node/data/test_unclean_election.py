@@ -2,7 +2,7 @@
 
 from gimmal.cluster.meta import rows
 from gimmal.store import keys as kv
-from gimmal.store.keys import version_of
+from gimmal.store.key_state import version_of
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Incarnation
 from gimmal.wire.codec import pack_value

@@ -8,6 +8,7 @@ import pytest
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.data.watches import WATCHES_PER_TURN, Watches
 from gimmal.store import keys as kv
+from gimmal.store.key_state import version_of
 from gimmal.types import Command
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
@@ -32,7 +33,7 @@ def ready(*names: str, memory: MemoryLimits | None = None) -> DataPlanes:
 def stored(planes: DataPlanes, ttl_ms: int = 0) -> int:
     """Set the key, and return its version."""
     planes.call("n1", set_(KEY, ttl_ms=ttl_ms))
-    return kv.version_of(planes.call("n1", get(KEY))[0])
+    return version_of(planes.call("n1", get(KEY))[0])
 
 
 def waiting(planes: DataPlanes) -> Any:

@@ -38,7 +38,7 @@ from gimmal.node.queues.dispatcher import QueueDispatcher
 from gimmal.node.queues.retention import Retention
 from gimmal.node.queues.scheduler import Scheduler
 from gimmal.node.transactions.leader import TransactionLeader
-from gimmal.store import keys as kv
+from gimmal.store import key_scans, keys as kv
 from gimmal.store.backups import PAUSE_WRITES
 from gimmal.store.collection import SET
 from gimmal.store.engine import READ_CHUNK
@@ -247,7 +247,7 @@ def test_the_listing_of_an_abandoned_scan_is_freed() -> None:
     planes.call("n1", set_many(20))
     wait(planes, 0.1)
     with patch.object(limits, "SCAN_EXAMINED_MAX", 5):
-        planes.send("n1", (kv.SCAN, b"{k}", 0, 0), partition=HOME)
+        planes.send("n1", (key_scans.SCAN, b"{k}", 0, 0), partition=HOME)
     kept = component_of(planes["n1"], Scanner)._listings._cached_listings
     assert kept
     wait(planes, listings.KEPT_S + 1)

@@ -4,6 +4,7 @@ import pytest
 
 from gimmal.replication import log_rewrite
 from gimmal.store import keys as kv
+from gimmal.store.key_state import VERSION_BYTES
 from gimmal.wire.messages import Refusal, Request
 from tests.harness.cluster.stored_node import StoredNode
 from tests.sim.cluster.disk import NEVER
@@ -44,7 +45,7 @@ def test_a_fast_writer_is_slowed_and_never_refused(node, count, value_bytes):
         values[key] = value
     node.kill(loses_power=True)
     node.start()
-    assert {key: node.ask((kv.GET, key))[kv.VERSION_BYTES :] for key in values} == values
+    assert {key: node.ask((kv.GET, key))[VERSION_BYTES:] for key in values} == values
 
 
 def test_many_writes_in_one_turn_leave_the_room(node):

@@ -5,12 +5,12 @@ from typing import Any
 from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import Refused
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.finished import FINISHED_BYTES
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.message import Delivery
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Shard
+from gimmal.store.results import Refused
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.commands import is_entry
 from gimmal.wire.messages import Refusal

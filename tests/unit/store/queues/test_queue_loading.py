@@ -7,11 +7,11 @@ import pytest
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine, backup_chunks, highest_number
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import Refused
 from gimmal.store.memory.growth import growth
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import commands as queue_commands, loading
 from gimmal.store.queues.loading import LOAD_MESSAGES, LOAD_QUEUE
+from gimmal.store.results import Refused
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.snapshot import SnapshotReader
 from gimmal.types import Command

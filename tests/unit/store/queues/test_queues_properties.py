@@ -16,10 +16,10 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
-from gimmal.store.keys import Refused
 from gimmal.store.queues import Settings, commands as queue_commands
 from gimmal.store.queues.default_group import DECLARE_GROUPS, KEEP_DEFAULT_GROUPS
 from gimmal.store.queues.finished import FINISHED_BYTES
+from gimmal.store.results import Refused
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
 from gimmal.wire.commands import COMMANDS
