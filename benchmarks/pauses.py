@@ -21,9 +21,9 @@ import gimmal
 from benchmarks.harness.record import processors
 from benchmarks.harness.report import table
 from benchmarks.processes import python_call, spawn, wait_until
-from gimmal.admin.backup import back_up
 from gimmal.admin.progress import Progress
 from gimmal.admin.requests import ask_status
+from gimmal.backup.writing import back_up
 from gimmal.cluster.raft import read_journal
 from gimmal.node.storage.files import LogFiles
 from gimmal.node.storage.wal import WriteAheadLog

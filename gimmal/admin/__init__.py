@@ -1,1 +1,1 @@
-"""The client side of cluster administration: node status, comparison of replicas, balance, backup and restore."""
+"""The client side of cluster administration: node status, comparison of replicas, balance and load."""

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, NamedTuple
 
-from gimmal.admin.redis_layouts import LAYOUT_KEY, Layout
+from gimmal.backup.redis_layouts import LAYOUT_KEY, Layout
 from gimmal.client.aio.client import AsyncClient
 from gimmal.client.low_level import AsyncLowLevelClient
 from gimmal.client.prefixes import Sweep

@@ -18,7 +18,7 @@ import time
 from collections import defaultdict
 from typing import Final
 
-from gimmal.admin.redis_layouts import Layout
+from gimmal.backup.redis_layouts import Layout
 from gimmal.client.aio.client import AsyncClient
 from gimmal.client.low_level import AsyncLowLevelClient
 from gimmal.errors import CommandError

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Final
 
-from gimmal.admin.redis_layouts import Layout
+from gimmal.backup.redis_layouts import Layout
 from gimmal.client.options import parse_seeds
 from gimmal.errors import ConfigError
 from gimmal.gateway.databases import DATABASES

@@ -10,7 +10,7 @@ from io import BytesIO
 from pathlib import Path
 from random import Random
 
-from gimmal.admin.backup import BackupWriter
+from gimmal.backup.writing import BackupWriter
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.replication.disk_stream import DiskWrite

@@ -9,9 +9,9 @@ from random import Random
 from tempfile import TemporaryDirectory
 from typing import Any, Final, TypeVar
 
-from gimmal.admin.backup import Backup, BackupWriter
-from gimmal.admin.backup_files import BackupError
-from gimmal.admin.restore import check_backup, load_states, prepare
+from gimmal.backup.files import BackupError
+from gimmal.backup.restore import check_backup, load_states, prepare
+from gimmal.backup.writing import Backup, BackupWriter
 from gimmal.cli.backup import summary
 from gimmal.client.core.calls import Call
 from gimmal.client.deliveries import Deliveries

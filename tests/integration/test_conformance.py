@@ -21,8 +21,8 @@ import pytest
 
 import gimmal
 from gimmal import Client, Message
-from gimmal.admin.backup import back_up
-from gimmal.admin.restore import restore_backup
+from gimmal.backup.restore import restore_backup
+from gimmal.backup.writing import back_up
 from gimmal.hashing import key_slot, partition_of
 from gimmal.testing import LocalCluster
 from tests.integration.scenarios import (

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from gimmal.admin.redis_layouts import Layout
+from gimmal.backup.redis_layouts import Layout
 from gimmal.cli.app import counted
 from gimmal.cli.from_redis.comparison import compare
 from gimmal.cli.from_redis.conversion import UNFIT, new_key

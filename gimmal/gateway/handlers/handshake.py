@@ -6,7 +6,7 @@ import time
 from typing import Final
 
 import gimmal
-from gimmal.admin.redis_layouts import Layout
+from gimmal.backup.redis_layouts import Layout
 from gimmal.gateway.arguments import options_of
 from gimmal.gateway.connection import Connection
 from gimmal.gateway.context import CommandContext

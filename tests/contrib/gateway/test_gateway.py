@@ -16,7 +16,7 @@ import redis
 from redis.exceptions import LockNotOwnedError
 
 import gimmal
-from gimmal.admin.redis_layouts import Layout
+from gimmal.backup.redis_layouts import Layout
 from gimmal.cli import main
 from gimmal.gateway.databases import CURSORS_BYTES_MAX, PAGE_KEYS_MAX, Cursors, Database
 from gimmal.gateway.handlers import channels

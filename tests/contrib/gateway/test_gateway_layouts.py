@@ -8,9 +8,9 @@ from unittest import mock
 import pytest
 
 import gimmal
-from gimmal.admin import restore
-from gimmal.admin.backup import back_up
-from gimmal.admin.redis_layouts import Layout
+from gimmal.backup import restore
+from gimmal.backup.redis_layouts import Layout
+from gimmal.backup.writing import back_up
 from gimmal.cli import main
 from gimmal.gateway import layouts
 from gimmal.gateway.databases import clear_all

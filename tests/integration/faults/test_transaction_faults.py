@@ -13,9 +13,9 @@ from random import Random
 
 import pytest
 
-from gimmal.admin.backup import back_up
 from gimmal.admin.requests import ask_status
-from gimmal.admin.restore import check_backup, restore_backup
+from gimmal.backup.restore import check_backup, restore_backup
+from gimmal.backup.writing import back_up
 from gimmal.cli import main
 from gimmal.errors import GimmalError
 from gimmal.testing import LocalCluster

@@ -14,9 +14,9 @@ import pytest
 
 import gimmal
 from gimmal import Client
-from gimmal.admin.backup import back_up
 from gimmal.admin.requests import ask_status
-from gimmal.admin.restore import restore_backup
+from gimmal.backup.restore import restore_backup
+from gimmal.backup.writing import back_up
 from gimmal.cli import main
 from gimmal.testing import LocalCluster
 from tests.integration.keys.contents import contents_of

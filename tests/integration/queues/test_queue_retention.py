@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from gimmal import Client, InvalidArgument, MessageStatus, Queue, QueueNotFound, QueueSettingsMismatch
-from gimmal.admin.backup import back_up
 from gimmal.admin.requests import ask_status
-from gimmal.admin.restore import restore_backup
+from gimmal.backup.restore import restore_backup
+from gimmal.backup.writing import back_up
 from gimmal.testing import LocalCluster
 from tests.integration.cluster.test_replicas import has_all_in_sync
 from tests.integration.shell import Shell

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 
 from gimmal import cli
-from gimmal.admin.backup import BackupWriter, back_up
-from gimmal.admin.backup_files import BackupError
-from gimmal.admin.restore import check_backup, restore_backup
+from gimmal.backup.files import BackupError
+from gimmal.backup.restore import check_backup, restore_backup
+from gimmal.backup.writing import BackupWriter, back_up
 from gimmal.client.core.workers import as_worker
 from gimmal.client.sync.client import Client
 from gimmal.errors import OutOfMemory

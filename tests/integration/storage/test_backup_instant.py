@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 import gimmal
-from gimmal.admin.restore import check_backup
+from gimmal.backup.restore import check_backup
 from gimmal.cli import main
 from gimmal.store.backups import PAUSE_S
 from gimmal.system.calls import wait_until_stopped
@@ -34,7 +34,7 @@ ACCOUNTS = [f"account:{number}" for number in range(4)]
 STOPS_IN_THE_PAUSE = """
 import signal, sys
 from gimmal.cli import main
-from gimmal.admin import instant
+from gimmal.backup import instant
 
 def stop(commands, original=instant._during_pause):
     if commands[0][0] == instant.RESUME_WRITES:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import gimmal
-from gimmal.admin.backup import Backup
+from gimmal.backup.writing import Backup
 from gimmal.errors import DataLost, GimmalError
 from gimmal.testing import LocalCluster
 from tests import doc_pages

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from gimmal.admin.backup import Backup, BackupWriter
-from gimmal.admin.restore import check_backup
+from gimmal.backup.restore import check_backup
+from gimmal.backup.writing import Backup, BackupWriter
 from gimmal.cli import main
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.storage import stopped_node

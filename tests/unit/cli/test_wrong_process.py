@@ -5,7 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from gimmal.admin import requests, restore
+from gimmal.admin import requests
+from gimmal.backup import restore
 from gimmal.cli.admin import meta_group, status
 from gimmal.client.cluster_info import cluster_info
 from gimmal.errors import NoRoute

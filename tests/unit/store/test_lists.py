@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from gimmal.admin.restore import _load_collections
+from gimmal.backup.restore import _load_collections
 from gimmal.client.core.calls import Call
 from gimmal.client.transactions.advisory_locks import AdvisoryLock
 from gimmal.errors import InvalidArgument, TooLarge

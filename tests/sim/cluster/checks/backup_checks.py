@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from gimmal.admin.backup import Backup, PartitionBackup
-from gimmal.admin.backup_files import BackupError
+from gimmal.backup.files import BackupError
+from gimmal.backup.writing import Backup, PartitionBackup
 from gimmal.store.collection import Collection
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from gimmal.admin.backup import BackupWriter
+from gimmal.backup.writing import BackupWriter
 from gimmal.client.commands import Commands
 from gimmal.client.values import Values
 from gimmal.store.engine import Engine, backup_chunks

@@ -21,13 +21,13 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from gimmal.admin.backup import Backup, Contents, PartitionBackup, contents_of, now_ms
-from gimmal.admin.backup_check import Counts
-from gimmal.admin.backup_files import BackupError, source
 from gimmal.admin.progress import BYTES, SILENT, Progress
-from gimmal.admin.redis_layouts import BackupLayouts
 from gimmal.admin.requests import ask_status_of
-from gimmal.admin.restored_times import with_moved_times
+from gimmal.backup.files import BackupError, source
+from gimmal.backup.redis_layouts import BackupLayouts
+from gimmal.backup.restored_times import with_moved_times
+from gimmal.backup.state_check import Counts
+from gimmal.backup.writing import Backup, Contents, PartitionBackup, contents_of, now_ms
 from gimmal.client import prefixes
 from gimmal.client.arguments import name_text
 from gimmal.client.cluster_info import addresses_of_alive

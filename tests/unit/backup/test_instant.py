@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from gimmal.admin.backup import Backup, BackupWriter, read_states
-from gimmal.admin.backup_files import BackupError
-from gimmal.admin.instant import InstantBackup
+from gimmal.backup.files import BackupError
+from gimmal.backup.instant import InstantBackup
+from gimmal.backup.writing import Backup, BackupWriter, read_states
 from gimmal.client.commands import Commands
 from gimmal.client.core.calls import Call
 from gimmal.client.flows import Flow, as_flow, intercepted

@@ -10,11 +10,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from gimmal.admin import restore
-from gimmal.admin.backup import Backup, BackupWriter, read_states
-from gimmal.admin.backup_files import BackupError
 from gimmal.admin.progress import Progress
-from gimmal.admin.restore import (
+from gimmal.backup import restore
+from gimmal.backup.files import BackupError
+from gimmal.backup.restore import (
     Loaded,
     check_evictions,
     check_room,
@@ -24,7 +23,8 @@ from gimmal.admin.restore import (
     needs_by_node,
     prepare,
 )
-from gimmal.admin.restored_times import moved
+from gimmal.backup.restored_times import moved
+from gimmal.backup.writing import Backup, BackupWriter, read_states
 from gimmal.cli import main
 from gimmal.client.arguments import QueueName
 from gimmal.client.commands import Commands
@@ -180,7 +180,7 @@ def test_a_restore_does_not_hold_the_payloads_of_a_queue(source: FakeClient) -> 
 def test_a_later_restore_does_not_repeat_the_versions_after_an_earlier_one(monkeypatch: pytest.MonkeyPatch) -> None:
     data, versions = small_backup(), []
     for at_ms in (5_000, 6_000):
-        monkeypatch.setattr("gimmal.admin.restore.now_ms", lambda at_ms=at_ms: at_ms)
+        monkeypatch.setattr("gimmal.backup.restore.now_ms", lambda at_ms=at_ms: at_ms)
         client = client_of(2)
         load(client, data)
         versions.append(one(client, b"key", kv.SET, b"\1", 0, kv.VERSION, None))
@@ -482,7 +482,7 @@ def test_the_command_line_checks_a_file(tmp_path: Path, capsys: pytest.CaptureFi
 
 def test_a_backup_of_a_later_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("gimmal.admin.backup._FORMAT", 3)
+        patch.setattr("gimmal.backup.writing._FORMAT", 3)
         data = small_backup()
     with pytest.raises(BackupError, match=r"it has format 3, and this version of gimmal reads formats up to 2\. Use"):
         Backup(data)

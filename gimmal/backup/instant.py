@@ -6,7 +6,7 @@
 from collections.abc import Callable, Sequence
 from typing import Final, TypeAlias
 
-from gimmal.admin.backup_files import BackupError
+from gimmal.backup.files import BackupError
 from gimmal.client.core.calls import Call, GatherCall
 from gimmal.client.flows import Flow
 from gimmal.errors import OperationTimeout, OutOfMemory, Unavailable

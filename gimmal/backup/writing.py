@@ -1,4 +1,4 @@
-"""The format of backups, and the backup of a running cluster. `gimmal.admin.restore` loads them.
+"""The format of backups, and the backup of a running cluster. `gimmal.backup.restore` loads them.
 
 A backup reads the states of all partitions from their leaders, one partition of each leader at a time. It is written
 from beginning to end, so its destination may be a pipe. The format has big-endian numbers:
@@ -31,11 +31,11 @@ from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from gimmal import version
-from gimmal.admin.backup_check import Counts, StateCheck
-from gimmal.admin.backup_consistency import observed
-from gimmal.admin.backup_files import BackupError, destination, is_replaced
-from gimmal.admin.instant import InstantBackup, InstantLost, PauseId
 from gimmal.admin.progress import BYTES, SILENT, Progress
+from gimmal.backup.consistency import observed
+from gimmal.backup.files import BackupError, destination, is_replaced
+from gimmal.backup.instant import InstantBackup, InstantLost, PauseId
+from gimmal.backup.state_check import Counts, StateCheck
 from gimmal.client.core.calls import Call
 from gimmal.client.core.machine import ClientCore
 from gimmal.client.flows import Flow

@@ -5,8 +5,8 @@ from io import BytesIO
 
 import pytest
 
-from gimmal.admin.backup import Backup, BackupWriter, read_states
-from gimmal.admin.backup_consistency import observed
+from gimmal.backup.consistency import observed
+from gimmal.backup.writing import Backup, BackupWriter, read_states
 from gimmal.client.flows import Flow
 from gimmal.node.transactions.coordinator import Coordinator
 from gimmal.store.engine import READ_CHUNK

@@ -6,9 +6,9 @@ from io import BytesIO
 
 import pytest
 
-from gimmal.admin.backup import Backup, BackupWriter, read_states
-from gimmal.admin.backup_consistency import observed
-from gimmal.admin.backup_files import BackupError
+from gimmal.backup.consistency import observed
+from gimmal.backup.files import BackupError
+from gimmal.backup.writing import Backup, BackupWriter, read_states
 from gimmal.client.arguments import QueueName
 from gimmal.client.core.calls import Call
 from gimmal.node.data import scans
@@ -22,7 +22,7 @@ from gimmal.wire.codec import pack_tree
 from gimmal.wire.messages import Reply, Wire
 from tests.harness.cluster.fake_network import CLUSTER, World, three_nodes
 from tests.harness.cluster.replicated_network import Trio, three_replicas
-from tests.unit.admin.test_backup import MARK, READER, SETTINGS, SHARD, deliveries_of, one, run, run_flow
+from tests.unit.backup.test_backup import MARK, READER, SETTINGS, SHARD, deliveries_of, one, run, run_flow
 
 pytestmark = pytest.mark.slow
 

@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given, strategies as st
 
-from gimmal.admin.restore import key_commands
+from gimmal.backup.restore import key_commands
 from gimmal.store import keys as kv
 from gimmal.store.engine import Engine, backup_chunks, highest_number
 from gimmal.store.footprint import Footprint
