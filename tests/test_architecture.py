@@ -245,7 +245,7 @@ def test_the_core_is_the_lower_layers_and_the_machines_above_them() -> None:
     """A typo in CORE would switch its check off: the list is compared with the layers and with the disk."""
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["importlinter"]
     layers = next(contract["layers"] for contract in contracts["contracts"] if contract["id"] == "layers")
-    lower = {f"gimmal.{name.strip(' ()')}" for layer in layers[7:] for name in layer.split("|")}
+    lower = {f"gimmal.{name.strip(' ()')}" for layer in layers[8:] for name in layer.split("|")}
     machines = set(CORE) - lower
     assert lower <= set(CORE)
     assert machines <= set(read_modules(ROOT))

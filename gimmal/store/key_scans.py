@@ -4,7 +4,7 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from gimmal.store.key_state import NEVER_MS, Keys
-from gimmal.store.keys import CURSOR, PART
+from gimmal.store.keys import PART, POSITION, TOKEN
 from gimmal.store.scan_cursors import cursor_of, stamp_after, stamp_of, unread_of
 from gimmal.types import Command
 from gimmal.wire import limits
@@ -78,8 +78,8 @@ def page_steps(keys: Keys, command: Command) -> int:
     return min(end, total - end + page_length(command))
 
 
-SCAN: Final[int] = PART.scan(5, "scan", read_page, PREFIX, *CURSOR, permission=READ, steps=page_steps)
-COUNT: Final[int] = PART.scan(13, "count", read_page, PREFIX, *CURSOR, permission=READ, steps=page_steps)
+SCAN: Final[int] = PART.scan(5, "scan", read_page, PREFIX, POSITION, TOKEN, permission=READ, steps=page_steps)
+COUNT: Final[int] = PART.scan(13, "count", read_page, PREFIX, POSITION, TOKEN, permission=READ, steps=page_steps)
 
 
 def _between(keys: Keys, start: int, end: int) -> list[bytes]:

@@ -14,7 +14,7 @@ from typing import Any, Final
 from gimmal.store import lists, positions
 from gimmal.store.collection import LIST, Collection
 from gimmal.store.key_state import Keys
-from gimmal.store.keys import PART
+from gimmal.store.keys import PART, WAIT_MS, WATCH_NUMBER
 from gimmal.store.members import find, find_live, first_page
 from gimmal.store.missing_ttl import give_missing_ttl
 from gimmal.store.results import Refused
@@ -23,7 +23,7 @@ from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS, KEY, TTL_MS, since
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import READ, WRITE
-from gimmal.wire.schema import NATURAL, POSITIVE, Int, Maybe
+from gimmal.wire.schema import NATURAL, Int, Maybe
 
 
 def _last_number(found: Collection) -> int:
@@ -67,9 +67,8 @@ APPEND: Final[int] = PART.write(
 )
 
 NUMBER: Final[Int] = Int(-positions.NUMBER_MAX, positions.NUMBER_MAX)
-FOLLOW: Final[int] = PART.on_leader(
-    92, "follow", KEY, Maybe(NUMBER), POSITIVE, Int(0, limits.WAIT_MS_MAX), permission=READ
-)
+_AFTER: Final = Maybe(NUMBER)
+FOLLOW: Final[int] = PART.on_leader(92, "follow", KEY, _AFTER, WATCH_NUMBER, WAIT_MS, permission=READ)
 """Waits for `entries_after` a number, as a WATCH waits for a change, and with the same last two arguments."""
 
 since(8, APPEND, FOLLOW)

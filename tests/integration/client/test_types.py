@@ -40,6 +40,8 @@ READS: dict[str, Callable[[Any, str, str], Any]] = {
     "hscan_iter": lambda db, _, key: next(db.hscan_iter(key, type=Email))[1],
     "lindex": lambda db, key, _: db.lindex(f"{key}:list", 0, type=Email),
     "lrange": lambda db, key, _: db.lrange(f"{key}:list", 0, -1, type=Email)[0],
+    "follow": lambda db, key, _: next(db.follow(f"{key}:list", type=Email)).value,
+    "ephemerals": lambda db, key, _: read_as_ephemeral(db, key),
     "lpop": lambda db, key, _: db.lpop(f"{key}:list", type=Email),
     "rpop": lambda db, key, _: db.rpop(f"{key}:list", type=Email),
     "blpop": lambda db, key, _: db.blpop(f"{key}:list", PATIENCE_S, type=Email)[1],
@@ -47,6 +49,11 @@ READS: dict[str, Callable[[Any, str, str], Any]] = {
     "lmove": lambda db, key, _: db.lmove(f"{key}:list", f"{key}:moved", type=Email),
     "blmove": lambda db, key, _: db.blmove(f"{key}:list", f"{key}:moved", PATIENCE_S, type=Email),
 }
+
+
+def read_as_ephemeral(db: Client, key: str) -> Email:
+    with db.ephemeral(f"{key}:ephemeral", db.get(key)):
+        return db.ephemerals(key, type=Email)[f"{key}:ephemeral"]
 
 
 @pytest.fixture
@@ -73,7 +80,7 @@ def test_a_read_returns_the_object_or_names_the_field(db: Client, key: str, name
     assert READS[name](db, *write(db, key, ADA)) == ADA
     with pytest.raises(TypeMismatch, match=f"key '{key[:8]}.*{NO_ADDRESS}") as raised:
         READS[name](db, *write(db, key, WRONG))
-    assert raised.value.key in (key, f"{key}:hash", f"{key}:list")
+    assert raised.value.key in (key, f"{key}:hash", f"{key}:list", f"{key}:ephemeral")
     assert db.get(key) == WRONG
 
 

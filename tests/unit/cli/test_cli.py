@@ -50,10 +50,10 @@ QUEUE_COMMANDS = [
     "update",
     "pause",
     "resume",
+    "delete",
     "schedule",
     "schedules",
     "unschedule",
-    "delete",
 ]
 
 

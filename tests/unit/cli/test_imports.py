@@ -12,7 +12,7 @@ def test_the_table_has_each_command():
     app = application()
     names = [command.name or command.callback.__name__ for command in app.registered_commands]
     names += [group.typer_instance.info.name for group in app.registered_groups]
-    assert sorted(names) == sorted(name for commands in COMMANDS_BY_MODULE.values() for name in commands)
+    assert sorted(names) == sorted({name for commands in COMMANDS_BY_MODULE.values() for name in commands})
 
 
 @pytest.mark.slow

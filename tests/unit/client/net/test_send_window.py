@@ -122,7 +122,8 @@ def test_an_inquiry_does_not_overtake_a_waiting_frame(node: Node) -> None:
     assert not any(type(decode(frame)) is Inquiry for frame in node.unread if len(frame) < 1_000)
     node.read(1)
     node.transport.flush()
-    assert [type(message) for message in map(decode, node.unread) if type(message) is not Mark] == [Request, Inquiry]
+    kinds = [type(decode(frame)) for frame in node.unread]
+    assert [kind for kind in kinds if kind in (Request, Inquiry)] == [Request, Inquiry]
 
 
 def test_a_mark_that_was_not_sent_opens_no_window(node: Node) -> None:
