@@ -3,9 +3,9 @@
 import pytest
 
 from gimmal.node.clients import Caller, PeerMemory
+from gimmal.node.leader.operations import ReceivedOperation
 from gimmal.node.leader.purgatory import _CHECK_EVERY_S, FREE_MEMORY, OPERATION_BYTES_MIN, REST, Purgatory
 from gimmal.store import keys as kv
-from gimmal.types import Operation
 from gimmal.wire import limits
 from tests.harness.commands import set_many_command
 
@@ -14,16 +14,18 @@ pytestmark = pytest.mark.slow
 MOST = limits.DELAYED_BYTES_MAX // OPERATION_BYTES_MIN + 1  # short operations of one client
 
 
-def operation(number: int) -> Operation:
-    return (number, 0, 0, 0, 0, (kv.GET, b"k"))
+def operation(number, command=(kv.GET, b"k")) -> ReceivedOperation:
+    return ReceivedOperation((number, 0, 0, 0, 0, command))
 
 
-def add(purgatory: Purgatory, condition: int | str, peer: bytes, waiting: Operation, deadline_s: float = 60.0) -> bool:
+def add(
+    purgatory: Purgatory, condition: int | str, peer: bytes, waiting: ReceivedOperation, deadline_s: float = 60.0
+) -> bool:
     return purgatory.add(condition, Caller(peer, deadline_s), waiting, 0.0)
 
 
 def numbers(purgatory: Purgatory, partition: int) -> list[tuple[bytes, int]]:
-    return [(caller.peer, waiting[0]) for caller, waiting, _ in purgatory.take(partition)]
+    return [(caller.peer, waiting.number) for caller, waiting, _ in purgatory.take(partition)]
 
 
 def test_the_operations_of_a_partition_are_returned_once_in_order() -> None:
@@ -50,7 +52,7 @@ def test_the_size_of_delayed_operations_is_limited() -> None:
     value = bytes(limits.VALUE_BYTES_MAX)
     commands_ = [kv.set_command(b"k", value), set_many_command((b"k", value))]
     count = 0
-    while add(purgatory, count % 2, b"a", (1, 0, 0, 0, 0, commands_[count % 2]), 5.0):
+    while add(purgatory, count % 2, b"a", operation(1, commands_[count % 2]), 5.0):
         count += 1
         assert count <= limits.DELAYED_BYTES_MAX // limits.VALUE_BYTES_MAX
     assert not add(purgatory, 7, b"a", operation(0))
@@ -81,6 +83,6 @@ def test_all_conditions_share_the_limit_of_a_client() -> None:
     conditions: list[int | str] = [3, FREE_MEMORY, REST]
     assert all(add(purgatory, conditions[number % 3], b"a", operation(number)) for number in range(MOST))
     assert not any(add(purgatory, condition, b"a", operation(0)) for condition in conditions)
-    assert purgatory.pop(REST).operation == operation(2)
+    assert purgatory.pop(REST).operation.number == 2
     assert sum(len(purgatory.take(condition)) for condition in conditions) == MOST - 1
     assert (purgatory.waiting, memory.size_bytes) == ({}, 0)
