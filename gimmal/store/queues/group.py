@@ -64,6 +64,7 @@ class Group:
     - `in_flight`: the deliveries of messages in flight, in the order of their GRANTs. `by_client`: their numbers by
       client and consume.
     - `requeued`, `dead`: the packed deliveries of waiting messages that were delivered before, and of dead letters.
+      `_deaths` has the dead letters with rising numbers in place of times, as a dict cannot be read from its middle.
     - `footprint`: the group counts `finished` and `endings` in it, and the names and texts of deliveries. The shard has
       counted all else in advance (`PER_GROUP_BYTES`).
     - `is_claimed`: whether a client has created the group or consumed from it. Else it exists because its queue does.
@@ -77,6 +78,7 @@ class Group:
     """
 
     __slots__ = (
+        "_deaths",
         "_messages",
         "by_client",
         "completed",
@@ -108,7 +110,7 @@ class Group:
         self.ready = ReadyMessages()
         self.fair: FairMessages | None = None
         self.tenant_limit = 0
-        self.delayed = self.scheduled = self.expiring = _NO_TIMES
+        self.delayed = self.scheduled = self.expiring = self._deaths = _NO_TIMES
         self.message_groups = MessageGroups()
         self.requeued: dict[int, bytes] = {}
         self.in_flight: dict[int, Delivery] = {}
@@ -198,7 +200,13 @@ class Group:
 
     def store(self, table: dict[int, bytes], number: int, delivery: Delivery) -> None:
         """Add a delivery to `requeued` or `dead`."""
-        table[self._messages[number].number] = delivery.pack()  # all tables share this integer object
+        number = self._messages[number].number  # all tables share this integer object
+        table[number] = delivery.pack()
+        if table is self.dead:
+            if self._deaths is _NO_TIMES:
+                self._deaths = TimeIndex()
+            last, _ = self._deaths.last()
+            self._deaths.add(number, last + 1)
         self.footprint.pin(len(delivery.consumer))
         self.footprint.pin_failures(delivery.text_bytes)
 
@@ -206,6 +214,8 @@ class Group:
         """Remove a delivery from `requeued` or `dead`."""
         packed = table.pop(number)
         shrink(table)
+        if table is self.dead:
+            self._deaths.remove(number)
         return self._on_removed(packed)
 
     def _on_removed(self, packed: bytes) -> Delivery:
@@ -547,8 +557,9 @@ class Group:
             self._forget_token(number)
             self.finish(number, 0)
 
-    def oldest_dead(self, count: int) -> list[int]:
-        return list(islice(self.dead, count))
+    def oldest_dead(self, count: int, after: int = 0) -> list[int]:
+        """Return the first dead letters behind the message `after`, or the very first if that is no dead letter."""
+        return self._deaths.not_due(self._deaths.time_of(after), count)
 
     def numbers(self) -> Iterator[int]:
         """Yield the numbers of all messages that the group needs, some twice: those not settled, and dead letters."""
@@ -562,7 +573,7 @@ class Group:
     def shrink(self) -> None:
         """Free the memory of empty containers: the shard has no messages left."""
         self.ready, self.fair, self.message_groups = ReadyMessages(), None, MessageGroups()
-        self.delayed = self.scheduled = self.expiring = _NO_TIMES
+        self.delayed = self.scheduled = self.expiring = self._deaths = _NO_TIMES
         for container in (self.requeued, self.in_flight, self.by_client, self.dead):
             container.clear()
 
@@ -574,6 +585,7 @@ class Group:
         kept.in_flight, self.in_flight = self.in_flight, kept.in_flight
         kept.by_client, self.by_client = self.by_client, kept.by_client
         kept.dead, self.dead = self.dead, kept.dead
+        kept._deaths, self._deaths = self._deaths, kept._deaths
         for number in kept.in_flight:
             if key := self._messages[number].group_key:
                 kept.message_groups.add(key, number)
@@ -590,7 +602,7 @@ class Group:
         yield from self.ready.free()
         yield from self.delayed.free()
         yield from self.message_groups.free()
-        for _ in chain(self.scheduled.free(), self.expiring.free()):
+        for _ in chain(self.scheduled.free(), self.expiring.free(), self._deaths.free()):
             yield 0
         while self.in_flight:
             number, delivery = self.in_flight.popitem()

@@ -3,6 +3,7 @@
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import Enum
+from itertools import islice
 from typing import Final
 
 from gimmal.store.footprint import Deleted, Footprint, shrink
@@ -37,6 +38,8 @@ GROUP_BYTES: Final = 910
 _RATE_PERIOD_US: Final = RATE_PERIOD_S * 1_000_000
 _CATCH_UP_US: Final = 50_000
 """How late a delivery may be without loss of rate. Timers and commits take time, and the log counts milliseconds."""
+
+_FREED_TOGETHER: Final = 64  # deleted messages; one by one they take twice as long
 
 _SCHEDULE_BYTES: Final = 560
 """Memory of a schedule and its timer besides its texts."""
@@ -589,10 +592,10 @@ class Shard:
         """Let `deleted` release the messages of a former group or retention, and `size_bytes` besides them."""
 
         def steps() -> Iterator[None]:
-            for number in numbers:
-                if number:
-                    self.settled((number,), each_bytes)
-                yield
+            while batch := list(islice(numbers, _FREED_TOGETHER)):
+                self.settled([number for number in batch if number], each_bytes)
+                for _ in batch:
+                    yield
             self.unfreed -= 1
             self.footprint.pin(-size_bytes)
 

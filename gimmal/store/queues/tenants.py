@@ -152,8 +152,7 @@ class FairMessages(ReadyMessages):
             yield from _in_turns([lane for _, lane in sorted(self._parked[tenant].items())])
 
     def free(self) -> Iterator[int]:
-        while number := ReadyMessages.take(self):
-            yield number
+        yield from ReadyMessages.free(self)
         for lanes in self._lanes.values():
             while lanes:
                 lanes.popitem()
