@@ -17,7 +17,8 @@ from typing import Any, Final, TypeAlias
 
 from gimmal.store.footprint import shrink
 from gimmal.store.queues.message import Message
-from gimmal.store.queues.ordering import Blocks, ReadyMessages, insert_number, remove_number
+from gimmal.store.queues.ordering import Blocks, FrozenReady, NumberSet, ReadyMessages, insert_number, remove_number
+from gimmal.wire import limits
 
 FrozenTurns: TypeAlias = list[tuple[int, bool, list[bytes]]]
 """The order of the lanes: (priority, whether they are parked, their tenants)."""
@@ -27,10 +28,12 @@ _names_of: Final[Any] = dict.keys
 
 
 class FairMessages(ReadyMessages):
-    """Ready messages, of which `take` serves the tenants in turns. The base class has all of them too, by age.
+    """Ready messages, of which `take` serves the tenants in turns.
 
     A message that was taken counts as in flight, until `on_ended`.
 
+    - The base class has the messages without a tenant. Their lanes are its blocks, and only it changes them.
+    - `_named`, `named_count`: the other messages.
     - `_lanes`: by priority, the lanes that are not parked, in the order of their turns. No priority is without lanes.
     - `_parked`: the other lanes, by tenant and priority. No lane is empty.
     - `_ready_counts`, `_in_flight_counts`: by tenant, and only with a `limit`. No count is 0.
@@ -43,6 +46,7 @@ class FairMessages(ReadyMessages):
         "_lanes",
         "_limit",
         "_messages",
+        "_named",
         "_parked",
         "_ready_counts",
         "named_count",
@@ -54,44 +58,76 @@ class FairMessages(ReadyMessages):
         self._blocks_by_priority, self._highest, self._count = ready._blocks_by_priority, ready._highest, ready._count
         self._messages = messages
         self._lanes: dict[int, OrderedDict[bytes, Blocks]] = {
-            priority: OrderedDict([(b"", [block.copy() for block in blocks])])
-            for priority, blocks in self._blocks_by_priority.items()
+            priority: OrderedDict([(b"", blocks)]) for priority, blocks in self._blocks_by_priority.items()
         }
         self._parked: dict[bytes, dict[int, Blocks]] = {}
         self._limit = 0
         self._ready_counts: dict[bytes, int] = {}
         self._in_flight_counts: dict[bytes, int] = {}
         self._blocked_count = 0
-        self.named_count = 0  # ready messages that have a tenant
+        self._named = NumberSet()
+        self.named_count = 0
+
+    # -- all messages -----------------------------------------------------------------------------------------------
+
+    def __len__(self) -> int:
+        return self._count + self.named_count
+
+    def __iter__(self) -> Iterator[int]:
+        return chain.from_iterable(chain.from_iterable(self.freeze()))
 
     def deliverable_count(self) -> int:
-        return self._count - self._blocked_count
+        return self._count + self.named_count - self._blocked_count
+
+    def has(self, number: int, priority: int) -> bool:
+        return self._named.has(number) or super().has(number, priority)
+
+    def oldest(self) -> int:
+        named, other = self._named.lowest(), super().oldest()
+        return min(named, other) or named or other
+
+    def freeze(self) -> FrozenReady:
+        return [*super().freeze(), self._named.freeze()]
 
     # -- lanes ------------------------------------------------------------------------------------------------------
 
     def add(self, number: int, priority: int) -> None:
-        super().add(number, priority)
         tenant = self._messages[number].tenant
         lane = self._lane_of(tenant, priority)
+        if not tenant:
+            super().add(number, priority)
+            if lane is None:
+                self._join(tenant, priority, self._blocks_by_priority[priority])
+            return
         if lane is None:
             self._join(tenant, priority, [[number]])
         else:
             insert_number(lane, number)
-        if tenant:
-            self._count_change(tenant, 1, 0)
+        self._named.add(number)
+        self.named_count += 1
+        if self._limit:
+            self._count_for_limit(tenant, 1, 0)
 
     def remove(self, number: int, priority: int) -> bool:
-        if not super().remove(number, priority):
+        if not self.has(number, priority):
             return False
         tenant = self._messages[number].tenant
         lane = self._lane_of(tenant, priority)
         assert lane is not None, "each ready message is in a lane"
-        remove_number(lane, number)
+        self._remove_from(lane, tenant, number, priority, 0)
         if not lane:
             self._leave(tenant, priority)
-        if tenant:
-            self._count_change(tenant, -1, 0)
         return True
+
+    def _remove_from(self, lane: Blocks, tenant: bytes, number: int, priority: int, more_in_flight: int) -> None:
+        if not tenant:
+            super().remove(number, priority)
+            return
+        remove_number(lane, number)
+        self._named.remove(number)
+        self.named_count -= 1
+        if self._limit:
+            self._count_for_limit(tenant, -1, more_in_flight)
 
     def first(self) -> int:
         while self._lanes:
@@ -104,22 +140,17 @@ class FairMessages(ReadyMessages):
         return 0
 
     def take(self) -> int:
-        if not (self.first() if self._limit else self._count):
+        if not self._lanes or (self._limit and not self.first()):
             return 0
         priority = max(self._lanes)
         lanes = self._lanes[priority]
-        tenant, lane = lanes.popitem(last=False)
-        block = lane[0]
-        number = block.pop(0)
-        if not block:
-            del lane[0]
+        tenant, lane = lanes.popitem(False)  # noqa: FBT003 - the first one; a keyword takes longer
+        number = lane[0][0]
+        self._remove_from(lane, tenant, number, priority, 1)
         if lane:
             lanes[tenant] = lane
         elif not lanes:
             del self._lanes[priority]
-        super().remove(number, priority)
-        if tenant:
-            self._count_change(tenant, -1, 1)
         return number
 
     def _lane_of(self, tenant: bytes, priority: int) -> Blocks | None:
@@ -153,6 +184,7 @@ class FairMessages(ReadyMessages):
 
     def free(self) -> Iterator[int]:
         yield from ReadyMessages.free(self)
+        yield from self._named.free()
         for lanes in self._lanes.values():
             while lanes:
                 lanes.popitem()
@@ -198,11 +230,6 @@ class FairMessages(ReadyMessages):
         for priority, lane in self._parked.pop(tenant).items():
             self._join(tenant, priority, lane)
 
-    def _count_change(self, tenant: bytes, ready: int, in_flight: int) -> None:
-        self.named_count += ready
-        if self._limit:
-            self._count_for_limit(tenant, ready, in_flight)
-
     def _count_for_limit(self, tenant: bytes, more_ready: int, more_in_flight: int) -> None:
         ready = _add_to(self._ready_counts, tenant, more_ready)
         room = self._limit - _add_to(self._in_flight_counts, tenant, more_in_flight)
@@ -214,7 +241,7 @@ class FairMessages(ReadyMessages):
     def freeze_turns(self) -> FrozenTurns:
         """Return the order of the lanes; nothing while no ready message has a tenant."""
         frozen: FrozenTurns = []
-        for priority in sorted(self._blocks_by_priority) if self.named_count else []:
+        for priority in range(limits.PRIORITY_MAX + 1 if self.named_count else 0):
             if priority in self._lanes:
                 frozen.append((priority, False, list(_names_of(self._lanes[priority]))))
             frozen.append((priority, True, sorted([one for one, lanes in self._parked.items() if priority in lanes])))

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from gimmal.store.queues import ordering
-from gimmal.store.queues.ordering import MessageGroups, ReadyMessages, ready_numbers
+from gimmal.store.queues.ordering import MessageGroups, NumberSet, ReadyMessages, ready_numbers
 
 STEPS = st.tuples(st.sampled_from(["add", "add", "add", "remove", "take"]), st.integers(1, 30))
 
@@ -61,3 +61,16 @@ def test_the_oldest_message_behind_a_group_key_is_found_without_a_search(per_key
     compared.clear()
     assert message_groups.oldest_waiting() == 1_001
     assert len(compared) < 20
+
+
+@pytest.mark.slow
+@given(st.lists(st.sampled_from([1, 2, 31, 32, 33, 64, 1_000, 2**62 + 31]), max_size=30))
+def test_a_number_set_matches_a_set(toggled: list[int]) -> None:
+    numbers, model = NumberSet(), set[int]()
+    for number in toggled:
+        frozen, before = numbers.freeze(), sorted(model)
+        assert numbers.has(number) is (number in model)
+        (numbers.remove if number in model else numbers.add)(number)
+        model ^= {number}
+        assert (numbers.lowest(), list(ready_numbers([frozen]))) == (min(model, default=0), before)
+    assert sorted(numbers.free()) == sorted(model)
