@@ -75,6 +75,20 @@ def write_offer(customer: str, number: int) -> bytes:
     return payload_of(f"{customer}-{number}")
 
 
+def words_of(name: str) -> list[str | None]:
+    return [*(f"{name} word {number}" for number in range(4)), None]
+
+
+@app.job(max_in_flight_per_tenant=1)
+def write_answer(name: str, tenant: str) -> None:
+    """Stream an answer into a log. If this runs again, it writes the same words at the same offsets."""
+    journal.add("answer begins", name, (tenant, app.message._receipt.token))
+    for offset, word in enumerate(words_of(name)):
+        app.db.rpush(f"shop.answer:{name}", word, offset=offset, ttl=120)
+        time.sleep(0.05)
+    journal.add("answer ends", name)
+
+
 def write_invoice(tx: gimmal.Transaction, name: str) -> None:
     """Take the next number. Two jobs get the same one, or leave a gap, unless all run in one serial order."""
     number = tx.get("shop.invoices", 0) + 1

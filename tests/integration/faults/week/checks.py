@@ -10,10 +10,12 @@ from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, U
 from tests.integration.faults.week.plan import WORKERS_AWAY, Event
 
 STEADY_CALLS = ("browse", "login", "order", "inquire", "mail", "restock", "announce", "notify", "audit", "view")
+STEADY_CALLS += ("chat",)
 CALLS = (*STEADY_CALLS, "crawl")
 DIRECT_PART_MIN = 0.25  # after a deployment, a restart or a late reply, reads take the ordinary way for a while
 FAILED_PART_MAX = 0.05
 MISSED_PART_MAX = 0.75
+OVERTAKEN_PART_MAX = 0.2  # a delivery whose reply is lost goes back into the queue, and counts as no attempt
 PAUSE_MAX_S = 45.0  # more than the lease of a lock or a message
 RESIDENT_MAX_MIB = 256  # what docs/how-to/memory.md tells to give a small node
 ZONES = 3
@@ -54,6 +56,7 @@ def violations_of_week(journal: list[Entry], events: list[Event], contents: Cont
         *the_quiet_consumer_keeps_its_messages(journal),
         *_listed("accepted jobs of RQ have not run", unsent_mails(journal)),
         *late_jobs_run(journal),
+        *tenants_share_the_workers(journal),
         *the_cache_saves_work(journal),
         *the_lock_has_one_holder(journal),
         *news_arrive_or_leave_a_gap(journal),
@@ -190,6 +193,26 @@ def late_jobs_run(journal: list[Entry]) -> Iterator[str]:
     yield from _listed("late jobs have never run", _names(journal, "inquire", LATE) - _names(journal, "offered", OK))
 
 
+def tenants_share_the_workers(journal: list[Entry]) -> Iterator[str]:
+    """Only jobs that have run once count: the queue may have given up on an earlier run that still went on."""
+    runs = Counter(one.name for one in select(journal, "answer begins"))
+    begin_by_name = {one.name: one for one in select(journal, "answer begins") if runs[one.name] == 1}
+    end_by_name = {one.name: one.at_s for one in select(journal, "answer ends")}
+    by_tenant = sorted((one.detail[0], one.at_s, name) for name, one in begin_by_name.items())
+    yield from _listed(
+        "jobs have exceeded the limit of their tenant",
+        (then[2] for one, then in pairwise(by_tenant) if one[0] == then[0] and then[1] < end_by_name.get(one[2], 0)),
+    )
+    token_by_name = {name: one.detail[1] for name, one in begin_by_name.items()}  # deliveries have rising tokens
+    chats = [one.name for one in select(journal, "chat")]
+    pairs = [(token_by_name.get(f"{chat} quiet1"), token_by_name.get(f"{chat} busy3")) for chat in chats]
+    overtaken = [quiet > busy for quiet, busy in pairs if quiet and busy]
+    if not overtaken or sum(overtaken) > OVERTAKEN_PART_MAX * len(overtaken):
+        yield f"a quiet tenant has waited for all jobs of a busy one in {sum(overtaken)} of {len(overtaken)} chats"
+    late = [f"{chat} quiet1" for chat in _names(journal, "chat", LATE)]
+    yield from _listed("late answers were never written", set(late) - end_by_name.keys())
+
+
 def sessions_stay(journal: list[Entry], contents: Contents) -> Iterator[str]:
     yield from _listed("sessions are lost or damaged", _names(journal, "login", OK) - contents.sessions)
 
@@ -302,7 +325,7 @@ def nodes_fit_their_machines(journal: list[Entry]) -> Iterator[str]:
 
 
 def _backlogs_that_stop(kind: str, events: list[Event]) -> list[Event]:
-    needs_workers = kind in ("order", "inquire", "mail", "schedule", "billed")
+    needs_workers = kind in ("order", "inquire", "chat", "mail", "schedule", "billed")
     return [event for event in events if event.kind == WORKERS_AWAY and needs_workers]
 
 

@@ -31,6 +31,7 @@ from tests.integration.faults.week.application import (
     journal,
     listen_to_news,
     payload_of,
+    words_of,
 )
 from tests.integration.faults.week.checks import PAUSE_MAX_S
 from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, UNKNOWN, select
@@ -82,6 +83,23 @@ def order(name: str) -> None:
 def inquire(name: str) -> None:
     offer = application.write_offer.result(application.write_offer.enqueue(name, number=VERSION), timeout=10)
     assert offer == payload_of(f"{name}-{VERSION}"), "the job has another result"
+
+
+def chat(name: str) -> None:
+    """A busy tenant asks three questions, and then a quiet one asks one. Read the answers as they are written."""
+    tenant_by_question = {f"{name} {part}": f"{name} {part[:-1]}" for part in ("busy1", "busy2", "busy3", "quiet1")}
+    with db.transaction() as tx:
+        for question, tenant in tenant_by_question.items():
+            application.write_answer.using(tenant=tenant).enqueue_in(tx, question, tenant)
+    until_s = time.monotonic() + 15
+    for question in tenant_by_question:
+        after = None
+        for word in words_of(question):  # like a browser that reconnects after each event
+            entries = db.follow(f"shop.answer:{question}", after=after, timeout=max(0, until_s - time.monotonic()))
+            if (entry := next(entries, None)) is None:
+                raise TimeoutError
+            assert entry.value == word, "a stream has skipped or repeated a word"
+            after = entry.id
 
 
 def mail(name: str) -> None:
@@ -165,7 +183,7 @@ def outcome_of(call: Callable[[str], None], name: str) -> str:
     except (redis.TimeoutError, redis.ConnectionError):
         return UNKNOWN
     except Exception as error:  # noqa: BLE001 - the checks report it
-        return LATE if call is inquire and isinstance(error, TimeoutError) else repr(error)
+        return LATE if call in (inquire, chat) and isinstance(error, TimeoutError) else repr(error)
     return OK
 
 
@@ -181,7 +199,7 @@ def repeat(call: Callable[[str], None], every_s: float, during: Path | None = No
 def main() -> None:
     logging.basicConfig(format="%(asctime)s [%(process)d] %(message)s")
     steady = [(browse, 1), (order, 2), (inquire, 4), (announce, 1), (restock, 2.5), (login, 8), (mail, 8)]
-    steady += [(notify, 2), (audit, 8), (view, 1)]
+    steady += [(notify, 2), (audit, 8), (view, 1), (chat, 4)]
     rushes = [(order, 0.2, SALE), (crawl, 0.2, CRAWLER)] * RUSH_THREADS
     threads = [threading.Thread(target=repeat, args=load) for load in (*steady, *rushes)]
     for channel in ("news", *(f"user:{os.getpid()}-{number}" for number in range(USERS))):
