@@ -231,6 +231,10 @@ def test_no_pod_has_privileges() -> None:
     assert "store-nodes" not in str(resources["Deployment/store-redis"])
 
 
+def test_a_client_stays_with_the_gateway_that_has_its_cursors():
+    assert rendered(EVERYTHING)["Service/store-redis"]["spec"]["sessionAffinity"] == "ClientIP"
+
+
 def test_only_the_ports_for_clients_are_open_to_all() -> None:
     policy = rendered()["NetworkPolicy/store"]["spec"]
     assert policy["podSelector"] == rendered()["StatefulSet/store"]["spec"]["selector"]

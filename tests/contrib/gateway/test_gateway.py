@@ -358,6 +358,30 @@ def test_a_subscriber_that_does_not_read_is_disconnected(port: int, client: Any)
         assert any(client.publish("large", MIB) == 0 for _ in range(300))
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("client")
+@pytest.mark.parametrize(
+    ("script", "replies"),
+    [
+        ("AUTH default x; AUTH x; AUTH bob x", "+OK|-ERR...|-WRONGPASS..."),
+        ("SET k 1; GETEX k EX 0", "+OK|-ERR..."),
+        ("ZADD a .1 m 1 x 2 y; ZADD b .2 m 1 x; ZADD c .3 m; ZINTER 3 a b c WITHSCORES", ":3|:2|:1|*2|$1|m|$3|0.6"),
+    ],
+)
+def test_edge_cases_get_the_replies_of_redis(port, script, replies):
+    assert_replies(port, script, replies)
+
+
+@pytest.mark.slow
+def test_the_same_second_is_no_earlier_expiry(client):
+    def has_kept_its_expiry():  # false only if the machine stalls within a round trip
+        client.set("k", 1, exat=4_000_000_000)
+        return not client.expireat("k", 4_000_000_000, lt=True)
+
+    wait_until(has_kept_its_expiry, "LT refuses the present time of expiry")
+    assert client.expireat("k", 3_999_999_999, lt=True)
+
+
 def test_a_write_that_was_not_applied_looks_like_a_lost_connection() -> None:
     not_applied = str(error_reply(gimmal.OperationTimeout("late", maybe_applied=False)))
     assert isinstance(redis.connection.DefaultParser.parse_error(not_applied), redis.ConnectionError)
@@ -462,6 +486,11 @@ def test_a_cluster_client_routes_to_leaders_and_continues_after_a_failure() -> N
         assert {client.incr(key) for key in keys} == {1}
         assert (client.publish("news", 1), client.lmpop(1, "list", direction="LEFT")) == (0, None)
         assert not client.xread({"events": 0})
+        assert [client.zunion(["z"]), client.sintercard(1, ["s"]), client.bzmpop(0.01, 1, ["z"], min=True)] == [
+            [],
+            0,
+            None,
+        ]
         subscriber = stack.enter_context(raw(ports["n1"]))
         subscriber.sendall(requests("PSUBSCRIBE *"))
         assert b"psubscribe" in subscriber.recv(100)

@@ -170,11 +170,13 @@ class Server:
         replies = self._block(commands)
         return [self.comparable(words, reply) for words, reply in zip(commands, replies, strict=True)]
 
-    def in_script(self, commands: list[list[str]], protocol: int = 2) -> list[Any]:
-        return self._of_script(commands, *self.send(_script(commands, protocol)))
+    def in_script(self, commands: list[list[str]]) -> list[Any]:
+        return self._of_script(commands, *self.send(_script(commands, 2)))
 
     def in_script_with_resp3(self, commands: list[list[str]]) -> list[Any]:
-        return self.in_script(commands, 3)
+        """Lua has a set as the keys of a table, so even one of integers loses its order."""
+        unordered = [[words[0], ""] if words[1:2] == ["numbers"] else words for words in commands]
+        return self._of_script(unordered, *self.send(_script(commands, 3)))
 
     def in_script_that_ignores_replies(self, commands: list[list[str]]) -> list[Any]:
         (reply,) = self.send(["eval", IGNORING_SCRIPT, "0", json.dumps(commands)])
