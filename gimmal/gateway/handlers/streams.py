@@ -40,7 +40,7 @@ from gimmal.wire import limits
 
 _TRIMMED_TOGETHER: Final = 100
 _TRIMMED_MAX: Final = 500
-"""With `~`, XADD removes entries in hundreds as Redis does, and no more than fit well into its transaction."""
+"""With `~`, entries go in hundreds as in Redis. One write of XADD or a plain XTRIM removes no more than this."""
 
 _DEFAULT_LIMIT: Final = 10_000  # of `~` in Redis
 _DELETED_AT_ONCE_MAX: Final = 45_000  # about what fits into a transaction
@@ -157,9 +157,14 @@ async def xtrim(context: CommandContext, key: bytes, first: bytes, second: bytes
     options, others = _options((first, second, *more))
     if others or not options.creates or (member_range := options.member_range(0)) is None:
         raise ReplyError("ERR syntax error: expected MAXLEN or MINID")
-    limit = _DEFAULT_LIMIT if options.given_limit is None and not context.is_plain else options.given_limit
-    if options.limit is None or not limit:  # `~` allows an exact trim too
+    if options.limit is None:
         return await remove_range(context, key, STREAM, member_range)
+    count = await context.count_members(key, STREAM, member_range)
+    if count % _TRIMMED_TOGETHER and count < await context.count_members(key, STREAM, ENTRIES):
+        count -= count % _TRIMMED_TOGETHER
+    given_limit = _DEFAULT_LIMIT if options.given_limit is None and not context.is_plain else options.given_limit
+    if not (limit := min(count, given_limit or count)):
+        return then(0)
     if not context.is_plain:
         return Writes([(REMOVE_RANGE_AT_ONCE, key, STREAM, tuple(member_range), limit)])
     total = 0

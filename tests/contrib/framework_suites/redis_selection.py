@@ -18,6 +18,7 @@ SKIPPED = {
     "needs sharded channels": r"(?i:shard)|ssubscribe|test_ignore_(all|individual)_subscribe",
     "needs bitmaps": r"test_(get_set_bit|pipeline_with_bitfield)$",
     "uses BYLEX with different scores, which Redis does not define": r"test_zrangestore$",
+    "expects another lag than Redis 7.0 and Valkey give": r"test_xgroup_create_entriesread$",
     "needs a key with an empty name": r"test_zrangestore_empty_destination$",
     "needs further settings in CONFIG GET": r"test_config_get(_multi_params)?$",
     "needs CONFIG SET, ACL or CLIENT KILL": r"test_auth$|errorstat|ConnectionKilled|redacts_credentials",

@@ -136,6 +136,7 @@ def test_an_approximate_trim_removes_as_much_as_in_redis(client, limit, left, is
     pipeline.execute()
     trim = client.pipeline(transaction=is_block).xtrim("events", maxlen=100, limit=limit).xlen("events")
     assert trim.execute() == [1_200 - left, left]
+    assert client.pipeline(transaction=is_block).xtrim("events", maxlen=left - 99, limit=limit).execute() == [0]
 
 
 @pytest.mark.parametrize("is_block", [False, True])
