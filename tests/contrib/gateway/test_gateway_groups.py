@@ -1,5 +1,7 @@
 """Consumer groups of streams: what the comparison with random commands cannot show, such as waits and large groups."""
 
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -113,6 +115,18 @@ def test_a_stream_of_release_0_8_gets_groups(cluster, client):
     client.xgroup_create("old", "workers", 0)
     assert client.xreadgroup("workers", "a", {"old": ">"}, count=1) == [[b"old", [(b"1-0", {b"n": b"1"})]]]
     assert (client.xinfo_groups("old")[0]["lag"], client.xlen("old")) == (2, 3)
+
+
+def test_a_group_survives_an_export_and_a_rename(cluster, client):
+    add(client, 3)
+    read_new(client, "a", count=2)
+    before = client.xinfo_stream("events", full=True)
+    command = [sys.executable, "-m", "gimmal"]
+    lines = subprocess.check_output([*command, "export", "events", f"--seeds={cluster.seeds}"], timeout=60)
+    client.delete("events")
+    subprocess.run([*command, "import", f"--seeds={cluster.seeds}"], input=lines, check=True, timeout=60)
+    client.rename("events", "renamed")
+    assert client.xinfo_stream("renamed", full=True) == before
 
 
 def test_descriptions_have_their_fields_in_the_order_of_redis(port):

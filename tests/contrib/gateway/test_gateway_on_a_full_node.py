@@ -26,6 +26,8 @@ def port() -> Iterator[int]:
             with connect(port, db=number) as client:
                 client.rpush("wait", *range(20))
                 client.zadd("due", {str(job): job for job in range(20)})
+                client.xgroup_create("events", "workers", mkstream=True)
+                client.xadd("events", {"job": 1})
         fill(url)
         yield port
 
@@ -60,6 +62,14 @@ def test_a_connection_may_write_a_little_after_a_pop(client: Any) -> None:
     assert client.set(uuid4().hex, RESULT)
     with pytest.raises(redis.OutOfMemoryError):
         client.set(uuid4().hex, 5 * RESULT)
+
+
+def test_consumers_may_work_off_a_stream_to_which_nobody_may_add(client):
+    with pytest.raises(redis.OutOfMemoryError):
+        client.xadd("events", {"job": RESULT})
+    ((_, [(entry_id, _)]),) = client.xreadgroup("workers", "new", {"events": ">"})
+    assert client.set(uuid4().hex, RESULT)
+    assert (client.xack("events", "workers", entry_id), client.xdel("events", entry_id)) == (1, 1)
 
 
 def test_a_new_database_can_be_read_although_its_layout_cannot_be_stored(port: int) -> None:
