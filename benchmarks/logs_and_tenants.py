@@ -1,4 +1,4 @@
-"""Measures a followed log against a SET, and a queue with many tenants against one without, on three nodes.
+"""Measures a followed log against a SET, and a queue with many tenants against one without, on three nodes in memory.
 
     python -m benchmarks.logs_and_tenants
 
@@ -79,10 +79,11 @@ async def _log(cluster: LocalCluster, count: int) -> None:
 async def _tenants(cluster: LocalCluster, tenants: int, messages: int) -> None:
     async with cluster.connect_async(timeout=60) as db:
         plain, fair = db.queue("{q}plain"), db.queue("{q}fair")  # with the same leader
-        for number in range(messages):
-            await plain.submit(_VALUE)
-            await fair.submit(_VALUE, tenant=f"tenant-{number * tenants // messages}")
-        await asyncio.gather(plain.flush(), fair.flush())
+        backlog = [_VALUE] * (messages // tenants)
+        for start in range(0, tenants, 100):
+            names = [f"tenant-{number}" for number in range(start, min(start + 100, tenants))]
+            await asyncio.gather(*(fair.produce_many(backlog, tenant=name) for name in names))
+            await plain.produce_many(backlog * len(names))
 
         await fair.produce("quiet", tenant="quiet")
         before = await _until_quiet(fair)
@@ -92,7 +93,7 @@ async def _tenants(cluster: LocalCluster, tenants: int, messages: int) -> None:
             for _ in range(calls):
                 await queue.ack_many(await queue.consume_many(batch))
 
-        for batch, calls in ((1, messages // 2_500), (100, messages // 5_000)):
+        for batch, calls in ((1, 100), (100, messages // 10_000)):
             without, with_ = await _costs(cluster, *(partial(consume, queue, batch, calls) for queue in (plain, fair)))
             print(
                 f"a consumer that takes {batch} at a time: {_ROUNDS * batch * calls / with_.wall_s:,.0f} messages/s, "
@@ -117,9 +118,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--entries", type=int, default=300, help="of a log in each round; 0: skip the log")
     parser.add_argument("--tenants", type=int, default=10_000, help="0: skip the queues")
-    parser.add_argument("--messages", type=int, default=500_000, help="in each of the two queues; at least 5,000")
+    parser.add_argument("--messages", type=int, default=500_000, help="in each of the two queues; at least 10,000")
     options = parser.parse_args()
-    with LocalCluster(nodes=3) as cluster:
+    with LocalCluster(nodes=3, data_dir=False, network_faults=False) as cluster:
         if options.entries:
             asyncio.run(_log(cluster, options.entries))
         if options.tenants:
