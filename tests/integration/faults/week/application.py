@@ -24,8 +24,8 @@ ARTICLES = frozenset(f"{ARTICLE_PREFIX}{number}" for number in range(5_000))
 DRAFTS = [f"shop.{{catalogue}}:draft:{number}" for number in range(1_000)]
 """These are written before the articles, so deleting one changes the position of each article in the partition."""
 PERMISSIONS = {
-    "read": ["session:*", "shop.*", "lock:stock", "applied:*"],
-    "write": ["session:*", "shop.*", "lock:stock", "applied:*"],
+    "read": ["session:*", "shop.*", "lock:stock", "lock:janitor", "applied:*"],
+    "write": ["session:*", "shop.*", "lock:stock", "lock:janitor", "applied:*"],
     "produce": ["shop.*"],
     "consume": ["shop.*"],
     "publish": ["news", "user:*"],

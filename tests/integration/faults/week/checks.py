@@ -10,10 +10,11 @@ from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, U
 from tests.integration.faults.week.plan import WORKERS_AWAY, Event
 
 STEADY_CALLS = ("browse", "login", "order", "inquire", "mail", "restock", "announce", "notify", "audit", "view")
-STEADY_CALLS += ("chat",)
+STEADY_CALLS += ("chat", "submit")
 CALLS = (*STEADY_CALLS, "crawl")
 DIRECT_PART_MIN = 0.25  # after a deployment, a restart or a late reply, reads take the ordinary way for a while
 FAILED_PART_MAX = 0.05
+JANITOR_LEASE_S = 4
 MISSED_PART_MAX = 0.75
 OVERTAKEN_PART_MAX = 0.2  # a delivery whose reply is lost goes back into the queue, and counts as no attempt
 PAUSE_MAX_S = 45.0  # more than the lease of a lock or a message
@@ -59,6 +60,7 @@ def violations_of_week(journal: list[Entry], events: list[Event], contents: Cont
         *tenants_share_the_workers(journal),
         *the_cache_saves_work(journal),
         *the_lock_has_one_holder(journal),
+        *there_is_one_janitor(journal),
         *news_arrive_or_leave_a_gap(journal),
         *calls_fail_only_for_a_reason(journal, events),
         *nothing_stands_still(journal, events),
@@ -244,6 +246,16 @@ def the_lock_has_one_holder(journal: list[Entry]) -> Iterator[str]:
     yield from _listed(
         "holders have shared the lock", (then.name for one, then in changes if then.detail <= one.detail)
     )
+
+
+def there_is_one_janitor(journal: list[Entry]) -> Iterator[str]:
+    """Each entry has a time at which its process held the renewed lock, and its token."""
+    sweeps = sorted(tuple(one.detail) for one in select(journal, "janitor"))
+    shared = (str(then) for (_, token), (_, then) in pairwise(sweeps) if then < token)
+    yield from _listed("janitors have worked beside their successors", shared)
+    first_s_by_token = {token: at_s for at_s, token in reversed(sweeps)}
+    if not any(at_s - first_s_by_token[token] > JANITOR_LEASE_S for at_s, token in sweeps):
+        yield "no janitor has outlasted its lease"
 
 
 def news_arrive_or_leave_a_gap(journal: list[Entry]) -> Iterator[str]:

@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import redis
@@ -33,7 +34,7 @@ from tests.integration.faults.week.application import (
     payload_of,
     words_of,
 )
-from tests.integration.faults.week.checks import PAUSE_MAX_S
+from tests.integration.faults.week.checks import JANITOR_LEASE_S, PAUSE_MAX_S
 from tests.integration.faults.week.journal import FULL, LATE, OK, UNAVAILABLE, UNKNOWN, select
 
 RUSH_THREADS = 3
@@ -111,6 +112,29 @@ def restock(name: str) -> None:
         journal.add("holds lock", name, lock.token)
         time.sleep(1.5)  # more than half of the pace, so that the two web processes contend
         journal.add("holds lock", name, lock.token)
+
+
+def campaign() -> None:
+    """Be the janitor for terms that outlast the lease. Note times at which the lock was held for certain."""
+    while not stopping.wait(0.2):
+        with suppress(gimmal.GimmalError), db.lock("janitor", lease=JANITOR_LEASE_S, renew=True, timeout=1) as lock:
+            ends_s = time.monotonic() + 3 * JANITOR_LEASE_S
+            while not stopping.wait(0.5) and (now_s := time.monotonic()) < ends_s and lock.is_held:
+                journal.add("janitor", "sweeps", (now_s, lock.token))
+
+
+class Form(dict):
+    """Like Django's `request.POST`, it runs Python while it is stored, so other threads store values meanwhile."""
+
+    def items(self):
+        time.sleep(0.2)
+        return super().items()
+
+
+def submit(name: str) -> None:
+    value = {"before": name, "form": Form(name=name), "after": [name]}
+    db.set(f"shop.form:{name}", value, ttl=120)
+    assert db.get(f"shop.form:{name}") == value, "a value has parts of another one"
 
 
 def announce(name: str) -> None:
@@ -199,9 +223,10 @@ def repeat(call: Callable[[str], None], every_s: float, during: Path | None = No
 def main() -> None:
     logging.basicConfig(format="%(asctime)s [%(process)d] %(message)s")
     steady = [(browse, 1), (order, 2), (inquire, 4), (announce, 1), (restock, 2.5), (login, 8), (mail, 8)]
-    steady += [(notify, 2), (audit, 8), (view, 1), (chat, 4)]
+    steady += [(notify, 2), (audit, 8), (view, 1), (chat, 4), (submit, 1), (submit, 1.1)]
     rushes = [(order, 0.2, SALE), (crawl, 0.2, CRAWLER)] * RUSH_THREADS
     threads = [threading.Thread(target=repeat, args=load) for load in (*steady, *rushes)]
+    threads.append(threading.Thread(target=campaign))
     for channel in ("news", *(f"user:{os.getpid()}-{number}" for number in range(USERS))):
         while (outcome := outcome_of(subscribe, channel)) != OK:
             assert outcome in (UNAVAILABLE, UNKNOWN), outcome  # a failover may outlast a timeout
