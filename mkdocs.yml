@@ -41,6 +41,11 @@ plugins:
         contributing/simulators.md
         how-to/containers.md
         tutorial/examples.md
+      # The marks are comments, so that a page can also be read as a file.
+      j2_variable_start_string: "<!--{{"
+      j2_variable_end_string: "}}-->"
+      j2_comment_start_string: "<!--{#-->"
+      j2_comment_end_string: "<!--#}-->"
       on_error_fail: true
       on_undefined: strict
   - mkdocstrings:

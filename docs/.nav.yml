@@ -16,7 +16,9 @@ nav:
           - how-to/jobs-with-frameworks.md
           - how-to/from-celery.md
           - how-to/workers.md
+          - how-to/run-workers.md
           - how-to/dashboard.md
+          - how-to/connecting.md
           - how-to/*.md
       - Operate:
           - how-to/deployment.md
@@ -29,8 +31,12 @@ nav:
           - how-to/monitoring.md
           - how-to/troubleshooting.md
           - how-to/operations.md
+          - how-to/grow.md
+          - how-to/backups.md
           - how-to/upgrades.md
           - how-to/recovery.md
+          - how-to/undelete.md
+          - how-to/rebuild.md
       - Integrations: how-to/integrations
   - Reference:
       - reference/index.md
@@ -43,9 +49,13 @@ nav:
       - reference/channels.md
       - reference/errors.md
       - reference/testing.md
+      - reference/redis.md
       - reference/cli.md
+      - reference/cli-cluster.md
+      - reference/cli-backup.md
       - reference/bench.md
       - reference/settings.md
+      - reference/security.md
       - reference/limits.md
       - reference/known-limits.md
       - reference/protocol.md
@@ -57,11 +67,19 @@ nav:
       - explanation/background-work.md
       - explanation/performance.md
       - explanation/benchmarks.md
-      - explanation/placement.md
-      - explanation/replication.md
       - explanation/failures.md
       - explanation/time.md
       - explanation/durability.md
       - explanation/*.md
-      - explanation/decisions.md
+  - Internals:
+      - internals/placement.md
+      - internals/replication.md
+      - internals/restarts.md
+      - internals/membership.md
+      - internals/meta-group.md
+      - internals/*.md
+      - internals/decisions.md
+      - internals/decisions-data.md
+      - internals/decisions-cluster.md
+      - internals/decisions-gateway.md
   - Contributing: contributing

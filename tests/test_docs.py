@@ -28,7 +28,8 @@ PAGES += sorted([*(ROOT / "docs").rglob("*.md"), *(ROOT / "compose").rglob("*.md
 ARCHITECTURE = ROOT / "ARCHITECTURE.md"
 """It shows shapes, which are Python, but no examples that run."""
 EXAMPLES = [path for path in PAGES if re.search(r"^ *(```|~~~)\s*(python|console)", path.read_text(), re.MULTILINE)]
-EXAMPLES.remove(ROOT / "docs/how-to/recovery.md")  # each section needs its disaster: see test_disaster_recovery.py
+# These pages need their disaster: see test_disaster_recovery.py.
+EXAMPLES = [path for path in EXAMPLES if path.name not in ("rebuild.md", "undelete.md")]
 EXPORTED = {
     "gimmal.testing",
     *(f"{package.__name__}.{name}" for package in (gimmal, gimmal.testing) for name in vars(package)["__all__"]),
@@ -50,7 +51,10 @@ def _name(path: Path) -> str:
 
 
 def _marks_of(page: Path) -> list[pytest.MarkDecorator]:
-    if _name(page) == "docs/how-to/operations.md":  # its output is different if a node stalls
+    if _name(page) in (
+        "docs/how-to/operations.md",
+        "docs/how-to/grow.md",
+    ):  # their output is different if a node stalls
         return [pytest.mark.alone]
     return [] if _name(page) == "README.md" else [pytest.mark.periphery]
 
@@ -121,12 +125,15 @@ def test_a_command_that_fails_is_reported_although_the_next_one_succeeds(tmp_pat
         reader.read()
 
 
-@pytest.mark.parametrize("path", sorted((ROOT / "docs" / "reference").glob("*.md")), ids=_name)
-def test_the_macros_of_a_page_run(path: Path) -> None:
-    """`make docs` runs them too, but needs packages that the tests do not install."""
-    macros = {macro.__name__: macro for macro in importlib.import_module("tools.reference").MACROS}
-    for call in re.findall(r"{{ (.+?) }}", path.read_text(encoding="utf-8"), re.DOTALL):
-        assert isinstance(eval(call, macros), str)
+@pytest.mark.rules
+def test_the_generated_parts_of_the_pages_are_current() -> None:
+    stale = importlib.import_module("tools.reference").stale_pages()
+    assert not [*map(_name, stale)], "run `python -m tools.reference`"
+
+
+def test_a_generated_part_follows_the_code() -> None:
+    page = 'A key has <!--limit("KEY_BYTES_MAX")-->7 bytes<!--/--> at most.'
+    assert importlib.import_module("tools.reference").current(page) == page.replace("7 bytes", "1,024 bytes")
 
 
 def test_the_example_of_the_settings_of_a_node_is_valid(tmp_path: Path) -> None:

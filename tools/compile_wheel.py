@@ -2,7 +2,7 @@
 
 mypyc compiles the `modules` that `pyproject.toml` lists for this hook into one library. Each of them also gets a small
 extension module, which Python imports instead of the source file beside it. Reasons:
-`docs/explanation/decisions.md#compiled-wheels`.
+`docs/internals/decisions.md#compiled-wheels`.
 """
 
 import os

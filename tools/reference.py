@@ -1,8 +1,13 @@
-"""The macros of the pages, mostly of `docs/reference`. Each returns Markdown that it derives from the code.
+"""Derives parts of the pages from the code: `python -m tools.reference` writes them, and `make check` compares them.
 
-A page places public names with `{{ api("Queue", "Keys.*") }}`, and commands of the command line with
-`{{ cli("status") }}`. What no page places appears at `other_api()` and `other_cli()`, so the reference is always
-complete. mkdocstrings renders the docstrings. `mkdocs.yml` names this module.
+A page marks such a part with the call that gives its Markdown, as in `<!--limit("KEY_BYTES_MAX")-->` or
+`<!--cli("status")-->`, and ends it with `<!--/-->`. The part then stands in the file, for readers of a clone too.
+
+The site has more than a file should: the whole docstrings, which mkdocstrings renders. So the calls of `SITE_MACROS`
+are marked as `<!--{{ api("Queue", "Keys.*") }}--><!--{#-->` and `<!--#}-->`. The file has a summary between these
+marks, and the site replaces it. `mkdocs.yml` names this module and the marks.
+
+What no page places appears at `other_api()` and `other_cli()`, so the reference is always complete.
 """
 
 import ast
@@ -41,7 +46,7 @@ _CONSTRUCTED = ("App", "LocalCluster", "CounterLedger")
 
 def define_env(env: Any) -> None:
     """Register the macros."""
-    for macro in MACROS:
+    for macro in SITE_MACROS:
         env.macro(macro)
 
 
@@ -53,7 +58,7 @@ def _table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
 def _placed(macro: str) -> list[str]:
     """Return the arguments of all calls of a macro in the pages."""
     text = "".join(page.read_text(encoding="utf-8") for page in PAGES.glob("*.md"))
-    calls = re.findall(rf"{{{{ {macro}\((.*?)\) }}}}", text, re.DOTALL)
+    calls = re.findall(rf"<!--(?:{{{{ )?{macro}\((.*)\)", text)
     return [name for call in calls for name in ast.literal_eval(f"[{call}]")]
 
 
@@ -100,22 +105,37 @@ def _directive(entry: Entry) -> str:
     return f"::: {entry.path}\n    options: {json.dumps(options)}\n"
 
 
-def api(*patterns: str) -> str:
-    """Return the entries whose names match the patterns, in the order of these."""
+def _matching(*patterns: str) -> list[Entry]:
     found: list[Entry] = []
     for pattern in patterns:
         matching = [entry for entry in entries() if fnmatchcase(entry.name, pattern)]
         assert matching, f"no public name matches {pattern!r}"
         found += [entry for entry in matching if entry not in found]
-    return "\n".join(map(_directive, found))
+    return found
+
+
+def _unplaced() -> list[Entry]:
+    placed = _placed("api")
+    return [entry for entry in entries() if not any(fnmatchcase(entry.name, one) for one in placed)]
+
+
+def _summary(found: list[Entry]) -> str:
+    lines = []
+    for entry in found:
+        name = entry.path.replace("gimmal.Client.", "db.").rpartition("gimmal.")[2]
+        first_paragraph = (inspect.getdoc(entry.value) or "").partition("\n\n")[0]
+        lines.append(f"- `{name}`: {' '.join(first_paragraph.split())}")
+    return "\n".join([*lines, "", "`help()` in Python has the details of each, and so has the site."]) if lines else ""
+
+
+def api(*patterns: str) -> str:
+    """Return the entries whose names match the patterns, in the order of these."""
+    return "\n".join(map(_directive, _matching(*patterns)))
 
 
 def other_api() -> str:
     """Return the entries that no page places."""
-    placed = _placed("api")
-    return "\n".join(
-        _directive(entry) for entry in entries() if not any(fnmatchcase(entry.name, one) for one in placed)
-    )
+    return "\n".join(map(_directive, _unplaced()))
 
 
 def notes(part: str) -> str:
@@ -125,9 +145,9 @@ def notes(part: str) -> str:
 
 
 def error_tree(parent: type[BaseException] = gimmal.GimmalError, indent: str = "") -> str:
-    """Return the classes of errors as a nested list of links."""
+    """Return the classes of errors as a nested list."""
     children = [child for child in parent.__subclasses__() if child.__name__ in dir(gimmal)]
-    line = f"{indent}- [`{parent.__name__}`][gimmal.{parent.__name__}]\n"
+    line = f"{indent}- `{parent.__name__}`\n"
     return line + "".join(error_tree(child, f"{indent}    ") for child in children)
 
 
@@ -159,7 +179,7 @@ def _command(command: Any, name: str, parent: typer.Context, heading: str) -> st
     # The flags of a node are its settings, which have their own page.
     parts.append("" if name == "node" else _options(command, context, shared=False))
     parts += [_command(one, word, context, f"{heading}#") for word, one in getattr(command, "commands", {}).items()]
-    return "\n\n".join(parts)
+    return "\n\n".join(part.strip() for part in parts if part)
 
 
 def _gimmal() -> tuple[dict[str, Any], typer.Context]:
@@ -362,19 +382,54 @@ def mutants() -> str:
     return "\n".join(sections)
 
 
-MACROS = (
-    readme,
-    api,
-    other_api,
-    notes,
-    error_tree,
-    cli,
-    other_cli,
-    shared_options,
-    node_settings,
-    queue_settings,
-    limit,
-    all_limits,
-    wire_commands,
-    mutants,
+# --- the pages
+
+SITE_MACROS = (readme, api, other_api, mutants)
+
+_SUMMARIES: dict[str, Any] = {
+    "readme": lambda directory: f"This page is `{directory}/README.md`.",
+    "api": lambda *patterns: _summary(_matching(*patterns)),
+    "other_api": lambda: _summary(_unplaced()),
+    "mutants": lambda: "`tests/sim/mutants/registry.py` lists all mutants, and so does this page on the site.",
+}
+_PARTS: dict[str, Any] = {
+    part.__name__: part
+    for part in (
+        notes,
+        error_tree,
+        cli,
+        other_cli,
+        shared_options,
+        node_settings,
+        queue_settings,
+        limit,
+        all_limits,
+        wire_commands,
+    )
+}
+_MARKED = re.compile(
+    r"(?P<start><!--(?:{{ )?(?P<name>\w+)\((?P<arguments>[^\n]*?)\)(?: }}--><!--{#)?-->).*?(?P<end><!--(?:/|#})-->)",
+    re.DOTALL,
 )
+
+
+def current(page: str) -> str:
+    """Return a page with its marked parts as the code gives them now."""
+
+    def filled(part: re.Match[str]) -> str:
+        text = (_PARTS | _SUMMARIES)[part["name"]](*ast.literal_eval(f"[{part['arguments']}]")).strip()
+        space = "" if part["name"] == "limit" else "\n\n"
+        return f"{part['start']}{space}{text}{space}{part['end']}"
+
+    return _MARKED.sub(filled, page)
+
+
+def stale_pages() -> dict[Path, str]:
+    """Return the current text of each page that differs from it."""
+    written = {path: path.read_text(encoding="utf-8") for path in sorted(PAGES.parent.rglob("*.md"))}
+    return {path: text for path, before in written.items() if (text := current(before)) != before}
+
+
+if __name__ == "__main__":
+    for stale, now in stale_pages().items():
+        stale.write_text(now, encoding="utf-8", newline="\n")

@@ -1,4 +1,4 @@
-"""Copies the table of `make bench-failover` into docs/explanation/benchmarks.md, and draws its chart from the page."""
+"""Copies the table of `make bench-failover` into docs/explanation/failures.md, and draws its chart from the page."""
 
 import argparse
 import hashlib
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from benchmarks.pages import DOCS, GREEN, drawing, replace_section, without_targets
 
-PAGE = DOCS / "explanation" / "benchmarks.md"
+PAGE = DOCS / "explanation" / "failures.md"
 IMAGE = DOCS / "images" / "performance-failover.svg"
 
 

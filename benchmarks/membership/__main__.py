@@ -26,7 +26,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1, help="seed of all random numbers")
     parser.add_argument("--jobs", type=int, default=1, help="number of trials to run in parallel")
     parser.add_argument("--only", metavar="PREFIX", default="", help=f"a prefix of: {', '.join(TRIALS)}")
-    parser.add_argument("--write", action="store_true", help="update docs/explanation/membership.md, if all trials run")
+    parser.add_argument("--write", action="store_true", help="update docs/internals/membership.md, if all trials run")
     options = parser.parse_args()
     if not (names := [name for name in TRIALS if name.startswith(options.only)]):
         parser.error(f"no trial begins with {options.only!r}; --help lists them")
@@ -37,7 +37,7 @@ def main() -> None:
             print(f"{parser.prog} --seed {options.seed} --only {name}", flush=True)
     print(*tables(results), sep="\n\n")
     if options.write and len(results) == len(TRIALS):
-        replace_section(DOCS / "explanation" / "membership.md", "tables", *tables(results))
+        replace_section(DOCS / "internals" / "membership.md", "tables", *tables(results))
 
 
 if __name__ == "__main__":

@@ -57,21 +57,7 @@ WORKLOADS = {
 }
 """The lines of the page on performance, by the name of the row: keys, queues, channels, and then jobs."""
 
-IN_README = (
-    "get",
-    "synced-set",
-    "synced-set-processes",
-    "set",
-    "processes-mix",
-    "get-200",
-    "transaction-3",
-    "consumer",
-    "channel-200",
-    "enqueue",
-    "worker",
-    "pay-distinct",
-    "pay-read",
-)
+IN_README = ("get", "synced-set", "set", "processes-mix", "get-200", "transaction-3", "consumer")
 
 ROWS = {
     row.name: row

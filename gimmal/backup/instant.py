@@ -1,6 +1,6 @@
 """Makes a backup one instant: pauses the writes, freezes all partitions, resumes, and only then reads the states.
 
-`gimmal.store.backups` has the commands, and `docs/explanation/replication.md#backups` says why that is enough.
+`gimmal.store.backups` has the commands, and `docs/internals/backups.md` says why that is enough.
 """
 
 from collections.abc import Callable, Sequence

@@ -5,7 +5,7 @@ then removed if they are still there, so their callers take turns with an `Advis
 get are put back: after an error or an interrupt by the pop itself, and after a timeout by its compensation
 (`gimmal.client.core.compensations`).
 
-Reasons: `docs/explanation/decisions.md#lists`.
+Reasons: `docs/internals/decisions-data.md#lists`.
 """
 
 import logging

@@ -8,8 +8,8 @@ the coordinator of an attempt, as in a two-phase commit:
 
 A node is locked by one coordinator at a time, so two clusters cannot share a node. Of two coordinators, the one with
 the smaller name continues. A node that finds a cluster joins it. `expect` must be more than half of the started nodes,
-and should be their number. Reasons and limits: `docs/explanation/consensus.md`,
-`docs/explanation/decisions.md#bootstrap`.
+and should be their number. Reasons and limits: `docs/internals/meta-group.md`,
+`docs/internals/decisions-cluster.md#bootstrap`.
 
 Only nodes that keep their replicas in memory start an attempt by themselves. An empty data directory does not show
 whether the cluster is new or its volume is missing. So if any of the nodes stores replicas, an attempt needs an

@@ -18,7 +18,7 @@ and gets `SlowNodes` in return. The leaders of the partitions act on that, and k
   becomes slow again, up to `WAIT_S_MAX`, and a restart resets it. The node also counts as healthy while too few peers
   are left for a comparison, because they are idle, or have failed and were given weight 0.
 
-Nothing here is stored, and safety depends on none of it. Reasons: `docs/explanation/decisions.md#slow-nodes`.
+Nothing here is stored, and safety depends on none of it. Reasons: `docs/internals/decisions-cluster.md#slow-nodes`.
 """
 
 from collections import defaultdict, deque

@@ -11,6 +11,6 @@ A request travels through these modules:
     encoding     turns the reply (`resp`) into bytes
 
 `databases` maps the keys of Redis clients to those of the cluster, and `layouts` keeps that the same in all gateways.
-`docs/explanation/decisions.md#blocks-and-scripts` has the reasons, and
+`docs/internals/decisions-gateway.md#blocks-and-scripts` has the reasons, and
 `docs/how-to/integrations/redis-differences.md` the differences from Redis.
 """

@@ -10,7 +10,7 @@ A database can have keys but no stored layout, for example after a Python client
 recognises the layout by most keys. A few may be in the other layout: those of writes that arrived after a change, and
 were not acknowledged.
 
-Reasons: `docs/explanation/decisions.md#redis-databases`.
+Reasons: `docs/internals/decisions-gateway.md#redis-databases`.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """The gateway's command table: maps each supported Redis command to its handler, and parses requests by it.
 
-A test compares it with the table in `docs/how-to/integrations/redis.md`.
+A test compares it with the table in `docs/reference/redis.md`.
 """
 
 import inspect

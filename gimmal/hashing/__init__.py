@@ -4,7 +4,7 @@
 computes a balanced assignment from it, and the next assignment after a change. `leaders` balances leaders alone.
 `copysets`, `replicas` and `flow` are internal to this package.
 
-`docs/explanation/placement.md` explains the algorithm, and gives the reasons for it.
+`docs/internals/placement.md` explains the algorithm, and gives the reasons for it.
 """
 
 from gimmal.hashing.placement import Assignment, Plans, has_choice_of_followers, plan, planning

@@ -1,6 +1,6 @@
 """The server process of gimmal: its logic without I/O (`core`), and the layer with sockets and clocks (`server`).
 
-`docs/explanation/decisions.md` gives the reasons for its design. The docstring of each subpackage names further pages.
+`docs/internals/decisions.md` gives the reasons for its design. The docstring of each subpackage names further pages.
 """
 
 import logging

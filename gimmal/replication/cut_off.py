@@ -5,7 +5,7 @@ leader, because its heartbeats still arrive. The leader cannot remove the follow
 must keep its minimal size. The partition would therefore stall unless the leader itself transfers the leadership.
 
 A transfer does not help if the fault is on the followers' side. If nothing has committed since the last transfer, the
-leader therefore waits longer before each further transfer. Rules and reasons: `docs/explanation/replication.md`.
+leader therefore waits longer before each further transfer. Rules and reasons: `docs/internals/replication.md`.
 """
 
 from collections.abc import Iterable

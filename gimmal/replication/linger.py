@@ -2,7 +2,7 @@
 
 Each batch costs every replica a message, a turn and a disk sync, however few entries it has. Under load, the writes
 that arrive during one round trip therefore wait, and form the next batch. Kafka calls such a wait *linger*, and TCP has
-the same effect with Nagle's algorithm. `docs/explanation/decisions.md#replication-batches` gives the reasons.
+the same effect with Nagle's algorithm. `docs/internals/decisions-cluster.md#replication-batches` gives the reasons.
 
 A batch counts as in flight until its writes have committed. Only the writes for which a caller waits are considered,
 and not the entries that the leader has added itself, such as evictions. Lingering therefore makes a call wait only for

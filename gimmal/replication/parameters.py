@@ -19,7 +19,7 @@ A few durations depend on no other duration, and are defined in the module that 
 - `snapshot_transfer`: how long a follower may take to store a snapshot.
 - `copy_speed`: the periods over which the speed of a transfer is measured.
 
-All times are in seconds. `docs/explanation/consensus.md#sending-entries-to-followers` gives the reasons for the rules.
+All times are in seconds. `docs/internals/replication.md#sending-entries-to-followers` gives the reasons for the rules.
 """
 
 from typing import Final

@@ -3,7 +3,7 @@
 `cache`, `ephemeral`, `key_scans`, `largest`, `members`, `lists`, `logs`, `missing_ttl` and each module with a `PART`
 define commands. Importing this package adds them to the table of `gimmal.wire.commands`.
 
-`docs/explanation/decisions.md` gives the reasons for the design of commands, keys, queues and transactions.
+`docs/internals/decisions.md` gives the reasons for the design of commands, keys, queues and transactions.
 """
 
 from gimmal.store import cache, channels, engine, ephemeral, key_scans, largest, lists, logs, members

@@ -2,8 +2,8 @@
 
 The mark behaves like an expiry time: a plain SET replaces the key and removes the mark, and a write that changes a
 counter or a collection leaves it. It is replicated state, so each replica knows what may be lost.
-`docs/explanation/decisions.md#cache-and-eviction` has the reasons, and `gimmal.node.data.eviction` chooses the keys to
-evict.
+`docs/internals/decisions-data.md#cache-and-eviction` has the reasons, and `gimmal.node.data.eviction` chooses the keys
+to evict.
 """
 
 from typing import Any, Final

@@ -2,7 +2,7 @@
 
 A record is one bytes object: 8 bytes of version, big-endian, and the value as the client sent it. The version is the
 sequence number of the log entry that wrote the value, plus the partition's offset (`gimmal.store.numbers`).
-`docs/explanation/decisions.md#records` has the reasons. The record of a collection has a marker as its value
+`docs/internals/decisions-data.md#records` has the reasons. The record of a collection has a marker as its value
 (`gimmal.store.collection`). GET returns it, and the client raises `WrongType`.
 
 Expiry times are Unix milliseconds. For a write, a key has expired if its time is not after the timestamp of the log

@@ -6,7 +6,7 @@ follower needs only the number of its last item, and any other than the next one
 The low 32 bits of a number are the item's *offset*: how many were appended before it. The high bits come from the entry
 that has created the list. A list that is created again therefore does not continue the numbers of the former one.
 
-Reasons: `docs/explanation/decisions.md#logs`.
+Reasons: `docs/internals/decisions-data.md#logs`.
 """
 
 from typing import Any, Final

@@ -2,7 +2,7 @@
 
 The time of a cluster is in its logs, so it never goes back, and a correction of the wall clocks must not move it. The
 date is that time plus an offset, which the meta group changes when most wall clocks were set. Earlier offsets are kept,
-so that an event keeps its date. `docs/explanation/decisions.md#durations-and-dates` has the reasons.
+so that an event keeps its date. `docs/internals/decisions-cluster.md#durations-and-dates` has the reasons.
 """
 
 from typing import Any, Final, NamedTuple

@@ -424,7 +424,7 @@ def _refuse_breakpoint(*_arguments: object, **_options: object) -> None:
     """Explain why pdb cannot work here. It would read the end of its input, and fail the job with `BdbQuit`."""
     raise RuntimeError(
         "breakpoint() needs a terminal, which the processes of a worker do not have. Run the job with app.drain(): "
-        "see docs/how-to/jobs.md#debug-a-job"
+        "see docs/how-to/testing-services.md#debug-a-job"
     )
 
 

@@ -35,7 +35,7 @@ The meta group. Its decisions change the partition's row in the cluster table, w
     row                         show the row
 
 In the output, `n3@2` is incarnation 2 of n3, and `4 a (epoch 1)` is entry 4, which writes the key a. ISR means the
-in-sync replicas. `docs/explanation/replication.md#terms` has the other terms.
+in-sync replicas. `docs/internals/replication.md#terms` has the other terms.
 """
 
 from collections.abc import Callable, Iterator

@@ -1,7 +1,7 @@
 """Stores credentials in the Secrets that the Helm chart mounts, for `gimmal auth push`.
 
 It runs kubectl, which knows how to reach and log in to a cluster. Secrets travel only through its input and output.
-Reasons: `docs/explanation/decisions.md#the-helm-chart`.
+Reasons: `docs/internals/decisions-cluster.md#the-helm-chart`.
 """
 
 import base64

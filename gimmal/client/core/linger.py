@@ -7,7 +7,7 @@ Lingering adds little delay, because a leader replicates only one batch at a tim
 would have to wait at the node anyway. So the client keeps these writes in its queue until the node's next reply, and
 then sends them together. Nagle's algorithm (RFC 896) has the same idea. The term comes from Kafka's `linger.ms`.
 
-Reasons and figures: `docs/explanation/decisions.md#client-batches`.
+Reasons and figures: `docs/internals/decisions-cluster.md#client-batches`.
 """
 
 from typing import Any, Final

@@ -8,7 +8,7 @@ leader wait for them. Otherwise the last number is unknown, and so is the size o
 Such a gap is an *ordinary failover* if nothing shows a loss: the previous leader was heard until recently, and no
 message of the new one is missing. Only the last messages of the failed node can then be lost.
 
-Protocol: `docs/explanation/channels.md`.
+Protocol: `docs/internals/channels.md`.
 """
 
 from typing import Final, Protocol, TypeAlias

@@ -15,7 +15,7 @@ and requests no more until all of them are back in the queue.
 The leader marks a message as a *poison message* if so many consumers were lost while handling it that it may crash this
 process too. The feed limits the harm of such a crash: it prefetches nothing while it has a poison message, and starts
 it only when all earlier settlements are answered. So a crash affects only the messages in the other slots. Why:
-`docs/explanation/decisions.md#prefetching`. Times are monotonic seconds.
+`docs/internals/decisions-data.md#prefetching`. Times are monotonic seconds.
 """
 
 import math

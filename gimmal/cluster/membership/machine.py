@@ -9,7 +9,7 @@ Rumors count only for the incarnation in the table. Members that are not in the 
 All data that peers choose is bounded, and malformed rumors are counted in `counters` and dropped.
 
 Das, Gupta and Motivala, "SWIM", DSN 2002; Dadgar, Phillips and Currey, "Lifeguard", 2017. See
-`docs/explanation/membership.md`.
+`docs/internals/membership.md`.
 """
 
 from collections import Counter

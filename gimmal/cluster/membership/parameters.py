@@ -1,4 +1,4 @@
-"""The timeouts and limits of failure detection. The simulator and `docs/explanation/membership.md` use these defaults.
+"""The timeouts and limits of failure detection. The simulator and `docs/internals/membership.md` use these defaults.
 
 All nodes of a cluster should use the same values. The comments name the corresponding settings of HashiCorp memberlist.
 """

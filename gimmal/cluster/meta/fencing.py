@@ -16,7 +16,7 @@ It runs on the leader of the meta group.
   `gimmal.node.control.meta_member` also skips the delay when the only node of a cluster restarts, and fences its own
   previous incarnation.
 
-A wrong decision costs availability, never data. Reasons: `docs/explanation/consensus.md`.
+A wrong decision costs availability, never data. Reasons: `docs/internals/meta-group.md`.
 """
 
 from collections.abc import Mapping

@@ -8,7 +8,7 @@ has forgotten its votes.
 
 Implemented: PreVote, CheckQuorum, leader stickiness, learners, single-server changes, joint consensus, snapshots,
 ReadIndex (`round` and `confirmed_round`). Not implemented: forwarding of proposals, leadership transfer.
-`docs/explanation/consensus.md` lists the rules and the methods that hold them.
+`docs/internals/meta-group.md` lists the rules and the methods that hold them.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,8 @@
 """Runs the Lua scripts of Redis clients in a sandbox, with the API of Redis 7.0.
 
 `interpreters.py` is the side of the gateway. `worker.py` starts a process in which `sandbox.lua` serves the scripts,
-with the libraries of `cjson.lua` and `binary.lua`. `docs/explanation/decisions.md#the-lua-sandbox` has the reasons.
+with the libraries of `cjson.lua` and `binary.lua`. `docs/internals/decisions-gateway.md#the-lua-sandbox` has the
+reasons.
 """
 
 from gimmal.gateway.lua.cache import ScriptCache

@@ -1,4 +1,4 @@
 """The framework for the components of a partition leader, such as expiry and queues: interface, state and timers.
 
-`docs/explanation/decisions.md#components-of-a-leader` gives the reasons for its design.
+`docs/internals/decisions.md#components-of-a-leader` gives the reasons for its design.
 """

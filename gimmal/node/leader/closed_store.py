@@ -1,6 +1,6 @@
 """Tells the restarted node of a local store (`gimmal.open`) which of its earlier clients have exited.
 
-`docs/explanation/decisions.md#timers-after-a-failover` has the reasons.
+`docs/internals/decisions-data.md#timers-after-a-failover` has the reasons.
 
 A new leader normally gives consumers some seconds to reconnect before it redelivers their messages. If only short
 scripts use a local store, its node may exit before that each time, and would never redeliver them. So it does not wait

@@ -2,7 +2,7 @@
 
 With credentials, the links for entries get an I/O thread of their own, because libzmq encrypts each message in one
 piece, and a large value once for each follower. All listening sockets share the other thread. With one each, a flood of
-connections would outrun the event loop, which has to close them: `docs/explanation/decisions.md#slow-handshakes`.
+connections would outrun the event loop, which has to close them: `docs/internals/decisions.md#slow-handshakes`.
 """
 
 import logging

@@ -1,7 +1,7 @@
 """A thread that watches the memory of a node, and triggers the search for flooding connections when it has grown.
 
 To check all connections at short intervals would take too much CPU time. A connection that has not made the process
-grow does no harm. Reasons: `docs/explanation/decisions.md#floods`.
+grow does no harm. Reasons: `docs/internals/decisions.md#floods`.
 """
 
 import threading

@@ -9,7 +9,7 @@
   answer. This detects a failed process before gossip does.
 - A link closes when its name has moved to another IP address, because the old one may belong to another node now.
 
-Reasons: `docs/explanation/decisions.md#links-between-nodes`.
+Reasons: `docs/internals/decisions.md#links-between-nodes`.
 
 Addresses are resolved and tested without blocking the loop. libzmq resolves names in the thread that carries all
 messages of a node, so a slow name server would stop the node. Here a separate thread resolves them, and libzmq gets

@@ -4,7 +4,7 @@ A message is one frame after the identity of its connection. The identity is onl
 No call blocks.
 
 ROUTERs ignore the identities that peers choose, and number the connections. Otherwise a peer could choose the next
-number, and libzmq 4.3.5 would abort the process: `docs/explanation/decisions.md#connection-identities`.
+number, and libzmq 4.3.5 would abort the process: `docs/internals/decisions.md#connection-identities`.
 
 The receive queues have no ZeroMQ limit (RCVHWM 0). With a limit, libzmq 4.3.5 aborts the process when a connection
 breaks while its queue is full and contains a ZeroMQ heartbeat. Any peer could cause that. So the node limits the work

@@ -1,7 +1,7 @@
 """Pauses the connections of subscribers that send subscriptions faster than the node processes them.
 
 libzmq processes all subscriptions that have arrived in one call, which takes seconds for some megabytes. To end the
-connection would not help: `docs/explanation/decisions.md#floods`. So a thread
+connection would not help: `docs/internals/decisions.md#floods`. So a thread
 attaches a socket filter that drops its data, and TCP sends the data again later. Data to the subscriber is not
 affected.
 

@@ -1,4 +1,4 @@
 """The leader's side of message queues: dispatch to consumers, leases, lost consumers and schedules. No I/O.
 
-`docs/explanation/decisions.md#queues-and-jobs` gives the reasons for their design.
+`docs/internals/decisions-data.md#queues-and-jobs` gives the reasons for their design.
 """

@@ -2,7 +2,7 @@
 
 Retention keeps a message as one more consumer group does (`Shard.trim`). A group with a cursor takes its messages from
 the retained ones, a batch in each GRANT that lacks messages (`Shard.replay`). Why:
-`docs/explanation/decisions.md#retention`.
+`docs/internals/decisions-data.md#retention`.
 """
 
 from typing import Any, Final

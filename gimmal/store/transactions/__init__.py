@@ -5,7 +5,7 @@
 
 `steps` tries and applies the steps, `state` has the prepared transactions with their locks, and `commands` the rows.
 `gimmal.client.transactions` sends PREPARE and COMMIT, and `gimmal.node.transactions` the rest.
-`docs/explanation/two-phase-commit.md` explains the protocol. `backups` has the read with which a backup detects a
+`docs/internals/two-phase-commit.md` explains the protocol. `backups` has the read with which a backup detects a
 split transaction. `read_versions` has the reads of transactions, and the step that checks them.
 `advisory_locks` lets a transaction finish on a busy key. `bulk` has the steps that rename a key or remove a range.
 """

@@ -3,7 +3,7 @@
 A transaction reads without locks, so on a busy key it could lose each time. An *advisory lock* gives it a turn. It is
 not logged, and correctness never depends on it: the commit still checks all reads. So a new leader simply has none, and
 the worst result is another conflict. `gimmal.node.transactions.advisory_locks` keeps them.
-`docs/explanation/decisions.md#conflicts` has the reasons.
+`docs/internals/decisions-data.md#conflicts` has the reasons.
 """
 
 from typing import Final

@@ -65,7 +65,7 @@ def test_a_pop_leaves_an_item_that_is_no_word(client: Any, cluster: LocalCluster
 
 
 def test_the_page_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None:
-    page = (ROOT / "docs/how-to/integrations/redis.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/redis.md").read_text(encoding="utf-8")
     table = page.partition("## Commands\n\n")[2].partition("\n\n")[0]
     assert main(["redis", "--commands"]) == 0
     assert capsys.readouterr().out.splitlines() == sorted(re.findall(r"`(.+?)`", table))

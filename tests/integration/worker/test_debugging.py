@@ -41,7 +41,8 @@ def run(program: str, url: str, directory: Path, typed: str = "") -> str:
 
 
 def test_the_command_of_the_guide_opens_the_debugger(url: str, tmp_path: Path) -> None:
-    section = (doc_pages.ROOT / "docs/how-to/jobs.md").read_text(encoding="utf-8").partition("## Debug a job")[2]
+    page = (doc_pages.ROOT / "docs/how-to/testing-services.md").read_text(encoding="utf-8")
+    section = page.partition("## Debug a job")[2]
     *_, command = doc_pages.commands_of(doc_pages.blocks_of(section)[0])
     ((*_, program),) = doc_pages.words_of(command.text)
     output = run(program, url, tmp_path, typed="p page.upper()\ncontinue\n")
@@ -50,7 +51,7 @@ def test_the_command_of_the_guide_opens_the_debugger(url: str, tmp_path: Path) -
 
 
 @pytest.mark.parametrize(
-    ("hook", "logged"), [("", "jobs.md#debug-a-job"), ("builtins.print", "count_visit .* completed")]
+    ("hook", "logged"), [("", "testing-services.md#debug-a-job"), ("builtins.print", "count_visit .* completed")]
 )
 def test_a_worker_refuses_only_the_debugger_that_needs_a_terminal(
     url: str, tmp_path: Path, hook: str, logged: str
