@@ -44,8 +44,11 @@ _NO_KEY: Final = (
     "to create an empty stream automatically."
 )
 _DELIVERED_MAX: Final = 10_000
-_DELIVERED_BYTES_MAX: Final = REPLY_BYTES_MAX // 4
+_DELIVERED_BYTES_MAX = REPLY_BYTES_MAX // 4
 """What one XREADGROUP delivers as new, so that it fits into a transaction, and its entries into a reply."""
+
+_UNMEASURED_MAX: Final = 128
+"""So many entries are read before their size is known."""
 
 _EXAMINED_PER_CLAIM: Final = 10
 
@@ -179,13 +182,13 @@ async def _deliver_new(group: Group, request: ReadArguments, at_ms: int) -> list
         return []
     count = min(request.count_max or _DELIVERED_MAX, max(1, _DELIVERED_MAX // len(request.keys)))
     # While the last delivered entry exists, no trim has passed the group. Reading it along saves two round trips.
-    member_range = between(group.last_id, ID_MAX)._replace(stop=count + 1)
-    members, stored = await group.context.read_items(group.stream.key, STREAM, member_range)
+    bytes_max = _DELIVERED_BYTES_MAX // len(request.keys)
+    members, stored = await _read_from_last(group, count + 1, bytes_max)
     start = int(members[:1] == [member_of(group.last_id)])
     sizes_bytes = list(accumulate(map(len, stored[start : start + count])))
     if not sizes_bytes:
         return []
-    stop = start + max(1, bisect_right(sizes_bytes, _DELIVERED_BYTES_MAX // len(request.keys)))
+    stop = start + max(1, bisect_right(sizes_bytes, bytes_max))
     members, stored = members[start:stop], stored[start:stop]
     if start and group.read_count is not None and group.stream.max_deleted_id < group.last_id:
         group.move(int.from_bytes(members[-1]), group.read_count + len(members))
@@ -195,6 +198,21 @@ async def _deliver_new(group: Group, request: ReadArguments, at_ms: int) -> list
         group.set_pending(members, Pending(request.consumer, at_ms, 1))
         group.see(request.consumer, at_ms, is_active=True)
     return entry_replies(group.context, members, stored)
+
+
+async def _read_from_last(group: Group, count: int, bytes_max: int) -> tuple[list[bytes], list[bytes]]:
+    """Read entries from the last delivered one on: up to `count`, but few more than fit into `bytes_max`."""
+    members, stored, low, wanted = list[bytes](), list[bytes](), group.last_id, min(count, _UNMEASURED_MAX)
+    while True:
+        page, values = await group.context.read_items(
+            group.stream.key, STREAM, between(low, ID_MAX)._replace(stop=wanted)
+        )
+        members += page
+        stored += values
+        if len(page) < wanted or len(members) == count or (size_bytes := sum(map(len, stored[1:]))) > bytes_max:
+            return members, stored
+        fitting = (bytes_max - size_bytes) * len(members) // size_bytes
+        low, wanted = int.from_bytes(members[-1]) + 1, min(count - len(members), max(fitting, _UNMEASURED_MAX))
 
 
 async def _read_count_after(group: Group, members: Sequence[bytes]) -> int | None:

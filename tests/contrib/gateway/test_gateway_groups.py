@@ -10,9 +10,12 @@ import redis
 import gimmal
 from gimmal.client.collections import writes
 from gimmal.client.low_level import LowLevelClient
+from gimmal.gateway.context import CommandContext
+from gimmal.gateway.handlers import stream_groups
 from gimmal.store.collection import STREAM
 from tests.contrib.gateway.gateway_process import gateway
 from tests.contrib.gateway.talking import assert_replies, connect
+from tests.contrib.gateway.test_gateway_pipelines import in_process, replies_to
 from tests.integration.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -97,6 +100,25 @@ def test_many_pending_entries_are_listed_claimed_and_destroyed(client):
 def test_entries_that_exceed_a_reply_are_delivered_in_parts(client):
     ids = [add(client, 1, bytes(3_000_000))[0] for _ in range(3)]
     assert [read_new(client, "a"), read_new(client, "a")] == [ids[:2], ids[2:]]
+
+
+def test_a_delivery_reads_little_more_of_a_backlog_than_fits_into_it(cluster, client, monkeypatch):
+    async def read_items(*arguments):
+        members, stored = await really_read(*arguments)
+        counts.append(len(members))
+        return members, stored
+
+    async def use(connection):
+        await replies_to(connection, "xreadgroup group workers a streams events >")
+
+    ids, counts, really_read = add(client, 1_000, b"v" * 1_000), [], CommandContext.read_items
+    monkeypatch.setattr(stream_groups, "_DELIVERED_BYTES_MAX", 300_000)
+    monkeypatch.setattr(CommandContext, "read_items", read_items)
+    in_process(cluster, use)
+    delivered_count = client.xpending("events", "workers")["pending"]
+    assert 280 < delivered_count < 300
+    assert sum(counts) < 500
+    assert read_new(client, "a") == ids[delivered_count:]
 
 
 def test_a_stream_of_release_0_8_gets_groups(cluster, client):
