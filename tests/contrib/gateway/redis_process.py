@@ -12,7 +12,9 @@ from gimmal.system.ports import free_ports
 from tests.integration.waiting import wait_until
 
 NEEDS_REDIS = pytest.mark.skipif(not shutil.which("redis-server"), reason="needs: apt-get install redis-server")
-NEEDS_VALKEY = pytest.mark.skipif(not shutil.which("valkey-server"), reason="needs: valkey-server from conda-forge")
+NEEDS_VALKEY = pytest.mark.skipif(
+    not shutil.which("valkey-server"), reason="needs: micromamba install -c conda-forge valkey-server"
+)
 
 
 def is_listening(port: int) -> bool:
