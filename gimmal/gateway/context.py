@@ -132,7 +132,7 @@ class CommandContext:
         """Return a database, by default the selected one."""
         number = self.database_number if number is None else number
         if number not in self.databases:
-            self.databases[number] = await self.connection.shared.layouts.database(number)
+            self.databases[number] = await self.connection.database(number)
         return self.databases[number]
 
     def is_cache(self, key: bytes) -> bool:

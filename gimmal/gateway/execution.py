@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Coroutine, Mapping, Sequence
+from functools import partial
 from itertools import count
 from typing import Any, Final, TypeVar
 
@@ -24,6 +25,7 @@ from gimmal.gateway.databases import Database, number_of
 from gimmal.gateway.encoding import encode
 from gimmal.gateway.layouts import LEASE_S
 from gimmal.gateway.lua import ScriptAborted
+from gimmal.gateway.outages import through_outage
 from gimmal.gateway.outcomes import Blocked, Outcome, Publication, Writes, error_reply
 from gimmal.gateway.resp import REPLY_BYTES_MAX, NoArray, Reply, ReplyError, Unsupported, too_large
 from gimmal.types import PlacedCommand
@@ -58,7 +60,7 @@ async def execute_get(connection: Connection, name: bytes, *, is_mget: bool) -> 
     `tests/contrib/gateway/test_gateway.py` checks that both ways give the same replies.
     """
     low_level = connection.shared.low_level
-    database = await connection.shared.layouts.database(connection.database_number)
+    database = await connection.database(connection.database_number)
     try:
         value = await low_level.run(low_level.commands.get(database.key_of(name), None, "linearizable"), None)
     except errors.WrongType:
@@ -166,11 +168,13 @@ async def _check_layouts(context: CommandContext) -> None:
 async def _check_layout(connection: Connection, database: Database, *, has_written: bool) -> None:
     """End the connection if the layout of a database has changed during a command: its keys are not in use any more.
 
-    A write is not acknowledged either if the layout cannot be read, because other gateways may still reach it.
+    A write is not acknowledged either if the layout cannot be read, because other gateways may still reach it. Its
+    client would repeat it, so it first waits for the end of an outage.
     """
     number = database.number
+    read = partial(connection.shared.layouts.database, number)
     try:
-        if (await connection.shared.layouts.database(number)).layout is not database.layout:
+        if (await (through_outage(connection, read) if has_written else read())).layout is not database.layout:
             connection.disconnect(f"the layout of database {number} has changed during a command")
     except (errors.GimmalError, ReplyError) as error:
         if has_written:

@@ -21,7 +21,7 @@ from typing import Final
 from gimmal.backup.redis_layouts import Layout
 from gimmal.client.aio.client import AsyncClient
 from gimmal.client.low_level import AsyncLowLevelClient
-from gimmal.errors import CommandError
+from gimmal.errors import CommandError, GimmalError
 from gimmal.gateway.databases import Database
 from gimmal.gateway.resp import ReplyError, Unsupported
 
@@ -41,6 +41,7 @@ class Layouts:
         self._databases: dict[int, Database] = {}
         self._lease_ends: dict[int, float] = {}
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._failures: dict[int, tuple[float, GimmalError]] = {}  # of the latest reads, with the times they began
 
     async def database(self, number: int) -> Database:
         """Return a database with its present layout. This waits while the layout changes."""
@@ -48,8 +49,21 @@ class Layouts:
         if not self._is_valid(number, asked_at):
             async with self._locks[number]:
                 while not self._is_valid(number, asked_at):
-                    await self._read(number)
+                    await self._read_unless_failed(number, asked_at)
         return self._databases[number]
+
+    async def _read_unless_failed(self, number: int, asked_at: float) -> None:
+        """A read fails for all who were waiting when it began. Else, in an outage, their timeouts would add up."""
+        if number in self._failures:
+            began_at, failure = self._failures[number]
+            if asked_at < began_at:
+                raise failure.with_traceback(None)
+        began_at = time.monotonic()
+        try:
+            await self._read(number)
+        except GimmalError as error:
+            self._failures[number] = began_at, error
+            raise
 
     def _is_valid(self, number: int, now: float) -> bool:
         return number in self._lease_ends and now < self._lease_ends[number]

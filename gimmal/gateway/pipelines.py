@@ -5,6 +5,7 @@ partitions fail over independently. A transaction takes effect in one moment, ho
 
 The client has not asked for a transaction. So if that fails without an effect, the commands run one at a time. That
 includes a conflict, because transactions on a busy key take turns, whereas plain commands of many clients overlap.
+It excludes an outage: the commands for other partitions would be applied each time that the client repeats them all.
 """
 
 from collections import deque
@@ -21,7 +22,7 @@ from gimmal.gateway.connection import Connection
 from gimmal.gateway.context import CommandContext, Request
 from gimmal.gateway.execution import execute_plain, execute_uncontended
 from gimmal.gateway.handlers.strings import values_of
-from gimmal.gateway.outages import may_be_applied
+from gimmal.gateway.outages import OUTAGE, may_be_applied
 from gimmal.gateway.outcomes import Outcome, Writes, error_reply
 from gimmal.gateway.resp import Reply, ReplyError
 from gimmal.gateway.scope import Parsed, Use, parse
@@ -29,6 +30,9 @@ from gimmal.wire.commands import keys_of
 
 BATCH_MIN: Final = 4
 """Fewer commands save nothing, because a transaction can take three round trips."""
+
+BATCH_MIN_IN_OUTAGE: Final = 2
+"""While a partition has no leader, even a short pipeline should be applied as a whole or not at all."""
 
 _AT_ONCE: Final = 32  # bounds the memory of replies whose size is not known yet
 _ALONE: Final = (b"POP", b"LMOVE", b"SCAN", b"LREM", b"TRIM", b"ZREMRANGE", b"DESTROY")
@@ -47,7 +51,11 @@ def batchable(arrived: Iterable[list[bytes]]) -> Iterator[Parsed]:
 
 
 async def execute_batch(connection: Connection, requests: Sequence[Parsed]) -> list[Reply] | None:
-    """Return the replies to requests of `batchable`; None if nothing was applied, and they have to run one by one."""
+    """Return the replies to requests of `batchable`; None if nothing was applied, and they have to run one by one.
+
+    Raises:
+        Unavailable, OperationTimeout: an outage has kept them from being applied.
+    """
     job_bytes_left = connection.job_bytes_left
     try:
         return await execute_uncontended(connection, [partial(_without_headroom, one) for one in overlapping(requests)])
@@ -58,6 +66,10 @@ async def execute_batch(connection: Connection, requests: Sequence[Parsed]) -> l
         if isinstance(error, errors.DataLost):
             return [error_reply(error)] * len(requests)
         connection.job_bytes_left = job_bytes_left
+        if connection.has_quit:
+            raise ConnectionAbortedError from None
+        if isinstance(error, OUTAGE) and not isinstance(error, errors.Overloaded):
+            raise
         return None
 
 

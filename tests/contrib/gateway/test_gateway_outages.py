@@ -1,11 +1,21 @@
 """To its clients, an outage of the cluster looks like one of Redis, or like a slow command."""
 
+import asyncio
 import select
 import time
+from collections import deque
 from contextlib import ExitStack
+from unittest.mock import Mock
 
 import pytest
 
+from gimmal import errors
+from gimmal.backup.redis_layouts import Layout
+from gimmal.gateway import layouts, server
+from gimmal.gateway.connection import Connection, EndOfInput, Shared
+from gimmal.gateway.databases import Database
+from gimmal.gateway.dispatch import Dispatcher
+from gimmal.gateway.settings import Settings
 from gimmal.testing import LocalCluster
 from tests.contrib.gateway.gateway_process import gateway
 from tests.contrib.gateway.outage_workers import Workers
@@ -46,7 +56,8 @@ def test_a_command_that_was_not_applied_is_the_last_of_its_connection(cluster, p
     assert_replies(port, "MULTI; INCR a; EXEC", "+OK|+QUEUED|-LOADING...")
     assert_replies(port, "PING; STRLEN a; PING", "+PONG|-LOADING...")
     restart(cluster, port)
-    assert_replies(port, "GET a", "$-1")
+    with connect(port) as client:  # after TIME, the short timeout of the gateway cannot end the read
+        assert client.pipeline(transaction=False).time().get("a").execute()[1] is None
 
 
 def test_a_pipeline_that_has_begun_waits_for_the_end_of_the_outage(cluster, port):
@@ -83,6 +94,107 @@ def test_a_write_with_an_unknown_outcome_waits_for_it(cluster, is_killed):
                 assert len([replies.readline() for _ in range(5)]) == 5
                 assert [replies.readline().strip() for _ in expected.split()] == expected.split()
         assert (client.mget("plain", "block", "batch"), client.llen("list")) == ([b"1", b"1", b"4"], 1)
+
+
+def shared_of(db):
+    return Shared(db, Settings(listen="127.0.0.1:6379"), Mock())
+
+
+def connection_of(shared):
+    return Connection(shared, 1, Mock(), EndOfInput())
+
+
+async def replies_to(connection, script):
+    dispatcher, arrived, replies = (
+        Dispatcher(connection),
+        deque(one.encode().split() for one in script.split("; ")),
+        b"",
+    )
+    while arrived and not connection.has_quit:
+        replies += await dispatcher.reply_to_next(arrived)
+    return replies.decode().split()
+
+
+@pytest.mark.parametrize("script", ["INCR n", "MULTI; INCR n; EXEC", "GET n; INCR n", "INCR n; INCR n; INCR n; INCR n"])
+def test_requests_whose_client_has_given_up_do_not_run_after_the_outage(cluster, monkeypatch, script):
+    async def run():
+        async def read(self, number):
+            is_waiting.set()
+            await is_back.wait()
+            await really_read(self, number)
+
+        is_waiting, is_back, really_read = asyncio.Event(), asyncio.Event(), layouts.Layouts._read
+        monkeypatch.setattr(layouts.Layouts, "_read", read)
+        async with cluster.connect_async(timeout=60) as db:
+            leaving = connection_of(shared := shared_of(db))
+            abandoned = asyncio.create_task(replies_to(leaving, script))
+            await is_waiting.wait()
+            leaving.request_began_at -= 5
+            leaving.input_ended.set()
+            is_back.set()
+            await asyncio.gather(abandoned, return_exceptions=True)
+            assert await replies_to(connection_of(shared), "GETDEL n") == ["$-1"]
+
+    asyncio.run(run())
+
+
+def test_the_timeouts_of_many_connections_do_not_add_up(cluster, monkeypatch):
+    async def read(self, number):
+        reads.append(number)
+        await asyncio.sleep(0.01)
+        raise errors.NoRoute("no node")
+
+    async def run():
+        async with cluster.connect_async(timeout=60) as db:
+            shared = shared_of(db)
+            return await asyncio.gather(*[replies_to(connection_of(shared), "GET a") for _ in range(50)])
+
+    reads = []
+    monkeypatch.setattr(layouts.Layouts, "_read", read)
+    assert ({first for first, *_ in asyncio.run(run())}, len(reads)) == ({"-LOADING"}, 2)
+
+
+def test_a_write_just_before_an_outage_gets_its_reply_afterwards(cluster, monkeypatch):
+    async def database(self, number):
+        if failure := next(failures, None):
+            raise failure
+        return await real_database(self, number)
+
+    async def run():
+        async with cluster.connect_async(timeout=60) as db:
+            connection = connection_of(shared_of(db))
+            assert (await replies_to(connection, "INCR before"), connection.has_quit) == ([":1"], False)
+
+    failures, real_database = iter([None, errors.NoRoute("no node")]), layouts.Layouts.database
+    monkeypatch.setattr(layouts.Layouts, "database", database)
+    asyncio.run(run())
+
+
+def test_a_pipeline_is_not_applied_in_part_while_a_partition_is_down():
+    """redis-py repeats it up to ten times."""
+
+    async def run(cluster):
+        async with cluster.connect_async(timeout=60) as db:
+            await shared_of(db).layouts.change(0, Layout.SPREAD)
+            database = Database(db, 0, Layout.SPREAD)
+            name_by_node = {cluster.leader_of(database.key_of(b"%d" % name)): name for name in range(100)}
+            up = name_by_node.pop(cluster.leader_of(database.layout_key))
+            failed, down = name_by_node.popitem()
+            shared = shared_of(cluster.connect_async(timeout=TIMEOUT_S))
+            try:
+                await server._prepare(shared)  # it keeps trying, also on a busy machine
+                cluster.kill(failed)
+                while not shared.lacks_leader:
+                    await replies_to(connection_of(shared), f"GET {down}")
+                    await asyncio.sleep(0.05)
+                for script in f"INCR {up}; INCR {down}", f"INCR {up}; INCR {up}; INCR {up}; INCR {down}":
+                    assert (await asyncio.wait_for(replies_to(connection_of(shared), script), 30))[0] == "-LOADING"
+            finally:
+                await shared.db.close()
+            assert await replies_to(connection_of(shared_of(db)), f"GET {up}") == ["$-1"]
+
+    with LocalCluster(nodes=3, partitions=4, replicas=1) as cluster:
+        asyncio.run(run(cluster))
 
 
 @pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "in the middle of a write"])

@@ -145,7 +145,7 @@ def test_the_requests_before_a_malformed_one_still_run(port: int) -> None:
         assert replies.read() == b":1\r\n:2\r\n-ERR Protocol error: a string is longer than announced\r\n"
 
 
-@pytest.mark.parametrize("error", [errors.NoRoute("no leader"), errors.PermissionDenied("no"), ReplyError("ERR limit")])
+@pytest.mark.parametrize("error", [errors.Overloaded("busy"), errors.PermissionDenied("no"), ReplyError("ERR limit")])
 def test_commands_run_one_at_a_time_if_their_transaction_is_refused(
     cluster: LocalCluster, error: Exception, monkeypatch: pytest.MonkeyPatch
 ) -> None:
