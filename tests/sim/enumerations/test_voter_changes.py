@@ -172,7 +172,7 @@ def test_no_zone_keeps_a_majority_of_the_voters(zones: str, size: int) -> None:
 
 
 def test_a_leader_that_shuts_down_does_not_count_for_the_majority_of_the_next_voters() -> None:
-    """In seed 848043195, the leader removed a drained voter and exited. Only two of four voters were left."""
+    """If the leader removes a drained voter and exits, only two of four voters could be left."""
     nodes = _Node("a", _JUST_FENCED), _Node("b"), _Node("c"), _Node("d", _JUST_FENCED), _Node("e", is_drained=True)
     table = Table(b"", 1, (), tuple(node.row() for node in nodes), (), level=FEATURE_LEVEL)
     raft: Any = SimpleNamespace(

@@ -133,7 +133,7 @@ _FIVE = partition(*"abdeg")
 def test_a_zone_must_not_fail_if_the_coming_replicas_need_it(
     row: PartitionInfo, replication_factor: int, rebalancing: str, needed: str
 ) -> None:
-    """In seed 848040755, the fifth replicas were removed while a zone shut down. In 848043305, fourth ones came."""
+    """Fifth replicas may be removed, or fourth ones come, while a zone shuts down."""
     nodes = [node(name, zone=zone) for name, zone in zip("abcdefghi", THREE, strict=True)]
     cluster = cluster_of(*nodes, partitions=[row])
     report = reported(replace(cluster, replication_factor=replication_factor, rebalancing=rebalancing))

@@ -144,6 +144,6 @@ def test_a_backup_that_lacks_an_earlier_write_of_another_partition_is_detected()
 
 @pytest.mark.parametrize("is_last_known", [True, False])
 def test_a_backup_need_not_have_a_write_that_may_have_been_undone(is_last_known: bool) -> None:
-    """In seed 848043359, the history lacked the entry that removed the key again."""
+    """The history may lack the entry that removes the key again."""
     ((_, delete),) = Commands(1, Values()).delete("a").parts
     check_order([set_key("a", 1), delete], is_last_known=is_last_known)

@@ -39,7 +39,7 @@ def test_a_change_of_the_rate_during_a_slow_write_keeps_the_reading_at_its_end()
 
 
 def test_a_change_of_the_rate_does_not_give_a_node_with_an_overdue_timer_a_turn_in_the_past() -> None:
-    """A node may name any earlier time to ask for a turn at once. Seed 848030300 found this."""
+    """A node may name any earlier time to ask for a turn at once."""
     machine = Machine("n1", 0.1, 1, is_durable=False, zone="")
     plan = Plan(1, (), (machine,), (address_of("n1"),), NetworkConditions(), batches=0, heal_at=5.0)
     world = Simulation(plan, start_node).world

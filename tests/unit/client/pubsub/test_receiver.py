@@ -212,7 +212,7 @@ def test_a_receiver_can_be_closed_after_its_event_loop() -> None:
 
 
 def test_a_subscription_begins_with_the_present_table_of_its_client(node: PublishingNode) -> None:
-    """A receiver without subscriptions has no ticks in which it would adopt that table. Seed 848041635 found this."""
+    """A receiver without subscriptions has no ticks in which it would adopt that table."""
 
     async def main() -> None:
         client: Any = StaticNetworkClient(UNUSED_ADDRESS)
