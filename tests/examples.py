@@ -11,7 +11,8 @@ from typing import Any
 from gimmal.store import positions
 from gimmal.store.collection import pack_score
 from gimmal.store.lists import DIGEST, digest_of_items
-from gimmal.store.queues.commands import CLIENT_BYTES, GROUP, ShardKey
+from gimmal.store.queues.commands import CLIENT_BYTES, GROUP
+from gimmal.store.queues.shard_keys import ShardKey
 from gimmal.store.transactions.commands import PARTICIPANTS, PARTITION
 from gimmal.types import Command
 from gimmal.wire.codec import pack_integer

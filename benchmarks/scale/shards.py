@@ -6,7 +6,7 @@ from statistics import mean
 
 from benchmarks.harness.report import table_of
 from gimmal.hashing import PARTITIONS_DEFAULT, Member, key_slot, partition_of, plan
-from gimmal.store.queues.commands import shard_key
+from gimmal.store.queues.shard_keys import shard_key
 
 SHARD_COUNTS = (4, 8, 16, 32, 64, 256)
 NODE_COUNTS = (3, 6, 12)

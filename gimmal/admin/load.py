@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from gimmal.hashing import hash_tag, key_slot, partition_of
-from gimmal.store.queues.commands import queue_of
+from gimmal.store.queues.shard_keys import queue_of
 from gimmal.wire.messages import Load, NameKind
 
 OPERATIONS_MIN: Final = 100

@@ -51,6 +51,8 @@ from gimmal.store.key_state import record_bytes, version_of
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import Shard, commands as queue_commands
 from gimmal.store.queues.loading import LOADING_MESSAGES, content_commands, queue_command
+from gimmal.store.queues.reads import LIST_QUEUES
+from gimmal.store.queues.shard_keys import queue_of
 from gimmal.store.results import Refused
 from gimmal.store.snapshot import Frozen
 from gimmal.types import Command, PlacedCommand
@@ -203,7 +205,7 @@ def inspect(backup: Backup, at_ms: int, progress: Progress = SILENT) -> Inspecti
             raise BackupError(f"the state of partition {state.partition} is malformed: {reason}") from None
         layouts.add(state.frozen.records)
         shards = state.queues.shards
-        names = set(map(queue_commands.queue_of, shards))
+        names = set(map(queue_of, shards))
         counts[state.partition] = Counts(len(state.frozen.records), names, _message_count(shards))
         del state, shards  # before the next one is read
     times_ms = backup.started_ms, backup.ended_ms
@@ -436,7 +438,7 @@ def _for_all(deliveries: Deliveries, command: Command) -> Call[list[Any]]:
 
 def _queue_shards(deliveries: Deliveries) -> Flow[list[tuple[int, bytes]]]:
     """Return (partition, key) of the first shards of each partition."""
-    pages = yield _for_all(deliveries, (queue_commands.LIST_QUEUES, b""))
+    pages = yield _for_all(deliveries, (LIST_QUEUES, b""))
     return [(partition, row[0]) for partition, (_, rows) in enumerate(pages) for row in rows]
 
 
@@ -444,7 +446,7 @@ def _check_empty(core: ClientCore, deliveries: Deliveries) -> Flow[None]:
     keys = yield from prefixes.count(b"", core)
     shards = yield from _queue_shards(deliveries)
     if keys or shards:
-        found = f"{keys:,} keys" if keys else f"queue {name_text(queue_commands.queue_of(shards[0][1]))!r}"
+        found = f"{keys:,} keys" if keys else f"queue {name_text(queue_of(shards[0][1]))!r}"
         raise CommandError(
             f"restore: the cluster is not empty, it has {found}: to delete all its data first, use --replace"
         )
@@ -542,7 +544,7 @@ def _load_queues(backup: Backup, shards: dict[bytes, Shard], partition_of: Calla
     are_new = yield Call([(partition_of(key), queue_command(key, shard)) for key, shard in shards.items()], list)
     for key, is_new in zip(shards, are_new, strict=True):
         if not is_new:
-            raise CommandError(f"a client has created queue {name_text(queue_commands.queue_of(key))!r} meanwhile")
+            raise CommandError(f"a client has created queue {name_text(queue_of(key))!r} meanwhile")
     loaded = 0
     contents = deque(
         (partition_of(key), content_commands(key, shard, backup.payload_of)) for key, shard in shards.items()

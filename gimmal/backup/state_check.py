@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from gimmal.store import snapshot
 from gimmal.store.queues import snapshot as queue_snapshot
-from gimmal.store.queues.commands import queue_of
+from gimmal.store.queues.shard_keys import queue_of
 from gimmal.wire.messages import Wire
 
 

@@ -18,7 +18,7 @@ from gimmal.node.core import NodeCore
 from gimmal.node.meter import BOUNDS_S, TIMED_ONE_IN, Meter
 from gimmal.security.escaping import escaped
 from gimmal.store.queues import Shard
-from gimmal.store.queues.commands import queue_of, shard_number
+from gimmal.store.queues.shard_keys import queue_of, shard_number
 from gimmal.wire import commands
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import RATE_PERIOD_S

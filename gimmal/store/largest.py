@@ -11,7 +11,7 @@ from gimmal.store.key_scans import page_steps, read_page
 from gimmal.store.key_state import Keys
 from gimmal.store.keys import PART
 from gimmal.store.queues import Queues
-from gimmal.store.queues.commands import queue_of
+from gimmal.store.queues.shard_keys import queue_of
 from gimmal.types import Command
 from gimmal.wire.commands import PREFIX, since
 from gimmal.wire.permissions import ADMIN

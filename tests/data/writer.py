@@ -22,6 +22,7 @@ from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.declaring import COLLECT_DEATHS
 from gimmal.store.queues.default_group import DECLARE_GROUPS
+from gimmal.store.queues.shard_keys import notices_key
 from gimmal.store.results import Refused
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.backups import PAUSE
@@ -113,8 +114,8 @@ def _add_rare_states(node: StoredNode) -> None:
         ((number, token, *_),) = node.ask(consume)
         node.ask((code, queue, group, CLIENT, ((number, token),)))
     node.ask((queue_commands.UPDATE, queue, given_of(rate=10, max_in_flight=5, idle_ttl=10**10)))
-    node.ask((queue_commands.DECLARE, queue_commands.notices_key(queue), given_of()))
-    node.ask((COLLECT_DEATHS, queue_commands.notices_key(queue), True))
+    node.ask((queue_commands.DECLARE, notices_key(queue), given_of()))
+    node.ask((COLLECT_DEATHS, notices_key(queue), True))
     dormant = SHARD + b"dormant/"  # in another partition, so that this one keeps the old rules for `default`
     node.ask((queue_commands.DECLARE, dormant, given_of()))
     node.ask(queue_commands.produce_command(dormant, messages))

@@ -20,6 +20,7 @@ from gimmal.store.collection import SORTED_SET, pack_score
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands, peek
+from gimmal.store.queues.reads import QUEUE_STATS
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command, Incarnation, Instant
@@ -245,7 +246,7 @@ def count_messages(count: int, step: Steps, *, per_key: int, batch: int = BATCH)
         rows = tuple((bytes(100), b"%d" % (number // per_key), b"") for number in range(start, start + batch))
         leader.call(commands.PRODUCE, QUEUE, (0, 0, 0), rows)
     leader.phase = "stats"
-    leader.call(commands.QUEUE_STATS, QUEUE, GROUP)
+    leader.call(QUEUE_STATS, QUEUE, GROUP)
 
 
 def show_jobs(count: int, step: Steps, *, batch: int = BATCH) -> None:

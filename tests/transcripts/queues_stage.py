@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.reads import DEAD_LETTERS
 from gimmal.wire.messages import KeepAlive, Refusal
 from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.data_planes import CLUSTER
@@ -104,7 +105,7 @@ class Stage:
         yield ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items() if count) or "nothing"
 
     def dead_letters(self) -> Iterator[str]:
-        for _, payload, _, attempts, retries, failures in self.on.call(queue_commands.DEAD_LETTERS, GROUP, 0, 100):
+        for _, payload, _, attempts, retries, failures in self.on.call(DEAD_LETTERS, GROUP, 0, 100):
             told = ", ".join(
                 f"{cause} by {consumer.decode()}: {text.decode()}" for consumer, cause, text, _ in failures
             )

@@ -8,7 +8,6 @@ from gimmal.store.queues.commands import (
     CANCEL,
     CONSUME,
     CREATE_GROUP,
-    DEAD_LETTERS,
     PRODUCE,
     PRODUCE_FOR_TENANTS,
     PURGE_DEAD_LETTERS,
@@ -19,6 +18,7 @@ from gimmal.store.queues.commands import (
 from gimmal.store.queues.declaring import CHOOSE, CHOOSE_ALL, DECLARE_SIBLING, RENEW, RENEW_ALL, Chooser
 from gimmal.store.queues.default_group import DECLARE_GROUPS
 from gimmal.store.queues.peek import LIST_MESSAGES, PEEK
+from gimmal.store.queues.reads import DEAD_LETTERS
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE, READ_RETAINED
 from gimmal.store.queues.schedules import SCHEDULE
 from gimmal.timing.recurrence import Recurrence

@@ -14,6 +14,7 @@ from typing import Final
 from gimmal.hashing import hash_tag
 from gimmal.store import channels
 from gimmal.store.queues import commands as queues
+from gimmal.store.queues.shard_keys import queue_of
 from gimmal.store.transactions.steps import ORDER, REPORT
 from gimmal.types import Command, Operation
 from gimmal.wire import limits
@@ -67,7 +68,7 @@ class LoadSample:
         self.operations += operations
         self._count_name(kind, key, operations)
         # The key of each shard has a tag, which matters only if it comes from the name of the queue.
-        if tag := hash_tag(queues.queue_of(key) if kind is NameKind.QUEUE else key):
+        if tag := hash_tag(queue_of(key) if kind is NameKind.QUEUE else key):
             self._count_name(NameKind.TAG, b"{%b}" % tag, operations)
 
     def _count_name(self, kind: NameKind, key: bytes, operations: int) -> None:

@@ -10,9 +10,9 @@ from typing import Any, Final
 from gimmal.node.leader.component import Component, Write
 from gimmal.node.leader.leadership import Leadership
 from gimmal.store.queues import Queues, Shard
-from gimmal.store.queues.commands import DEAD_LETTERS
 from gimmal.store.queues.message import Message
 from gimmal.store.queues.peek import PEEK
+from gimmal.store.queues.reads import DEAD_LETTERS
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE, READ_RETAINED
 from gimmal.store.queues.schedules import LIST_SCHEDULES
 from gimmal.store.results import Refused

@@ -15,8 +15,8 @@ from typing import Final
 
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.queues.wait_queue import WaitingRequest
-from gimmal.store.queues.commands import notices_key, queue_of
 from gimmal.store.queues.shard import DEFAULT_GROUP, PER_GROUP_BYTES, Shard, size_of
+from gimmal.store.queues.shard_keys import notices_key, queue_of
 
 _CEILING_PERCENT: Final = 85  # see the table in `gimmal.node.data.memory`
 _ALLOWANCE: Final = 0.02  # of `max_memory`, for the notices of one shard, also above the ceiling

@@ -12,12 +12,13 @@ from typing import Any, Final
 from gimmal.node.leader.component import Component, Write
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.timers import Timers
-from gimmal.store.queues.commands import CREATE_GROUP, DELETE_GROUP, queue_of
+from gimmal.store.queues.commands import CREATE_GROUP, DELETE_GROUP
 from gimmal.store.queues.declaring import DECLARE_SIBLING
 from gimmal.store.queues.default_group import KEEP_DEFAULT_GROUPS
 from gimmal.store.queues.loading import LOAD_QUEUE
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.shard import DEFAULT_GROUP, Shard
+from gimmal.store.queues.shard_keys import queue_of
 from gimmal.store.queues.unread import UNREAD_AFTER_S, unread_default_text
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS

@@ -21,9 +21,9 @@ from gimmal.node.leader.component import Component
 from gimmal.node.leader.leader_pace import LeaderPace
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.timers import Timers
-from gimmal.store.queues.commands import queue_of
 from gimmal.store.queues.message import Schedule
 from gimmal.store.queues.schedules import PLANNING, Fired, fire_command, without_message
+from gimmal.store.queues.shard_keys import queue_of
 from gimmal.store.results import Refused
 from gimmal.timing.backoff import QUICK_RETRY_S
 from gimmal.timing.recurrence import Recurrence

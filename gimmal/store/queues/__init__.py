@@ -6,7 +6,7 @@ Queues          the shards of a partition, by their keys
     └ Delivery  the deliveries of one message so far: lease, attempts, failures
 """
 
-from gimmal.store.queues import declaring, default_group, loading, old_commands, peek, replay
+from gimmal.store.queues import declaring, default_group, loading, old_commands, peek, reads, replay
 from gimmal.store.queues.commands import PART
 from gimmal.store.queues.shard import Queues, Shard
 from gimmal.wire.queue_settings import Settings
@@ -21,5 +21,6 @@ __all__ = [
     "loading",
     "old_commands",
     "peek",
+    "reads",
     "replay",
 ]

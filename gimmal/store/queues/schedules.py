@@ -13,9 +13,10 @@ none of those in `Schedule.fired`.
 from enum import IntEnum
 from typing import Any, Final
 
-from gimmal.store.queues.commands import DURATION_MS, LABEL, NO_QUEUE, PART, PRIORITY, QUEUE_USER, SHARD, shard_number
+from gimmal.store.queues.commands import DURATION_MS, LABEL, NO_QUEUE, PART, PRIORITY, QUEUE_USER, SHARD
 from gimmal.store.queues.message import DeliveryOptions, Schedule
 from gimmal.store.queues.shard import Queues, Shard, message_bytes, schedule_bytes
+from gimmal.store.queues.shard_keys import shard_number
 from gimmal.store.results import Refused
 from gimmal.types import Command
 from gimmal.wire import limits, permissions

@@ -12,6 +12,7 @@ from typing import Any
 from gimmal.node.data.memory import MemoryLimits
 from gimmal.replication.controlled_shutdown import LeadershipTransfer
 from gimmal.store.queues import Settings, commands as queue_commands
+from gimmal.store.queues.reads import QUEUE_STATS
 from gimmal.wire.messages import KeepAlive
 from gimmal.wire.queue_settings import LATER
 from tests.harness.cluster.data_planes import CLUSTER, DataPlanes, home
@@ -86,7 +87,7 @@ class ReplicatedQueue:
 
     def stats(self) -> dict[str, int]:
         names = ("pending", "in_progress", "completed", "dead_letter", "delayed", "redelivered", "expired", "oldest_ms")
-        return dict(zip(names, self.call(queue_commands.QUEUE_STATS, b"default"), strict=True))
+        return dict(zip(names, self.call(QUEUE_STATS, b"default"), strict=True))
 
     def wait(self, seconds: float, *present: bytes) -> None:
         """Advance the time while some clients send keepalives."""

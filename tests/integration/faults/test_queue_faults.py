@@ -19,7 +19,7 @@ import pytest
 
 import gimmal
 from gimmal.errors import GimmalError
-from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.reads import DESCRIBE
 from gimmal.testing import ConsistencyViolation, LocalCluster
 from tests.integration.faults.checker import check_replicas
 from tests.integration.faults.cluster_control import ClusterControl
@@ -177,7 +177,7 @@ def check_queues(db: gimmal.Client, queue: gimmal.Queue) -> list[str]:
 
 def settings_of_shards(queue: gimmal.Queue) -> list[tuple[int, ...]]:
     """Return the stored settings of each shard."""
-    shards, command = queue._shards, (queue_commands.DESCRIBE,)
+    shards, command = queue._shards, (DESCRIBE,)
     replies: list[Any] = queue._client.run(shards.call([(shard, command) for shard in range(SETTINGS["shards"])]), None)
     return [tuple(settings) for settings, _ in replies]
 

@@ -9,8 +9,9 @@ from gimmal import PermissionDenied
 from gimmal.admin.requests import ask_status
 from gimmal.client.core.calls import Call
 from gimmal.store.queues import Settings
-from gimmal.store.queues.commands import DECLARE, DESCRIBE
+from gimmal.store.queues.commands import DECLARE
 from gimmal.store.queues.declaring import DECLARE_SIBLING
+from gimmal.store.queues.reads import DESCRIBE
 from gimmal.testing import LocalCluster
 from gimmal.wire import limits
 from tests.integration.waiting import wait_until

@@ -40,6 +40,7 @@ from gimmal.store.lists import PUSH
 from gimmal.store.members import LOAD_COLLECTION
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_QUEUE
+from gimmal.store.queues.reads import QUEUE_STATS
 from gimmal.store.snapshot import HEAD, RECORD
 from gimmal.types import Command
 from gimmal.wire.codec import pack_tree
@@ -199,7 +200,7 @@ def test_a_backup_is_loaded_into_clusters_with_other_partitions(source: FakeClie
         assert run(other, build(other.world.commands, key)) == run(source, build(source.world.commands, key))
     left_s = run(other, other.world.commands.ttl("brief", "linearizable"))
     assert 50 < left_s < 60
-    assert one(other, SHARD, queue_commands.QUEUE_STATS, b"default")[0] == 50
+    assert one(other, SHARD, QUEUE_STATS, b"default")[0] == 50
 
 
 @pytest.mark.slow
@@ -286,7 +287,7 @@ def test_an_interrupted_restore_is_begun_again(source: FakeClient, calls: int) -
     except InterruptedError:
         assert load(other, data, replace=True) == Loaded(301, 50)
     assert run(other, other.world.commands.get("old", None, "linearizable")) is None
-    assert one(other, SHARD, queue_commands.QUEUE_STATS, b"default")[0] == 50
+    assert one(other, SHARD, QUEUE_STATS, b"default")[0] == 50
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.data.load_sampler import LoadSample
-from gimmal.store.queues.commands import shard_key
+from gimmal.store.queues.shard_keys import shard_key
 from gimmal.types import NodeStatus
 from gimmal.wire.messages import Load, NameKind
 from tests.integration.shell import Shell

@@ -12,6 +12,7 @@ from gimmal.store import key_scans, keys as kv
 from gimmal.store.channels import PUBLISH
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.peek import INSPECT, LIST_HEALTH, LIST_MESSAGES, PEEK, QUEUE_HEALTH
+from gimmal.store.queues.reads import DEAD_LETTERS, DESCRIBE, LIST_QUEUES, QUEUE_STATS
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.commands import prepare_command
 from gimmal.store.transactions.steps import ORDER
@@ -43,8 +44,8 @@ PERMITTED: dict[int, Command] = {
     kv.DELETE_PREFIX: (b"page:7", 0, 0),
     PUBLISH: (b"page:7", (b"x",)),
     queue_commands.DECLARE: (SHARD, ()),
-    queue_commands.DESCRIBE: (SHARD,),
-    queue_commands.QUEUE_STATS: (SHARD, b"g"),
+    DESCRIBE: (SHARD,),
+    QUEUE_STATS: (SHARD, b"g"),
     queue_commands.PRODUCE: (SHARD, (0, 0, 0), ()),
     queue_commands.CANCEL_MESSAGE: (SHARD, 1),
     queue_commands.CREATE_GROUP: (SHARD, b"g"),
@@ -56,7 +57,7 @@ PERMITTED: dict[int, Command] = {
     queue_commands.RELEASE_LATER: (SHARD, b"g", CLIENT, ((1, 1),), 500),
     queue_commands.RELEASE_UNSTARTED: (SHARD, b"g", CLIENT, ((1, 1),)),
     queue_commands.EXTEND: (SHARD, b"g", CLIENT, ((1, 1),), 1),
-    queue_commands.DEAD_LETTERS: (SHARD, b"g", 0, 1),
+    DEAD_LETTERS: (SHARD, b"g", 0, 1),
     INSPECT: (SHARD, b"g", 1),
     LIST_MESSAGES: (SHARD, b"g", 0, 1),
     QUEUE_HEALTH: (SHARD, b"g"),
@@ -105,8 +106,8 @@ def test_a_prefix_lies_within_a_granted_one() -> None:
 
 
 def test_only_permissions_for_all_queues_allow_to_list_them() -> None:
-    assert not granting('consume = ["emails*"]').may((queue_commands.LIST_QUEUES, b""))
-    assert granting('consume = ["*"]').may((queue_commands.LIST_QUEUES, b""))
+    assert not granting('consume = ["emails*"]').may((LIST_QUEUES, b""))
+    assert granting('consume = ["*"]').may((LIST_QUEUES, b""))
 
 
 @pytest.mark.parametrize("permission", FOR_NAMES)
@@ -249,5 +250,5 @@ def test_the_order_of_messages_locks_only_keys_that_the_client_may_write() -> No
 
 
 def test_a_producer_cannot_read_the_payloads_of_others() -> None:
-    for code in (PEEK, INSPECT, queue_commands.DEAD_LETTERS):
+    for code in (PEEK, INSPECT, DEAD_LETTERS):
         assert not granting('produce = ["*"]').may((code, *PERMITTED[code]))

@@ -11,6 +11,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import NOOP
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.peek import DELETE_DEAD_LETTER, RETRY
+from gimmal.store.queues.reads import QUEUE_STATS
 from gimmal.store.scan_cursors import cursor_of
 from gimmal.store.sessions import CLOSE_SESSION, OPEN_SESSION
 from gimmal.types import Entry
@@ -250,7 +251,7 @@ def consume_all(engine: Engine) -> None:
                 if command[0] == queue_commands.GRANT and result:
                     ack = (queue_commands.ACK, shard, group, WHO[0], result)
                     assert set(engine.apply(seq + 100, (1, limits.INTEGER_MAX, 0, 0, 0, ack))) == {0}
-            engine.read(limits.INTEGER_MAX, (queue_commands.QUEUE_STATS, shard, group))
+            engine.read(limits.INTEGER_MAX, (QUEUE_STATS, shard, group))
 
 
 @given(QUEUE_LOGS, st.sampled_from([1, 100, 10_000]), st.data())

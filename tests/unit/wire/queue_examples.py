@@ -2,6 +2,7 @@
 
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_QUEUE
+from gimmal.store.queues.reads import DEAD_LETTERS, DESCRIBE, LIST_QUEUES, QUEUE_STATS
 from gimmal.types import Command
 from gimmal.wire import limits
 
@@ -16,10 +17,10 @@ LOADED = (
 )
 MAX = limits.INTEGER_MAX
 EXAMPLES: tuple[Command, ...] = (
-    (queue_commands.QUEUE_STATS, Q, G),
-    (queue_commands.DEAD_LETTERS, Q, G, 0, 100),
-    (queue_commands.DESCRIBE, Q),
-    (queue_commands.LIST_QUEUES, Q),
+    (QUEUE_STATS, Q, G),
+    (DEAD_LETTERS, Q, G, 0, 100),
+    (DESCRIBE, Q),
+    (LIST_QUEUES, Q),
     (queue_commands.CONSUME, Q, G, WHO, 1, (1, 5_000, 0, 0)),
     (queue_commands.CANCEL, Q, G, CLIENT, 1),
     (queue_commands.DECLARE, Q, (3, None, 500, None, 1, 0, 0, None, None)),

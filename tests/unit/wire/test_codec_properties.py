@@ -15,6 +15,7 @@ from gimmal.store.engine import READ_CHUNK
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_QUEUE
+from gimmal.store.queues.reads import DEAD_LETTERS, DESCRIBE, LIST_QUEUES, QUEUE_STATS
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.types import Command
 from gimmal.wire import commands, limits
@@ -90,11 +91,9 @@ BATCHES = st.integers(1, limits.DELIVERIES_MAX)
 DELIVERIES = st.lists(st.tuples(POSITIVE, POSITIVE), min_size=1, max_size=4).map(tuple)
 CLIENTS = st.binary(min_size=16, max_size=16)
 SHAPES |= {
-    queue_commands.QUEUE_STATS: st.tuples(st.just(queue_commands.QUEUE_STATS), KEYS, KEYS),
-    queue_commands.DEAD_LETTERS: st.tuples(
-        st.just(queue_commands.DEAD_LETTERS), KEYS, KEYS, st.integers(0, limits.INTEGER_MAX), BATCHES
-    ),
-    queue_commands.DESCRIBE: st.tuples(st.just(queue_commands.DESCRIBE), KEYS),
+    QUEUE_STATS: st.tuples(st.just(QUEUE_STATS), KEYS, KEYS),
+    DEAD_LETTERS: st.tuples(st.just(DEAD_LETTERS), KEYS, KEYS, st.integers(0, limits.INTEGER_MAX), BATCHES),
+    DESCRIBE: st.tuples(st.just(DESCRIBE), KEYS),
     queue_commands.CONSUME: st.tuples(
         st.just(queue_commands.CONSUME),
         KEYS,
@@ -114,7 +113,7 @@ SHAPES |= {
         st.just(b"{q/0}"),
         st.tuples(*[st.none() | st.integers(1, limits.SHARDS_MAX)] * 9),
     ),
-    queue_commands.LIST_QUEUES: st.tuples(st.just(queue_commands.LIST_QUEUES), KEYS),
+    LIST_QUEUES: st.tuples(st.just(LIST_QUEUES), KEYS),
     queue_commands.UPDATE: st.tuples(
         st.just(queue_commands.UPDATE), KEYS, st.tuples(*[st.none() | st.integers(1, limits.SHARDS_MAX)] * 9)
     ),

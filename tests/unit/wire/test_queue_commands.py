@@ -7,6 +7,7 @@ import pytest
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.loading import LOAD_DEDUP_IDS, LOAD_MESSAGES, LOAD_QUEUE
 from gimmal.store.queues.message import CAUSES
+from gimmal.store.queues.reads import DEAD_LETTERS
 from gimmal.types import Command
 from gimmal.wire import commands, limits
 from tests.unit.wire.queue_examples import BY_CODE, CLIENT, FAILURES, LOADED, MAX, WHO, G, Q
@@ -61,7 +62,7 @@ def test_the_number_of_deliveries_in_a_command_is_limited(code: int) -> None:
 
 @pytest.mark.parametrize(
     ("code", "place"),
-    [(queue_commands.DEAD_LETTERS, 4), (queue_commands.REDRIVE, 3), (queue_commands.PURGE_DEAD_LETTERS, 3)],
+    [(DEAD_LETTERS, 4), (queue_commands.REDRIVE, 3), (queue_commands.PURGE_DEAD_LETTERS, 3)],
 )
 def test_a_limit_is_between_one_and_the_maximum_of_a_command(code: int, place: int) -> None:
     assert is_well_formed(with_changed(code, place, limits.DELIVERIES_MAX))

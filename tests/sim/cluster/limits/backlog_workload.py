@@ -26,6 +26,7 @@ from gimmal.errors import GimmalError, OutOfMemory
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.declaring import CHOOSE, Chooser
 from gimmal.store.queues.message import NACKED
+from gimmal.store.queues.reads import DEAD_LETTERS, QUEUE_STATS
 from gimmal.wire.queue_settings import given_of
 from tests.harness.commands import consume_command
 from tests.sim.cluster import plan as kinds
@@ -182,10 +183,10 @@ class BacklogWorkload:
 
     def _inspect(self, shard: bytes) -> Flow[None]:
         """Count the messages of a queue. Check its dead letters, and redrive them."""
-        ready, in_flight, _, dead, delayed, *_ = yield queue_call(queue_commands.QUEUE_STATS, shard, _GROUP)
+        ready, in_flight, _, dead, delayed, *_ = yield queue_call(QUEUE_STATS, shard, _GROUP)
         self._left[shard] = ready + in_flight + dead + delayed
         if dead:
-            letters = yield queue_call(queue_commands.DEAD_LETTERS, shard, _GROUP, 0, dead)
+            letters = yield queue_call(DEAD_LETTERS, shard, _GROUP, 0, dead)
             for _, payload, *_, failures in letters:
                 if any(cause == NACKED for _, cause, _, _ in failures) and not self.is_suspended:
                     raise Violation(NO_DEAD_LETTERS, f"{unpadded(payload)} has failed with {failures}")

@@ -11,6 +11,7 @@ from gimmal.client.queues import admin, settle
 from gimmal.errors import GroupNotFound, InvalidArgument, QueueNotFound, StaleLease
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.declaring import CHOOSE
+from gimmal.store.queues.reads import DESCRIBE
 from gimmal.wire.queue_settings import VERSION
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueClient, QueueWorld
 from tests.harness.counts import Counts
@@ -199,7 +200,7 @@ def test_an_update_that_reached_only_the_first_shard_is_completed_by_the_next_on
     given = (7, *(None,) * 8)
     (settings,) = do(world, queue, queue.shards.call([(0, (queue_commands.UPDATE, given))]))
     assert do(world, queue, queue.shards.update(given)) is None
-    stored = do(world, queue, queue.shards.call([(shard, (queue_commands.DESCRIBE,)) for shard in range(3)]))
+    stored = do(world, queue, queue.shards.call([(shard, (DESCRIBE,)) for shard in range(3)]))
     assert [description[0] for description in stored] == [settings] * 3
 
 

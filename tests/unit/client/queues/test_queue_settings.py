@@ -7,8 +7,8 @@ import pytest
 from gimmal.client.arguments import settings_of
 from gimmal.client.queues import admin
 from gimmal.errors import QueueNotFound, QueueSettingsMismatch
-from gimmal.store.queues.commands import DESCRIBE
 from gimmal.store.queues.declaring import RENEW, Chooser
+from gimmal.store.queues.reads import DESCRIBE
 from gimmal.wire.queue_settings import Settings
 from gimmal.worker.process import _DECLARE_EVERY_S
 from tests.harness.cluster.queue_world import Handle, QueueWorld, payloads

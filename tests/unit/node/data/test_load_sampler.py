@@ -8,7 +8,8 @@ from gimmal.node.data.load_sampler import LoadSample
 from gimmal.node.data.plane import DataPlane
 from gimmal.store import keys as kv
 from gimmal.store.channels import PUBLISH
-from gimmal.store.queues.commands import produce_command, shard_key
+from gimmal.store.queues.commands import produce_command
+from gimmal.store.queues.shard_keys import shard_key
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.transactions.commands import commit_command
 from gimmal.store.transactions.steps import ORDER

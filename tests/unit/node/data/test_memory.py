@@ -18,6 +18,7 @@ from gimmal.store.key_state import record_bytes
 from gimmal.store.memory.growth import growth
 from gimmal.store.memory.usage import MemoryUsage
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.reads import DESCRIBE
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, dedup_bytes, message_bytes
 from gimmal.store.results import Refused
 from gimmal.wire import commands
@@ -269,7 +270,7 @@ def test_a_queue_does_not_count_as_a_use_of_the_key_with_its_name() -> None:
     leader.set(b"a")
     leader.set(b"b")
     leader.produce(b"a", b"p")
-    leader.eviction.on_read(leader.home(b"a"), (queue_commands.DESCRIBE, b"a"))
+    leader.eviction.on_read(leader.home(b"a"), (DESCRIBE, b"a"))
     leader.set(b"c")
     assert leader.evicted == [b"a"]
 

@@ -2,6 +2,7 @@
 
 from gimmal.node.leader.closed_store import ClosedStore
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.reads import QUEUE_STATS
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import given_of
 from tests.harness.cluster.stored_node import StoredNode
@@ -19,7 +20,7 @@ def test_a_read_that_has_waited_for_a_slow_disk_does_not_see_an_idle_queue() -> 
     node.is_stalled = True
     while node.core.control.lease_until() <= node.seconds or node.core.data.table is None:
         node.wait(0.1)
-    assert node.ask((queue_commands.QUEUE_STATS, shard, b"default")) == "nothing"
+    assert node.ask((QUEUE_STATS, shard, b"default")) == "nothing"
     node.is_stalled = False
     node.wait(0.1)
     assert node.answers[node.asked] == Refusal.NO_QUEUE

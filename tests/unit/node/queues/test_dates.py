@@ -9,6 +9,7 @@ from gimmal.store import snapshot
 from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.reads import DEAD_LETTERS, QUEUE_STATS
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE, READ_RETAINED
 from gimmal.store.queues.schedules import FIRED, LIST_SCHEDULES, SCHEDULE, with_fired
 from tests.harness.cluster.replicated_queue import SHARD, ReplicatedQueue
@@ -124,7 +125,7 @@ def test_messages_keep_their_dates_and_their_durations() -> None:
     ((*_, created_ms, payload),) = queue.rows(number)
     assert (payload, created_ms) == (b"after", date_ms(queue))
     queue.call(queue_commands.NACK, b"default", *queue.held(number), (False, None), b"no")
-    ((_, _, created_ms, _, _, ((*_, failed_ms),)),) = queue.call(queue_commands.DEAD_LETTERS, b"default", 0, 10)
+    ((_, _, created_ms, _, _, ((*_, failed_ms),)),) = queue.call(DEAD_LETTERS, b"default", 0, 10)
     assert created_ms == failed_ms == date_ms(queue)
 
 
@@ -137,4 +138,4 @@ def test_since_is_a_date() -> None:
         queue.produce(b"after")
         queue.call(CREATE_GROUP_SINCE, b"recent", date_ms(queue) - 500)
         queue.call(CREATE_GROUP_SINCE, b"all", 0)
-        assert [queue.call(queue_commands.QUEUE_STATS, group)[0] for group in (b"recent", b"all")] == [1, 2]
+        assert [queue.call(QUEUE_STATS, group)[0] for group in (b"recent", b"all")] == [1, 2]

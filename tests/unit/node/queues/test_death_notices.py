@@ -4,9 +4,10 @@ from typing import Any
 
 import pytest
 
-from gimmal.store.queues.commands import ACK, DECLARE, NACK, REVOKE, notices_key
+from gimmal.store.queues.commands import ACK, DECLARE, NACK, REVOKE
 from gimmal.store.queues.declaring import COLLECT_DEATHS
 from gimmal.store.queues.peek import RETRY
+from gimmal.store.queues.shard_keys import notices_key
 from gimmal.wire import limits
 from gimmal.wire.codec import unpack_tree
 from gimmal.wire.messages import Refusal

@@ -5,6 +5,7 @@ import pytest
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.message import DROPPED_TEXT, FRAMES_HEADING
 from gimmal.store.queues.peek import GET_MESSAGE
+from gimmal.store.queues.reads import DEAD_LETTERS
 from gimmal.wire import limits
 from tests.harness.cluster.data_planes import ONE
 from tests.harness.cluster.replicated_queue import NOTHING, SHARD, ReplicatedQueue
@@ -39,7 +40,7 @@ def test_a_full_backlog_that_fails_leaves_room_for_writes(frames: int) -> None:
     assert 0.85 * LIMIT_BYTES < int(queue.planes["n2"].status()["memory_bytes"]) < LIMIT_BYTES
     queue.planes.call("n1", set_many_command((b"result", ONE)))
     assert b"result" in queue.planes.replica("n1", b"result").engine.keys.records
-    letters = queue.call(queue_commands.DEAD_LETTERS, b"default", 0, 1_000)
+    letters = queue.call(DEAD_LETTERS, b"default", 0, 1_000)
     assert [(retries, failures[-1][2]) for *_, retries, failures in letters] == [(FAILURES, DROPPED_TEXT)] * count
 
 
@@ -76,7 +77,7 @@ def test_a_node_with_room_stores_all_details() -> None:
     queue = ReplicatedQueue(max_memory_bytes=LIMIT_BYTES, max_attempts=2)
     queue.produce(b"job")
     fail_all(queue, 1_000, 1)
-    ((*_, failures),) = queue.call(queue_commands.DEAD_LETTERS, b"default", 0, 1)
+    ((*_, failures),) = queue.call(DEAD_LETTERS, b"default", 0, 1)
     assert [(consumer, text) for consumer, _, text, _ in failures] == [(b"worker 0", b"0"), (b"worker 1", b"1")]
 
 

@@ -7,6 +7,7 @@ import pytest
 from gimmal.store import footprint
 from gimmal.store.engine import Engine
 from gimmal.store.queues import Settings, commands as queue_commands, loading
+from gimmal.store.queues.reads import DESCRIBE
 from gimmal.store.queues.replay import TRIM_DEDUP_IDS
 from gimmal.store.queues.shard import message_bytes
 from gimmal.store.snapshot import SnapshotReader, chunks
@@ -27,7 +28,7 @@ def settings(**given: int) -> tuple[int | None, ...]:
 
 
 def is_there(queue: ReplicatedQueue) -> bool:
-    return bool(queue.call(queue_commands.DESCRIBE) != Refusal.NO_QUEUE)
+    return bool(queue.call(DESCRIBE) != Refusal.NO_QUEUE)
 
 
 def test_an_idle_queue_is_deleted_with_its_messages(queue: ReplicatedQueue) -> None:

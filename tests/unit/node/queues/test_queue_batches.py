@@ -11,6 +11,7 @@ from gimmal.node.leader import timers
 from gimmal.node.queues.timers import MessageLeases
 from gimmal.node.queues.wait_queue import GroupRef
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.reads import DEAD_LETTERS
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
 from tests.harness.cluster.queue_world import VALUES, Handle, QueueClient, QueueWorld
@@ -53,7 +54,7 @@ def test_dead_letters_are_returned_after_the_last_one_was_removed(
     queue = with_dead_letters(client, 30)
     monkeypatch.setattr(admin, "LETTERS_MAX", 4)
     trip = queue.begin(admin.dead_letters(queue.shards, b"default", 100, VALUES.decode))
-    while len(client.sent_operations(queue_commands.DEAD_LETTERS)) < 4:
+    while len(client.sent_operations(DEAD_LETTERS)) < 4:
         client.world.run(0.0005)
     queue.now(queue.begin(admin.redrive(queue.shards, b"default", 12)))
     assert 18 <= len(queue.now(trip)) <= 30

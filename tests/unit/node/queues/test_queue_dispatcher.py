@@ -5,6 +5,7 @@ import pytest
 from gimmal.node.queues import wait_queue as rules
 from gimmal.store.keys import WATCH
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.reads import QUEUE_STATS
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Disconnect, KeepAlive, Refusal
@@ -383,7 +384,7 @@ def test_consumers_keep_waiting_while_too_few_replicas_are_in_sync(queue: Replic
 def test_an_error_names_the_missing_queue_or_group(queue: ReplicatedQueue) -> None:
     other = consume_command(SHARD, b"nobody", (ANNA, b"w"), request=1, count=1)
     assert queue.planes.call("n1", other) == [Refusal.NO_GROUP]
-    assert queue.planes.call("n1", (queue_commands.QUEUE_STATS, b"{nowhere/0}", b"default")) == [Refusal.NO_QUEUE]
+    assert queue.planes.call("n1", (QUEUE_STATS, b"{nowhere/0}", b"default")) == [Refusal.NO_QUEUE]
 
 
 def test_messages_of_a_group_key_are_handled_one_at_a_time(queue: ReplicatedQueue) -> None:
@@ -417,7 +418,7 @@ def test_a_client_is_lost_although_its_queue_was_lost_before(queue: ReplicatedQu
     planes.adopt()
     planes.settle()
     queue.wait(7.0)
-    assert queue.call(queue_commands.QUEUE_STATS, b"default") == Refusal.NO_QUEUE
+    assert queue.call(QUEUE_STATS, b"default") == Refusal.NO_QUEUE
 
 
 def test_a_client_that_was_only_silent_gets_an_empty_reply_to_its_waiting_consume(queue: ReplicatedQueue) -> None:
@@ -446,7 +447,7 @@ def test_a_consume_at_a_leader_that_is_not_ready_waits_for_its_full_time(queue: 
     queue.leader = "n2"
     command = consume_command(SHARD, b"default", (ANNA, b"worker"), request=1, count=1, wait_ms=60_000)
     (waiting,) = planes.send("n2", command, milliseconds_left=65_000)
-    planes.send("n2", (queue_commands.QUEUE_STATS, SHARD, b"default"), milliseconds_left=1_000)
+    planes.send("n2", (QUEUE_STATS, SHARD, b"default"), milliseconds_left=1_000)
     queue.wait(3.0, ANNA)
     queue.produce(b"one")
     assert queue.got(waiting) == [b"one"]

@@ -23,6 +23,7 @@ from gimmal.store.engine import Engine
 from gimmal.store.footprint import Footprint
 from gimmal.store.numbers import NOOP
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.reads import DEAD_LETTERS
 from gimmal.store.sessions import OPEN_SESSION
 from gimmal.store.snapshot import SnapshotReader
 from gimmal.types import Incarnation
@@ -90,7 +91,7 @@ def test_queues_keep_attempts_and_dead_letters() -> None:
     node.kill()
     node.start()
     assert node.digests() == before
-    (dead,) = node.ask((queue_commands.DEAD_LETTERS, QUEUE, GROUP, 0, 100))
+    (dead,) = node.ask((DEAD_LETTERS, QUEUE, GROUP, 0, 100))
     assert b"fails" in dead
     ((_, _, *delivery),) = node.ask(consume(3))
     assert b"waits" in delivery

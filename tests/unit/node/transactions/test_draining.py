@@ -16,6 +16,7 @@ from gimmal.node.data.memory import MemoryLimits
 from gimmal.node.storage.wal import WriteAheadLog
 from gimmal.store import keys as kv
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.reads import QUEUE_STATS
 from gimmal.store.transactions.commands import ACK_MARK, COMMIT, ID_BYTES, commit_command, prepare_command
 from gimmal.types import Command
 from gimmal.wire.codec import decode, encode
@@ -252,5 +253,5 @@ def test_a_new_worker_empties_its_queue_although_the_disk_is_full() -> None:
         for number, token, *_, key in node.ask(consume_command(shard, group, (client, b"me"), request=1, count=8)):
             commit_on(node, kv.delete_command(key), (queue_commands.ACK, shard, group, client, ((number, token),)))
         node.wait(0.2)
-    assert node.ask((queue_commands.QUEUE_STATS, shard, group))[:4] == (0, 0, len(keys), 0)
+    assert node.ask((QUEUE_STATS, shard, group))[:4] == (0, 0, len(keys), 0)
     assert node.core.data.serving.replica_manager.memory.footprint.entries == 0

@@ -7,7 +7,8 @@ import pytest
 from gimmal.client.core.calls import GatherCall
 from gimmal.store import keys as kv, members
 from gimmal.store.collection import SET
-from gimmal.store.queues.commands import produce_command, shard_key
+from gimmal.store.queues.commands import produce_command
+from gimmal.store.queues.shard_keys import shard_key
 from gimmal.store.transactions.commands import ABORT, ID_BYTES, commit_command, prepare_command
 from gimmal.types import Command
 from gimmal.wire import limits

@@ -9,6 +9,7 @@ from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.finished import FINISHED_BYTES
 from gimmal.store.queues.group import Group
 from gimmal.store.queues.message import Delivery
+from gimmal.store.queues.reads import DEAD_LETTERS, QUEUE_STATS
 from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, Shard
 from gimmal.store.results import Refused
 from gimmal.wire.codec import pack_tree, unpack_tree
@@ -136,10 +137,10 @@ class QueuePartition:
             *("pending", "in_progress", "completed", "dead_letter", "delayed", "redelivered", "expired"),
             "oldest_age",
         )
-        return dict(zip(names, self.read(queue_commands.QUEUE_STATS, group), strict=True))
+        return dict(zip(names, self.read(QUEUE_STATS, group), strict=True))
 
     def letters(self) -> Any:
-        return self.read(queue_commands.DEAD_LETTERS, DEFAULT, 0, 100)
+        return self.read(DEAD_LETTERS, DEFAULT, 0, 100)
 
     def trees(self, bytes_max: int = 1_000) -> list[Any]:
         return [unpack_tree(pack_tree(tree)) for tree in snapshot.chunks(self.engine.freeze(), bytes_max)]

@@ -3,6 +3,7 @@
 import pytest
 
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.reads import QUEUE_STATS
 from gimmal.wire import limits
 from tests.unit.store.queues.queue_partition import BOB, DEFAULT, DONE, QUEUE, QueuePartition
 
@@ -175,4 +176,4 @@ def test_the_oldest_age_includes_messages_of_lower_priority(queue: QueuePartitio
         queue.produce(b"a", priority=priority)
         queue.now_ms += 10
     assert queue.stats()["oldest_age"] == 30
-    assert queue.read(queue_commands.QUEUE_STATS, DEFAULT)[0] == 3
+    assert queue.read(QUEUE_STATS, DEFAULT)[0] == 3

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.reads import DEAD_LETTERS, DESCRIBE, QUEUE_STATS
 from gimmal.wire import limits
 from gimmal.wire.commands import COMMANDS
 from gimmal.wire.messages import Refusal
@@ -30,7 +31,7 @@ def test_a_new_queue_has_the_given_settings_and_defaults(queue: QueuePartition) 
     assert queue.apply(queue_commands.DECLARE, OTHER, given) == settings
     assert queue.apply(queue_commands.DECLARE, OTHER, NONE) == settings, "none given: the stored ones apply"
     assert queue.apply(queue_commands.DECLARE, OTHER, settings) == settings
-    assert queue.engine.read(0, (queue_commands.DESCRIBE, OTHER)) == (settings, (DEFAULT,))
+    assert queue.engine.read(0, (DESCRIBE, OTHER)) == (settings, (DEFAULT,))
 
 
 @pytest.mark.parametrize("place", [place for place in range(LATER) if place != VERSION])
@@ -61,8 +62,8 @@ WITH_A_GROUP: dict[str, tuple[Any, ...]] = {
     "redrive": (queue_commands.REDRIVE, 1),
     "purge": (queue_commands.PURGE_DEAD_LETTERS, 1),
     "purge waiting": (queue_commands.PURGE,),
-    "stats": (queue_commands.QUEUE_STATS,),
-    "dead letters": (queue_commands.DEAD_LETTERS, 0, 1),
+    "stats": (QUEUE_STATS,),
+    "dead letters": (DEAD_LETTERS, 0, 1),
 }
 
 
@@ -92,7 +93,7 @@ def test_produce_and_group_commands_without_a_queue_are_refused(
     queue: QueuePartition, code: int, arguments: tuple[Any, ...]
 ) -> None:
     assert refusal_of(queue.apply(code, OTHER, *arguments)) is Refusal.NO_QUEUE
-    assert refusal_of(queue.engine.read(0, (queue_commands.DESCRIBE, OTHER))) is Refusal.NO_QUEUE
+    assert refusal_of(queue.engine.read(0, (DESCRIBE, OTHER))) is Refusal.NO_QUEUE
 
 
 @pytest.mark.parametrize(("shard", "group"), [(OTHER, DEFAULT), (QUEUE, OTHER)])
@@ -140,7 +141,7 @@ def test_groups_are_listed_in_the_order_of_their_creation(queue: QueuePartition)
     assert queue.apply(queue_commands.CREATE_GROUP, QUEUE, b"a") is False
     assert queue.apply(queue_commands.DELETE_GROUP, QUEUE, b"b") is True
     assert queue.apply(queue_commands.DELETE_GROUP, QUEUE, b"b") is False
-    assert queue.engine.read(0, (queue_commands.DESCRIBE, QUEUE))[1] == (DEFAULT, b"a")
+    assert queue.engine.read(0, (DESCRIBE, QUEUE))[1] == (DEFAULT, b"a")
 
 
 def test_the_number_of_groups_is_limited(queue: QueuePartition, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,9 +155,9 @@ def test_the_list_of_dead_letters_is_limited_by_bytes(queue: QueuePartition, mon
     queue.produce(*[bytes(10)] * 5)
     queue.grant(5)
     queue.nack(1, 2, 3, 4, 5, requeue=False)
-    assert len(queue.read(queue_commands.DEAD_LETTERS, DEFAULT, 0, 3)) == 3
+    assert len(queue.read(DEAD_LETTERS, DEFAULT, 0, 3)) == 3
     monkeypatch.setattr(limits, "GRANT_BYTES_MAX", 20)
-    assert len(queue.read(queue_commands.DEAD_LETTERS, DEFAULT, 0, 5)) == 2
+    assert len(queue.read(DEAD_LETTERS, DEFAULT, 0, 5)) == 2
 
 
 def test_a_read_changes_nothing(queue: QueuePartition) -> None:

@@ -7,6 +7,7 @@ import pytest
 
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands as queue_commands
+from gimmal.store.queues.reads import DEAD_LETTERS
 from gimmal.store.queues.shard import dedup_bytes, message_bytes
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
@@ -97,7 +98,7 @@ def test_a_dead_letter_of_two_groups_stays_until_both_have_purged_it(queue: Queu
         queue.grant(group=group)
         queue.apply(queue_commands.NACK, QUEUE, group, *queue.held((1,), None), (False, None), b"no")
     assert queue.purge() == 1
-    (letter,) = queue.read(queue_commands.DEAD_LETTERS, b"audit", 0, 100)
+    (letter,) = queue.read(DEAD_LETTERS, b"audit", 0, 100)
     assert letter[1] == b"a"
     assert queue.apply(queue_commands.PURGE_DEAD_LETTERS, QUEUE, b"audit", 100) == 1
     assert queue.used_bytes == 0

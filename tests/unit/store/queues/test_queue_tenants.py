@@ -6,6 +6,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands as queue_commands, snapshot as queue_items
 from gimmal.store.queues.declaring import CHOOSE, CHOOSE_ALL, Chooser
 from gimmal.store.queues.peek import PEEK
+from gimmal.store.queues.reads import DESCRIBE
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.transactions.checkpoints import CHECKPOINT
 from gimmal.wire.commands import is_request, level_of
@@ -124,7 +125,7 @@ def test_a_snapshot_has_the_turns_and_refuses_a_tenant_that_would_stay_parked():
 def test_a_client_of_the_earlier_release_sees_no_later_setting_and_its_worker_withdraws_it():
     queue, worker = QueuePartition(), Chooser(is_complete=True)
     queue.apply(CHOOSE_ALL, QUEUE, given_of(max_in_flight_per_tenant=2), False, tuple(worker))
-    settings, _ = queue.engine.read(0, (queue_commands.DESCRIBE, QUEUE))
+    settings, _ = queue.engine.read(0, (DESCRIBE, QUEUE))
     assert len(settings) <= LATER
     queue.apply(CHOOSE, QUEUE, given_of(), True, tuple(Chooser()))
     assert queue.shard.settings.max_in_flight_per_tenant == 2, "a producer leaves it"

@@ -19,6 +19,7 @@ from gimmal.store.footprint import Footprint
 from gimmal.store.queues import Settings, commands as queue_commands
 from gimmal.store.queues.default_group import DECLARE_GROUPS, KEEP_DEFAULT_GROUPS
 from gimmal.store.queues.finished import FINISHED_BYTES
+from gimmal.store.queues.reads import DEAD_LETTERS, DESCRIBE, QUEUE_STATS
 from gimmal.store.results import Refused
 from gimmal.wire import limits
 from gimmal.wire.codec import pack_tree, unpack_tree
@@ -128,7 +129,7 @@ class QueuesAgainstModel(RuleBasedStateMachine):
             places = shard.groups[group].places
             assert found == {number for number, place in places.items() if place.state in ("waiting", HELD)}
             assert self.apply(queue_commands.PURGE_DEAD_LETTERS, name, group, 1_000) == len(shard.groups[group].dead)
-            assert self.engine.read(self.now_ms, (queue_commands.QUEUE_STATS, name, group))[0] == 0
+            assert self.engine.read(self.now_ms, (QUEUE_STATS, name, group))[0] == 0
         assert self.engine.queues.shards[name].messages == {}
         self.engine.queues.shards[name].forget_old(self.now_ms)
 
@@ -462,14 +463,10 @@ class QueuesAgainstModel(RuleBasedStateMachine):
     @invariant()
     def what_can_be_read_is_the_models(self) -> None:
         for name, shard in self.model.items():
-            assert self.engine.read(self.now_ms, (queue_commands.DESCRIBE, name))[1] == tuple(shard.groups)
+            assert self.engine.read(self.now_ms, (DESCRIBE, name))[1] == tuple(shard.groups)
             for group in shard.groups:
-                assert self.engine.read(self.now_ms, (queue_commands.QUEUE_STATS, name, group)) == shard.stats(
-                    group, self.now_ms
-                )
-                assert self.engine.read(
-                    self.now_ms, (queue_commands.DEAD_LETTERS, name, group, 0, 99)
-                ) == shard.letters(group)
+                assert self.engine.read(self.now_ms, (QUEUE_STATS, name, group)) == shard.stats(group, self.now_ms)
+                assert self.engine.read(self.now_ms, (DEAD_LETTERS, name, group, 0, 99)) == shard.letters(group)
 
     @invariant()
     def the_leader_sees_what_a_grant_could_take(self) -> None:
