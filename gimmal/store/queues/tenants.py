@@ -49,6 +49,7 @@ class FairMessages(ReadyMessages):
         "_named",
         "_parked",
         "_ready_counts",
+        "_top",
         "named_count",
     )
 
@@ -60,6 +61,7 @@ class FairMessages(ReadyMessages):
         self._lanes: dict[int, OrderedDict[bytes, Blocks]] = {
             priority: OrderedDict([(b"", blocks)]) for priority, blocks in self._blocks_by_priority.items()
         }
+        self._top = self._highest  # of the priorities in `_lanes`
         self._parked: dict[bytes, dict[int, Blocks]] = {}
         self._limit = 0
         self._ready_counts: dict[bytes, int] = {}
@@ -114,24 +116,21 @@ class FairMessages(ReadyMessages):
         tenant = self._messages[number].tenant
         lane = self._lane_of(tenant, priority)
         assert lane is not None, "each ready message is in a lane"
-        self._remove_from(lane, tenant, number, priority, 0)
+        if tenant:
+            remove_number(lane, number)
+            self._named.remove(number)
+            self.named_count -= 1
+            if self._limit:
+                self._count_for_limit(tenant, -1, 0)
+        else:
+            super().remove(number, priority)
         if not lane:
             self._leave(tenant, priority)
         return True
 
-    def _remove_from(self, lane: Blocks, tenant: bytes, number: int, priority: int, more_in_flight: int) -> None:
-        if not tenant:
-            super().remove(number, priority)
-            return
-        remove_number(lane, number)
-        self._named.remove(number)
-        self.named_count -= 1
-        if self._limit:
-            self._count_for_limit(tenant, -1, more_in_flight)
-
     def first(self) -> int:
         while self._lanes:
-            priority = max(self._lanes)
+            priority = self._top
             lanes = self._lanes[priority]
             tenant = next(iter(lanes))
             if not (self._limit and self._is_at_limit(tenant)):
@@ -142,16 +141,29 @@ class FairMessages(ReadyMessages):
     def take(self) -> int:
         if not self._lanes or (self._limit and not self.first()):
             return 0
-        priority = max(self._lanes)
-        lanes = self._lanes[priority]
+        lanes = self._lanes[self._top]
         tenant, lane = lanes.popitem(False)  # noqa: FBT003 - the first one; a keyword takes longer
-        number = lane[0][0]
-        self._remove_from(lane, tenant, number, priority, 1)
+        block = lane[0]
+        number = block[0]
+        if tenant:  # as in `remove`, without its searches
+            del block[0]
+            if not block:
+                del lane[0]
+            self._named.remove(number)
+            self.named_count -= 1
+            if self._limit:
+                self._count_for_limit(tenant, -1, 1)
+        else:
+            super().remove(number, self._top)
         if lane:
             lanes[tenant] = lane
         elif not lanes:
-            del self._lanes[priority]
+            self._drop_priority(self._top)
         return number
+
+    def _drop_priority(self, priority: int) -> None:
+        del self._lanes[priority]
+        self._top = max(self._lanes) if self._lanes else 0
 
     def _lane_of(self, tenant: bytes, priority: int) -> Blocks | None:
         lanes = self._lanes.get(priority)
@@ -161,6 +173,7 @@ class FairMessages(ReadyMessages):
     def _join(self, tenant: bytes, priority: int, lane: Blocks) -> None:
         if priority not in self._lanes:
             self._lanes[priority] = OrderedDict()
+            self._top = max(self._top, priority)
         self._lanes[priority][tenant] = lane
 
     def _leave(self, tenant: bytes, priority: int) -> Blocks:
@@ -172,7 +185,7 @@ class FairMessages(ReadyMessages):
             return lane
         lane = self._lanes[priority].pop(tenant)
         if not self._lanes[priority]:
-            del self._lanes[priority]
+            self._drop_priority(priority)
         return lane
 
     def in_order(self) -> Iterator[int]:
