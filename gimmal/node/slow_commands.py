@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from gimmal.node.clients import Caller, size_of_result
+from gimmal.store.missing_ttl import TTL_VARIANTS
 from gimmal.types import Command
 from gimmal.wire.commands import COMMANDS, ENTRY_BYTES
 from gimmal.wire.limits import TIMEOUT_MAX_S
@@ -19,6 +20,7 @@ LARGE_BYTES: Final = 1024 * 1024
 
 _HARMLESS_BYTES: Final = 64 * 1024  # among smaller commands, the slowest is the worst
 _LINE_EVERY_S: Final = 10.0
+_PLAIN_CODES: Final = {code: plain for plain, code in TTL_VARIANTS.items()}  # what the client has sent
 
 
 class SlowCommands:
@@ -57,8 +59,9 @@ class SlowCommands:
             subject = f" {quoted(names[0])}" if names else ""
             subject += f" and {len(names) - 1:,} more" if len(names) > 1 else ""
             flaw = "slow" if took_s >= SLOW_S else "large"
+            name = COMMANDS[_PLAIN_CODES.get(command[0], command[0])].name
             self._text = (
-                f"{flaw} command: {spec.name}{subject} took {1000 * took_s:,.0f} ms, "
+                f"{flaw} command: {name}{subject} took {1000 * took_s:,.0f} ms, "
                 f"request {request_bytes:,} bytes, reply {reply_bytes:,} bytes, client {self.describe(caller.peer)}"
             )
 

@@ -4,6 +4,8 @@ from gimmal.node.clients import Caller
 from gimmal.node.cpu_wait import CpuWait
 from gimmal.node.slow_commands import LARGE_BYTES, SLOW_S, SlowCommands
 from gimmal.store.keys import set_command
+from gimmal.store.lists import PUSH, push_command
+from gimmal.store.missing_ttl import TTL_VARIANTS
 
 
 def written(log, key, size_bytes, took_s):
@@ -30,6 +32,12 @@ def test_a_large_write_is_logged_although_it_is_quick():
     written(log, b"small", 10, 0.0)
     written(log, b"large", LARGE_BYTES, 0.0)
     assert log.take_line(0.0).startswith("large command: set 'large'")
+
+
+def test_a_push_is_named_as_its_client_has_sent_it():
+    log, (_, *arguments) = SlowCommands(), push_command(b"k", [b"1"], is_right=True)
+    log.on_written(Caller(b"\1", 0.0, arrived_at_s=-1.0), (TTL_VARIANTS[PUSH], *arguments), 1)
+    assert log.take_line(0.0).startswith("slow command: push items 'k'")
 
 
 def test_waits_for_a_core_are_those_of_the_last_seconds():
