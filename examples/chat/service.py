@@ -22,7 +22,7 @@ ONLINE = "chat:online:"
 MESSAGES_PER_MINUTE = 30
 KEEPALIVE_S = 2
 
-LastEventId = Annotated[str, Header(pattern=r"^([0-9-]{3,22})?$")]  # a browser sends it when it reconnects
+LastEventId = Annotated[str, Header(pattern=r"^([0-9-]{3,33})?$")]  # a browser sends it when it reconnects
 
 stopping = asyncio.Event()
 

@@ -6,10 +6,14 @@ follower needs only the number of its last item, and any other than the next one
 The low 32 bits of a number are the item's *offset*: how many were appended before it. The high bits come from the entry
 that has created the list. A list that is created again therefore does not continue the numbers of the former one.
 
+After a pop at the right end or a restore, other items get the same numbers. So a follower also sends the checksum of
+its last item.
+
 Reasons: `docs/internals/decisions-data.md#logs`.
 """
 
 from typing import Any, Final
+from zlib import crc32
 
 from gimmal.store import lists, positions
 from gimmal.store.collection import LIST, Collection
@@ -24,6 +28,13 @@ from gimmal.wire.commands import COMMANDS, KEY, TTL_MS, since
 from gimmal.wire.messages import Refusal
 from gimmal.wire.permissions import READ, WRITE
 from gimmal.wire.schema import NATURAL, Int, Maybe
+
+_CHECKED_BYTES: Final = 1_024  # at each end of an item, so that a large one takes no longer
+
+
+def checksum_of(item: bytes) -> int:
+    """Return a number that tells an item from others with its number. It is never 0, which stands for any item."""
+    return crc32(item[-_CHECKED_BYTES:], crc32(item[:_CHECKED_BYTES], len(item))) or 1
 
 
 def _last_number(found: Collection) -> int:
@@ -68,14 +79,15 @@ APPEND: Final[int] = PART.write(
 
 NUMBER: Final[Int] = Int(-positions.NUMBER_MAX, positions.NUMBER_MAX)
 _AFTER: Final = Maybe(NUMBER)
-FOLLOW: Final[int] = PART.on_leader(92, "follow", KEY, _AFTER, WATCH_NUMBER, WAIT_MS, permission=READ)
-"""Waits for `entries_after` a number, as a WATCH waits for a change, and with the same last two arguments."""
+_CHECKSUM: Final = NATURAL
+FOLLOW: Final[int] = PART.on_leader(92, "follow", KEY, _AFTER, _CHECKSUM, WATCH_NUMBER, WAIT_MS, permission=READ)
+"""Waits for `entries_after` a number and a checksum, as a WATCH does for a change, with its last two arguments."""
 
 since(8, APPEND, FOLLOW)
 COMMANDS[FOLLOW].enables_level = True  # it waits for writes
 
 
-def entries_after(keys: Keys, key: bytes, after: int | None) -> tuple[Any, ...] | Refused | None:
+def entries_after(keys: Keys, key: bytes, after: int | None, checksum: int) -> tuple[Any, ...] | Refused | None:
     """Return (first number, number of the list's last item, items) for a follower; None if it has to wait.
 
     The items have consecutive numbers. They are the next ones after `after`, or the oldest ones if that is None. If
@@ -87,6 +99,10 @@ def entries_after(keys: Keys, key: bytes, after: int | None) -> tuple[Any, ...] 
     by_position = found.members
     if not by_position.length:
         return None if after is None else (0, 0, ())
+    if checksum and after is not None:
+        item = by_position.get(positions.position_of(after))
+        if item is not None and checksum_of(item) != checksum:
+            return after, after, ()
     last = _last_number(found)
     if after == last:
         return None

@@ -1,7 +1,7 @@
 """The client side of `follow`: reads the items of a list in order, and long-polls for new ones.
 
-All state is the number of the last item (`gimmal.store.logs`), so a retry at another leader misses and repeats none.
-The id of an entry is that number as text.
+All state is the number and the checksum of the last item (`gimmal.store.logs`), so a retry at another leader misses and
+repeats none. The id of an entry is these two as text.
 """
 
 import re
@@ -17,11 +17,11 @@ from gimmal.client.typed import Value_co
 from gimmal.client.values import Values
 from gimmal.errors import EntriesRemoved, GimmalError, InvalidArgument, OperationTimeout, Unavailable
 from gimmal.store.keys import UNCHANGED
-from gimmal.store.logs import FOLLOW, NUMBER
+from gimmal.store.logs import FOLLOW, NUMBER, checksum_of
 from gimmal.store.positions import OFFSETS
 from gimmal.wire.quoting import quoted, with_key
 
-_ID: Final = re.compile(r"(-?[0-9]{1,10})-([0-9]{1,10})")
+_ID: Final = re.compile(r"(-?[0-9]{1,10})-([0-9]{1,10})(?:-([0-9]{1,10}))?")
 
 
 class LogEntry(NamedTuple, Generic[Value_co]):
@@ -38,15 +38,16 @@ def _id_of(number: int) -> str:
     return f"{number // OFFSETS}-{number % OFFSETS}"
 
 
-def _number_of(after: object) -> int | None:
+def _place_of(after: object) -> tuple[int | None, int]:
+    """Return the number and the checksum in an id. One that skips a gap has no checksum."""
     if after is None or after == "":
-        return None
+        return None, 0
     if not isinstance(after, str):
         raise TypeError(f"after must be the id of an entry, which is a str, not {type(after).__name__}")
     found = _ID.fullmatch(after)
     if found is None or int(found[2]) >= OFFSETS or not NUMBER.accepts(int(found[1]) * OFFSETS + int(found[2])):
         raise InvalidArgument(f"after must be the id of an entry from `follow`, not {quoted(after)}")
-    return int(found[1]) * OFFSETS + int(found[2])
+    return int(found[1]) * OFFSETS + int(found[2]), int(found[3] or 0)
 
 
 class Follower:
@@ -57,7 +58,7 @@ class Follower:
         self._values = values
         self._key = key
         self._encoded_key = encode_key(key)
-        self._after = _number_of(after)
+        self._after, self._checksum = _place_of(after)
         self._until = time.monotonic() + timeout_or_infinity(timeout)
         self._has_asked = False
         self._last: int | None = None  # of the items that the list has had before the time was up
@@ -70,8 +71,9 @@ class Follower:
     def next_page(self) -> Flow[Any]:
         """Return the next result of FOLLOW, or None at the end. Only `take` moves on, so a cancellation loses none."""
         while (left_s := self.left_s) or not self._has_asked or self._is_behind():
+            request = FOLLOW, self._encoded_key, self._after, self._checksum
             try:
-                (reply,) = yield from long_poll(self._commands, [(FOLLOW, self._encoded_key, self._after)], left_s)
+                (reply,) = yield from long_poll(self._commands, [request], left_s)
                 if isinstance(reply, GimmalError):
                     raise reply
             except (Unavailable, OperationTimeout):
@@ -98,12 +100,16 @@ class Follower:
             found = item_values(self._values, self._key, items)
         except GimmalError:  # the caller gets each entry before the unreadable one
             found = [item_value(self._values, self._key, items[0])]
-        self._after = first + len(found) - 1
-        return [LogEntry(_id_of(number), value) for number, value in enumerate(found, first)]
+        self._after, entries = first + len(found) - 1, []
+        for index, value in enumerate(found):
+            self._checksum = checksum_of(items[index])
+            entries.append(LogEntry(f"{_id_of(first + index)}-{self._checksum}", value))
+        return entries
 
     def _removed(self, after: int, first: int, last: int) -> EntriesRemoved:
         is_same_list = after < last and 0 < first - after - 1 < OFFSETS // 2
-        what = "the next entries were removed" if is_same_list else "its list has expired, or was deleted or replaced"
+        gone = "that entry or its list has expired, or was deleted or replaced"
+        what = "the next entries were removed" if is_same_list else gone
         text = f"cannot follow key {quoted(self._key)} after entry {_id_of(after)}: {what}"
         error = EntriesRemoved(f"{text}; to skip what is missing, pass the error's `resume_after` as `after`")
         error.resume_after = _id_of(first - 1) if is_same_list else None

@@ -6,7 +6,7 @@ The entry at offset n is the number n. So each entry that the reader gets must b
 from random import Random
 
 from gimmal.store.keys import UNCHANGED
-from gimmal.store.logs import APPEND, FOLLOW
+from gimmal.store.logs import APPEND, FOLLOW, checksum_of
 from tests.sim.violation import Violation
 
 LOG = b"{log/0}"
@@ -64,4 +64,5 @@ class LogWorkload:
             if self._read < confirmed:
                 raise Violation(PROMISE, f"it has {self._read} entries, and {confirmed} were confirmed before it asked")
 
-        self._start(machine, (FOLLOW, LOG, self._after, 10**9 + self._watchers, wait_ms), on_entries)
+        checksum = checksum_of(b"%d" % (self._read - 1))
+        self._start(machine, (FOLLOW, LOG, self._after, checksum, 10**9 + self._watchers, wait_ms), on_entries)

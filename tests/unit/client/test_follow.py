@@ -120,6 +120,24 @@ def test_a_list_that_is_created_again_does_not_continue_the_former_one(world, db
     assert caught.value.resume_after is None
 
 
+@pytest.mark.parametrize("pushed", [["x"], ["x", "y"]])
+def test_a_reader_learns_that_another_entry_has_the_number_of_its_last_one(world, db, pushed):
+    async def replace():
+        async with SimulatedClient(world.client()).transaction() as tx:
+            tx.ltrim("k", 0, 0)
+            tx.rpush("k", *pushed)
+
+    run(world, db.rpush("k", "a", "b"))
+    first, second = run(world, entries(db))
+    waiting = Task(world, entries(db, timeout=30))
+    finish(world, waiting, Task(world, replace(), 0.1))
+    assert isinstance(waiting.error, EntriesRemoved)
+    with pytest.raises(EntriesRemoved, match="replaced") as caught:
+        values(world, db, after=second.id)
+    assert values(world, db, after=caught.value.resume_after) == ["a", *pushed]
+    assert values(world, db, after=first.id) == pushed
+
+
 def test_a_waiting_reader_learns_that_its_log_has_expired(world, db):
     run(world, db.rpush("k", 0, offset=0, ttl=0.5))
     with pytest.raises(EntriesRemoved):
@@ -150,7 +168,7 @@ def test_offsets_continue_beyond_32_bits():
 def test_a_plain_push_of_an_old_log_keeps_its_effect():
     engine = Engine(Footprint())
     engine.apply(9, (1, 0, 0, 0, 0, lists.push_command(b"k", [b"\1"], is_right=True)))
-    assert logs.entries_after(engine.keys, b"k", None) == (0, 0, (b"\1",))
+    assert logs.entries_after(engine.keys, b"k", None, 0) == (0, 0, (b"\1",))
 
 
 def test_inserted_items_are_no_entries(world, db):
