@@ -1,1 +1,4 @@
-"""The client side of cluster administration: node status, comparison of replicas, balance and load."""
+"""The client side of cluster administration: status and diagnosis, comparison of replicas, balance and load.
+
+These modules compute, and `gimmal.cli` prints.
+"""

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gimmal import version
+from gimmal.admin.amounts import counted
 from gimmal.admin.progress import BYTES, Progress
 from gimmal.backup.files import BackupError, destination, is_replaced
 from gimmal.backup.writing import Contents, check_replaced_file, new_writer, now_ms
-from gimmal.cli.app import counted
 from gimmal.client.arguments import name_text
 from gimmal.node.data.scans import CHUNK_BYTES, CHUNK_ITEMS
 from gimmal.node.storage.salvage import Doubt, Salvage, Survey

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from gimmal.cli.app import DEFAULT_ADDRESS, Json, app, counted, print_json, print_problem, print_table, print_text
+from gimmal.admin.amounts import counted
+from gimmal.cli.app import DEFAULT_ADDRESS, Json, app, print_json, print_problem, print_table, print_text
 from gimmal.cli.redis import CacheDatabases, OnePartition, ShareKeys, Spread
 from gimmal.errors import ConfigError
 from gimmal.node.config import CLUSTER_KEY, load_config, variables_by_setting

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from gimmal.admin.amounts import counted
 from gimmal.cli.app import (
     DEFAULT_SEEDS,
     DONE,
@@ -20,7 +21,6 @@ from gimmal.cli.app import (
     Timeout,
     app,
     connected,
-    counted,
     print_json,
     print_lines,
     print_problem,

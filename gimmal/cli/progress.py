@@ -17,8 +17,9 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from gimmal.admin.amounts import counted, shown_bytes
 from gimmal.admin.progress import BYTES, Progress
-from gimmal.cli.app import counted, print_problem, shown_bytes
+from gimmal.cli.app import print_problem
 from gimmal.security.escaping import escaped
 
 _BAR_WIDTH_MAX: Final = 30

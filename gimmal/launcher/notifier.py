@@ -13,7 +13,7 @@ import logging
 import math
 from typing import Final
 
-from gimmal.monitoring.readiness import is_serving, why_not_in_sync, why_not_ready
+from gimmal.admin.readiness import is_serving, why_not_in_sync, why_not_ready
 from gimmal.node.clocks import read_clocks
 from gimmal.node.core import NodeCore
 from gimmal.system.posix import signal

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
+from gimmal.admin.readiness import DOWN, SLOW, outage, shown_state, slowness
 from gimmal.admin.requests import ask_status
 from gimmal.client.options import KeySource
 from gimmal.cluster.table import ALIVE, NodeRow, PartitionRow, Table
 from gimmal.errors import GimmalError
-from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state, slowness
 from gimmal.types import NodeStatus
 
 _TIMEOUT_S: Final = 1.0

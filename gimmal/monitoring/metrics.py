@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from itertools import accumulate
 from typing import Final
 
+from gimmal.admin.readiness import is_serving, why_not_ready
 from gimmal.cluster.failure_domains import domains_at_risk
-from gimmal.monitoring.readiness import is_serving, why_not_ready
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore

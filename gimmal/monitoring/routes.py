@@ -11,6 +11,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
 
+from gimmal.admin.readiness import why_not_in_sync, why_not_ready
 from gimmal.client.options import NO_KEY, KeySource
 from gimmal.client.sync.queue import Queue
 from gimmal.monitoring import metrics
@@ -18,7 +19,6 @@ from gimmal.monitoring.cluster_view import ClusterView
 from gimmal.monitoring.http_server import Handler, HttpError, Request, Response, listen, serve
 from gimmal.monitoring.policy import Policy
 from gimmal.monitoring.queue_view import ClientThreads, NodeClient, Selection, jobs, overview, selection_in
-from gimmal.monitoring.readiness import why_not_in_sync, why_not_ready
 from gimmal.node.clocks import read_clocks
 from gimmal.node.config import NodeConfig
 from gimmal.node.core import NodeCore

@@ -5,8 +5,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from gimmal.cli.admin.meta_group import TIMEOUT_S, fetch_cluster, print_result, send_command
-from gimmal.cli.admin.report import fetch_report
+from gimmal.admin.discovery import fetch_cluster
+from gimmal.admin.report import fetch_report
+from gimmal.cli.admin.meta_group import TIMEOUT_S, print_result, send_command
 from gimmal.cli.app import DEFAULT_SEEDS, Json, Seeds, Timeout, app
 
 if TYPE_CHECKING:

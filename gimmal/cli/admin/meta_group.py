@@ -1,61 +1,22 @@
-"""Shared steps of the admin subcommands: fetch the cluster table, send a command to the meta group, print results."""
+"""Shared steps of the admin subcommands: send a command to the meta group, and print its result."""
 
-from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cli.app import DONE, FAILED, connected, print_json, print_problem, print_text
+from gimmal.admin.discovery import check_cluster_id, nodes_behind
+from gimmal.cli.app import DONE, FAILED, print_json, print_problem, print_text
 from gimmal.errors import GimmalError, NoRoute, OperationTimeout
-from gimmal.types import NodeStatus
 
 if TYPE_CHECKING:
-    from gimmal.client.cluster_info import Cluster, NodeInfo
     from gimmal.wire.messages import AdminReply
 
 TIMEOUT_S: Final = 5.0
 _SEED_TIMEOUT_S: Final = 0.5
-
-_SEARCH_TIMEOUT_S: Final = 3.0
 _UNKNOWN: Final = (
     "the result is unknown: the command may still take effect, also when a lost majority returns. "
     "Check with gimmal status; it is safe to repeat the command"
 )
-
-
-def fetch_cluster(seeds: str, timeout: float) -> "Cluster":
-    """Return the cluster by the newest table that a node has."""
-    with connected(seeds, timeout) as client:
-        return client.cluster()
-
-
-def nodes_behind(seeds: tuple[str, ...], timeout: float, *, is_checked: bool = False) -> Iterator[str]:
-    """Yield the other addresses in the cluster table, if a client gets one from the seeds.
-
-    A request reaches one process behind a seed, which may hang or have no cluster. A client tries the others too.
-    With `is_checked`, only the addresses that lead to their node count, because any other would serve a command too.
-    """
-    from gimmal.admin.requests import ask_status_of  # noqa: PLC0415 - see gimmal.cli
-
-    try:
-        cluster = fetch_cluster(",".join(seeds), min(timeout, _SEARCH_TIMEOUT_S))
-    except GimmalError:
-        return
-    for node in cluster.nodes:
-        if node.state == "alive" and node.address not in seeds:
-            with suppress(GimmalError):
-                if is_checked:
-                    ask_status_of(node.name, cluster.id, node.address, timeout)
-                yield node.address
-
-
-def advertised_address(row: "NodeInfo", seeds: tuple[str, ...], cluster: "Cluster") -> str:
-    """Return the client address that a node advertises in the network of the seeds."""
-    for other in cluster.nodes:
-        for network, addresses in other.addresses.items():
-            if addresses.is_seed(seeds) and network in row.addresses:
-                return row.addresses[network].client
-    return next(iter(row.addresses.values())).client
 
 
 def send_command(seeds: str, command: tuple[Any, ...], timeout: float) -> "AdminReply":
@@ -103,15 +64,6 @@ def _named_cluster_at(address: str, cluster_id: str, timeout: float) -> bytes:
     if not node_status.get("cluster"):
         raise NoRoute(f"{address} belongs to no cluster yet")
     return bytes.fromhex(str(node_status["cluster"]))
-
-
-def check_cluster_id(cluster_id: str, status_by_address: Mapping[str, NodeStatus]) -> None:
-    """Raise NoRoute if one of these nodes belongs to another cluster than that of `cluster_id`."""
-    from gimmal.client.core.cluster_id import admits, describe_wrong_cluster  # noqa: PLC0415
-
-    clusters = {address: str(one["cluster"]) for address, one in status_by_address.items() if one.get("cluster")}
-    if others := {address: cluster for address, cluster in clusters.items() if not admits(cluster_id, cluster)}:
-        raise NoRoute(describe_wrong_cluster(cluster_id, others))
 
 
 def _check_one_cluster(seeds: tuple[str, ...], timeout: float) -> None:

@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from gimmal.cli.admin.meta_group import TIMEOUT_S, fetch_cluster, print_result, send_command
-from gimmal.cli.admin.redundancy import replica_bytes, waits_for, why_not_drained
-from gimmal.cli.admin.report import ClusterReport, fetch_for_decision, fetch_report, is_empty
+from gimmal.admin.amounts import counted, shown_bytes
+from gimmal.admin.discovery import fetch_cluster
+from gimmal.admin.redundancy import replica_bytes, waits_for, why_not_drained
+from gimmal.admin.report import ClusterReport, fetch_for_decision, fetch_report, is_empty
+from gimmal.cli.admin.meta_group import TIMEOUT_S, print_result, send_command
 from gimmal.cli.app import (
     DEFAULT_SEEDS,
     DONE,
@@ -25,12 +27,10 @@ from gimmal.cli.app import (
     Timeout,
     app,
     connected,
-    counted,
     print_json,
     print_problem,
     print_table,
     print_text,
-    shown_bytes,
 )
 from gimmal.cluster.table import FENCED, REBALANCE_ALL, REBALANCE_NONE, REBALANCE_REPAIRS
 from gimmal.errors import InvalidArgument, NoRoute, OperationTimeout

@@ -6,11 +6,11 @@ from typing import Annotated, Final
 
 import typer
 
+from gimmal.admin.readiness import is_serving, risk_of_stopping
+from gimmal.admin.report import ClusterReport, NodeReport, fetch_report, is_empty
 from gimmal.cli.admin.meta_group import print_result
-from gimmal.cli.admin.report import ClusterReport, NodeReport, fetch_report, is_empty
 from gimmal.cli.app import DEFAULT_SEEDS, Json, Seeds, Timeout, app
 from gimmal.errors import InvalidArgument, NoRoute, OperationTimeout
-from gimmal.monitoring.readiness import is_serving, risk_of_stopping
 from gimmal.timing.backoff import SLOW_RETRY_S
 
 _TIMEOUT_S: Final = 2.0

@@ -9,22 +9,12 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeAlias
 
 import typer
 
-from gimmal.cli.admin.meta_group import TIMEOUT_S, fetch_cluster, print_result, send_command
-from gimmal.cli.admin.redundancy import partitions_on_failed_nodes, shown_numbers
-from gimmal.cli.admin.report import ClusterReport, fetch_for_decision
-from gimmal.cli.app import (
-    DEFAULT_SEEDS,
-    DONE,
-    FAILED,
-    Json,
-    Seeds,
-    Timeout,
-    app,
-    counted,
-    print_json,
-    print_problem,
-    print_text,
-)
+from gimmal.admin.amounts import counted
+from gimmal.admin.discovery import fetch_cluster
+from gimmal.admin.redundancy import partitions_on_failed_nodes, shown_numbers
+from gimmal.admin.report import ClusterReport, fetch_for_decision
+from gimmal.cli.admin.meta_group import TIMEOUT_S, print_result, send_command
+from gimmal.cli.app import DEFAULT_SEEDS, DONE, FAILED, Json, Seeds, Timeout, app, print_json, print_problem, print_text
 from gimmal.cli.confirmation import Yes, confirm, should_ask
 from gimmal.cluster.table import FENCED
 from gimmal.errors import NoRoute

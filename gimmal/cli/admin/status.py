@@ -14,9 +14,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from gimmal.cli.admin.meta_group import check_cluster_id, fetch_cluster
-from gimmal.cli.admin.process_memory import process_sizes
-from gimmal.cli.admin.redundancy import (
+from gimmal.admin.amounts import counted, shown_bytes
+from gimmal.admin.discovery import check_cluster_id, fetch_cluster
+from gimmal.admin.process_memory import process_sizes
+from gimmal.admin.readiness import is_serving, outage, risk_of_stopping, shown_state
+from gimmal.admin.redundancy import (
     Loss,
     ZoneLoss,
     absent_nodes,
@@ -28,7 +30,7 @@ from gimmal.cli.admin.redundancy import (
     zone_advice,
     zone_losses,
 )
-from gimmal.cli.admin.report import ClusterReport, fetch_report
+from gimmal.admin.report import ClusterReport, fetch_report
 from gimmal.cli.app import (
     DEFAULT_ADDRESS,
     DEFAULT_SEEDS,
@@ -39,17 +41,14 @@ from gimmal.cli.app import (
     Timeout,
     app,
     connected,
-    counted,
     print_json,
     print_lines,
     print_table,
     print_text,
     resolve_seeds,
-    shown_bytes,
 )
 from gimmal.cli.help_text import CONNECTION
 from gimmal.errors import GimmalError, InvalidArgument, NoRoute
-from gimmal.monitoring.readiness import is_serving, outage, risk_of_stopping, shown_state
 from gimmal.node.config import read_settings
 from gimmal.security.escaping import escaped
 from gimmal.version import not_enabled
@@ -96,10 +95,7 @@ def status(
     if as_json:
         print_json(_fields(report))
     else:
-        from gimmal.cli.admin.table import (  # noqa: PLC0415
-            console,
-            rendered,
-        )
+        from gimmal.cli.admin.table import console, rendered  # noqa: PLC0415
 
         output = console()
         output.print(rendered(report, output.width, wide=wide))
@@ -197,11 +193,7 @@ def health(
     """
     from gimmal.admin.requests import ask_status  # noqa: PLC0415
     from gimmal.client.net.diagnosis import explain  # noqa: PLC0415
-    from gimmal.client.options import (  # noqa: PLC0415
-        cluster_id_of,
-        find_key,
-        parse_seeds,
-    )
+    from gimmal.client.options import cluster_id_of, find_key, parse_seeds  # noqa: PLC0415
 
     if live and in_sync:
         raise InvalidArgument("choose either --live or --in-sync")
@@ -319,7 +311,7 @@ def _fetch_read_problems(report: ClusterReport, seeds: str, timeout: float) -> d
 
 
 def _fetch_unread_groups(seeds: str, timeout: float) -> list[str]:
-    from gimmal.cli.admin.unread_groups import unread_groups  # noqa: PLC0415
+    from gimmal.admin.unread_groups import unread_groups  # noqa: PLC0415
 
     try:
         with connected(seeds, timeout) as db:

@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from gimmal.admin.amounts import shown_bytes
+from gimmal.admin.readiness import DOWN
+from gimmal.admin.report import fetch_report
 from gimmal.cli.admin.meta_group import TIMEOUT_S
-from gimmal.cli.admin.report import fetch_report
 from gimmal.cli.app import (
     DEFAULT_SEEDS,
     DONE,
@@ -20,11 +22,9 @@ from gimmal.cli.app import (
     print_json,
     print_problem,
     print_table,
-    shown_bytes,
 )
 from gimmal.cli.keys import with_client
 from gimmal.errors import FeatureNotEnabled, NoRoute
-from gimmal.monitoring.readiness import DOWN
 from gimmal.security.escaping import escaped
 
 if TYPE_CHECKING:

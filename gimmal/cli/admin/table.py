@@ -11,11 +11,11 @@ from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
+from gimmal.admin.amounts import counted, shown_bytes
+from gimmal.admin.process_memory import process_sizes
+from gimmal.admin.redundancy import notes
+from gimmal.admin.report import ClusterReport, NodeReport
 from gimmal.cli.admin.features import next_step
-from gimmal.cli.admin.process_memory import process_sizes
-from gimmal.cli.admin.redundancy import notes
-from gimmal.cli.admin.report import ClusterReport, NodeReport
-from gimmal.cli.app import counted, shown_bytes
 from gimmal.errors import GimmalError
 from gimmal.security.escaping import escaped
 

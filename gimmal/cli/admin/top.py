@@ -6,23 +6,12 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 import typer
 
+from gimmal.admin.amounts import counted
+from gimmal.admin.readiness import DOWN
+from gimmal.admin.report import NodeReport, fetch_report
 from gimmal.cli.admin.meta_group import TIMEOUT_S
-from gimmal.cli.admin.report import NodeReport, fetch_report
-from gimmal.cli.app import (
-    DEFAULT_SEEDS,
-    DONE,
-    FAILED,
-    Json,
-    Seeds,
-    Timeout,
-    app,
-    counted,
-    print_json,
-    print_table,
-    print_text,
-)
+from gimmal.cli.app import DEFAULT_SEEDS, DONE, FAILED, Json, Seeds, Timeout, app, print_json, print_table, print_text
 from gimmal.errors import InvalidArgument, NoRoute
-from gimmal.monitoring.readiness import DOWN
 from gimmal.security.escaping import escaped
 from gimmal.wire.limits import SAMPLE_MAX_S
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from gimmal.admin.amounts import counted
 from gimmal.backup.redis_layouts import Layout
-from gimmal.cli.app import counted
 from gimmal.cli.from_redis.comparison import compare
 from gimmal.cli.from_redis.conversion import UNFIT, new_key
 from gimmal.cli.from_redis.source import RedisKey, Server, servers_of

@@ -6,7 +6,8 @@ from typing import Annotated, Final
 
 import typer
 
-from gimmal.cli.app import DEFAULT_SEEDS, DONE, FAILED, Json, Seeds, Timeout, app, counted, print_json, print_text
+from gimmal.admin.amounts import counted
+from gimmal.cli.app import DEFAULT_SEEDS, DONE, FAILED, Json, Seeds, Timeout, app, print_json, print_text
 from gimmal.cli.keys import given
 from gimmal.errors import InvalidArgument
 

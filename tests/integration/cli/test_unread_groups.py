@@ -5,8 +5,8 @@ import shlex
 
 import pytest
 
+from gimmal.admin import unread_groups
 from gimmal.cli import main
-from gimmal.cli.admin import unread_groups
 from gimmal.testing import LocalCluster
 from tests.integration.waiting import PATIENCE_S
 

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from gimmal.cli.admin.redundancy import notes
-from gimmal.cli.admin.report import fetch_report
+from gimmal.admin.redundancy import notes
+from gimmal.admin.report import fetch_report
 from gimmal.testing import LocalCluster
 from tests.integration.monitoring.http_client import fetch
 from tests.integration.waiting import wait_until

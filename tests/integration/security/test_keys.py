@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 import gimmal
+from gimmal.admin.redundancy import notes
+from gimmal.admin.report import fetch_report
 from gimmal.admin.requests import ask_log_ends, ask_status
 from gimmal.cli import main
-from gimmal.cli.admin.redundancy import notes
-from gimmal.cli.admin.report import fetch_report
 from gimmal.errors import AuthenticationFailed, PermissionDenied
 from gimmal.security.key_files import client_key_text, write_new
 from gimmal.security.key_pairs import ClientKey, KeyPair

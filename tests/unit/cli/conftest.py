@@ -2,7 +2,8 @@
 
 import pytest
 
-from gimmal.cli.admin import meta_group, report, status
+from gimmal.admin import report
+from gimmal.cli.admin import meta_group, status
 
 
 @pytest.fixture(autouse=True)

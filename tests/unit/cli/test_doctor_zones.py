@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 import pytest
 
+from gimmal.admin.redundancy import zone_losses
 from gimmal.cli.admin import status
-from gimmal.cli.admin.redundancy import zone_losses
 from gimmal.client.cluster_info import PartitionInfo
 from gimmal.cluster.failure_domains import domains_at_risk
 from gimmal.cluster.table import REBALANCE_ALL, REBALANCE_NONE, REBALANCE_REPAIRS, Addresses

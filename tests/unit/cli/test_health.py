@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from gimmal.admin import requests
+from gimmal.admin.readiness import why_not_in_sync, why_not_ready
 from gimmal.cli import main
 from gimmal.errors import SEE_DISASTER_RECOVERY
-from gimmal.monitoring.readiness import why_not_in_sync, why_not_ready
 from tests.harness.cluster.data_planes import DataPlanes
 
 FACTS: dict[str, int | str] = {

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from gimmal.admin import requests
+from gimmal.admin.redundancy import notes
+from gimmal.admin.report import ClusterReport, NodeReport
 from gimmal.cli import main
 from gimmal.cli.admin import nodes, nodes as rebalance, status as doctor
 from gimmal.cli.admin.preflight import obstacles
-from gimmal.cli.admin.redundancy import notes
-from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 from gimmal.cluster.meta import commands, partition_commands
 from gimmal.cluster.meta.command_table import Outcome

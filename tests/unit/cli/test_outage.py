@@ -6,13 +6,12 @@ from collections.abc import Sequence
 
 import pytest
 
-from gimmal.admin import requests
-from gimmal.cli.admin import report
+from gimmal.admin import report, requests
+from gimmal.admin.readiness import is_serving, risk_of_stopping
 from gimmal.client.cluster_info import Cluster, cluster_info
 from gimmal.client.core.machine import ClientCore
 from gimmal.cluster.meta.command_table import Outcome
 from gimmal.errors import SEE_DISASTER_RECOVERY, GimmalError, NoRoute, OperationTimeout
-from gimmal.monitoring.readiness import is_serving, risk_of_stopping
 from gimmal.types import NodeStatus
 from gimmal.wire.messages import AdminReply, TableRows
 from tests.integration.shell import Shell
@@ -61,8 +60,8 @@ def nodes(monkeypatch: pytest.MonkeyPatch) -> Nodes:
     monkeypatch.setenv("GIMMAL_CLIENT", "n1:7700")
     monkeypatch.setattr(requests, "ask_status", nodes.status)
     monkeypatch.setattr(report, "_fetch_status", nodes.statuses)
-    for module in ("report", "nodes"):
-        monkeypatch.setattr(f"gimmal.cli.admin.{module}.fetch_cluster", nodes.cluster)
+    for module in ("admin.report", "cli.admin.nodes"):
+        monkeypatch.setattr(f"gimmal.{module}.fetch_cluster", nodes.cluster)
     return nodes
 
 

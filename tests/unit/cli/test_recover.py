@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from gimmal.admin import requests
+from gimmal.admin.report import ClusterReport, NodeReport
 from gimmal.cli.admin import recover
-from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.client.cluster_info import cluster_info
 from gimmal.client.core.machine import ClientCore
 from gimmal.cluster.meta import commands

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from gimmal.admin import report as status_requests
+from gimmal.admin.report import _with_time_bounds
 from gimmal.cli import app, main
-from gimmal.cli.admin import report as status_requests
-from gimmal.cli.admin.report import _with_time_bounds
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 from gimmal.cluster.table import Addresses
 from gimmal.version import OLDEST_LEVEL

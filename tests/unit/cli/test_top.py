@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from gimmal.admin import requests
+from gimmal.admin.report import ClusterReport, NodeReport
 from gimmal.cli.admin import top
-from gimmal.cli.admin.report import ClusterReport, NodeReport
 from gimmal.client.cluster_info import Cluster, NodeInfo, PartitionInfo
 from gimmal.hashing import key_slot, partition_of
 from gimmal.node.data.load_sampler import LoadSample

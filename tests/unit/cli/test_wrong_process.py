@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from gimmal.admin import requests
+from gimmal.admin import discovery, requests
 from gimmal.backup import restore
 from gimmal.cli.admin import meta_group, status
 from gimmal.client.cluster_info import cluster_info
@@ -25,7 +25,7 @@ def wrong_process_at_n2(request: pytest.FixtureRequest, monkeypatch: pytest.Monk
     statuses = {node.address: {"name": node.name, "cluster": cluster.id} for node in cluster.nodes}
     statuses["h2:1"] |= request.param | {"memory_bytes": 1}  # so it would count as the fullest node
     monkeypatch.setattr(requests, "ask_status", lambda address, *_: statuses[address])
-    for module in (meta_group, status):
+    for module in (discovery, status):
         monkeypatch.setattr(module, "fetch_cluster", lambda *_: cluster)
 
 
@@ -48,7 +48,7 @@ def test_verify_does_not_take_its_replicas_for_those_of_the_node(monkeypatch: py
 
 
 def test_a_restore_does_not_take_its_room_for_that_of_the_node() -> None:
-    client = Mock(cluster=lambda timeout: meta_group.fetch_cluster("h1:1", timeout))
+    client = Mock(cluster=lambda timeout: discovery.fetch_cluster("h1:1", timeout))
     with pytest.raises(NoRoute, match="h2:1 does not lead to node n2"):
         restore._statuses(client, {"n1", "n2"}, 1.0)
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from gimmal.admin.readiness import why_not_in_sync
 from gimmal.launcher.notifier import PATIENCE_S, Startup
-from gimmal.monitoring.readiness import why_not_in_sync
 from tests.unit.cli.test_health import FACTS
 from tests.unit.cli.test_outage import Nodes
 

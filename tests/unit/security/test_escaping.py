@@ -11,7 +11,7 @@ import pytest
 
 import gimmal.client
 import gimmal.node  # noqa: F401 - both packages prepare their loggers
-from gimmal.cli.admin.report import ClusterReport, NodeReport
+from gimmal.admin.report import ClusterReport, NodeReport
 from gimmal.cli.admin.table import rendered
 from gimmal.cli.app import print_json, print_lines, print_problem, print_text, print_value
 from gimmal.security.escaping import escaped

@@ -16,7 +16,7 @@ import redis
 import rq
 
 import gimmal
-from gimmal.monitoring.readiness import risk_of_stopping, why_not_ready
+from gimmal.admin.readiness import risk_of_stopping, why_not_ready
 from gimmal.testing import LocalCluster
 from gimmal.testing.local_cluster import HTTP_PASSWORD
 from tests.contrib.gateway.gateway_process import gateway

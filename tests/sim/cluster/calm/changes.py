@@ -10,8 +10,8 @@ from functools import partial
 from random import Random
 from typing import Final, TypeAlias
 
+from gimmal.admin.readiness import is_serving, risk_of_stopping
 from gimmal.cluster.table import Table
-from gimmal.monitoring.readiness import is_serving, risk_of_stopping
 from tests.sim.cluster import plan as kinds
 from tests.sim.cluster.checks.liveness import members
 from tests.sim.cluster.host import HOME, Host

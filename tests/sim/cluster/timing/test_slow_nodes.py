@@ -4,8 +4,8 @@ from math import inf
 
 import pytest
 
+from gimmal.admin.readiness import why_not_in_sync
 from gimmal.cluster.table import PartitionRow
-from gimmal.monitoring.readiness import why_not_in_sync
 from tests.sim.cluster.checks.history import DONE
 from tests.sim.cluster.faults import both_ways
 from tests.sim.cluster.host import HOME, Host

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from gimmal.cli.admin.unread_groups import unread_groups
+from gimmal.admin.unread_groups import unread_groups
 from gimmal.client.deliveries import QueueSummary
 from gimmal.store.queues.commands import ACK, CONSUME, CREATE_GROUP, DELETE_GROUP, DELETE_QUEUE
 from gimmal.store.queues.default_group import DECLARE_GROUPS

@@ -5,10 +5,10 @@ from collections.abc import Container, Iterable, Set
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from gimmal.cli.admin.disk_sizes import small_disks
-from gimmal.cli.admin.process_memory import processes_near_limit
-from gimmal.cli.admin.report import ClusterReport, NodeReport
-from gimmal.cli.app import counted, shown_bytes
+from gimmal.admin.amounts import counted, shown_bytes
+from gimmal.admin.disk_sizes import small_disks
+from gimmal.admin.process_memory import processes_near_limit
+from gimmal.admin.report import ClusterReport, NodeReport
 from gimmal.cluster.failure_domains import Location, could_survive, failure_domains
 from gimmal.cluster.table import FENCED, REBALANCE_ALL, REBALANCE_NONE
 from gimmal.types import NodeStatus

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from gimmal.cli.admin.report import ClusterReport
-from gimmal.cli.app import shown_bytes
+from gimmal.admin.amounts import shown_bytes
+from gimmal.admin.report import ClusterReport
 
 _DISK_FACTOR: Final = 4
 """The space that a node should have, as a multiple of its data: the log, its old entries, a copy, and the reserve."""

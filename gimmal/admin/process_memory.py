@@ -6,8 +6,8 @@ some systems, nodes do not report their size. There is no line about these nodes
 
 from typing import Final
 
-from gimmal.cli.admin.report import ClusterReport, NodeReport
-from gimmal.cli.app import shown_bytes
+from gimmal.admin.amounts import shown_bytes
+from gimmal.admin.report import ClusterReport, NodeReport
 from gimmal.system.memory import PROCESS_FACTOR, LimitKind
 
 _NEAR_LIMIT_PERCENT: Final = 80  # as in the alert GimmalProcessNearMemoryLimit

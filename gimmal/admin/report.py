@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final
 
-from gimmal.cli.admin.meta_group import advertised_address, check_cluster_id, fetch_cluster, nodes_behind
+from gimmal.admin.discovery import advertised_address, check_cluster_id, fetch_cluster, nodes_behind
+from gimmal.admin.readiness import DOWN, SLOW, outage, shown_state, slowness, wait_for_core
 from gimmal.errors import DIVERGED_ADVICE, GimmalError, NoRoute, RemoteProtocolError
-from gimmal.monitoring.readiness import DOWN, SLOW, outage, shown_state, slowness, wait_for_core
 from gimmal.types import NodeStatus
 
 if TYPE_CHECKING:
@@ -76,10 +76,7 @@ class NodeReport:
     @property
     def clock(self) -> str:
         """How far the node's wall clock is from the time of the cluster, if it is more than 1 s; else empty."""
-        from gimmal.node.cluster_clock import (  # noqa: PLC0415
-            FAR_MS,
-            describe_offset,
-        )
+        from gimmal.node.cluster_clock import FAR_MS, describe_offset  # noqa: PLC0415
 
         offset_ms = int(self.status.get("clock_offset_ms", 0))
         return describe_offset(offset_ms) if abs(offset_ms) > FAR_MS else ""
@@ -262,10 +259,7 @@ def fetch_report(seeds: str | tuple[str, ...], timeout: float) -> ClusterReport:
         NoRoute: no node replied, or the seeds lead to another cluster than their URL names.
     """
     from gimmal.client.core.address_book import choose_address  # noqa: PLC0415
-    from gimmal.client.net.diagnosis import (  # noqa: PLC0415
-        explain,
-        summary,
-    )
+    from gimmal.client.net.diagnosis import explain, summary  # noqa: PLC0415
     from gimmal.client.options import SCHEME, cluster_id_of, find_key, parse_seeds  # noqa: PLC0415
 
     seeds, cluster_id = parse_seeds(seeds), cluster_id_of(seeds)
