@@ -50,7 +50,7 @@ from gimmal.store.footprint import CACHE_OVERHEAD_BYTES, EXPIRY_OVERHEAD_BYTES, 
 from gimmal.store.key_state import record_bytes, version_of
 from gimmal.store.numbers import SKIP_NUMBERS
 from gimmal.store.queues import Shard, commands as queue_commands
-from gimmal.store.queues.loading import LOADING_MESSAGES, content_commands, queue_command
+from gimmal.store.queues.loading import LOADING_MESSAGES, LoadMessages, content_commands, queue_command
 from gimmal.store.queues.reads import LIST_QUEUES
 from gimmal.store.queues.shard_keys import queue_of
 from gimmal.store.results import Refused
@@ -263,8 +263,7 @@ def _shard_sizes(backup: Backup, state: PartitionBackup, at_ms: int) -> Iterator
 
 def _drop_payloads(shard: Shard, command: Command) -> None:
     """Free the payloads that a command has loaded. The footprint still counts them."""
-    _, _, _, rows = command
-    for number, *_ in rows:
+    for number, *_ in LoadMessages(command).rows:
         if number in shard.messages:
             shard.messages[number].payload = b""
 

@@ -24,11 +24,7 @@ from gimmal.client.core.calls import Call
 from gimmal.client.core.workers import as_worker
 from gimmal.client.flows import Flow
 from gimmal.client.transactions.advisory_locks import AdvisoryLock, random_id
-from gimmal.client.transactions.commit import (
-    TooManyBytes,
-    commit,
-    commit_with_results,
-)
+from gimmal.client.transactions.commit import TooManyBytes, commit, commit_with_results
 from gimmal.client.transactions.read_versions import versioned
 from gimmal.client.transactions.view import View
 from gimmal.gateway.arguments import at_least, batches
@@ -47,7 +43,7 @@ from gimmal.store.channels import PUBLISH
 from gimmal.store.collection import LIST
 from gimmal.store.keys import DELETE, EXISTS, INCR, SET_TTL, check_command
 from gimmal.store.lists import PUSH, TRIM
-from gimmal.store.members import INCR_MEMBER, KIND, PUT_MEMBERS, REMOVE_MEMBERS
+from gimmal.store.members import INCR_MEMBER, KIND, PUT_MEMBERS, REMOVE_MEMBERS, PutMembers
 from gimmal.store.transactions.bulk import TRIM_AT_ONCE
 from gimmal.store.transactions.steps import REPORT
 from gimmal.types import Command, PlacedCommand
@@ -439,11 +435,9 @@ class CommandContext:
 
 def _added_kind(command: Command) -> int | None:
     """Return the kind of collection to which a write adds members or items; None for any other write."""
-    code, _key, *arguments = command
-    if code == PUT_MEMBERS:
-        kind, *_ = arguments
-        return int(kind)
-    return LIST if code == PUSH else None
+    if command[0] == PUT_MEMBERS:
+        return int(PutMembers(command).kind)
+    return LIST if command[0] == PUSH else None
 
 
 def _commit_unless_refused(steps: list[PlacedCommand], advisory_lock: AdvisoryLock) -> Flow[None]:

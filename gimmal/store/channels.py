@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from gimmal.types import Command
 from gimmal.wire import limits, permissions
 from gimmal.wire.commands import VALUE, Key, Part
 from gimmal.wire.schema import Many
@@ -13,3 +14,10 @@ _MESSAGES: Final = Many(VALUE, low=0, high=limits.PUBLISH_MAX)
 
 PUBLISH: Final = PART.on_leader(11, "publish", _CHANNEL, _MESSAGES, permission=permissions.PUBLISH)
 """The result is the number of receivers. Without messages, the command only counts them."""
+
+
+class Publish:
+    """The arguments of a PUBLISH."""
+
+    def __init__(self, command: Command) -> None:
+        _, self.channel, self.messages = command

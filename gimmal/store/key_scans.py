@@ -82,6 +82,13 @@ SCAN: Final[int] = PART.scan(5, "scan", read_page, PREFIX, POSITION, TOKEN, perm
 COUNT: Final[int] = PART.scan(13, "count", read_page, PREFIX, POSITION, TOKEN, permission=READ, steps=page_steps)
 
 
+class Scan:
+    """The arguments of a SCAN or COUNT."""
+
+    def __init__(self, command: Command) -> None:
+        _, self.prefix, self.position, self.token = command
+
+
 def _between(keys: Keys, start: int, end: int) -> list[bytes]:
     """Return the keys between two positions. A dict cannot skip to one, so this walks from its nearer end."""
     total = len(keys.records)

@@ -72,3 +72,10 @@ LARGEST: Final[int] = PART.scan(
     238, "largest", _largest, PREFIX, NATURAL, NATURAL, NATURAL, permission=ADMIN, steps=_steps
 )
 since(8, LARGEST)
+
+
+class Largest:
+    """The arguments of a LARGEST."""
+
+    def __init__(self, command: Command) -> None:
+        _, self.prefix, self.position, self.token, self.above_bytes = command

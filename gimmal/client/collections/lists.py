@@ -16,6 +16,7 @@ from gimmal.client.values import Values
 from gimmal.errors import InvalidArgument, TooLarge
 from gimmal.store import lists, logs, members
 from gimmal.store.collection import LIST
+from gimmal.store.lists import Push
 from gimmal.types import Command
 from gimmal.wire import limits
 
@@ -56,10 +57,10 @@ def push(values: Values, key: object, items: Iterable[Any], *, is_right: bool, x
 
 def at_offset(command: Command, offset: object) -> Command:
     """Return the write that does a `push` at the right end, without the items before the list's next offset."""
-    _, key, items, ttl_ms, _, must_exist = command
-    if must_exist:
+    pushed = Push(command)
+    if pushed.must_exist:
         raise InvalidArgument("xx and offset cannot be combined: an offset above 0 already needs the list to exist")
-    return logs.APPEND, key, items, ttl_ms, integer("offset", offset, 0)
+    return logs.APPEND, pushed.key, pushed.items, pushed.ttl_ms, integer("offset", offset, 0)
 
 
 def lset(values: Values, key: object, index: object, item: Any) -> Command:

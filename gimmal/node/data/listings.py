@@ -19,7 +19,7 @@ from typing import Any, Final, TypeAlias
 
 from gimmal.node.leader.timers import Timers
 from gimmal.replication.replica import Replica
-from gimmal.store.key_scans import COUNT, Listing, is_last_page, page_length, page_steps, read_page
+from gimmal.store.key_scans import COUNT, Listing, Scan, is_last_page, page_length, page_steps, read_page
 from gimmal.store.key_state import Keys
 from gimmal.store.scan_cursors import stamp_after, stamp_of, unread_of
 from gimmal.types import Command, Instant
@@ -93,9 +93,9 @@ class Listings:
 
         Returns None if a COUNT has to be retried later, because there is no memory for a list of the keys.
         """
-        code, _, position, token = command
+        code, scan = command[0], Scan(command)
         keys, now_ms = replica.engine.keys, max(now.unix_ms, replica.log.now_ms)
-        kept = self._find_listing(replica, stamp_of(token), unread_of(position, token))
+        kept = self._find_listing(replica, stamp_of(scan.token), unread_of(scan.position, scan.token))
         if kept is None and not is_last_page(keys, command):
             kept = self._add_reader(replica, now.seconds, is_count=code == COUNT)
             if kept is None and code == COUNT:

@@ -12,10 +12,10 @@ from typing import Any, Final
 from gimmal.node.leader.component import Component, Write
 from gimmal.node.leader.leadership import Leadership
 from gimmal.node.leader.timers import Timers
-from gimmal.store.queues.commands import CREATE_GROUP, DELETE_GROUP
-from gimmal.store.queues.declaring import DECLARE_SIBLING
+from gimmal.store.queues.commands import CREATE_GROUP, DELETE_GROUP, CreateGroup
+from gimmal.store.queues.declaring import DECLARE_SIBLING, DeclareSibling
 from gimmal.store.queues.default_group import KEEP_DEFAULT_GROUPS
-from gimmal.store.queues.loading import LOAD_QUEUE
+from gimmal.store.queues.loading import LOAD_QUEUE, LoadQueue
 from gimmal.store.queues.replay import CREATE_GROUP_SINCE
 from gimmal.store.queues.shard import DEFAULT_GROUP, Shard
 from gimmal.store.queues.shard_keys import queue_of
@@ -103,12 +103,9 @@ class DefaultGroups(Component):
 def _depends_on_rule(command: Command) -> bool:
     """Return whether a command can leave a shard with other groups than just `default`."""
     if command[0] == DECLARE_SIBLING:
-        _, _, _, names = command
-        return any(name != DEFAULT_GROUP for name in names)
+        return any(name != DEFAULT_GROUP for name in DeclareSibling(command).groups)
     if command[0] in (CREATE_GROUP, CREATE_GROUP_SINCE):
-        _, _, name, *_ = command
-        return bool(name != DEFAULT_GROUP)
+        return bool(CreateGroup(command).group != DEFAULT_GROUP)
     if command[0] == LOAD_QUEUE:
-        _, _, _, _, groups, _ = command
-        return [name for name, _, _ in groups] != [DEFAULT_GROUP]
+        return [name for name, _, _ in LoadQueue(command).groups] != [DEFAULT_GROUP]
     return True

@@ -127,9 +127,9 @@ class MessageLeases:
 
     def postpone(self, command: Command, partition: int, until_s: float) -> None:
         """Propose LEASE_EXPIRED again at `until_s`: the partition takes no writes now."""
-        _, shard, group, deliveries = command
-        for number, lease in deliveries:
-            self._push(until_s, GroupRef(partition, shard, group), lease, (number,))
+        expired = queue_commands.LeaseExpired(command)
+        for number, lease in expired.deliveries:
+            self._push(until_s, GroupRef(partition, expired.shard, expired.group), lease, (number,))
 
     def _is_needed(self, leases: _Leases) -> bool:
         in_flight = self._in_flight_for(leases)

@@ -71,3 +71,10 @@ DECLARE_GROUPS: Final = PART.write(
 )
 
 since(8, KEEP_DEFAULT_GROUPS, DECLARE_GROUPS)
+
+
+class DeclareGroups:
+    """The arguments of a DECLARE_GROUPS."""
+
+    def __init__(self, command: Command) -> None:
+        _, self.shard, self.names, self.may_change = command

@@ -226,6 +226,13 @@ LOAD_QUEUE: Final[int] = PART.write(
 )
 
 
+class LoadQueue:
+    """The arguments of a LOAD_QUEUE."""
+
+    def __init__(self, command: Command) -> None:
+        _, self.shard, self.given, self.base, self.groups, self.is_default_fed = command
+
+
 def _load_choices(queues: Queues, seq: int, now_ms: int, command: Command) -> bool | Refused:
     _, key, choices = command
     shard = queues.shards.get(key)
@@ -428,6 +435,13 @@ _WITH_TENANTS: Final = {LOAD_MESSAGES: LOAD_MESSAGES_OF_TENANTS, LOAD_RETAINED: 
 since(8, LOAD_LATER_SETTINGS, *_WITH_TENANTS.values())
 
 LOADING_MESSAGES: Final = frozenset([*_WITH_TENANTS, *_WITH_TENANTS.values()])
+
+
+class LoadMessages:
+    """The arguments of a command of `LOADING_MESSAGES`."""
+
+    def __init__(self, command: Command) -> None:
+        _, self.shard, self.names, self.rows = command
 
 
 def _load_dedup_ids(queues: Queues, seq: int, now_ms: int, command: Command) -> int | Refused:
