@@ -59,7 +59,8 @@ class SlowCommands:
             subject = f" {quoted(names[0])}" if names else ""
             subject += f" and {len(names) - 1:,} more" if len(names) > 1 else ""
             flaw = "slow" if took_s >= SLOW_S else "large"
-            name = COMMANDS[_PLAIN_CODES.get(command[0], command[0])].name
+            code: int = command[0]
+            name = COMMANDS[_PLAIN_CODES.get(code, code)].name
             self._text = (
                 f"{flaw} command: {name}{subject} took {1000 * took_s:,.0f} ms, "
                 f"request {request_bytes:,} bytes, reply {reply_bytes:,} bytes, client {self.describe(caller.peer)}"
