@@ -126,6 +126,21 @@ class Application:
         results = await asyncio.gather(*map(connect_one, range(count)), return_exceptions=True)
         return [repr(error) for error in results if error is not None]
 
+    async def scan_gateway(self, password: str) -> list[str]:
+        """Return the keys that begin with `scan:`, or an error. Each page is read on a new connection, as in a pool."""
+        keys, cursor = [], "0"
+        while True:
+            reader, writer = await asyncio.open_connection("gimmal-redis", 6379)
+            with closing(writer):
+                writer.write(f"AUTH {password}\r\nSCAN {cursor} MATCH scan:* COUNT 10\r\nQUIT\r\n".encode())
+                _, header, *lines = (await reader.read()).decode().splitlines()
+            if header.startswith("-"):
+                return [header]
+            _, cursor, _, *page, _ = lines
+            keys += page[1::2]
+            if cursor == "0":
+                return sorted(set(keys))
+
     async def ask_gateway(self, *commands: str) -> list[str]:
         """Send commands over one connection, and return their replies of one line each; fewer if it fails."""
         replies = []

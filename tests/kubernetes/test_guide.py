@@ -61,6 +61,13 @@ def test_redis_gateway(namespace: Namespace, load: Load) -> None:
     (refusal,) = load.call("ask_gateway", "SET greeting hello")
     assert refusal.startswith("-NOAUTH")
 
+    namespace.run(f"{UPGRADE} --set redis.replicas=2 --wait")
+    keys = sorted(f"scan:{number}" for number in range(500))
+    written = load.call("ask_gateway", f"AUTH {load.gateway_password}", f"MSET {' 1 '.join(keys)} 1")
+    assert written == ["+OK", "+OK"]
+    for _ in range(5):
+        assert load.call("scan_gateway", load.gateway_password) == keys
+
 
 def test_laptop(namespace: Namespace, load: Load) -> None:
     commands, forward_clients, own_commands, print_password, forward = GUIDE["Look from a laptop"]
