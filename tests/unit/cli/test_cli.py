@@ -147,7 +147,8 @@ print(*sys.modules)
     assert "gimmal.cli.keys" in loaded
     heavy = {"zmq", "msgpack", "rich", "asyncio", "pydantic", "gimmal.client", "gimmal.store", "gimmal.testing"}
     assert heavy & loaded == set()
-    assert {name for name in loaded if name.startswith("gimmal.node.")} == {"gimmal.node.config"}  # has the flags
+    with_flags = {"gimmal.node.config", "gimmal.node.setting_parsers"}
+    assert {name for name in loaded if name.startswith("gimmal.node.")} == with_flags
 
 
 @pytest.mark.parametrize(
