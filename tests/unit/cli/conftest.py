@@ -12,3 +12,4 @@ def no_nodes_behind_the_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (meta_group, report):
         monkeypatch.setattr(module, "nodes_behind", lambda seeds, timeout, **_: ())
     monkeypatch.setattr(status, "_fetch_read_problems", lambda report, seeds, timeout: {})
+    monkeypatch.setattr(status, "_fetch_unread_groups", lambda *_: [])

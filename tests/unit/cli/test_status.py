@@ -124,7 +124,6 @@ def test_a_process_is_shown_beside_its_limit(
     nodes: Nodes, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     monkeypatch.setattr("gimmal.cli.admin.status._fetch_read_problems", lambda *_: {})
-    monkeypatch.setattr("gimmal.cli.admin.status._fetch_unread_groups", lambda *_: [])
     nodes.statuses["n1:1"] = process_of("n1", 2_100, 3_072, "container", 1_024)
     nodes.statuses["n2:1"] = process_of("n2", 1_990, 2_048, "container", 1_024)
     nodes.statuses["n3:1"] = status_of("n3", max_memory_bytes=1 << 30)  # of 0.7.0, or on macOS
@@ -518,7 +517,6 @@ def test_doctor_warns_of_a_disk_that_is_too_small(
     nodes: Nodes, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("gimmal.cli.admin.status._fetch_read_problems", lambda *_: {})
-    monkeypatch.setattr("gimmal.cli.admin.status._fetch_unread_groups", lambda *_: [])
     disk = {"disk_bytes": 1 << 30, "disk_free_bytes": 3 << 30, "fsync": "always", "storage": "disk"}
     nodes.statuses["n1:1"] = status_of("n1", **disk, max_memory_bytes=1 << 30)
     nodes.statuses["n2:1"] = status_of("n2", **disk, max_memory_bytes=2 << 30)
