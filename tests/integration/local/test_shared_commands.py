@@ -106,12 +106,13 @@ def check_row(spec: Spec, reader: subprocess.Popen[str], seed: int, *, is_follow
         components = store.plane.serving.components
         if not is_followed and components.shared_reads is not None:
             components.followers[spec.code].remove(components.shared_reads)
-        keys = *KEYS, SHARD + b"locked"
+        keys = *KEYS, SHARD + b"locked", SHARD + b"present"
         store.send((kv.GET_MANY, keys))
-        assert None not in store.find(KEYS)
+        assert None not in store.find([*KEYS, SHARD + b"present"])
+        directed = [command for command in store.directed if command[0] == spec.code]
         must_change, before = spec in OF_KEYS, store.state_of(keys)
         for _ in range(2_000 if must_change else 100 if is_on_keys else 5):
-            command = command_of(spec, rng, store.known)
+            command = directed.pop() if directed else command_of(spec, rng, store.known)
             store.arrive(spec, command, "alone")
             if store.state_of(keys) != before:
                 break
