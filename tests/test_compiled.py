@@ -40,7 +40,14 @@ def unsafe_constructs(source: str) -> list[str]:
             found.append(f"line {node.lineno}: an error in a coroutine causes a DeprecationWarning from Python 3.12 on")
         elif isinstance(node, ast.FunctionDef) and _reuses_the_name_of_an_error(node):
             found.append(f"line {node.lineno}: the name in `except ... as` keeps its first type; use one for each type")
+        elif isinstance(node, ast.FunctionDef) and _has_inner_generator(node):
+            found.append(f"line {node.lineno}: an inner generator fails if it is asked again after its end")
     return found
+
+
+def _has_inner_generator(function: ast.FunctionDef) -> bool:
+    inner = [node for node in ast.walk(function) if isinstance(node, ast.FunctionDef) and node is not function]
+    return any(isinstance(node, ast.Yield | ast.YieldFrom) for one in inner for node in ast.walk(one))
 
 
 def _reuses_the_name_of_an_error(function: ast.FunctionDef) -> bool:
@@ -61,6 +68,7 @@ def _is_native_exception(node: ast.ClassDef) -> bool:
         "x = n if n else True",
         "class Late(NoRoute): ...",
         "async def f(): ...",
+        "def f():\n def g(): yield",
         "def f():\n try: ...\n except KeyError as error: ...\n except LookupError as error: ...",
     ],
 )

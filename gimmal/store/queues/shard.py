@@ -66,6 +66,11 @@ def old_rule(settings: Settings) -> DefaultRule:
     return DefaultRule.IF_RETAINED if settings.retention_ms and not settings.log_only else DefaultRule.IF_ALONE
 
 
+def _taken_from(retained: RetainedMessages) -> Iterator[int]:
+    for _ in range(len(retained)):
+        yield retained.take_oldest()
+
+
 class Shard:
     """One shard of a queue.
 
@@ -473,15 +478,11 @@ class Shard:
         return len(numbers)
 
     def _end_retention(self, retained: RetainedMessages, deleted: Deleted) -> None:
-        def numbers() -> Iterator[int]:
-            for _ in range(len(retained)):
-                yield retained.take_oldest()
-
         for group in self.groups.values():
             group.expired += self.backlog(group)
             group.cursor = 0
         self.retained = None
-        self._free_later(numbers(), 0, deleted, each_bytes=0)
+        self._free_later(_taken_from(retained), 0, deleted, each_bytes=0)
 
     def backlog(self, group: Group) -> int:
         """Return the number of retained messages that a group has yet to take."""
@@ -590,17 +591,16 @@ class Shard:
         self, numbers: Iterator[int], size_bytes: int, deleted: Deleted, *, each_bytes: int = PER_GROUP_BYTES
     ) -> None:
         """Let `deleted` release the messages of a former group or retention, and `size_bytes` besides them."""
-
-        def steps() -> Iterator[None]:
-            while batch := list(islice(numbers, _FREED_TOGETHER)):
-                self.settled([number for number in batch if number], each_bytes)
-                for _ in batch:
-                    yield
-            self.unfreed -= 1
-            self.footprint.pin(-size_bytes)
-
         self.unfreed += 1
-        deleted.add(steps())
+        deleted.add(self._freeing_steps(numbers, size_bytes, each_bytes))
+
+    def _freeing_steps(self, numbers: Iterator[int], size_bytes: int, each_bytes: int) -> Iterator[None]:
+        while batch := list(islice(numbers, _FREED_TOGETHER)):
+            self.settled([number for number in batch if number], each_bytes)
+            for _ in batch:
+                yield
+        self.unfreed -= 1
+        self.footprint.pin(-size_bytes)
 
     def free(self) -> Iterator[None]:
         """Free a deleted shard, one item in each step. Deleted groups of it were freed before."""
