@@ -17,10 +17,11 @@ _STEP_S = 1.0
 class LogWorkload:
     """The writers and the reader of one schedule. `start(machine, command, then)` makes a call."""
 
-    def __init__(self, world, seed, clients, start):
+    def __init__(self, world, plan, clients, start):
         self._world, self._clients, self._start = world, clients, start
-        self._rng = Random(f"log {seed}")
-        self.may_be_lost = self.is_draining = self._is_reading = False
+        self._rng = Random(f"log {plan.seed}")
+        self.may_be_lost = plan.evicts_all_keys  # the policy `lru` evicts a log like any other key
+        self.is_draining = self._is_reading = False
         self._confirmed = self._read = self._watchers = 0
         self._after = None
 
