@@ -8,7 +8,7 @@ import pytest
 from gimmal.store.footprint import Footprint
 from gimmal.store.queues import commands as queue_commands
 from gimmal.store.queues.reads import DEAD_LETTERS
-from gimmal.store.queues.shard import dedup_bytes, message_bytes
+from gimmal.store.queues.shard import GROUP_BYTES, SHARD_BYTES, dedup_bytes, message_bytes
 from gimmal.wire import limits
 from gimmal.wire.messages import Refusal
 from gimmal.wire.queue_settings import Settings
@@ -254,7 +254,7 @@ def test_the_counted_memory_of_a_message_is_accurate(batch: int, ready: int, in_
 
 
 @pytest.mark.slow
-def test_an_empty_queue_takes_1_500_bytes() -> None:
+def test_an_empty_queue_takes_the_memory_that_is_counted_for_it() -> None:
     count, queue = 600, QueuePartition()
     gc.collect()
     tracemalloc.start()
@@ -264,5 +264,5 @@ def test_an_empty_queue_takes_1_500_bytes() -> None:
         size_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert size_bytes / count == pytest.approx(1_500, rel=0.15)
+    assert size_bytes / count == pytest.approx(SHARD_BYTES + GROUP_BYTES, rel=0.15)
     assert queue.footprint.pinned_bytes / count == pytest.approx(1_500, rel=0.15)
